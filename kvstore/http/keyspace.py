@@ -208,7 +208,7 @@ async def post_restore(services: Services, request: Request, raw_key: str, query
     op = commands.atomic_batch((), [step for each in of_parts for step in each], idempotency_token)
     written = await services.store.write(op, level=level, timeout_s=_left_s(at))
     results = iter(steps.unpack_results(written.result.detail))
-    errors = [restore.error_of(each, [next(results) for _ in each]) for each in of_parts]
+    errors = [restore.first_error_message(each, [next(results) for _ in each]) for each in of_parts]
     answer = _answer(services, request, RestoredBody(errors), level)
     if services.audited:
         answer.about = {"keys": [part.key for part in parts]}

@@ -38,7 +38,7 @@ class Permission(NamedTuple):
     @property
     def precheck(self) -> Need:
         """The part that can be checked from the route alone."""
-        return permissions.anywhere(self.verb) if self.verb is not None and self.of == "any" else permissions.known
+        return permissions.anywhere(self.verb) if self.verb is not None and self.of == "any" else permissions.any_user
 
 
 _ABOUT: Final = {

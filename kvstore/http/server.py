@@ -296,7 +296,7 @@ class HttpServer:
                 self._of_caller.clear()
             services = replace(self._anonymous, store=self._service.store(caller), caller=caller)
             self._of_caller[caller] = services
-        if (need := route.permission.precheck) is not permissions.known:
+        if (need := route.permission.precheck) is not permissions.any_user:
             services.store.check(need)
         return services
 

@@ -29,8 +29,8 @@ KeyType = Literal["string", "list", "hash", "set", "zset", "stream"]
 _ELEMENT_OVERHEAD_BYTES: Final = 16
 _CONTROL_CHARACTERS: Final = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f]")
 _EVENT_ID: Final = re.compile(r"([0-9]{1,20})-([0-9]{1,20})")
-_INTEGER: Final = re.compile(r"(-?[0-9]{1,19})(?:\.0+)?")
-_DATABASES: Final = {database_prefix(number): number for number in range(1, limits.REDIS_DATABASES)}
+_INTEGER_PATTERN: Final = re.compile(r"(-?[0-9]{1,19})(?:\.0+)?")
+_DATABASE_BY_PREFIX: Final = {database_prefix(number): number for number in range(1, limits.REDIS_DATABASES)}
 
 
 class KeyInfo(NamedTuple):
@@ -121,7 +121,7 @@ class StreamBounds(NamedTuple):
 
 def database_of(key: bytes) -> int:
     """The number of the Redis database that holds `key`."""
-    return _DATABASES.get(key[: key.find(b":") + 1], 0) if key.startswith(b"__db") else 0
+    return _DATABASE_BY_PREFIX.get(key[: key.find(b":") + 1], 0) if key.startswith(b"__db") else 0
 
 
 def element_bytes(element: Any) -> int:
@@ -220,7 +220,7 @@ def info_from_json(item: dict[str, Any]) -> KeyInfo:
 
 def whole_number(name: str, value: Any, least: int = 0, most: int = limits.REVISION_MAX) -> int:
     """Validate the JSON field `name` as an integer from `least` to `most`, and return it. Raises ValueError."""
-    if isinstance(value, str) and (match := _INTEGER.fullmatch(value)):
+    if isinstance(value, str) and (match := _INTEGER_PATTERN.fullmatch(value)):
         value = int(match[1])
     if type(value) is int and least <= value <= most:
         return value

@@ -47,7 +47,7 @@ from kvstore.model.commands import (
     redact_op,
 )
 from kvstore.model.features import FEATURE_LEVEL
-from kvstore.model.permissions import Need, Subject, both, on_key, on_range
+from kvstore.model.permissions import Need, Subject, all_of, on_key, on_range
 from kvstore.model.settings import ALL_SETTING_BOUNDS, DATABASE_SETTINGS, STREAMS_BYTES_MAX
 from kvstore.model.transactions import STEP_GET, STEP_RANGE, TARGET_CHANGE
 
@@ -187,7 +187,7 @@ def _stream_permission(op: Op, _subject: Subject) -> Need:
         return permissions.consumer(name)
     if action != streams.STREAM_ADD:
         return on_key(DELETE, name)
-    return on_key(WRITE, name) if arguments[2] is None else both(on_key(WRITE, name), on_key(DELETE, name))
+    return on_key(WRITE, name) if arguments[2] is None else all_of(on_key(WRITE, name), on_key(DELETE, name))
 
 
 def _step_permission(step: steps.Step, subject: Subject) -> Need:
@@ -205,7 +205,7 @@ def _step_permission(step: steps.Step, subject: Subject) -> Need:
     return on_key(DELETE, names[0]) if action == steps.DELETE else permissions.never
 
 
-def _transaction_needs(op: Op, subject: Subject) -> Iterator[Need]:
+def _transaction_permissions(op: Op, subject: Subject) -> Iterator[Need]:
     """The permissions for everything that a transaction compares, reads and changes, in both branches."""
     for comparison in op[1]:
         yield on_key(READ, comparison[1])
@@ -261,7 +261,7 @@ OPERATIONS: Final[dict[int, Operation]] = {
     OP_PUT_TTL: Operation(
         "put with a lease of its own",
         well_formed=lambda key, value, condition, ttl_ms: _is_put(key, value, condition) and _is_positive(ttl_ms),
-        permission=lambda op, _: both(on_key(WRITE, op[1]), permissions.lease),
+        permission=lambda op, _: all_of(on_key(WRITE, op[1]), permissions.lease),
         within_limits=lambda op: _put_fits(op) and _ttl_fits(op[4]),
         idempotent=True,
         feature_level=lambda _: features.KEY_TTL,
@@ -285,7 +285,7 @@ OPERATIONS: Final[dict[int, Operation]] = {
     OP_TXN: Operation(
         "transaction",
         well_formed=_is_transaction,
-        permission=lambda op, subject: both(*_transaction_needs(op, subject)),
+        permission=lambda op, subject: all_of(*_transaction_permissions(op, subject)),
         idempotent=True,
         frees_room=_transaction_frees_room,
         feature_level=_transaction_level,
@@ -293,7 +293,7 @@ OPERATIONS: Final[dict[int, Operation]] = {
     OP_LARGE_TXN: Operation(
         "large transaction",
         well_formed=lambda *lists: _is_transaction(*lists, large=True),
-        permission=lambda op, subject: both(*_transaction_needs(op, subject)),
+        permission=lambda op, subject: all_of(*_transaction_permissions(op, subject)),
         frees_room=_transaction_frees_room,
         feature_level=lambda _: features.LARGE_TRANSACTIONS,
         result_bytes=lambda _: limits.BATCH_PART_BYTES_MAX,  # forwarded alone, so that its result fits into a frame
@@ -343,12 +343,12 @@ OPERATIONS: Final[dict[int, Operation]] = {
     OP_OPEN_SESSION: Operation(
         "new session",
         well_formed=lambda: True,
-        permission=lambda *_: permissions.known,
+        permission=lambda *_: permissions.any_user,
     ),
     OP_OPEN_SESSION_OF: Operation(
         "new session of a user",
         well_formed=is_name,
-        permission=lambda op, subject: permissions.known if op[1] == subject.user else permissions.never,
+        permission=lambda op, subject: permissions.any_user if op[1] == subject.user else permissions.never,
         feature_level=lambda _: features.USER_SCOPES,
     ),
     OP_CLOSE_SESSION: Operation(
@@ -387,12 +387,12 @@ OPERATIONS: Final[dict[int, Operation]] = {
         permission=lambda op, _: permissions.consumer(op[2]),
         within_limits=lambda op: streams.within_bounds(*op[1:4], consumes=True),
         feature_level=lambda _: features.STREAMS,
-        result_bytes=lambda op: streams.answer_bytes(op[1], op[3]),
+        result_bytes=lambda op: streams.response_bytes_max(op[1], op[3]),
     ),
     OP_ATOMIC_BATCH: Operation(
         "atomic batch",
         well_formed=steps.is_well_formed,
-        permission=lambda op, subject: both(*(_step_permission(step, subject) for step in op[2])),
+        permission=lambda op, subject: all_of(*(_step_permission(step, subject) for step in op[2])),
         within_limits=lambda op: steps.within_limits(op[1], op[2]),
         idempotent=True,
         frees_room=lambda op: steps.frees_room(op[2]),
@@ -461,20 +461,20 @@ def op_bytes(op: Op) -> int:
     if kind <= OP_DELETE:  # a put or a delete
         size = _OP_OVERHEAD_BYTES + len(op[1]) + (len(op[2]) if kind == OP_PUT else 0)
     else:
-        size = _size(op[:fields]) + OPERATIONS[kind].result_bytes(op)
+        size = _fields_bytes(op[:fields]) + OPERATIONS[kind].result_bytes(op)
     if len(op) > fields:
         idempotency_token = op[-1]
         size += _OP_OVERHEAD_BYTES + (len(idempotency_token) if type(idempotency_token) is bytes else 0)
     return size
 
 
-def _size(fields: Sequence[Any]) -> int:
+def _fields_bytes(fields: Sequence[Any]) -> int:
     size = _OP_OVERHEAD_BYTES
     for field in fields:
         if type(field) is bytes:
             size += _FIELD_OVERHEAD_BYTES + len(field)
         else:
-            size += _size(field) if isinstance(field, (tuple, list)) else _FIELD_OVERHEAD_BYTES
+            size += _fields_bytes(field) if isinstance(field, (tuple, list)) else _FIELD_OVERHEAD_BYTES
     return size
 
 

@@ -13,7 +13,7 @@ from kvstore.model.primitives import prefix_end
 Need = Callable[[Rights], None]
 """A permission check: raises Forbidden unless the given rights suffice."""
 
-_SHOWN_BYTES_MAX: Final = 200
+_MESSAGE_KEY_BYTES_MAX: Final = 200
 
 
 class Subject(Protocol):
@@ -69,7 +69,7 @@ def anywhere(verb: int) -> Need:
     return need
 
 
-def both(*needs: Need) -> Need:
+def all_of(*needs: Need) -> Need:
     """Require all of `needs`."""
 
     def need(rights: Rights) -> None:
@@ -79,7 +79,7 @@ def both(*needs: Need) -> Need:
     return need
 
 
-def known(rights: Rights) -> None:
+def any_user(rights: Rights) -> None:
     """A permission check that every authenticated user passes."""
 
 
@@ -94,15 +94,15 @@ lease: Final = anywhere(LEASE)
 
 def put(key: bytes, lease_id: int) -> Need:
     """Require the permissions for a put. Attaching the key to a lease also needs the verb `lease`."""
-    return both(on_key(WRITE, key), lease) if lease_id > 0 else on_key(WRITE, key)
+    return all_of(on_key(WRITE, key), lease) if lease_id > 0 else on_key(WRITE, key)
 
 
 def consumer(stream: bytes) -> Need:
     """Require `read` and `watch` on `stream`: unlike a plain reader, a consumer changes what others receive."""
-    return both(on_key(READ, stream), on_key(WATCH, stream))
+    return all_of(on_key(READ, stream), on_key(WATCH, stream))
 
 
-def watched(key: bytes, *, prefix: bool) -> Need:
+def watch(key: bytes, *, prefix: bool) -> Need:
     """Require the verb `watch` on `key` or, with `prefix`, on all keys that start with it."""
     return on_prefix(WATCH, key) if prefix else on_key(WATCH, key)
 
@@ -169,6 +169,6 @@ def may_read_any_key(rights: Rights) -> bool:
 
 def key_for_message(key: bytes) -> str:
     """Format a key for an error message."""
-    head = key[:_SHOWN_BYTES_MAX]
+    head = key[:_MESSAGE_KEY_BYTES_MAX]
     text = head.decode("utf-8", "backslashreplace")
     return repr(text) + ("..." if len(key) > len(head) else "")

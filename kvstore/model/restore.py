@@ -81,7 +81,7 @@ def _stream_write_steps(names: tuple[bytes], element: Any) -> Iterator[Step]:
         yield steps.STREAM, names, streams.STREAM_BOUND, element.bounds
 
 
-def error_of(applied: Sequence[Step], results: Sequence[StepResult]) -> str | None:
+def first_error_message(applied: Sequence[Step], results: Sequence[StepResult]) -> str | None:
     """The error message for the first of the `applied` steps that failed; None if all succeeded."""
     for step, (error, value) in zip(applied, results, strict=True):
         if error:

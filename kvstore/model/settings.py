@@ -147,7 +147,7 @@ def database_bytes_max(database: int) -> str:
     return f"db{database}_bytes_max"
 
 
-def database_evicts(database: int) -> str:
+def eviction_setting_name(database: int) -> str:
     """The name of the setting that lets a Redis database evict keys when it reaches its size limit."""
     return f"db{database}_evict"
 
@@ -157,7 +157,7 @@ DATABASE_SETTINGS: Final = {
     for database in range(1, limits.REDIS_DATABASES)
     for name, bounds in (
         (database_bytes_max(database), Bounds(0, 1 << 40, "bytes")),
-        (database_evicts(database), Bounds(0, 1, "flag")),
+        (eviction_setting_name(database), Bounds(0, 1, "flag")),
     )
 }
 """The settings of the Redis databases. They are absent from the state until set; 0 turns one off."""

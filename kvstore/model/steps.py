@@ -128,7 +128,7 @@ _FREEING_ACTIONS: Final = frozenset(
     {DELETE, POP, LIST_REMOVE, LIST_TRIM, REMOVE, REMOVE_RANKS, REMOVE_SCORES, RELEASE, RETURN}
 )
 _RESULT_ESTIMATE_BYTES: Final = 65 << 10
-_INTEGERS: Final = range(-(1 << 63), 1 << 63)
+_INT64_RANGE: Final = range(-(1 << 63), 1 << 63)
 
 
 def pack_results(results: Sequence[StepResult]) -> bytes:
@@ -206,10 +206,10 @@ def _is_guard(guard: Any) -> bool:
 
 
 def _is_step(step: Any) -> bool:
-    if type(step) is not tuple or len(step) < 2 or type(step[0]) is not int or step[0] not in _SIGNATURES:
+    if type(step) is not tuple or len(step) < 2 or type(step[0]) is not int or step[0] not in _STEP_SIGNATURES:
         return False
     action, names, arguments = step[0], step[1], step[2:]
-    count, checks = _SIGNATURES[action][0], _SIGNATURES[action][1:]
+    count, checks = _STEP_SIGNATURES[action][0], _STEP_SIGNATURES[action][1:]
     if not _are_bytes(names) or not all(names) or not (len(names) == count if count >= 0 else names):
         return False
     if action == STREAM:
@@ -245,15 +245,15 @@ def _one_of(allowed: range | tuple[int, ...]) -> Callable[[Any], bool]:
     return lambda value: type(value) is int and value in allowed
 
 
-def _are_ids(values: Any) -> bool:
+def _are_lease_ids(values: Any) -> bool:
     return type(values) is tuple and all(map(_is_count, values))
 
 
 _is_flag: Final = _one_of((0, 1))
-_is_integer: Final = _one_of(_INTEGERS)
+_is_integer: Final = _one_of(_INT64_RANGE)
 _is_count: Final = _one_of(range(1 << 63))
 
-_SIGNATURES: Final[dict[int, tuple[Any, ...]]] = {
+_STEP_SIGNATURES: Final[dict[int, tuple[Any, ...]]] = {
     PUT: (1, _is_bytes, _one_of(range(KEEP_TTL, 1 << 63))),
     DELETE: (1,),
     EXPIRE: (1, _is_count, _one_of((ALWAYS, IF_PERSISTENT, IF_VOLATILE))),
@@ -276,7 +276,7 @@ _SIGNATURES: Final[dict[int, tuple[Any, ...]]] = {
     STREAM: (1,),
     CONSUME: (1,),
     PUBLISH: (1, _is_bytes),
-    RELEASE: (0, _are_ids),
-    RETURN: (0, _are_ids),
+    RELEASE: (0, _are_lease_ids),
+    RETURN: (0, _are_lease_ids),
 }
 """For each action: the number of names (-1: at least one), then a check for each argument."""

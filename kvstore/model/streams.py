@@ -72,7 +72,7 @@ Trim = tuple[int, Any, int]
 
 FIRST_ID: Final = bytes(16)
 LAST_ID: Final = b"\xff" * 16
-_PART_MAX: Final = (1 << 64) - 1
+_ID_PART_MAX: Final = (1 << 64) - 1
 
 
 FREEING_ACTIONS: Final = frozenset({STREAM_TRIM, STREAM_DELETE, STREAM_REMOVE, STREAM_BOUND, GROUP_DESTROY, GROUP_ACK})
@@ -82,7 +82,7 @@ _BYTES_MAX_POSITIONS: Final = {CONSUME_NEW: 3, CONSUME_OWN: 3, CONSUME_CLAIM: 5,
 """For each action of OP_CONSUME, the position of the argument that limits the response's bytes."""
 
 
-def answer_bytes(action: int, arguments: Sequence[Any]) -> int:
+def response_bytes_max(action: int, arguments: Sequence[Any]) -> int:
     """The limit in bytes on the response to a consumer's read or claim, taken from the operation's `arguments`."""
     size: int = arguments[_BYTES_MAX_POSITIONS[action]]
     return size
@@ -142,7 +142,7 @@ def parse_id(text: str | bytes, sequence: int = 0) -> EventId:
     if not (_is_decimal(ms) and (_is_decimal(rest) or not dash)):
         raise BadEventId(f"{text[:64]!r} is not an event id: expected MILLISECONDS-SEQUENCE or MILLISECONDS")
     parts = int(ms), int(rest) if dash else sequence
-    if max(parts) > _PART_MAX:
+    if max(parts) > _ID_PART_MAX:
         raise BadEventId(f"{text[:64]!r} is not an event id: each part must fit into 64 bits")
     return event_id(*parts)
 
@@ -219,7 +219,7 @@ def is_well_formed_consume(action: Any, stream: Any, arguments: Any) -> bool:
     return _matches_signature(_CONSUME_VALIDATORS, action, stream, arguments)
 
 
-def in_transaction(action: Any, stream: Any, arguments: Any) -> bool:
+def is_allowed_in_transaction(action: Any, stream: Any, arguments: Any) -> bool:
     """Whether a stream operation is allowed in a transaction: an append with a generated id, or an acknowledgement."""
     if action not in (STREAM_ADD, GROUP_ACK) or not is_well_formed_stream(action, stream, arguments):
         return False
@@ -235,7 +235,7 @@ def within_bounds(action: int, stream: bytes, arguments: tuple[Any, ...], *, con
         return (
             all(len(name) <= GROUP_NAME_BYTES_MAX for name in arguments[:2])
             and (len(arguments[3]) if count is None else arguments[count]) <= EVENTS_AT_ONCE_MAX
-            and answer_bytes(action, arguments) <= EVENTS_BYTES_AT_ONCE_MAX
+            and response_bytes_max(action, arguments) <= EVENTS_BYTES_AT_ONCE_MAX
         )
     if action == STREAM_ADD:
         return len(arguments[1]) <= EVENT_BYTES_MAX
@@ -267,7 +267,7 @@ def _are_ids(events: Any) -> bool:
     return type(events) is tuple and all(map(_is_id, events))
 
 
-def _are_names(*names: Any) -> bool:
+def _are_bytes(*names: Any) -> bool:
     return all(type(name) is bytes for name in names)
 
 
@@ -306,7 +306,7 @@ def _is_claim_options(options: Any) -> bool:
 
 _STREAM_VALIDATORS: Final[dict[int, Callable[..., bool]]] = {
     STREAM_ADD: lambda event, packed, trim, must_exist: (
-        _are_names(event, packed)
+        _are_bytes(event, packed)
         and len(event) in (0, 8, 16)
         and (trim is None or _is_trim(trim))
         and _is_flag(must_exist)
@@ -316,25 +316,25 @@ _STREAM_VALIDATORS: Final[dict[int, Callable[..., bool]]] = {
     STREAM_REMOVE: lambda: True,
     STREAM_BOUND: lambda events, size, ms, discard: _are_counts(events, size, ms) and _is_flag(discard),
     GROUP_CREATE: lambda group, event, read, make: (
-        _are_names(group) and _is_group_start(event, read) and _is_flag(make)
+        _are_bytes(group) and _is_group_start(event, read) and _is_flag(make)
     ),
-    GROUP_SET_ID: lambda group, event, read: _are_names(group) and _is_group_start(event, read),
-    GROUP_DESTROY: lambda group: _are_names(group),
-    GROUP_ACK: lambda group, events: _are_names(group) and _are_ids(events),
-    CONSUMER_CREATE: lambda group, consumer: _are_names(group, consumer),
-    CONSUMER_DELETE: lambda group, consumer: _are_names(group, consumer),
+    GROUP_SET_ID: lambda group, event, read: _are_bytes(group) and _is_group_start(event, read),
+    GROUP_DESTROY: lambda group: _are_bytes(group),
+    GROUP_ACK: lambda group, events: _are_bytes(group) and _are_ids(events),
+    CONSUMER_CREATE: lambda group, consumer: _are_bytes(group, consumer),
+    CONSUMER_DELETE: lambda group, consumer: _are_bytes(group, consumer),
 }
 _CONSUME_VALIDATORS: Final[dict[int, Callable[..., bool]]] = {
     CONSUME_NEW: lambda group, consumer, count, size, no_ack: (
-        _are_names(group, consumer) and _are_counts(count, size) and _is_flag(no_ack)
+        _are_bytes(group, consumer) and _are_counts(count, size) and _is_flag(no_ack)
     ),
     CONSUME_OWN: lambda group, consumer, count, size, after: (
-        _are_names(group, consumer) and _are_counts(count, size) and _is_id(after)
+        _are_bytes(group, consumer) and _are_counts(count, size) and _is_id(after)
     ),
     CONSUME_CLAIM: lambda group, consumer, idle_ms, events, options, size: (
-        _are_names(group, consumer) and _are_counts(idle_ms, size) and _are_ids(events) and _is_claim_options(options)
+        _are_bytes(group, consumer) and _are_counts(idle_ms, size) and _are_ids(events) and _is_claim_options(options)
     ),
     CONSUME_IDLE: lambda group, consumer, idle_ms, start, count, ids_only, size: (
-        _are_names(group, consumer) and _are_counts(idle_ms, count, size) and _is_id(start) and _is_flag(ids_only)
+        _are_bytes(group, consumer) and _are_counts(idle_ms, count, size) and _is_id(start) and _is_flag(ids_only)
     ),
 }

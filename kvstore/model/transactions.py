@@ -52,7 +52,7 @@ from kvstore.model.commands import (
     Op,
 )
 from kvstore.model.primitives import successor
-from kvstore.model.streams import in_transaction, within_bounds
+from kvstore.model.streams import is_allowed_in_transaction, within_bounds
 
 STEP_GET: Final = 20
 STEP_RANGE: Final = 21
@@ -166,7 +166,7 @@ def _check_comparison(comparison: Any, value_bytes_max: int) -> None:
 
 def _check_step(step: Any, value_bytes_max: int) -> None:
     if type(step) is tuple and len(step) == 4 and step[0] == OP_STREAM:
-        if not in_transaction(*step[1:]) or not within_bounds(*step[1:], consumes=False):
+        if not is_allowed_in_transaction(*step[1:]) or not within_bounds(*step[1:], consumes=False):
             raise BadTransaction("a stream operation is malformed, out of bounds, or not allowed in a transaction")
         return
     match step:

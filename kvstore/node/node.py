@@ -548,7 +548,7 @@ class Node(AppliedState):
         origin = decoded.origin
         if origin is not None and origin.node == self.name:
             self._hints.due = True
-            if self.machine.mark(self.name) == (0, 0):
+            if self.machine.hint_progress(self.name) == (0, 0):
                 self._hints.on_origin_forgotten()
         return results
 
@@ -567,7 +567,7 @@ class Node(AppliedState):
 
     def on_applied(self, index: int) -> None:
         """Wakes the requests that waited for `index`, and starts a snapshot if one is due."""
-        time = self.machine.last_time
+        time = self.machine.last_stamp_time
         self._clock.resume(*time)
         if self.engine.leadership is None:
             self._log_clock.on_applied(time)

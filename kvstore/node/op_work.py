@@ -58,7 +58,7 @@ def _step_changes(step: steps.Step, machine: Machine) -> int:
     collection = machine.collections.get(names[0]) if names else None
     if collection is not None:
         if action in _SEARCHING_STEPS:
-            return 1 + len(collection) // work.CHANGE
+            return 1 + len(collection) // work.CHANGE_COST
         if action == steps.REMOVE_SCORES and isinstance(collection, SortedSet):
             return 1 + len(collection.ranks(*arguments))
         if action in (steps.LIST_TRIM, steps.REMOVE_RANKS):

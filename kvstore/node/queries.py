@@ -150,7 +150,7 @@ def key_range(
         return RangeAnswer(read_at, total, records, next_key, machine.applied_index, state.leader, state.stamp)
 
     def prepare(machine: Machine) -> bool:
-        return revision is None or machine.prepare_past(revision, limits.SLICE_ITEMS_MAX)
+        return revision is None or machine.prepare_past_read(revision, limits.SLICE_ITEMS_MAX)
 
     need = permissions.on_range(READ, start, end)
     return Query("range", need, run, min_revision=revision, items=lambda page: len(page.records), prepare=prepare)
@@ -162,7 +162,7 @@ def _compacted_error(not_kept: NotKept) -> Compacted:
 
 def revision(*, at_least: int | None = None) -> Query[int]:
     """A query for the store's revision. With `at_least`, it waits until the node has applied that revision."""
-    return Query("revision", permissions.known, lambda state: state.machine.revision, min_revision=at_least)
+    return Query("revision", permissions.any_user, lambda state: state.machine.revision, min_revision=at_least)
 
 
 def revision_at(ms: int) -> Query[int]:
@@ -175,14 +175,14 @@ def revision_at(ms: int) -> Query[int]:
             detail = "the history does not reach back to that time; look in a backup: kv snapshot get FILE KEY"
             raise Compacted.at(error.revision + 1, detail) from None
 
-    return Query("revision_at", permissions.known, run)
+    return Query("revision_at", permissions.any_user, run)
 
 
 def settings() -> Query[tuple[int, dict[str, int]]]:
     """The feature level and all replicated settings."""
     return Query(
         "settings",
-        permissions.known,
+        permissions.any_user,
         lambda state: (state.machine.feature_level, with_defaults(state.machine.settings)),
     )
 

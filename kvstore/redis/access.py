@@ -34,14 +34,14 @@ def need_of(command: Command, arguments: Sequence[bytes]) -> Need:
     if command.name == "PUBLISH":
         return permissions.on_key(WRITE, arguments[1])
     if command.needs in BY_ITSELF:
-        return permissions.known
+        return permissions.any_user
     needs = command.needs if command.needs_for is None else command.needs_for(arguments)
     if needs == "known":
-        return permissions.known
+        return permissions.any_user
     verbs = [VERBS[word] for word in needs.split()]
     if not verbs:
         return _never
-    return permissions.both(
+    return permissions.all_of(
         *(permissions.on_key(verb, key) for key in command.keys_of(list(arguments)) for verb in verbs)
     )
 

@@ -495,7 +495,7 @@ class Connection(asyncio.Protocol):
         """
         session = self.session
         if self.services.gate.enabled and (command is None or command.needs != "open"):
-            self.permit(permissions.known)
+            self.permit(permissions.any_user)
         if command is None:
             raise _unknown(arguments)
         if not command.fits(len(arguments)):

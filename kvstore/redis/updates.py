@@ -41,7 +41,7 @@ from kvstore.model.operations import op_bytes, within_limits
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult
 from kvstore.model.steps import NO_ERROR, STREAM, Guard, StepResult
-from kvstore.model.streams import GROUP_ACK, in_transaction
+from kvstore.model.streams import GROUP_ACK, is_allowed_in_transaction
 from kvstore.model.transactions import EQUAL, LESS, TARGET_CHANGE, TARGET_MOD_REVISION
 from kvstore.node import queries
 from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
@@ -438,7 +438,7 @@ def _needs_atomic_batch(view: View) -> bool:
     if len(view.writes) + len(view.reads) + len(view.steps) + len(view.acknowledged) > limits.TXN_OPS_MAX:
         return True
     return max(view.new_ttls_ms.values(), default=0) > limits.LEASE_TTL_MS_MAX or not all(
-        step[0] == STREAM and step[2] != GROUP_ACK and in_transaction(step[2], step[1][0], step[3])
+        step[0] == STREAM and step[2] != GROUP_ACK and is_allowed_in_transaction(step[2], step[1][0], step[3])
         for step in view.steps
     )
 

@@ -203,13 +203,13 @@ class View:
         if self._budget.exceeded:
             raise TooMuchWork
 
-    def charge(self, elements: int, weight: int = work.VISIT) -> None:
+    def charge(self, elements: int, weight: int = work.VISIT_COST) -> None:
         """Count elements that the current command reads."""
         self._read_work += elements * weight
 
     def cost(self) -> tuple[int, int]:
         """The items and bytes (`kvstore.util.slices`) of the reads so far, without the first key."""
-        items = (self._total_work + self._read_work) // work.CHANGE + max(len(self._records) - 1, 0)
+        items = (self._total_work + self._read_work) // work.CHANGE_COST + max(len(self._records) - 1, 0)
         return items, limits.REDIS_REPLY_BYTES_MAX - self._room
 
     # -- what is to be written
@@ -330,7 +330,7 @@ class View:
     def counted(self, elements: Iterable[bytes]) -> list[bytes]:
         """`elements`, counted against the bound on a reply. Raises CommandError."""
         listed = list(elements)
-        self.charge(len(listed), work.COMPARE)
+        self.charge(len(listed), work.COMPARE_COST)
         self._take_room(sum(map(len, listed)) + _ELEMENT_OVERHEAD_BYTES * len(listed))
         return listed
 

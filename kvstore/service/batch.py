@@ -106,7 +106,7 @@ class _Batch:
                     self._fail([position], error)
 
         try:
-            query = Query("batch", permissions.known, run, items=lambda _: len(positions))
+            query = Query("batch", permissions.any_user, run, items=lambda _: len(positions))
             await self._store.view(query, level=level, timeout_s=self.left_s)
         except KvError as error:
             self._fail(positions, error)

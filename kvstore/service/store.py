@@ -100,7 +100,7 @@ class Store:
         self, after: Mapping[bytes, EventId], *, group: bytes | None = None, timeout_s: float
     ) -> bool:
         """Waits for an event in one of these streams."""
-        need = permissions.both(*(permissions.on_key(READ, name) for name in after))
+        need = permissions.all_of(*(permissions.on_key(READ, name) for name in after))
         return await self._read(need, partial(self._node.wait_for_events, after, group=group, timeout_s=timeout_s))
 
     async def watch(
@@ -113,7 +113,7 @@ class Store:
         timeout_s: float,
     ) -> Watch:
         """Opens a watch. One without a caller needs no guard: enabling auth ends all watches."""
-        need = permissions.watched(key, prefix=prefix) if within is None else permissions.on_range(WATCH, *within)
+        need = permissions.watch(key, prefix=prefix) if within is None else permissions.on_range(WATCH, *within)
         opening = partial(self._node.watch, key, prefix=prefix, start=start, within=within, timeout_s=timeout_s)
         watch = await self._read(need, opening, lambda watch: watch.close())
         return watch if self.caller is None else GuardedWatch(watch, self._authenticator, partial(self.check, need))
@@ -140,11 +140,11 @@ class Store:
 
     async def remaining_ms(self, leases: Sequence[int], *, timeout_s: float) -> list[int]:
         """The remaining time of leases whose keys the caller has read."""
-        return await self._read(permissions.known, partial(self._node.remaining_ms, leases, timeout_s=timeout_s))
+        return await self._read(permissions.any_user, partial(self._node.remaining_ms, leases, timeout_s=timeout_s))
 
     async def receipt(self, text: str, *, timeout_s: float) -> Receipt:
         """The outcome of a write at level ONE."""
-        return await self._read(permissions.known, partial(self._node.receipt, text, timeout_s=timeout_s))
+        return await self._read(permissions.any_user, partial(self._node.receipt, text, timeout_s=timeout_s))
 
     async def trace_lines(self, since: int, limit: int) -> bytes:
         """Recent consensus events."""
@@ -156,7 +156,7 @@ class Store:
         """The cluster. Digests are shown only to a caller who may read everything: those before and after a write
         would confirm a guess of its value.
         """
-        view = await self._read(permissions.known, self._node.cluster)
+        view = await self._read(permissions.any_user, self._node.cluster)
         authenticator = self._authenticator
         if (
             self.caller is None

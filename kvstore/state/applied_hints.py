@@ -22,7 +22,7 @@ from kvstore.model.commands import Origin
 from kvstore.model.results import APPLIED, GAP, IDEMPOTENCY_CONFLICT, NOT_FOUND, SUPERSEDED, WRONG_EPOCH, OpResult
 from kvstore.model.settings import ORIGINS_MAX, RECEIPT_RUNS_MAX
 
-_STATUSES: Final = frozenset({APPLIED, SUPERSEDED, IDEMPOTENCY_CONFLICT, NOT_FOUND})
+_HINT_RESULT_STATUSES: Final = frozenset({APPLIED, SUPERSEDED, IDEMPOTENCY_CONFLICT, NOT_FOUND})
 
 
 class _ResultRuns:
@@ -70,7 +70,7 @@ class _ResultRuns:
         return copied
 
 
-class _OriginState:
+class _NodeHintResults:
     """The results of the hints (writes at level ONE) of one node.
 
     `runs` holds them run-length encoded by epoch, oldest first. `count` is the total number of runs.
@@ -130,7 +130,7 @@ class AppliedHints:
     __slots__ = ("_nodes",)
 
     def __init__(self) -> None:
-        self._nodes: OrderedDict[str, _OriginState] = OrderedDict()
+        self._nodes: OrderedDict[str, _NodeHintResults] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self._nodes)
@@ -140,7 +140,7 @@ class AppliedHints:
         """The number of run-length encoded result ranges that are stored for all nodes."""
         return sum(node.count for node in self._nodes.values())
 
-    def mark(self, node: str) -> tuple[int, int]:
+    def hint_progress(self, node: str) -> tuple[int, int]:
         """(current epoch, sequence number of the last applied hint) of `node`; (0, 0) if it has none."""
         known = self._nodes.get(node)
         return (0, 0) if known is None else (known.epoch, known.mark)
@@ -163,12 +163,12 @@ class AppliedHints:
             return OpResult(GAP, known.mark, 0)
         return known.mark + 1 - origin.first_sequence
 
-    def _begin_epoch(self, origin: Origin, settings: Mapping[str, int]) -> _OriginState:
+    def _begin_epoch(self, origin: Origin, settings: Mapping[str, int]) -> _NodeHintResults:
         known = self._nodes.get(origin.node)
         if known is None:
             while len(self._nodes) >= settings[ORIGINS_MAX]:
                 self._nodes.popitem(last=False)
-            known = self._nodes[origin.node] = _OriginState(origin.epoch, 0)
+            known = self._nodes[origin.node] = _NodeHintResults(origin.epoch, 0)
         elif not known.runs[known.epoch].starts:
             # A snapshot does not show an epoch without results, so it must not push out another one here either.
             known.drop(known.epoch)
@@ -184,7 +184,7 @@ class AppliedHints:
         """Record the result of the next hint of `node`."""
         self._nodes[node].record(result, settings[RECEIPT_RUNS_MAX])
 
-    def last(self, node: str, epoch: int) -> int | None:
+    def last_sequence(self, node: str, epoch: int) -> int | None:
         """The sequence number of the last hint of `node` applied in `epoch`; None if that epoch is not stored."""
         known = self._nodes.get(node)
         if known is None:
@@ -194,7 +194,7 @@ class AppliedHints:
         runs = known.runs.get(epoch)
         return runs.starts[-1] + runs.counts[-1] - 1 if runs is not None and runs.starts else None
 
-    def oldest(self, node: str) -> int:
+    def oldest_epoch(self, node: str) -> int:
         """The oldest epoch (process run) of `node` whose results are stored; 0 if there is none.
 
         The hints of earlier epochs were applied, but their results have expired. If a later epoch is not stored, its
@@ -215,7 +215,7 @@ class AppliedHints:
         """An independent copy."""
         copied = AppliedHints()
         for name, node in self._nodes.items():
-            node_copy = copied._nodes[name] = _OriginState(node.epoch, node.mark)
+            node_copy = copied._nodes[name] = _NodeHintResults(node.epoch, node.mark)
             node_copy.count = node.count
             for epoch, runs in node.runs.items():
                 node_copy.runs[epoch] = runs.copy()
@@ -240,9 +240,9 @@ class AppliedHints:
     def add_row(self, row: Any) -> None:
         """Load a snapshot row that `rows` produced. Raises ValueError or TypeError if it is malformed."""
         name, epoch, mark = row
-        _check(type(name) is str and 0 < len(name) <= NAME_CHARS_MAX and name not in self._nodes)
-        _check(type(epoch) is type(mark) is int and epoch > 0 and mark >= 0)
-        node = self._nodes[name] = _OriginState(epoch, mark)
+        _check_row(type(name) is str and 0 < len(name) <= NAME_CHARS_MAX and name not in self._nodes)
+        _check_row(type(epoch) is type(mark) is int and epoch > 0 and mark >= 0)
+        node = self._nodes[name] = _NodeHintResults(epoch, mark)
         node.runs[epoch] = _ResultRuns()
 
     def add_run(self, row: Any) -> None:
@@ -252,18 +252,18 @@ class AppliedHints:
         """
         name, epoch, start, count, status, revision = row
         numbers = (epoch, start, count, status, revision)
-        _check(type(name) is str and name in self._nodes and all(type(number) is int for number in numbers))
-        _check(start > 0 and count > 0 and revision >= 0 and status in _STATUSES)
+        _check_row(type(name) is str and name in self._nodes and all(type(number) is int for number in numbers))
+        _check_row(start > 0 and count > 0 and revision >= 0 and status in _HINT_RESULT_STATUSES)
         node = self._nodes[name]
         runs = node.runs.setdefault(epoch, _ResultRuns())
         node.runs.move_to_end(epoch)
         node.runs.move_to_end(node.epoch)
-        _check(not runs.starts or runs.starts[-1] + runs.counts[-1] <= start)
+        _check_row(not runs.starts or runs.starts[-1] + runs.counts[-1] <= start)
         for column, number in zip((runs.starts, runs.counts, runs.statuses, runs.revisions), numbers[1:], strict=True):
             column.append(number)
         node.count += 1
 
 
-def _check(holds: bool) -> None:
+def _check_row(holds: bool) -> None:
     if not holds:
         raise ValueError("a row of level ONE results is malformed")

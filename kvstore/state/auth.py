@@ -41,15 +41,15 @@ from kvstore.model.auth import (
 from kvstore.model.results import APPLIED, AUTH_NOT_FOUND, AUTH_REFUSED, OpResult
 from kvstore.model.settings import auth_bound
 
-_USER: Final = 0
-_ROLE: Final = 1
-_KEY: Final = 2
+_USER_ROW: Final = 0
+_ROLE_ROW: Final = 1
+_SIGNING_KEY_ROW: Final = 2
 
 NO_RIGHTS: Final = Rights()
 _ALL_RIGHTS: Final = Rights(everything=True)
-_KEYS_KEPT: Final = 2
+_SIGNING_KEYS_KEPT: Final = 2
 
-Span = tuple[bytes, bytes | None]
+KeyRange = tuple[bytes, bytes | None]
 
 
 class User(NamedTuple):
@@ -79,7 +79,7 @@ class Auth:
         self.enabled = False
         self.revision = 0
         self.users: dict[str, User] = {}
-        self.roles: dict[str, dict[Span, int]] = {}
+        self.roles: dict[str, dict[KeyRange, int]] = {}
         self.keys: list[tuple[int, bytes]] = []
         """(number, secret), the newest last."""
         self.digest = 0
@@ -115,15 +115,15 @@ class Auth:
         The result's `revision` is the auth revision, which counts such changes.
         """
         try:
-            changed = _ACTIONS[action](self, settings, *arguments)
+            changed = _ACTION_HANDLERS[action](self, settings, *arguments)
         except _Refused as error:
             return error.result._replace(revision=self.revision)
         if changed:
             self.revision += 1
-            self._refresh()
+            self._refresh_derived_state()
         return OpResult(APPLIED, self.revision, int(changed))
 
-    def _refresh(self) -> None:
+    def _refresh_derived_state(self) -> None:
         self._rights = {}
         state = blake2b(digest_size=8)
         state.update(msgpack.packb((self.enabled, self.revision, [*self.rows()])))
@@ -138,7 +138,7 @@ class Auth:
         elif ROOT not in self.users or not self.users[ROOT].password:
             raise _Refused(AUTH_REFUSED, f"there is no user {ROOT} with a password: auth could never be disabled again")
         self.enabled = True
-        return self._add_key(settings, secret, 1)
+        return self._add_signing_key(settings, secret, 1)
 
     def _disable(self, _: Mapping[str, int]) -> bool:
         changed, self.enabled = self.enabled, False
@@ -147,7 +147,7 @@ class Auth:
     def _add_user(self, settings: Mapping[str, int], user: str, record: bytes) -> bool:
         if user in self.users:
             raise _Refused(AUTH_REFUSED, f"there is a user {user} already")
-        _check_bound(settings, "auth_users_max", len(self.users), "users")
+        _check_count_limit(settings, "auth_users_max", len(self.users), "users")
         self.users[user] = User(record, self.revision + 1, ())
         return True
 
@@ -164,16 +164,16 @@ class Auth:
         self.users[user] = User(record, self.revision + 1, known.roles)
         return True
 
-    def _grant_user(self, settings: Mapping[str, int], user: str, role: str) -> bool:
+    def _grant_role_to_user(self, settings: Mapping[str, int], user: str, role: str) -> bool:
         known = self._user(user)
         self._role(role)
         if role in known.roles:
             return False
-        _check_bound(settings, "auth_user_roles_max", len(known.roles), "roles of one user")
+        _check_count_limit(settings, "auth_user_roles_max", len(known.roles), "roles of one user")
         self.users[user] = known._replace(roles=tuple(sorted((*known.roles, role))))
         return True
 
-    def _revoke_user(self, _: Mapping[str, int], user: str, role: str) -> bool:
+    def _revoke_role_from_user(self, _: Mapping[str, int], user: str, role: str) -> bool:
         known = self._user(user)
         if role not in known.roles:
             raise _Refused(AUTH_NOT_FOUND, f"{user} does not have the role {role}")
@@ -183,7 +183,7 @@ class Auth:
     def _add_role(self, settings: Mapping[str, int], role: str) -> bool:
         if role in self.roles:
             raise _Refused(AUTH_REFUSED, f"there is a role {role} already")
-        _check_bound(settings, "auth_roles_max", len(self.roles), "roles")
+        _check_count_limit(settings, "auth_roles_max", len(self.roles), "roles")
         self.roles[role] = {}
         return True
 
@@ -195,15 +195,17 @@ class Auth:
                 self.users[user] = known._replace(roles=tuple(each for each in known.roles if each != role))
         return True
 
-    def _grant_role(self, settings: Mapping[str, int], role: str, verbs: int, start: bytes, end: bytes | None) -> bool:
+    def _grant_permission(
+        self, settings: Mapping[str, int], role: str, verbs: int, start: bytes, end: bytes | None
+    ) -> bool:
         ranges = self._role(role)
         had = ranges.get((start, end), 0)
         if not had:
-            _check_bound(settings, "auth_role_ranges_max", len(ranges), "ranges of one role")
+            _check_count_limit(settings, "auth_role_ranges_max", len(ranges), "ranges of one role")
         ranges[start, end] = had | verbs
         return had | verbs != had
 
-    def _revoke_role(self, _: Mapping[str, int], role: str, verbs: int, start: bytes, end: bytes | None) -> bool:
+    def _revoke_permission(self, _: Mapping[str, int], role: str, verbs: int, start: bytes, end: bytes | None) -> bool:
         ranges = self._role(role)
         had = ranges.get((start, end), 0)
         if not had & verbs:
@@ -214,9 +216,9 @@ class Auth:
             del ranges[start, end]
         return True
 
-    def _add_key(self, _: Mapping[str, int], secret: bytes, alone: int) -> bool:
+    def _add_signing_key(self, _: Mapping[str, int], secret: bytes, alone: int) -> bool:
         # Key numbers are never reused, so a token cannot be attributed to another key.
-        kept = [] if alone else self.keys[-(_KEYS_KEPT - 1) :]
+        kept = [] if alone else self.keys[-(_SIGNING_KEYS_KEPT - 1) :]
         self.keys = [*kept, (self.revision + 1, secret)]
         return True
 
@@ -226,7 +228,7 @@ class Auth:
             raise _Refused(AUTH_NOT_FOUND, f"there is no user {user}")
         return known
 
-    def _role(self, role: str) -> dict[Span, int]:
+    def _role(self, role: str) -> dict[KeyRange, int]:
         ranges = self.roles.get(role)
         if ranges is None:
             raise _Refused(AUTH_NOT_FOUND, f"there is no role {role}")
@@ -246,16 +248,16 @@ class Auth:
         if without_auth:
             self.enabled = False
         self.revision += 1
-        self._refresh()
+        self._refresh_derived_state()
 
     def rows(self) -> Iterator[tuple[Any, ...]]:
         """Snapshot rows, in an order that depends only on the content."""
         for name, user in sorted(self.users.items()):
-            yield (_USER, name, user.password, user.since, user.roles)
+            yield (_USER_ROW, name, user.password, user.since, user.roles)
         for role in sorted(self.roles):
-            yield (_ROLE, role, [*self.permissions(role)])
+            yield (_ROLE_ROW, role, [*self.permissions(role)])
         for number, secret in self.keys:
-            yield (_KEY, number, secret)
+            yield (_SIGNING_KEY_ROW, number, secret)
 
     def copy(self) -> "Auth":
         """An independent copy."""
@@ -268,53 +270,58 @@ class Auth:
     def add_row(self, row: Any) -> None:
         """Load a snapshot row that `rows` produced. Raises ValueError or TypeError if it is malformed."""
         kind, *rest = row
-        if kind == _USER:
+        if kind == _USER_ROW:
             name, password, since, roles = rest
-            _check(is_well_formed_auth(USER_ADD, (name, password)) and name not in self.users)
-            _check(type(since) is int and since > 0 and type(roles) is tuple)
+            _check_row(is_well_formed_auth(USER_ADD, (name, password)) and name not in self.users)
+            _check_row(type(since) is int and since > 0 and type(roles) is tuple)
             self.users[name] = User(password, since, roles)
-        elif kind == _ROLE:
+        elif kind == _ROLE_ROW:
             role, permissions = rest
-            _check(is_well_formed_auth(ROLE_ADD, (role,)) and role not in self.roles)
+            _check_row(is_well_formed_auth(ROLE_ADD, (role,)) and role not in self.roles)
             for verbs, start, end in permissions:
-                _check(is_well_formed_auth(ROLE_GRANT, (role, verbs, start, end)))
+                _check_row(is_well_formed_auth(ROLE_GRANT, (role, verbs, start, end)))
             self.roles[role] = {(start, end): verbs for verbs, start, end in permissions}
         else:
             number, secret = rest
-            _check(kind == _KEY and type(number) is int and number > 0 and is_well_formed_auth(KEY_ADD, (secret, 0)))
+            _check_row(
+                kind == _SIGNING_KEY_ROW
+                and type(number) is int
+                and number > 0
+                and is_well_formed_auth(KEY_ADD, (secret, 0))
+            )
             self.keys.append((number, secret))
 
     def finish_loading(self, *, enabled: bool, revision: int) -> None:
         """Complete the state after the last `add_row`. Raises ValueError if the rows are inconsistent."""
         self.enabled, self.revision = enabled, revision
-        _check(all(role in self.roles for user in self.users.values() for role in user.roles))
-        _check(all(user.since <= revision for user in self.users.values()))
-        _check(all(number <= revision for number, _ in self.keys) and len(self.keys) <= _KEYS_KEPT)
-        _check(not enabled or ROOT in self.users)
-        self._refresh()
+        _check_row(all(role in self.roles for user in self.users.values() for role in user.roles))
+        _check_row(all(user.since <= revision for user in self.users.values()))
+        _check_row(all(number <= revision for number, _ in self.keys) and len(self.keys) <= _SIGNING_KEYS_KEPT)
+        _check_row(not enabled or ROOT in self.users)
+        self._refresh_derived_state()
 
 
-def _check_bound(settings: Mapping[str, int], name: str, count: int, what: str) -> None:
+def _check_count_limit(settings: Mapping[str, int], name: str, count: int, what: str) -> None:
     if count >= auth_bound(settings, name):
         raise _Refused(AUTH_REFUSED, f"there are {count} {what} already")
 
 
-def _check(holds: bool) -> None:
+def _check_row(holds: bool) -> None:
     if not holds:
         raise ValueError("malformed or inconsistent users, roles or signing keys")
 
 
-_ACTIONS: Final[dict[int, Callable[..., bool]]] = {
+_ACTION_HANDLERS: Final[dict[int, Callable[..., bool]]] = {
     AUTH_ENABLE: Auth._enable,
     AUTH_DISABLE: Auth._disable,
     USER_ADD: Auth._add_user,
     USER_DELETE: Auth._delete_user,
     USER_PASSWORD: Auth._set_password,
-    USER_GRANT: Auth._grant_user,
-    USER_REVOKE: Auth._revoke_user,
+    USER_GRANT: Auth._grant_role_to_user,
+    USER_REVOKE: Auth._revoke_role_from_user,
     ROLE_ADD: Auth._add_role,
     ROLE_DELETE: Auth._delete_role,
-    ROLE_GRANT: Auth._grant_role,
-    ROLE_REVOKE: Auth._revoke_role,
-    KEY_ADD: Auth._add_key,
+    ROLE_GRANT: Auth._grant_permission,
+    ROLE_REVOKE: Auth._revoke_permission,
+    KEY_ADD: Auth._add_signing_key,
 }

@@ -36,7 +36,7 @@ RawChange = tuple[int, bytes, PackedRecord | None, PackedRecord | None, int]
 The new record is None for a delete. The old one is None if the key was absent.
 """
 
-_OVERHEAD_BYTES: Final = 256
+_CHANGE_OVERHEAD_BYTES: Final = 256
 _COMPACTED_CHANGE: Final[RawChange] = (0, b"", None, None, 0)
 
 
@@ -76,7 +76,7 @@ class History:
             return  # a tombstone of this revision has already been dropped
         self._changes.append((revision, key, after, before, prior))
         # Only the old record counts: the new one is live data until it is replaced.
-        size = _OVERHEAD_BYTES + len(key) + (0 if before is None else value_bytes(before))
+        size = _CHANGE_OVERHEAD_BYTES + len(key) + (0 if before is None else value_bytes(before))
         self._sizes.append(size)
         self._bytes += size
 
@@ -95,7 +95,7 @@ class History:
 
     def compact(self, revision: int) -> None:
         """Discard all changes up to and including `revision`."""
-        end = bisect_right(self._changes, revision, lo=self._first, key=_revision)
+        end = bisect_right(self._changes, revision, lo=self._first, key=_revision_of_change)
         self._bytes -= sum(self._sizes[self._first : end])
         self._changes[self._first : end] = [_COMPACTED_CHANGE] * (end - self._first)  # release their values at once
         self._first = end
@@ -108,7 +108,7 @@ class History:
     def after(self, revision: int, limit: int) -> list[RawChange]:
         """The first `limit` changes after `revision`. More are returned if the limit would split a revision."""
         changes = self._changes
-        begin = bisect_right(changes, revision, lo=self._first, key=_revision)
+        begin = bisect_right(changes, revision, lo=self._first, key=_revision_of_change)
         end = begin + limit
         while begin < end < len(changes) and changes[end][0] == changes[end - 1][0]:
             end += 1
@@ -116,7 +116,7 @@ class History:
 
     def count_after(self, revision: int) -> int:
         """The number of changes above `revision`."""
-        return len(self._changes) - bisect_right(self._changes, revision, lo=self._first, key=_revision)
+        return len(self._changes) - bisect_right(self._changes, revision, lo=self._first, key=_revision_of_change)
 
     def revision_at(self, ms: int, stamp_of_change: Callable[[RawChange], RawStamp | None]) -> int | None:
         """The last revision up to which all changes were made by the time `ms`; None if the history has none.
@@ -155,7 +155,7 @@ class History:
         return self._changes[self._first :]
 
 
-def _revision(change: RawChange) -> int:
+def _revision_of_change(change: RawChange) -> int:
     return change[0]
 
 

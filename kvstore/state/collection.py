@@ -27,14 +27,14 @@ _new_hash: Final = blake2b(digest_size=8).copy  # faster than the constructor
 _HASHED_PREFIX_BYTES: Final = 512
 
 
-def _hash(first: bytes, second: bytes) -> int:
+def _hash_pair(first: bytes, second: bytes) -> int:
     state = _new_hash()
     state.update(b"%d:%b%b" % (len(first), first, second))
     return int.from_bytes(state.digest(), "little")
 
 
 def _hash_sum(firsts: Iterable[bytes], seconds: Iterable[bytes]) -> int:
-    """`sum(map(_hash, firsts, seconds))`, in half the time."""
+    """`sum(map(_hash_pair, firsts, seconds))`, in half the time."""
     digests = []
     for first, second in zip(firsts, seconds, strict=False):
         state = _new_hash()
@@ -45,12 +45,12 @@ def _hash_sum(firsts: Iterable[bytes], seconds: Iterable[bytes]) -> int:
 
 def _neighbour_hash(left: bytes, right: bytes) -> int:
     """The hash of two adjacent list elements. Only a prefix of each is hashed, which bounds the cost."""
-    return _hash(left[:_HASHED_PREFIX_BYTES], right[:_HASHED_PREFIX_BYTES])
+    return _hash_pair(left[:_HASHED_PREFIX_BYTES], right[:_HASHED_PREFIX_BYTES])
 
 
 def _element_checksum(left: bytes | None, element: bytes, right: bytes | None) -> int:
     """The amount by which a list's checksum grows when `element` is inserted between `left` and `right`."""
-    share = _hash(b"", element) if len(element) > _HASHED_PREFIX_BYTES else 0
+    share = _hash_pair(b"", element) if len(element) > _HASHED_PREFIX_BYTES else 0
     if left is not None:
         share += _neighbour_hash(left, element)
     if right is not None:
@@ -67,7 +67,7 @@ def _end_elements_checksum(neighbour: bytes | None, elements: Sequence[bytes], *
     beginnings = [element[:_HASHED_PREFIX_BYTES] for element in elements] if long else list(elements)
     if neighbour is not None:
         beginnings.insert(len(beginnings) if left else 0, neighbour[:_HASHED_PREFIX_BYTES])
-    return _hash_sum(beginnings, islice(beginnings, 1, None)) + sum([_hash(b"", element) for element in long])
+    return _hash_sum(beginnings, islice(beginnings, 1, None)) + sum([_hash_pair(b"", element) for element in long])
 
 
 def index_range(start: int, stop: int, length: int) -> range:
@@ -324,19 +324,19 @@ class Hash(Scannable):
         replaced = {field: own[field] for field in fields if field in own}
         own.update(fields)
         if replaced:
-            self._count(replaced, -1)
-        self._count(fields, 1)
+            self._update_size_and_checksum(replaced, -1)
+        self._update_size_and_checksum(fields, 1)
         self._on_added([field for field in fields if field not in replaced])
 
     def discard_all(self, members: Iterable[bytes]) -> int:
         """Remove fields. Returns how many of them existed."""
         own = self.fields
         removed = {field: own.pop(field) for field in members if field in own}
-        self._count(removed, -1)
+        self._update_size_and_checksum(removed, -1)
         self._on_removed(list(removed))
         return len(removed)
 
-    def _count(self, fields: Mapping[bytes, bytes], sign: int) -> None:
+    def _update_size_and_checksum(self, fields: Mapping[bytes, bytes], sign: int) -> None:
         values = fields.values()
         self.checksum += sign * _hash_sum(fields, values)
         self.size += sign * (sum(map(len, fields)) + sum(map(len, values)) + self._OVERHEAD_BYTES * len(fields))
@@ -392,7 +392,7 @@ class SortedSet(Scannable):
             self._remove_from_order(replaced)
         for member, score in scores.items():
             self.order.add((score, member))
-        self._count(list(scores), scores.values(), 1)
+        self._update_size_and_checksum(list(scores), scores.values(), 1)
         self._on_added([member for member in scores if member not in replaced])
 
     def discard_all(self, members: Iterable[bytes]) -> int:
@@ -406,7 +406,7 @@ class SortedSet(Scannable):
     def _remove_from_order(self, scores: Mapping[bytes, float]) -> None:
         for member, score in scores.items():
             self.order.remove((score, member))
-        self._count(list(scores), scores.values(), -1)
+        self._update_size_and_checksum(list(scores), scores.values(), -1)
 
     def delete_range(self, ranks: range) -> None:
         """Remove the members at `ranks`.
@@ -420,12 +420,12 @@ class SortedSet(Scannable):
         if keeps_few:
             self.scores = {member: score for score, member in entries}
             self.size, self.checksum, self._index = 0, 0, None
-            self._count(members, self.scores.values(), 1)
+            self._update_size_and_checksum(members, self.scores.values(), 1)
             self._on_added(members)
         else:
             for member in members:
                 del self.scores[member]
-            self._count(members, map(itemgetter(0), entries), -1)
+            self._update_size_and_checksum(members, map(itemgetter(0), entries), -1)
             self._on_removed(members)
 
     def slice(self, ranks: range) -> list[tuple[float, bytes]]:
@@ -443,7 +443,7 @@ class SortedSet(Scannable):
             return len(self.order)
         return self.order.bisect_left((math.nextafter(score, math.inf), b""))
 
-    def _count(self, members: Sequence[bytes], scores: Iterable[float], sign: int) -> None:
+    def _update_size_and_checksum(self, members: Sequence[bytes], scores: Iterable[float], sign: int) -> None:
         self.checksum += sign * _hash_sum(members, map(_pack_score, scores))
         self.size += sign * (sum(map(len, members)) + self._OVERHEAD_BYTES * len(members))
 

@@ -38,11 +38,11 @@ _ROW_BYTES: Final = 256 << 10
 _SNAPSHOT_CHUNK_NAMES: Final = 100
 
 # Kinds of snapshot rows.
-_COLLECTION: Final = 0
-_ELEMENTS: Final = 1
-_DELETED: Final = 2
-_HANDOUT: Final = 3
-_STREAM_LEASE: Final = 4
+_COLLECTION_ROW: Final = 0
+_ELEMENTS_ROW: Final = 1
+_DELETED_NAME_ROW: Final = 2
+_HANDOUT_ROW: Final = 3
+_STREAM_LEASE_ROW: Final = 4
 
 
 class Handout(NamedTuple):
@@ -133,9 +133,9 @@ class Collections:
             return
         self.version += 1
         collection.changed = self.version
-        self._count(name, collection)
+        self._register_and_update_totals(name, collection)
 
-    def _count(self, name: bytes, collection: Collection) -> None:
+    def _register_and_update_totals(self, name: bytes, collection: Collection) -> None:
         if self.get(name) is None:
             collection.generation = self._generation
             collection.counted_digest = collection.counted_size = 0
@@ -146,10 +146,10 @@ class Collections:
         content = collection.content_digest() & DIGEST_MASK
         digest = _digest(name, collection.kind, collection.changed, collection.lease, len(collection), content)
         size = _NAME_OVERHEAD_BYTES + len(name) + collection.size
-        self._add(name, digest - collection.counted_digest, size - collection.counted_size)
+        self._add_to_totals(name, digest - collection.counted_digest, size - collection.counted_size)
         collection.counted_digest, collection.counted_size = digest, size
 
-    def _add(self, name: bytes, digest: int, size: int) -> None:
+    def _add_to_totals(self, name: bytes, digest: int, size: int) -> None:
         self.digest = (self.digest + digest) & DIGEST_MASK
         self.bytes += self._databases.add(name, size)
 
@@ -160,7 +160,7 @@ class Collections:
         """
         collection = self._table.remove(name)
         self._deadlines.pop(name)
-        self._add(name, -collection.counted_digest, -collection.counted_size)
+        self._add_to_totals(name, -collection.counted_digest, -collection.counted_size)
         self.touch(name)
         return collection
 
@@ -214,14 +214,14 @@ class Collections:
         """Remove a stream's lease without ending it, and return it; 0 for none."""
         lease = self._stream_leases.pop(name, 0)
         if lease:
-            self._add(name, -_digest(name, lease), 0)
+            self._add_to_totals(name, -_digest(name, lease), 0)
         return lease
 
     def _add_stream_lease(self, name: bytes, lease: int) -> None:
         if lease:
             self._stream_leases[name] = lease
             self._expiring[lease] = name
-            self._add(name, _digest(name, lease), 0)
+            self._add_to_totals(name, _digest(name, lease), 0)
 
     def _set_lease(self, name: bytes, old: int, new: int) -> None:
         if old:
@@ -249,7 +249,7 @@ class Collections:
         """Keep the popped elements in `handout` until `lease` ends."""
         self.handouts[lease] = handout
         self._handouts_of.setdefault(handout.name, {})[lease] = None
-        self._add(handout.name, _digest(lease, *handout), handout.size)
+        self._add_to_totals(handout.name, _digest(lease, *handout), handout.size)
 
     def take_handout(self, lease: int) -> Handout | None:
         """End `lease`, and remove and return the popped elements that it holds; None if it holds none."""
@@ -259,7 +259,7 @@ class Collections:
             del siblings[lease]
             if not siblings:
                 del self._handouts_of[handout.name]
-            self._add(handout.name, -_digest(lease, *handout), -handout.size)
+            self._add_to_totals(handout.name, -_digest(lease, *handout), -handout.size)
             self._end_lease(lease)
         return handout
 
@@ -277,7 +277,9 @@ class Collections:
         """
         self._generation += 1
         walk = self._table.iterate_frozen()
-        return walk, _rows(walk, list(self._deleted.items()), list(self.handouts.items()), self._stream_leases.copy())
+        return walk, _snapshot_rows(
+            walk, list(self._deleted.items()), list(self.handouts.items()), self._stream_leases.copy()
+        )
 
     def loader(self) -> tuple[Callable[[Any], None], Callable[[], None]]:
         """Return two functions: one loads a snapshot row, the other must be called after the last row.
@@ -288,7 +290,7 @@ class Collections:
         return loader.add, loader.finish
 
 
-def _rows(
+def _snapshot_rows(
     walk: FrozenIteration[Collection],
     deleted: list[tuple[bytes, int]],
     handouts: list[tuple[int, Handout]],
@@ -296,15 +298,15 @@ def _rows(
 ) -> Iterator[tuple[Any, ...]]:
     while not walk.done:
         for name, collection in walk.chunk(_SNAPSHOT_CHUNK_NAMES, _SNAPSHOT_CHUNK_NAMES, lambda _name, _collection: 1):
-            yield (_COLLECTION, name, collection.kind, collection.changed, collection.lease)
+            yield (_COLLECTION_ROW, name, collection.kind, collection.changed, collection.lease)
             yield from _element_rows(collection)
     walk.close()
     for name, version in deleted:
-        yield (_DELETED, name, version)
+        yield (_DELETED_NAME_ROW, name, version)
     for lease, handout in handouts:
-        yield (_HANDOUT, lease, *handout[:3], msgpack.packb(handout.elements))
+        yield (_HANDOUT_ROW, lease, *handout[:3], msgpack.packb(handout.elements))
     for name, lease in sorted(stream_leases.items()):
-        yield (_STREAM_LEASE, name, lease)
+        yield (_STREAM_LEASE_ROW, name, lease)
 
 
 def _element_rows(collection: Collection) -> Iterator[tuple[int, bytes]]:
@@ -314,10 +316,10 @@ def _element_rows(collection: Collection) -> Iterator[tuple[int, bytes]]:
         parts.append(part)
         size += len(part) if type(part) is bytes else 0
         if len(parts) % 2 == 0 and (len(parts) >= _ROW_PARTS_MAX or size >= _ROW_BYTES):
-            yield (_ELEMENTS, msgpack.packb(parts))
+            yield (_ELEMENTS_ROW, msgpack.packb(parts))
             parts, size = [], 0
     if parts:
-        yield (_ELEMENTS, msgpack.packb(parts))
+        yield (_ELEMENTS_ROW, msgpack.packb(parts))
 
 
 class _Loader:
@@ -330,37 +332,37 @@ class _Loader:
 
     def add(self, row: Any) -> None:
         kind, *parts = row
-        if kind == _ELEMENTS and self._collection is not None:
+        if kind == _ELEMENTS_ROW and self._collection is not None:
             self._collection.load(msgpack.unpackb(parts[0]))
             return
         self.finish()
         collections = self._collections
-        if kind == _COLLECTION:
+        if kind == _COLLECTION_ROW:
             name, collection_kind, changed, lease = parts
-            _check(type(name) is bytes and name > self._name and self._is_version(changed))
-            _check(lease == 0 or self._is_unused_lease(lease))
+            _check_row(type(name) is bytes and name > self._name and self._is_version(changed))
+            _check_row(lease == 0 or self._is_unused_lease(lease))
             self._name, self._collection = name, TYPES[collection_kind]()
             self._collection.changed, self._collection.lease = changed, lease
-        elif kind == _DELETED:
+        elif kind == _DELETED_NAME_ROW:
             name, version = parts
-            _check(type(name) is bytes and self._is_version(version))
+            _check_row(type(name) is bytes and self._is_version(version))
             collections._deleted[name] = version
-        elif kind == _HANDOUT:
+        elif kind == _HANDOUT_ROW:
             lease, name, collection_kind, left, packed = parts
-            _check(self._is_unused_lease(lease) and type(name) is bytes and collection_kind in (LIST, SORTED_SET))
+            _check_row(self._is_unused_lease(lease) and type(name) is bytes and collection_kind in (LIST, SORTED_SET))
             elements = msgpack.unpackb(packed, use_list=False)
             TYPES[collection_kind]().load(elements)
             collections.add_handout(lease, Handout(name, collection_kind, left, elements))
         else:
             name, lease = parts
-            _check(kind == _STREAM_LEASE and type(name) is bytes and self._is_unused_lease(lease))
+            _check_row(kind == _STREAM_LEASE_ROW and type(name) is bytes and self._is_unused_lease(lease))
             collections._add_stream_lease(name, lease)
 
     def finish(self) -> None:
         """Store the collection whose elements were being read."""
         if self._collection is not None:
-            _check(len(self._collection) > 0)
-            self._collections._count(self._name, self._collection)
+            _check_row(len(self._collection) > 0)
+            self._collections._register_and_update_totals(self._name, self._collection)
             self._collection = None
 
     def _is_version(self, version: Any) -> bool:
@@ -370,6 +372,6 @@ class _Loader:
         return lease in self._collections._leases and self._collections.name_of(lease) is None
 
 
-def _check(holds: bool) -> None:
+def _check_row(holds: bool) -> None:
     if not holds:
         raise ValueError("malformed row of a collection")

@@ -10,8 +10,8 @@ from kvstore.model.settings import (
     CLOCK_DRIFT_MS_MAX,
     HISTORY_BYTES_MAX,
     database_bytes_max,
-    database_evicts,
     default_settings,
+    eviction_setting_name,
     raise_feature_level,
 )
 from kvstore.state.applied_hints import AppliedHints
@@ -122,7 +122,7 @@ class Contents:
             self.deadlines.first_lease = self.leases.next_id
         self.deadlines.advance(reading, term, self.last_stamp[0], self.settings[CLOCK_DRIFT_MS_MAX])
 
-    def moment(self, now_ms: int) -> StreamContext:
+    def stream_context(self, now_ms: int) -> StreamContext:
         """The context for stream operations at log time `now_ms`."""
         return StreamContext(now_ms, self.revision, self.settings)
 
@@ -149,7 +149,7 @@ class Contents:
         """(database number, size limit in bytes, whether eviction is on) for each Redis database with a size limit."""
         if self._bounds is None:
             self._bounds = [
-                (database, bytes_max, bool(self.settings.get(database_evicts(database))))
+                (database, bytes_max, bool(self.settings.get(eviction_setting_name(database))))
                 for database in range(1, REDIS_DATABASES)
                 if (bytes_max := self.settings.get(database_bytes_max(database)))
             ]
@@ -157,7 +157,7 @@ class Contents:
 
     def database_bytes(self, database: int) -> int:
         """The part of `data_bytes` that one of the Redis databases 1 to 15 takes."""
-        return self.databases.bytes[database] + DEADLINE_BYTES * self.deadlines.keys_in(database)
+        return self.databases.bytes[database] + DEADLINE_BYTES * self.deadlines.key_count_in(database)
 
     def total_digest(self) -> int:
         """`digest` plus the separate digests of the streams, collections and deadlines."""

@@ -33,7 +33,7 @@ from kvstore.state.deadline_index import DATABASE_SHIFT, DEADLINE_BITS, Deadline
 _MS_BITS: Final = 42
 _MS_MAX: Final = (1 << _MS_BITS) - 1
 _EPOCH_MAX: Final = (1 << 13) - 1
-_PINNED: Final = 1 << 55
+_PINNED_BIT: Final = 1 << 55
 _DEADLINE_END: Final = 1 << DEADLINE_BITS
 
 DEADLINE_BYTES: Final = 96
@@ -46,7 +46,7 @@ ExpiringKey = tuple[int, bytes, bool]
 
 def is_pinned(deadline: int | None) -> bool:
     """Whether a stored deadline exempts its key from eviction (D6)."""
-    return deadline is not None and bool(deadline & _PINNED)
+    return deadline is not None and bool(deadline & _PINNED_BIT)
 
 
 def for_renamed_key(deadline: int | None, name: bytes) -> int | None:
@@ -78,10 +78,10 @@ class Deadlines:
     """
 
     __slots__ = (
-        "_credit_at_ms",
         "_ended",
         "_epoch",
         "_offset_ms",
+        "_subtract_downtime_at_ms",
         "clock_ms",
         "clock_term",
         "credits",
@@ -101,7 +101,7 @@ class Deadlines:
         self.clock_ms = self.clock_term = 0
         self.resumed_term = self.first_lease = 0
         self._offset_ms = 0  # log time minus the clock, at the last reading
-        self._credit_at_ms = 0  # 0: no downtime is pending
+        self._subtract_downtime_at_ms = 0  # 0: no downtime is pending
         self._epoch = 0
         self._ended: dict[int, _EndedEpoch] = {}
         self.strings: DeadlineIndex[bytes] = DeadlineIndex(b"string")
@@ -118,14 +118,14 @@ class Deadlines:
         """The number of keys of all types that have a deadline."""
         return len(self.strings) + len(self.others)
 
-    def keys_in(self, database: int) -> int:
+    def key_count_in(self, database: int) -> int:
         """The number of keys with a deadline in one Redis database."""
         return self.strings.counts[database] + self.others.counts[database]
 
     @property
     def downtime_pending(self) -> bool:
         """Whether a downtime of the cluster has yet to be subtracted from the deadlines (D5)."""
-        return bool(self._credit_at_ms)
+        return bool(self._subtract_downtime_at_ms)
 
     @property
     def digest(self) -> int:
@@ -143,7 +143,7 @@ class Deadlines:
             self.resumed_term = term
             self._end_epoch()
         self._offset_ms = log_ms - self.clock_ms
-        if 0 < self._credit_at_ms <= self.clock_ms:
+        if 0 < self._subtract_downtime_at_ms <= self.clock_ms:
             # Each of the two wall clocks may be off by the allowed drift.
             self._subtract_downtime(self._offset_ms - 2 * drift_ms_max)
 
@@ -159,14 +159,14 @@ class Deadlines:
             if epoch in in_use
         }
         self._epoch = next(epoch for epoch in count() if epoch not in in_use)
-        self._credit_at_ms = self.clock_ms + limits.DOWNTIME_CREDIT_DELAY_MS if self._ended else 0
+        self._subtract_downtime_at_ms = self.clock_ms + limits.DOWNTIME_CREDIT_DELAY_MS if self._ended else 0
 
     def _subtract_downtime(self, offset_ms: int) -> None:
         for epoch, (downtime_ms, base_ms) in self._ended.items():
             self._ended[epoch] = _EndedEpoch(
                 downtime_ms if base_ms is None else max(downtime_ms, offset_ms - base_ms), None
             )
-        self._credit_at_ms = self.earliest_ms = 0
+        self._subtract_downtime_at_ms = self.earliest_ms = 0
         self.credits += 1
 
     # -- deadlines
@@ -175,7 +175,7 @@ class Deadlines:
         """The stored form of a deadline `ttl_ms` from now, for the key `name`."""
         ms = min(self.clock_ms + ttl_ms, _MS_MAX)
         self.earliest_ms = min(self.earliest_ms, ms)
-        return database_of(name) << DATABASE_SHIFT | pinned * _PINNED | self._epoch << _MS_BITS | ms
+        return database_of(name) << DATABASE_SHIFT | pinned * _PINNED_BIT | self._epoch << _MS_BITS | ms
 
     def remaining_ms(self, deadline: int | None, now_ms: int | None = None) -> int | None:
         """The milliseconds left until `deadline`; 0 if it has passed, None if `deadline` is None.
@@ -194,7 +194,7 @@ class Deadlines:
 
     def evictable(self, database: int) -> Iterator[ExpiringKey]:
         """Yield the keys of one database that may be evicted, earliest deadline first."""
-        return self._ascending(database << DATABASE_SHIFT, database << DATABASE_SHIFT | _PINNED)
+        return self._ascending(database << DATABASE_SHIFT, database << DATABASE_SHIFT | _PINNED_BIT)
 
     def _ascending(self, start: int, end: int) -> Iterator[ExpiringKey]:
         indexes = (self.strings, self.others)
@@ -216,15 +216,21 @@ class Deadlines:
     def header(self) -> list[Any]:
         """The fields for a snapshot's header: the expiry clock, its past downtimes, and the number of deadlines."""
         ended = tuple((epoch, *each) for epoch, each in self._ended.items())
-        clock = [self.clock_ms, self.resumed_term, self._offset_ms, self._credit_at_ms]
+        clock = [self.clock_ms, self.resumed_term, self._offset_ms, self._subtract_downtime_at_ms]
         return [*clock, self._epoch, ended, self.first_lease, len(self)]
 
     def load_header(self, header: Any) -> None:
         """Restore the fields that `header` returned. Raises ValueError or TypeError if they are malformed."""
-        self.clock_ms, self.resumed_term, self._offset_ms, self._credit_at_ms = header[:4]
+        self.clock_ms, self.resumed_term, self._offset_ms, self._subtract_downtime_at_ms = header[:4]
         self._epoch, ended, self.first_lease, _ = header[4:]
         self._ended = {epoch: _EndedEpoch(downtime_ms, base_ms) for epoch, downtime_ms, base_ms in ended}
-        counts = (self.clock_ms, self.resumed_term, self._credit_at_ms, self._epoch, *(n for e in ended for n in e[:2]))
+        counts = (
+            self.clock_ms,
+            self.resumed_term,
+            self._subtract_downtime_at_ms,
+            self._epoch,
+            *(n for e in ended for n in e[:2]),
+        )
         offsets = (self._offset_ms, self.first_lease, *(each.base_ms or 0 for each in self._ended.values()))
         if any(type(number) is not int for number in (*counts, *offsets)) or min(counts) < 0:
             raise ValueError("a malformed expiry clock")

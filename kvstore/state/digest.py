@@ -28,7 +28,7 @@ RawStamp = tuple[int, int, str, int]
 RECORD_TAG: Final = 1
 TOMBSTONE_TAG: Final = 2
 
-_EMPTY: Final = blake2b(digest_size=8)
+_EMPTY_HASHER: Final = blake2b(digest_size=8)
 
 # Variable fields are length-prefixed, so that different entries never have the same bytes.
 _pack_stamp = Struct("<QQQI").pack
@@ -61,6 +61,6 @@ def hasher_for_stamp(stamp: RawStamp) -> blake2b:
     """A BLAKE2b object that has already hashed `stamp`. Callers copy it for each item with that stamp."""
     ms, counter, node, sequence = stamp
     name = node.encode()
-    state = _EMPTY.copy()
+    state = _EMPTY_HASHER.copy()
     state.update(_pack_stamp(ms, counter, sequence, len(name)) + name)
     return state

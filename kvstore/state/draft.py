@@ -16,7 +16,7 @@ from kvstore.state.overlay import overlay
 from kvstore.state.records import record_packer
 
 # Above the id of every real lease, so that the draft's hand-outs collide with none.
-_FIRST_LEASE: Final = 1 << 62
+_FIRST_DRAFT_LEASE_ID: Final = 1 << 62
 _COPIED_ELEMENTS_MAX: Final = 64
 
 
@@ -29,7 +29,7 @@ class Draft:
     def __init__(self, now_ms: int) -> None:
         self._contents = Contents()
         self._contents.deadlines.running, self._contents.deadlines.clock_ms = True, now_ms
-        self._contents.leases.next_id = _FIRST_LEASE
+        self._contents.leases.next_id = _FIRST_DRAFT_LEASE_ID
         self._loaded: set[bytes] = set()
         self._apply = steps.step_applier(self._contents, self._contents.last_stamp)
         self.machine = Machine(self._contents)

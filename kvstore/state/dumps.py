@@ -24,7 +24,7 @@ from kvstore.model.dumps import (
 )
 from kvstore.model.streams import FIRST_ID, show_id
 from kvstore.state.collection import Collection, Hash, List, Set, SortedSet
-from kvstore.state.inventory import COLLECTION, STRING, Position, info_of, positions
+from kvstore.state.inventory import COLLECTION, STRING, Position, key_info_at, positions
 from kvstore.state.machine import Machine
 from kvstore.state.stream import UNKNOWN, Bounds, Group, Stream
 
@@ -48,7 +48,7 @@ class Cursor(NamedTuple):
     offset: int = 0
 
 
-class _Section(NamedTuple):
+class _ElementSequence(NamedTuple):
     """Consecutive elements of a key, which are converted only when they are read."""
 
     length: int
@@ -59,7 +59,7 @@ class Copy(NamedTuple):
     """A copy of a large key, taken at one moment, from which the pages of a dump are read."""
 
     info: KeyInfo
-    sections: list[_Section]
+    sections: list[_ElementSequence]
 
     def elements(self, offset: int) -> Iterator[Any]:
         """Yield the key's elements, starting at `offset`."""
@@ -85,12 +85,12 @@ def page(
     parts: list[KeyPart] = []
     room_elements, room_bytes = limit, limits.DUMP_BYTES_MAX
     for position in positions(machine, cursor.position, end):
-        info = info_of(machine, position, now_ms)
+        info = key_info_at(machine, position, now_ms)
         if parts and (info.length if position.table != STRING else 1) > room_elements:
             return parts, Cursor(position)
-        copy = _copy(machine, position, info)
+        copy = _copy_key(machine, position, info)
         room_bytes -= len(info.key)
-        part, count, size = _part(copy, Cursor(position), room_elements, room_bytes)
+        part, count, size = _read_part(copy, Cursor(position), room_elements, room_bytes)
         if parts and (part.more or size > room_bytes or room_elements <= 0):
             return parts, Cursor(position)
         if part.more:
@@ -110,13 +110,13 @@ def _cached_copy(machine: Machine, cursor: Cursor, copies: Copies, now_ms: int |
         exists = next(positions(machine, position, None), None) == position
         if not exists or position.table == STRING or _version(machine, position) != version:
             raise KeyChanged
-        copy = _copy(machine, position, info_of(machine, position, now_ms))
+        copy = _copy_key(machine, position, key_info_at(machine, position, now_ms))
     copies[position, version] = copy
     return copy
 
 
 def _continue_large_key(copy: Copy, cursor: Cursor, limit: int) -> tuple[list[KeyPart], Cursor]:
-    part, count, _ = _part(copy, cursor, limit, limits.DUMP_BYTES_MAX)
+    part, count, _ = _read_part(copy, cursor, limit, limits.DUMP_BYTES_MAX)
     if not count:
         raise KeyChanged  # the cursor is beyond its end
     if part.more:
@@ -125,7 +125,7 @@ def _continue_large_key(copy: Copy, cursor: Cursor, limit: int) -> tuple[list[Ke
     return [part], Cursor(Position(name, table + 1))
 
 
-def _part(copy: Copy, cursor: Cursor, limit: int, room_bytes: int) -> tuple[KeyPart, int, int]:
+def _read_part(copy: Copy, cursor: Cursor, limit: int, room_bytes: int) -> tuple[KeyPart, int, int]:
     """Read the part of a key that starts at `cursor`. Returns (part, number of elements read, their bytes)."""
     elements: list[Any] = []
     count = size = 0
@@ -154,7 +154,7 @@ def _version(machine: Machine, position: Position) -> int:
 # Copies hold references only, and are made by loops in C: a million elements take milliseconds.
 
 
-def _copy(machine: Machine, position: Position, info: KeyInfo) -> Copy:
+def _copy_key(machine: Machine, position: Position, info: KeyInfo) -> Copy:
     if position.table == STRING:
         record = machine.get(position.name)
         assert record is not None
@@ -168,27 +168,27 @@ def _copy(machine: Machine, position: Position, info: KeyInfo) -> Copy:
     return Copy(info, _stream_sections(stream))
 
 
-def _section_of(elements: Sequence[Any]) -> _Section:
-    return _Section(len(elements), elements.__getitem__)
+def _section_of(elements: Sequence[Any]) -> _ElementSequence:
+    return _ElementSequence(len(elements), elements.__getitem__)
 
 
-def _collection_section(collection: Collection) -> _Section:
+def _collection_section(collection: Collection) -> _ElementSequence:
     if isinstance(collection, List):
         return _section_of(list(collection.elements))
     if isinstance(collection, SortedSet):
         order = list(collection.order)
-        return _Section(len(order), lambda index: order[index][::-1])
+        return _ElementSequence(len(order), lambda index: order[index][::-1])
     assert isinstance(collection, Hash)
     fields = list(collection.fields)
     if isinstance(collection, Set):
         return _section_of(fields)
     values = list(collection.fields.values())
-    return _Section(len(fields), lambda index: (fields[index], values[index]))
+    return _ElementSequence(len(fields), lambda index: (fields[index], values[index]))
 
 
-def _stream_sections(live: Stream) -> list[_Section]:
+def _stream_sections(live: Stream) -> list[_ElementSequence]:
     stream = live.without_groups()
-    sections = [_Section(len(stream), partial(_event, stream))]
+    sections = [_ElementSequence(len(stream), partial(_dump_event, stream))]
     if stream.last_id > stream.newest_id:
         sections.append(_section_of([StreamLastId(show_id(stream.last_id))]))
     for name in sorted(live.groups):
@@ -199,12 +199,12 @@ def _stream_sections(live: Stream) -> list[_Section]:
     return sections
 
 
-def _event(stream: Stream, index: int) -> StreamEvent:
+def _dump_event(stream: Stream, index: int) -> StreamEvent:
     event = stream.at(index)
     return StreamEvent(show_id(event.id), tuple(zip(event.fields[::2], event.fields[1::2], strict=True)))
 
 
-def _group_sections(stream: Stream, name: bytes, group: Group) -> list[_Section]:
+def _group_sections(stream: Stream, name: bytes, group: Group) -> list[_ElementSequence]:
     read = stream.count(FIRST_ID, group.last_id) if len(stream) and group.last_id < stream.last_id else UNKNOWN
     consumers, events = sorted(group.consumers), list(group.pending)
     deliveries = list(map(group.pending.__getitem__, events))
@@ -219,6 +219,6 @@ def _group_sections(stream: Stream, name: bytes, group: Group) -> list[_Section]
 
     return [
         _section_of([StreamGroup(name, show_id(group.last_id), read)]),
-        _Section(len(consumers), lambda index: StreamConsumer(name, consumers[index])),
-        _Section(len(events), pending),
+        _ElementSequence(len(consumers), lambda index: StreamConsumer(name, consumers[index])),
+        _ElementSequence(len(events), pending),
     ]

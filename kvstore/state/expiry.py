@@ -28,11 +28,11 @@ def expire_keys(contents: Contents, count_max: int, stamp: RawStamp) -> int:
 
 def evict(contents: Contents, stamp: RawStamp) -> None:
     """Evict keys from the Redis databases that exceed their size limits. One call evicts a limited number of keys."""
-    keys = chain.from_iterable(victims(contents, *bound) for bound in contents.database_bounds())
+    keys = chain.from_iterable(keys_to_evict(contents, *bound) for bound in contents.database_bounds())
     contents.deadlines.evicted_total += _delete(contents, list(islice(keys, _KEYS_EVICTED_AT_ONCE_MAX)), stamp)
 
 
-def victims(contents: Contents, database: int, bytes_max: int, evicts: bool) -> Iterator[ExpiringKey]:
+def keys_to_evict(contents: Contents, database: int, bytes_max: int, evicts: bool) -> Iterator[ExpiringKey]:
     """Yield the keys that a Redis database must evict to shrink below `bytes_max`, nearest deadline first."""
     excess = contents.database_bytes(database) - bytes_max
     for key in contents.deadlines.evictable(database) if evicts and excess >= 0 else ():

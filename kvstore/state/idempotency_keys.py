@@ -75,10 +75,12 @@ class IdempotencyKeys:
         """Add `by_ms` to all timestamps after log time has jumped by that much, so that every key keeps its age."""
         self._results = {key: (max(kept[0] + by_ms, 0), *kept[1:]) for key, kept in self._results.items()}
 
-    def answer(self, key: bytes, digest: int, settings: Mapping[str, int], *, bounded: bool = True) -> OpResult | None:
+    def look_up_result(
+        self, key: bytes, digest: int, settings: Mapping[str, int], *, bounded: bool = True
+    ) -> OpResult | None:
         """Look up a write's idempotency key, and return its stored result or a rejection.
 
-        None means that the write is new: the caller must execute it and then call `keep`.
+        None means that the write is new: the caller must execute it and then call `store_result`.
         """
         kept = self._find(key)
         if kept is not None:
@@ -104,7 +106,7 @@ class IdempotencyKeys:
         if key[:1] == b"\0":
             self._scoped_keys[unscoped_key(key)] = key
 
-    def keep(self, key: bytes, digest: int, result: OpResult, now_ms: int, *, hint: bool = False) -> None:
+    def store_result(self, key: bytes, digest: int, result: OpResult, now_ms: int, *, hint: bool = False) -> None:
         """Store the result of an executed write under `key`. `hint` marks a write at level ONE."""
         self._add(key, (now_ms, digest, *result, int(hint)))
 

@@ -18,7 +18,7 @@ STREAM: Final = 0
 STRING: Final = 1
 COLLECTION: Final = 2
 
-_TYPES: Final[dict[int, KeyType]] = {
+_COLLECTION_TYPE_NAMES: Final[dict[int, KeyType]] = {
     steps.LIST: "list",
     steps.HASH: "hash",
     steps.SET: "set",
@@ -54,7 +54,7 @@ def positions(machine: Machine, first: Position, end: bytes | None) -> Iterator[
             yield Position._make(pair)
 
 
-def info_of(machine: Machine, position: Position, now_ms: int | None) -> KeyInfo:
+def key_info_at(machine: Machine, position: Position, now_ms: int | None) -> KeyInfo:
     """The metadata of the key at `position`, which must exist. `now_ms` is a reading of the expiry clock.
 
     If the key has a lease, `ttl_ms` is an upper bound, because only the leader knows when the lease was renewed.
@@ -69,14 +69,19 @@ def info_of(machine: Machine, position: Position, now_ms: int | None) -> KeyInfo
     elif table == COLLECTION:
         collection = machine.collections.get(name)
         assert collection is not None
-        kind, length, size, lease = _TYPES[collection.kind], len(collection), collection.counted_size, collection.lease
+        kind, length, size, lease = (
+            _COLLECTION_TYPE_NAMES[collection.kind],
+            len(collection),
+            collection.counted_size,
+            collection.lease,
+        )
     else:
         stream = machine.streams.get(name)
         assert stream is not None
         kind, length, size, lease = "stream", len(stream), stream.bytes, machine.collections.lease_of(name)
     if lease:
         ttl_ms = machine.lease_remaining_ms(lease, now_ms)
-        size += machine.leases.bytes_of(lease) // max(machine.leases.count(lease), 1)
+        size += machine.leases.memory_bytes_of(lease) // max(machine.leases.count(lease), 1)
     elif (ttl_ms := machine.remaining_ms(name, now_ms, stream=table == STREAM)) is not None:
         size += DEADLINE_BYTES
     return KeyInfo(name, kind, length, size, None if ttl_ms is None else max(ttl_ms, 1), lease)
@@ -87,7 +92,7 @@ def page(
 ) -> tuple[list[KeyInfo], Position | None]:
     """List at most `limit` keys, starting at `first`. Returns their metadata and the next position, None at the end."""
     found = list(islice(positions(machine, first, end), limit + 1))
-    return [info_of(machine, each, now_ms) for each in found[:limit]], found[limit] if len(found) > limit else None
+    return [key_info_at(machine, each, now_ms) for each in found[:limit]], found[limit] if len(found) > limit else None
 
 
 def counts(machine: Machine, start: bytes, end: bytes | None) -> Counts:
@@ -96,7 +101,7 @@ def counts(machine: Machine, start: bytes, end: bytes | None) -> Counts:
     return Counts(strings, machine.collections.count(start, end), machine.streams.count(start, end))
 
 
-def by_prefix(keys: list[KeyInfo], prefix: bytes, depth: int) -> dict[bytes, list[int]]:
+def usage_by_prefix(keys: list[KeyInfo], prefix: bytes, depth: int) -> dict[bytes, list[int]]:
     """Group `keys` by prefix, and return {prefix: [number of keys, memory in bytes]}.
 
     All `keys` start with `prefix`. Each group's prefix is longer by up to `depth` segments, which end with `/` or `:`.
@@ -104,13 +109,13 @@ def by_prefix(keys: list[KeyInfo], prefix: bytes, depth: int) -> dict[bytes, lis
     start = max(prefix.rfind(b"/"), prefix.rfind(b":")) + 1
     prefixes: dict[bytes, list[int]] = {}
     for info in keys:
-        totals = prefixes.setdefault(max(prefix, _group_of(info.key, start, depth)), [0, 0])
+        totals = prefixes.setdefault(max(prefix, _grouping_prefix(info.key, start, depth)), [0, 0])
         totals[0] += 1
         totals[1] += info.memory_bytes
     return prefixes
 
 
-def _group_of(key: bytes, start: int, depth: int) -> bytes:
+def _grouping_prefix(key: bytes, start: int, depth: int) -> bytes:
     """The prefix of `key` that ends `depth` segments after the offset `start`.
 
     The prefix that selects a Redis database does not count as a segment.

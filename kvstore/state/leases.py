@@ -74,7 +74,7 @@ class Leases:
         """Create a lease and return its id. With `own`, it ends when its last key is detached."""
         lease = self.next_id
         self.next_id += 1
-        self.size_bytes += self.bytes_of(lease)
+        self.size_bytes += self.memory_bytes_of(lease)
         self._ttls[lease] = ttl_ms
         if own:
             self._own.add(lease)
@@ -86,7 +86,7 @@ class Leases:
         """Remove a lease that has no keys left. Does nothing if it has already ended with its last key."""
         assert lease not in self._keys
         if self._ttls.pop(lease, None) is not None:
-            self.size_bytes -= self.bytes_of(lease)
+            self.size_bytes -= self.memory_bytes_of(lease)
         self._own.discard(lease)
         self._deadlines.leases.pop(lease)
 
@@ -103,7 +103,7 @@ class Leases:
             if lease in self._own:
                 self.end(lease)
 
-    def bytes_of(self, lease: int) -> int:
+    def memory_bytes_of(self, lease: int) -> int:
         """The bytes that an existing lease contributes to `size_bytes`."""
         return LEASE_BYTES if self._deadlines.running and lease >= self._deadlines.first_lease else 0
 
@@ -125,7 +125,7 @@ class Leases:
             raise ValueError("a lease is malformed")
         if not next(reversed(self._ttls), 0) < lease < self.next_id:
             raise ValueError("a lease is out of order, or its id was never issued")
-        self.size_bytes += self.bytes_of(lease)
+        self.size_bytes += self.memory_bytes_of(lease)
         self._ttls[lease] = ttl_ms
         if own:
             self._own.add(lease)

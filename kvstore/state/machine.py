@@ -112,7 +112,7 @@ class Machine:
         return Stamp._make(self._contents.last_stamp)
 
     @property
-    def last_time(self) -> tuple[int, int]:
+    def last_stamp_time(self) -> tuple[int, int]:
         """The milliseconds and the counter of `last_stamp`."""
         return self._contents.last_stamp[:2]
 
@@ -179,20 +179,20 @@ class Machine:
         """The sequence number of the last level ONE write of `node` applied in `epoch`; None if that epoch is not
         stored.
         """
-        return self._contents.origins.last(node, epoch)
+        return self._contents.origins.last_sequence(node, epoch)
 
     def oldest_epoch(self, node: str) -> int:
         """The oldest epoch (process run) of `node` for which results of level ONE writes are stored; 0 if there is
         none.
         """
-        return self._contents.origins.oldest(node)
+        return self._contents.origins.oldest_epoch(node)
 
-    def mark(self, node: str) -> tuple[int, int]:
+    def hint_progress(self, node: str) -> tuple[int, int]:
         """How far the level ONE writes of `node` have been applied; (0, 0) if it never had any.
 
         Returns the node's current epoch (process run) and the sequence number of its last applied write.
         """
-        return self._contents.origins.mark(node)
+        return self._contents.origins.hint_progress(node)
 
     def hint_result(self, node: str, epoch: int, sequence: int) -> OpResult | None:
         """The result of a level ONE write of `node`; None if the write was not applied, or its result has expired."""
@@ -313,7 +313,7 @@ class Machine:
         if count is None:
             count = records.count(start, end)
             if isinstance(overrides, PastOverrides):
-                count += overrides.count_difference(start, end)
+                count += overrides.key_count_difference(start, end)
             elif overrides:
                 changed = list(overrides.irange(start, end, inclusive=(True, False)))
                 count += countOf(map(records.get, changed), None) - countOf(map(overrides.get, changed), None)
@@ -323,7 +323,7 @@ class Machine:
         first, last = span(start, end, after=after, reverse=reverse)
         keys = records.keys(first, last, reverse=reverse)
         if isinstance(overrides, PastOverrides):
-            keys = overrides.keys_of(records, first, last, reverse=reverse)
+            keys = overrides.past_keys(records, first, last, reverse=reverse)
         elif overrides:
             others = filterfalse(overrides.__contains__, keys)
             added = filter(overrides.get, overrides.irange(first, last, inclusive=(True, False), reverse=reverse))
@@ -398,7 +398,7 @@ class Machine:
             raise Compacted(self._contents.history.compacted)
         return overrides
 
-    def prepare_past(self, revision: int, limit: int) -> bool:
+    def prepare_past_read(self, revision: int, limit: int) -> bool:
         """Process about `limit` changes in preparation for `overrides_at(revision)`.
 
         Repeated calls spread the cost of reading an old revision. Returns True once little work is left.
@@ -458,7 +458,7 @@ class Machine:
     @property
     def eviction_pending(self) -> bool:
         """Whether the next entry will evict keys."""
-        return any(any(expiry.victims(self._contents, *bound)) for bound in self._contents.database_bounds())
+        return any(any(expiry.keys_to_evict(self._contents, *bound)) for bound in self._contents.database_bounds())
 
     def remaining_ms(self, name: bytes, now_ms: int | None = None, *, stream: bool = False) -> int | None:
         """The milliseconds until the deadline of the key `name`; None if it has no deadline. Leases are not considered.

@@ -79,7 +79,7 @@ _WRONG_TYPE: Final = OpResult(WRONG_TYPE, 0, 0)
 # The operations of clients, applied to the contents in the order of their entry (SM3 to SM7 and SM9 of `machine`).
 
 
-class Entry(NamedTuple):
+class EntryContext(NamedTuple):
     """The values that all operations of one log entry share."""
 
     stamp: RawStamp
@@ -88,7 +88,7 @@ class Entry(NamedTuple):
 
 def apply_operations(contents: Contents, ops: Any, stamp: RawStamp, term: int) -> list[OpResult]:
     """Apply the operations of a log entry, and return one result for each."""
-    entry = Entry(stamp, term)
+    entry = EntryContext(stamp, term)
     auth = contents.auth
     results, pack = [], None
     for op in ops:
@@ -116,7 +116,7 @@ def apply_operations(contents: Contents, ops: Any, stamp: RawStamp, term: int) -
 
 def _put_unconditional(
     contents: Contents,
-    entry: Entry,
+    entry: EntryContext,
     pack: RecordPacker,
     key: bytes,
     value: bytes,
@@ -127,7 +127,7 @@ def _put_unconditional(
     if idempotency_token is not None:
         session, sequence, floor = idempotency_token
         digest = request_digest(OP_PUT, key, value, None)
-        stored = contents.sessions.answer(session, sequence, floor, digest, entry.stamp[0], contents.settings)
+        stored = contents.sessions.look_up_result(session, sequence, floor, digest, entry.stamp[0], contents.settings)
         if stored is not None:
             return stored
     old = contents.records.get(key)
@@ -138,11 +138,11 @@ def _put_unconditional(
         version = changes.write(contents, revision, key, value, old, pack)
         result = _new_tuple(OpResult, (APPLIED, revision, version, b""))
     if idempotency_token is not None:
-        contents.sessions.keep(session, sequence, digest, result)
+        contents.sessions.store_result(session, sequence, digest, result)
     return result
 
 
-def _check_auth_revision(contents: Contents, entry: Entry, op: Op) -> tuple[Op, OpResult | None]:
+def _check_auth_revision(contents: Contents, entry: EntryContext, op: Op) -> tuple[Op, OpResult | None]:
     """Unwrap `op`, and check that it was authorized at the current auth revision (AU2 to AU4).
 
     Returns the unwrapped operation and a result. The result is None if the operation must be applied. Otherwise it is
@@ -157,14 +157,16 @@ def _check_auth_revision(contents: Contents, entry: Entry, op: Op) -> tuple[Op, 
 
 
 def _stored_result(
-    contents: Contents, entry: Entry, digest: int, idempotency_token: IdempotencyToken
+    contents: Contents, entry: EntryContext, digest: int, idempotency_token: IdempotencyToken
 ) -> OpResult | None:
     if isinstance(idempotency_token, bytes):
-        return contents.idempotency_keys.answer(idempotency_token, digest, contents.settings)
-    return contents.sessions.answer(*idempotency_token, digest, entry.stamp[0], contents.settings)
+        return contents.idempotency_keys.look_up_result(idempotency_token, digest, contents.settings)
+    return contents.sessions.look_up_result(*idempotency_token, digest, entry.stamp[0], contents.settings)
 
 
-def _apply_exactly_once(contents: Contents, entry: Entry, op: Op, idempotency_token: IdempotencyToken) -> OpResult:
+def _apply_exactly_once(
+    contents: Contents, entry: EntryContext, op: Op, idempotency_token: IdempotencyToken
+) -> OpResult:
     """Apply `op` and store its result, or return the stored result if it is a retry."""
     digest = op_digest(op)
     now_ms = entry.stamp[0]
@@ -178,21 +180,23 @@ def _apply_exactly_once(contents: Contents, entry: Entry, op: Op, idempotency_to
     too_large = op[0] == OP_ATOMIC_BATCH and len(result.detail) > contents.settings[KEPT_ANSWER_BYTES_MAX]
     stored = OpResult(EXPIRED, 0, 0) if too_large else result
     if isinstance(idempotency_token, bytes):
-        contents.idempotency_keys.keep(idempotency_token, digest, stored, now_ms)
+        contents.idempotency_keys.store_result(idempotency_token, digest, stored, now_ms)
     else:
-        contents.sessions.keep(idempotency_token[0], idempotency_token[1], digest, stored)
+        contents.sessions.store_result(idempotency_token[0], idempotency_token[1], digest, stored)
     return result
 
 
 # -- one function for each kind: (contents, entry, name of the bound on its answer, fields)
 
 
-def _put(contents: Contents, entry: Entry, bound: str, key: bytes, value: bytes, condition: int | None) -> OpResult:
+def _put(
+    contents: Contents, entry: EntryContext, bound: str, key: bytes, value: bytes, condition: int | None
+) -> OpResult:
     return _put_leased(contents, entry, bound, key, value, condition, NO_LEASE)
 
 
 def _put_leased(
-    contents: Contents, entry: Entry, _: str, key: bytes, value: bytes, condition: int | None, lease: int
+    contents: Contents, entry: EntryContext, _: str, key: bytes, value: bytes, condition: int | None, lease: int
 ) -> OpResult:
     old = contents.records.get(key)
     if condition is not None and not _condition_holds(condition, old):
@@ -211,7 +215,7 @@ def _put_leased(
 
 
 def _put_ttl(
-    contents: Contents, entry: Entry, _: str, key: bytes, value: bytes, condition: int | None, ttl_ms: int
+    contents: Contents, entry: EntryContext, _: str, key: bytes, value: bytes, condition: int | None, ttl_ms: int
 ) -> OpResult:
     old = contents.records.get(key)
     if condition is not None and not _condition_holds(condition, old):
@@ -226,7 +230,7 @@ def _put_ttl(
     return OpResult(APPLIED, revision, version)
 
 
-def _delete(contents: Contents, entry: Entry, _: str, key: bytes, condition: int | None) -> OpResult:
+def _delete(contents: Contents, entry: EntryContext, _: str, key: bytes, condition: int | None) -> OpResult:
     old = contents.records.get(key)
     if condition is not None and not _condition_holds(condition, old):
         return _precondition_failed(old)
@@ -236,7 +240,7 @@ def _delete(contents: Contents, entry: Entry, _: str, key: bytes, condition: int
     return OpResult(APPLIED, contents.revision, 0)
 
 
-def _delete_range(contents: Contents, entry: Entry, _: str, start: bytes, end: bytes | None) -> OpResult:
+def _delete_range(contents: Contents, entry: EntryContext, _: str, start: bytes, end: bytes | None) -> OpResult:
     count = contents.records.count(start, end)
     if count > contents.settings[CHANGES_MAX]:
         return OpResult(TOO_LARGE, 0, count)
@@ -246,50 +250,52 @@ def _delete_range(contents: Contents, entry: Entry, _: str, start: bytes, end: b
     return OpResult(APPLIED, contents.revision, count)
 
 
-def _transact(contents: Contents, entry: Entry, answer_bytes: str, *lists: Any) -> OpResult:
+def _transact(contents: Contents, entry: EntryContext, answer_bytes: str, *lists: Any) -> OpResult:
     return transact(contents, lists, entry.stamp, record_packer(entry.stamp), contents.settings[answer_bytes])
 
 
-def _transact_large(contents: Contents, entry: Entry, _: str, *lists: Any) -> OpResult:
+def _transact_large(contents: Contents, entry: EntryContext, _: str, *lists: Any) -> OpResult:
     return transact(contents, lists, entry.stamp, record_packer(entry.stamp), LARGE_ANSWER_BYTES_MAX)
 
 
-def _stream(contents: Contents, entry: Entry, _: str, action: int, name: bytes, arguments: tuple[Any, ...]) -> OpResult:
+def _change_stream(
+    contents: Contents, entry: EntryContext, _: str, action: int, name: bytes, arguments: tuple[Any, ...]
+) -> OpResult:
     return steps.change_stream(contents, entry.stamp[0], action, name, arguments)
 
 
-def _atomic_batch(contents: Contents, entry: Entry, _: str, *guards_and_steps: Any) -> OpResult:
+def _atomic_batch(contents: Contents, entry: EntryContext, _: str, *guards_and_steps: Any) -> OpResult:
     return steps.apply_batch(contents, entry.stamp, *guards_and_steps)
 
 
-def _consume(
-    contents: Contents, entry: Entry, _: str, action: int, name: bytes, arguments: tuple[Any, ...]
+def _consume_events(
+    contents: Contents, entry: EntryContext, _: str, action: int, name: bytes, arguments: tuple[Any, ...]
 ) -> OpResult:
-    return contents.streams.consume(contents.moment(entry.stamp[0]), action, name, arguments)
+    return contents.streams.consume(contents.stream_context(entry.stamp[0]), action, name, arguments)
 
 
-def _grant(contents: Contents, _entry: Entry, _: str, ttl_ms: int) -> OpResult:
+def _grant_lease(contents: Contents, _entry: EntryContext, _: str, ttl_ms: int) -> OpResult:
     if len(contents.leases) >= contents.settings[LEASES_MAX]:
         return bound_reached(LEASES_MAX)
     return OpResult(APPLIED, contents.leases.grant(ttl_ms), 0)
 
 
-def _revoke(contents: Contents, entry: Entry, _: str, lease: int) -> OpResult:
+def _revoke_lease(contents: Contents, entry: EntryContext, _: str, lease: int) -> OpResult:
     if lease not in contents.leases:
         return OpResult(LEASE_NOT_FOUND, 0, 0)
     ended = steps.end_lease(contents, lease, entry.stamp)
     return OpResult(APPLIED, contents.revision, ended)
 
 
-def _expire(contents: Contents, entry: Entry, _: str, term: int, leases: tuple[int, ...]) -> OpResult:
+def _expire_leases(contents: Contents, entry: EntryContext, _: str, term: int, leases: tuple[int, ...]) -> OpResult:
     if term != entry.term:
         return OpResult(STALE_TERM, 0, 0)
     ended = [steps.end_lease(contents, lease, entry.stamp) for lease in leases if lease in contents.leases]
     return OpResult(APPLIED, contents.revision, len(ended))
 
 
-def _checkpoint(
-    contents: Contents, entry: Entry, _: str, term: int, leases: tuple[tuple[int, int], ...], convert: int
+def _checkpoint_leases(
+    contents: Contents, entry: EntryContext, _: str, term: int, leases: tuple[tuple[int, int], ...], convert: int
 ) -> OpResult:
     if term != entry.term:
         return OpResult(STALE_TERM, 0, 0)
@@ -297,12 +303,12 @@ def _checkpoint(
     return OpResult(APPLIED, contents.revision, 0)
 
 
-def _expire_keys(contents: Contents, entry: Entry, _: str, count: int) -> OpResult:
+def _expire_keys(contents: Contents, entry: EntryContext, _: str, count: int) -> OpResult:
     expired = expiry.expire_keys(contents, count, entry.stamp)
     return OpResult(APPLIED, contents.revision, expired)
 
 
-def _compact(contents: Contents, _entry: Entry, _: str, revision: int) -> OpResult:
+def _compact(contents: Contents, _entry: EntryContext, _: str, revision: int) -> OpResult:
     compacted = contents.history.compacted
     if not compacted < revision <= contents.revision:
         return OpResult(COMPACTED, compacted, 0)
@@ -310,7 +316,7 @@ def _compact(contents: Contents, _entry: Entry, _: str, revision: int) -> OpResu
     return OpResult(APPLIED, revision, 0)
 
 
-def _set(contents: Contents, _entry: Entry, _: str, name: str, value: int) -> OpResult:
+def _change_setting(contents: Contents, _entry: EntryContext, _: str, name: str, value: int) -> OpResult:
     if name == FEATURE_LEVEL:
         raise_feature_level(contents.settings, value)
     else:
@@ -319,19 +325,19 @@ def _set(contents: Contents, _entry: Entry, _: str, name: str, value: int) -> Op
     return OpResult(APPLIED, contents.revision, 0)
 
 
-def _auth(contents: Contents, _entry: Entry, _: str, action: int, arguments: tuple[Any, ...]) -> OpResult:
+def _change_auth(contents: Contents, _entry: EntryContext, _: str, action: int, arguments: tuple[Any, ...]) -> OpResult:
     before = contents.auth.digest
     result = contents.auth.apply(action, arguments, contents.settings)
     contents.digest = (contents.digest - before + contents.auth.digest) & DIGEST_MASK
     return result
 
 
-def _open_session(contents: Contents, entry: Entry, _: str, user: str = "") -> OpResult:
+def _open_session(contents: Contents, entry: EntryContext, _: str, user: str = "") -> OpResult:
     number = contents.sessions.open(entry.stamp[0], contents.settings, user)
     return bound_reached(SESSIONS_MAX) if number is None else OpResult(APPLIED, number, 0)
 
 
-def _close_session(contents: Contents, _entry: Entry, _: str, session: int) -> OpResult:
+def _close_session(contents: Contents, _entry: EntryContext, _: str, session: int) -> OpResult:
     closed = contents.sessions.close(session)
     return OpResult(APPLIED if closed else NOT_FOUND, contents.revision, 0)
 
@@ -345,18 +351,18 @@ _EFFECTS: Final[dict[int, Callable[..., OpResult]]] = {
     OP_TXN: _transact,
     OP_LARGE_TXN: _transact_large,
     OP_DELETE_RANGE: _delete_range,
-    OP_GRANT: _grant,
-    OP_REVOKE: _revoke,
-    OP_EXPIRE: _expire,
-    OP_CHECKPOINT: _checkpoint,
+    OP_GRANT: _grant_lease,
+    OP_REVOKE: _revoke_lease,
+    OP_EXPIRE: _expire_leases,
+    OP_CHECKPOINT: _checkpoint_leases,
     OP_EXPIRE_KEYS: _expire_keys,
     OP_COMPACT: _compact,
-    OP_SET: _set,
-    OP_AUTH: _auth,
+    OP_SET: _change_setting,
+    OP_AUTH: _change_auth,
     OP_PUT_TTL: _put_ttl,
     OP_OPEN_SESSION_OF: _open_session,
-    OP_STREAM: _stream,
-    OP_CONSUME: _consume,
+    OP_STREAM: _change_stream,
+    OP_CONSUME: _consume_events,
     OP_ATOMIC_BATCH: _atomic_batch,
 }
 
@@ -405,7 +411,7 @@ def _apply_hint(contents: Contents, op: Op, stamp: RawStamp, now_ms: int) -> OpR
     digest = 0
     if idempotency_token is not None:
         digest = request_digest(kind, key, value, None)
-        stored = contents.idempotency_keys.answer(idempotency_token, digest, contents.settings, bounded=False)
+        stored = contents.idempotency_keys.look_up_result(idempotency_token, digest, contents.settings, bounded=False)
         if stored is not None:
             return stored
     old = contents.records.get(key)
@@ -420,5 +426,5 @@ def _apply_hint(contents: Contents, op: Op, stamp: RawStamp, now_ms: int) -> OpR
         result = OpResult(APPLIED, revision, 0)
     contents.last_stamp = max(contents.last_stamp, stamp)
     if idempotency_token is not None:
-        contents.idempotency_keys.keep(idempotency_token, digest, result, now_ms, hint=True)
+        contents.idempotency_keys.store_result(idempotency_token, digest, result, now_ms, hint=True)
     return result

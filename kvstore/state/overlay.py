@@ -18,7 +18,7 @@ from sortedcontainers import SortedList
 from kvstore.state.collection import Collection, Hash, List, Scannable, SortedSet
 
 V = TypeVar("V")
-Entry = tuple[float, bytes]
+ScoredMember = tuple[float, bytes]
 
 _READ_AHEAD: Final = 64
 
@@ -30,17 +30,17 @@ def overlay(base: Collection) -> Collection:
         setattr(made, name, getattr(base, name))
     containers = cast(Any, made)
     if isinstance(base, List):
-        containers.elements = _Deque(base.elements)
+        containers.elements = _DequeOverlay(base.elements)
     elif isinstance(base, Hash):
-        containers.fields = _Mapping(base.fields)
-        containers._index = _Index(base, containers.fields)
+        containers.fields = _DictOverlay(base.fields)
+        containers._index = _ScanIndexOverlay(base, containers.fields)
     elif isinstance(base, SortedSet):
-        containers.scores, containers.order = _Mapping(base.scores), _Order(base.order)
-        containers._index = _Index(base, containers.scores)
+        containers.scores, containers.order = _DictOverlay(base.scores), _SortedListOverlay(base.order)
+        containers._index = _ScanIndexOverlay(base, containers.scores)
     return made
 
 
-class _Mapping(MutableMapping[bytes, V], Generic[V]):
+class _DictOverlay(MutableMapping[bytes, V], Generic[V]):
     """A dict that records its changes on top of a base dict.
 
     A key that is removed and set again is in both `removed` and `added`, so it comes last in iteration order.
@@ -74,10 +74,10 @@ class _Mapping(MutableMapping[bytes, V], Generic[V]):
             del self.added[key]
 
 
-class _Index:
+class _ScanIndexOverlay:
     """A `ScanIndex` for an overlay: it returns the pages of `base`, adjusted for the changes in `members`."""
 
-    def __init__(self, base: Scannable, members: _Mapping[Any]) -> None:
+    def __init__(self, base: Scannable, members: _DictOverlay[Any]) -> None:
         self._base = base
         self._members = members
 
@@ -93,7 +93,7 @@ class _Index:
         return end, [*filterfalse(self._members.removed.__contains__, page), *added]
 
 
-class _Deque:
+class _DequeOverlay:
     """A deque that records its changes on top of a read-only base deque.
 
     Its elements are those of `_left`, then the base's elements at the positions `_window`, then those of `_right`. To
@@ -173,36 +173,36 @@ class _Deque:
         self._left, self._window, self._right = deque(), range(0), deque()
 
 
-class _Order:
+class _SortedListOverlay:
     """A SortedList that records its changes on top of a base list.
 
     Its entries are the base without `_removed`, merged with `_added`.
     """
 
-    def __init__(self, base: "SortedList[Entry]") -> None:
+    def __init__(self, base: "SortedList[ScoredMember]") -> None:
         self._base = base
-        self._removed: SortedList[Entry] = SortedList()
-        self._added: SortedList[Entry] = SortedList()
+        self._removed: SortedList[ScoredMember] = SortedList()
+        self._added: SortedList[ScoredMember] = SortedList()
 
     def __len__(self) -> int:
         return len(self._base) - len(self._removed) + len(self._added)
 
-    def add(self, entry: Entry) -> None:
+    def add(self, entry: ScoredMember) -> None:
         self._added.add(entry)
 
-    def remove(self, entry: Entry) -> None:
+    def remove(self, entry: ScoredMember) -> None:
         if entry in self._added:
             self._added.remove(entry)
         else:
             self._removed.add(entry)
 
-    def bisect_left(self, entry: Entry) -> int:
+    def bisect_left(self, entry: ScoredMember) -> int:
         return self._base.bisect_left(entry) - self._removed.bisect_left(entry) + self._added.bisect_left(entry)
 
-    def bisect_right(self, entry: Entry) -> int:
+    def bisect_right(self, entry: ScoredMember) -> int:
         return self._base.bisect_right(entry) - self._removed.bisect_right(entry) + self._added.bisect_right(entry)
 
-    def _from(self, rank: int) -> Iterator[Entry]:
+    def _iterate_from(self, rank: int) -> Iterator[ScoredMember]:
         """Iterate over the entries from `rank` on.
 
         The merge starts at the last base entry whose rank is at most `rank`.
@@ -214,14 +214,14 @@ class _Order:
         entries = merge(filterfalse(self._removed.__contains__, base.irange(first)), self._added.irange(first))
         return islice(entries, rank if first is None else rank - self.bisect_left(first), None)
 
-    def __iter__(self) -> Iterator[Entry]:
-        return self._from(0)
+    def __iter__(self) -> Iterator[ScoredMember]:
+        return self._iterate_from(0)
 
     def __getitem__(self, ranks: int | slice) -> Any:
         chosen = range(len(self))[ranks]
         if isinstance(chosen, int):
-            return next(self._from(chosen))
-        return list(islice(self._from(chosen.start), len(chosen))) if chosen else []
+            return next(self._iterate_from(chosen))
+        return list(islice(self._iterate_from(chosen.start), len(chosen))) if chosen else []
 
     def __delitem__(self, ranks: slice) -> None:
         chosen = range(len(self))[ranks]

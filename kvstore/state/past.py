@@ -20,8 +20,8 @@ from kvstore.state.contents import Contents
 from kvstore.state.keyspace import Keyspace, count_between
 from kvstore.state.records import PackedRecord, record_of
 
-_CACHED_MAX: Final = 8
-_TOO_LARGE: Final = -1  # as `upto`: below every compacted revision
+_CACHED_OVERLAYS_MAX: Final = 8
+_OVERLAY_TOO_LARGE: Final = -1  # as `upto`: below every compacted revision
 
 Overrides = SortedDict[bytes, Record | None]
 """Records that override the current ones in a read; None hides a key."""
@@ -51,11 +51,11 @@ class PastOverrides(dict[bytes, Record | None]):
             differing = self.removed if existed else self.created
             (differing.remove if existed == (after is not None) else differing.add)(key)
 
-    def count_difference(self, start: bytes, end: bytes | None) -> int:
+    def key_count_difference(self, start: bytes, end: bytes | None) -> int:
         """The number of keys in the range at the past revision, minus the number now."""
         return count_between(self.removed, start, end) - count_between(self.created, start, end)
 
-    def keys_of(
+    def past_keys(
         self, records: Keyspace[PackedRecord], start: bytes, end: bytes | None, *, reverse: bool
     ) -> Iterator[bytes]:
         """The keys that were in the range at the past revision, given the current `records`."""
@@ -96,7 +96,7 @@ class PastRevisions:
 
     def _cache(self, revision: int, overlay: "_Overlay") -> None:
         self._overlays.pop(revision, None)
-        if len(self._overlays) >= _CACHED_MAX:
+        if len(self._overlays) >= _CACHED_OVERLAYS_MAX:
             self._overlays.popitem(last=False)
         self._overlays[revision] = overlay
 
@@ -106,7 +106,7 @@ class PastRevisions:
         if overlay.upto < contents.history.compacted:
             return None
         overlay.extend(contents, len(contents.history))
-        if overlay.upto == _TOO_LARGE:
+        if overlay.upto == _OVERLAY_TOO_LARGE:
             return None
         self._cache(revision, overlay)
         return overlay.overrides
@@ -133,4 +133,4 @@ class _Overlay:
             self.overrides.note(key, before, after)
         self.upto = changes[-1][0] if changes else max(self.upto, contents.revision)
         if len(self.overrides) > PAST_KEYS_MAX:
-            self.upto, self.overrides = _TOO_LARGE, PastOverrides()
+            self.upto, self.overrides = _OVERLAY_TOO_LARGE, PastOverrides()

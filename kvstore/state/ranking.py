@@ -5,12 +5,12 @@ from typing import TYPE_CHECKING, Any, Self
 from sortedcontainers import SortedList
 
 if TYPE_CHECKING:
-    _Entries = SortedList[tuple[float, bytes]]
+    _ScoredMembers = SortedList[tuple[float, bytes]]
 else:
-    _Entries = SortedList
+    _ScoredMembers = SortedList
 
 
-class Ranking(_Entries):
+class Ranking(_ScoredMembers):
     """The (score, member) pairs of a sorted set, in ascending order."""
 
     def copy(self) -> Self:

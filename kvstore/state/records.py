@@ -37,8 +37,8 @@ PACKED_VALUE_BYTES_MAX: Final = 4_096
 
 # Both layouts begin with layout, node and clock. A record that was put once continues with hash, mod_revision, value;
 # any other with sequence, hash, create_revision, mod_revision, version, lease, value.
-_COMPACT: Final = 0
-_FULL: Final = 1
+_COMPACT_LAYOUT: Final = 0
+_FULL_LAYOUT: Final = 1
 _pack_compact = Struct("<BHQ").pack
 _pack_full = Struct("<BHQQ").pack
 _unpack_compact = Struct("<BHQQQ").unpack_from
@@ -50,8 +50,8 @@ _COMPACT_HEAD_BYTES: Final = 27
 _FULL_HEAD_BYTES: Final = 59
 
 # The positions of these numbers in the hashed bytes.
-_MOD_REVISION: Final = slice(13, 21)
-_REVISIONS: Final = slice(5, None)
+_MOD_REVISION_SLICE: Final = slice(13, 21)
+_METADATA_SLICE: Final = slice(5, None)
 
 # The clock of a stamp: its milliseconds above its counter.
 _MS_MAX: Final = (1 << 44) - 1
@@ -65,7 +65,7 @@ _NODE_NUMBERS: Final[dict[str, int]] = {}
 _next_number = count().__next__
 
 
-def _node_number(node: str) -> int | None:
+def _assign_node_number(node: str) -> int | None:
     """Assign the number that stands for the node name `node` in packed records; None if all numbers are in use."""
     number = _next_number()
     if number >= _NODES_MAX:
@@ -86,12 +86,12 @@ def record_packer(stamp: RawStamp) -> RecordPacker:
     value_bytes_max, compact, full = -1, b"", b""
     number = _NODE_NUMBERS.get(node)
     if number is None:
-        number = _node_number(node)
+        number = _assign_node_number(node)
     if number is not None and ms <= _MS_MAX and counter <= _COUNTER_MAX:
         value_bytes_max = PACKED_VALUE_BYTES_MAX
         clock = ms << _COUNTER_BITS | counter
-        full = _pack_full(_FULL, number, clock, sequence)
-        compact = b"" if sequence else _pack_compact(_COMPACT, number, clock)
+        full = _pack_full(_FULL_LAYOUT, number, clock, sequence)
+        compact = b"" if sequence else _pack_compact(_COMPACT_LAYOUT, number, clock)
 
     def pack(
         key: bytes, value: bytes, create_revision: int, mod_revision: int, version: int, lease: int
@@ -105,8 +105,8 @@ def record_packer(stamp: RawStamp) -> RecordPacker:
         if len(value) > value_bytes_max:
             return (value, create_revision, mod_revision, version, lease, stamp, summand), summand
         if version == 1 and compact and not lease and create_revision == mod_revision:
-            return compact + digest + numbers[_MOD_REVISION] + value, summand
-        return full + digest + numbers[_REVISIONS] + value, summand
+            return compact + digest + numbers[_MOD_REVISION_SLICE] + value, summand
+        return full + digest + numbers[_METADATA_SLICE] + value, summand
 
     return pack
 
@@ -114,7 +114,7 @@ def record_packer(stamp: RawStamp) -> RecordPacker:
 def metadata(record: PackedRecord) -> tuple[int, int, int, int, int]:
     """(create_revision, mod_revision, version, lease, hash) of a record."""
     if isinstance(record, bytes):
-        if record[0] == _COMPACT:
+        if record[0] == _COMPACT_LAYOUT:
             digest, mod_revision = _unpack_compact_metadata(record)
             return mod_revision, mod_revision, 1, 0, digest
         digest, create_revision, mod_revision, version, lease = _unpack_full_metadata(record)
@@ -134,7 +134,7 @@ def record_stamp(record: PackedRecord) -> RawStamp:
 def value_bytes(record: PackedRecord) -> int:
     """The length of a record's value."""
     if isinstance(record, bytes):
-        return len(record) - (_COMPACT_HEAD_BYTES if record[0] == _COMPACT else _FULL_HEAD_BYTES)
+        return len(record) - (_COMPACT_HEAD_BYTES if record[0] == _COMPACT_LAYOUT else _FULL_HEAD_BYTES)
     return len(cast(RawRecord, record)[0])
 
 
@@ -150,7 +150,7 @@ def record_of(record: PackedRecord) -> Record:
     """Unpack a stored record into a public `Record`."""
     # tuple.__new__, because the NamedTuple constructor would add 50% to the cost of each key read.
     if isinstance(record, bytes):
-        if record[0] == _COMPACT:
+        if record[0] == _COMPACT_LAYOUT:
             _, node, clock, _, mod = _unpack_compact(record)
             stamp = _new_tuple(Stamp, (clock >> _COUNTER_BITS, clock & _COUNTER_MAX, _NODE_NAMES[node], 0))
             return _new_tuple(Record, (record[_COMPACT_HEAD_BYTES:], mod, mod, 1, 0, stamp))

@@ -13,7 +13,7 @@ from zlib import crc32
 UNINDEXED_MEMBERS_MAX: Final = 512
 """A collection gets an index when it grows beyond this."""
 
-_BUCKET_MAX: Final = 256
+_BUCKET_MEMBERS_MAX: Final = 256
 # Removing one member from its bucket takes as long as filtering this many members.
 _REMOVAL_TO_FILTER_COST_RATIO: Final = 16
 _CRC_BITS: Final = 32
@@ -29,7 +29,7 @@ class ScanIndex:
     __slots__ = ("_buckets", "_starts")
 
     def __init__(self, members: Collection[bytes] = ()) -> None:
-        shift = _CRC_BITS - (len(members) // (_BUCKET_MAX * 3 // 4)).bit_length()
+        shift = _CRC_BITS - (len(members) // (_BUCKET_MEMBERS_MAX * 3 // 4)).bit_length()
         self._starts = list(range(0, CRC_END, 1 << shift))
         self._buckets: list[list[bytes]] = [[] for _ in self._starts]
         for member in members:
@@ -54,7 +54,7 @@ class ScanIndex:
         position = bisect_right(self._starts, crc32(member)) - 1
         bucket = self._buckets[position]
         insort(bucket, member)
-        if len(bucket) > _BUCKET_MAX:
+        if len(bucket) > _BUCKET_MEMBERS_MAX:
             self._split(position)
 
     def remove_all(self, members: Sequence[bytes]) -> None:
@@ -62,7 +62,7 @@ class ScanIndex:
         starts, buckets = self._starts, self._buckets
         ends = [bisect_right(starts, crc32(member)) for member in members]
         touched = sorted(set(ends), reverse=True)
-        if len(members) * _REMOVAL_TO_FILTER_COST_RATIO > len(touched) * _BUCKET_MAX:
+        if len(members) * _REMOVAL_TO_FILTER_COST_RATIO > len(touched) * _BUCKET_MEMBERS_MAX:
             is_removed = set(members).__contains__
             for end in touched:
                 buckets[end - 1] = list(filterfalse(is_removed, buckets[end - 1]))
@@ -97,7 +97,7 @@ class ScanIndex:
         starts, bucket = self._starts, self._buckets[position]
         end = starts[position + 1] if position + 1 < len(starts) else CRC_END
         middle = (starts[position] + end) // 2
-        if len(bucket) <= _BUCKET_MAX or middle == starts[position]:
+        if len(bucket) <= _BUCKET_MEMBERS_MAX or middle == starts[position]:
             return
         halves: list[list[bytes]] = [[], []]
         for member in bucket:

@@ -146,12 +146,12 @@ class Sessions:
         self.bytes -= _detail_bytes(removed.answers)
         return True
 
-    def answer(
+    def look_up_result(
         self, number: int, sequence: int, floor: int, digest: int, now_ms: int, settings: Mapping[str, int]
     ) -> OpResult | None:
         """Look up a write in its session, and return its stored result or a rejection.
 
-        None means that the write is new: the caller must execute it and then call `keep`.
+        None means that the write is new: the caller must execute it and then call `store_result`.
         """
         session = self._sessions.get(number)
         if session is None:
@@ -179,7 +179,7 @@ class Sessions:
             return bound_reached(KEPT_ANSWERS_BYTES_MAX)
         return None
 
-    def keep(self, number: int, sequence: int, digest: int, result: OpResult) -> None:
+    def store_result(self, number: int, sequence: int, digest: int, result: OpResult) -> None:
         """Store the result of an executed write, for its retries."""
         self._sessions[number].answers[sequence] = (digest, *result)
         self.answers += 1
@@ -205,7 +205,7 @@ class Sessions:
         The sessions are copied at this call, so later changes do not affect the rows.
         """
         copied = [
-            (number, each.used_ms, each.floor, _with_user(each.answers, each.user))
+            (number, each.used_ms, each.floor, _answers_with_user_entry(each.answers, each.user))
             for number, each in self._sessions.items()
         ]
         return (
@@ -237,7 +237,7 @@ class Sessions:
         self.bytes += _detail_bytes(found)
 
 
-def _with_user(answers: Mapping[int, RawAnswer], user: str) -> dict[int, RawAnswer]:
+def _answers_with_user_entry(answers: Mapping[int, RawAnswer], user: str) -> dict[int, RawAnswer]:
     return {_SEQUENCE_STORING_USER: (0, 0, 0, 0, user.encode()), **answers} if user else dict(answers)
 
 

@@ -88,7 +88,7 @@ _VERIFIED_FIELDS: Final = (
 _OPTIONAL_FIELDS: Final = frozenset({"auth", "streams", "collections", "clock_steps", "deadlines"})
 
 # All that a record has besides key and value: seven integers, a node name, and msgpack's own bytes.
-_OVERHEAD_BYTES: Final = 400
+_ROW_OVERHEAD_BYTES: Final = 400
 
 
 class SnapshotActive(Exception):
@@ -127,26 +127,28 @@ def _frames(contents: Contents) -> Generator[bytes, None, None]:
         yield b""
         yield header
         while not records.done:
-            entries = records.chunk(SNAPSHOT_FRAME_RECORDS, SNAPSHOT_FRAME_BYTES_MAX - _OVERHEAD_BYTES, _record_size)
+            entries = records.chunk(
+                SNAPSHOT_FRAME_RECORDS, SNAPSHOT_FRAME_BYTES_MAX - _ROW_OVERHEAD_BYTES, _record_size
+            )
             yield _pack(_RECORDS, [(key, *record_of(record)) for key, record in entries])
         records.close()
         while not tombstones.done:
             tombstone_rows = tombstones.chunk(
-                SNAPSHOT_FRAME_RECORDS, SNAPSHOT_FRAME_BYTES_MAX - _OVERHEAD_BYTES, _tombstone_size
+                SNAPSHOT_FRAME_RECORDS, SNAPSHOT_FRAME_BYTES_MAX - _ROW_OVERHEAD_BYTES, _tombstone_size
             )
             yield _pack(_TOMBSTONES, [(key, *tombstone[:2]) for key, tombstone in tombstone_rows])
         for frame_type, rows, rows_max in copies:
             for chunk in _chunks(rows, rows_max):
                 yield _pack(frame_type, chunk)
-        for changes in _change_frames(history):
+        for changes in _group_changes_into_frames(history):
             yield _pack(_HISTORY, [(each[0], each[1], each[4], each[3] and record_of(each[3])) for each in changes])
         for chunk in _chunks(auth, SNAPSHOT_FRAME_RECORDS):
             yield _pack(_AUTH, chunk)
-        for chunk in _row_frames(streams):
+        for chunk in _group_rows_into_frames(streams):
             yield _pack(_STREAMS, chunk)
-        for chunk in _row_frames(collections):
+        for chunk in _group_rows_into_frames(collections):
             yield _pack(_COLLECTIONS, chunk)
-        for chunk in _row_frames(deadlines):
+        for chunk in _group_rows_into_frames(deadlines):
             yield _pack(_DEADLINES, chunk)
     finally:
         records.close()
@@ -173,12 +175,12 @@ def _chunks(rows: Iterable[Any], size: int) -> Iterator[list[Any]]:
         yield chunk
 
 
-def _row_frames(rows: Iterable[tuple[Any, ...]]) -> Iterator[list[tuple[Any, ...]]]:
+def _group_rows_into_frames(rows: Iterable[tuple[Any, ...]]) -> Iterator[list[tuple[Any, ...]]]:
     """Group `rows` into frames of bounded size, by the lengths of their bytes fields."""
     chunk: list[tuple[Any, ...]] = []
     room = SNAPSHOT_FRAME_BYTES_MAX
     for row in rows:
-        size = _OVERHEAD_BYTES + sum(len(part) for part in row if type(part) is bytes)
+        size = _ROW_OVERHEAD_BYTES + sum(len(part) for part in row if type(part) is bytes)
         if chunk and (len(chunk) == SNAPSHOT_FRAME_RECORDS or size > room):
             yield chunk
             chunk, room = [], SNAPSHOT_FRAME_BYTES_MAX
@@ -188,12 +190,12 @@ def _row_frames(rows: Iterable[tuple[Any, ...]]) -> Iterator[list[tuple[Any, ...
         yield chunk
 
 
-def _change_frames(changes: list[RawChange]) -> Iterator[list[RawChange]]:
+def _group_changes_into_frames(changes: list[RawChange]) -> Iterator[list[RawChange]]:
     """Group `changes` into frames of bounded size."""
     chunk: list[RawChange] = []
     room = SNAPSHOT_FRAME_BYTES_MAX
     for change in changes:
-        size = _OVERHEAD_BYTES + len(change[1]) + (value_bytes(change[3]) if change[3] else 0)
+        size = _ROW_OVERHEAD_BYTES + len(change[1]) + (value_bytes(change[3]) if change[3] else 0)
         if chunk and (len(chunk) == SNAPSHOT_FRAME_RECORDS or size > room):
             yield chunk
             chunk, room = [], SNAPSHOT_FRAME_BYTES_MAX
@@ -240,11 +242,11 @@ def _header(contents: Contents) -> dict[str, Any]:
 
 
 def _record_size(key: bytes, record: PackedRecord) -> int:
-    return len(key) + value_bytes(record) + _OVERHEAD_BYTES
+    return len(key) + value_bytes(record) + _ROW_OVERHEAD_BYTES
 
 
 def _tombstone_size(key: bytes, tombstone: RawTombstone) -> int:
-    return len(key) + _OVERHEAD_BYTES
+    return len(key) + _ROW_OVERHEAD_BYTES
 
 
 def _pack(frame_type: int, payload: Any) -> bytes:
@@ -252,7 +254,7 @@ def _pack(frame_type: int, payload: Any) -> bytes:
     return packed
 
 
-def is_newer(first_frame: bytes) -> bool:
+def is_from_newer_version(first_frame: bytes) -> bool:
     """Whether the header names a format or a feature level that this build does not know."""
     try:
         _, header = msgpack.unpackb(first_frame)
@@ -297,7 +299,7 @@ class SnapshotLoader:
             if (frame_type == _HEADER) != (self._header is None) or frame_type < self._last_type:
                 raise CorruptSnapshot(f"a frame of type {frame_type!r} is out of order")
             if self._last_type < _DEADLINES == frame_type:
-                self._finish_keys()
+                self._finish_loading_keys()
             self._last_type = frame_type
             if frame_type == _HEADER:
                 self._add_header(payload)
@@ -329,7 +331,7 @@ class SnapshotLoader:
         if header is None:
             raise CorruptSnapshot("no header")
         if self._last_type < _DEADLINES:
-            self._finish_keys()
+            self._finish_loading_keys()
         # Age is the order of insertion.
         for _, key, tombstone in sorted(self._tombstones):
             contents.tombstones.put(key, tombstone)
@@ -355,7 +357,7 @@ class SnapshotLoader:
                 raise CorruptSnapshot(f"{name}: the header says {header[name]}, the frames hold {actual[name]}")
         return contents
 
-    def _finish_keys(self) -> None:
+    def _finish_loading_keys(self) -> None:
         """Build the sorted index of the keys and store the last collection. Called once all keys have been read."""
         self._contents.records.finish_loading()
         try:
@@ -392,8 +394,8 @@ class SnapshotLoader:
         _check(all(settings[name] > 0 for name in contents.settings) and header["sessions_next"] > 0, "settings")
         _check(header["leases_next"] > 0 and header["compaction_revision"] <= header["revision"], "counters")
         contents.index, contents.term, contents.revision = header["index"], header["term"], header["revision"]
-        contents.last_stamp = self._stamp(header["last_stamp"])
-        contents.stamp_floor = self._stamp(header["stamp_floor"])
+        contents.last_stamp = self._parse_stamp(header["last_stamp"])
+        contents.stamp_floor = self._parse_stamp(header["stamp_floor"])
         contents.settings = dict(settings)
         if "clock_steps" in header:
             contents.clock_steps = ClockSteps.from_row(header["clock_steps"])
@@ -408,7 +410,7 @@ class SnapshotLoader:
         self._header = header
 
     def _add_records(self, rows: tuple[Any, ...]) -> None:
-        """Load a frame of records. Most of a restart is spent here, so `_check_order` and `_record` are inlined."""
+        """Load a frame of records. This dominates a restart, so `_check_order` and `_parse_record` are inlined."""
         contents = self._contents
         revision, last_key = contents.revision, self._last_key
         records: dict[bytes, PackedRecord] = {}
@@ -423,7 +425,7 @@ class SnapshotLoader:
             if not (0 < create <= mod <= revision and version > 0 and lease >= 0):
                 raise CorruptSnapshot("bad revisions")
             if stamp != self._last_stamp:  # neighbours that were written together share it
-                pack = record_packer(self._stamp(stamp))
+                pack = record_packer(self._parse_stamp(stamp))
             records[key], digest = pack(key, value, create, mod, version, lease)
             if lease:
                 self._attached.append((lease, key))
@@ -442,16 +444,16 @@ class SnapshotLoader:
             self._check_order(key)
             _check(type(revision) is int and 0 < revision <= self._contents.revision, "revision")
             _check(self._contents.records.get(key) is None, "a key and its tombstone at once")
-            stamp = self._stamp(raw_stamp)
+            stamp = self._parse_stamp(raw_stamp)
             digest = tombstone_hasher(stamp)(key, revision)
             self._tombstones.append((revision, key, (stamp, revision, digest)))
             self._digest = (self._digest + digest) & DIGEST_MASK
 
-    def _record(self, raw: Any) -> tuple[bytes, int, int, int, int, RawStamp]:
+    def _parse_record(self, raw: Any) -> tuple[bytes, int, int, int, int, RawStamp]:
         value, create, mod, version, lease, raw_stamp = raw
         _check(type(value) is bytes and type(create) is type(mod) is type(version) is type(lease) is int, "record")
         _check(0 < create <= mod <= self._contents.revision and version > 0 and lease >= 0, "revisions")
-        return value, create, mod, version, lease, self._stamp(raw_stamp)
+        return value, create, mod, version, lease, self._parse_stamp(raw_stamp)
 
     def _add_change(self, row: Any) -> None:
         revision, key, prior, before = row
@@ -462,7 +464,7 @@ class SnapshotLoader:
         record = None
         if before is not None:
             # As a tuple, and without its hash: it is superseded, and soon forgotten.
-            record = (*self._record(before), 0)
+            record = (*self._parse_record(before), 0)
             _check(record[2] == prior, "the record before a change")
         self._changes.append((revision, key, prior, record))
 
@@ -492,7 +494,7 @@ class SnapshotLoader:
         _check(type(key) is bytes and (self._last_key is None or key > self._last_key), "order of keys")
         self._last_key = key
 
-    def _stamp(self, raw: Any) -> RawStamp:
+    def _parse_stamp(self, raw: Any) -> RawStamp:
         """Convert `raw` to a stamp. Consecutive records with equal stamps share one object, to save memory."""
         if raw == self._last_stamp:
             return self._last_stamp

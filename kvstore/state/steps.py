@@ -29,9 +29,9 @@ ELEMENTS_MAX: Final = 1_000_000
 RESULTS_BYTES_MAX: Final = 2 << 20
 RENAMED_EVENTS_MAX: Final = 10_000
 
-_PART_BYTES: Final = 10
-_INTEGER: Final = re.compile(rb"-?[1-9][0-9]{0,18}|0")
-_INTEGERS: Final = range(-(1 << 63), 1 << 63)
+_RESULT_ITEM_OVERHEAD_BYTES: Final = 10
+_INTEGER_PATTERN: Final = re.compile(rb"-?[1-9][0-9]{0,18}|0")
+_INT64_RANGE: Final = range(-(1 << 63), 1 << 63)
 
 C = TypeVar("C", bound=Collection)
 
@@ -104,7 +104,7 @@ def _capacity_refusal(contents: Contents, now_ms: int, to_apply: Sequence[Step])
         leases += not contents.deadlines.running and steps.ttl_ms_of(step) > 0
     if leases and len(contents.leases) + leases > contents.settings[LEASES_MAX]:
         return bound_reached(LEASES_MAX)
-    refusal = contents.streams.refusal(contents.moment(now_ms), events) if events else None
+    refusal = contents.streams.refusal(contents.stream_context(now_ms), events) if events else None
     return refusal if refusal is not None and refusal.status == STREAM_FULL else None
 
 
@@ -121,7 +121,7 @@ def _apply(state: "_BatchExecutor", to_apply: Sequence[Step]) -> list[StepResult
     results: list[StepResult] = []
     for action, names, *arguments in to_apply:
         try:
-            results.append((steps.NO_ERROR, _ACTIONS[action](state, *arguments, *names)))
+            results.append((steps.NO_ERROR, _STEP_HANDLERS[action](state, *arguments, *names)))
         except _StepError as error:
             results.append((error.code, None))
     state.write_strings()
@@ -137,7 +137,7 @@ def change_stream(contents: Contents, now_ms: int, action: int, name: bytes, arg
         return OpResult(WRONG_TYPE, 0, 0)
     if action == STREAM_REMOVE and contents.collections.has_ttl(name):
         contents.collections.expire(name)
-    return contents.streams.change(contents.moment(now_ms), action, name, arguments)
+    return contents.streams.change(contents.stream_context(now_ms), action, name, arguments)
 
 
 def delete_non_string(contents: Contents, name: bytes, now_ms: int) -> None:
@@ -230,15 +230,15 @@ class _BatchExecutor:
             return _non_string_kind(self._contents, name) if self._strings[name] is None else STRING
         return kind_of(self._contents, name)
 
-    def _existing(self, name: bytes, cls: type[C]) -> C | None:
+    def _existing_collection(self, name: bytes, cls: type[C]) -> C | None:
         """The collection `name`, ready to be changed; None if it is absent. Raises _StepError if it is not a `cls`."""
         if self._kind(name) not in (None, cls.kind):
             raise _StepError(steps.WRONG_KIND)
         collection = self._collections.get(name)
         return None if collection is None else cast(C, self._collections.writable(collection, name))
 
-    def _existing_or_new(self, name: bytes, cls: type[C]) -> C:
-        collection = self._existing(name, cls)
+    def _get_or_create(self, name: bytes, cls: type[C]) -> C:
+        collection = self._existing_collection(name, cls)
         return cls() if collection is None else collection
 
     def _store(self, name: bytes, collection: Collection, *, filled: bool = False) -> None:
@@ -248,7 +248,7 @@ class _BatchExecutor:
 
     def _count_result_bytes(self, parts: Sequence[Any]) -> None:
         """Count the bytes of `parts` against the size limit for the batch's results."""
-        size = _PART_BYTES * len(parts) + sum([len(part) for part in parts if type(part) is bytes])
+        size = _RESULT_ITEM_OVERHEAD_BYTES * len(parts) + sum([len(part) for part in parts if type(part) is bytes])
         if size > self._result_bytes_left:
             raise _StepError(steps.RESULT_TOO_LARGE)
         self._result_bytes_left -= size
@@ -273,7 +273,7 @@ class _BatchExecutor:
         if kind is None and only_if_present:
             return None
         old = self._string(name) or _PendingString(b"0")
-        value = _incremented(old.value, amount, steps.NOT_A_COUNTER)
+        value = _parse_and_increment(old.value, amount, steps.NOT_A_COUNTER)
         self._strings[name] = old._replace(value=b"%d" % value)
         return value
 
@@ -321,7 +321,7 @@ class _BatchExecutor:
         delete_non_string(self._contents, target, self._stamp[0])
         deadline = for_renamed_key(self._deadlines.others.pop(source), target)
         if kind == EVENTS:
-            self._contents.streams.rename(self._contents.moment(self._stamp[0]), source, target)
+            self._contents.streams.rename(self._contents.stream_context(self._stamp[0]), source, target)
             collections.expire(target, collections.detach_stream_lease(source), deadline)
             collections.touch(source)
         else:
@@ -334,7 +334,7 @@ class _BatchExecutor:
     # -- lists
 
     def push(self, left: int, elements: tuple[bytes, ...], only_if_present: int, name: bytes) -> int:
-        target = self._existing_or_new(name, List)
+        target = self._get_or_create(name, List)
         if not elements or (only_if_present and not len(target)):
             return len(target)
         _check_capacity(target, len(elements))
@@ -344,7 +344,7 @@ class _BatchExecutor:
 
     def pop(self, kind: int, left: int, count: int, hold_ms: int, *names: bytes) -> tuple[Any, ...] | None:
         for name in names:
-            source = self._existing(name, TYPES[kind])
+            source = self._existing_collection(name, TYPES[kind])
             if source is not None:
                 elements = self._pop(source, min(count, len(source)), left=bool(left))
                 lease = NO_LEASE
@@ -383,20 +383,20 @@ class _BatchExecutor:
 
     def _put_back(self, name: bytes, kind: int, left: int, elements: tuple[Any, ...]) -> None:
         if kind == LIST:
-            queue = self._existing_or_new(name, List)
+            queue = self._get_or_create(name, List)
             queue.push(elements[::-1], left=bool(left))
             self._store(name, queue, filled=True)
             return
-        ranking = self._existing_or_new(name, SortedSet)
+        ranking = self._get_or_create(name, SortedSet)
         returned = zip(elements[::2], elements[1::2], strict=True)
         ranking.put_all({member: score for member, score in returned if member not in ranking.scores})
         self._store(name, ranking, filled=True)
 
     def move(self, from_left: int, to_left: int, source_name: bytes, target_name: bytes) -> bytes | None:
-        source = self._existing(source_name, List)
+        source = self._existing_collection(source_name, List)
         if source is None:
             return None
-        target = self._existing_or_new(target_name, List)
+        target = self._get_or_create(target_name, List)
         _check_capacity(target, target is not source)
         (element,) = self._pop(source, 1, left=bool(from_left))
         target.push((element,), left=bool(to_left))
@@ -405,7 +405,7 @@ class _BatchExecutor:
         return cast(bytes, element)
 
     def list_remove(self, count: int, element: bytes, name: bytes) -> int:
-        target = self._existing_or_new(name, List)
+        target = self._get_or_create(name, List)
         positions = sorted(islice(target.positions(element, reverse=count < 0), min(abs(count), len(target)) or None))
         if positions:
             target.delete_all(positions)
@@ -413,7 +413,7 @@ class _BatchExecutor:
         return len(positions)
 
     def list_set(self, index: int, element: bytes, name: bytes) -> int:
-        target = self._existing(name, List)
+        target = self._existing_collection(name, List)
         if target is None:
             raise _StepError(steps.NO_SUCH_KEY)
         if not -len(target) <= index < len(target):
@@ -425,7 +425,7 @@ class _BatchExecutor:
         return 1
 
     def list_insert(self, before: int, pivot: bytes, element: bytes, name: bytes) -> int:
-        target = self._existing(name, List)
+        target = self._existing_collection(name, List)
         if target is None:
             return 0
         position = next(target.positions(pivot, reverse=False), None)
@@ -437,7 +437,7 @@ class _BatchExecutor:
         return len(target)
 
     def list_trim(self, start: int, stop: int, name: bytes) -> int:
-        target = self._existing_or_new(name, List)
+        target = self._get_or_create(name, List)
         length = len(target)
         kept = index_range(start, stop, length)
         if len(kept) < length:
@@ -454,7 +454,7 @@ class _BatchExecutor:
         return self._put_fields(name, Set, dict.fromkeys(members, b""), 1)
 
     def _put_fields(self, name: bytes, cls: type[Hash], fields: dict[bytes, bytes], only_new: int) -> int:
-        target = self._existing_or_new(name, cls)
+        target = self._get_or_create(name, cls)
         new = {field: value for field, value in fields.items() if field not in target.fields}
         _check_capacity(target, len(new))
         written = new if only_new else fields
@@ -464,13 +464,13 @@ class _BatchExecutor:
         return len(new)
 
     def hash_increment(self, field: bytes, amount: int, name: bytes) -> int:
-        old = self._existing_or_new(name, Hash).fields.get(field, b"0")
-        value = _incremented(old, amount, steps.NOT_AN_INTEGER)
+        old = self._get_or_create(name, Hash).fields.get(field, b"0")
+        value = _parse_and_increment(old, amount, steps.NOT_AN_INTEGER)
         self._put_fields(name, Hash, {field: b"%d" % value}, 0)
         return value
 
     def score(self, flat: tuple[Any, ...], flags: int, name: bytes) -> tuple[int, int, float | None]:
-        target = self._existing_or_new(name, SortedSet)
+        target = self._get_or_create(name, SortedSet)
         planned: dict[bytes, float] = {}
         added = updated = 0
         last = None
@@ -487,7 +487,7 @@ class _BatchExecutor:
         return added, updated, last
 
     def remove(self, kind: int, members: Sequence[bytes], name: bytes) -> int:
-        target = self._existing_or_new(name, TYPES[kind])
+        target = self._get_or_create(name, TYPES[kind])
         assert isinstance(target, Hash | SortedSet)
         removed = target.discard_all(members)
         if removed:
@@ -495,11 +495,11 @@ class _BatchExecutor:
         return removed
 
     def remove_ranks(self, start: int, stop: int, name: bytes) -> int:
-        target = self._existing_or_new(name, SortedSet)
+        target = self._get_or_create(name, SortedSet)
         return self._remove_range(target, index_range(start, stop, len(target)), name)
 
     def remove_scores(self, low: float, low_open: int, high: float, high_open: int, name: bytes) -> int:
-        target = self._existing_or_new(name, SortedSet)
+        target = self._get_or_create(name, SortedSet)
         return self._remove_range(target, target.ranks(low, low_open, high, high_open), name)
 
     def _remove_range(self, target: SortedSet, ranks: range, name: bytes) -> int:
@@ -516,7 +516,7 @@ class _BatchExecutor:
     def consume(self, action: int, arguments: tuple[Any, ...], name: bytes) -> OpResult:
         if self._result_bytes_left < 0:
             raise _StepError(steps.RESULT_TOO_LARGE)
-        moment = self._contents.moment(self._stamp[0])
+        moment = self._contents.stream_context(self._stamp[0])
         result = _without_bound_name(self._contents.streams.consume(moment, action, name, arguments))
         self._result_bytes_left -= len(result.detail)
         return result
@@ -526,10 +526,10 @@ class _BatchExecutor:
         return 0
 
 
-def _incremented(old: bytes, amount: int, not_an_integer: int) -> int:
-    if _INTEGER.fullmatch(old) is None or int(old) not in _INTEGERS:
+def _parse_and_increment(old: bytes, amount: int, not_an_integer: int) -> int:
+    if _INTEGER_PATTERN.fullmatch(old) is None or int(old) not in _INT64_RANGE:
         raise _StepError(not_an_integer)
-    if int(old) + amount not in _INTEGERS:
+    if int(old) + amount not in _INT64_RANGE:
         raise _StepError(steps.OVERFLOW)
     return int(old) + amount
 
@@ -552,7 +552,7 @@ def _new_score(old: float | None, given: float, flags: int) -> float | None:
     return None if excluded else new
 
 
-_ACTIONS: Final[dict[int, Callable[..., Any]]] = {
+_STEP_HANDLERS: Final[dict[int, Callable[..., Any]]] = {
     steps.PUT: _BatchExecutor.put,
     steps.STRING_INCREMENT: _BatchExecutor.string_increment,
     steps.DELETE: _BatchExecutor.delete,

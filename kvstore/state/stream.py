@@ -26,10 +26,10 @@ from kvstore.state.digest import DIGEST_MASK
 UNKNOWN: Final = -1
 
 # An event is kept as one `bytes`: id, hash, revision, packed fields. So a list of them is in the order of their ids.
-_ID: Final = slice(0, 16)
-_HASH: Final = slice(16, 24)
-_REVISION: Final = slice(24, 32)
-_FIELDS: Final = slice(32, None)
+_ID_SLICE: Final = slice(0, 16)
+_HASH_SLICE: Final = slice(16, 24)
+_REVISION_SLICE: Final = slice(24, 32)
+_FIELDS_SLICE: Final = slice(32, None)
 _HEAD_BYTES: Final = 32
 
 EVENT_BYTES: Final = 64
@@ -81,7 +81,7 @@ class Group:
         self.consumers: dict[bytes, Consumer] = {}
         self.pending: SortedDict[EventId, PendingEntry] = SortedDict()
         self.digest = 0
-        self._hashes = hasher(b"pending", stream, name)
+        self._hashes = seeded_hasher(b"pending", stream, name)
 
     def consumer(self, name: bytes, now_ms: int) -> Consumer:
         """The consumer `name`, created if it is new, and marked as seen at `now_ms`."""
@@ -155,7 +155,7 @@ class Stream:
     def __init__(self, name: bytes) -> None:
         self._events: list[bytes] = []
         self._first = 0
-        self._hashes = hasher(b"event", name)
+        self._hashes = seeded_hasher(b"event", name)
         self.last_id: EventId = FIRST_ID
         self.deleted_id: EventId = FIRST_ID
         """The highest id that was deleted explicitly."""
@@ -181,7 +181,7 @@ class Stream:
     @property
     def first_id(self) -> EventId:
         """The id of the oldest event, FIRST_ID if there is none."""
-        return self._events[self._first][_ID] if len(self) else FIRST_ID
+        return self._events[self._first][_ID_SLICE] if len(self) else FIRST_ID
 
     def get(self, event: EventId) -> Event | None:
         """The event with this id, or None."""
@@ -205,7 +205,7 @@ class Stream:
         """The number of events from `start` to `end`, both included."""
         return max(self._position_after(end) - self._position_from(start), 0)
 
-    def size_after(self, event: EventId, count: int) -> int:
+    def bytes_of_events_after(self, event: EventId, count: int) -> int:
         """The total size in bytes of the first `count` events after the id `event`."""
         begin = self._position_after(event)
         return sum(map(len, islice(self._events, begin, min(begin + count, len(self._events)))))
@@ -264,7 +264,7 @@ class Stream:
         end = self._first + count
         freed = 0
         for record in self._events[self._first : end]:
-            freed += self._forget(record)
+            freed += self._subtract_from_totals(record)
         self._first = end
         if end > 1024 and 8 * end > len(self._events):
             del self._events[:end]
@@ -274,7 +274,7 @@ class Stream:
     def delete(self, events: Iterable[EventId]) -> dict[EventId, int]:
         """Remove the events with the given ids. Returns {id: bytes freed} for the events that existed."""
         places = {event: place for event in events if (place := self._position_of(event)) is not None}
-        freed = {event: self._forget(self._events[place]) for event, place in places.items()}
+        freed = {event: self._subtract_from_totals(self._events[place]) for event, place in places.items()}
         if places:
             self.deleted_id, ordered = max(self.deleted_id, *places), sorted(places.values())
             # One assignment, because each moves all later events.
@@ -282,8 +282,8 @@ class Stream:
             self._events[ordered[0] : ordered[-1] + 1] = list(chain.from_iterable(between))
         return freed
 
-    def _forget(self, record: bytes) -> int:
-        self.digest = (self.digest - int.from_bytes(record[_HASH], "big")) & DIGEST_MASK
+    def _subtract_from_totals(self, record: bytes) -> int:
+        self.digest = (self.digest - int.from_bytes(record[_HASH_SLICE], "big")) & DIGEST_MASK
         size = len(record) - _HEAD_BYTES + EVENT_BYTES
         self.bytes -= size
         return size
@@ -335,7 +335,9 @@ class Stream:
             delivered = min(self._position_after(group.last_id), end)
             group.missed += end - delivered
             if group.pending:
-                group.missed += sum(record[_ID] in group.pending for record in self._events[self._first : delivered])
+                group.missed += sum(
+                    record[_ID_SLICE] in group.pending for record in self._events[self._first : delivered]
+                )
 
     def _lowest_needed_id(self) -> bytes:
         """The lowest id that a group may still need; a value above LAST_ID if there is none."""
@@ -358,7 +360,7 @@ class Stream:
 
     def _position_of(self, event: EventId) -> int | None:
         place = self._position_from(event)
-        return place if place < len(self._events) and self._events[place][_ID] == event else None
+        return place if place < len(self._events) and self._events[place][_ID_SLICE] == event else None
 
     def records(
         self, start: EventId, end: EventId, limit: int, bytes_max: int, *, reverse: bool = False
@@ -377,29 +379,31 @@ class Stream:
     @property
     def newest_id(self) -> EventId:
         """The id of the last existing event, FIRST_ID if there is none."""
-        return self._events[-1][_ID] if len(self) else FIRST_ID
+        return self._events[-1][_ID_SLICE] if len(self) else FIRST_ID
 
     def packed_events(self, start: EventId, limit: int, bytes_max: int) -> Iterator[tuple[EventId, int, bytes]]:
         """Yield the events from `start` on as (id, revision, packed fields), the form that `pack_delivered` takes."""
         for record in self.records(start, LAST_ID, limit, bytes_max):
-            yield _row(record)
+            yield _snapshot_row(record)
 
     def rows(self) -> Iterator[tuple[EventId, int, bytes]]:
         """A copy of all events as (id, revision, packed fields), for a snapshot."""
         copied = self._events[self._first :]
-        return map(_row, copied)
+        return map(_snapshot_row, copied)
 
 
-def _row(record: bytes) -> tuple[EventId, int, bytes]:
-    return record[_ID], int.from_bytes(record[_REVISION], "big"), record[_FIELDS]
+def _snapshot_row(record: bytes) -> tuple[EventId, int, bytes]:
+    return record[_ID_SLICE], int.from_bytes(record[_REVISION_SLICE], "big"), record[_FIELDS_SLICE]
 
 
 def event_of(record: bytes) -> Event:
     """Decode a stored record of a stream into an `Event`."""
-    return Event(record[_ID], int.from_bytes(record[_REVISION], "big"), unpack_fields(record[_FIELDS]))
+    return Event(
+        record[_ID_SLICE], int.from_bytes(record[_REVISION_SLICE], "big"), unpack_fields(record[_FIELDS_SLICE])
+    )
 
 
-def hasher(*names: bytes) -> blake2b:
+def seeded_hasher(*names: bytes) -> blake2b:
     """A BLAKE2b object that has already hashed `names`. Callers copy it for each item that they hash."""
     state = blake2b(digest_size=8)
     for name in names:

@@ -205,9 +205,9 @@ class Streams:
 
     def rename(self, moment: StreamContext, source: bytes, target: bytes) -> None:
         """Move a stream to an unused name. The stream is rebuilt, because its hashes include its name."""
-        copied, add = _copy(target, self._streams[source]), self.loader()
+        copied, add = _copy_as_rows(target, self._streams[source]), self.loader()
         self._remove(moment, source)
-        for row in _rows([copied]):
+        for row in _flatten_rows([copied]):
             add(row)
         self.appended.add(target)
 
@@ -238,7 +238,7 @@ class Streams:
             if stream is not None and stream.count_to_drop(len(sizes), sum(sizes)) is None:
                 return _NEEDED_BY_GROUP
             if stream is not None and _ids_exhausted(stream.last_id, len(sizes)):
-                return _ID_LOW
+                return _ID_TOO_LOW
         return None
 
     # -- one function for each action
@@ -251,7 +251,7 @@ class Streams:
             return OpResult(NOT_FOUND, 0, 0)
         event = _next_id(FIRST_ID if stream is None else stream.last_id, wanted, moment.now_ms)
         if event is None:
-            return _ID_LOW
+            return _ID_TOO_LOW
         size = len(packed) + EVENT_BYTES
         if stream is not None and 0 < stream.bounds.bytes < size:
             return OpResult(TOO_LARGE, 0, size)
@@ -265,7 +265,7 @@ class Streams:
             return _bound_reached("streams_max")
         if excess:
             self._drop(name, stream, excess)
-        self._count(name, stream.append(event, moment.revision, packed))
+        self._add_bytes(name, stream.append(event, moment.revision, packed))
         stream.added += 1
         self._changed.add(name)
         self.appended.add(name)
@@ -281,13 +281,13 @@ class Streams:
             self._changed.add(name)
         return stream
 
-    def _count(self, name: bytes, size: int) -> None:
+    def _add_bytes(self, name: bytes, size: int) -> None:
         self.bytes += self._databases.add(name, size)
 
     def _drop(self, name: bytes, stream: Stream, count: int) -> None:
         if count:
             stream.record_missed_events(count)
-            self._count(name, -stream.drop(count))
+            self._add_bytes(name, -stream.drop(count))
             self._changed.add(name)
 
     def _trim(self, moment: StreamContext, name: bytes, trim: Trim) -> OpResult:
@@ -301,7 +301,7 @@ class Streams:
         stream = self._streams.get(name)
         freed = {} if stream is None else stream.delete(events)
         if stream is not None and freed:
-            self._count(name, -sum(freed.values()))
+            self._add_bytes(name, -sum(freed.values()))
             for group in stream.groups.values():
                 group.missed += sum(map(group.needs, freed))
             self._changed.add(name)
@@ -311,7 +311,7 @@ class Streams:
         stream = self._streams.pop(name, None)
         if stream is None:
             return OpResult(NOT_FOUND, 0, 0)
-        self._count(name, -stream.bytes)
+        self._add_bytes(name, -stream.bytes)
         self._age_bounded.discard(name)
         self._changed.add(name)
         self.appended.add(name)  # wakes its blocked readers
@@ -403,7 +403,7 @@ class Streams:
         The first field of a row is its type. An event or group row belongs to the stream row before it, and a consumer
         or pending row to the group row before it.
         """
-        return _rows([_copy(name, stream) for name, stream in self._streams.items()])
+        return _flatten_rows([_copy_as_rows(name, stream) for name, stream in self._streams.items()])
 
     def loader(self) -> Callable[[Any], None]:
         """Return a function that loads one snapshot row.
@@ -413,35 +413,35 @@ class Streams:
         return _Loader(self).add
 
 
-def _copy(name: bytes, stream: Stream) -> tuple[Any, ...]:
+def _copy_as_rows(name: bytes, stream: Stream) -> tuple[Any, ...]:
     groups = [
         (
-            (_GROUP, group, each.last_id, each.read, each.missed),
-            [(_CONSUMER, consumer, one.seen_ms, one.active_ms) for consumer, one in each.consumers.items()],
+            (_GROUP_ROW, group, each.last_id, each.read, each.missed),
+            [(_CONSUMER_ROW, consumer, one.seen_ms, one.active_ms) for consumer, one in each.consumers.items()],
             list(each.pending.items()),
         )
         for group, each in sorted(stream.groups.items())
     ]
-    return (_STREAM, name, stream.last_id, stream.deleted_id, stream.added, stream.bounds), stream.rows(), groups
+    return (_STREAM_ROW, name, stream.last_id, stream.deleted_id, stream.added, stream.bounds), stream.rows(), groups
 
 
-def _rows(copied: list[Any]) -> Iterator[tuple[Any, ...]]:
+def _flatten_rows(copied: list[Any]) -> Iterator[tuple[Any, ...]]:
     for row, events, groups in copied:
         yield row
         for event in events:
-            yield (_EVENT, *event)
+            yield (_EVENT_ROW, *event)
         for group, consumers, pending in groups:
             yield group
             yield from consumers
             for event, given in pending:
-                yield (_PENDING, event, *given)
+                yield (_PENDING_ROW, event, *given)
 
 
-_STREAM: Final = 0
-_EVENT: Final = 1
-_GROUP: Final = 2
-_CONSUMER: Final = 3
-_PENDING: Final = 4
+_STREAM_ROW: Final = 0
+_EVENT_ROW: Final = 1
+_GROUP_ROW: Final = 2
+_CONSUMER_ROW: Final = 3
+_PENDING_ROW: Final = 4
 
 
 class _Loader:
@@ -458,12 +458,12 @@ class _Loader:
         _ROW_LOADERS[kind](self, *parts)
 
     def _add_stream(self, name: bytes, last_id: bytes, deleted_id: bytes, added: int, bounds: Any) -> None:
-        _check(type(name) is bytes and name > self._name and _is_id(last_id) and _is_id(deleted_id) and added >= 0)
+        _check_row(type(name) is bytes and name > self._name and _is_id(last_id) and _is_id(deleted_id) and added >= 0)
         self._name, self._stream = name, Stream(name)
         stream, streams = self._stream, self._streams
         stream.last_id, stream.deleted_id, stream.added = last_id, deleted_id, added
         stream.bounds = Bounds(*bounds)
-        _check(min(stream.bounds) >= 0)
+        _check_row(min(stream.bounds) >= 0)
         streams._streams[name] = stream
         streams._changed.add(name)
         if stream.bounds.ms:
@@ -472,33 +472,33 @@ class _Loader:
     def _add_event(self, event: bytes, revision: int, packed: bytes) -> None:
         stream = self._stream
         before, last_id = stream.newest_id, stream.last_id
-        _check(_is_id(event) and before < event <= last_id and type(packed) is bytes and revision >= 0)
-        self._streams._count(self._name, stream.append(event, revision, packed))
+        _check_row(_is_id(event) and before < event <= last_id and type(packed) is bytes and revision >= 0)
+        self._streams._add_bytes(self._name, stream.append(event, revision, packed))
         stream.last_id = last_id
 
     def _add_group(self, name: bytes, last_id: bytes, read: int, missed: int) -> None:
-        _check(type(name) is bytes and name not in self._stream.groups and _is_id(last_id) and read >= UNKNOWN)
+        _check_row(type(name) is bytes and name not in self._stream.groups and _is_id(last_id) and read >= UNKNOWN)
         self._group = self._stream.groups[name] = Group(self._name, name, last_id, read, missed)
 
     def _add_consumer(self, name: bytes, seen_ms: int, active_ms: int) -> None:
-        _check(type(name) is bytes and name not in self._group.consumers and seen_ms >= 0 and active_ms >= -1)
+        _check_row(type(name) is bytes and name not in self._group.consumers and seen_ms >= 0 and active_ms >= -1)
         self._group.consumers[name] = Consumer(seen_ms, active_ms)
 
     def _add_pending(self, event: bytes, consumer: bytes, ms: int, times: int) -> None:
-        _check(_is_id(event) and event not in self._group.pending and type(ms) is type(times) is int)
+        _check_row(_is_id(event) and event not in self._group.pending and type(ms) is type(times) is int)
         self._group.assign(event, consumer, ms, times)
 
 
 _ROW_LOADERS: Final[dict[int, Callable[..., None]]] = {
-    _STREAM: _Loader._add_stream,
-    _EVENT: _Loader._add_event,
-    _GROUP: _Loader._add_group,
-    _CONSUMER: _Loader._add_consumer,
-    _PENDING: _Loader._add_pending,
+    _STREAM_ROW: _Loader._add_stream,
+    _EVENT_ROW: _Loader._add_event,
+    _GROUP_ROW: _Loader._add_group,
+    _CONSUMER_ROW: _Loader._add_consumer,
+    _PENDING_ROW: _Loader._add_pending,
 }
 
 
-def _check(holds: bool) -> None:
+def _check_row(holds: bool) -> None:
     if not holds:
         raise ValueError("a row of a stream is malformed")
 
@@ -535,7 +535,7 @@ def _name(item: tuple[bytes, Any]) -> bytes:
 
 
 _NEEDED_BY_GROUP: Final = bound_reached(STREAM_BOUNDS, STREAM_FULL)
-_ID_LOW: Final = OpResult(EVENT_ID_LOW, 0, 0)
+_ID_TOO_LOW: Final = OpResult(EVENT_ID_LOW, 0, 0)
 _NO_STREAM: Final = OpResult(STREAM_NOT_FOUND, 0, 0)
 _NO_GROUP: Final = OpResult(STREAM_NOT_FOUND, 0, 1)
 
@@ -592,7 +592,7 @@ def _consume_new(
     return OpResult(APPLIED, moment.revision, len(given), pack_delivered(given))
 
 
-def _consume_own(
+def _reread_pending(
     moment: StreamContext, stream: Stream, group: Group, consumer: bytes, count: int, bytes_max: int, after: EventId
 ) -> OpResult:
     member = group.consumer(consumer, moment.now_ms)
@@ -608,7 +608,7 @@ def _consume_own(
     return delivery.result(moment)
 
 
-def _consume_claim(
+def _claim_events(
     moment: StreamContext,
     stream: Stream,
     group: Group,
@@ -640,7 +640,7 @@ def _consume_claim(
     return delivery.result(moment)
 
 
-def _consume_idle(
+def _claim_idle_events(
     moment: StreamContext,
     stream: Stream,
     group: Group,
@@ -654,9 +654,9 @@ def _consume_idle(
     delivery = _Delivery(stream, bytes_max, ids_only=ids_only)
     removed: list[EventId] = []
     next_id = FIRST_ID
-    for examined, event in enumerate([*islice(group.pending.irange(start), _EXAMINED_PER_EVENT * count + 1)]):
+    for examined, event in enumerate([*islice(group.pending.irange(start), _SCANNED_PER_CLAIM_MAX * count + 1)]):
         next_id = event
-        if examined == _EXAMINED_PER_EVENT * count or len(delivery.events) + len(removed) == count:
+        if examined == _SCANNED_PER_CLAIM_MAX * count or len(delivery.events) + len(removed) == count:
             break
         _, ms, times = group.pending[event]
         if event not in stream:
@@ -674,7 +674,7 @@ def _consume_idle(
 
 
 # For each requested event, at most this many pending ones are examined.
-_EXAMINED_PER_EVENT: Final = 10
+_SCANNED_PER_CLAIM_MAX: Final = 10
 
 
 class _Delivery:
@@ -728,7 +728,7 @@ _CHANGE_ACTIONS: Final[dict[int, Callable[..., OpResult]]] = {
 }
 _CONSUME_ACTIONS: Final[dict[int, Callable[..., OpResult]]] = {
     CONSUME_NEW: _consume_new,
-    CONSUME_OWN: _consume_own,
-    CONSUME_CLAIM: _consume_claim,
-    CONSUME_IDLE: _consume_idle,
+    CONSUME_OWN: _reread_pending,
+    CONSUME_CLAIM: _claim_events,
+    CONSUME_IDLE: _claim_idle_events,
 }

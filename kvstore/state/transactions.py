@@ -36,7 +36,7 @@ from kvstore.state.records import PackedRecord, RecordPacker, metadata, record_o
 _METADATA_POSITIONS: Final = {TARGET_CREATE_REVISION: 0, TARGET_MOD_REVISION: 1, TARGET_VERSION: 2, TARGET_LEASE: 3}
 
 # The size charged for a result, excluding its keys and values.
-_ANSWER_BYTES: Final = 80
+_RESULT_OVERHEAD_BYTES: Final = 80
 
 
 class _Refused(Exception):
@@ -70,7 +70,7 @@ class _Plan:
 
     def _step(self, step: Step) -> Any:
         kind = step[0]
-        self._reserve_bytes(_ANSWER_BYTES)
+        self._reserve_bytes(_RESULT_OVERHEAD_BYTES)
         if kind == OP_PUT:
             self._put(step)
             return step[1]
@@ -124,7 +124,7 @@ class _Plan:
     def _read(self, record: PackedRecord | None, key_bytes: int) -> Any:
         if record is None:
             return None
-        self._reserve_bytes(_ANSWER_BYTES + key_bytes + value_bytes(record))
+        self._reserve_bytes(_RESULT_OVERHEAD_BYTES + key_bytes + value_bytes(record))
         return record_of(record)
 
     def _reserve_bytes(self, size: int) -> None:
@@ -138,10 +138,12 @@ class _Plan:
             raise _Refused(TOO_LARGE, self._contents.settings[CHANGES_MAX])
 
 
-Lists = tuple[Sequence[Comparison], Sequence[Step], Sequence[Step]]
+ComparisonsAndBranches = tuple[Sequence[Comparison], Sequence[Step], Sequence[Step]]
 
 
-def transact(contents: Contents, lists: Lists, stamp: RawStamp, pack: RecordPacker, read_bytes_max: int) -> OpResult:
+def transact(
+    contents: Contents, lists: ComparisonsAndBranches, stamp: RawStamp, pack: RecordPacker, read_bytes_max: int
+) -> OpResult:
     """Apply a transaction. Its results may take at most `read_bytes_max` bytes."""
     plan = _Plan(contents, read_bytes_max)
     try:
@@ -149,7 +151,7 @@ def transact(contents: Contents, lists: Lists, stamp: RawStamp, pack: RecordPack
     except _Refused as error:
         return error.result
     if plan.streams:
-        refusal = contents.streams.refusal(contents.moment(stamp[0]), plan.streams)
+        refusal = contents.streams.refusal(contents.stream_context(stamp[0]), plan.streams)
         if refusal is not None:
             return refusal
     revision = contents.revision + 1
@@ -165,15 +167,17 @@ def transact(contents: Contents, lists: Lists, stamp: RawStamp, pack: RecordPack
             versions[key] = changes.write(contents, revision, key, value, old, pack, lease)
         else:
             changes.write_tombstone(contents, revision, key, old, stamp)
-    moment = contents.moment(stamp[0])
+    moment = contents.stream_context(stamp[0])
     results = [contents.streams.change(moment, *step) for step in plan.streams]
     answers = iter([result.detail or result.version for result in results])
     return OpResult(
-        APPLIED, contents.revision, int(chosen[0]), pack_results(_with_versions(chosen, lists, versions, answers))
+        APPLIED, contents.revision, int(chosen[0]), pack_results(_complete_results(chosen, lists, versions, answers))
     )
 
 
-def _with_versions(chosen: list[Any], lists: Lists, versions: dict[bytes, int], streams: Iterator[Any]) -> list[Any]:
+def _complete_results(
+    chosen: list[Any], lists: ComparisonsAndBranches, versions: dict[bytes, int], streams: Iterator[Any]
+) -> list[Any]:
     """Complete the planned results in `chosen`.
 
     Their placeholders are replaced by the new versions of the keys that were put and by the results of the stream
@@ -191,7 +195,7 @@ def _fill_in_results(
         if step[0] == OP_PUT:
             yield versions[answer]
         elif step[0] == OP_TXN:
-            yield _with_versions(answer, step[1:], versions, streams)
+            yield _complete_results(answer, step[1:], versions, streams)
         elif step[0] == OP_STREAM:
             yield next(streams)
         else:

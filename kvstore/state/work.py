@@ -18,13 +18,13 @@ from kvstore.state.contents import Contents
 from kvstore.state.records import record_of
 from kvstore.state.stream import Stream
 
-COMPARE: Final = 1
-VISIT: Final = 4
+COMPARE_COST: Final = 1
+VISIT_COST: Final = 4
 """The cost of copying or examining an element in Python."""
-CHANGE: Final = 64
+CHANGE_COST: Final = 64
 """The cost of writing or removing an element."""
 
-_SORTED_CHANGE: Final = 3 * CHANGE
+_SORTED_CHANGE_COST: Final = 3 * CHANGE_COST
 _HASHED_BYTES_PER_UNIT: Final = 16
 COMPARED_BYTES_PER_UNIT: Final = 256
 _SHIFTED_ELEMENTS_PER_UNIT: Final = 16
@@ -81,10 +81,10 @@ class _SizeBounds:
     def __init__(self, kind: int, stored: Collection | Stream | None) -> None:
         self.stored = stored
         self.length = self.removable = 0 if stored is None else len(stored)
-        self.removal_work = _SORTED_CHANGE if kind == SORTED_SET else CHANGE
+        self.removal_work = _SORTED_CHANGE_COST if kind == SORTED_SET else CHANGE_COST
         if isinstance(stored, Stream):
             self.length += sum(len(group.pending) + len(group.consumers) for group in stored.groups.values())
-            self.removal_work += VISIT * len(stored.groups)
+            self.removal_work += VISIT_COST * len(stored.groups)
         elif stored is not None:
             self.removal_work += stored.size // len(stored) // _HASHED_BYTES_PER_UNIT
         self.charged = range(0)
@@ -93,14 +93,14 @@ class _SizeBounds:
     def add(self, count: int) -> int:
         self.length += count
         self.removable += count
-        return count * CHANGE
+        return count * CHANGE_COST
 
     def remove(self, count: int) -> int:
         count = min(max(count, 0), self.removable)
         self.removable -= count
         return count * self.removal_work
 
-    def remove_stored(self, positions: range) -> int:
+    def stored_removal_work(self, positions: range) -> int:
         """Return the estimated work of removing the stored elements at `positions`.
 
         Positions that an earlier call has counted are not counted again.
@@ -115,7 +115,7 @@ class _SizeBounds:
         return self.remove(len(self.charged) - len(before))
 
     def search(self, element: bytes) -> int:
-        return self.length * (COMPARE + len(element) // COMPARED_BYTES_PER_UNIT)
+        return self.length * (COMPARE_COST + len(element) // COMPARED_BYTES_PER_UNIT)
 
     def include(self, other: "_SizeBounds") -> None:
         """Widen these bounds to cover `other`, the source of a RENAME to this key. The rename may succeed or fail."""
@@ -173,11 +173,13 @@ class Estimator:
         return extent
 
     def _write(self, kind: int, name: bytes, count: int) -> int:
-        return self._size_bounds(kind, name).add(count) * (_SORTED_CHANGE // CHANGE if kind == SORTED_SET else 1)
+        return self._size_bounds(kind, name).add(count) * (
+            _SORTED_CHANGE_COST // CHANGE_COST if kind == SORTED_SET else 1
+        )
 
     def _pop(self, source: _SizeBounds, count: int) -> int:
         # A pop whose result is too large removes nothing, but has visited its elements.
-        return min(count, source.length) * VISIT + source.remove(count)
+        return min(count, source.length) * VISIT_COST + source.remove(count)
 
     def _rewrite_string(self, name: bytes) -> int:
         packed = self._contents.records.get(name)
@@ -188,7 +190,7 @@ class Estimator:
             self._size_bounds(kind, target).include(self._size_bounds(kind, source))
         stream, renamed = self._size_bounds(EVENTS, source), self._size_bounds(EVENTS, target)
         if isinstance(stream.stored, Stream) and len(stream.stored):  # a stream is hashed again under its new name
-            per_event = CHANGE + stream.stored.bytes // len(stream.stored) // _HASHED_BYTES_PER_UNIT
+            per_event = CHANGE_COST + stream.stored.bytes // len(stream.stored) // _HASHED_BYTES_PER_UNIT
             renamed.removal_work = max(renamed.removal_work, per_event)
         return self._rewrite_string(source) + stream.length * renamed.removal_work
 
@@ -197,7 +199,7 @@ def _list_work(target: _SizeBounds, action: int, arguments: list[Any]) -> int:
     if action == steps.PUSH:
         return target.add(len(arguments[1]))
     if action == steps.LIST_SET:
-        return CHANGE + target.length // _SHIFTED_ELEMENTS_PER_UNIT
+        return CHANGE_COST + target.length // _SHIFTED_ELEMENTS_PER_UNIT
     if action == steps.LIST_INSERT:
         return target.search(arguments[1]) + target.add(1)
     if action == steps.LIST_TRIM:
@@ -212,7 +214,9 @@ def _list_work(target: _SizeBounds, action: int, arguments: list[Any]) -> int:
 def _sorted_set_work(target: _SizeBounds, action: int, arguments: list[Any]) -> int:
     if action == steps.REMOVE_RANKS:
         return target.remove(len(index_range(arguments[0], arguments[1], target.removable)))
-    return target.remove_stored(target.stored.ranks(*arguments) if isinstance(target.stored, SortedSet) else range(0))
+    return target.stored_removal_work(
+        target.stored.ranks(*arguments) if isinstance(target.stored, SortedSet) else range(0)
+    )
 
 
 def _stream_work(target: _SizeBounds, action: int, arguments: tuple[Any, ...]) -> int:
@@ -223,8 +227,8 @@ def _stream_work(target: _SizeBounds, action: int, arguments: tuple[Any, ...]) -
     if action == streams.STREAM_DELETE:
         return len(arguments[0]) * (target.removal_work + target.length // _SHIFTED_ELEMENTS_PER_UNIT)
     if action == streams.GROUP_ACK:
-        return len(arguments[1]) * CHANGE
-    return target.length * CHANGE if action == streams.CONSUMER_DELETE else 0
+        return len(arguments[1]) * CHANGE_COST
+    return target.length * CHANGE_COST if action == streams.CONSUMER_DELETE else 0
 
 
 def _trim_work(target: _SizeBounds, trim: streams.Trim | None) -> int:
@@ -232,14 +236,17 @@ def _trim_work(target: _SizeBounds, trim: streams.Trim | None) -> int:
         return 0
     kind, threshold, limit = trim
     count = target.stored.count_to_trim((kind, threshold, 0)) if isinstance(target.stored, Stream) else 0
-    return target.remove_stored(range(min(count, len(target.charged) + limit) if limit else count))
+    return target.stored_removal_work(range(min(count, len(target.charged) + limit) if limit else count))
 
 
 def _consume_work(target: _SizeBounds, action: int, arguments: tuple[Any, ...]) -> int:
     if action == streams.CONSUME_CLAIM:
-        return len(arguments[3]) * _SORTED_CHANGE
+        return len(arguments[3]) * _SORTED_CHANGE_COST
     count: int = arguments[4 if action == streams.CONSUME_IDLE else 2]
     if action == streams.CONSUME_IDLE:
-        return min(_EXAMINED_PER_CLAIM * count, target.length) * VISIT + min(count, target.length) * _SORTED_CHANGE
-    examined = target.length * VISIT if action == streams.CONSUME_OWN else 0
-    return examined + min(count, target.length) * _SORTED_CHANGE
+        return (
+            min(_EXAMINED_PER_CLAIM * count, target.length) * VISIT_COST
+            + min(count, target.length) * _SORTED_CHANGE_COST
+        )
+    examined = target.length * VISIT_COST if action == streams.CONSUME_OWN else 0
+    return examined + min(count, target.length) * _SORTED_CHANGE_COST

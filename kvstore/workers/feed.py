@@ -259,7 +259,7 @@ class Feed:
 
     async def _wait_until_fresh(self, name: str, conditions: Sequence[Any], level: str, timeout_s: float) -> None:
         """Waits as for a query with these `conditions`: key, minimum revision and maximum staleness."""
-        query = Query(name, permissions.known, lambda _state: None, *conditions)
+        query = Query(name, permissions.any_user, lambda _state: None, *conditions)
         await self._node.view(query, level=Level(level), timeout_s=timeout_s)
 
     async def _check_fence(self) -> None:

@@ -260,7 +260,7 @@ class Model:
     def origin(self, node: str) -> dict[str, Any] | None:
         return next((each for each in self.origins if each["node"] == node), None)
 
-    def mark(self, node: str) -> tuple[int, int]:
+    def hint_progress(self, node: str) -> tuple[int, int]:
         known = self.origin(node)
         return (known["epoch"], known["mark"]) if known else (0, 0)
 
@@ -404,7 +404,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
             epoch
         ]
         named = {"true": named, "none": 0, "its own": number}[previous]
-        current, mark = self.model.mark(node)
+        current, mark = self.model.hint_progress(node)
         first = max(1, (mark if current == number else 0) + 1 + place)
         log = self.hints.setdefault((node, number), [])
         count = len(drawn)
@@ -419,12 +419,12 @@ class IdempotencyMachine(RuleBasedStateMachine):
     def restart(self, node: str, follows: str) -> None:
         """Start a new epoch, whose predecessor is the epoch that the machine knows, the node's last one, or none."""
         own = self.epochs[node][-1][0] if self.epochs[node] else 0
-        self._begin_epoch(node, {"applied": self.model.mark(node)[0], "own": own, "zero": 0}[follows])
+        self._begin_epoch(node, {"applied": self.model.hint_progress(node)[0], "own": own, "zero": 0}[follows])
 
     @rule(place=st.integers(0, 9), wait=CLOCK_STEPS_MS)
     def forged_predecessor(self, place: int, wait: int) -> None:
         """Replay an earlier epoch that names the current one as its predecessor."""
-        current = self.model.mark(FORGING_NODE)[0]
+        current = self.model.hint_progress(FORGING_NODE)[0]
         epochs = [
             number
             for number, _ in self.epochs[FORGING_NODE]
@@ -440,7 +440,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
     @rule(node=st.sampled_from(NODES), wait=CLOCK_STEPS_MS)
     def empty_batch(self, node: str, wait: int) -> None:
         """A node starts a new epoch and forwards no writes in it."""
-        self._begin_epoch(node, self.model.mark(node)[0])
+        self._begin_epoch(node, self.model.hint_progress(node)[0])
         origin = Origin(node, *self.epochs[node][-1], 1)
         self._apply(Command(commands.KIND_HINTS, [], self._stamp(wait, "n3"), None, origin))
 
@@ -526,7 +526,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
             assert each.answers_kept == model.stored_result_count() + len(model.keys)
             assert (len(each), each.tombstone_count) == (len(model.records), len(model.tombstones))
         for node in NODES:
-            assert self.machine.mark(node) == self.replica.mark(node) == model.mark(node)
+            assert self.machine.hint_progress(node) == self.replica.hint_progress(node) == model.hint_progress(node)
         for key in (b"a", b"b", b"c", b"d", b"e"):
             assert self.machine.get(key) == self.replica.get(key) == model.records.get(key)
             assert self.machine.stamp_of(key) == self.replica.stamp_of(key) == model.stamp_of(key)

@@ -42,7 +42,7 @@ class BackupReader:
     ) -> AsyncIterator[KeyInfo]:
         """The keys of all types."""
         for position in inventory.positions(self._machine, *_range(prefix, key)):
-            yield inventory.info_of(self._machine, position, None)
+            yield inventory.key_info_at(self._machine, position, None)
 
     async def dump(
         self, prefix: bytes | None = None, *, key: bytes | None = None, level: str = ""

@@ -142,7 +142,7 @@ def clock_not_merged() -> Iterator[None]:
 @contextmanager
 def session_retries_reapplied() -> Iterator[None]:
     """A write that is retried in a session is executed again."""
-    answer = Sessions.answer
+    answer = Sessions.look_up_result
 
     def forget_answer(self: Sessions, number: int, sequence: int, *others: Any) -> Any:
         session = self._sessions.get(number)
@@ -150,14 +150,14 @@ def session_retries_reapplied() -> Iterator[None]:
             self.answers -= 1
         return answer(self, number, sequence, *others)
 
-    with mock.patch.object(Sessions, "answer", forget_answer):
+    with mock.patch.object(Sessions, "look_up_result", forget_answer):
         yield
 
 
 @contextmanager
 def idempotency_keys_ignored() -> Iterator[None]:
     """A write that is retried under an idempotency key is executed again."""
-    with mock.patch.object(IdempotencyKeys, "answer", return_value=None):
+    with mock.patch.object(IdempotencyKeys, "look_up_result", return_value=None):
         yield
 
 

@@ -201,7 +201,9 @@ def commit_without_followers() -> Iterator[None]:
 def dirty_read() -> Iterator[None]:
     """A write whose condition fails is rejected, but still applied."""
 
-    def put(contents: Contents, entry: operations.Entry, bound: str, key: bytes, value: bytes, *others: Any) -> Any:
+    def put(
+        contents: Contents, entry: operations.EntryContext, bound: str, key: bytes, value: bytes, *others: Any
+    ) -> Any:
         result = original(contents, entry, bound, key, value, *others)
         if result.status != APPLIED:
             old = contents.records.get(key)

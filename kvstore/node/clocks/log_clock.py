@@ -94,7 +94,7 @@ class LogClock:
         self._task: asyncio.Task[None] | None = None
         self._step: asyncio.Future[int | None] | None = None
         self._offset_ms = 0.0  # log time minus the monotonic clock
-        self._applied_time = self._state.machine.last_time
+        self._applied_time = self._state.machine.last_stamp_time
         self._inherited_index = 0  # the last stamped entry that was not applied when this node became the leader
         self.holding = False
         self.set(self._applied_time[0])
@@ -153,7 +153,7 @@ class LogClock:
         machine = self._state.machine
         stamped = ((command, index) for command, index, _ in self.unapplied() if command[:1] == REGULAR_ENTRY)
         last, self._inherited_index = next(stamped, (None, 0))
-        founding = last is None and not machine.last_time[0]
+        founding = last is None and not machine.last_stamp_time[0]
         if last is not None:
             self.set(commands.decode(last[1:]).stamp.ms)
         elif founding:
@@ -166,7 +166,7 @@ class LogClock:
         If a correction is running or entries are unapplied, log time is reset to the time of the last applied entry: an
         uncommitted correction may be lost.
         """
-        self._applied_time = self._state.machine.last_time
+        self._applied_time = self._state.machine.last_stamp_time
         if not self._is_log_time_final:
             self.set(self._applied_time[0])
         if self._task is not None:
@@ -223,7 +223,7 @@ class LogClock:
         """
         machine, log_ms = self._state.machine, self.now_ms()
         if machine.applied_index >= self._inherited_index:  # until then, a step back may still come
-            log_ms = max(log_ms, machine.last_time[0] - self._wall.drift_ms_max())
+            log_ms = max(log_ms, machine.last_stamp_time[0] - self._wall.drift_ms_max())
         return self._wall.wall_ms() - log_ms
 
     async def _reconcile_with_wall_clock(self) -> None:

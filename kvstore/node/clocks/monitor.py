@@ -115,7 +115,7 @@ class ClockMonitor:
         the log when the error was noticed has been applied.
         """
         machine = self._state.machine
-        right = max(machine.last_time, (self._steady.wall_ms(), 0))
+        right = max(machine.last_stamp_time, (self._steady.wall_ms(), 0))
         if self._hybrid.highest().ms <= right[0] + 2 * machine.clock_drift_ms_max:
             self._ahead_at_index = None
         elif self._ahead_at_index is None:

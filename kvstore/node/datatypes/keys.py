@@ -138,7 +138,7 @@ def usage(prefix: bytes, database: int | None, first: Position, depth: int, larg
         if database is not None:
             keys = [info for info in keys if database_of(info.key) == database]
         by_size = nlargest(largest, keys, key=lambda info: info.memory_bytes)
-        return Usage(inventory.by_prefix(keys, prefix, depth), by_size, following)
+        return Usage(inventory.usage_by_prefix(keys, prefix, depth), by_size, following)
 
     return Query(
         "usage", permissions.on_prefix(READ, prefix), run, items=lambda _: _KEY_COST_ITEMS * limits.USAGE_PAGE_KEYS_MAX

@@ -176,7 +176,7 @@ async def deliver_next_events(
     def waiting(stream: Stream | None) -> int | None:
         """How many bytes the next events of the group have; None if there is no such group."""
         consumers = None if stream is None else stream.groups.get(group)
-        return None if stream is None or consumers is None else stream.size_after(consumers.last_id, count)
+        return None if stream is None or consumers is None else stream.bytes_of_events_after(consumers.last_id, count)
 
     level = Level.ONE
     while True:

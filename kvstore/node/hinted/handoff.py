@@ -86,7 +86,7 @@ class Forwarder:
         Errors of the remote call, or of the local proposal if this node leads, are passed on.
         """
         self.batches_total += 1
-        current, _ = self._context.state.machine.mark(self._context.engine.name)
+        current, _ = self._context.state.machine.hint_progress(self._context.engine.name)
         previous = current if current != epoch else 0
         leader = self._context.engine.leader
         at = self._context.deadline_in(RESPONSE_S_MAX)

@@ -129,7 +129,7 @@ class HintLog:
         # (log index applied, position settled by then), until a restart would find that index applied too.
         self._settled: deque[tuple[int, int]] = deque()
         highest = self._recover()
-        self.epoch = self._new_epoch(max(highest, state.machine.mark(node)[0]), incarnation)
+        self.epoch = self._new_epoch(max(highest, state.machine.hint_progress(node)[0]), incarnation)
         self._first_own_epoch = self.epoch
         self._sequence = 0
 
@@ -321,7 +321,7 @@ class HintLog:
         `applied_index` is the node's current applied index. `durable_index` is the applied index that the node would
         recover after a restart. A hint is dropped from disk only if it was applied at or before `durable_index`.
         """
-        epoch, mark = self._state.machine.mark(self._node)
+        epoch, mark = self._state.machine.hint_progress(self._node)
         if epoch > self.epoch:
             self._start_new_epoch(epoch, since=self._first_own_epoch)
         pending, before = self._pending, self.drained_position
@@ -353,7 +353,7 @@ class HintLog:
         """
         if not self._pending:
             return
-        first, (epoch, mark) = self._pending[0], self._state.machine.mark(self._node)
+        first, (epoch, mark) = self._pending[0], self._state.machine.hint_progress(self._node)
         if first.sequence > (mark if first.epoch == epoch else 0) + 1:
             self._start_new_epoch(max(self.epoch, epoch), since=0)
 
@@ -483,7 +483,7 @@ class HintLog:
 
 def count_unapplied_hints(journal: Journal, machine: Machine, node: str) -> int:
     """The number of writes in the hint log of `node` that are not applied yet. Raises CorruptData."""
-    epoch, mark = machine.mark(node)
+    epoch, mark = machine.hint_progress(node)
     records = (_read_record(command, position) for command, position, _ in journal.entries[1:])
     return sum(1 for record in records if record[2] is not None and record[:2] > (epoch, mark))
 

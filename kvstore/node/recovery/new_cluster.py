@@ -44,7 +44,7 @@ from kvstore.node.recovery.directory import (
 )
 from kvstore.raft.core import REGULAR_ENTRY
 from kvstore.state.machine import Machine, MachineLoader
-from kvstore.state.snapshot import CorruptSnapshot, is_newer
+from kvstore.state.snapshot import CorruptSnapshot, is_from_newer_version
 from kvstore.storage.backup_files import BackupDisk
 from kvstore.storage.disk import Disk, write_file_atomically
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, check_snapshot, read_snapshot, read_snapshot_header
@@ -213,7 +213,7 @@ def _reraise_as_backup_errors(disk: Disk, path: str, vault: Vault) -> Iterator[N
     except CorruptData as error:
         raise CorruptData(path, error.offset, error.problem, _CORRUPT_BACKUP_ADVICE) from error
     except CorruptSnapshot as error:
-        if is_newer(next(read_snapshot(disk, path, vault), b"")):
+        if is_from_newer_version(next(read_snapshot(disk, path, vault), b"")):
             raise NewerFormat(path, 0, "an unknown format", _NEWER_VERSION_ADVICE) from error
         raise CorruptData(path, 0, str(error), _CORRUPT_BACKUP_ADVICE) from error
 

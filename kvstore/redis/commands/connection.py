@@ -128,7 +128,7 @@ async def hello(client: Client, arguments: list[bytes]) -> Reply:
             name = _checked_name(values[0])
         else:
             raise CommandError(f"Syntax error in HELLO option '{option}'")
-    client.permit(permissions.known)
+    client.permit(permissions.any_user)
     session.protocol, session.name = protocol, name
     session.settle()
     return {

@@ -131,7 +131,7 @@ def queued_keys(view: View, arguments: list[bytes]) -> Reply:
     glob, database = pattern(arguments[1]), view.context.prefix
     view.context.permit(permissions.on_prefix(READ, database + glob.prefix))
     names = list(islice(view.names(database + glob.prefix), limits.REDIS_KEYS_MAX + 1))
-    view.charge(len(names), work.CHANGE)  # matching a pattern costs about as much
+    view.charge(len(names), work.CHANGE_COST)  # matching a pattern costs about as much
     if len(names) > limits.REDIS_KEYS_MAX:
         raise too_large(f"more than {limits.REDIS_KEYS_MAX:,} keys begin like the pattern; use SCAN")
     keys = (name.removeprefix(database) for name in names if _is_visible(name, database))

@@ -138,7 +138,7 @@ async def _keyspace(client: Client) -> _Section:
     """As this node has applied it."""
     machine = client.services.store.machine
     return {
-        f"db{database}": f"keys={count},expires={machine.deadlines.keys_in(database)}"
+        f"db{database}": f"keys={count},expires={machine.deadlines.key_count_in(database)}"
         + (f",bytes={machine.database_bytes(database)}" if database else "")
         for database in range(limits.REDIS_DATABASES)
         if (count := count_keys(machine, database))

@@ -116,7 +116,7 @@ def lindex(view: View, arguments: list[bytes]) -> Reply:
     elements = view.collection(arguments[1], List).elements
     if not elements or not -len(elements) <= (index := integer(arguments[2])) < len(elements):
         return None
-    view.charge(len(elements) // _BLOCK_ELEMENTS, work.COMPARE)
+    view.charge(len(elements) // _BLOCK_ELEMENTS, work.COMPARE_COST)
     return view.counted([elements[index]])[0]
 
 
@@ -125,7 +125,7 @@ def lrange(view: View, arguments: list[bytes]) -> Reply:
     start, stop = integer(arguments[2]), integer(arguments[3])
     source = view.collection(arguments[1], List)
     positions = index_range(start, stop, len(source))
-    view.charge(min(positions.start, len(source) - positions.stop), work.COMPARE)
+    view.charge(min(positions.start, len(source) - positions.stop), work.COMPARE_COST)
     return array(view, source.slice(positions))
 
 
@@ -147,7 +147,7 @@ def lpos(view: View, arguments: list[bytes]) -> Reply:
         else:
             raise syntax_error()
     source = view.collection(arguments[1], List)
-    view.charge(len(source), work.COMPARE + len(arguments[2]) // work.COMPARED_BYTES_PER_UNIT)
+    view.charge(len(source), work.COMPARE_COST + len(arguments[2]) // work.COMPARED_BYTES_PER_UNIT)
     view.charge(min(abs(rank) + (1 if count is None else count or len(source)), len(source)))
     first = len(source) - 1 if rank < 0 else 0
     positions = source.positions(arguments[2], reverse=rank < 0)

@@ -199,8 +199,8 @@ def _channel_request(channel: bytes) -> _Request:
     if channel.startswith(_RESERVED):
         return _Request(by_channel(channel), None)
     if channel == SWITCH_MASTER:
-        return _Request(None, permissions.known)
-    return _Request(None, permissions.watched(check_key(channel), prefix=False))
+        return _Request(None, permissions.any_user)
+    return _Request(None, permissions.watch(check_key(channel), prefix=False))
 
 
 def _channel_glob(pattern: bytes) -> Glob:
@@ -214,7 +214,7 @@ def _pattern_request(pattern: bytes) -> _Request:
         return _Request(by_pattern(pattern), None)
     head = _channel_glob(pattern).prefix
     topic = by_pattern(pattern) if SPACE.startswith(head) or EVENT.startswith(head) else None
-    return _Request(topic, permissions.watched(head, prefix=True))
+    return _Request(topic, permissions.watch(head, prefix=True))
 
 
 def _check_count(session: Session, kind: str, new: Collection[bytes]) -> None:
@@ -238,7 +238,7 @@ async def _subscribe(client: Client, kind: str, names: list[bytes], parse: Calla
     # All are checked before one begins.
     requests = await slices.each(parse, names, size=lambda name: _PATTERN_SIZE * match_size(name))
     for topic, need in requests:
-        client.permit(permissions.both(need or permissions.known, _need_of(topic)))
+        client.permit(permissions.all_of(need or permissions.any_user, _need_of(topic)))
     if any(need is not None for _, need in requests):
         session.uses_collections = True
         await services.changes.fresh(Level.QUORUM, ())  # so that no earlier message is delivered
@@ -262,7 +262,7 @@ async def _subscribe(client: Client, kind: str, names: list[bytes], parse: Calla
 
 
 def _need_of(topic: Topic | None) -> Need:
-    return permissions.known if topic is None else permissions.watched(topic.key, prefix=topic.prefix)
+    return permissions.any_user if topic is None else permissions.watch(topic.key, prefix=topic.prefix)
 
 
 async def subscribe(client: Client, arguments: list[bytes]) -> Reply:
@@ -315,12 +315,12 @@ async def pubsub(client: Client, arguments: list[bytes]) -> Reply:
     if action == "NUMPAT" and not given:
         return len(channels.by_pattern)
     if action == "NUMSUB":
-        client.permit(permissions.both(*(permissions.watched(channel, prefix=False) for channel in given)))
+        client.permit(permissions.all_of(*(permissions.watch(channel, prefix=False) for channel in given)))
         return [part for channel in given for part in (channel, len(channels.by_channel.get(channel, ())))]
     if action != "CHANNELS" or len(given) > 1:
         raise CommandError(f"PUBSUB {action} is not supported with these arguments")
     glob = _channel_glob(given[0] if given else b"*")
-    client.permit(permissions.watched(glob.prefix, prefix=True))
+    client.permit(permissions.watch(glob.prefix, prefix=True))
     names = list(channels.by_channel)
     return list(compress(names, await slices.each(glob.matches, names, size=match_size)))
 

@@ -30,7 +30,7 @@ _DECIMAL: Final = Context(prec=400)
 # Whatever COUNT says, a page has this many members, as long as they take no more than this many bytes.
 _PAGE_MEMBERS_MIN: Final = 100
 _PAGE_BYTES: Final = 1 << 20
-_SCAN_WORK: Final = 8 * work.VISIT  # to order a member and match it
+_SCAN_WORK: Final = 8 * work.VISIT_COST  # to order a member and match it
 
 
 def rows_of(group: str) -> Callable[..., Command]:
@@ -202,7 +202,7 @@ def listing(view: View, length: int, part: Callable[[slice], Reply]) -> Reply:
     is one that a script may need. Raises CommandError.
     """
     if length > limits.SLICE_ITEMS_MAX and not view.suspended:
-        view.charge(length, work.COMPARE)
+        view.charge(length, work.COMPARE_COST)
         return Paged(length, part)
     reply = part(slice(None))
     view.counted((member for member, _ in reply) if type(reply) is Pairs else reply)
@@ -218,7 +218,7 @@ def array(view: View, elements: list[bytes]) -> Reply:
 
 def sample(view: View, members: Collection[bytes], count: int) -> list[bytes]:
     """`count` distinct members at random; for a negative count that many, with repetitions. Raises CommandError."""
-    view.charge(len(members), work.COMPARE)
+    view.charge(len(members), work.COMPARE_COST)
     listed = list(members)
     return [listed[position] for part in _random_positions(len(listed), count) for position in part]
 
@@ -232,7 +232,7 @@ def sample_reply(view: View, members: Mapping[bytes, Any], count: int, *, with_v
         pairs = Pairs((member, members[member]) for member in chosen)
         view.counted(value for _, value in pairs if type(value) is bytes)
         return pairs
-    view.charge(len(members), work.COMPARE)
+    view.charge(len(members), work.COMPARE_COST)
     names, values = list(members), list(members.values()) if with_values else []
     parts, positions = _random_positions(len(names), count), list[int]()
 

@@ -78,7 +78,7 @@ def _some_members(view: View, source: Set, count: int) -> list[bytes]:
     """Of a large set, those that follow a random cursor: that costs in proportion to `count`, not to the set."""
     if len(source) <= UNINDEXED_MEMBERS_MAX or count >= len(source):
         return sample(view, source.fields, count)
-    view.charge(count + UNINDEXED_MEMBERS_MAX, work.VISIT)
+    view.charge(count + UNINDEXED_MEMBERS_MAX, work.VISIT_COST)
     cursor, page = source.scan(random.randrange(CRC_END), count)
     if len(page) >= count:
         return page[:count]

@@ -576,7 +576,7 @@ def _read_row(
         if type(reply) is Paged:
             reply = reply.part(slice(None))
         if isinstance(reply, list):  # of events
-            view.charge(len(reply), work.CHANGE)
+            view.charge(len(reply), work.CHANGE_COST)
             view.counted(part for _, fields in reply for part in fields)
         return reply
 

@@ -62,7 +62,7 @@ async def watch(client: Client, arguments: list[bytes]) -> Reply:
     if len(session.watched) + len(keys) > limits.REDIS_WATCHED_KEYS_MAX:
         raise too_large(f"{limits.REDIS_WATCHED_KEYS_MAX:,} keys at most are watched")
     await services.changes.fresh(Level.QUORUM, keys)
-    client.permit(permissions.both(*(permissions.on_key(READ, key) for key in keys)))
+    client.permit(permissions.all_of(*(permissions.on_key(READ, key) for key in keys)))
     await slices.take(2 * len(keys))
     machine = services.store.machine
     for key in keys:

@@ -34,7 +34,7 @@ async def redis(server, monkeypatch):
     await redis("ZADD", "ranked", *sorted([*range(COLLECTION_LENGTH)] * 2))
     await redis("SET", "large", "x" * 100_000)
     await redis.transaction(*["XADD stream * f v"] * 200)
-    monkeypatch.setattr(limits, "ATOMIC_BATCH_WORK_UNITS_MAX", 100 * work.CHANGE)
+    monkeypatch.setattr(limits, "ATOMIC_BATCH_WORK_UNITS_MAX", 100 * work.CHANGE_COST)
     return redis
 
 

@@ -67,7 +67,7 @@ class FakeMachine:
         self.keys: set[bytes] = set()
         self.hint_idempotency_keys_full = False
 
-    def mark(self, node: str) -> tuple[int, int]:
+    def hint_progress(self, node: str) -> tuple[int, int]:
         assert node == NODE
         return self.at
 

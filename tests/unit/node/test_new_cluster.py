@@ -104,7 +104,7 @@ def test_restored_cluster_keeps_the_state_and_skips_its_counters_ahead(tmp_path:
     assert state.revision == state.compacted == machine.revision + REVISIONS_SKIPPED
     with pytest.raises(Compacted):
         state.changes(machine.revision, 10)
-    assert state.mark("n2") == (7, 1)
+    assert state.hint_progress("n2") == (7, 1)
     assert state.hint_result("n2", 7, 1) == machine.hint_result("n2", 7, 1)
     assert state.has_idempotency_key(b"name")
 
@@ -306,7 +306,7 @@ def test_surviving_member_is_inspected_and_recovered_with_all_its_data(tmp_path:
     state = found.machine
     assert [state.get(key).value for key in (b"a", b"b", b"one")] == [b"committed", b"perhaps", b"applied"]
     assert state.revision == 3 + REVISIONS_SKIPPED
-    assert state.mark("n1") == (5, 1)
+    assert state.hint_progress("n1") == (5, 1)
     assert len(found.hints.entries) == 3
 
 

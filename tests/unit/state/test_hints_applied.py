@@ -25,7 +25,7 @@ DRIFT_MS = 1_000
 
 def hand_off(machine: Machine, *ops: Op, at: int = 0, node: str = "n2", wall_ms: int = 0) -> list[OpResult]:
     """Apply `ops` as the next hints of `node`."""
-    mark = machine.mark(node)[1]
+    mark = machine.hint_progress(node)[1]
     return apply_hints(machine, Origin(node, 7, 0, mark + 1, wall_ms), *ops, at=at)
 
 
@@ -51,7 +51,7 @@ def test_an_older_hint_does_not_overwrite_a_newer_write() -> None:
             SUPERSEDED_RESULT,
         ]
         assert (machine.revision, machine.digest, machine.get(b"k")) == before
-        assert machine.mark("n2") == (7, 2)
+        assert machine.hint_progress("n2") == (7, 2)
 
 
 def test_a_newer_hint_overwrites() -> None:
@@ -243,7 +243,7 @@ def test_one_batch_can_hold_applied_superseded_and_duplicate_hints() -> None:
         OpResult(APPLIED, before + 3, 0),
         SUPERSEDED_RESULT,
     ]
-    assert machine.mark("n2") == (7, 7)
+    assert machine.hint_progress("n2") == (7, 7)
 
 
 def test_per_key_digests_sum_to_the_machines_digest() -> None:
@@ -348,6 +348,6 @@ def test_the_longest_name_and_the_highest_stamp_are_applied_and_restored() -> No
     origin = Origin(node, 2**64 - 1, 0, 1)
     machine.apply(3, 1, command(hint_put(b"b", b"", highest, highest), origin=origin))
     apply(machine, put(b"c", b""), delete(b"nothing"))
-    assert machine.mark(node) == (2**64 - 1, 1)
+    assert machine.hint_progress(node) == (2**64 - 1, 1)
     assert len(contents_of(machine.snapshot())["origins"]) == 1
     assert (machine.revision, apply(machine, delete(b"nothing"))) == (3, [OpResult(NOT_FOUND, 3, 0)])

@@ -119,7 +119,7 @@ def test_write_held_by_two_nodes_under_one_idempotency_key_is_applied_once() -> 
     one = apply_hints(machine, Origin("n2", 7, 0, 1), hint_put(b"k", b"v", 1_000, 0, b"once"), at=1_000)
     other = apply_hints(machine, Origin("n3", 8, 0, 1), hint_put(b"k", b"v", 1_005, 3, b"once"), at=1_010)
     assert one == other == [OpResult(APPLIED, 1, 1)]
-    assert machine.mark("n3") == (8, 1)
+    assert machine.hint_progress("n3") == (8, 1)
     assert machine.hint_result("n3", 8, 1) == OpResult(APPLIED, 1, 0)
     different = apply_hints(machine, Origin("n4", 9, 0, 1), hint_put(b"k", b"w", 1_020, 0, b"once"), at=1_020)
     assert different == [CONFLICT]

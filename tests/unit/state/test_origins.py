@@ -22,14 +22,14 @@ def statuses(results: list[OpResult]) -> list[int]:
 
 def test_hints_apply_in_sequence_and_advance_the_high_water_mark() -> None:
     machine = Machine()
-    assert machine.mark("n2") == (0, 0)
+    assert machine.hint_progress("n2") == (0, 0)
     assert apply_hints(machine, Origin("n2", 7, 0, 1), *hint_puts(2)) == [
         OpResult(APPLIED, 1, 1),
         OpResult(APPLIED, 2, 2),
     ]
-    assert machine.mark("n2") == (7, 2)
+    assert machine.hint_progress("n2") == (7, 2)
     assert apply_hints(machine, Origin("n2", 7, 0, 3), *hint_puts(1, 3)) == [OpResult(APPLIED, 3, 3)]
-    assert machine.mark("n2") == (7, 3)
+    assert machine.hint_progress("n2") == (7, 3)
 
 
 def test_duplicates_are_skipped_and_rest_of_batch_applied() -> None:
@@ -38,44 +38,44 @@ def test_duplicates_are_skipped_and_rest_of_batch_applied() -> None:
     before = (machine.revision, machine.digest)
     assert apply_hints(machine, Origin("n2", 7, 0, 1), *hint_puts(3)) == [DUPLICATE_RESULT] * 3
     assert apply_hints(machine, Origin("n2", 7, 0, 2), *hint_puts(1, 2)) == [DUPLICATE_RESULT]
-    assert (machine.revision, machine.digest, machine.mark("n2")) == (*before, (7, 3))
+    assert (machine.revision, machine.digest, machine.hint_progress("n2")) == (*before, (7, 3))
     assert apply_hints(machine, Origin("n2", 7, 0, 2), *hint_puts(4, 2)) == [
         DUPLICATE_RESULT,
         DUPLICATE_RESULT,
         OpResult(APPLIED, 4, 4),
         OpResult(APPLIED, 5, 5),
     ]
-    assert machine.mark("n2") == (7, 5)
+    assert machine.hint_progress("n2") == (7, 5)
 
 
 @pytest.mark.parametrize("first", [5, 6, 2**63])
 def test_batch_after_a_sequence_gap_is_refused_with_the_last_applied_number(first: int) -> None:
     machine = Machine()
     apply_hints(machine, Origin("n2", 7, 0, 1), *hint_puts(3))
-    before = (machine.revision, machine.digest, machine.mark("n2"))
+    before = (machine.revision, machine.digest, machine.hint_progress("n2"))
     assert apply_hints(machine, Origin("n2", 7, 0, first), *hint_puts(2)) == [OpResult(GAP, 3, 0)] * 2
-    assert (machine.revision, machine.digest, machine.mark("n2")) == before
+    assert (machine.revision, machine.digest, machine.hint_progress("n2")) == before
 
 
 def test_unknown_node_must_start_at_sequence_one() -> None:
     machine = Machine()
     assert apply_hints(machine, Origin("n2", 7, 0, 2), *hint_puts(1)) == [OpResult(GAP, 0, 0)]
     assert apply_hints(machine, Origin("n2", 7, 6, 1), *hint_puts(1)) == [WRONG_EPOCH_RESULT]
-    assert machine.mark("n2") == (0, 0)
+    assert machine.hint_progress("n2") == (0, 0)
     assert machine.hint_result("n2", 7, 1) is None
 
 
 def test_new_epoch_must_name_the_current_one() -> None:
     machine = Machine()
     apply_hints(machine, Origin("n2", 7, 0, 1), *hint_puts(2))
-    before = (machine.revision, machine.digest, machine.mark("n2"))
+    before = (machine.revision, machine.digest, machine.hint_progress("n2"))
     for previous in (0, 6, 8):
         assert apply_hints(machine, Origin("n2", 8, previous, 1), *hint_puts(2)) == [WRONG_EPOCH_RESULT] * 2
     # The right predecessor, but the batch does not start at sequence 1.
     assert apply_hints(machine, Origin("n2", 8, 7, 2), *hint_puts(1)) == [OpResult(GAP, 0, 0)]
-    assert (machine.revision, machine.digest, machine.mark("n2")) == before
+    assert (machine.revision, machine.digest, machine.hint_progress("n2")) == before
     assert statuses(apply_hints(machine, Origin("n2", 8, 7, 1), *hint_puts(2, 3))) == [APPLIED, APPLIED]
-    assert machine.mark("n2") == (8, 2)
+    assert machine.hint_progress("n2") == (8, 2)
 
 
 def test_a_late_copy_of_an_older_epoch_is_never_applied_again() -> None:
@@ -83,10 +83,10 @@ def test_a_late_copy_of_an_older_epoch_is_never_applied_again() -> None:
     apply_hints(machine, Origin("n2", 7, 0, 1), *hint_puts(2))
     apply_hints(machine, Origin("n2", 8, 7, 1), *hint_puts(1, 3))
     apply_hints(machine, Origin("n2", 9, 8, 1), *hint_puts(1, 4))
-    before = (machine.revision, machine.digest, machine.mark("n2"))
+    before = (machine.revision, machine.digest, machine.hint_progress("n2"))
     for late in (Origin("n2", 7, 0, 1), Origin("n2", 7, 0, 3), Origin("n2", 8, 7, 1), Origin("n2", 8, 7, 2)):
         assert apply_hints(machine, late, *hint_puts(2)) == [WRONG_EPOCH_RESULT] * 2
-    assert (machine.revision, machine.digest, machine.mark("n2")) == before
+    assert (machine.revision, machine.digest, machine.hint_progress("n2")) == before
 
 
 def test_later_batches_need_not_name_the_previous_epoch() -> None:
@@ -100,13 +100,13 @@ def test_each_node_has_its_own_sequence() -> None:
     machine = Machine()
     for node in ("n1", "n2", "n3"):
         assert statuses(apply_hints(machine, Origin(node, 7, 0, 1), *hint_puts(1))) != [DUPLICATE]
-    assert [machine.mark(node) for node in ("n1", "n2", "n3")] == [(7, 1)] * 3
+    assert [machine.hint_progress(node) for node in ("n1", "n2", "n3")] == [(7, 1)] * 3
 
 
 def test_an_empty_batch_begins_its_epoch() -> None:
     machine = Machine()
     assert apply_hints(machine, Origin("n2", 7, 0, 1)) == []
-    assert machine.mark("n2") == (7, 0)
+    assert machine.hint_progress("n2") == (7, 0)
     assert statuses(apply_hints(machine, Origin("n2", 8, 7, 1), *hint_puts(1))) == [APPLIED]
 
 
@@ -185,7 +185,7 @@ def test_oldest_results_are_forgotten_but_high_water_marks_are_kept() -> None:
         apply(machine, put(b"between", b"x"), at=1_000 + number)
         apply_hints(machine, Origin("n2", 7, 0, number), *hint_puts(1, number), at=1_000 + number)
         assert len(contents_of(machine.snapshot())["runs"]) <= 12
-    assert machine.mark("n2") == (7, 100)
+    assert machine.hint_progress("n2") == (7, 100)
     assert [machine.hint_result("n2", 7, number) for number in range(1, 89)] == [None] * 88
     assert [machine.hint_result("n2", 7, number) for number in range(91, 101)] == [
         OpResult(APPLIED, 2 * number, 0) for number in range(91, 101)
@@ -201,7 +201,7 @@ def test_the_node_that_was_silent_for_longest_is_forgotten() -> None:
     assert apply_hints(machine, Origin("n1", 7, 0, 1), *hint_puts(1)) == [DUPLICATE_RESULT]
     assert apply_hints(machine, Origin("n2", 9, 8, 1), *hint_puts(1)) == [WRONG_EPOCH_RESULT]
     apply_hints(machine, Origin("n3", 7, 0, 1), *hint_puts(1))
-    assert [machine.mark(node) for node in ("n1", "n2", "n3")] == [(7, 1), (0, 0), (7, 1)]
+    assert [machine.hint_progress(node) for node in ("n1", "n2", "n3")] == [(7, 1), (0, 0), (7, 1)]
     assert machine.hint_result("n2", 7, 1) is None
 
 
@@ -213,7 +213,7 @@ def test_the_next_hints_of_a_forgotten_node_are_refused() -> None:
     before = (machine.revision, machine.digest)
     assert apply_hints(machine, Origin("n1", 8, 7, 2), *hint_puts(1)) == [WRONG_EPOCH_RESULT]
     assert apply_hints(machine, Origin("n1", 9, 8, 1), *hint_puts(1)) == [WRONG_EPOCH_RESULT]
-    assert (machine.revision, machine.digest, machine.mark("n1")) == (*before, (0, 0))
+    assert (machine.revision, machine.digest, machine.hint_progress("n1")) == (*before, (0, 0))
 
 
 @pytest.mark.usefixtures("few_epochs")

@@ -43,7 +43,7 @@ def populated_machine(rows: int = 3) -> Machine:
             hint_delete(b"d%d" % number, at),
         ]
         apply_hints(machine, Origin(f"n{number % 5}", 70, 0, 1), *hints, at=at)
-    node, (epoch, _) = "n1", machine.mark("n1")
+    node, (epoch, _) = "n1", machine.hint_progress("n1")
     apply_hints(machine, Origin(node, 71, epoch, 1), hint_put(b"i", b"v", 11_000, 0, b"of a hint"))
     apply(machine, put(b"k", b"w", 9, (1, 6, 2)), delete(b"nothing", None, (1, 7, 2)), open_session())
     apply(machine, close_session(rows + 1))
@@ -90,7 +90,7 @@ def test_restored_machine_behaves_like_the_original(rows: int) -> None:
     assert list(restored.snapshot()) == frames
     assert (restored.sessions_open, restored.answers_kept) == (machine.sessions_open, machine.answers_kept)
     for node in ("n0", "n1", "n2", "n9"):
-        assert restored.mark(node) == machine.mark(node)
+        assert restored.hint_progress(node) == machine.hint_progress(node)
     results = probe_responses(machine)
     assert probe_responses(restored) == results
     # Make sure that the comparison is not vacuous.
@@ -172,9 +172,9 @@ def test_snapshot_is_unaffected_by_concurrent_changes() -> None:
             delete(b"i%d" % step),
             at=at,
         )
-        epoch, mark = machine.mark("n2")
+        epoch, mark = machine.hint_progress("n2")
         apply_hints(machine, Origin("n2", epoch, 0, mark + 1), hint_put(b"i", b"w", at), hint_put(b"i", b"", 1))
-        apply_hints(machine, Origin("n3", 100 + step, machine.mark("n3")[0], 1), hint_delete(b"d", at))
+        apply_hints(machine, Origin("n3", 100 + step, machine.hint_progress("n3")[0], 1), hint_delete(b"d", at))
         seen += [frame for frame in [next(frames, None)] if frame is not None]
     seen += frames
     assert len(seen) >= len(expected)
