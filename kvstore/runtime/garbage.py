@@ -12,11 +12,16 @@ import asyncio
 import gc
 import resource
 import sys
+import time
 from collections.abc import Callable
 from itertools import chain, starmap
 
+import structlog
+
 from kvstore import limits
 from kvstore.util import slices
+
+log = structlog.get_logger()
 
 
 def peak_resident_bytes() -> int:
@@ -76,11 +81,12 @@ class GarbageCollector:
             gc.freeze()
 
     def _collect_all(self) -> None:
-        before = sys.getallocatedblocks()
+        before, began_s = sys.getallocatedblocks(), time.monotonic()
         gc.unfreeze()
         gc.collect()
         gc.freeze()
         after = sys.getallocatedblocks()
+        log.info("full_collection", ms=round(1000 * (time.monotonic() - began_s)), blocks=after, freed=before - after)
         self._freed_blocks_max = max(self._freed_blocks_max, before - after)
         if self._freed_blocks_max >= limits.GC_GARBAGE_BLOCKS_MIN:
             self._due_at_blocks = after + max(self._freed_blocks_max, after // 2)
