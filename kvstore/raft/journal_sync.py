@@ -2,7 +2,7 @@
 
 A leader syncs entries in the background, so that a sync that hangs cannot stop its heartbeats. A follower normally
 syncs inline, on the event loop, because handing the sync to a thread would cost more than it saves. It uses the thread
-only if its disk is so slow that inline syncs would keep it from answering heartbeats and reads.
+only if inline syncs could keep it from answering heartbeats and reads: its disk is slow, or busy with a large snapshot.
 """
 
 from collections.abc import Callable
@@ -69,7 +69,8 @@ class JournalSync:
             return False
         if lead is not None:
             return bool(lead.peers) and not context.held and (context.disk.slow or not force)
-        return context.disk.slow and all(type(message) is AppendReply for _, _, message in context.held)
+        may_be_slow = context.disk.slow or context.snapshots.writes_large_snapshot
+        return may_be_slow and all(type(message) is AppendReply for _, _, message in context.held)
 
     def _on_background_sync_done(self, began: float) -> None:
         self._context.disk.syncing_since_s = None

@@ -18,7 +18,7 @@ import os
 import struct
 import threading
 from collections.abc import Generator, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Final, NamedTuple
 
 import google_crc32c
@@ -109,6 +109,8 @@ class SnapshotStore:
         self._lock = threading.Lock()
         self._opened = False
         self._latest: SnapshotInfo | None = None
+        self.writes_large_snapshot = False
+        """Set while this node writes a large snapshot and removes the old one, which can delay syncs of the journal."""
 
     def latest(self) -> SnapshotInfo | None:
         """The newest snapshot, or None. Raises CorruptData.
@@ -217,6 +219,12 @@ class SnapshotStore:
         self._remove_older(os.path.basename(info.path))  # without the lock: this takes up to a second for each GiB
         return info
 
+    def sync_partial(self, temporary: str) -> None:
+        """Sync the data written so far to `temporary`. Uses a new handle, because a sync ends an encrypted file."""
+        self.writes_large_snapshot = True
+        with closing(self._disk.open(temporary)) as file:
+            file.sync()
+
     def discard(self, temporary: str) -> None:
         """Remove an abandoned temporary file."""
         if self._disk.exists(temporary):
@@ -276,14 +284,17 @@ class _TemporarySnapshot:
 
 
 class SnapshotWriter(_TemporarySnapshot):
-    """Writes a snapshot of this node's own state, frame by frame."""
+    """Writes a snapshot of this node's own state, frame by frame.
+
+    It syncs every few megabytes, because one sync of a whole large file would delay the journal's syncs for seconds.
+    """
 
     def __init__(self, store: SnapshotStore, file: File, path: str, info: SnapshotInfo) -> None:
         """Use `SnapshotStore.writer` instead of calling this."""
         super().__init__(store, file, path)
         index, term = info.index, info.term
         self._info = info._replace(path=store.final_path(index, term))
-        self._frames = self._crc = 0
+        self._frames = self._crc = self._synced_bytes = 0
         wire = msgpack.packb(info.configuration.as_wire())
         length = _PREAMBLE.size + _HEADER.size + len(wire)
         rest = _CRC.pack(length) + _HEADER.pack(FORMAT_VERSION, 0, 0, index, term) + wire
@@ -305,11 +316,22 @@ class SnapshotWriter(_TemporarySnapshot):
         """Sync the snapshot, give it its final name and remove older ones. Raises StorageFull and OSError."""
         rest = _FRAME_SIZES.pack(0, 0) + _TRAILER.pack(self._frames, self._offset + _TRAILER_BYTES, self._crc)
         self._write(_CRC.pack(_crc32c(rest)) + rest)
-        return self._finish(self._info._replace(size=self._offset))
+        try:
+            return self._finish(self._info._replace(size=self._offset))
+        finally:
+            self._store.writes_large_snapshot = False
+
+    def abort(self) -> None:
+        """Remove the temporary file. Does nothing after `commit`."""
+        self._store.writes_large_snapshot = False
+        super().abort()
 
     def _write(self, data: bytes) -> None:
         try:
             self._require_open_file().pwrite(data, self._offset)
+            if self._offset - self._synced_bytes >= limits.SNAPSHOT_UNSYNCED_BYTES_MAX:
+                self._store.sync_partial(self._path)
+                self._synced_bytes = self._offset
         except OSError as error:
             raise _as_storage_full(error) from error
         self._offset += len(data)

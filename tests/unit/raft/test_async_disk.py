@@ -72,6 +72,18 @@ def test_deposed_leader_completes_pending_fsync_before_replying(lab: Lab) -> Non
     assert restarted.journal.entries == leader.journal.entries
 
 
+def test_follower_syncs_in_the_background_while_it_writes_a_large_snapshot(lab: Lab) -> None:
+    leader, follower, other = slow_leader(lab)
+    follower.slow_disk = follower.snapshots.writes_large_snapshot = True
+    outcome = leader.propose(b"x")
+    lab.settle()
+    assert (outcome, follower.journal.durable_index) == ([], other.journal.durable_index - 1)
+    assert follower.journal.entries[-1] == other.journal.entries[-1]
+    follower.finish()
+    lab.advance(0.002, step=0.001)
+    assert outcome == [b"x"]
+
+
 def test_failed_background_fsync_stops_the_node(lab: Lab) -> None:
     leader, first, _ = slow_leader(lab)
     outcome = leader.propose(b"x")

@@ -313,3 +313,21 @@ def test_a_large_snapshot_that_was_replaced_while_open_is_closed_in_a_thread(
     monkeypatch.setattr(os, "close", record)
     file.close()
     assert (closed_by.get(timeout=60) is not threading.current_thread()) == replaced
+
+
+def test_large_snapshot_is_synced_while_it_is_written(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "SNAPSHOT_UNSYNCED_BYTES_MAX", 4_000)
+    disk = node_disk()
+    store = SnapshotStore(disk, DIRECTORY)
+    writer = store.writer(10, 2, MEMBERS)
+    disk.sync_dir(DIRECTORY)
+    (name,) = snapshot_files(disk)
+    path = f"{DIRECTORY}/{name}"
+    frames = [random.Random(seed).randbytes(1_000) for seed in range(20)]
+    for frame in frames:
+        writer.add(frame)
+        assert len(disk.read(path)) - len(disk.after_crash(LOST).read(path)) < 6_000
+    assert store.writes_large_snapshot
+    assert list(store.frames(writer.commit())) == frames
+    assert not store.writes_large_snapshot
+    assert disk.open_files == 0
