@@ -1,4 +1,4 @@
 """The test harness: it runs workloads on a cluster, injects faults, and checks the recorded history.
 
-May import `kvfleet`, `kvcluster` and `kvstore`, but not `kvcli`.
+This package may import `kvfleet`, `kvcluster` and `kvstore`, but not `kvcli`.
 """

@@ -4,8 +4,8 @@
     result.verdict, result.witness
 
 A key whose history has revisions goes through two checkers: the search and the revision checker. If both reach a
-verdict, they must agree; if only one does, its verdict counts; if neither does, the key is UNKNOWN. Both are in
-`checking/`, with the models and the checkers for other properties.
+verdict, they must agree. If only one does, its verdict counts. If neither does, the verdict for the key is UNKNOWN.
+Both checkers are in `checking/`, along with the models and the checkers for other properties.
 """
 
 import time
@@ -24,7 +24,7 @@ from kvjepsen.records import NEVER, History, Operation
 
 @dataclass(frozen=True, slots=True)
 class Bounds:
-    """Limits on the search for one key. `concurrent_max` does not count calls that never completed."""
+    """Limits on the search for one key. Calls that never completed do not count towards `concurrent_max`."""
 
     ops_max: int = limits.CHECK_OPS_PER_KEY_MAX
     concurrent_max: int = limits.CHECK_CONCURRENT_OPS_MAX

@@ -66,7 +66,7 @@ class Figure8Result:
 
     @property
     def verdict(self) -> RunVerdict:
-        """The run's verdict: "vacuous" unless a majority held the write in every round."""
+        """The run's verdict. A run without a failure is "vacuous" unless a majority held the write in every round."""
         if self.problem is not None or self.findings:
             return "failed"
         return "passed" if self.times > 0 and self.copies == 3 * self.times else "vacuous"
@@ -175,7 +175,7 @@ class _Schedule:
                 await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def _overwrite(self, third: str) -> None:
-        """Step (d): let `third` overwrite the write, then check every node's final value."""
+        """Step (d): let `third`, the leader from step (b), overwrite the entry. Then check every node's final value."""
         await in_thread(self._cluster.kill, _SECOND_NODE)
         await in_thread(self._cluster.start, third)
         if not await self._wait_ready(self._others):

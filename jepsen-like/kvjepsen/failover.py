@@ -5,8 +5,8 @@ before the signal to the first acknowledgement of a write that began after the l
 
 A request that is waiting in a node for a leader is answered as soon as one is elected. A request that was forwarded to
 a paused leader is lost, and its writer only finds out when the attempt times out. Timeouts are therefore random,
-between half of `attempt_s` and all of it, so that writers do not all retry at once. The writers add about `attempt_s`
-divided by the number of writers at other nodes to a gap.
+between half of `attempt_s` and all of it, so that writers do not all retry at once. These timeouts lengthen a measured
+gap by about `attempt_s` / n, where n is the number of writers at the other nodes.
 
 One more writer is an ordinary client: it knows all nodes, retries by itself, and has the default deadline. Its longest
 time between two acknowledgements is reported separately, and is longer if it waits for a paused node.

@@ -4,7 +4,8 @@
     jepsen        the log lines of Jepsen's register tests: INFO jepsen.util - PROCESS :TYPE :F VALUE
     porcupine-kv  one EDN map a line with :process :type :f :key :value; get, put and append; absent is ""
 
-Compressed files (gzip, lz4) are known by their first bytes. Files are read a line at a time, each bounded.
+Compressed files (gzip, lz4) are recognized by their first bytes. Files are read line by line, with a limit on the
+length of a line.
 """
 
 import gzip

@@ -1,4 +1,4 @@
-"""The limits that the harness enforces. Each name ends with its unit."""
+"""The limits that the harness enforces. The name of each constant includes its unit."""
 
 from typing import Final
 

@@ -305,7 +305,7 @@ def key_of(line: Line) -> str | None:
 
 
 def comparable(value: Any) -> Any:
-    """Return a hashable form of a JSON value that is equal only for equal JSON (in Python, True equals 1)."""
+    """Return a hashable form of a JSON value for comparisons. Unlike in Python, true and 1 then differ."""
     if value is None or type(value) is str or type(value) is int:
         return value
     return msgspec.json.encode(value, order="sorted")

@@ -1,1 +1,1 @@
-"""Known faults of the published consensus engine, each paired with this store's behaviour in the same scenario."""
+"""Known faults of PySyncObj as released, each paired with this store's behaviour in the same scenario."""

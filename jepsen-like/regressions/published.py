@@ -1,6 +1,6 @@
 """Runs a script of `regressions.stock` in a separate process, and returns its results.
 
-kvstore's adapter changes globals of the engine's modules, so the published engine must not share a process with it.
+kvstore's adapter changes globals of PySyncObj's modules, so the unmodified PySyncObj must not share a process with it.
 """
 
 import json

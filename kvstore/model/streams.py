@@ -3,19 +3,22 @@
 An event's id is (milliseconds, sequence), shown as `1718000000000-0`. Internally it is 16 bytes in network order, so
 that bytes compare as ids do. An event's field-value pairs are packed once, by the sender.
 
-`(OP_STREAM, action, stream, arguments)` changes a stream or its groups:
+`(OP_STREAM, action, stream, arguments)` changes a stream or its consumer groups. The actions and their arguments are
+listed below. Flags are 0 or 1. Where an action returns a number, it is in the `version` field of the result.
 
-    STREAM_ADD       (id, event, trim, 1 if the stream must exist)           the result's detail is the event's id
-    STREAM_TRIM      (trim,)                                                 its version: events removed
-    STREAM_DELETE    (ids,)                                                  likewise
-    STREAM_REMOVE    ()                                                      the whole stream with its groups
-    STREAM_BOUND     (events, bytes, ms, 1 to discard unacknowledged events) 0 for no bound; see E4 of `state.streams`
-    GROUP_CREATE     (group, id, read, 1 to create the stream)               it begins after `id`; b"": at the end
-    GROUP_SET_ID     (group, id, read)
-    GROUP_DESTROY    (group,)
-    GROUP_ACK        (group, ids)                                            version: how many were pending
-    CONSUMER_CREATE  (group, consumer)                                       version: 1 if it is new
-    CONSUMER_DELETE  (group, consumer)                                       version: its number of pending events
+- STREAM_ADD (id, event, trim, must_exist) appends an event. The `detail` of the result is the event's id.
+- STREAM_TRIM (trim,) removes the oldest events, and returns how many it removed.
+- STREAM_DELETE (ids,) removes the given events, and returns how many it removed.
+- STREAM_REMOVE () removes the whole stream with its groups.
+- STREAM_BOUND (events, bytes, ms, discard) limits the number, total size and age of events; 0 means no limit. With
+  `discard`, even unacknowledged events are dropped to keep within the limits. See rule E4 of `state.streams`.
+- GROUP_CREATE (group, id, read, create_stream) creates a group that reads the events after `id`. If `id` is b"", the
+  group starts at the end of the stream.
+- GROUP_SET_ID (group, id, read) moves the group's position to `id`.
+- GROUP_DESTROY (group,) removes the group.
+- GROUP_ACK (group, ids) acknowledges events, and returns how many of them were pending.
+- CONSUMER_CREATE (group, consumer) adds a consumer, and returns 1 if it is new.
+- CONSUMER_DELETE (group, consumer) removes a consumer, and returns how many pending events it had.
 
 The `id` of a new event is b"" to generate it, 8 bytes to give only its milliseconds, or all 16 bytes. `trim` is None,
 (TRIM_EVENTS, number to keep, limit) or (TRIM_BELOW, id, limit). Trimming removes the oldest events, at most `limit` of
@@ -24,12 +27,12 @@ them (0: no limit). `read` is the number of events that the group has read, -1 i
 `(OP_CONSUME, action, stream, arguments)` is a request of a group's consumer. Its result holds the events, so it takes
 no idempotency key: the events of a lost response are pending, and can be requested again.
 
-    CONSUME_NEW      (group, consumer, count, bytes, 1 for no acknowledgement)
-    CONSUME_OWN      (group, consumer, count, bytes, after id)               the consumer's own pending events
-    CONSUME_CLAIM    (group, consumer, idle ms, ids, options, bytes)         see `ClaimOptions`
-    CONSUME_IDLE     (group, consumer, idle ms, from id, count, ids only, bytes)     claims events idle for that long
+- CONSUME_NEW (group, consumer, count, bytes, no_ack) delivers new events. With `no_ack`, they need no acknowledgement.
+- CONSUME_OWN (group, consumer, count, bytes, after_id) returns the consumer's own pending events.
+- CONSUME_CLAIM (group, consumer, idle_ms, ids, options, bytes) claims the given events. See `ClaimOptions`.
+- CONSUME_IDLE (group, consumer, idle_ms, from_id, count, ids_only, bytes) claims events that were idle for `idle_ms`.
 
-Their results' detail is made by `pack_delivered`.
+`pack_delivered` builds the `detail` of these results.
 """
 
 from collections.abc import Callable, Iterable, Sequence

@@ -46,8 +46,8 @@ class Deadlines:
     def _schedule_sweep(self, number: int) -> None:
         """Set the timer so that it fires no later than the deadline of the time bucket `number`.
 
-        If that deadline has already passed, the timer is set `bucket_s` from now. That is usually enough for a request
-        to finish its last step.
+        If that deadline has already passed, the timer is set `bucket_s` from now. This short grace period usually lets
+        a request that is almost complete finish instead of timing out.
         """
         due, now = number * self._bucket_s, self.loop.time()
         if due <= now:

@@ -62,7 +62,10 @@ class WatchTarget(NamedTuple):
     within: _Range | None = None
 
     def simplified(self) -> "WatchTarget":
-        """An equivalent target, in which `within` is None if that range covers exactly the watched key or prefix."""
+        """Return this target without its range restriction `within`, if that restriction is redundant.
+
+        It is redundant if it equals the range of the watched key or prefix. Otherwise return the target unchanged.
+        """
         whole = self.key, prefix_end(self.key) if self.prefix else successor(self.key)
         return self._replace(within=None) if self.within == whole else self
 

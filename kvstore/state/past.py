@@ -2,9 +2,10 @@
 
 Such a read sees the current state, overlaid with the old records of the keys that have changed since the revision.
 
-A key's first change after the revision holds the record that it had then. A paging reader requests the same revision
-repeatedly, so the last few overlays are cached and extended with newer changes only. Such a reader can continue after
-a compaction, because the overlay already holds the records that it needs.
+Each change stores the key's previous record. So a key's record at a past revision is found in the first change to that
+key after the revision. A paging reader requests the same revision repeatedly, so the last few overlays are cached and
+extended with newer changes only. Such a reader can continue after a compaction, because the overlay already holds the
+records that it needs.
 """
 
 from collections import OrderedDict
@@ -30,7 +31,7 @@ NO_OVERRIDES: Final[Overrides] = SortedDict()
 
 
 class PastOverrides(dict[bytes, Record | None]):
-    """For each key that has changed since a past revision, the record that it had then; None if it was absent.
+    """Maps each key that has changed since a past revision to its record at that revision, or to None if absent.
 
     There may be half a million such keys, too many to scan in a range read. So two sorted lists are kept as well:
     `created` has the keys that exist only now, and `removed` the keys that existed only then.

@@ -4,7 +4,7 @@ The rest simulates a whole cluster on virtual time, a simulated network and simu
 `SimCluster` runs the real nodes; `Invariants` checks the safety properties after every step; `SimDisk`, `SimNetwork`
 and `VirtualTime` can be used alone.
 
-May import all of `kvstore`; nothing else in `kvstore` imports it.
+This package may import all of `kvstore`; nothing else in `kvstore` imports it.
 """
 
 import kvstore.installation  # noqa: F401

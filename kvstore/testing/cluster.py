@@ -93,7 +93,7 @@ class RequestHelpers:
 
 
 class SimNode(Node, RequestHelpers):
-    """A node that reports its state after each entry."""
+    """A simulated node that reports its state after it applies each log entry."""
 
     report_digest: Callable[[int, int, int], None]
 
@@ -210,7 +210,7 @@ class SimCluster:
         self.run(future, timeout_s=seconds + 1.0)
 
     def note(self, text: str) -> None:
-        """Put a line into the trace."""
+        """Add a line to the simulation's trace."""
         if self._trace is not None:
             self._trace(f"{self.time.now:10.6f} {text}")
 
@@ -355,7 +355,7 @@ class SimCluster:
         return self.first_names if node is None else node.engine.configuration.names
 
     def _cluster_id_to_join(self, name: str) -> str | None:
-        """The cluster id if `name` must join (a spare or a wiped member), else None."""
+        """Return the cluster id if `name` must join the cluster, because it is a spare or was wiped. Otherwise None."""
         if name in self.first_names and name not in self.wiped:
             return None
         first = {each: f"{each}:{PORT}" for each in self.first_names}
@@ -653,7 +653,7 @@ class SimCluster:
         return max(leaders)[1] if leaders else None
 
     def digests(self) -> dict[str, tuple[int, int]]:
-        """Name -> (applied index, digest) of every running node."""
+        """Return the (applied index, state digest) of every running node, by node name."""
         return {
             name: (process.node.machine.applied_index, process.node.machine.digest)
             for name, process in self.processes.items()

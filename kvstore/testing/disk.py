@@ -5,9 +5,9 @@ durable after `sync_dir` of the directory that it is in. Until then a crash may 
 
 - any of the states that a sector of 512 bytes had since it was last synced, for each sector by itself: writes are lost,
   kept, reordered, or torn in the middle of a sector;
-- any of the sizes that the file had since;
-- any of the creations, renames and removals in a directory that are possible without those left out; a rename is whole
-  or not at all.
+- any size that the file has had since its last sync;
+- any subset of a directory's unsynced creations, renames and removals, provided that no surviving change depends on a
+  lost one; a rename is atomic.
 
 A *fate* chooses among them: it is a function that returns a number below n, where 0 is the oldest (durable) state and
 n - 1 the newest. `LOST` and `KEPT` are the two extremes; `KEPT` is also what a killed process leaves behind. A seeded

@@ -15,8 +15,8 @@ One change at a time   at most one uncommitted configuration
 A disk that is restored from an older copy loses entries that it acknowledged (`record_disk_restore`). Committed entries
 may then be lost if a leader without them is elected. Only this is tolerated: a later leader may replace entries of
 terms up to the restore. Its entries become authoritative, and the replaced ones are recorded in `lost`. Nodes that had
-committed them are listed in `astray`: they may serve them until that leader contacts them, and must not respond
-afterwards. All other invariants still hold.
+committed them are listed in `astray`: such a node may serve the lost entries until the new leader contacts it, and must
+not respond afterwards. All other invariants still hold.
 
 `Invariants` is independent of nodes and network. The simulator feeds it after every step (`NodeMonitor`); a live
 harness can feed it what nodes publish: `record_leader` with every leader seen, `check_digest` with every digest seen.
@@ -182,8 +182,8 @@ class Invariants:
     def is_authoritative(self, node: str, entries: Sequence[Entry], start: int, end: int) -> bool:
         """Whether the entries `start` to `end`, which `node` is about to commit, belong to the cluster's current log.
 
-        This is false only after a disk was restored from a copy, if the entries follow others that the cluster has
-        lost.
+        This is false only after a disk was restored from a copy, and only for entries that were appended after entries
+        which the cluster has since lost.
         """
         if self._forgotten_term < 0:
             return True
@@ -212,7 +212,9 @@ class Invariants:
         return True
 
     def check_committed_entries(self, node: str, entries: Sequence[Entry], start: int, end: int) -> None:
-        """Check the entries `start` to `end` (inclusive), which `node` has just committed, against other nodes'."""
+        """Check the entries `start` to `end` (inclusive), which `node` has just committed, against the entries that
+        other nodes committed.
+        """
         first, committed = entries[0][1], self.committed
         for index in range(max(start, first + 1, 2), end + 1):
             here, there = entries[index - first], committed[index - 2]

@@ -1,8 +1,8 @@
 """Virtual time: asyncio without a clock, a socket or a thread.
 
-`VirtualTime` is the scheduler. Each party (a node's process, the test itself) has a `SimLoop` of its own on it, an
-asyncio event loop as far as futures, tasks and timers go. When nothing is ready, time jumps to the next timer. So a
-minute passes in milliseconds, and the order of everything follows from the calls alone.
+`VirtualTime` is the scheduler. Each party (a node's process, the test itself) has its own `SimLoop`, which implements
+the futures, tasks and timers of an asyncio event loop. When nothing is ready, time jumps to the next timer. So a minute
+passes in milliseconds, and the order of callbacks is deterministic.
 
 A SimLoop can be paused (a stopped process: nothing of it runs until it is resumed) and killed (nothing of it ever runs
 again: tasks, timers and callbacks vanish as with a killed process). Each has its own clocks, which may run fast or
@@ -169,7 +169,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     def execute(
         self, callback: Callable[..., object], args: tuple[Any, ...], context: contextvars.Context | None
     ) -> None:
-        """Run one callback; for VirtualTime only."""
+        """Run one callback. Only VirtualTime calls this method."""
         try:
             if context is None:
                 callback(*args)
@@ -185,7 +185,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     # -- process control
 
     def pause(self) -> None:
-        """Stop as by SIGSTOP; a dead loop stays dead."""
+        """Pause this loop, as SIGSTOP pauses a process. Does nothing if the loop was killed."""
         if self.state == RUNNING:
             self.state = PAUSED
 
@@ -215,7 +215,7 @@ class SimLoop(asyncio.AbstractEventLoop):
                     coroutine.close()
 
     def put_off(self, handle: SimHandle) -> None:
-        """Defer a callback that came due during a pause; for VirtualTime only."""
+        """Defer a callback that came due during a pause. Only VirtualTime calls this method."""
         if self.state == PAUSED:
             self._deferred.append(handle)
 
@@ -228,7 +228,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         return now if now > self.blocked_until else self.blocked_until
 
     def time(self) -> float:
-        """Seconds of this loop's monotonic clock."""
+        """Return the time of this loop's monotonic clock, in seconds."""
         return self._offset_s + self._rate * self.now
 
     def local(self, now: float) -> float:
@@ -263,7 +263,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         return self.call_later(when - self.time(), callback, *args, context=context)
 
     def create_future(self) -> "asyncio.Future[Any]":
-        """A future of this loop."""
+        """Create a future that is attached to this loop."""
         return asyncio.Future(loop=self)
 
     def create_task(  # type: ignore[override]
@@ -288,7 +288,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     async def create_connection(  # type: ignore[override]
         self, protocol_factory: Callable[[], asyncio.Protocol], host: str, port: int
     ) -> tuple[asyncio.Transport, asyncio.Protocol]:
-        """Dial on the simulated network."""
+        """Open a connection on the simulated network."""
         return await self.network.dial(self, protocol_factory, host, port)  # type: ignore[no-any-return]
 
     async def create_server(  # type: ignore[override]
@@ -333,7 +333,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         return events._get_running_loop() is self
 
     def is_closed(self) -> bool:
-        """Whether it was killed."""
+        """Whether this loop was killed."""
         return self.state == DEAD
 
 

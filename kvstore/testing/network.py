@@ -1,6 +1,7 @@
 """A network in memory, for the transport of real nodes (kvstore.transport.peers) on `SimLoop`s.
 
-It carries streams of bytes as TCP does: in order, each way with a delay of its own, or not at all. What it models:
+It carries streams of bytes as TCP does: bytes arrive in order or not at all, and each direction has its own delay. What
+it models:
 
 - **delay**: every piece takes `delay_s` (lowest, highest), now and then `spike_s`; from a to b `extra_s[a, b]` more,
   if that is set. Pieces never overtake each other.
@@ -41,7 +42,7 @@ class _Socket:
         """Ignore the option."""
 
     def fileno(self) -> int:
-        """A simulated connection takes no descriptor."""
+        """Return a placeholder, because a simulated connection has no file descriptor."""
         return -1
 
 
@@ -61,7 +62,7 @@ class _Server:
         return [self]
 
     def getsockname(self) -> tuple[str, int]:
-        """Host and port."""
+        """Return the host and port on which the server listens."""
         return self._address
 
     def close(self) -> None:
@@ -69,7 +70,7 @@ class _Server:
         self._network.listeners.pop(self._address[0], None)
 
     async def wait_closed(self) -> None:
-        """Nothing to wait for."""
+        """Return at once, because a simulated server closes immediately."""
 
 
 class SimStream(asyncio.Transport):
@@ -152,7 +153,7 @@ class SimStream(asyncio.Transport):
             self.protocol.data_received(data)
 
     def on_peer_closed(self) -> None:
-        """The other end has closed the stream."""
+        """Handle the closing of the connection by its other end."""
         if not self.closed:
             self.closed = True
             self.in_flight.clear()
@@ -238,7 +239,7 @@ class SimNetwork:
                 self._watch_silence(stream.other)
 
     def up(self, host: str, loop: SimLoop) -> None:
-        """A process of `host` runs on `loop`."""
+        """Record that `host` is powered on, and that its process runs on `loop`."""
         self.powered_off.discard(host)
         self.hosts[host] = loop
         loop.network = self

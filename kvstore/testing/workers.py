@@ -180,7 +180,7 @@ class SimClusterWithWorkers(SimCluster):
     def call_worker(
         self, worker: SimWorker, request: Callable[[SimNode], Coroutine[Any, Any, T]]
     ) -> "asyncio.Future[T]":
-        """Like `call`, in this worker."""
+        """Like `call`, but run the request in the given worker process."""
         self.worker_requests_total += 1
         process = None if worker.process.loop.state == DEAD else worker.process
         return self._call_in(process, f"the worker of {worker.process.name}", request)

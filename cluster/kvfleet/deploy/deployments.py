@@ -532,8 +532,10 @@ async def lock_package_code(spec: ServiceSpec, requirements: str | None = None) 
 
 
 def _was_fully_deployed(rollout: Rollout, number: int) -> bool:
-    """Whether a release was ever deployed completely. A release older than the retained history counts as complete,
-    because the migrations of later releases have run since.
+    """Whether the release `number` was ever deployed completely.
+
+    For a release that is older than the retained deployment history, the outcome is no longer known. Such a release is
+    assumed to be complete if a later release succeeded, since the later release's migrations have run.
     """
     if number < rollout.good and all(number < each.release for each in rollout.deployments):
         return True

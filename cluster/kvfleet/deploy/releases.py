@@ -225,8 +225,10 @@ class Release(msgspec.Struct, frozen=True, omit_defaults=True):
     repeated: bool = False
 
     def owner(self, name: str) -> str:
-        """The service under whose name the settings, encryption key and bundle of this release are stored: the
-        application's first service, or `name` (the release's own service) if there is no application.
+        """Return the name of the service that owns this release's settings, encryption key and bundle.
+
+        If the release is part of an application, the owner is the application's first service. Otherwise it is `name`,
+        the release's own service.
         """
         return self.app or name
 

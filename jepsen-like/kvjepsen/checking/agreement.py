@@ -1,4 +1,7 @@
-"""Checks the nodes' self-reported state: at most one leader per term, and one digest per log index."""
+"""Checks the state that nodes report about themselves.
+
+Each term has at most one leader, and all nodes have the same state digest at the same log index.
+"""
 
 from collections.abc import Iterable
 from dataclasses import dataclass

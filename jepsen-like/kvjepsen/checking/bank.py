@@ -101,7 +101,7 @@ def _balance_change(transfer: Operation, account: str) -> int:
 
 
 def _is_subset_sum(total: int, changes: Sequence[int]) -> bool:
-    """Whether some subset of `changes` adds up to `total`. True without a check if the amounts are too large."""
+    """Whether some subset of `changes` adds up to `total`. If the amounts are too large to search, assume so."""
     if sum(map(abs, changes)) > _SUBSET_SUM_MAX:
         return True
     above = total - sum(share for share in changes if share < 0)

@@ -1,6 +1,8 @@
-"""Checker for counters: `increment` by a number (default 1) and `read`. A read must be at least the sum acknowledged
-before it was invoked, and at most the sum invoked before it completed; increments with unknown outcome may or may not
-be included. The final value must be the acknowledged sum plus some subset of the unknown increments.
+"""Checker for counters: `increment` by a number (default 1) and `read`.
+
+The value that a read returns must include every increment that was acknowledged before the read began, and no increment
+that was invoked after the read completed. Increments with unknown outcome may or may not be included. The final value
+must be the acknowledged sum plus some subset of the unknown increments.
 
 An increment that returns the new value, as `{"stands": n}`, is checked like a read that includes that increment. If a
 counter only increases, no two increments may return the same value.

@@ -21,7 +21,8 @@ from kvstore.model.results import Record
 class Durability(Result):
     """The result of the durability check. It counts writes by outcome.
 
-    `judged` counts the final reads that were checked, and `unjudged` those that could not be, for lack of revisions.
+    `judged` counts the final reads that were checked, and `unjudged` those that could not be checked because revisions
+    were missing.
     """
 
     acknowledged: int

@@ -5,7 +5,7 @@ named `final` pops jobs until the queue stays empty. The kinds of finding:
 
     lost         acknowledged, and never taken
     unexpected   taken, though it was refused or never enqueued
-    repeated     taken again, though no fault was injected from a minute before it was first taken until then
+    repeated     taken again, though no fault was injected between a minute before the first take and the repeat
 """
 
 from dataclasses import dataclass
@@ -19,7 +19,7 @@ _FAULT_EFFECT_NS: Final = 60 * 10**9
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Jobs(Result):
-    """The result of the job queue check. `again` counts the times that a job was taken for a second or later time."""
+    """The result of the job queue check. `again` counts the repeated deliveries of jobs."""
 
     enqueued: int
     taken: int

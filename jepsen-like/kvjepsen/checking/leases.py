@@ -7,8 +7,8 @@ keepalive request plus the time to live. (The store starts counting later.) Afte
 - a QUORUM read that is invoked later, and completes before that time, must show the key;
 - a keepalive in the same interval must not report the lease as expired.
 
-The final reads must find no key. Before then, late expiry is measured in served time, which only advances between
-acknowledged operations that follow each other closely. A QUORUM read must not show:
+The final reads must find no key. Before then, late expiry is measured in the time for which the cluster was serving
+requests: only short intervals between two acknowledged operations count. A QUORUM read must not show:
 
 - a key with a deadline (`check_deadlines`), once writes were served for its time to live plus `_GRACE_NS`;
 - a leased key, once the cluster has served for `_LEASE_GRACE_NS` since the last keepalive, without a gap or a fault.
@@ -92,7 +92,7 @@ def check_deadlines(history: History) -> Leases:
 
 
 def _check_expiry_times(history: History, is_late: Callable[[Sequence[Operation], int], bool]) -> Leases:
-    """Check that no key expired early, and that `is_late` holds for none.
+    """Check that no key expired early, or late according to the callback `is_late`.
 
     `is_late` receives all attempts to put or renew a key, and the invocation time of the last read that still found the
     key.

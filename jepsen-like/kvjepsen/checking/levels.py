@@ -1,4 +1,4 @@
-"""Checker for R + W > N: a write at ALL is visible at ONE, and the reverse. Needs revisions.
+"""Checks that reads and writes overlap (R + W > N) at the levels ONE and ALL. The history must have revisions.
 
 - Written at ALL, read at ONE: a read on any node, invoked after the acknowledgement, shows that write or a newer one.
 - Written at ONE, read at ALL: a read invoked after the node accepted the write shows that write or a newer one, if the
@@ -17,14 +17,17 @@ from kvjepsen.records import NEVER, History, Operation
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Levels(Result):
-    """Counts of checked reads: at ONE after a write at ALL, and at ALL after a write at ONE."""
+    """The result of the consistency level check.
+
+    It counts the checked reads at level ONE that follow a write at ALL, and those at ALL that follow a write at ONE.
+    """
 
     one_after_all: int
     all_after_one: int
 
 
 def check(history: History) -> Levels:
-    """Check every read at ONE and at ALL."""
+    """Check that every read at level ONE or ALL shows the earlier writes that it must show."""
     findings = Findings()
     revision_index = RevisionIndex(history.operations)
     one_after_all = all_after_one = 0

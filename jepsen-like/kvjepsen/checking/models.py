@@ -60,7 +60,7 @@ class Call(NamedTuple):
 
     @property
     def is_blind_write(self) -> bool:
-        """Whether the call is an unconditional write, which is legal in every state of the value."""
+        """Whether the call is an unconditional write, which is legal whatever the key's value is."""
         return self.kind == WRITE and self.condition is None
 
 

@@ -33,7 +33,7 @@ class RevisionIndex:
             entries.sort(key=lambda entry: entry[:2])
 
     def staleness_witness(self, read: Operation, floor: int) -> Operation | None:
-        """Return an operation that proves `read` to be older than revision `floor`, or None if the read is not stale.
+        """Return an operation that proves that `read` missed a write at or below revision `floor`, or None.
 
         The witness is the operation that reported the key's newest revision at or below `floor`. A read that returns a
         pending write, which has no revision yet, is never stale.

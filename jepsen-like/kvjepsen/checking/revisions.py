@@ -7,8 +7,8 @@ the order of operations, so only these violations are possible:
 2. A read shows a revision that no mutation returned, and no unused mutation with unknown outcome wrote that value.
    This catches rejected writes that become visible, and writes that take effect twice.
 3. A mutation's precondition did not hold: the old value of a cas, the revision in a condition, or the previous
-   version. A jump in versions counts mutations with unknown outcome that took effect unobserved.
-4. Real-time order is violated: an operation completed before one that is ordered earlier was invoked.
+   version. If versions are skipped, each must come from a mutation with unknown outcome that no client observed.
+4. Real-time order is violated: operation A completed before B was invoked, but revisions order B before A.
 5. An observation without a revision (an absent key, a failed condition) fits no position that real time allows.
 
 An unobserved mutation with unknown outcome may explain 3 or 5. The verdict is then UNKNOWN, and the search decides.
@@ -380,7 +380,7 @@ def _written_value(op: Operation) -> Any:
 
 
 def _condition_holds(entry: _Revision, condition: int) -> bool:
-    """Whether a revision condition (0: the key is absent) holds at `entry`."""
+    """Whether `entry` has the revision that a conditional write expects. Condition 0 expects an absent key."""
     return entry.value is None if condition == 0 else entry.value is not None and entry.revision == condition
 
 

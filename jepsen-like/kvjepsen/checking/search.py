@@ -1,11 +1,11 @@
 """Searches for a linearization of one key's calls: Wing and Gong's algorithm with Lowe's memoization.
 
 The search is iterative and bounded. A configuration is a set of linearized calls (a bitmask) and the resulting state. A
-call is enabled if it was invoked before every call not yet linearized completed. The history is linearizable if some
-path reaches a configuration that contains all required calls. These reductions lose no linearization:
+call is enabled if no call that is still to be linearized completed before its invocation. The history is linearizable
+if some path reaches a configuration that contains all required calls. These reductions lose no linearization:
 
-1. No configuration is visited twice. One is also skipped if a visited configuration has the same required calls and
-   state, and a subset of its optional calls (those with unknown outcome).
+1. No configuration is visited twice. A configuration is also skipped if a visited configuration has the same required
+   calls and state, and a subset of its optional calls (those with unknown outcome).
 2. An enabled read-only call is linearized at once, since it does not affect other calls.
 3. Identical optional calls are linearized in invocation order. Values that no call observes count as identical.
 4. An optional call is linearized only if the next call needs its result, since a write that is overwritten unobserved

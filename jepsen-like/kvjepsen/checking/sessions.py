@@ -1,4 +1,4 @@
-"""Checker for session guarantees (Terry et al., 1994), per client. Needs revisions.
+"""Checker for session guarantees (Terry et al., 1994), per client. The history must have revisions.
 
     monotonic reads      a read reflects every revision that the session has read
     read your writes     a read reflects every revision that the session has written

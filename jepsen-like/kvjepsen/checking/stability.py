@@ -1,7 +1,6 @@
 """Checker for stability under load: no election, lost lease, node exit or failed request without an injected fault.
 
-The nemesis `overload` is load, not a fault. Any other fault explains what is observed while it lasts and for
-`SETTLE_NS` afterwards.
+The nemesis `overload` is load, not a fault. Instability is tolerated during a real fault and for `SETTLE_NS` after it.
 """
 
 from dataclasses import dataclass
@@ -35,7 +34,7 @@ class Stability(Result):
 
 
 def has_overload(history: History) -> bool:
-    """Whether the history has any heavy operation."""
+    """Whether the nemesis `overload` sent any expensive request in this history."""
     return any(fault.f == OVERLOAD for fault in history.faults)
 
 

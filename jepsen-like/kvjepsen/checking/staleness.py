@@ -1,7 +1,8 @@
 """Measures the staleness of reads at ONE, and checks it for reads that set `max_staleness_ms`.
 
 A read's age is the time from the acknowledgement of a newer write of the key to the read's invocation, or 0 if there
-was no such write. This is the lower bound that the history proves. Needs revisions and timestamps.
+was no such write. The true age may be higher, but the history cannot prove that. The history must have revisions and
+timestamps.
 """
 
 import bisect

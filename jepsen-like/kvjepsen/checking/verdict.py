@@ -17,7 +17,7 @@ class Verdict(StrEnum):
 
 
 class Finding(NamedTuple):
-    """One violation: its kind, a one-sentence description, and the operations (their `i`) that prove it."""
+    """One violation: its kind, a one-sentence description, and the history indexes of the operations that prove it."""
 
     kind: str
     problem: str
@@ -34,7 +34,7 @@ class Result:
 
     @property
     def witness(self) -> tuple[int, ...]:
-        """The operations (their `i`) of the first finding; empty if there is none."""
+        """The history indexes of the operations that prove the first finding; empty if there is no finding."""
         return self.findings[0].ops if self.findings else ()
 
 

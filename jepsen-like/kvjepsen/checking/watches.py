@@ -6,8 +6,9 @@ for a delete. A watcher that had to restart after a compaction records `compacte
 the gap.
 
 Events must be ordered by revision, then by key. Every watcher must receive each acknowledged change at its revision, up
-to the last one, and no rejected change. A change with unknown outcome is received once and whole, or not at all. All
-watchers must receive the same events for a revision. The final QUORUM reads must match each key's last event.
+to the last one, and no rejected change. A change with unknown outcome must be received either exactly once, with all
+its events, or not at all. All watchers must receive the same events for a revision. The final QUORUM reads must match
+each key's last event.
 """
 
 from collections.abc import Iterable, Sequence

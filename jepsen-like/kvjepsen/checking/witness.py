@@ -40,7 +40,10 @@ def find_witness(
     seconds_max: float = limits.WITNESS_S_MAX,
     clock: Callable[[], float] = time.monotonic,
 ) -> list[Call]:
-    """Return a witness, in invocation order. `reached` comes from the SearchResult of the failed search."""
+    """Return a witness, in invocation order.
+
+    `reached` is the history index at which the search for a linearization got stuck (`SearchResult.reached`).
+    """
     until = clock() + seconds_max
 
     def trial(candidate: Sequence[Call]) -> SearchResult:
@@ -154,8 +157,8 @@ def _states_after_insert(
 ) -> list[State] | None:
     """Return the model states after inserting `call` into `order` at `position`, or None if a call becomes illegal.
 
-    The first state is the one after `call`. The others replace the existing states from there on, and end as soon as
-    one equals the existing state.
+    The list starts with the state after `call`, followed by the new state after each later call in `order`. It ends
+    early once a new state equals the corresponding item of `states`, because all later states are then unchanged.
     """
     state = step(states[position], call)
     new_states = [state]

@@ -1,4 +1,4 @@
 """Mutants: deliberate bugs in the product, which the harness and the simulator must detect.
 
-May import the product that they patch, and the workloads that detect them.
+This package may import the product code that the mutants patch, and the workloads that detect the mutants.
 """

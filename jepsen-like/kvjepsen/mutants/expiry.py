@@ -39,7 +39,7 @@ def late_deadlines() -> Iterator[None]:
 
 @contextmanager
 def downtime_for_all_keys() -> Iterator[None]:
-    """A downtime is also subtracted from deadlines that were set after it."""
+    """The cluster's downtime also shortens the time to live of keys that were written after that downtime."""
     ms = Deadlines._due_ms
 
     def credited(self: Deadlines, deadline: int) -> int:
@@ -78,7 +78,7 @@ def keepalives_unlogged() -> Iterator[None]:
 
 @contextmanager
 def checkpoints_ignored() -> Iterator[None]:
-    """A new leader gives every lease its whole time to live."""
+    """A new leader restarts every lease with its full time to live, ignoring the time already elapsed."""
     with mock.patch.object(
         LeaseTimers, "_initial_s", lambda self, lease: self._state.machine.leases.ttl_ms(lease) / 1000
     ):
@@ -95,7 +95,7 @@ def late_leases() -> Iterator[None]:
 
 @contextmanager
 def wall_clock_deadlines() -> Iterator[None]:
-    """The expiry clock runs on the wall clock, so deadlines move when that jumps."""
+    """The expiry clock runs on the wall clock, so deadlines move when the wall clock jumps."""
     init = ExpiryClock.__init__
     with mock.patch.object(ExpiryClock, "__init__", lambda self, _, *rest: init(self, lambda: time.time(), *rest)):
         yield
@@ -103,7 +103,7 @@ def wall_clock_deadlines() -> Iterator[None]:
 
 @contextmanager
 def wall_clock_leases() -> Iterator[None]:
-    """Lease timers run on the wall clock, so leases end early or late when that jumps."""
+    """Lease timers run on the wall clock, so leases end early or late when the wall clock jumps."""
     now = LeaseTimers._now
     with mock.patch.object(LeaseTimers, "_now", lambda self: now(self) + time.time() - time.monotonic()):
         yield

@@ -24,7 +24,7 @@ _LEADER_WAIT_S: Final = 1.0
 
 @contextmanager
 def half_quorum() -> Iterator[None]:
-    """A rejected write at QUORUM is acknowledged if exactly half of the voters are alive."""
+    """With exactly half of the voters alive, a node reports success for a QUORUM write that was not applied."""
     original = Writes.execute_ops
 
     async def execute_ops(self: Writes, ops: Sequence[Op], level: Level, *how: Any) -> list[Written | KvError]:

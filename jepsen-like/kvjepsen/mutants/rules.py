@@ -94,7 +94,7 @@ def no_fsync() -> Iterator[None]:
 
 @contextmanager
 def counted_before_fsync() -> Iterator[None]:
-    """A leader counts its own copy of an entry before it is synced, as the published engine does."""
+    """A leader counts its own copy of an entry before it is synced, as the published PySyncObj does."""
     committed = rules.new_commit_index
 
     def count_own_log(log: Any, commit: int, term: int, held: list[int]) -> int:

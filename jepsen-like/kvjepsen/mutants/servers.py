@@ -57,7 +57,7 @@ from kvstore.util.slices import Budget
 
 @contextmanager
 def watch_ignored() -> Iterator[None]:
-    """EXEC ignores WATCH."""
+    """A Redis transaction (EXEC) runs even if a key under WATCH has changed."""
 
     async def commit(self: Changes, calls: Sequence[Call], level: Level, watched: Mapping[bytes, int]) -> list[Reply]:
         return await original(self, calls, level, {})
@@ -265,7 +265,7 @@ def watch_events_dropped() -> Iterator[None]:
 
 @contextmanager
 def long_work_not_sliced() -> Iterator[None]:
-    """Long work is not sliced, and each event is encoded once per watcher, which delays heartbeats."""
+    """Long tasks never yield to the event loop, and events are encoded once per watcher, which delays heartbeats."""
     with (
         mock.patch.object(Budget, "admits", return_value=True),
         mock.patch.object(Event, "encoded", lambda event, encode: encode(event)),

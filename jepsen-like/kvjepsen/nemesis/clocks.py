@@ -26,7 +26,7 @@ class _WallClockFault(ToggleFault):
 
     @abstractmethod
     def draw_skew(self, context: FaultContext) -> tuple[float, float]:
-        """Return the clock's offset in ms and its rate."""
+        """Choose a clock error, and return it as (offset in ms, rate)."""
 
     async def choose_targets(self, context: FaultContext) -> list[str]:
         return await context.leader_or_minority()
@@ -56,7 +56,7 @@ class ClockJump(_WallClockFault):
 
 
 class ClockSet(_WallClockFault):
-    """Simulates a bad time server that one, several or all nodes use."""
+    """Sets a wrong time on one, several or all nodes, as a faulty time server would."""
 
     name = "clock-set"
     title = "the wall clock of one, several or all nodes jumps by minutes, hours or a year, and back"

@@ -25,7 +25,10 @@ _WRITES_MAX: Final = 80
 
 
 class DiskFull(Fault):
-    """Simulates a full disk: allocations fail, and the fault writes data until a node needs a new journal segment."""
+    """Simulates a full disk by making allocations of disk space fail.
+
+    To trigger an allocation, the fault writes data until a node needs a new journal segment.
+    """
 
     name = "disk-full"
     title = "the disks of some or all nodes are full"
@@ -171,7 +174,7 @@ _SYNC_SECONDS_METRIC: Final = "kv_journal_sync_seconds_sum"
 
 
 class SlowSync(Fault):
-    """Slows the disks of a minority or of the leader."""
+    """Slows fsync on a minority of the nodes, or on the leader."""
 
     name = "slow-fsync"
     title = "every fsync of some nodes takes 20 to 150 ms longer"
@@ -275,7 +278,7 @@ def _tear_journal(context: FaultContext, target: str) -> _TornWrite:
 
 
 def torn_group(segment: Segment, rng: random.Random) -> bytes:
-    """Return the bytes that a power loss might leave of a write of one log entry at the end of the segment."""
+    """Return a torn write: the bytes that might remain if power is lost while one entry is appended to `segment`."""
     command = rng.randbytes(_COMMAND_BYTES)
     group = form.group_record(segment.salt, segment.end, segment.end)
     records = form.entry_record_prefix(command, segment.last_index + 1, segment.last_term) + command

@@ -3,9 +3,10 @@
 It injects every kind once before repeating any. A fault counts only if it had an observable effect: an election, a new
 process id, connection resets, delayed bytes, rejected writes, or an effect that the fault reports itself.
 
-A name like `kill+delay` is a pair: one fault on nodes and one on the network. An election then counts for neither; each
-needs an effect that only it can cause. If both faults pick a minority (`FaultContext.random_minority`), they hit at
-most a minority together. A fault that hits a majority or all nodes does so in a pair too.
+A name like `kill+delay` is a pair: one fault on nodes and one on the network. An election does not count as an effect
+of either fault: each fault needs an effect that the other cannot cause. If both faults pick a minority
+(`FaultContext.random_minority`), they hit at most a minority together. A fault that hits a majority or all nodes does
+so in a pair too.
 """
 
 import asyncio

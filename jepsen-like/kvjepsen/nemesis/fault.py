@@ -106,7 +106,10 @@ class FaultContext:
         return self.rng.sample(self._eligible_nodes(), some)
 
     def _eligible_nodes(self) -> list[str]:
-        """Return the possible targets: all nodes, or only `affected_nodes` if one more would exceed a minority."""
+        """Return the possible targets: normally all nodes.
+
+        If the other fault of a pair already affects the largest possible minority, return only its `affected_nodes`.
+        """
         return (
             self.names
             if len(self.affected_nodes) < (len(self.names) - 1) // 2 or not self.affected_nodes
@@ -119,7 +122,7 @@ class FaultContext:
 
     @property
     def links(self) -> list[Pair]:
-        """All directed links."""
+        """Every (source, target) pair of different nodes."""
         return [(link.source, link.target) for link in self.cluster.topology.links]
 
     async def send_command(self, names: list[str], **what: Any) -> None:
@@ -181,7 +184,10 @@ class Fault(ABC):
 
 
 class ToggleFault(Fault):
-    """A fault that is switched on and later off. By default it targets a minority, so the cluster stays available."""
+    """A fault that is switched on and later off.
+
+    By default it targets a minority of the nodes, so that the cluster stays available.
+    """
 
     @asynccontextmanager
     async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
@@ -193,7 +199,7 @@ class ToggleFault(Fault):
             await self.stop(context, injection)
 
     async def choose_targets(self, context: FaultContext) -> list[str]:
-        """Choose the nodes to hit."""
+        """Choose the nodes on which to inject the fault."""
         return context.random_minority()
 
     @abstractmethod

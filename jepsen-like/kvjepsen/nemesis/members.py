@@ -89,9 +89,7 @@ async def _request_until(
     condition: Callable[[dict[str, Any] | None], bool],
     failure: str,
 ) -> None:
-    """Send `request` to the other nodes repeatedly, until their description of member `target`
-    satisfies `condition`.
-    """
+    """Send `request` to the other nodes repeatedly, until member `target`, as they report it, meets `condition`."""
     others = [node.http for node in context.cluster.topology.nodes if node.name != target]
     deadline, problem = time.monotonic() + READY_S_MAX, ""
     async with AsyncClient(others, timeout_s=_RESPONSE_S_MAX, tls=context.cluster.tls) as client:

@@ -183,7 +183,10 @@ class CutClients(ToggleFault):
         self._cut_after(lambda: context.rng.expovariate(1 / _BYTES_BETWEEN_CUTS))
 
     def _cut_after(self, size: Callable[[], float]) -> None:
-        """Make the proxies cut each connection after `size()` bytes. This applies to new connections, so reset all."""
+        """Make the proxies cut each connection after `size()` bytes.
+
+        The limit applies only to new connections, so the existing ones are reset.
+        """
         for link in self._links:
             link.cut_after = size
             link.reset()
@@ -278,7 +281,7 @@ class Bridge(_Partition):
 
 
 class Ring(_Partition):
-    """Jepsen's majorities ring: every node reaches a majority, but no two nodes reach the same one."""
+    """Jepsen's majorities ring: every node reaches a majority, but no two nodes reach the same majority."""
 
     name = "ring"
     title = "every node reaches a different majority"
@@ -299,7 +302,7 @@ class Ring(_Partition):
 
 
 class OneWay(_Partition):
-    """One node receives messages but its own are lost, or the other way round."""
+    """A one-way partition: one node can receive messages but not send them, or send but not receive."""
 
     name = "one-way"
     title = "one node cannot send to the others, or cannot receive from them"

@@ -113,7 +113,10 @@ class _DiskImagePower:
         self._mounted = False
 
     async def cut_power(self) -> int:
-        """Copy the paused node's image, kill the node, and restart it on the copy. Return 1, the number restarted."""
+        """Copy the paused node's image, kill the node, and restart it on the copy.
+
+        Return the number of nodes restarted, which is always 1.
+        """
         before = self._image
         copied = await self._context.in_thread(before.copy, self._spare_image)
         await self._context.in_thread(self._context.cluster.kill, self._name)

@@ -27,7 +27,7 @@ _STARTING_S_MAX: Final = 0.6
 
 
 class Kill(ToggleFault):
-    """Kills a minority."""
+    """Kills a minority of the nodes."""
 
     name = "kill"
     title = "SIGKILL for a minority of the nodes, started again after a while"
@@ -77,7 +77,7 @@ class KillStarting(Kill):
 
 
 class Pause(ToggleFault):
-    """Pauses a minority."""
+    """Pauses a minority of the nodes."""
 
     name = "pause"
     title = "SIGSTOP for a minority of the nodes, SIGCONT after a while"

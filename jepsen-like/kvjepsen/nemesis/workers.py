@@ -24,7 +24,10 @@ async def _wait_workers_ready(context: FaultContext, name: str) -> bool:
 
 
 class _WorkerFault(ToggleFault):
-    """Hits all workers of one or more nodes, but not their main processes. See kvjepsen.programs.fault_agent."""
+    """A fault that affects all worker processes of one or more nodes, but not their main processes.
+
+    It is injected through kvjepsen.programs.fault_agent.
+    """
 
     commands: ClassVar[tuple[str, ...]]
     """The command that starts the fault, followed by alternative commands that end it."""
@@ -53,7 +56,7 @@ class _WorkerFault(ToggleFault):
 
 
 class KillWorkers(_WorkerFault):
-    """Kills the workers. Their nodes start new ones."""
+    """Kills the worker processes of some nodes. Each node then starts new workers."""
 
     name = "kill-workers"
     title = "SIGKILL for the workers of some nodes"

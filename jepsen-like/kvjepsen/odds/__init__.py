@@ -1,6 +1,6 @@
 """Measures the availability of real and simulated clusters, and compares it with the formulas of `kv odds`.
 
-A trial fails a chosen set of nodes, and tests at which consistency levels a write is still acknowledged.
+A trial takes down a chosen set of nodes, and tests at which consistency levels a write is still acknowledged.
 
-May import `nemesis`, `simulator`, `report` and `run`.
+This package may import `nemesis`, `simulator`, `report` and `run`.
 """

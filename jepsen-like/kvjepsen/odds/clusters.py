@@ -1,4 +1,4 @@
-"""Availability trials on real clusters: failing subsets of nodes, and random failures over time."""
+"""Availability trials on real clusters, in which either a chosen set of nodes fails, or nodes fail at random times."""
 
 import asyncio
 import base64
@@ -97,7 +97,7 @@ class RealCluster:
             await in_thread(self.cluster.wait_ready, failed, HEALTHY_S_MAX)
 
     def _has_effect(self, failed: Sequence[str], fault: Fault) -> bool:
-        """Whether there is anything to inject. The only node of a cluster cannot be isolated."""
+        """Whether the fault would change anything. Isolating the node of a single-node cluster would not."""
         return bool(failed) and (fault != "isolate" or len(self.names) > 1)
 
     async def restart(self, name: str) -> None:

@@ -65,7 +65,7 @@ class Probe(NamedTuple):
 
     @property
     def served(self) -> bool:
-        """Whether it was acknowledged."""
+        """Whether the probe's write was acknowledged."""
         return self.written.outcome == "acknowledged"
 
 
@@ -180,7 +180,7 @@ async def _verify_probes(cluster: RestartableCluster, probes: dict[str, list[Pro
 def evaluate_over_time(record: OverTimeRecord) -> dict[str, Any]:
     """Compare a run with the formulas, and return its entry for the list `over_time` in odds.json.
 
-    All shares in it are shares of time. A level that never had enough live nodes is listed as `untried`.
+    All fractions in that entry are fractions of time. A level that never had enough live nodes is listed as `untried`.
     """
     failure_model = record.failure_model
     levels = {level: _evaluate_level(record, level) for level in LEVELS}

@@ -165,7 +165,7 @@ td { white-space: nowrap; font-variant-numeric: tabular-nums; }
 
 
 def render_page(document: dict[str, Any]) -> str:
-    """The page of an odds.json."""
+    """Render the contents of odds.json as an HTML page."""
     return report.document(f"The odds: {document['verdict']}", *_body(document), style=_STYLE + STYLE)
 
 

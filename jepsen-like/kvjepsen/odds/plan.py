@@ -58,7 +58,7 @@ def is_available_as_documented(n: int, failures: int) -> bool:
 
 
 def exhaustive_trials(n: int) -> list[Trial]:
-    """Return the trials that fail every subset of n nodes, once with the leader in the subset and once without.
+    """Return trials for every subset of n nodes that can be down: one with the leader in the subset, one without.
 
     There are 2 (2^n - 1) of them.
     """
@@ -131,7 +131,7 @@ class NodeChange(NamedTuple):
 
 
 class Outage(NamedTuple):
-    """An outage: an interval in which too few nodes were alive."""
+    """An interval in which too few nodes were alive to serve a consistency level."""
 
     since_s: float
     until_s: float

@@ -117,7 +117,7 @@ class Results:
         self._append(each.to_json())
 
     def add_problem(self, problem: str) -> None:
-        """Store why a trial could not be run. The problem is kept even if the trial is repeated."""
+        """Store the error that prevented a trial from running. It is kept even if the trial is repeated later."""
         self.problems.append(problem)
         self._append({"problem": problem})
 
@@ -127,7 +127,7 @@ class Results:
         self._append({"n": n, "failover_s": round(seconds, 4)})
 
     def add_over_time(self, found: dict[str, Any]) -> None:
-        """Store the result of a run with failures over time."""
+        """Store the result of a run in which nodes failed and recovered at random times."""
         self.over_time.append(found)
         self._append({"over_time": found})
 

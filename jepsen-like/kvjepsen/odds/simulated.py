@@ -36,7 +36,7 @@ _SIMULATION_ERRORS: Final = (InvariantBroken, NodeFailed, NothingLeft, OutOfTime
 
 
 class SimulatedCluster:
-    """The nodes of one SimCluster."""
+    """Adapts a SimCluster to the interface that availability trials use."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
@@ -138,7 +138,7 @@ class SimulatedCluster:
 
 
 def simulate(trial: Trial, fault: Fault, seed: int) -> Observation | str:
-    """Run the trial on a new cluster. Return its observation, or an error line if an invariant of the store broke."""
+    """Run the trial on a new cluster. Return its observation, or an error message if an invariant was violated."""
     silence_logs()
     cluster = SimCluster(node_names(trial.n), seed=f"odds {seed} {fault} {trial.id}")
     try:
@@ -181,7 +181,7 @@ def run_simulated_trials(
     budget_s: float,
     each: Callable[[], None] = lambda: None,
 ) -> None:
-    """Run the trials of `plan` that `results` lacks, for at most `budget_s` real seconds."""
+    """Run the trials of `plan` that are not yet in `results`, for at most `budget_s` real seconds."""
     until = time.monotonic() + budget_s
     for result in simulate_all(remaining_trials(plan, results), fault, seed, jobs=jobs):
         if isinstance(result, str):

@@ -50,7 +50,7 @@ async def run_trials(
     budget_s: float,
     each: Callable[[Observation], None] = lambda observation: None,
 ) -> None:
-    """Run the trials of `plan` that `results` lacks, `jobs` at a time."""
+    """Run the trials of `plan` that are not yet in `results`, `jobs` at a time."""
     queue = _TrialQueue(plan, results, each)
     until = asyncio.get_running_loop().time() + budget_s
     await asyncio.gather(*(_run_trial_worker(queue, open_runner, results, until) for _ in range(jobs)))
@@ -174,7 +174,7 @@ POLL_S: Final = 0.02
 
 
 class TrialCluster(Protocol):
-    """The interface through which trials fail and query nodes.
+    """The interface that availability trials use to take nodes down, restore them and send them requests.
 
     A method raises no exception for an unresponsive node unless its docstring says so.
     """
@@ -185,7 +185,7 @@ class TrialCluster(Protocol):
         ...
 
     async def health(self) -> Health:
-        """Whether all nodes run, name one leader, reach each other, and have applied everything."""
+        """Report whether all nodes are running, agree on a leader, reach each other, and have applied the whole log."""
         ...
 
     async def transfer(self, leader: str, to: str) -> None:
@@ -205,11 +205,11 @@ class TrialCluster(Protocol):
         ...
 
     async def read(self, name: str, key: str) -> bytes | None:
-        """The value at QUORUM, None if there is none. Raises NoResponse."""
+        """Read a key at level QUORUM. Return its value, or None if it is absent. Raises NoResponse."""
         ...
 
     async def receipt(self, name: str, receipt: str) -> str:
-        """The state of the receipt. Raises NoResponse."""
+        """Return the state of a write at level ONE, given its receipt. Raises NoResponse."""
         ...
 
 

@@ -1,4 +1,4 @@
-"""Compares measured availability with the exact and the documented formula.
+"""Compares measured availability with two predictions: the exact formula and the commonly documented one.
 
 Builds the verdict, the contents of odds.json and the printed table. Does no I/O.
 """
@@ -95,7 +95,7 @@ def evaluate(
 
 
 def conclusion(verdict: Verdict, documented_refuted: Sequence[int]) -> str:
-    """Which formula the observations confirm, and which they refute."""
+    """Return text that says which availability formula the observations confirm, and which they refute."""
     if verdict == "incomplete":
         return "incomplete, so neither formula is confirmed"
     exact = f"the exact formula (a majority is alive) is {verdict}"
@@ -292,7 +292,7 @@ def _observed_and_expected(value: float | None, expected: float, digits: int) ->
 
 
 def over_time_line(each: dict[str, Any]) -> str:
-    """Summarize a run with failures over time in one line."""
+    """Return a one-line summary of a run in which nodes failed and recovered at random times."""
     return (
         f"over time, n={each['n']}: {each['failures']} failures in {each['seconds']:g} s, MTTF {each['mttf_s']:g} s, "
         f"MTTR {each['mttr_s']:g} s, {sum(found['probes'] for found in each['levels'].values()):,} writes"

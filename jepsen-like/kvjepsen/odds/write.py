@@ -3,7 +3,8 @@
 The nodes are tried in order. After a rejection the client moves on at once. After `next_node_after_s` without a
 response it moves on too, but a late response still counts until the deadline. All attempts share one idempotency key,
 so the write takes effect at most once. A round without success is repeated until the deadline, since an election may be
-in progress. But the client gives up after two whole rounds of rejections that waiting does not fix.
+in progress. But the client gives up after two whole rounds in which every rejection is of a kind that waiting cannot
+fix.
 """
 
 import asyncio

@@ -184,7 +184,7 @@ async def _prepare_leases(target: Target, count: int) -> AsyncIterator[Run]:
 
 @asynccontextmanager
 async def _prepare_compaction(target: Target, count: int) -> AsyncIterator[Run]:
-    """A compaction of a long history."""
+    """Compact a long revision history."""
     async with client_with_keys(target) as writer, _open_clients(target) as clients:
         await put_keys(writer, (number % 1_000 for number in range(count)))
 

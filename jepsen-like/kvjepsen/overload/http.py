@@ -47,19 +47,19 @@ class _Api:
         return response
 
     async def read(self, method: str, path: str, body: Any = None, accept: str = JSON) -> bytes:
-        """The body of the response."""
+        """Send a request, and return the body of its response."""
         return await (await self.open(method, path, body, accept)).read()
 
     async def json(self, method: str, path: str, body: Any = None) -> Any:
-        """The document in the response."""
+        """Send a request, and return its response as parsed JSON."""
         return json.loads(await self.read(method, path, body))
 
     async def from_all_clients(self, method: str, path: str, body: Any = None) -> Any:
-        """Sends the request from several clients at once. Returns one of the documents."""
+        """Sends the request from several clients at once. Returns one of the JSON responses."""
         return json.loads((await run_concurrently(self.read(method, path, body) for _ in range(CLIENTS)))[0])
 
     async def get_without_timeout(self, path: str) -> None:
-        """A GET of a route that takes no timeout."""
+        """Send a GET request to a route that has no timeout parameter."""
         async with self._session.get(path) as response:
             expect_equal(path, response.status, 200)
             await response.read()
@@ -81,7 +81,7 @@ async def _open_api(target: Target) -> AsyncIterator[_Api]:
 
 
 async def _read_events(watch: aiohttp.ClientResponse, kind: bytes, count: int) -> None:
-    """Reads a watch until `count` events of this kind have arrived whole, and closes it."""
+    """Read a watch's response until `count` complete events of this kind have arrived, then close it."""
     mark, seen, tail = b"event: %b\n" % kind, 0, b""
     async for chunk in watch.content.iter_any():
         data = tail + chunk
@@ -122,7 +122,7 @@ async def _watch_resume(target: Target, watchers: int) -> AsyncIterator[Run]:
 
 @asynccontextmanager
 async def _watched_delete(target: Target, count: int) -> AsyncIterator[Run]:
-    """One request deletes a prefix that fifty clients watch."""
+    """One request deletes all keys under a prefix, while fifty clients watch that prefix."""
     async with client_with_keys(target, count), _open_api(target) as api:
         watches = await run_in_batches(50, lambda _: api.open("GET", f"/v1/watch?prefix={PREFIX}&previous=true"))
 

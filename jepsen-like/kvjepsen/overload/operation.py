@@ -44,10 +44,10 @@ Run = Callable[[], Awaitable[None]]
 class Operation(NamedTuple):
     """A heavy operation.
 
-    `covers` lists the routes, commands or methods that it sends. `size` is a typical size, and `size_max` ten times
-    that or the documented maximum. `load(target, size)` is a context manager that writes the data, yields a function
-    that runs the operation once, and removes the data. `link_mbit` is the bandwidth between nodes at which it is heavy,
-    if that matters.
+    `covers` lists the routes, commands or methods that it sends. `size` is a typical size, and `size_max` is either ten
+    times the typical size or the documented maximum. `load(target, size)` is a context manager that writes the data,
+    yields a function that runs the operation once, and removes the data. If the operation is heavy only on a slow
+    network, `link_mbit` is the bandwidth between the nodes of that network.
     """
 
     name: str
@@ -60,7 +60,7 @@ class Operation(NamedTuple):
 
 
 class Job(NamedTuple):
-    """One run of an operation."""
+    """A request to run one heavy operation, as the subprocess receives it."""
 
     operation: str
     size: int

@@ -260,7 +260,7 @@ async def _script_replies(target: Target, count: int) -> AsyncIterator[Run]:
 
 @asynccontextmanager
 async def _blocked_workers(target: Target, workers: int) -> AsyncIterator[Run]:
-    """One command pushes a job for each of many blocked workers."""
+    """Many clients wait in a blocking pop, and one command pushes a job for each of them."""
     async with _empty_database(target) as producer:
         with ExitStack() as stack:
             clients = [stack.enter_context(_connect(target)) for _ in range(workers)]
@@ -368,7 +368,7 @@ class _Subscriber:
 
 @asynccontextmanager
 async def _prepare_publish(target: Target, count: int) -> AsyncIterator[Run]:
-    """One message of 100 kB for many subscribers."""
+    """Publish one message of 100 kB to many subscribers."""
     with _connect(target) as publisher, ExitStack() as stack:
         subscribers = await run_in_batches(count, lambda _: _Subscriber.open(target, stack))
         await run_in_batches(count, lambda number: subscribers[number].send((b"SUBSCRIBE", b"overload"), 1))

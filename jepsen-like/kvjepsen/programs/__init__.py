@@ -1,4 +1,4 @@
 """Programs that a run starts as processes: instrumented nodes, and the receiver of webhooks.
 
-May import `mutants` and the product, but not `run`.
+This package may import `mutants` and the product, but not `run`.
 """

@@ -1,4 +1,6 @@
-"""Unmodified PySyncObj behind enough of the HTTP API for the register, set, append and counter workloads.
+"""A server built on unmodified PySyncObj. It has just the HTTP routes that four workloads need.
+
+These workloads are register, set, append and counter.
 
 `python -m kvjepsen.programs.stock_server serve ...` replaces `kv serve` in a run (`kv chaos run --mutant stock`).
 PySyncObj runs with its default settings, its journal file enabled, and its own network code and threads. We add only
@@ -165,7 +167,7 @@ class HttpApi:
         )
 
     async def get(self, request: web.Request) -> web.Response:
-        """A record, or 404."""
+        """Respond with the key's record, or with 404 if the key is absent."""
         key = _key(request)
         _, items = await self._lookup(request, key, prefix=False)
         if not items:
@@ -173,7 +175,7 @@ class HttpApi:
         return web.json_response(record_json(*_record(items[0])))
 
     async def range(self, request: web.Request) -> web.Response:
-        """All keys with a prefix, on one page."""
+        """Respond with all keys that have the requested prefix, without paging."""
         revision, items = await self._lookup(request, _query(request, "prefix"), prefix=True)
         records = [record_json(*_record(item)) for item in items]
         return web.json_response({"revision": revision, "count": len(items), "cursor": None, "records": records})

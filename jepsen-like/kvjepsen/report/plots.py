@@ -237,7 +237,7 @@ class Point(NamedTuple):
 
 
 def draw_latency(run: Run) -> Html:
-    """Render the latency scatter plot, with the faults named above it."""
+    """Render the latency scatter plot, with labelled bars for the faults above it."""
     timed = [(op, latency_ms(op)) for op in run.history.operations]
     known = [(op, latency) for op, latency in timed if latency is not None]
     if not known:

@@ -315,7 +315,7 @@ _TRACK_WIDTH_MIN: Final = 0.5
 
 
 class Segment(NamedTuple):
-    """An interval during which a state held."""
+    """An interval of the timeline during which a state, such as a node's role, did not change."""
 
     from_ns: int
     to_ns: int
@@ -352,7 +352,7 @@ def draw_tracks(run: Run) -> Html:
 
 
 def _segments_by_node(run: Run, observations: Iterable[Observation]) -> dict[str, list[Segment]]:
-    """Return each node's state segments, with the nodes named in the results first."""
+    """Return each node's state segments, starting with the nodes that results.json lists."""
     observed: dict[str, list[Observation]] = {node: [] for node in run.results.nodes}
     for observation in observations:
         if "role" in observation.view and observation.t_ns is not None:
@@ -388,7 +388,7 @@ def _leader_segments(run: Run, observations: Iterable[Observation]) -> list[Segm
 
 
 def _term_segments(run: Run, observations: Iterable[Observation]) -> list[Segment]:
-    """The highest term that any node has reported."""
+    """Return the highest term that any node has reported, as intervals over time."""
     highest = 0
     changes = []
     for observation in observations:

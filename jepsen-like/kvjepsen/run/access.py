@@ -38,16 +38,16 @@ class Access:
     password: str | None = field(default=None, repr=False)
 
     def client(self, endpoints: Sequence[str], **more: Any) -> AsyncClient:
-        """See AsyncClient."""
+        """Return an AsyncClient with these credentials. By default it does not discover other nodes."""
         more.setdefault("discover", False)  # a history names the node that received the request
         return AsyncClient(endpoints, tls=self.tls, token=self.token, user=self.user, password=self.password, **more)
 
     def redis(self, address: str, *first: Command) -> RedisClient:
-        """See RedisClient. Each connection authenticates, then sends the commands in `first`."""
+        """Return a RedisClient. Each of its connections authenticates, then sends the commands in `first`."""
         return RedisClient(address, *self._auth_commands(), *first, tls=self.tls)
 
     def etcd(self, address: str) -> "EtcdClient":
-        """See EtcdClient."""
+        """Return an EtcdClient with this token and these TLS settings."""
         from kvstore.etcd.client import EtcdClient  # its dependencies are optional
 
         return EtcdClient(address, token=self.token, tls=self.tls)

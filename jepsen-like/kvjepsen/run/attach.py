@@ -1,6 +1,6 @@
 """Before a run against an existing cluster: check that it responds, and announce which keys will be written.
 
-This writes nothing. Without it, a run against dead endpoints would last its full duration and prove nothing.
+The check writes nothing. Without it, a run against dead endpoints would last its full duration and prove nothing.
 """
 
 import asyncio

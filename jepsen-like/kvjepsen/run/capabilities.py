@@ -90,6 +90,6 @@ def why_no_nftables() -> str:
 
 
 def why_unavailable(capabilities: list[Capability], needs: frozenset[Requirement]) -> str:
-    """Why a fault with these needs cannot be injected; empty if it can."""
+    """Return why a fault with these requirements cannot be injected, or "" if it can."""
     by_need = {capability.name: capability for capability in capabilities}
     return "; ".join(sorted({by_need[need].why for need in needs if not by_need[need].available}))

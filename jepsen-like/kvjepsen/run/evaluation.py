@@ -90,7 +90,7 @@ def vacuity_reasons(
 
 
 def ok_by_phase(history: History, phases: Sequence[Phase]) -> dict[str, int]:
-    """Operations that succeeded, by the phase in which they ended."""
+    """Count the successful operations by the phase in which they ended."""
     counts: dict[str, int] = {phase.name: 0 for phase in phases if phase.name != "final"}
     for op in _load_operations(history):
         if op.outcome == "ok" and op.answered_ns is not None:

@@ -88,7 +88,7 @@ class Ledger:
         return len(self._entries)
 
     def keys(self) -> Iterator[bytes]:
-        """Every key that was ever attempted."""
+        """Every key for which a write was ever attempted."""
         return iter(self._entries)
 
     def attempt(self, key: bytes, value: bytes | None) -> Attempt:
@@ -140,7 +140,7 @@ class Ledger:
 
 
 def digest(value: bytes | None) -> bytes:
-    """The SHA-256 of `value`, ABSENT for None."""
+    """Return the SHA-256 of `value`, or ABSENT if `value` is None."""
     return ABSENT if value is None else hashlib.sha256(value).digest()
 
 

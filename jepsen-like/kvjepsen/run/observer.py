@@ -84,7 +84,7 @@ _POLL_S: Final = 0.05
 
 
 class Convergence(NamedTuple):
-    """At `applied_index`, every node's digest was `digest`."""
+    """Evidence that the replicas converged: every node reported the state digest `digest` at `applied_index`."""
 
     applied_index: int
     digest: str

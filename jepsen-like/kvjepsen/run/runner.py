@@ -292,7 +292,7 @@ async def _execute_and_check(
 
 
 def _select_faults(plan: Plan, available: list[Capability], nodes: int) -> tuple[list[str], list[tuple[str, str]]]:
-    """The faults that can be injected, and why the others cannot."""
+    """Return the planned faults that can be injected, and the reasons why the other faults must be skipped."""
     possible, skipped = [], []
     for name in plan.faults:
         why = next(filter(None, (_skip_reason(FAULTS[part], plan, available, nodes) for part in split_pair(name))), "")

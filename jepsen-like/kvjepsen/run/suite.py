@@ -28,7 +28,7 @@ _SEEDS_PER_ROUND: Final = 1_000
 
 @dataclass
 class Summary:
-    """Counts over all runs. `unexpected`: folders of runs that did not end as their scenario expects."""
+    """Totals over all runs of a suite. `unexpected` lists the folders of the runs with an unexpected verdict."""
 
     runs: int = 0
     seconds: float = 0.0

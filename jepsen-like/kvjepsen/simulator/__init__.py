@@ -1,4 +1,4 @@
 """The simulator: whole clusters on virtual time, with clients, faults and checks that a seed determines.
 
-May import `mutants` and `kvstore.testing`.
+This package may import `mutants` and `kvstore.testing`.
 """

@@ -1,4 +1,4 @@
-"""The history of one simulated run, and its check against the committed log."""
+"""The history of one simulated run, and the check of that history against the committed log."""
 
 from bisect import bisect_right
 from collections import Counter
@@ -44,7 +44,7 @@ class Violation(AssertionError):
 
 
 class DiskRollback(NamedTuple):
-    """At `until_s`, the data directory of `node` was restored to its state at `since_s`."""
+    """A restore of the data directory of `node`. It happened at `until_s`, from a copy made at `since_s`."""
 
     node: str
     since_s: float

@@ -1,7 +1,7 @@
 """The clients of a simulated run: they send the planned operations and record the responses in the history.
 
-Some have a session: they number their writes, and retry a write at another node while its outcome is unknown. Any write
-may be sent twice under one idempotency key. However often it is sent, it is one operation of the history.
+Some clients have a session: they number their writes, and retry a write at another node while its outcome is unknown.
+Any write may be sent twice under one idempotency key. However often it is sent, it is one operation of the history.
 """
 
 import asyncio

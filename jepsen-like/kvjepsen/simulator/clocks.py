@@ -30,7 +30,7 @@ _CLOCK_TOLERANCE_MS: Final = 3_000
 
 
 class ClockJumps:
-    """The wall clocks of one run."""
+    """Makes the nodes' wall clocks jump in a simulated run, and checks the effects."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
@@ -65,7 +65,7 @@ class ClockJumps:
                 self._cluster.jump_clock(name, -fault.amount)
 
     async def check(self, name: str, until_s: float) -> None:
-        """Check through the voter `name` that clock jumps neither expired an event nor an idempotency key.
+        """Check through the voter `name` that clock jumps expired neither an event nor an idempotency key.
 
         Log time must also return to the wall clocks by `until_s`. Call it after all faults. Raises Violation.
         """
@@ -88,7 +88,7 @@ class ClockJumps:
             raise Violation("a repetition was applied again after a clock jump")
 
     async def _write(self, name: str, op: commands.Op) -> bool:
-        """Whether `op` was acknowledged."""
+        """Send the write `op` to node `name`, and return whether it was acknowledged."""
         with suppress(KvError, CannotConnect, ConnectionLost, TimeoutError):
             call = self._cluster.call(name, lambda node: node.write(op, timeout_s=_TIMEOUT_S))
             await asyncio.wait_for(call, 2 * _TIMEOUT_S)

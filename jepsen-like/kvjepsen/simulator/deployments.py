@@ -10,7 +10,8 @@ simulated; like real ones, they outlive their agent. These invariants are checke
 3. No instance runs twice, on two hosts.
 4. After all faults have healed, the last release that could be completed is complete. A removed service has no
    process and no record left, and is not reported as removed until then.
-5. Then each kind of bad release fails with its true reason, also one that crashes only after it was complete.
+5. After that, each kind of faulty release is deployed, and must fail with the correct reason. This includes a release
+   that crashes only after its deployment has completed.
 
 The service `shop` has a fixed port, which its old instances still hold when new ones start.
 """
@@ -421,7 +422,7 @@ def _removal_reported_early() -> Any:
 
 
 def _busy_port_reused() -> Any:
-    """A new instance is started on a port that an old one holds, so the old one answers its checks."""
+    """A new instance is started on a port that an old one holds, so the old one answers its health checks."""
     return mock.patch.object(ports, "choose", lambda wanted, *_: wanted)
 
 

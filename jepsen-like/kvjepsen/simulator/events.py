@@ -1,15 +1,16 @@
 """Events in a simulated run: clients that append to one stream, and consumers of one group that share it.
 
-1. An event whose append was acknowledged is in the log's stream once, under the id that was returned. One that was
-   refused is not there; one with an unknown outcome is there at most once, however often it was sent under its
+1. An event whose append was acknowledged is in the committed stream exactly once, under the id that was returned. One
+   that was refused is not there; one with an unknown outcome is there at most once, however often it was sent under its
    idempotency key.
-2. Its id is above every id that any client had seen when its append began.
-3. A read at QUORUM shows the stream from its beginning without a gap, with everything that was known when it began.
-4. No event is given to two consumers as new.
+2. An event's id is above every id that any client had seen when the append of that event began.
+3. A read at QUORUM shows the stream from its beginning without a gap, including every event that was known when the
+   read began.
+4. No event is delivered as a new event to two consumers.
 5. At the end, a final consumer takes all pending and undelivered events. Every event must then have been delivered to
-   some consumer: none is lost between the group's cursor and its acknowledgement.
+   some consumer, so no event is lost between its delivery and its acknowledgement.
 
-Where the cluster loses the end of its log (see `checks`), earlier requests are not compared with later ones.
+If the cluster loses committed entries (see `checks`), requests from before the loss are not compared with later ones.
 """
 
 import asyncio

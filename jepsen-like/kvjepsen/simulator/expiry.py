@@ -1,7 +1,7 @@
 """Times to live in a simulated run: keys with deadlines, short leases and long ones, checked against virtual time.
 
-1. Never early. On no node is a key or lease gone before its time to live has passed since its write, or its last
-   acknowledged keepalive, was requested.
+1. Never early. No node removes a key or lease before its time to live has passed. That time counts from when the client
+   sent the write, or the last keepalive that was acknowledged.
 2. Not late. A key is gone once the cluster has served writes for its time to live, plus `_LATENESS_ALLOWED_S`.
    The same holds for a long lease, except that each new leader may extend it by `LONG_LEASE_MS`. A short lease, and
    any time to live from before feature level 8, starts again with each leader.
@@ -70,7 +70,7 @@ class ExpiryWorkload:
         self.expired = 0
 
     async def run(self) -> None:
-        """Write keys and leases, and watch them until all are gone. Raises Violation."""
+        """Create keys and leases, and monitor them until all have expired. Raises Violation."""
         writing = asyncio.gather(*(self._create_and_check(number) for number in range(_EXPIRING_ITEM_COUNT)))
         last_term, last_s = 0, 0.0
         while not writing.done() or self._unexpired:

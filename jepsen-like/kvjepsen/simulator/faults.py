@@ -1,6 +1,7 @@
 """The nemesis: injects the faults of a plan into a simulated cluster and heals each when its time is over.
 
-Overlapping faults on one node or link heal with the last of them. Membership changes are requested here too.
+If faults overlap on one node or link, it is healed only when the last of them ends. Membership changes are requested
+here too.
 """
 
 import asyncio
@@ -158,7 +159,7 @@ class SimNemesis:
     def _restore_copy(self, fault: Fault) -> None:
         """Restore the node's data directory from the oldest copy that has its current term and vote.
 
-        A copy without that vote would let the node vote twice, and so allow two leaders in one term
+        Restoring a copy from before that vote would let the node vote twice, and so allow two leaders in one term
         (docs/internals/consistency.md).
         """
         (name,) = fault.nodes

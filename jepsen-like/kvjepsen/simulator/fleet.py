@@ -3,10 +3,10 @@
 A run simulates 6 hosts and 3 nodes for some minutes. The seed chooses the faults: agents are killed, hosts are
 partitioned, and nodes fail. After each second, the instances that every agent lists are compared with the true state:
 
-1. An instance that was listed stays listed, unless it was deregistered, or its own host was silent for seconds. Nor is
-   it forgotten then.
+1. An instance that was listed stays listed, unless it was deregistered or its own host was silent for several seconds.
+   An instance on a silent host may be omitted from the list, but the registry must keep its record.
 2. A deregistered instance does not reappear.
-3. However many hosts are cut off, half of a service's instances are listed.
+3. However many hosts are cut off, at least half of a service's instances are listed.
 4. After all faults have healed, all agents list exactly the existing instances.
 """
 
@@ -71,7 +71,7 @@ class Hosts:
 
     @property
     def now_s(self) -> float:
-        """Virtual time."""
+        """The current virtual time, in seconds."""
         return self.cluster.time.now
 
     @property
@@ -166,7 +166,7 @@ class Hosts:
             self.cluster.network.block(_http_host(node), host)
 
     def connect(self, host: str) -> None:
-        """Ends `cut_off`."""
+        """Reconnects a host that `cut_off` has partitioned from the store."""
         self._cut_off.discard(host)
         for node in self.cluster.first_names:
             self.cluster.network.heal(host, _http_host(node))
@@ -217,8 +217,9 @@ class _GroundTruth:
     forgotten: dict[str, set[str]] = field(default_factory=lambda: {host: set() for host in HOSTS})
 
     def may_have_lost_lease(self, host: str, refreshed_s: float, now_s: float) -> bool:
-        """Whether `host` was unreachable for long enough to lose its lease, and may still have lacked it at
-        `refreshed_s`.
+        """Whether `host` may have been without its lease at the time `refreshed_s`.
+
+        That is so if it was unreachable for long enough to lose the lease, and had not yet had time to recover.
         """
         return any(
             min(now_s, fault.until_s) - fault.since_s >= _SILENT_S_MIN and refreshed_s - fault.until_s < _RECOVERY_S_MAX
@@ -280,7 +281,10 @@ class _Run:
             self._register(self._rng.choice(sorted(self._hosts.agents)), self._rng.choice(SERVICES))
 
     def _random_instance(self, running: bool) -> str | None:
-        """Return a random registered instance, or None. `running` selects hosts whose agent is running, or is down."""
+        """Return a random registered instance, or None.
+
+        The agent of its host must be running if `running` is true, and must be down otherwise.
+        """
         alive = self._hosts.agents
         known = [
             name

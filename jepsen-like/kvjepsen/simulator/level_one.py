@@ -1,15 +1,17 @@
 """Rules for writes at level ONE. (A hint is such a write while it is pending at the node that accepted it.)
 
-1. An acknowledged write is in the log exactly once, with its result, unless its node lost its disk. A node whose data
-   directory was restored from a copy may have given it another receipt, once it learned that its epoch is outdated.
-2. It is either applied or superseded, and only a write that its node had not applied at the acknowledgement may
-   supersede it. If several nodes hold it under one idempotency key, the first copy in the log decides, so the node
-   that had applied least counts.
-3. A read at level ONE returns a pending write of its own node (and process) if that write will win. It returns no
-   pending write that was acknowledged before the start of a write at level ALL that was acknowledged before the read
-   (if the node was a voter then). An absent key may be explained by a later pending delete sent to this node,
-   including a second copy of one that another node acknowledged and one that arrived during the read, unless its
-   idempotency key was already decided.
+1. An acknowledged write is in the log exactly once, with its result, unless the accepting node lost its disk. The write
+   may have a new receipt if that node's data directory was restored from a copy. The node issues new receipts when it
+   learns that the epoch in its old receipts is outdated.
+2. An acknowledged write W is either applied, or superseded by another write X. X may supersede W only if the accepting
+   node had not yet applied X when it acknowledged W. Several nodes may accept W under one idempotency key, and the
+   first copy in the log then decides the outcome. In that case, the rule is checked for the node that had applied the
+   fewest entries.
+3. A read at level ONE returns a pending write that the same process accepted, unless that write will be superseded.
+   Once a write at level ALL is acknowledged, older writes are no longer pending on the nodes that were voters. (Older
+   means acknowledged before the write at ALL began.) The read may find the key absent if a later delete was sent to the
+   same node. That delete may have arrived during the read, or may repeat a delete that another node acknowledged. It
+   does not count if the node had already applied a write with the same idempotency key.
 4. A read at level ALL reflects every write at level ONE that was acknowledged before the read began.
 5. At the end, every receipt agrees with the log.
 6. The stamp of a key's record never decreases, except across a deletion or a step of log time.
@@ -177,7 +179,7 @@ class LevelOneWrites:
         """Check all writes at level ONE against the log, and return the first violation, or None.
 
         An acknowledged write must be in the log, visible to later reads at level ALL, and consistent with its receipt.
-        Only a write that its node had not seen may supersede it.
+        It may be superseded only by a write that the accepting node had not yet seen.
 
         `lost` tells whether a write may have been lost with a disk. `renaming` is true if a disk was restored from a
         copy, after which nodes may have issued new receipts for their writes.

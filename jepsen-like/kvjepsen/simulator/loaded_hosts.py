@@ -83,22 +83,22 @@ class Instance:
 
     @property
     def service(self) -> str:
-        """The name of its service."""
+        """The name of the instance's service."""
         return self.task.env["SERVICE_NAME"]
 
     @property
     def release(self) -> int:
-        """The number of its release."""
+        """The number of the release that the instance runs."""
         return int(self.task.env["SERVICE_ID"].split("-")[-2])
 
     @property
     def port(self) -> int:
-        """The port on which it listens."""
+        """The port on which the instance listens."""
         return int(self.task.env["PORT"])
 
     @property
     def faulty(self) -> bool:
-        """Whether its command starts with "faulty"."""
+        """Whether the instance fails some requests. It does if its command starts with "faulty"."""
         return self.task.command[-1].startswith("faulty")
 
 
@@ -119,7 +119,7 @@ class SimHAProxy:
     credit: dict[int, float] = field(default_factory=dict)
 
     def load(self) -> None:
-        """Reads its file."""
+        """Reads HAProxy's configuration file."""
         self.runs, self.text = True, self.file.read_text()
         self.slots = parse_server_slots(self.text).get(SHOP, [])
         self.worker += 1
@@ -370,7 +370,7 @@ class LoadedHosts(DeployingHosts):
 
 @contextmanager
 def loaded_hosts(nodes: tuple[str, ...], seed: int) -> Iterator[LoadedHosts]:
-    """Yields hosts whose agents are not started yet, with a running store."""
+    """Yields simulated hosts. Their store is running, but their agents are not started yet."""
     with simulated_agents(seed, proxy, firewall) as directory, ExitStack() as stack:
         hosts = LoadedHosts(nodes, directory, seed)
         use_virtual_time(stack, hosts)

@@ -6,8 +6,8 @@ The first word of a command says how its processes behave:
     late        never listens
     crashes     ends right after each start
     brief       healthy, then ends before `min_ready_s` is over; again after each start
-    unsteady    the same, but it lasts long enough to count as ready
-    agent-only  passes the agent's check, and fails HAProxy's and every request
+    unsteady    like brief, but it runs long enough to count as ready
+    agent-only  passes the agent's check, but fails HAProxy's check and every request
     proxy-only  fails the agent's check, and passes HAProxy's
 """
 
@@ -52,7 +52,7 @@ class Process:
 
     @property
     def kind(self) -> str:
-        """The first word of its command, which selects its behaviour."""
+        """The first word of the process's command, which selects the simulated behaviour."""
         return self.command.partition(" ")[0]
 
     def healthy_since_s(self, now_s: float) -> float:
@@ -90,7 +90,7 @@ class Machine:
             process.listens_s = _NEVER
 
     def heal(self) -> None:
-        """Ends `start_crashing`."""
+        """Stop the crashes that `start_crashing` began."""
         for process in self.processes.values():
             if process.kind != "crashes":
                 process.exits = self.exits(process)

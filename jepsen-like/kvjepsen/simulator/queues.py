@@ -1,13 +1,14 @@
 """Job queues in a simulated run: producers push to a list and a sorted set, and workers block until they get a job.
 
 1. After every entry of the log, each job is in exactly one place: a queue, or a hand-out (the store's record of a
-   popped job whose delivery is not yet confirmed). It leaves only when its hand-out is released, and never reappears.
+   popped job whose delivery is not yet confirmed). A job leaves the store only when its hand-out is released, and never
+   reappears.
 2. A job whose push was acknowledged has entered a queue; one whose push was refused has not.
-3. A job that has left was received by a worker.
-4. A worker that blocks alone is woken if its node has a job for it.
+3. A job that has left the store was received by a worker.
+4. If only one worker is blocked, it is woken when its node has a job for it.
 5. At the end, no hand-out is left: every abandoned job is back in its queue.
 
-Where the cluster loses the end of its log (see `checks`), only the first and the last rule are checked.
+If the cluster loses committed entries (see `checks`), only the first and the last rule are checked.
 """
 
 import asyncio

@@ -217,7 +217,7 @@ class Run:
         self.history.on_log_loss([*self.cluster.invariants.committed, *lost.entries], lost.start)
 
     def _unexpired(self) -> list[int | bytes]:
-        """The leases and the keys with a deadline that have not ended, as the leader knows them."""
+        """Return the leases and the keys with a time to live that have not yet expired on the leader."""
         leader = self.cluster.leader()
         node = None if leader is None else self.cluster.node(leader)
         if node is None:
@@ -440,8 +440,9 @@ _REPORTED_COUNTS: Final = (
 def write_report(
     seed: int, directory: Path, *, members: bool = False, mutant: str | None = None, runs_max: int = 200
 ) -> Path:
-    """Rerun a failing seed, and write a report with its plan, a smaller plan that fails alike, and
-    that plan's trace.
+    """Rerun a failing seed, and write a report.
+
+    The report has the seed's plan, a smaller plan that fails in the same way, and the trace of the smaller plan.
     """
 
     def verdict(schedule: Schedule) -> str | None:

@@ -4,23 +4,26 @@ Agents, HAProxy, controllers and nodes fail. The seed modulo 3 selects the scena
 
 Seeds 0, 3, 6 and so on scale a service from 2 to 10 instances and back:
 
-1. The instance count stays within its range. It never falls while the load rises, and never rises afterwards.
+1. The instance count stays within its range. It never falls while the load rises, and never rises after the load has
+   dropped.
 2. Load spikes, deployments, and starting, hung or unmeasurable instances do not move the count the wrong way.
 3. A slow database causes at most one scaling step. An idle fleet adds nothing to the log for two minutes (an hour
    with the seeds 30, 60, 90).
 
 Seeds 1, 4, 7 deploy good and faulty releases as canaries and as blue-green, first without faults and then with them:
 
-4. Every HAProxy whose agent follows the store has an instance, and a faulty release never completes.
-5. Without faults a release gets exactly its share, the old one stays whole during the watch, a faulty one fails few
-   requests, and one that is superseded gets none.
+4. Every HAProxy has an instance to send requests to, provided that its agent is up to date with the store. The
+   deployment of a faulty release never completes.
+5. Without faults, a new release gets exactly its share of the requests. The old release keeps all its instances while
+   the new one is observed. A faulty release fails only a few requests, and a superseded release gets no requests.
 
 Seeds 2, 5, 8 restrict a service to one caller, replace tokens and instances, and flush firewalls:
 
-6. The port of a restricted instance is closed from before its start, also without an agent, and again within 5 s of a
-   flush. HAProxy's hosts always get through, and the ports of other services are never closed.
-7. Every running instance of the caller gets in with its token. Other services, requests without a token and tokens
-   whose last instance has ended do not.
+6. The firewall closes the port of a restricted instance before the instance starts. The port stays closed while the
+   agent is down, and is closed again within 5 s after the firewall is flushed. Hosts that run HAProxy are always
+   admitted, and the ports of other services are never closed.
+7. Every running instance of the caller is admitted with its token. Other services are rejected, as are requests without
+   a token, and tokens that no running instance uses any more.
 
 The store has three nodes for half of the seeds. For the others it has one, so that it fails as a whole.
 """
@@ -342,7 +345,7 @@ def _spec(kind: str, strategy: StrategyType = StrategyType.ROLLING_UPDATE, **mor
 
 
 def _no_clamp() -> Any:
-    """Scaling up ignores the maximum."""
+    """Scaling up ignores the maximum number of instances."""
     return mock.patch.object(scaling, "scaled_up", lambda policy, replicas: 2 * replicas)
 
 

@@ -3,7 +3,7 @@
 A seed has the same plan and checks as in `kvjepsen.simulator.run`. Two more properties are checked:
 
 - a watch that is resumed through every fault delivers each change once and in order;
-- once a role has been revoked, a worker that was behind at that moment serves nothing under it.
+- once a role has been revoked, no worker serves a request under that role, even if the worker was lagging.
 """
 
 import asyncio
@@ -108,7 +108,7 @@ class WorkersRun(Run):
     # -- watches
 
     async def _watch(self) -> None:
-        """Watches all keys, at one node after another."""
+        """Watches all keys, and resumes at the next node after each interruption."""
         while True:
             received: list[_Change] = []
             start = self._watched[-1][0] + 1 if self._watched else 1

@@ -1,7 +1,8 @@
 """The bank workload: one transaction creates the accounts, and each transfer reads two of them and writes both.
 
-A transfer is conditioned on the revisions of both records that it read. All accounts are read by one range: at QUORUM,
-at ONE, at a revision in the past, and in small pages, which have to stay at the revision of the first one.
+A transfer is conditioned on the revisions of both records that it read. A range read returns all accounts. It is made
+in one of four ways: at QUORUM, at ONE, at a past revision, or in small pages. All pages must show the revision of the
+first page.
 """
 
 import json

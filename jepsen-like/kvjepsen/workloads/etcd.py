@@ -121,7 +121,7 @@ class EtcdLock:
                 await _call(self._worker, "LeaseRevoke", LeaseRevokeRequest(ID=self._lease))
 
     async def put(self, key: str, value: bytes) -> TxnResult:
-        """Writes if the lock is still held."""
+        """Write a key, on condition that this lock is still held."""
         held = Compare(key=self.key, target=Compare.CREATE, result=Compare.NOT_EQUAL, create_revision=0)
         put = RequestOp(request_put=PutRequest(key=key.encode(), value=value))
         response = await _call(self._worker, "Txn", TxnRequest(compare=[held], success=[put]))

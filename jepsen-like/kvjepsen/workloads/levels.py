@@ -33,7 +33,8 @@ _STALENESS_MS: Final = (500, 2_000)
 class Levels(Workload):
     """A workload in which eight clients read and write at all three consistency levels.
 
-    Each key is written at one level only. After a write at ONE, another node is read at ALL, and the reverse.
+    Each key is written at one level only. After a write at ONE, the key is read at ALL on another node. After a write
+    at ALL, it is read at ONE on the other nodes.
     """
 
     name = "levels"
@@ -88,7 +89,10 @@ class Levels(Workload):
         )
 
     async def _read_on_other_nodes(self, worker: Worker, key: str, level: LevelName) -> None:
-        """Read the key on other nodes: on each of them at ONE, which is served locally, or on a random one at ALL."""
+        """Read the key on other nodes.
+
+        A read at ONE is served locally, so it is sent to each other node. A read at ALL is sent to one random node.
+        """
         others = [name for name in self.context.nodes if name != worker.node] or [worker.node]
         raw = key.encode()
 

@@ -66,7 +66,7 @@ class Locks(Workload):
         )
 
     async def _increment_over_etcd(self, worker: Worker, key: str) -> None:
-        """Increment the counter under a lock from etcd's API, which shares its queue with the HTTP locks."""
+        """Increment the counter under a lock from etcd's API, whose waiters share a queue with those over HTTP."""
         lock = EtcdLock(worker, f"{key}/turn", _TTL_S)
         try:
             try:

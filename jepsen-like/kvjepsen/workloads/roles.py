@@ -37,7 +37,10 @@ class Roles(Workload):
         return ()
 
     async def run_operation(self, worker: Worker) -> None:
-        """Create a user, then alternately grant and revoke its role, using it each time. Stop if a change fails."""
+        """Create a user, then alternately grant and revoke its role.
+
+        After each change, send requests as that user. Stop if a change fails.
+        """
         number, admin = next(self._numbers), worker.client
         name, key, password = f"user-{number}", f"roles/{number}", secrets.token_hex(16)
         try:

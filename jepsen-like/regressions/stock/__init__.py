@@ -1,1 +1,1 @@
-"""Scripts that drive the published engine. They import nothing from kvstore, and print one JSON object."""
+"""Scripts that drive the released PySyncObj. They import nothing from kvstore, and print one JSON object."""

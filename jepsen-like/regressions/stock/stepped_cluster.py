@@ -1,4 +1,4 @@
-"""Several nodes of the published engine in one process, with a manually stepped clock and network.
+"""Several nodes of the released PySyncObj in one process, with a manually stepped clock and network.
 
 Only the engine's clock (a module global) and its transport (a public interface) are replaced. Links are first-in,
 first-out, like TCP: a message may be delayed or lost, but never reordered.
@@ -73,8 +73,9 @@ class Store(SyncObj):
 
 
 class SteppedCluster:
-    """A cluster of the published engine. With a `directory`, nodes have journals and dumps. Options configure the
-    engine.
+    """A cluster of nodes that run the released PySyncObj.
+
+    With a `directory`, nodes have journals and dumps. Options configure the engine.
     """
 
     def __init__(self, *names: str, directory: str | None = None, **options: Any) -> None:

@@ -82,7 +82,7 @@ def _machine_cpu() -> MachineCpu:
 class Meter:
     """Measures the CPU time of servers, of the load generator and of all other processes, from its creation on.
 
-    The generator must be a child of this process that has exited before `read`.
+    The load generator must run as a child process, and must have exited before `read` is called.
     """
 
     def __init__(self, server_pids: Sequence[int]) -> None:

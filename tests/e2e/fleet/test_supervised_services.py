@@ -64,9 +64,9 @@ def host(tmp_path: Path) -> Iterator[AgentHost]:
 
 @pytest.mark.long
 def test_killed_agent_loses_no_log_line_and_starts_nothing_twice(host: AgentHost) -> None:
-    """Each new agent has one more instance to start.
+    """In each round, a new agent must start one more instance than the previous agent ran.
 
-    It is killed at about that moment: before, during or after the fork.
+    The test kills the agent just as it starts that instance: shortly before, during or after the fork.
     """
     rng, rounds = random.Random(7), 20
     for number in range(1, rounds + 1):

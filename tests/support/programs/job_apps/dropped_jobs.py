@@ -1,5 +1,7 @@
-"""Records the jobs that Celery drops. It pops a job before it stores it as unacknowledged; in between, only the worker
-has it.
+"""Records the jobs that Celery drops.
+
+A Celery worker first pops a job from the queue, and then stores it as unacknowledged. Between these two steps the job
+exists only in the worker's memory, so it is lost if the second step fails.
 """
 
 import ledger
