@@ -142,7 +142,8 @@ class Leadership:
         """Restart replication to `peer` after it has reconnected, because earlier requests will never be answered.
 
         The leader also forgets how much of the log the follower has. The follower's disk may have been restored from an
-        older copy, in which case entries that it had acknowledged must be sent again.
+        older copy, in which case entries that it had acknowledged must be sent again. For the same reason, replies to
+        earlier messages are dropped from now on: they travel on the follower's connection, and may still arrive.
         """
         if peer in self.progress:
             self.progress[peer].drop_snapshot()
@@ -450,7 +451,7 @@ class Leadership:
         """Handle a follower's reply to an append. The caller has checked that it belongs to this term (R4)."""
         log = self._context.journal.entries
         progress = self.progress.get(peer)
-        if progress is None or message.seq == NO_MESSAGE or message.index > log[-1][1]:
+        if progress is None or message.seq < progress.first_connection_seq or message.index > log[-1][1]:
             self._context.count_dropped_message()
             return
         progress.on_reply(message, self._context.now_s)
@@ -488,7 +489,12 @@ class Leadership:
     def on_snapshot_reply(self, peer: str, message: SnapshotReply) -> None:
         """Handle a follower's reply to a snapshot chunk. Once it has installed the snapshot, resume sending entries."""
         progress = self.progress.get(peer)
-        if progress is None or progress.snapshot is None or progress.snapshot.info.index != message.index:
+        if (
+            progress is None
+            or message.seq < progress.first_connection_seq
+            or progress.snapshot is None
+            or progress.snapshot.info.index != message.index
+        ):
             self._context.count_dropped_message()
             return
         progress.last_message_s = progress.last_reply_s = self._context.now_s

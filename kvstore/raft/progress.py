@@ -5,7 +5,7 @@ from collections import deque
 from kvstore import limits
 from kvstore.storage.disk import File
 from kvstore.storage.snapshots import SnapshotInfo
-from kvstore.transport.messages import AppendReply
+from kvstore.transport.messages import NO_MESSAGE, AppendReply
 
 
 class SnapshotTransfer:
@@ -72,6 +72,8 @@ class Progress:
         """The sum of the bytes in `_in_flight`."""
         self._first_valid_seq = 0
         """The first sequence number since the last `restart`; rejections of earlier messages are stale (R4)."""
+        self.first_connection_seq = NO_MESSAGE + 1
+        """The first sequence number on this connection. Replies to earlier messages may be from an earlier process."""
         self._sent_at: deque[tuple[int, float]] = deque(maxlen=limits.IN_FLIGHT_TIMES_MAX)
         """(sequence number, send time) of the latest unanswered appends, heartbeats included, oldest first."""
         self.clock = 0
@@ -170,6 +172,7 @@ class Progress:
         `last`, the leader's last log index.
         """
         self.restart((self.match or last) + 1, next_seq)
+        self.first_connection_seq = next_seq
         self.previous_match = max(self.previous_match, self.match)
         self.match = self.clock = self.applied = self.commit_durable = self.commit_sent = 0
         self.snapshots_installed = 0

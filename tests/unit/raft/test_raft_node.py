@@ -321,7 +321,8 @@ def test_compaction_keeps_unapplied_entries() -> None:
     assert follower.journal.entries[0][1] <= applied
 
 
-def test_member_with_rolled_back_disk_gets_its_entries_again(lab: Lab) -> None:
+@pytest.mark.parametrize("late_reply", [False, True])
+def test_member_with_rolled_back_disk_gets_its_entries_again(lab: Lab, late_reply: bool) -> None:
     leader = lab.elect()
     follower, third = followers(lab, leader)
     leader.propose(b"before")
@@ -339,6 +340,8 @@ def test_member_with_rolled_back_disk_gets_its_entries_again(lab: Lab) -> None:
     for node in (leader, third):
         restored.member.peer_connected(Peer(node.name, "", 1, ""))
         node.member.peer_connected(Peer(restored.name, "", 1, ""))
+    if late_reply:  # from the member's previous process
+        leader.member.peer_message(restored.name, wire.AppendReply(leader.member.term, 1, True, last, 0, last, last))
     # Use a fixed number of rounds: a leader that insisted on that index would never settle.
     for _ in range(20):
         lab.now += 0.01
