@@ -127,11 +127,12 @@ SLICE_ITEM_BYTES: Final = 1_024
 # During a long turn a node sends keepalives: the CPU time between two checks, and the turn after which it stops.
 BUSY_CHECK_CPU_S: Final = 0.01
 BUSY_TURN_S_MAX: Final = 30.0
-# The cycle collector: the time between two scans of new objects, and the growth of a process, beyond that of its data,
-# that causes a scan of all objects.
-GC_NEW_ELEMENTS_MAX: Final = 400_000  # in new lists; more are frozen without a scan
+# The cycle collector's scans of new objects.
 GC_INTERVAL_S: Final = 0.2
 GC_NEW_OBJECTS_MIN: Final = 2_000  # fewer are not scanned yet
+GC_NEW_OBJECTS_MAX: Final = 20_000  # so many are scanned at once, by Python's own schedule
+GC_NEW_ELEMENTS_MAX: Final = 400_000  # in new lists; more are frozen without a scan
+# The growth of a process, beyond that of its data, that causes a scan of all objects.
 GC_GROWTH_MEMORY_SHARE: Final = 0.125
 GC_GROWTH_BYTES_MAX: Final = 512 << 20
 GC_GARBAGE_BLOCKS_MIN: Final = 100_000  # a scan that frees so many allocations is repeated without further growth
@@ -393,6 +394,9 @@ PEER_NEXT_ADDRESS_S: Final = 0.25
 PEER_REDIAL_S_MIN: Final = 0.02
 PEER_REDIAL_S_MAX: Final = 0.5
 PEER_SILENCE_S_MAX: Final = 5
+# An announced stall of a peer: how long it counts as alive, and how long it waits for the announcement to be sent.
+PEER_PAUSE_S_MAX: Final = 10.0
+PEER_PAUSE_FLUSH_S_MAX: Final = 1.0
 INBOX_MESSAGES_MAX: Final = 8_192
 CALLS_SERVED_MAX: Final = 8_192
 

@@ -44,8 +44,7 @@ from kvstore.node.recovery.directory import (
 )
 from kvstore.raft.context import RaftSettings
 from kvstore.redis import RedisServer
-from kvstore.runtime import memory, monitoring, protocols, reachability
-from kvstore.runtime.garbage import GarbageCollector
+from kvstore.runtime import garbage, memory, monitoring, protocols, reachability
 from kvstore.runtime.keepalives import BusyKeepalives
 from kvstore.runtime.loop_lag import LoopLag
 from kvstore.runtime.monitoring import Monitor
@@ -369,10 +368,12 @@ class Server:
             self._loop.add_signal_handler(number, self._stop, EXIT_OK)
         self._loop.add_signal_handler(signal.SIGHUP, self._reload)
         sys.setswitchinterval(SWITCH_S)
-        protocols.tune_garbage_collector()
-        collector = GarbageCollector(self._memory_bytes(), self._used_bytes, lambda: self._node.failed_write_bytes)
-        self._run_until_closed(collector.run())
         heartbeat_s = self._config.heartbeat_ms / 1000
+        garbage.raise_threshold()
+        collector = garbage.GarbageCollector(
+            self._memory_bytes(), self._used_bytes, lambda: self._node.failed_write_bytes
+        )
+        self._run_until_closed(collector.run(lambda: self._transport.paused(heartbeat_s / 2)))
         keepalives = BusyKeepalives(self._loop, SystemClock().monotonic, heartbeat_s, self._on_long_turn)
         keepalives.start()
         self._closers.append(keepalives.close)

@@ -13,7 +13,7 @@ import structlog
 
 from kvstore import limits
 from kvstore.auth import passwords
-from kvstore.runtime import protocols
+from kvstore.runtime import garbage
 from tests.support.fork_server import ForkServer
 from tests.support.plugins.stall_proof_loop import StallProofLoop
 
@@ -53,7 +53,7 @@ def pytest_collection_finish() -> None:
     """Freeze the collected tests, so that the garbage collector does not scan them repeatedly."""
     gc.freeze()
     gc.enable()
-    protocols.tune_garbage_collector()
+    garbage.raise_threshold()
 
 
 def use_plain_logs() -> None:

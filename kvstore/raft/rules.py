@@ -37,7 +37,8 @@ R14 A node must not mistake its own stall for a silent peer. A follower reads it
     and a leader does not count the time in which it sent no heartbeat.
 R15 Bulk data between a leader and its follower carries keepalives of the term in which it was sent, and its arrival
     counts as contact for R7, R8 and R10. It never counts for reads, staleness or changes of members. A former leader
-    sends no keepalives, so its traffic prevents no election. A node whose event loop is busy for long also sends them.
+    sends no keepalives, so its traffic prevents no election. A node whose event loop is busy for long also sends them,
+    or announces a pause of bounded length, during which its peers repeat them.
 """
 
 from collections.abc import Collection, Sequence

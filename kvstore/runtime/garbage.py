@@ -1,8 +1,9 @@
-"""Python's cycle collector, scheduled so that its pauses do not grow with the data or with the number of clients.
+"""The schedule of Python's cycle collector: frequent short scans of new objects, and rare full collections.
 
 A full collection visits every element of every container: about 0.1 s for a million keys. So each object is scanned
 while it is young, and then frozen. Reference counting still frees frozen objects; only a cycle that outlives its first
 scan stays. A full collection finds those, and runs only when the process has grown by more than its data explains.
+It cannot be interrupted, so a node announces it to its peers as a pause.
 
 A process reuses what a collection has freed before it grows again. So once a full collection has found much garbage,
 the next one is also due when as many blocks have been allocated again. Otherwise each would start at a higher peak.
@@ -14,6 +15,7 @@ import resource
 import sys
 import time
 from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
 from itertools import chain, starmap
 
 import structlog
@@ -29,17 +31,30 @@ def peak_resident_bytes() -> int:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1_024)
 
 
+def raise_threshold() -> None:
+    """Make Python's own schedule scan less often: reference counting frees requests, and the rest is rarely garbage."""
+    gc.set_threshold(limits.GC_NEW_OBJECTS_MAX, *gc.get_threshold()[1:])
+
+
 def _new_objects() -> int:
     """Roughly the containers that were created since the last full collection, and still exist."""
     young, *collections = gc.get_count()
     return young + gc.get_threshold()[0] * sum(collections)
 
 
-def freeze_long_lists() -> None:
-    """Freeze the new objects without a scan if their lists are long, as the copies for large replies are."""
+def _new_list_elements() -> int:
+    """The total length of the lists that are not frozen."""
     # One call without bytecode, so no other thread runs meanwhile: it would fail to resize a tuple that is listed here.
     new_objects = chain.from_iterable(starmap(gc.get_objects, [()]))
-    if sum(map(list.__len__, filter(list.__instancecheck__, new_objects))) > limits.GC_NEW_ELEMENTS_MAX:
+    return sum(map(list.__len__, filter(list.__instancecheck__, new_objects)))
+
+
+def collect_new_objects() -> None:
+    """Scan and freeze the objects that are not frozen yet."""
+    if _new_list_elements() > limits.GC_NEW_ELEMENTS_MAX:  # the copies for large replies: too slow to scan
+        gc.freeze()
+    elif _new_objects() >= limits.GC_NEW_OBJECTS_MIN:
+        gc.collect()
         gc.freeze()
 
 
@@ -57,30 +72,31 @@ class GarbageCollector:
         self._freed_blocks_max = 0  # by one full collection
         self._due_at_blocks: int | None = None
 
-    async def run(self) -> None:
-        """Collect until cancelled."""
+    async def run(self, paused: Callable[[], AbstractAsyncContextManager[None]] = nullcontext) -> None:
+        """Collect until cancelled. Each full collection runs inside `paused()`."""
         gc.freeze()  # everything that is loaded by now stays
         while True:
             await asyncio.sleep(limits.GC_INTERVAL_S)
             await slices.take(limits.TURN_ITEMS_MAX)  # a turn without other long work
-            freeze_long_lists()
-            self.collect()
+            if self.is_full_collection_due():
+                async with paused():
+                    self.collect_all()
+            else:
+                collect_new_objects()
 
-    def collect(self) -> None:
-        """Scan the objects that are new since the last call, or all of them if garbage may have piled up."""
-        overhead_bytes, failed_bytes = self._overhead_bytes(), self._failed_bytes()
-        grown, failed = overhead_bytes - self._collected_at[0], failed_bytes - self._collected_at[1]
-        # The estimate of the data is less exact the larger it is.
-        is_unexplained = grown >= max(self._growth_bytes_max, self._peak_data_bytes)
-        is_refilled = self._due_at_blocks is not None and sys.getallocatedblocks() >= self._due_at_blocks
-        if is_unexplained or is_refilled or min(grown, failed) >= limits.FAILED_WRITES_UNCOLLECTED_BYTES_MAX:
-            self._collected_at = (overhead_bytes, failed_bytes)
-            self._collect_all()
-        elif _new_objects() >= limits.GC_NEW_OBJECTS_MIN:  # a few may be long lists, which will soon be freed
-            gc.collect()
-            gc.freeze()
+    def is_full_collection_due(self) -> bool:
+        """Whether garbage may have piled up among the frozen objects."""
+        grown = self._overhead_bytes() - self._collected_at[0]
+        failed = self._failed_bytes() - self._collected_at[1]
+        return (
+            grown >= max(self._growth_bytes_max, self._peak_data_bytes)  # the estimate of large data is less exact
+            or min(grown, failed) >= limits.FAILED_WRITES_UNCOLLECTED_BYTES_MAX
+            or (self._due_at_blocks is not None and sys.getallocatedblocks() >= self._due_at_blocks)
+        )
 
-    def _collect_all(self) -> None:
+    def collect_all(self) -> None:
+        """Scan and freeze all objects."""
+        self._collected_at = (self._overhead_bytes(), self._failed_bytes())
         before, began_s = sys.getallocatedblocks(), time.monotonic()
         gc.unfreeze()
         gc.collect()

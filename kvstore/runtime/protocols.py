@@ -1,9 +1,8 @@
 """The parts that serve clients, made from the settings. The main process of a node and its workers have the same."""
 
-import gc
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from kvstore import limits
 from kvstore.auth import Authenticator, jwt_tokens
@@ -25,9 +24,6 @@ if TYPE_CHECKING:
     from kvstore.etcd.server import EtcdServer
 
 ProtocolServer: TypeAlias = "HttpServer | RedisServer | EtcdServer"
-
-# New objects per scan of the youngest generation: reference counting frees requests, and the rest is no garbage.
-GC_NEW_OBJECTS: Final = 20_000
 
 
 class ClusterInfo(NamedTuple):
@@ -128,8 +124,3 @@ def certificates(config: ServerConfig) -> CertificateReloader | None:
 def slow_requests(config: ServerConfig) -> SlowRequests:
     """The log of slow requests."""
     return SlowRequests(config.slow_request_ms / 1000 or OFF)
-
-
-def tune_garbage_collector() -> None:
-    """Makes this process scan for cycles less often."""
-    gc.set_threshold(GC_NEW_OBJECTS, *gc.get_threshold()[1:])

@@ -19,6 +19,7 @@ import socket
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final, Protocol, cast
 
 import structlog
@@ -322,6 +323,7 @@ class Incoming(Link):
         super().__init__(registry, name)
         self._keepalive: messages.Message | None = None  # the last message, if it was one
         self._repeated_at_bytes = 0  # of the frame that follows it
+        self._pause_timer: Timer | None = None
 
     def opened(self) -> None:
         self.registry.limit_pending_handshakes()
@@ -363,7 +365,28 @@ class Incoming(Link):
             more = decoder.more
             self._keepalive = message if messages.is_keepalive(message) else None
             self._repeated_at_bytes = 0
-            deliver(name, message, more)
+            if type(message) is messages.Pause:
+                self._end_pause()
+                self._deliver_during_pause(message, limits.PEER_PAUSE_S_MAX)
+            else:
+                deliver(name, message, more)
+
+    def _deliver_during_pause(self, pause: messages.Pause, remaining_s: float) -> None:
+        """Deliver the paused peer's keepalive now, and repeatedly for `remaining_s`."""
+        interval_s = pause.interval_ms / 1000
+        if not self.ended and 0 < interval_s <= remaining_s:
+            again = partial(self._deliver_during_pause, pause, remaining_s - interval_s)
+            self._pause_timer = self.registry.call_later(interval_s, again)
+            self.registry.events.peer_message(self.name, pause.keepalive)
+
+    def _end_pause(self) -> None:
+        if self._pause_timer is not None:
+            self._pause_timer.cancel()
+            self._pause_timer = None
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._end_pause()
+        super().connection_lost(exc)
 
     def _repeat_keepalive(self) -> None:
         """Deliver the keepalive again if enough of the incomplete frame after it has arrived since the last time."""

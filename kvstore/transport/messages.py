@@ -18,6 +18,7 @@ Name = Annotated[str, msgspec.Meta(max_length=64)]
 # its own messages. Leaders number from 1.
 NO_MESSAGE: Final = 0
 COMMIT_NOTICES: Final = 7
+PAUSES: Final = 8
 # The `round` of a ReadRound or ReadRoundReply that only shows that its sender leads or follows (rule R15).
 # Rounds are numbered from 1, so versions before 0.11.0 ignore it.
 KEEPALIVE: Final = 0
@@ -161,6 +162,22 @@ class Return(_Message, frozen=True, tag=11):
     error: dict[str, Any] | None
 
 
+class Pause(_Message, frozen=True, tag=13):
+    """The sender is about to stall. The receiving transport delivers its keepalive every `interval_ms` meanwhile.
+
+    An interval of 0 ends the pause. Only for peers at feature level PAUSES or above.
+    """
+
+    term: Index
+    is_leader: bool
+    interval_ms: Index
+
+    @property
+    def keepalive(self) -> ReadRound | ReadRoundReply:
+        """The keepalive that the sender would send."""
+        return (ReadRound if self.is_leader else ReadRoundReply)(self.term, KEEPALIVE)
+
+
 Message = (
     Append
     | AppendReply
@@ -174,6 +191,7 @@ Message = (
     | Call
     | TracedCall
     | Return
+    | Pause
 )
 
 

@@ -19,8 +19,7 @@ from kvstore.auth import Authenticator, Caller
 from kvstore.config import ServerConfig
 from kvstore.errors import LocalError
 from kvstore.node.clocks.log_clock import SteadyClock
-from kvstore.runtime import memory, monitoring, protocols
-from kvstore.runtime.garbage import GarbageCollector
+from kvstore.runtime import garbage, memory, monitoring, protocols
 from kvstore.telemetry.audit import AuditSink
 from kvstore.telemetry.logging import dropped_lines
 from kvstore.telemetry.logging import set_up as set_up_logging
@@ -73,7 +72,7 @@ class WorkerAuthenticator(Authenticator):
 
 def run(link_descriptor: int, connections_descriptor: int) -> NoReturn:
     """Serves until the main process drains this worker or closes the link."""
-    protocols.tune_garbage_collector()
+    garbage.raise_threshold()
     loop = uvloop.new_event_loop()
     status = 1
     try:
@@ -182,7 +181,7 @@ class _Process:
     def _set_up_process(self, config: ServerConfig, replica: Replica) -> None:
         self._loop.add_signal_handler(signal.SIGTERM, self._link.notify, "terminate")
         memory_bytes = memory.memory_bytes() // (1 + config.workers)
-        collector = GarbageCollector(
+        collector = garbage.GarbageCollector(
             memory_bytes, lambda: replica.machine.size_bytes, lambda: replica.failed_write_bytes
         )
         self._collecting = self._loop.create_task(collector.run())

@@ -1,5 +1,6 @@
-"""A log entry that takes much longer than the election timeout causes no election."""
+"""A log entry or a garbage collection that takes much longer than the election timeout causes no election."""
 
+import asyncio
 import time
 from pathlib import Path
 
@@ -24,5 +25,22 @@ async def test_the_leader_stays_while_all_nodes_apply_a_long_entry_together(kv_c
         applied_s = time.monotonic()
         await put_everywhere(client, b"after", b"v")
         assert time.monotonic() - applied_s < 0.7 * float(APPLY_DELAY_S), "the followers began only after the leader"
+        after = await client.cluster()
+    assert (after.leader, after.term) == (before.leader, before.term)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("stalled", ["leader", "followers"])
+async def test_the_leader_stays_during_a_long_garbage_collection(kv_cluster, stalled):
+    cluster = kv_cluster(3, env=NODE_ENV, program=PROGRAM)
+    leader = cluster.topology.node(cluster.wait_leader())
+    async with AsyncClient([leader.http], timeout_s=60) as client:
+        before = await client.cluster()
+        names = (
+            [leader.name] if stalled == "leader" else [each.name for each in cluster.topology.nodes if each != leader]
+        )
+        await client.put("garbage", " ".join(["7", *names]))
+        await asyncio.sleep(8)
+        await put_everywhere(client, b"after", b"v")
         after = await client.cluster()
     assert (after.leader, after.term) == (before.leader, before.term)

@@ -39,6 +39,8 @@ MESSAGES = (
     messages.Return(33, [1, b"\x00\xff", "text", None], None),
     messages.Return(34, None, {"code": "no_leader", "status": 503, "missing": ["n3"]}),
 )
+if features.LEVEL >= 8:
+    MESSAGES += (messages.Pause(5, True, 25),)
 
 EVENT = streams.event_id(1_795_472_243_071, 2)
 

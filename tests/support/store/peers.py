@@ -103,8 +103,9 @@ class Node:
     def __init__(self, name: str, **settings: Any) -> None:
         self.events = EventRecorder()
         events: TransportEvents = self.events
+        hello = Peer(name, settings.pop("identity", f"id-{name}"), settings.pop("incarnation", 1), f"http://{name}")
         self.transport = PeerTransport(
-            hello=Peer(name, settings.pop("identity", f"id-{name}"), settings.pop("incarnation", 1), f"http://{name}"),
+            hello=hello._replace(features=settings.pop("features", hello.features)),
             cluster_id=settings.pop("cluster_id", CLUSTER),
             listen=settings.pop("listen", ("127.0.0.1", 0)),
             peers=settings.pop("peers", {}),

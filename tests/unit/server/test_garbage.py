@@ -21,7 +21,8 @@ class FakeProcess:
         monkeypatch.setattr(garbage, "peak_resident_bytes", lambda: self.resident)
         monkeypatch.setattr(garbage, "_new_objects", lambda: self.young)
         monkeypatch.setattr(limits, "GC_NEW_OBJECTS_MIN", 1)
-        monkeypatch.setattr(garbage, "gc", SimpleNamespace(collect=self.scan, freeze=self.freeze, unfreeze=self.thaw))
+        fake_gc = SimpleNamespace(collect=self.scan, freeze=self.freeze, unfreeze=self.thaw, get_objects=list)
+        monkeypatch.setattr(garbage, "gc", fake_gc)
         self.collector = garbage.GarbageCollector(2_048 * MIB, lambda: self.data, lambda: self.failed)
 
     def scan(self):
@@ -40,7 +41,10 @@ class FakeProcess:
         self.resident += resident * MIB
         self.data += data * MIB
         self.failed += failed * MIB
-        self.collector.collect()
+        if self.collector.is_full_collection_due():
+            self.collector.collect_all()
+        else:
+            garbage.collect_new_objects()
         return self.scanned
 
 
@@ -53,8 +57,7 @@ def process(monkeypatch):
 def test_long_new_lists_are_not_scanned(process, monkeypatch, length, scanned):
     monkeypatch.setattr(limits, "GC_NEW_ELEMENTS_MAX", 100)
     process.young = 2
-    monkeypatch.setattr(garbage.gc, "get_objects", lambda: [[b""] * length, [b""] * length], raising=False)
-    garbage.freeze_long_lists()
+    monkeypatch.setattr(garbage.gc, "get_objects", lambda: [[b""] * length, [b""] * length])
     assert process.grow(0) == scanned
 
 
