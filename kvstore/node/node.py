@@ -209,7 +209,7 @@ class Node(AppliedState):
             on_failure=self.failed,
             monotonic=self.clock.monotonic,
             synced=synced,
-            executor=lambda: executor if self.engine.disk.slow else None,
+            executor=lambda: executor if self.engine.disk.may_be_slow else None,
             quota=self.quota,
         )
         self._hints.settle(self.machine.applied_index, opened.journal.durable_commit)

@@ -54,7 +54,7 @@ class Context:
         # A burst is the size of the largest entry, but at most a quarter of a segment.
         self.burst_bytes = min(limits.ENTRY_BYTES_MAX, journal.segment_bytes // 4)
         self.held: list[tuple[str, int, Message]] = []  # to be sent after this step's fsync
-        self.disk = DiskSpeed(settings.heartbeat_s, settings.election_s_min)
+        self.disk = DiskSpeed(settings.heartbeat_s, settings.election_s_min, snapshots)
         self._partial_reply: tuple[str, int, Message] | None = (
             None  # the last reply that acknowledged less than it received
         )

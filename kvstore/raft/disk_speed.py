@@ -8,20 +8,25 @@ the duration of recent syncs, and shrink again when the disk recovers. Safety do
 from collections import deque
 
 from kvstore import limits
+from kvstore.storage.snapshots import SnapshotStore
 
 
 class DiskSpeed:
     """Tracks how long recent journal syncs took. `syncing_since_s` is the start time of a running background sync."""
 
-    def __init__(self, heartbeat_s: float, election_s_min: float) -> None:
+    def __init__(self, heartbeat_s: float, election_s_min: float, snapshots: SnapshotStore) -> None:
+        self._snapshots = snapshots
         self._heartbeat_s = heartbeat_s
         self._election_s_min = election_s_min
         self._sync_s = 0.0
         self._valid_until_s = 0.0
         self._latest: deque[tuple[float, float]] = deque(maxlen=limits.LATEST_SYNCS_MAX)  # start and end of each
         self.syncing_since_s: float | None = None
-        self.slow = False
-        """Whether a sync on the event loop would probably delay a heartbeat."""
+
+    @property
+    def may_be_slow(self) -> bool:
+        """Whether a sync on the event loop could delay a heartbeat: recent ones did, or a large snapshot is written."""
+        return self._sync_s > self._heartbeat_s or self._snapshots.writes_large_snapshot
 
     def observe(self, began_s: float, ended_s: float) -> None:
         """Update the estimated sync duration with a completed sync.
@@ -30,7 +35,6 @@ class DiskSpeed:
         """
         self._sync_s = max(ended_s - began_s, self._sync_s / 2)
         self._valid_until_s = ended_s + limits.DISK_SPEED_VALID_S
-        self.slow = self._sync_s > self._heartbeat_s
         self._latest.append((began_s, ended_s))
 
     def longest_recent_sync_s(self, now_s: float) -> float:

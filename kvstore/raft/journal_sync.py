@@ -68,9 +68,8 @@ class JournalSync:
         if not context.journal.only_entries:
             return False
         if lead is not None:
-            return bool(lead.peers) and not context.held and (context.disk.slow or not force)
-        may_be_slow = context.disk.slow or context.snapshots.writes_large_snapshot
-        return may_be_slow and all(type(message) is AppendReply for _, _, message in context.held)
+            return bool(lead.peers) and not context.held and (not force or context.disk.may_be_slow)
+        return context.disk.may_be_slow and all(type(message) is AppendReply for _, _, message in context.held)
 
     def _on_background_sync_done(self, began: float) -> None:
         self._context.disk.syncing_since_s = None

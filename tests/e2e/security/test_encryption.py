@@ -4,7 +4,6 @@ import asyncio
 import os
 import signal
 import subprocess
-import time
 import urllib.request
 from pathlib import Path
 
@@ -13,6 +12,7 @@ import pytest
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
 from kvstore.client import AsyncClient
+from tests.support import steady
 from tests.support.cli.kv_command import Captured, Kv
 from tests.support.cluster.nodes import serve_until_refused
 from tests.support.store.vaults import line
@@ -46,11 +46,7 @@ def files_by_key(cluster: Cluster, name: str) -> dict[str, float]:
 
 
 def wait_until_reencrypted(cluster: Cluster, key: str) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    for name in cluster.topology.names:
-        while (files := files_by_key(cluster, name)).keys() != {key}:
-            assert time.monotonic() < deadline, (name, files)
-            time.sleep(0.1)  # only this metric shows the progress
+    steady.wait_for(lambda: all(files_by_key(cluster, name).keys() == {key} for name in cluster.topology.names))
 
 
 @pytest.fixture
