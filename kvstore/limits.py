@@ -497,10 +497,10 @@ SNAPSHOT_LOAD_S_MAX: Final = 300.0
 ELECTION_SYNCS_MIN: Final = 4
 ELECTION_STRETCH_MAX: Final = 20.0
 DISK_SPEED_VALID_S: Final = 10.0
-# Lone entries (kvstore.raft.lone_writes): their size, and how long they are deferred for a follower. None are deferred
+# Thrifty replication: the largest entry that is deferred for a follower, and for how long. None are deferred
 # for a while after a request from that follower's clients.
-LONE_ENTRY_BYTES_MAX: Final = 4 << 10
-LONE_ENTRY_DELAY_S_MAX: Final = 0.01
+THRIFTY_ENTRY_BYTES_MAX: Final = 32 << 10
+THRIFTY_DELAY_S_MAX: Final = 0.025
 FOLLOWER_HAS_CLIENTS_S: Final = 0.2
 # How long a ReadIndex round waits for the majority that it was sent to, before it goes to all voters.
 READ_ROUND_REPEAT_S: Final = 0.005

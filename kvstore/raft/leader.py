@@ -14,10 +14,10 @@ from kvstore.errors import NoLeader
 from kvstore.raft import rules
 from kvstore.raft.context import Context
 from kvstore.raft.interfaces import Backlog, DoneCallback, ReadCallback
-from kvstore.raft.lone_writes import LoneWrites
 from kvstore.raft.progress import Progress, SnapshotTransfer
 from kvstore.raft.reads import ReadRounds
 from kvstore.raft.staleness import UNKNOWN_MAJORITY_AGE_US
+from kvstore.raft.thrifty import ThriftyReplication
 from kvstore.transport.messages import (
     COMMIT_NOTICES,
     NO_MESSAGE,
@@ -67,7 +67,7 @@ class Leadership:
         self.reads = ReadRounds(context)
         self._round_to_all_at = -_NEVER
         self._repeat_round_at = _NEVER  # set while a round is in flight that has not gone to all voters
-        self.lone_writes = LoneWrites(context)
+        self.thrifty = ThriftyReplication(context)
         self._seq = 0
         self.level_all_waiters: list[tuple[int, DoneCallback]] = []
         self._sent_commit = 0
@@ -91,7 +91,7 @@ class Leadership:
     @property
     def next_deadline_s(self) -> float:
         """The monotonic time at which this leader next has to send something, such as a heartbeat."""
-        return min(self.heartbeat_at, self.send_commit_at, self.lone_writes.batch_at, self._repeat_round_at)
+        return min(self.heartbeat_at, self.send_commit_at, self.thrifty.batch_at, self._repeat_round_at)
 
     def heartbeat_due(self) -> bool:
         """Whether a heartbeat is due; if so, schedules the next one."""
@@ -276,7 +276,7 @@ class Leadership:
         if index > core.commit_index:
             core.commit_index = index
             journal.set_commit(index)
-            self.lone_writes.on_commit(index, self._voters)
+            self.thrifty.on_commit(index, self._voters)
 
     def sync_could_commit(self) -> bool:
         """Whether syncing this node's log could advance the commit index."""
@@ -301,23 +301,21 @@ class Leadership:
             self._appending_often = gap_s < COMMIT_DELAY_S_MAX
             self._last_index, self._appended_s = last, now_s
         unsent = commit > self._sent_commit
-        notify = (
-            self.send_commit_at < now_s or self.lone_writes.batch_at < now_s or (unsent and not self._appending_often)
-        )
+        notify = self.send_commit_at < now_s or self.thrifty.batch_at < now_s or (unsent and not self._appending_often)
         due = due or ((notify or unsent) and bool(self.level_all_waiters))
         if due or notify:
             self._sent_commit, self.send_commit_at = commit, _NEVER
         elif unsent and self.send_commit_at == _NEVER:
             self.send_commit_at = now_s + COMMIT_DELAY_S_MAX
         urgent = due or notify or bool(self.level_all_waiters)
-        self.lone_writes.on_step(gap_s, reading=bool(self.reads.in_round), urgent=urgent)
+        self.thrifty.on_step(gap_s, urgent=urgent)
         begun, served = False, 0
         for peer, progress in self._followers:
             if progress.next > last and not due and progress.snapshot is None:
                 if notify:
                     self._send_commit_notice(peer)
                 continue
-            if self.lone_writes.defers_entries(progress) or context.transport.peer(peer) is None:
+            if self.thrifty.defers_entries(progress) or context.transport.peer(peer) is None:
                 continue
             if not begun:
                 begun, age_s = True, now_s - self.confirmed_s()
@@ -349,7 +347,7 @@ class Leadership:
         deferred = False
         for name, progress in self._followers:
             if peer in (name, None):
-                deferred = deferred or self.lone_writes.defers_commit(progress)
+                deferred = deferred or self.thrifty.defers_commit(progress)
                 progress.has_clients_until_s = self._context.now_s + limits.FOLLOWER_HAS_CLIENTS_S
         if peer is not None and not deferred:
             self._send_commit_notice(peer)
@@ -410,7 +408,7 @@ class Leadership:
         self._seq += 1
         progress.on_sent(self._seq, context.now_s, len(entries), size)
         age_us = UNKNOWN_MAJORITY_AGE_US
-        if not self.lone_writes.defers_commit(progress):
+        if not self.thrifty.defers_commit(progress):
             progress.commit_sent, age_us = context.core.commit_index, self._majority_age_us
         context.transport.send(
             peer,

@@ -1,5 +1,6 @@
 """When followers learn of a commit: with the next entries, after a delay, or at once."""
 
+from kvstore import limits
 from kvstore.raft.context import RaftSettings
 from kvstore.raft.leader import COMMIT_DELAY_S_MAX
 from kvstore.transport.messages import NO_MESSAGE, Append
@@ -32,14 +33,14 @@ def test_the_commit_of_a_single_write_is_sent_at_once(lab: Lab) -> None:
     assert notified_within(lab, leader, follower, 0.0)
 
 
-def test_commit_is_piggybacked_on_the_next_write(lab: Lab) -> None:
+def test_commit_is_piggybacked_on_the_next_write_that_is_not_deferred(lab: Lab) -> None:
     leader = lab.elect()
     lab.advance(1.0)
     leader.propose(b"before")
     lab.settle()
     follower = commit_on_leader_only(lab, leader)
     assert not notified_within(lab, leader, follower, 0.6 * COMMIT_DELAY_S_MAX)
-    leader.propose(b"y")
+    leader.propose(b"y" * limits.THRIFTY_ENTRY_BYTES_MAX)
     assert notified_within(lab, leader, follower, 0.0)
 
 

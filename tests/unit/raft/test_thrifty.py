@@ -1,4 +1,4 @@
-"""Writes of one sequential client: which followers get them at once, and which get them in batches."""
+"""Small writes in quick succession: which followers get them at once, and which get them in batches."""
 
 import pytest
 
@@ -6,8 +6,8 @@ from kvstore import limits
 from kvstore.transport.messages import Append, VoteRequest
 from tests.support.store.lab import Lab
 
-GAP_S = limits.LONE_ENTRY_DELAY_S_MAX / 20
-PAST_DEADLINE_S = 1.2 * limits.LONE_ENTRY_DELAY_S_MAX
+GAP_S = limits.THRIFTY_DELAY_S_MAX / 20
+PAST_DEADLINE_S = 1.2 * limits.THRIFTY_DELAY_S_MAX
 
 
 @pytest.fixture
@@ -102,17 +102,19 @@ def test_level_all_does_not_wait_for_a_batch(lab):
     assert outcome == [None]
 
 
-def test_concurrent_writes_go_to_all_followers(lab):
+def test_concurrent_writes_and_reads_need_only_the_majority(lab):
     leader, _, batched = start_writing(lab)
-    leader.propose(b"x")
-    assert entries_in_flight(lab, leader, batched) == 0
-    leader.propose(b"y")
-    assert entries_in_flight(lab, leader, batched) == 2
+    outcomes, errors = [leader.propose(b"x"), leader.propose(b"y")], []
+    leader.member.read_index(lambda _index, error: errors.append(error))
+    leader.run()
+    lab.settle()
+    assert (outcomes, errors) == ([[b"x"], [b"y"]], [None])
+    assert not is_durable(batched, b"x")
 
 
 def test_a_write_after_a_pause_goes_to_all_followers(lab):
     leader, _, batched = start_writing(lab)
-    pass_time(lab, limits.LONE_ENTRY_DELAY_S_MAX * 0.6)
+    pass_time(lab, limits.THRIFTY_DELAY_S_MAX * 0.6)
     leader.propose(b"x")
     assert entries_in_flight(lab, leader, batched) == 1
 
@@ -148,7 +150,7 @@ def test_voter_campaigns_at_once_when_a_candidate_has_a_shorter_log(lab):
     assert batched.log[-1] == b"x"
 
 
-def test_lone_entry_commits_while_the_sync_of_the_leader_hangs(lab):
+def test_entry_commits_while_the_sync_of_the_leader_hangs(lab):
     leader, _, _ = start_writing(lab)
     leader.slow_disk = True  # background syncs stay unfinished
     outcome = leader.propose(b"x")
@@ -157,12 +159,7 @@ def test_lone_entry_commits_while_the_sync_of_the_leader_hangs(lab):
     assert outcome == [b"x"]
 
 
-@pytest.mark.parametrize("reason", ["write in flight", "read in flight", "large entry"])
-def test_entry_that_is_not_lone_goes_to_every_follower_at_once(lab, reason):
+def test_large_entry_goes_to_every_follower_at_once(lab):
     leader, _, batched = start_writing(lab)
-    if reason == "write in flight":
-        leader.propose(b"other")
-    elif reason == "read in flight":
-        leader.member.read_index(lambda _index, _error: None)
-    leader.propose(b"x" * (limits.LONE_ENTRY_BYTES_MAX if reason == "large entry" else 1))
+    leader.propose(b"x" * limits.THRIFTY_ENTRY_BYTES_MAX)
     assert entries_in_flight(lab, leader, batched) > 0
