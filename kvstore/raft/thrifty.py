@@ -6,7 +6,7 @@ only to the followers that formed the last majority. The others get them in batc
 less.
 
 The last entry of a batch goes to all followers, and those that reply first form the next majority. So a stalled
-follower delays only one write, by at most `THRIFTY_DELAY_S_MAX`. Only the timing of appends changes: the commit rule
+follower delays writes only once, by at most `THRIFTY_DELAY_S_MAX`. Only the timing of appends changes: the commit rule
 is the same.
 """
 
