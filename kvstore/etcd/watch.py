@@ -12,6 +12,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
+from functools import partial
 from typing import Any, Final
 
 import structlog
@@ -97,8 +98,15 @@ class _Stream:
 
     def close(self) -> None:
         """Closes all watches: the client has disconnected."""
-        for watch in list(self._watches.values()):
-            slices.call(watch.close, _CLOSE_ITEMS)
+        for number in list(self._watches):
+            slices.call(partial(self._remove, number), _CLOSE_ITEMS)
+
+    def _remove(self, number: int) -> bool:
+        """Closes and forgets a watch. Returns whether it existed."""
+        watch = self._watches.pop(number, None)
+        if watch is not None:
+            watch.close()
+        return watch is not None
 
     # -- requests
 
@@ -168,9 +176,7 @@ class _Stream:
         )
 
     async def _cancel(self, number: int) -> None:
-        watch = self._watches.pop(number, None)
-        if watch is not None:
-            watch.close()
+        if self._remove(number):
             await self.put(WatchResponse(header=self.service.header(), watch_id=number, canceled=True))
             self._behind.discard(number)
             await self._report_progress()
@@ -294,6 +300,7 @@ class _Watch:
         self._source.close()
         if self._task is not None and self._task is not asyncio.current_task():
             self._task.cancel()
+            self._task = None  # its traceback will refer to this watch, which would be a reference cycle
 
     async def _run(self) -> None:
         try:

@@ -121,13 +121,14 @@ class Listener:
         self._client = client
         self._watch = watch
         self._messages = messages
-        self._task = client.services.loop.create_task(self._forward())
+        self._task: asyncio.Task[None] | None = client.services.loop.create_task(self._forward())
 
     def end(self) -> None:
         """Unsubscribe."""
         self._watch.close()
-        if self._task is not asyncio.current_task():
+        if self._task is not None and self._task is not asyncio.current_task():
             self._task.cancel()
+            self._task = None  # its traceback will refer to this listener, which would be a reference cycle
 
     def _refusal(self) -> Error | None:
         """The error, if the client has lost its permission."""

@@ -1,9 +1,12 @@
-"""Every heavy operation works against a real node, also with TLS and auth."""
+"""Every heavy operation works against a real node, also with TLS and auth, and leaves nothing behind."""
+
+from pathlib import Path
 
 import pytest
 
 from kvjepsen.overload import OPERATIONS, Target
 from kvjepsen.run.access import NO_CREDENTIALS, secure_cluster
+from tests.support.programs.counted_garbage import PROGRAM
 
 OPERATION_SIZE = 16
 
@@ -20,3 +23,24 @@ async def test_every_operation_is_served_and_leaves_no_data(steady_cluster, seal
     async with target.client() as client:
         metrics = (await client.metrics()).splitlines()
     assert {"kv_store_keys 0.0", "kv_streams 0.0", "kv_collections 0.0", "kv_leases 0.0"} <= set(metrics)
+
+
+@pytest.mark.long
+async def test_no_operation_leaves_a_reference_cycle_for_each_item(steady_cluster, tmp_path):
+    """Old objects are rarely scanned, so such garbage would pile up until a long full collection."""
+    env = {"PYTHONPATH": str(Path(__file__).parents[3])}
+    (node,) = steady_cluster(1, redis=True, etcd=True, env=env, program=PROGRAM).topology.nodes
+    target, report, size = Target(node.http, node.redis, node.etcd), tmp_path / "unreachable", 100
+
+    async def collect():
+        async with target.client() as client:
+            await client.put("collect", str(report))
+        return int(report.read_text())
+
+    await collect()
+    unreachable = {}
+    for name, operation in OPERATIONS.items():
+        async with operation.load(target, size) as run:
+            await run()
+        unreachable[name] = await collect()
+    assert {name: count for name, count in unreachable.items() if count >= size} == {}
