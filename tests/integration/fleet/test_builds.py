@@ -97,7 +97,7 @@ async def test_extra_index_does_not_hide_the_main_one(tmp_path, index, hashed):
     with serve(tmp_path / "extra") as extra:
         extra.add("tools", "1.0")
         pins = [index.add("tools", "2.0"), extra.add("special", "1.0")]
-        lines = [f"--extra-index-url {extra.url}", *(pins if hashed else ["project_tools", "special"])]
+        lines = [f"--extra-index-url {extra.url}", *(pins if hashed else ["tools", "special"])]
         folder = write(tmp_path / "shop", {"requirements.txt": "\n".join(lines)})
         deployed = await install_like_a_host(tmp_path, folder, {"PIP_EXTRA_INDEX_URL": extra.url})
         assert deployed == install_with_pip(tmp_path, folder) == {"tools": "2.0", "special": "1.0"}
@@ -130,7 +130,7 @@ def project_tools(tmp_path_factory) -> Path:
 @pytest.mark.long
 @pytest.mark.parametrize("tool", ["poetry", "pipenv"])
 async def test_poetry_and_pipenv_projects_get_their_locked_packages(project_tools, tmp_path, index, tool):
-    for name, *requires in (["web", "tools"], ["project_tools"], ["server"], ["tester"]):
+    for name, *requires in (["web", "tools"], ["tools"], ["server"], ["tester"]):
         index.add(name, "1.0", *requires)
     if tool == "poetry":
         groups = (
