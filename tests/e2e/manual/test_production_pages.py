@@ -181,7 +181,7 @@ def bring_majority_back(hosts: Site) -> None:
     stop(hosts, "kv2", "kv3")
     hosts.type("kv get shop/color", code=4)
     hosts.type(commands("runbooks/majority-lost")[0], code=None)
-    assert hosts.type("kv --timeout 60 get shop/color") == ["red"]
+    wait_for(lambda: hosts.type("kv get shop/color", code=None) == ["red"])  # it is refused until kv2 is connected
     hosts.hosts["kv3"].shell("systemctl start kvstore@kv3")
     wait_until_healthy(hosts)
 
