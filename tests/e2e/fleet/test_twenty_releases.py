@@ -29,7 +29,7 @@ def fail(self):
     self.send_header("Content-Length", "11")
     self.end_headers()
     self.wfile.write(b"no database")
-Answers.do_GET = fail
+Handler.do_GET = fail
 """
 # By the number of the release: what it runs first, what differs in its strategy, and the reason that must be reported.
 BAD_RELEASES = {
@@ -56,9 +56,10 @@ def test_no_request_fails_and_each_bad_release_is_reported_with_its_reason(fleet
         for number in range(1, 21):
             deployment = deploy(fleet, number)
             assert deployment["status"] == ("failed" if number in BAD_RELEASES else "success"), (number, deployment)
-            assert (
-                BAD_RELEASES[number][2] in deployment["reason"] if number in BAD_RELEASES else not deployment["reason"]
-            ), deployment
+            if number in BAD_RELEASES:
+                assert BAD_RELEASES[number][2] in deployment["reason"]
+            else:
+                assert not deployment["reason"]
     print(outcomes)
     assert outcomes.keys() == {"200", "stream 200", "events"}
     status = json.loads(fleet.deploy("deploy", "status", "-o", "json"))["shop"]
