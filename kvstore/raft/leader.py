@@ -360,6 +360,7 @@ class Leadership:
         """Send `peer` an empty append with the current commit index, unless that index was already sent to it.
 
         The follower does not reply. If the message is lost or rejected, the next append carries the commit index.
+        A follower for which committed entries were deferred gets these instead.
         """
         context = self._context
         progress, commit, handshake = self.progress.get(peer), context.core.commit_index, context.transport.peer(peer)
@@ -369,9 +370,13 @@ class Leadership:
         prev_term = rules.term_at(context.journal.entries, prev)
         if prev_term is None or progress.snapshot is not None:
             return
-        if handshake.features < COMMIT_NOTICES:
+        lacks_entries = prev < commit and progress.room and progress.may_send()
+        if lacks_entries or handshake.features < COMMIT_NOTICES:
             self._majority_age_us = UNKNOWN_MAJORITY_AGE_US  # what was computed for earlier appends is out of date
-            self._send_append(peer, progress, [], 0)
+            if lacks_entries:
+                self._send_entries(peer, progress, due=False)
+            else:
+                self._send_append(peer, progress, [], 0)
             return
         progress.commit_sent = commit
         context.send(

@@ -92,6 +92,14 @@ def test_a_follower_with_waiting_clients_is_not_kept_waiting(lab, by_name):
     assert entries_in_flight(lab, leader, batched) == 1
 
 
+def test_a_leader_in_a_long_turn_sends_deferred_entries_without_a_step(lab):
+    leader, _, batched = start_writing(lab)
+    write(lab, leader, b"x")
+    for _ in range(2):  # the first call only ends the deferral
+        leader.member.send_commit(batched.name)
+    assert entries_in_flight(lab, leader, batched) == 1
+
+
 def test_level_all_does_not_wait_for_a_batch(lab):
     leader, _, _ = start_writing(lab)
     write(lab, leader, b"x")
