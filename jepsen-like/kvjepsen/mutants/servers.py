@@ -44,6 +44,7 @@ from kvstore.redis.batching import Batcher
 from kvstore.redis.replies import Reply
 from kvstore.redis.updates import Changes
 from kvstore.redis.view import Call, View
+from kvstore.runtime.keepalives import BusyKeepalives
 from kvstore.state import changes, operations, transactions
 from kvstore.state.collection import List
 from kvstore.state.contents import Contents
@@ -265,9 +266,10 @@ def watch_events_dropped() -> Iterator[None]:
 
 @contextmanager
 def long_work_not_sliced() -> Iterator[None]:
-    """Long tasks never yield to the event loop, and events are encoded once per watcher, which delays heartbeats."""
+    """Long tasks neither yield to the event loop nor send keepalives, and events are encoded once per watcher."""
     with (
         mock.patch.object(Budget, "admits", return_value=True),
+        mock.patch.object(BusyKeepalives, "start", return_value=None),
         mock.patch.object(Event, "encoded", lambda event, encode: encode(event)),
     ):
         yield
