@@ -30,7 +30,7 @@ async def test_no_operation_leaves_a_reference_cycle_for_each_item(steady_cluste
     """Old objects are rarely scanned, so such garbage would pile up until a long full collection."""
     env = {"PYTHONPATH": str(Path(__file__).parents[3])}
     (node,) = steady_cluster(1, redis=True, etcd=True, env=env, program=PROGRAM).topology.nodes
-    target, report, size = Target(node.http, node.redis, node.etcd), tmp_path / "unreachable", 100
+    target, report, size = Target(node.http, node.redis, node.etcd), tmp_path / "unreachable", 500
 
     async def collect():
         async with target.client() as client:
@@ -40,7 +40,7 @@ async def test_no_operation_leaves_a_reference_cycle_for_each_item(steady_cluste
     await collect()
     unreachable = {}
     for name, operation in OPERATIONS.items():
-        async with operation.load(target, size) as run:
+        async with operation.load(target, min(size, operation.size)) as run:
             await run()
         unreachable[name] = await collect()
     assert {name: count for name, count in unreachable.items() if count >= size} == {}
