@@ -106,7 +106,10 @@ def check_installation(folder: Path, *, with_kit: bool) -> None:
 
 
 @pytest.mark.long
-def test_uv_switches_between_development_and_production(tmp_path: Path) -> None:
+def test_uv_switches_between_development_and_production(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("SSL_CERT_FILE", "SSL_CERT_DIR"):  # the test script hides the authorities, but uv downloads packages
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("UV_SYSTEM_CERTS", "1")  # as pip does
     uv = (sys.executable, "-m", "uv")
     run(tmp_path, *uv, "init", "--bare", "--name", "shop", "--python", sys.executable)
     run(tmp_path, *uv, "add", "--python", sys.executable, "--dev", ROOT / "testing-wheel", "pytest")
