@@ -12,6 +12,7 @@ slow.
 import asyncio
 import contextvars
 import heapq
+import inspect
 import random
 import weakref
 from asyncio import events
@@ -28,6 +29,8 @@ DEAD: Final = 2
 
 # 2024-01-01 in milliseconds: where virtual wall clocks start.
 EPOCH_MS: Final = 1_704_067_200_000
+
+_CLOSE_ATTEMPTS_MAX: Final = 20
 
 
 class NothingLeft(RuntimeError):
@@ -164,7 +167,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._rate = rate
         self._deferred: list[SimHandle] = []
         # Kept in creation order, so that killing a process is deterministic.
-        self._tasks: weakref.WeakKeyDictionary[asyncio.Task[Any], None] = weakref.WeakKeyDictionary()
+        self._tasks: weakref.WeakKeyDictionary[asyncio.Task[Any], contextvars.Context] = weakref.WeakKeyDictionary()
 
     def execute(
         self, callback: Callable[..., object], args: tuple[Any, ...], context: contextvars.Context | None
@@ -208,11 +211,16 @@ class SimLoop(asyncio.AbstractEventLoop):
         """Stop this loop permanently. Only the `finally` clauses of its tasks still run."""
         self.state = DEAD
         self._deferred.clear()
-        for task in list(self._tasks):
-            coroutine = task.get_coro()
-            if not task.done() and isinstance(coroutine, Coroutine) and not getattr(coroutine, "cr_running", False):
-                with suppress(Exception):
-                    coroutine.close()
+        before = events._get_running_loop()
+        events._set_running_loop(self)  # so that a task which a `finally` clause creates never starts
+        try:
+            for task, context in list(self._tasks.items()):
+                coroutine = task.get_coro()
+                if not task.done() and not getattr(coroutine, "cr_running", False):
+                    with suppress(Exception):
+                        context.run(_close_coroutine, coroutine)
+        finally:
+            events._set_running_loop(before)
 
     def put_off(self, handle: SimHandle) -> None:
         """Defer a callback that came due during a pause. Only VirtualTime calls this method."""
@@ -272,9 +280,10 @@ class SimLoop(asyncio.AbstractEventLoop):
         """Create a task on this loop. If the loop was killed, which can happen during a callback, the task never
         starts.
         """
+        context = contextvars.copy_context() if context is None else context
         task = asyncio.Task(coro, loop=self, name=name or "sim", context=context)
         task._log_destroy_pending = False  # type: ignore[attr-defined]
-        self._tasks[task] = None
+        self._tasks[task] = context
         if self.state == DEAD:
             coro.close()
         return task
@@ -335,6 +344,17 @@ class SimLoop(asyncio.AbstractEventLoop):
     def is_closed(self) -> bool:
         """Whether this loop was killed."""
         return self.state == DEAD
+
+
+def _close_coroutine(coroutine: object) -> None:
+    """Close a coroutine, also if it awaits during its cleanup. The innermost is closed first."""
+    for _ in range(_CLOSE_ATTEMPTS_MAX):
+        if not inspect.iscoroutine(coroutine):
+            return
+        _close_coroutine(coroutine.cr_await)
+        with suppress(RuntimeError):
+            coroutine.close()
+            return
 
 
 class SimClock:

@@ -17,10 +17,9 @@ The service `shop` has a fixed port, which its old instances still hold when new
 """
 
 import dataclasses
-import inspect
 import random
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
@@ -62,7 +61,6 @@ SINGLETON: Final = "lonely"
 
 _FAULT_PHASE_S: Final = 240
 _FAULT_FREE_PHASE_S: Final = 150
-_CLOSE_ATTEMPTS_MAX: Final = 20
 _READY_KNOWN_S: Final = 15  # the longest a controller takes to learn that an instance is ready
 _STRATEGY: Final = DeploymentStrategy(deadline_s=60.0)
 # With the defaults, heartbeats and snapshots would take most of a run's CPU time.
@@ -109,32 +107,11 @@ class DeployingHosts(Hosts):
         self.run_on(host, begin)
         return agent
 
-    def kill_agent(self, host: str) -> None:
-        """Kills the agent of a host, as by SIGKILL."""
-        super().kill_agent(host)
-        self._close_controller(host)
-
     def close(self) -> None:
-        """Stops the cluster and all controllers."""
+        """Kills the cluster and all agents."""
+        for host in [*self.agents]:
+            self.kill_agent(host)
         self.cluster.close()
-        for host in [*self._controllers]:
-            self._close_controller(host)
-
-    def _close_controller(self, host: str) -> None:
-        task = self._controllers.pop(host)._task
-        assert task is not None
-        _close_coroutine(task.get_coro())
-
-
-def _close_coroutine(coroutine: object) -> None:
-    """Closes a coroutine that awaits during its cleanup, innermost first, so that no warning is raised."""
-    for _ in range(_CLOSE_ATTEMPTS_MAX):
-        if not inspect.iscoroutine(coroutine):
-            return
-        _close_coroutine(coroutine.cr_await)
-        with suppress(RuntimeError):
-            coroutine.close()
-            return
 
 
 class _Run:

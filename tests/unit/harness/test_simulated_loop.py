@@ -1,0 +1,29 @@
+"""Killing a simulated process leaves no coroutine for the garbage collector to close."""
+
+import asyncio
+import inspect
+from contextvars import ContextVar
+
+from kvstore.testing.loop import SimLoop, VirtualTime
+
+VARIABLE = ContextVar("variable")
+
+
+def test_kill_runs_the_cleanup_of_a_task_in_its_context_even_if_it_awaits():
+    loop, seen = SimLoop(VirtualTime()), []
+
+    async def work():
+        VARIABLE.set("of the task")
+        try:
+            try:
+                await loop.create_future()
+            finally:
+                await loop.create_future()
+        finally:
+            seen.append(VARIABLE.get(None))
+
+    task = loop.create_task(work())
+    loop.run_until_complete(asyncio.sleep(0))
+    loop.kill()
+    assert seen == ["of the task"]
+    assert inspect.getcoroutinestate(task.get_coro()) == inspect.CORO_CLOSED
