@@ -6,9 +6,10 @@ import pytest
 
 from kvjepsen.overload import OPERATIONS, Target
 from kvjepsen.run.access import NO_CREDENTIALS, secure_cluster
-from tests.support.programs.counted_garbage import PROGRAM
+from tests.support.programs.trigger_keys import PROGRAM
 
 OPERATION_SIZE = 16
+CYCLE_ITEMS = 100
 
 
 @pytest.mark.long
@@ -30,17 +31,23 @@ async def test_no_operation_leaves_a_reference_cycle_for_each_item(steady_cluste
     """Old objects are rarely scanned, so such garbage would pile up until a long full collection."""
     env = {"PYTHONPATH": str(Path(__file__).parents[3])}
     (node,) = steady_cluster(1, redis=True, etcd=True, env=env, program=PROGRAM).topology.nodes
-    target, report, size = Target(node.http, node.redis, node.etcd), tmp_path / "unreachable", 500
+    target, report = Target(node.http, node.redis, node.etcd), tmp_path / "unreachable"
 
     async def collect():
         async with target.client() as client:
             await client.put("collect", str(report))
         return int(report.read_text())
 
+    async def unreachable_after(operation, items):
+        size = min(items, operation.size)
+        for _ in range(0, items, size):
+            async with operation.load(target, size) as run:
+                await run()
+        return await collect()
+
     await collect()
     unreachable = {}
     for name, operation in OPERATIONS.items():
-        async with operation.load(target, min(size, operation.size)) as run:
-            await run()
-        unreachable[name] = await collect()
-    assert {name: count for name, count in unreachable.items() if count >= size} == {}
+        await unreachable_after(operation, 1)  # the first use imports modules, which leaves garbage once
+        unreachable[name] = await unreachable_after(operation, CYCLE_ITEMS)
+    assert {name: count for name, count in unreachable.items() if count >= CYCLE_ITEMS} == {}

@@ -1,14 +1,13 @@
 """A log entry or a garbage collection that takes much longer than the election timeout causes no election."""
 
-import asyncio
 import time
 from pathlib import Path
 
 import pytest
 
 from kvstore.client import AsyncClient
-from tests.support.programs.slow_entries import PROGRAM
-from tests.support.steady import put_everywhere
+from tests.support.programs.trigger_keys import COLLECTION_ENDED, PROGRAM
+from tests.support.steady import eventually, put_everywhere
 
 NODE_ENV = {"KV_ELECTION_MS_MIN": "2500", "KV_ELECTION_MS_MAX": "3000", "PYTHONPATH": str(Path(__file__).parents[3])}
 APPLY_DELAY_S = b"7"
@@ -40,7 +39,7 @@ async def test_the_leader_stays_during_a_long_garbage_collection(kv_cluster, sta
             [leader.name] if stalled == "leader" else [each.name for each in cluster.topology.nodes if each != leader]
         )
         await client.put("garbage", " ".join(["7", *names]))
-        await asyncio.sleep(8)
+        await eventually(lambda: all(COLLECTION_ENDED in cluster.topology.log_path(name).read_text() for name in names))
         await put_everywhere(client, b"after", b"v")
         after = await client.cluster()
     assert (after.leader, after.term) == (before.leader, before.term)
