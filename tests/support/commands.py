@@ -15,6 +15,14 @@ ROOT = Path(__file__).resolve().parents[2]
 # The PYTHONPATH that makes this source tree importable, whether or not it is installed.
 SOURCES = os.pathsep.join(str(ROOT / part) for part in (".", "cli", "cluster", "jepsen-like"))
 
+# `tests/run.sh` sets these variables to hide the CA certificates. A program that downloads packages needs them unset.
+CA_VARIABLES = ("SSL_CERT_FILE", "SSL_CERT_DIR")
+
+
+def with_authorities(variables: Mapping[str, str]) -> dict[str, str]:
+    """An environment in which programs trust the system's certificate authorities."""
+    return {name: value for name, value in variables.items() if name not in CA_VARIABLES}
+
 
 def environment() -> dict[str, str]:
     """This process's environment with these sources, no `kv` settings, and default output buffering."""

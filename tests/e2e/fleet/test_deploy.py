@@ -20,6 +20,7 @@ from kvcli.help.shapes import ELSEWHERE
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.topology import free_ports
 from tests.support.cli.json_shapes import shape_of
+from tests.support.commands import with_authorities
 from tests.support.fleet import wheels
 from tests.support.fleet.callers import Outcomes, send_requests
 from tests.support.fleet.hosts import RUN_AS
@@ -275,9 +276,7 @@ async def test_update_continues_whichever_process_is_killed(kv_cluster: ClusterF
 
 
 def test_the_demo_fails_no_request_and_leaves_nothing(tmp_path: Path) -> None:
-    # The demo uses a package index, so it needs the CA certificates that tests/run.sh hides from other tests.
-    env = {name: value for name, value in os.environ.items() if name not in ("SSL_CERT_FILE", "SSL_CERT_DIR")}
-    env["TMPDIR"] = str(tmp_path)
+    env = with_authorities(os.environ) | {"TMPDIR": str(tmp_path)}
     command = [sys.executable, "-m", "kvcli", "demo"]
     done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=5 * PATIENCE_S)
     if "find" in done.stderr and "datasette" in done.stderr:

@@ -18,7 +18,7 @@ from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.topology import free_ports
 from kvfleet.build import installers
 from kvfleet.process import shim
-from tests.support.commands import environment_with_kv
+from tests.support.commands import environment_with_kv, with_authorities
 from tests.support.fleet.example_projects import DJANGO, FASTAPI, commit, migration
 from tests.support.pages import blocks
 from tests.support.steady import wait_for
@@ -39,10 +39,7 @@ class TutorialEnvironment:
     def __init__(self, directory: Path, endpoints: str, stack: ExitStack) -> None:
         self.directory, self._stack = directory, stack
         self.proxy, self.database, *self._listeners = free_ports(5)
-        # Packages come from an index, which needs the CA certificates that tests/run.sh hides from other tests.
-        self.env = {
-            name: value for name, value in environment_with_kv(directory).items() if not name.startswith("SSL_CERT_")
-        }
+        self.env = with_authorities(environment_with_kv(directory))
         self.env |= {"KV_ENDPOINTS": endpoints, "KV_AGENT": f"http://127.0.0.1:{self._listeners[0]}"}
         texts = [block.text for block in blocks("docs/services/tutorial.md")]
         replacements = {

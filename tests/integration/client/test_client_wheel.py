@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.commands import CA_VARIABLES, ROOT
 from tests.support.servers.http_server import ThreadedHttpServer
 
-ROOT = Path(__file__).resolve().parents[3]
 PROGRAM = """
 import importlib, pkgutil, sys
 sys.path.insert(0, sys.argv[1])
@@ -107,7 +107,7 @@ def check_installation(folder: Path, *, with_kit: bool) -> None:
 
 @pytest.mark.long
 def test_uv_switches_between_development_and_production(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("SSL_CERT_FILE", "SSL_CERT_DIR"):  # the test script hides the authorities, but uv downloads packages
+    for name in CA_VARIABLES:
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("UV_SYSTEM_CERTS", "1")  # as pip does
     uv = (sys.executable, "-m", "uv")

@@ -13,7 +13,7 @@ import pytest
 from kvfleet.build import bundles, installers
 from kvfleet.build.environments import Environment, Environments
 from kvfleet.deploy import projects
-from tests.support.commands import ROOT
+from tests.support.commands import ROOT, with_authorities
 from tests.support.fleet.package_index import git, index, package, serve, write
 
 __all__ = ["index"]
@@ -120,8 +120,7 @@ async def test_build_is_clean_and_leaves_the_folder_untouched(tmp_path, index, r
 def project_tools(tmp_path_factory) -> Path:
     folder = tmp_path_factory.mktemp("tools")
     command = [ROOT / "cluster/install-extras.sh", "--project-tools", folder]
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("SSL_CERT_")}
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    done = subprocess.run(command, env=with_authorities(os.environ), capture_output=True, text=True, check=False)
     if done.returncode:
         pytest.skip(f"Poetry and Pipenv could not be installed: {done.stderr[-200:]}")
     return folder / "bin"

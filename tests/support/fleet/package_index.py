@@ -13,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.commands import CA_VARIABLES
+
 BUILD_SYSTEM = '[build-system]\nrequires = []\nbuild-backend = "backend"\nbackend-path = ["."]\n'
 
 
@@ -107,7 +109,7 @@ def serve(folder: Path) -> Iterator[Index]:
 @pytest.fixture
 def index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Index]:
     """A local package index, configured as the only index of pip and uv."""
-    for name in [name for name in os.environ if name.startswith(("UV_", "PIP_", "SSL_CERT_", "VIRTUAL_ENV"))]:
+    for name in [name for name in os.environ if name.startswith(("UV_", "PIP_", "VIRTUAL_ENV", *CA_VARIABLES))]:
         monkeypatch.delenv(name)
     write(tmp_path, {"config/uv/uv.toml": ""})
     with serve(tmp_path / "index") as served:
