@@ -2,7 +2,7 @@
 # Everything that must hold before a change goes in: style, types, layers, then the tests from quick to slow.
 #
 #   ./tests/run.sh            without the tests marked `long`
-#   ./tests/run.sh --long     all of them, the measurements and the fuzzing: 70 to 110 minutes on two cores
+#   ./tests/run.sh --long     all of them, the measurements and the fuzzing: two hours or more on two cores
 #
 # Needs git, Python 3.11+ with venv, nothing else; makes .venv and installs the locked versions if they are not there.
 # Fails with the first stage that does; --long runs the other stages first. Temporary files are kept only after a failure.
@@ -103,7 +103,7 @@ tier() {
         "${processes[@]}" -m "$wanted" "${folders[@]}" 2>&1 | tee "$scratch/$name.pytest"
 }
 
-# An hour of CPU time, taken from what the other stages leave idle.
+# Over an hour of CPU time, taken from what the other stages leave idle.
 campaigns() {
     renice -n 19 -p "$BASHPID" >/dev/null
     tier campaigns
