@@ -355,6 +355,8 @@ def _body_limit_rules(mib: int) -> Iterator[str]:
 def _health_check_lines(probe: Probe) -> Iterator[str]:
     if probe.path:
         yield "option httpchk"
+        # By default HAProxy ends a check with a TCP reset, which many servers log as an error.
+        yield "http-check connect default linger"
         headers = "".join(f" hdr {name} {value}" for name, value in probe.headers.items())
         yield f"http-check send meth GET uri {probe.path} ver HTTP/1.1{headers}"
     yield f"timeout check {round(1000 * probe.timeout_s)}ms"

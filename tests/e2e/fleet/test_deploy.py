@@ -325,7 +325,7 @@ def test_config_run_logs_restart_and_drain_commands_work(host: DeployHost) -> No
                 finally:
                     logs.send_signal(signal.SIGINT)
             assert "GET /web.toml" not in path.read_text()
-    assert "GET /web.toml" in host.kv("logs", "-n", "1000", "web")  # a traceback may follow it
+    assert "GET /web.toml" in host.kv("logs", "web")
 
     assert document("stop", "web", command="stop")["replicas"] == 0
     assert document("start", "web", command="start")["replicas"] == 1

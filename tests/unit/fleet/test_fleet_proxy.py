@@ -153,6 +153,7 @@ def test_haproxy_accepts_every_kind_of_route(tmp_path: Path) -> None:
     order = [line.split()[1] for line in text.splitlines() if "use_backend" in line]
     assert order == ["odd", "cart", "shop", "other", "api", "all"]
     for line in (
+        "http-check connect default linger\n",
         "http-check send meth GET uri /up ver HTTP/1.1 hdr Host shop.example hdr X-Forwarded-Proto https\n",
         "timeout check 5000ms",
         "balance hash var(txn.client)",
