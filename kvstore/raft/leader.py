@@ -370,18 +370,16 @@ class Leadership:
         prev_term = rules.term_at(context.journal.entries, prev)
         if prev_term is None or progress.snapshot is not None:
             return
-        lacks_entries = prev < commit and progress.room and progress.may_send()
-        if lacks_entries or handshake.features < COMMIT_NOTICES:
-            self._majority_age_us = UNKNOWN_MAJORITY_AGE_US  # what was computed for earlier appends is out of date
-            if lacks_entries:
-                self._send_entries(peer, progress, due=False)
-            else:
-                self._send_append(peer, progress, [], 0)
-            return
-        progress.commit_sent = commit
-        context.send(
-            peer, Append(self.term, NO_MESSAGE, prev, prev_term, commit, False, False, [], 0, UNKNOWN_MAJORITY_AGE_US)
-        )
+        age_us = UNKNOWN_MAJORITY_AGE_US  # the age computed for earlier appends is out of date
+        if prev < commit and progress.room and progress.may_send():
+            self._majority_age_us = age_us
+            self._send_entries(peer, progress, due=False)
+        elif handshake.features < COMMIT_NOTICES:
+            self._majority_age_us = age_us
+            self._send_append(peer, progress, [], 0)
+        else:
+            progress.commit_sent = commit
+            context.send(peer, Append(self.term, NO_MESSAGE, prev, prev_term, commit, False, False, [], 0, age_us))
 
     def _send_entries(self, peer: str, progress: Progress, due: bool) -> bool:
         log = self._context.journal.entries
