@@ -11,6 +11,7 @@ is 1 if its list `failures` is not empty. tests/fuzz/worker.py repeats a convers
 import argparse
 import asyncio
 import json
+import signal
 import sys
 import time
 from pathlib import Path
@@ -40,6 +41,7 @@ def main() -> int:
     def log(line: str) -> None:
         print(f"{time.monotonic() - started_at:6.0f} s  {line}", file=sys.stderr, flush=True)
 
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the campaign stops its nodes
     summary = asyncio.run(Campaign(target, options.out.absolute(), log).run())
     print(json.dumps(summary, indent=1))
     for problem in summary["failures"]:
