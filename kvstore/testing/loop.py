@@ -347,7 +347,10 @@ class SimLoop(asyncio.AbstractEventLoop):
 
 
 def _close_coroutine(coroutine: object) -> None:
-    """Close a coroutine, also if it awaits during its cleanup. The innermost is closed first."""
+    """Close a coroutine, innermost first, even if it awaits during its cleanup.
+
+    Each such await makes `close()` raise RuntimeError and leaves the coroutine suspended, so the call is repeated.
+    """
     for _ in range(_CLOSE_ATTEMPTS_MAX):
         if not inspect.iscoroutine(coroutine):
             return

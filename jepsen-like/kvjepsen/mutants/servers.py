@@ -266,7 +266,7 @@ def watch_events_dropped() -> Iterator[None]:
 
 @contextmanager
 def long_work_not_sliced() -> Iterator[None]:
-    """Long tasks neither yield to the event loop nor send keepalives, and events are encoded once per watcher."""
+    """Long tasks delay heartbeats: they neither yield nor send keepalives, and events are encoded once per watcher."""
     with (
         mock.patch.object(Budget, "admits", return_value=True),
         mock.patch.object(BusyKeepalives, "start", return_value=None),

@@ -84,7 +84,7 @@ class DeployingHosts(Hosts):
     def __init__(self, nodes: tuple[str, ...], directory: Path, seed: int = 1) -> None:
         self.machines: dict[str, Machine] = {}
         self._homes, self._seed = directory, seed
-        self._controllers: dict[str, Controller] = {}
+        self._controllers: dict[str, Controller] = {}  # keeps their tasks alive: the loop holds only weak references
         super().__init__(nodes, directory, seed, _SLOW_STORE)
 
     def start_agent(self, host: str) -> Agent:
