@@ -3,13 +3,11 @@
 import re
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from tests.bench.support.processes import find_program
-
-ROOT = Path(__file__).resolve().parents[2]
+from tests.support.commands import ROOT
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(find_program("wrk") is None, reason="wrk is not installed")]
 

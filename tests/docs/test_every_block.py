@@ -14,6 +14,7 @@ import pytest
 
 from kvstore.config import load
 from kvstore.http.txn import TxnBody
+from tests.support.commands import ROOT
 from tests.support.pages import Block, blocks, names, prose
 
 NOT_RUN_LIST = Path(__file__).parents[1] / "golden" / "docs" / "not_run.txt"
@@ -111,7 +112,7 @@ def test_no_block_is_hidden_by_being_indented(page: str) -> None:
 def test_listed_tests_and_blocks_exist(page: str) -> None:
     for (listed, language), test in TEST_FILE_BY_PAGE.items():
         if listed == page:
-            assert (Path(__file__).parents[2] / test).is_file()
+            assert (ROOT / test).is_file()
             assert any(block.language == language and block.reason is None for block in blocks(page)), language
 
 

@@ -16,6 +16,7 @@ import pytest
 
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.topology import free_ports
+from tests.support.commands import ROOT
 from tests.support.fleet.hosts import PATIENCE_S, AgentProcess
 from tests.support.steady import wait_for
 
@@ -28,7 +29,7 @@ listen_dns = "127.0.0.1:0"
 listen_consul = "127.0.0.1:0"
 address = "127.0.0.1"
 """
-INSTALL_EXTRAS = Path(__file__).parents[3] / "cluster/install-extras.sh"
+INSTALL_EXTRAS = ROOT / "cluster/install-extras.sh"
 
 
 class MovingService:

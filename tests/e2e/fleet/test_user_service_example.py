@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 
 from kvcluster.pytest_plugin import ClusterFactory
+from tests.support.commands import ROOT
 from tests.support.fleet.proxied import needs_haproxy, proxied_host
 from tests.support.steady import wait_for
 
 pytestmark = [pytest.mark.long, needs_haproxy]
-EXAMPLE = Path(__file__).resolve().parents[3] / "docs" / "examples" / "user_service" / "main.py"
+EXAMPLE = ROOT / "docs" / "examples" / "user_service" / "main.py"
 
 
 def test_example_deploys_routes_and_scales_its_service(kv_cluster: ClusterFactory, tmp_path: Path) -> None:

@@ -1,11 +1,10 @@
 """Every heavy operation works against a real node, also with TLS and auth, and leaves nothing behind."""
 
-from pathlib import Path
-
 import pytest
 
 from kvjepsen.overload import OPERATIONS, Target
 from kvjepsen.run.access import NO_CREDENTIALS, secure_cluster
+from tests.support.commands import ROOT
 from tests.support.programs.trigger_keys import PROGRAM
 
 OPERATION_SIZE = 16
@@ -29,7 +28,7 @@ async def test_every_operation_is_served_and_leaves_no_data(steady_cluster, seal
 @pytest.mark.long
 async def test_no_operation_leaves_a_reference_cycle_for_each_item(steady_cluster, tmp_path):
     """Old objects are rarely scanned, so such garbage would pile up until a long full collection."""
-    env = {"PYTHONPATH": str(Path(__file__).parents[3])}
+    env = {"PYTHONPATH": str(ROOT)}
     (node,) = steady_cluster(1, redis=True, etcd=True, env=env, program=PROGRAM).topology.nodes
     target, report = Target(node.http, node.redis, node.etcd), tmp_path / "unreachable"
 

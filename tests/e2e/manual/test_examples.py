@@ -7,9 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from kvcluster.pytest_plugin import ClusterFactory
-from tests.support.commands import SOURCES
+from tests.support.commands import ROOT, SOURCES
 
-ROOT = Path(__file__).resolve().parents[3]
 EXAMPLES = sorted((ROOT / "docs" / "examples").glob("*.py"))
 # The short programs for everyday needs, and what they print.
 EXPECTED_OUTPUTS = {

@@ -13,9 +13,9 @@ import pytest
 from kvcluster.pytest_plugin import ClusterFactory
 from kvstore import balancing, errors
 from kvstore.errors import KvError, LocalError
+from tests.support.commands import ROOT
 from tests.support.pages import blocks, read
 
-ROOT = Path(__file__).resolve().parents[3]
 PAGES = [f"docs/guides/python-{topic}.md" for topic in ("client", "coordination", "connections")]
 ADDRESS = '"http://127.0.0.1:8480"'
 

@@ -24,9 +24,9 @@ from kvjepsen.run.ledger import Ledger, RecordingClient, audit
 from kvstore.client import AsyncClient, Client, txn
 from kvstore.errors import IdempotencyConflict, UpgradeIncomplete
 from kvstore.model.features import DEADLINES, STREAMS, USER_SCOPES
+from tests.support.commands import ROOT
 from tests.support.steady import STEADY, wait_for
 
-ROOT = Path(__file__).resolve().parents[3]
 FEATURE_LEVEL_1_COMMIT = "8251505cd226c2b56d149d02f6a7f5eeb6acedb4"
 """The last version whose handshake has no feature level: level 1."""
 RELEASE_0_1 = "f48df7f"

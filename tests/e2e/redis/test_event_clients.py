@@ -12,12 +12,13 @@ import pytest
 from kvcluster.lifecycle import bring_up
 from kvcluster.supervisor import Cluster
 from kvstore.client import Client
+from tests.support.commands import ROOT
 from tests.support.fleet.hosts import PATIENCE_S, AgentProcess
 from tests.support.steady import wait_for
 
 pytestmark = pytest.mark.long
 
-INSTALL_EXTRAS = Path(__file__).parents[3] / "cluster/install-extras.sh"
+INSTALL_EXTRAS = ROOT / "cluster/install-extras.sh"
 ORDER_COUNT = 300
 
 WORKER_SCRIPT = """

@@ -14,8 +14,8 @@ from kvcluster.supervisor import Cluster
 from kvcluster.topology import HOST, free_ports
 from kvstore.client import AsyncClient
 from kvstore.limits import SEGMENT_BYTES, VALUE_BYTES_MAX
+from tests.support.commands import ROOT
 
-ROOT = Path(__file__).resolve().parents[3]
 PATIENCE_S = 30.0
 
 # A sitecustomize module. Each process leaves a file `set-PID`, and `used-PID` with a stack trace if it unpickles.

@@ -1,15 +1,15 @@
 """A log entry or a garbage collection that takes much longer than the election timeout causes no election."""
 
 import time
-from pathlib import Path
 
 import pytest
 
 from kvstore.client import AsyncClient
+from tests.support.commands import ROOT
 from tests.support.programs.trigger_keys import COLLECTION_ENDED, PROGRAM
 from tests.support.steady import eventually, put_everywhere
 
-NODE_ENV = {"KV_ELECTION_MS_MIN": "2500", "KV_ELECTION_MS_MAX": "3000", "PYTHONPATH": str(Path(__file__).parents[3])}
+NODE_ENV = {"KV_ELECTION_MS_MIN": "2500", "KV_ELECTION_MS_MAX": "3000", "PYTHONPATH": str(ROOT)}
 APPLY_DELAY_S = b"7"
 
 

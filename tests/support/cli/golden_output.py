@@ -1,9 +1,9 @@
 """Comparing output with the golden files of the command line."""
 
 import os
-from pathlib import Path
 
-ROOT = Path(__file__).parents[3]
+from tests.support.commands import ROOT
+
 GOLDEN = ROOT / "tests" / "golden" / "cli"
 
 

@@ -7,7 +7,8 @@ import sys
 from pathlib import Path
 from typing import Any, NamedTuple
 
-ROOT = Path(__file__).resolve().parents[3]
+from tests.support.commands import ROOT
+
 CONFIG = ROOT / "tests/support/openapi/schemathesis.toml"
 
 

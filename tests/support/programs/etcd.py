@@ -13,8 +13,8 @@ from kvcluster.supervisor import Cluster
 from kvcluster.topology import HOST, free_ports
 from kvstore.etcd.methods import METHODS
 from kvstore.etcd.proto import rpc_pb2
+from tests.support.commands import ROOT
 
-ROOT = Path(__file__).parents[3]
 PROGRAM = os.environ.get("KV_TEST_ETCD") or shutil.which("etcd")
 MISSING_MESSAGE = "etcd is not here: cluster/install-extras.sh"
 

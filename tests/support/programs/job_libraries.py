@@ -8,7 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-ROOT = Path(__file__).parents[3]
+from tests.support.commands import ROOT
+
 APPS = Path(__file__).with_name("job_apps")
 WORKERS = {
     "celery": "celery -A celery_app worker --pool solo --without-mingle --loglevel info",

@@ -4,7 +4,6 @@ import asyncio
 import json
 from array import array
 from collections import Counter
-from pathlib import Path
 
 import pytest
 
@@ -20,6 +19,7 @@ from kvcli.main import run as kv
 from kvcli.output import Mode, write_rows
 from kvstore.errors import CannotConnect, ConnectionLost, DeadlineExceeded, NoQuorum
 from tests.support.cli.golden_output import check_golden
+from tests.support.commands import ROOT
 
 ENDPOINT = ("http://127.0.0.1:8480",)
 
@@ -132,7 +132,7 @@ class TestOutput:
         check_golden("bench_json", json.dumps(document.document(sample_run()), indent=1) + "\n")
 
     def test_manual_names_every_field_of_the_json_report(self) -> None:
-        page = (Path(__file__).parents[3] / "docs/reference/benchmarks.md").read_text(encoding="utf-8")
+        page = (ROOT / "docs/reference/benchmarks.md").read_text(encoding="utf-8")
         assert [name for name in document.document(sample_run()) if f"`{name}`" not in page] == []
 
     def test_text_report_matches_the_golden_file(self, capfdbinary: pytest.CaptureFixture[bytes]) -> None:

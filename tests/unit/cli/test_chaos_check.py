@@ -11,10 +11,8 @@ from kvjepsen.checker import Linearizability, check
 from kvjepsen.checking.verdict import Verdict
 from kvjepsen.records import Recorder
 from tests.support.cli.golden_output import check_golden
-from tests.support.commands import kv
+from tests.support.commands import ROOT, kv
 from tests.support.harness.histories import history, op
-
-ROOT = Path(__file__).parents[3]
 
 
 class TickingClock:

@@ -16,8 +16,8 @@ from kvcli.help.usage_errors import did_you_mean, similar_words
 from kvcli.options import Common
 from tests.support.cli.command_tree import COMMAND_TREE, kv
 from tests.support.cli.golden_output import check_golden
+from tests.support.commands import ROOT
 
-ROOT = Path(__file__).parents[3]
 GOLDEN = ROOT / "tests" / "golden" / "cli"
 
 

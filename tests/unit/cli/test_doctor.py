@@ -4,7 +4,6 @@ import asyncio
 import json
 import os
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -25,8 +24,9 @@ from kvstore.node.membership.connections import Connections
 from kvstore.raft.interfaces import Backlog
 from kvstore.transport.connection import ANOTHER_CLUSTER
 from kvstore.transport.interfaces import Peer
+from tests.support.commands import ROOT
 
-GOLDEN = Path(__file__).parents[3] / "tests" / "golden" / "cli"
+GOLDEN = ROOT / "tests" / "golden" / "cli"
 NOW_S = 1_800_000_000.0
 DAY_S = 86_400.0
 GIB = 1 << 30

@@ -2,7 +2,6 @@
 
 import io
 import os
-from pathlib import Path
 
 import pytest
 from rich.console import Console
@@ -17,8 +16,9 @@ from kvstore.model.results import ClusterView, MemberView
 from kvstore.redis.metrics import requests_of as redis_requests
 from kvstore.telemetry.meters import EtcdMeter, RedisMeter
 from kvstore.telemetry.metrics import Metrics
+from tests.support.commands import ROOT
 
-GOLDEN = Path(__file__).parents[3] / "tests" / "golden" / "cli"
+GOLDEN = ROOT / "tests" / "golden" / "cli"
 
 
 def metrics(gets: int, puts: int, failed: int = 0, *, others: int = 0) -> Samples:

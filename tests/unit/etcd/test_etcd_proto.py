@@ -7,8 +7,7 @@ import pytest
 
 from kvstore.etcd.methods import METHODS
 from kvstore.etcd.proto import rpc_pb2 as rpc
-
-ROOT = Path(__file__).resolve().parents[3]
+from tests.support.commands import ROOT
 
 
 def test_generated_code_matches_the_proto_files(tmp_path: Path) -> None:

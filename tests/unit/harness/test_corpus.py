@@ -1,15 +1,13 @@
 """Third-party histories with published verdicts, which our checker must reproduce."""
 
-from pathlib import Path
-
 import pytest
 
 from kvjepsen.checker import check
 from kvjepsen.formats import read_history
 from kvjepsen.records import History
-from tests.support.commands import kv
+from tests.support.commands import ROOT, kv
 
-CORPUS = Path(__file__).parents[3] / "jepsen-like" / "corpus"
+CORPUS = ROOT / "jepsen-like" / "corpus"
 VERDICTS = dict(line.split("\t") for line in (CORPUS / "verdicts.tsv").read_text(encoding="utf-8").splitlines())
 VERDICT_WORDS = {"valid": "linearizable", "invalid": "not-linearizable"}
 

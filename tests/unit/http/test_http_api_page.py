@@ -1,7 +1,6 @@
 """docs/reference/http-api.md covers the HTTP API: routes, parameters, headers, errors and retention limits."""
 
 import re
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -11,8 +10,9 @@ from kvstore.errors import Divergence, KvError, Unavailable, _leaves
 from kvstore.http import batch, openapi
 from kvstore.http.routes import ROUTES
 from kvstore.model.settings import IDEMPOTENCY_WINDOW_MS, SESSION_ANSWERS_MAX, SESSION_WINDOW_MS, default_settings
+from tests.support.commands import ROOT
 
-PAGE = (Path(__file__).parents[3] / "docs/reference/http-api.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/reference/http-api.md").read_text(encoding="utf-8")
 
 
 def test_route_table_is_up_to_date() -> None:

@@ -1,14 +1,13 @@
 """The table of outcomes of unacknowledged writes is consistent, and the manual matches it."""
 
-from pathlib import Path
-
 import pytest
 
 from kvstore import write_failures
 from kvstore.errors import DeadlineExceeded, InternalError, Unavailable
 from kvstore.write_failures import FAILURES, WriteFailure
+from tests.support.commands import ROOT
 
-PAGE = Path(__file__).resolve().parents[3] / "docs/internals/consistency.md"
+PAGE = ROOT / "docs/internals/consistency.md"
 
 
 def test_consistency_page_matches_the_table() -> None:

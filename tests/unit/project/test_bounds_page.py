@@ -2,13 +2,13 @@
 them."""
 
 import re
-from pathlib import Path
 
 import pytest
 
 from kvstore import limits
+from tests.support.commands import ROOT
 
-PAGE = (Path(__file__).parents[3] / "docs/reference/limits.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/reference/limits.md").read_text(encoding="utf-8")
 
 
 def mib(count: int) -> str:

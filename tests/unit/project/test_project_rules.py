@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.config import render_markdown
+from tests.support.commands import ROOT
 
-ROOT = Path(__file__).resolve().parents[3]
 PACKAGES = {
     "kvstore": "kvstore",
     "kvcli": "cli/kvcli",

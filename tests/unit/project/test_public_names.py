@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from tests.support import pages
+from tests.support.commands import ROOT
 from tests.support.public_names import MODULES, TABLES, Table, parse, released, text
 
-ROOT = Path(__file__).resolve().parents[3]
 FAILURE_ADVICE = (
     "A released name must stay as an alias, and be used as before; do not change tests/golden/public/ instead."
 )

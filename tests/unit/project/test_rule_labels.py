@@ -2,9 +2,9 @@
 
 import re
 from collections import defaultdict
-from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[3]
+from tests.support.commands import ROOT
+
 DEFINITION = re.compile(r"^(?:# )?([A-Z]{1,2})1\.? +[A-Z`]", re.MULTILINE)
 
 

@@ -12,8 +12,8 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 from kvstore.raft import core
+from tests.support.commands import ROOT
 
-ROOT = Path(__file__).resolve().parents[3]
 MANGLING_PREFIX = "_SyncObj"
 # These are not name-mangled, but they are not public API either.
 UNMANGLED_NAMES = ("_onTick", "_checkCommandsToApply", "_poller", "conf")

@@ -1,7 +1,5 @@
 """The Redis pages match the tables of commands and the limits. Other limits: test_bounds_page.py."""
 
-from pathlib import Path
-
 import pytest
 
 from kvstore import limits
@@ -9,8 +7,9 @@ from kvstore.errors import KvError, Unavailable, _leaves
 from kvstore.redis import error_replies, page
 from kvstore.redis.commands import COMMANDS, find
 from kvstore.redis.commands.unsupported import UNSUPPORTED
+from tests.support.commands import ROOT
 
-REFERENCE = Path(__file__).parents[3] / "docs/reference"
+REFERENCE = ROOT / "docs/reference"
 
 REQUIRED_COMMANDS = """
 PING ECHO HELLO AUTH SELECT QUIT CLIENT COMMAND CONFIG INFO DBSIZE TIME GET SET SETNX SETEX GETSET GETDEL MGET MSET

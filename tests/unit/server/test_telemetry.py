@@ -5,7 +5,6 @@ import json
 import logging
 import re
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 import structlog
@@ -19,8 +18,9 @@ from kvstore.telemetry.metrics import CHARTED, Metrics, service_of
 from kvstore.telemetry.page import page as metrics_page
 from kvstore.telemetry.protocol_trace import ProtocolTrace
 from kvstore.telemetry.slow_requests import SlowRequests
+from tests.support.commands import ROOT
 
-UI_DIRECTORY = Path(__file__).resolve().parents[3] / "kvstore/ui"
+UI_DIRECTORY = ROOT / "kvstore/ui"
 
 
 @pytest.fixture
@@ -161,7 +161,7 @@ def test_names_follow_the_conventions() -> None:
 
 
 def test_metrics_page_matches_the_table() -> None:
-    page = Path(__file__).resolve().parents[3] / "docs/reference/metrics.md"
+    page = ROOT / "docs/reference/metrics.md"
     assert page.read_text(encoding="utf-8") == metrics_page(), "python -m kvstore.telemetry > docs/reference/metrics.md"
 
 
