@@ -153,12 +153,10 @@ class LeaseKeeper:
         self, leases: Sequence[int], term: int, at: float, *, renew: bool
     ) -> list[tuple[int, int]]:
         while expiring := [self._expiring[lease] for lease in leases if lease in self._expiring]:
-            try:
-                await self._context.deadlines.wait(asyncio.shield(expiring[0]), at)
-            except Expired:
-                raise DeadlineExceeded("the keepalive arrived while the lease was expiring; it may be gone") from None
-            except (KvError, NotProposed):
-                pass
+            # Not `Deadlines`, which would fail the future for the expiry and for other keepalives too.
+            ended, _ = await asyncio.wait(expiring[:1], timeout=at - self._context.loop.time())
+            if not ended:
+                raise DeadlineExceeded("the keepalive arrived while the lease was expiring; it may be gone")
             await asyncio.sleep(0)  # the expiry's callback runs in the next iteration of the loop
         timers = self._timers
         if timers is None or self._engine.status().term != term or not self._engine.leads:

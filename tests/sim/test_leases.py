@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore import limits
-from kvstore.errors import KvError, LeaseNotFound
+from kvstore.errors import DeadlineExceeded, KvError, LeaseNotFound
 from kvstore.model import commands
 from kvstore.model.commands import OP_PUT
 from kvstore.model.primitives import Level
@@ -214,3 +214,15 @@ def test_many_leases_are_renewed_in_slices(cluster: SimCluster, monkeypatch: pyt
         ttls_ms = keep_alive(cluster, NODES[0], *leases, 999)
     assert ttls_ms == [1_000 * (61 + number) for number in range(24)] + [0]
     assert 0 < meter.longest < meter.total // 3
+
+
+def test_keepalive_times_out_while_its_lease_is_expiring(cluster: SimCluster) -> None:
+    """The expiry is not committed in time, so the keepalive can neither renew the lease nor report its end."""
+    leader = cluster.leader()
+    assert leader is not None
+    lease = grant(cluster, leader, b"k")
+    leases = cluster.node(leader).leases
+    leases._expiring[lease] = expiry = leases._context.loop.create_future()
+    with pytest.raises(DeadlineExceeded, match="while the lease was expiring"):
+        keep_alive(cluster, leader, lease, timeout_s=0.5)
+    assert not expiry.done()
