@@ -153,6 +153,7 @@ REGRESSION_SEEDS_WITH_MEMBERS = [600087, 600170, 600258, 600386, 600477, 600568,
 REGRESSION_SEEDS_WITH_EVENTS = [31415953, 488105280, 848638794, 848639175, 848640311]
 REGRESSION_SEEDS_WITH_MEMBERS_AND_EVENTS = [815722981, 210001386]
 REGRESSION_SEEDS_WITH_EVERYTHING = [134642900793, 743845899997, 537075272036]
+REGRESSION_SEEDS_WITH_EXPIRY = [907787682964, 907787686023]
 
 
 def test_regression_seeds_pass() -> None:
@@ -166,6 +167,7 @@ def test_regression_seeds_pass() -> None:
         problems([replay(seed, ttls=False, members=True, events=False) for seed in REGRESSION_SEEDS_WITH_MEMBERS]) == {}
     )
     assert problems([simulate(seed, members=True, expiry=False) for seed in REGRESSION_SEEDS_WITH_EVERYTHING]) == {}
+    assert problems([simulate(seed, members=True) for seed in REGRESSION_SEEDS_WITH_EXPIRY]) == {}
 
 
 def test_node_restarts_even_if_stopping_outlasts_the_fault() -> None:

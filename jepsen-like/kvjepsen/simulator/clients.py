@@ -256,8 +256,11 @@ class Clients:
         """Check that every running voter has applied a write acknowledged at level ALL."""
         voters = self._voters()
         for name, process in self._cluster.processes.items():
-            if process.node is None or name not in voters or name not in process.node.engine.configuration.voters:
-                continue  # a node that was just promoted or removed may not know it yet
+            if process.node is None or name not in voters:
+                continue
+            own = process.node.engine.configuration.member(name)
+            if own is None or not own.voter or own.identity not in ("", process.node.membership.identity):
+                continue  # just promoted or removed; a replacement's log may still list its predecessor as the voter
             if process.node.machine.revision < recorded.revision:
                 if process.node.engine.applied_index < process.node.engine.status().commit_index:
                     continue  # it restarted since, and is still applying what is durable

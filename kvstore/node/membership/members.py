@@ -43,7 +43,7 @@ class Membership:
         self._engine = context.engine
         self._applied = applied
         self._retirement = retirement
-        self._identity = identity
+        self.identity = identity
         self._timer: asyncio.TimerHandle | None = None
         context.calls.serve(CALL_CHANGE_MEMBERS, self._serve_change_call)
 
@@ -276,7 +276,7 @@ class Membership:
         if not self._engine.leads:
             return
         present = self._engine.configuration
-        known = {self._engine.name: self._identity}
+        known = {self._engine.name: self.identity}
         addresses = {}
         for member in present.members:
             if (peer := self._engine.peer(member.name)) is not None and self._engine.is_responsive(member.name):
