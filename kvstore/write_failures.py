@@ -51,7 +51,7 @@ NOT_TAKEN: Final = WriteFailure(
     Overloaded,
     "not_applied",
     "the leader did not take it into its log in time",
-    "it was taken out of the leader's queue before it was appended",
+    "it was withdrawn before any leader appended it",
 )
 # Appended by a leader.
 REPLACED: Final = WriteFailure(
