@@ -2,11 +2,9 @@
 
 import importlib
 import os
-import signal
 import sys
 import traceback
 from collections.abc import Mapping, Sequence
-from types import FrameType
 from typing import Any, Final
 
 import click
@@ -147,21 +145,13 @@ def _dispatch(arguments: list[str], extra: Mapping[str, Any]) -> Any:
             raise
 
 
-def _raise_keyboard_interrupt(number: int, frame: FrameType | None) -> None:
-    # asyncio installs its own SIGINT handler, which cancels running tasks in order.
-    handler = signal.getsignal(signal.SIGINT)
-    (handler if callable(handler) else signal.default_int_handler)(signal.SIGINT, frame)
-
-
 def main() -> None:
-    """The console script. SIGTERM acts like Ctrl-C, so that commands stop their child processes. `kv serve` installs
-    its own handler.
-    """
+    """The console script."""
     open_closed()
     if sys.argv[1:2] == ["serve"]:
         stop_signals.exit_at_once()
     else:
-        signal.signal(signal.SIGTERM, _raise_keyboard_interrupt)
+        stop_signals.interrupt_on_sigterm()
     sys.exit(run(sys.argv[1:]))
 
 

@@ -1,7 +1,10 @@
-"""SIGTERM and SIGINT for a node that is still starting."""
+"""How SIGTERM and SIGINT end a command, and a node that is still starting."""
 
 import os
 import signal
+from types import FrameType
+
+_IMPORT_RETRY_S = 0.01
 
 
 def exit_at_once() -> None:
@@ -12,3 +15,25 @@ def exit_at_once() -> None:
     """
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: os._exit(0))
+
+
+def interrupt_on_sigterm() -> None:
+    """Make SIGTERM act like Ctrl-C, so that a command stops its child processes."""
+    signal.signal(signal.SIGTERM, _interrupt)
+
+
+def _interrupt(_number: int, frame: FrameType | None) -> None:
+    if _is_importing(frame):
+        # An import may swallow KeyboardInterrupt, or replace it with another exception.
+        signal.signal(signal.SIGALRM, lambda *_: signal.raise_signal(signal.SIGTERM))
+        signal.setitimer(signal.ITIMER_REAL, _IMPORT_RETRY_S)
+        return
+    # asyncio installs its own SIGINT handler, which cancels running tasks in order.
+    handler = signal.getsignal(signal.SIGINT)
+    (handler if callable(handler) else signal.default_int_handler)(signal.SIGINT, frame)
+
+
+def _is_importing(frame: FrameType | None) -> bool:
+    while frame is not None and frame.f_code.co_filename != "<frozen importlib._bootstrap>":
+        frame = frame.f_back
+    return frame is not None

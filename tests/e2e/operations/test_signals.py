@@ -1,4 +1,4 @@
-"""A node's handling of SIGHUP, and of a stop signal during start-up."""
+"""A node's handling of SIGHUP, and stop signals during the start of a node or a command."""
 
 import os
 import signal
@@ -12,6 +12,7 @@ from kvcluster.pytest_plugin import ClusterFactory
 from kvstore.client import AsyncClient
 from tests.support.cluster.nodes import wait_for_log
 from tests.support.commands import environment
+from tests.support.steady import PATIENCE_S
 
 
 async def test_node_without_certificates_and_keys_survives_a_reload(kv_cluster: ClusterFactory) -> None:
@@ -35,3 +36,21 @@ def test_a_node_that_is_stopped_while_it_starts_exits_with_0(tmp_path: Path, num
         node.send_signal(number)
         _, errors = node.communicate(timeout=60)
     assert (node.returncode, errors) == (0, b"")
+
+
+def test_sigterm_interrupts_a_command_only_after_its_import(tmp_path: Path) -> None:
+    """`kv agent` imports for half a second, and systemd takes any other end than an interrupt for a failure."""
+    (tmp_path / "imported.py").write_text("import signal\nsignal.raise_signal(signal.SIGTERM)\nprint('imported')\n")
+    program = f"""
+import time
+from kvcli.process import stop_signals
+
+stop_signals.interrupt_on_sigterm()
+try:
+    import imported
+    time.sleep({PATIENCE_S})
+except KeyboardInterrupt:
+    print("interrupted")
+"""
+    done = subprocess.run([sys.executable, "-c", program], env=environment(), cwd=tmp_path, capture_output=True)
+    assert (done.stdout.split(), done.stderr) == ([b"imported", b"interrupted"], b"")
