@@ -76,6 +76,7 @@ async def test_no_protocol_admits_a_client_before_or_after_the_first_election(st
         with pytest.raises(Unauthenticated):
             await anonymous.get("k", level="one")
     assert (await exchange(first, "redis", b"INFO\r\n")).startswith(b"-NOAUTH")
+    await eventually(lambda: first._node.ready() is None)  # the leader registers its data directory afterwards
     assert b" 200 " in await exchange(first, "http", http_request("GET", "/readyz"))
 
 
