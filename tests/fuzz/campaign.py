@@ -165,6 +165,8 @@ class Campaign:
             await phase(
                 "redis", lambda key: REDIS_KEY in key, lambda: self._fuzz_protocol("redis", self.target.commands, facts)
             )
+            async with root(cluster.endpoints) as client:
+                await _remove_deadlines(client)
             await phase(
                 "etcd", lambda key: ETCD_KEY in key, lambda: self._fuzz_protocol("etcd", self.target.calls, facts)
             )
@@ -376,6 +378,12 @@ async def _enable_auth(cluster: Cluster) -> dict[str, str]:
         await client.grant_permission("api", ("read", "watch"), prefix=b"")
         tokens["root"], _ = await client.get_token("root", PASSWORD)
     return tokens
+
+
+async def _remove_deadlines(client: AsyncClient) -> None:
+    """Rewrite the keys of the Redis phase: a watch cannot tell their expiry from an unrequested delete."""
+    async for key, record in client.scan(REDIS_KEY):
+        await client.put(key, record.value)
 
 
 async def _move_leaders(client: AsyncClient, cluster: Cluster) -> None:

@@ -29,6 +29,8 @@ COUNTERS: Final = (
 UNEXPECTED_LOG_LINE: Final = re.compile(
     rb"Traceback \(most recent|call_failed|Fatal error|Task exception|never retrieved|\"level\": \"(?:error|critical)\""
 )
+# The fuzzer's connections overlap, so one of its peers may appear to run twice. That alarm is correct.
+EXPECTED_ALARM: Final = re.compile(rb'"code": "runs_twice", "node": "stranger-')
 
 
 class NodeDied(Exception):
@@ -107,7 +109,11 @@ class NodeMonitor:
         found: dict[str, list[str]] = {}
         for name in self._cluster.topology.names:
             with self._cluster.topology.log_path(name).open("rb") as log:
-                lines = [line.decode(errors="replace")[:600] for line in log if UNEXPECTED_LOG_LINE.search(line)]
+                lines = [
+                    line.decode(errors="replace")[:600]
+                    for line in log
+                    if UNEXPECTED_LOG_LINE.search(line) and not EXPECTED_ALARM.search(line)
+                ]
             if lines:
                 found[name] = [f"{len(lines)} lines", *lines[:3]]
         return found
