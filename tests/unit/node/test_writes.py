@@ -105,12 +105,13 @@ async def test_write_is_not_forwarded_after_its_deadline() -> None:
     """A paused leader wakes up as a follower, with a queued write whose client has moved on."""
     writes, proposals = stalled_writes()
     engine = cast(_StalledEngine, writes._engine)
-    writes._context.calls._send = lambda _peer, _message: pytest.fail("it was forwarded")
+    sent = []
+    writes._context.calls._send = lambda _peer, message: sent.append(message) or True
     waiting = submit_future(writes, [commands.put(b"k", b"old")], Level.QUORUM, deadline_in(-10))
     engine.leads, engine.leader = False, "n2"
     proposals.leadership_lost()
     (refused,), _ = await waiting
-    assert (type(refused), refused.outcome) == (Overloaded, "not_applied")
+    assert (type(refused), refused.outcome, sent) == (Overloaded, "not_applied", [])
     assert writes.waiting_count_and_bytes == (0, 0)
 
 
