@@ -109,8 +109,9 @@ class Machine:
                     time.sleep(0.05)
 
     def run(self, script: str, *, stdin: str = "", code: int | None = 0, timeout_s: float = PATIENCE_S) -> str:
-        """Run a script on the machine, and return its output."""
+        """Run a script on the machine, without the caller's `kv` settings, and return its output."""
         command = ["nsenter", f"--target={self.pid}", *_NAMESPACES, "sh", "-ec", script]
-        done = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=timeout_s)
+        env = {name: value for name, value in os.environ.items() if not name.startswith("KV_")}
+        done = subprocess.run(command, input=stdin, env=env, capture_output=True, text=True, timeout=timeout_s)
         assert code in (None, done.returncode), (script, done.returncode, done.stdout, done.stderr)
         return done.stdout
