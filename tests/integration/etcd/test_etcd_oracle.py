@@ -212,6 +212,7 @@ class ServerUnderTest:
         elif method == "LeaseTimeToLive" and response.TTL > 0:
             assert response.grantedTTL - 5 <= response.TTL <= response.grantedTTL
             response.TTL = response.grantedTTL
+            response.keys.sort()  # etcd returns them in the random order of a map
         return self.normalize(response)
 
     async def watch(self, fields: dict[str, Any]) -> Any:
