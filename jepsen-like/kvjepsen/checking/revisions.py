@@ -251,7 +251,9 @@ class _KeyChecker:
             reported = entry.reported_version
             if reported is not None and reported != version:
                 problem = f"version {reported} at revision {entry.revision}, it should be {version}"
-                if reported < 1 or op.f == "cas" or op.asked_revision is not None:
+                # An unobserved delete may also precede earlier writes, if they reported no version.
+                restarted_earlier = 1 < reported < version and before.reported_version is None
+                if reported < 1 or restarted_earlier or op.f == "cas" or op.asked_revision is not None:
                     self._fail_precondition(problem, before, op)
                 # Either unobserved writes were overwritten, or the key was deleted and written again.
                 writes, removals = (reported - version, 0) if reported > version else (reported - 1, 1)

@@ -30,6 +30,12 @@ def test_consistent_revisions_are_valid() -> None:
     ) == (VALID, "", ())
 
 
+def test_unobserved_delete_may_precede_a_write_without_a_version() -> None:
+    writes = [op("write", 2, (4, 5), revision=7), op("write", 3, (6, 7), revision=8, version=2)]
+    assert check_operations(FIRST_WRITE, op("delete", None, (2, None)), *writes)[0] is UNKNOWN
+    assert check_operations(FIRST_WRITE, *writes)[0] is INVALID
+
+
 @pytest.mark.parametrize(
     ("others", "problem", "ops"),
     [
