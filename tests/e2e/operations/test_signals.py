@@ -39,7 +39,7 @@ def test_a_node_that_is_stopped_while_it_starts_exits_with_0(tmp_path: Path, num
 
 
 def test_sigterm_interrupts_a_command_only_after_its_import(tmp_path: Path) -> None:
-    """`kv agent` imports for half a second, and systemd takes any other end than an interrupt for a failure."""
+    """An import may swallow KeyboardInterrupt, and the command would then ignore SIGTERM."""
     (tmp_path / "imported.py").write_text("import signal\nsignal.raise_signal(signal.SIGTERM)\nprint('imported')\n")
     program = f"""
 import time
