@@ -22,13 +22,12 @@ from kvstore.client import AsyncClient
 from kvstore.tls import authority
 from tests.fuzz.http2 import ETCD_KEY
 from tests.fuzz.load import PREFIX, Load
-from tests.fuzz.monitor import NodeDied, NodeMonitor, counter_increases
+from tests.fuzz.monitor import UNKNOWN_PEER_PREFIX, NodeDied, NodeMonitor, counter_increases
 from tests.fuzz.requests import HTTP_KEY, REDIS_KEY
 from tests.support.openapi.fuzzing import CONFIG, FuzzResult, fuzz
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 PASSWORD: Final = "fuzzer password"
-UNKNOWN_PEER_PREFIX: Final = "stranger"
 UNKNOWN_PEER_COUNT: Final = 8
 CONVERSATIONS_PER_WORKER: Final = {"peer": 20_000, "http": 20_000, "redis": 10_000, "etcd": 2_000}
 # The approximate number of frames, requests or commands in a conversation.

@@ -29,8 +29,10 @@ COUNTERS: Final = (
 UNEXPECTED_LOG_LINE: Final = re.compile(
     rb"Traceback \(most recent|call_failed|Fatal error|Task exception|never retrieved|\"level\": \"(?:error|critical)\""
 )
+# The fuzzer connects as peers that are no members, with names such as `stranger-1`.
+UNKNOWN_PEER_PREFIX: Final = "stranger"
 # The fuzzer's connections overlap, so one of its peers may appear to run twice. That alarm is correct.
-EXPECTED_ALARM: Final = re.compile(rb'"code": "runs_twice", "node": "stranger-')
+EXPECTED_ALARM: Final = re.compile(f'"code": "runs_twice", "node": "{UNKNOWN_PEER_PREFIX}-'.encode())
 
 
 class NodeDied(Exception):

@@ -24,9 +24,14 @@ def with_authorities(variables: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in variables.items() if name not in CA_VARIABLES}
 
 
+def without_settings(variables: Mapping[str, str]) -> dict[str, str]:
+    """An environment without `kv` settings."""
+    return {name: value for name, value in variables.items() if not name.startswith("KV_")}
+
+
 def environment() -> dict[str, str]:
     """This process's environment with these sources, no `kv` settings, and default output buffering."""
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith("KV_")}
+    inherited = without_settings(os.environ)
     inherited.pop("PYTHONUNBUFFERED", None)
     return inherited | {"PYTHONPATH": SOURCES}
 

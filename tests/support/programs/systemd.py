@@ -10,6 +10,8 @@ import time
 from pathlib import Path
 from typing import Final
 
+from tests.support.commands import without_settings
+
 PATIENCE_S = 60.0
 
 SYSTEMD: Final = "/lib/systemd/systemd"
@@ -111,7 +113,7 @@ class Machine:
     def run(self, script: str, *, stdin: str = "", code: int | None = 0, timeout_s: float = PATIENCE_S) -> str:
         """Run a script on the machine, without the caller's `kv` settings, and return its output."""
         command = ["nsenter", f"--target={self.pid}", *_NAMESPACES, "sh", "-ec", script]
-        env = {name: value for name, value in os.environ.items() if not name.startswith("KV_")}
+        env = without_settings(os.environ)
         done = subprocess.run(command, input=stdin, env=env, capture_output=True, text=True, timeout=timeout_s)
         assert code in (None, done.returncode), (script, done.returncode, done.stdout, done.stderr)
         return done.stdout
