@@ -7,6 +7,7 @@ import itertools
 import shutil
 import threading
 from contextlib import closing, suppress
+from http.client import IncompleteRead, RemoteDisconnected
 from pathlib import Path
 from typing import Any, Self
 
@@ -46,6 +47,15 @@ def written_values(objects: list[dict[str, Any]]) -> dict[str, str]:
     """What a `Workload` has written, by name."""
     values = {each["metadata"]["name"]: each["metadata"].get("annotations", {}).get("value") for each in objects}
     return {name: value for name, value in values.items() if value is not None}
+
+
+def write_fails(api: Api) -> bool:
+    """Whether the API server fails a write with a server error or at its timeout."""
+    try:
+        status, _ = api.request("POST", f"{CONFIG_MAPS}?timeout=4s", {"metadata": {"generateName": "no-"}})
+    except (RemoteDisconnected, IncompleteRead):  # it aborts a response that it is writing when the timeout expires
+        return True
+    return status >= 500
 
 
 class Workload:
@@ -189,7 +199,7 @@ def test_nothing_acknowledged_is_lost_and_no_event_is_missed_while_nodes_die(
         for victims in (names[:2], names):
             for name in victims:
                 cluster.kill(name)
-            assert api.request("POST", f"{CONFIG_MAPS}?timeout=4s", {"metadata": {"generateName": "no-"}})[0] >= 500
+            assert write_fails(api)
             cluster.up(WAIT_S)
             await_writes()
 
