@@ -1,5 +1,6 @@
 """Each benchmark command still runs against today's product, at a small size."""
 
+import os
 import re
 import subprocess
 import sys
@@ -8,6 +9,7 @@ import pytest
 
 from tests.bench.support.processes import find_program
 from tests.support.commands import ROOT
+from tests.support.steady import STEADY
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(find_program("wrk") is None, reason="wrk is not installed")]
 
@@ -32,5 +34,6 @@ COMMANDS = {
 def test_benchmark_prints_its_results(name, tmp_path):
     arguments, pattern = COMMANDS[name]
     command = [sys.executable, "-m", f"tests.bench.{name}", *(word.format(out=tmp_path) for word in arguments.split())]
-    output = subprocess.check_output(command, cwd=ROOT, text=True, timeout=300)
+    # A benchmark stops at any failed request, and with the default timeouts a stall of one second fails writes.
+    output = subprocess.check_output(command, cwd=ROOT, env=os.environ | STEADY, text=True, timeout=300)
     assert re.search(pattern, output), output

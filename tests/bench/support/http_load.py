@@ -1,6 +1,7 @@
 """Measures a node under HTTP load from wrk, excluding the time in which wrk connects."""
 
 import time
+from collections import Counter
 from contextlib import closing
 from http.client import HTTPConnection, HTTPSConnection
 from ssl import SSLContext
@@ -36,11 +37,14 @@ def measure(cluster: Cluster, node: NodeSpec, workload: Workload, seconds: float
     headers = [] if token is None else [f"Authorization: Bearer {token}"]
     with closing(connect(node, None if cluster.tls is None else cluster.tls.context())) as monitor:
         _wait_for_connections(monitor, 1)
-        with wrk.background_load(workload, node.http, method, requests, headers):
-            _wait_for_connections(monitor, 1 + workload.clients)
-            first, meter = _scrape(monitor), Meter(nodes.pids(cluster))
-            time.sleep(seconds)
-            last, usage = _scrape(monitor), meter.read()
+        try:
+            with wrk.background_load(workload, node.http, method, requests, headers):
+                _wait_for_connections(monitor, 1 + workload.clients)
+                first, meter = _scrape(monitor), Meter(nodes.pids(cluster))
+                time.sleep(seconds)
+                last, usage = _scrape(monitor), meter.read()
+        except NotAvailable as error:
+            raise NotAvailable(f"{error}; responses of {node.name} by status: {_count_statuses(monitor)}") from None
     before, after = metrics_text.read(first), metrics_text.read(last)
     if after.total("kv_tls_handshakes_total") != before.total("kv_tls_handshakes_total"):
         raise NotAvailable("a client connected during the measurement")
@@ -57,6 +61,14 @@ def connect(node: NodeSpec, context: SSLContext | None) -> HTTPConnection:
 def _scrape(connection: HTTPConnection) -> str:
     connection.request("GET", "/metrics")
     return connection.getresponse().read().decode()
+
+
+def _count_statuses(monitor: HTTPConnection) -> dict[str, int]:
+    """The node's responses since its start, by status, which wrk does not report."""
+    counts: Counter[str] = Counter()
+    for labels, value in metrics_text.read(_scrape(monitor)).rows("kv_http_requests_total"):
+        counts[labels["status"]] += int(value)
+    return dict(counts)
 
 
 def _wait_for_connections(monitor: HTTPConnection, count: int) -> None:
