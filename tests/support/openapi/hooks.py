@@ -13,6 +13,8 @@ import schemathesis
 from schemathesis import GenerationMode
 from schemathesis.core.parameters import ParameterLocation
 
+from kvstore import limits
+
 MSGPACK = "application/msgpack"
 # In its coverage phase, Schemathesis 4.32 puts an invalid value of each header with a pattern into every request. It
 # also reuses one idempotency key, so the second request with that key is a conflict.
@@ -29,6 +31,7 @@ MUTUALLY_EXCLUSIVE = {
 # responses, are never removed.
 TIMEOUT_MS_MAX = int(os.environ.get("API_FUZZ_TIMEOUT_MS", "0"))
 UNREACHABLE_PEER = "127.0.0.1:1"
+LONG_POLL_MS = 100
 
 
 @schemathesis.serializer(MSGPACK)
@@ -58,8 +61,16 @@ def before_call(context: Any, case: Any, kwargs: dict[str, Any]) -> None:
         drop_conflicting_fields(case.body)
     if case.path == "/v1/watch":  # an endless stream: read for this long, and expect the headers by then
         kwargs["timeout"] = 2.0 if TIMEOUT_MS_MAX else 0.2
+    shorten_wait(case.query, "wait_ms", limits.STREAM_WAIT_MS_MAX, LONG_POLL_MS)
+    shorten_wait(case.body, "wait_seconds", limits.STREAM_WAIT_MS_MAX / 1_000, LONG_POLL_MS / 1_000)
     if TIMEOUT_MS_MAX:
         protect_cluster(case)
+
+
+def shorten_wait(fields: Any, name: str, valid_max: float, short: float) -> None:
+    """Shorten a long poll, which could outlast Schemathesis's request timeout. An invalid value is left as it is."""
+    if isinstance(fields, dict) and type(wait := fields.get(name)) in (int, float) and short < wait <= valid_max:
+        fields[name] = short
 
 
 def protect_cluster(case: Any) -> None:
