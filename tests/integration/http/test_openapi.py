@@ -61,6 +61,8 @@ async def test_every_response_to_valid_and_invalid_requests_is_documented(
     # HEAD is GET without a body. Transactions account for most boundary cases, so here they get only random cases.
     # tests/e2e/security/test_openapi.py covers both in full.
     for options in (
+        # Reads come first, because generated deletes may remove the keys and leases that they should find.
+        ("--phases", "fuzzing", "--max-examples", "3", "--include-method", "GET"),
         (
             "--phases",
             "coverage,fuzzing",
