@@ -64,7 +64,7 @@ def _scrape(connection: HTTPConnection) -> str:
 
 
 def _count_statuses(monitor: HTTPConnection) -> dict[str, int]:
-    """The node's responses since its start, by status, which wrk does not report."""
+    """Count the node's responses since its start by HTTP status. wrk reports only the number of errors."""
     counts: Counter[str] = Counter()
     for labels, value in metrics_text.read(_scrape(monitor)).rows("kv_http_requests_total"):
         counts[labels["status"]] += int(value)

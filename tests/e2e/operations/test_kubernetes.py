@@ -50,7 +50,7 @@ def written_values(objects: list[dict[str, Any]]) -> dict[str, str]:
 
 
 def write_fails(api: Api) -> bool:
-    """Whether the API server fails a write with a server error or at its timeout."""
+    """Send a write, and return whether the API server answers with 5xx or closes the connection."""
     try:
         status, _ = api.request("POST", f"{CONFIG_MAPS}?timeout=4s", {"metadata": {"generateName": "no-"}})
     except (RemoteDisconnected, IncompleteRead):  # it aborts a response that it is writing when the timeout expires
