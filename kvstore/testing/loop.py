@@ -210,7 +210,6 @@ class SimLoop(asyncio.AbstractEventLoop):
     def kill(self) -> None:
         """Stop this loop permanently. Only the `finally` clauses of its tasks still run."""
         self.state = DEAD
-        self._deferred.clear()
         before = events._get_running_loop()
         events._set_running_loop(self)  # so that a task which a `finally` clause creates never starts
         try:
@@ -221,6 +220,7 @@ class SimLoop(asyncio.AbstractEventLoop):
                         context.run(_close_coroutine, coroutine)
         finally:
             events._set_running_loop(before)
+            self._deferred.clear()  # last: a deferred callback may hold the only reference to a task
 
     def put_off(self, handle: SimHandle) -> None:
         """Defer a callback that came due during a pause. Only VirtualTime calls this method."""
