@@ -105,7 +105,7 @@ def _open_or_create(
             cluster = Cluster.open(directory, progress, env, program)
             existing = len(cluster.topology.nodes)
             if nodes not in (None, existing):
-                raise BadClusterDirectory(f"{directory} holds a cluster of {existing} nodes, not {nodes}")
+                raise BadClusterDirectory(f"{directory} holds a cluster of size {existing}, not {nodes}")
             if proxy and existing > 1 and not cluster.topology.links:
                 raise BadClusterDirectory(
                     f"{directory} holds a cluster without link proxies; they cannot be added later"

@@ -4,6 +4,7 @@ from typing import Any, Final
 
 from kvcli.bench.load import Run
 from kvcli.bench.tally import percentiles_ms
+from kvcli.output import plural
 
 # Share of one core above which the load generator is the bottleneck.
 BUSY_SHARE: Final = 0.9
@@ -53,7 +54,7 @@ def rows(result: dict[str, Any]) -> list[list[str]]:
     """The table rows, as name and value. Figures that do not apply to the workload are left out."""
     shown = [
         ["workload", f"{result['workload']}, level {result['level']}, protocol {result['protocol']}"],
-        ["cluster", f"{result['nodes']} nodes, leader {result['leader'] or 'none'}"],
+        ["cluster", f"{plural(result['nodes'], 'node')}, leader {result['leader'] or 'none'}"],
         ["in flight", _in_flight(result)],
         ["keys", f"{result['keys']:,} with {result['size_bytes']:,} bytes each, seed {result['seed']}"],
         ["seconds", f"{result['seconds']:.2f} after {result['warmup_seconds']:g} of warm-up"],

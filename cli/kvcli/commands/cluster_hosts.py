@@ -13,7 +13,7 @@ from kvcli import output
 from kvcli.help.pages import command
 from kvcli.help.sizes import even_size
 from kvcli.options import global_options, output_mode, settings
-from kvcli.output import Mode
+from kvcli.output import Mode, plural
 from kvcli.parsing.keys import KEY_SETTINGS, vault_of
 from kvcli.parsing.setting_flags import setting_flags
 from kvstore import limits
@@ -239,7 +239,8 @@ def restore(file: Path, hosts: tuple[str, ...], path: Path | None, config_path: 
     directory = _open(path)
     backup, _ = verify(BackupDisk(), str(file), vault_of(flags, config_path))
     former_plan = directory.prepare_restore(file, hosts)
-    output.message(f"{file} has {backup.keys:,} keys at revision {backup.revision}; later writes will be lost")
+    keys = plural(backup.keys, "key")
+    output.message(f"{file} has {keys} at revision {backup.revision}; later writes will be lost")
     _print_bundles(directory, [*directory.plan.members], "copy and install every bundle:", " --replace-data")
     move_back = shlex.join(["mv", str(former_plan), str(directory.plan_file)])
     output.message(f"to cancel before that: {move_back}, then kv cluster renew")

@@ -13,7 +13,7 @@ from kvcli.exit_codes import Exit
 from kvcli.help import completing
 from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
-from kvcli.output import Mode, printable
+from kvcli.output import Mode, plural, printable
 from kvstore.errors import KvError, LocalError, NotFound, TooLarge
 
 if TYPE_CHECKING:
@@ -171,11 +171,11 @@ async def _delete_in_batches(client: "AsyncClient", bounds: _Range, level: "Leve
                 deleted, left = await client.delete_keys(prefix, start=start, end=end, level=level)
                 progress.advance(units=deleted)
         except BaseException:
-            progress.message(f"stopped after {progress.keys:,} of {total:,} keys; the command may be repeated")
+            progress.message(f"stopped after {progress.keys:,} of {plural(total, 'key')}; the command may be repeated")
             raise
     _show(progress.keys, None, dry_run=False)
     if left:
-        output.message(f"{left:,} keys are left, because a client is still writing to this range.")
+        output.message(f"{plural(left, 'key is', 'keys are')} left, because a client is still writing to this range.")
 
 
 def _show(deleted: int, revision: int | None, *, dry_run: bool) -> None:

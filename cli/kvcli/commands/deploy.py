@@ -13,7 +13,7 @@ from kvcli.exit_codes import Exit
 from kvcli.help import completing
 from kvcli.help.pages import Group, command, group
 from kvcli.options import global_options, run_with_client, settings
-from kvcli.output import Mode, visible
+from kvcli.output import Mode, plural, visible
 
 if TYPE_CHECKING:
     from kvfleet.deploy.deployments import Deployments
@@ -316,7 +316,7 @@ def scale(name: str, replicas: str) -> None:
     least, answer = int(match[1]), dict[str, Any](service=name)
     if match[2] is None:
         with_deployments(lambda deployments: deployments.scale(name, least))
-        answer["replicas"], text = least, f"{least} instances are wanted"
+        answer["replicas"], text = least, f"{plural(least, 'instance is', 'instances are')} wanted"
     else:
         most = int(match[2])
         with_deployments(lambda deployments: deployments.autoscale(name, least, most))

@@ -8,7 +8,7 @@ from kvcli import output
 from kvcli.help import completing
 from kvcli.help.pages import Choice, command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
-from kvcli.output import Mode, printable
+from kvcli.output import Mode, plural, printable
 from kvstore import limits
 
 if TYPE_CHECKING:
@@ -113,7 +113,7 @@ def _document(usage: "Usage") -> dict[str, Any]:
 
 def _show(usage: "Usage", bounds: list[int], limit: int, mode: Mode) -> None:
     from kvcli.display.progress import human_bytes
-    from kvcli.display.typed_keys import INFO_COLUMNS, info_row, plural
+    from kvcli.display.typed_keys import INFO_COLUMNS, info_row
 
     total_keys, total_bytes = _totals(usage.prefixes)
     output.write_line(f"{plural(total_keys, 'key')}, {human_bytes(total_bytes)}")

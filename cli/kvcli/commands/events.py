@@ -10,7 +10,7 @@ from kvcli import output
 from kvcli.exit_codes import Exit
 from kvcli.help.pages import group
 from kvcli.options import global_options, run_with_client, settings
-from kvcli.output import Mode, visible
+from kvcli.output import Mode, plural, visible
 from kvcli.parsing.dates import parse_past
 from kvfleet import limits as fleet_limits
 from kvstore import limits
@@ -187,7 +187,7 @@ def replay(stream: str, group_name: str, ids: tuple[str, ...], after: str | None
     replayed = [event.id for event in given]
     output.write_result(
         {"group": group_name, "ids": replayed},
-        f"{len(replayed)} of {len(ids)} events will be redelivered",
+        f"{len(replayed)} of {plural(len(ids), 'event')} will be redelivered",
         settings().output,
     )
     return Exit.OK if len(replayed) == len(set(ids)) else Exit.ABSENT

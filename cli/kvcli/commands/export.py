@@ -9,6 +9,7 @@ from kvcli import output
 from kvcli.help import completing
 from kvcli.help.pages import Choice, command
 from kvcli.options import global_options, key_bytes, run_with_client
+from kvcli.output import plural
 from kvcli.transfer.data_files import in_place
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ def export(
     for message in exporter.messages():
         output.message(message)
     if file != "-":
-        output.message(f"exported {exporter.keys:,} keys to {file}")
+        output.message(f"exported {plural(exporter.keys, 'key')} to {file}")
 
 
 async def _export(

@@ -14,7 +14,7 @@ from kvcli import limits, output
 from kvcli.exit_codes import Exit, explain
 from kvcli.help.pages import Choice, command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
-from kvcli.output import Mode
+from kvcli.output import Mode, plural
 from kvstore import limits as store_limits
 from kvstore.errors import LocalError
 
@@ -228,7 +228,9 @@ async def _import(
                 task.uncancel()
             return importer.summary
         except (OSError, LocalError):
-            progress.message(f"{importer.summary.keys:,} keys were imported; the rest could not be read")
+            progress.message(
+                f"{plural(importer.summary.keys, 'key was', 'keys were')} imported; the rest could not be read"
+            )
             raise
 
 
@@ -246,11 +248,13 @@ def _print_summary(summary: "Summary", total: int | None = None) -> int:
         output.write_json(summary.to_json())
     elif summary.keys or not summary.problems:  # otherwise the errors are the summary
         ended_early = summary.interrupted or summary.fatal is not None
-        of = f" of {total:,}" if ended_early and total is not None else ""
+        keys = plural(summary.keys, "key")
+        if ended_early and total is not None:
+            keys = f"{summary.keys:,} of {plural(total, 'key')}"
         unknown = f"; {summary.unknown:,} more may have been written" if summary.unknown else ""
         output.message(
-            f"imported {summary.keys:,}{of} keys, {human_bytes(summary.bytes)} in {summary.seconds:.1f} s, "
-            f"{summary.retries:,} retries{unknown}"
+            f"imported {keys}, {human_bytes(summary.bytes)} in {summary.seconds:.1f} s, "
+            f"{plural(summary.retries, 'retry', 'retries')}{unknown}"
         )
         if summary.leased:
             output.message(
@@ -258,11 +262,13 @@ def _print_summary(summary: "Summary", total: int | None = None) -> int:
                 "Use --skip-leased to skip such keys."
             )
         if summary.expired:
-            output.message(f"skipped {summary.expired:,} keys whose deadline has passed")
+            output.message(f"skipped {plural(summary.expired, 'key')} whose deadline has passed")
         if summary.different:
-            output.message(f"{len(summary.different):,} keys differ. Stop the writers of the Redis server, and repeat.")
+            differ = plural(len(summary.different), "key differs", "keys differ")
+            output.message(f"{differ}. Stop the writers of the Redis server, and repeat.")
         elif summary.verified is not None:
-            output.message(f"verified: {summary.verified:,} keys are equal to the originals")
+            equal = plural(summary.verified, "key is equal to the original", "keys are equal to the originals")
+            output.message(f"verified: {equal}")
     return summary.exit_code
 
 

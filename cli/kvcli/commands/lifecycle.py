@@ -6,7 +6,7 @@ from kvcli import output
 from kvcli.commands.deploy import report, with_deployments
 from kvcli.help.pages import command
 from kvcli.options import global_options, settings
-from kvcli.output import visible
+from kvcli.output import plural, visible
 
 
 @command(short_help="Replace the instances of a service.")
@@ -38,5 +38,5 @@ def stop(name: str) -> None:
 def start(name: str) -> None:
     """Run as many instances of SERVICE as before kv stop."""
     replicas = with_deployments(lambda deployments: deployments.start(name))
-    text = f"{name}: {replicas} instances are wanted"
+    text = f"{name}: {plural(replicas, 'instance is', 'instances are')} wanted"
     output.write_result({"service": name, "replicas": replicas}, visible(text), settings().output)

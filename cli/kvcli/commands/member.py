@@ -13,7 +13,7 @@ from kvcli.help import completing
 from kvcli.help.pages import group
 from kvcli.help.sizes import even_size
 from kvcli.options import global_options, output_mode, run_with_client
-from kvcli.output import Mode
+from kvcli.output import Mode, plural
 from kvcli.parsing.keys import KEY_SETTINGS, vault_of
 from kvcli.parsing.setting_flags import setting_flags
 from kvstore.client import AsyncClient
@@ -170,7 +170,7 @@ def _warn(old: str, left: "SurvivorSummary") -> None:
         f"{old}: node {left.identity.name} of cluster {left.identity.cluster_id}, voters {', '.join(left.voters)}"
     )
     output.continued(f"its log ends with entry {left.last_index} of term {left.last_term}; with all of it applied")
-    output.continued(f"the store is at revision {left.revision} and has {left.keys:,} keys")
+    output.continued(f"the store is at revision {left.revision} and has {plural(left.keys, 'key')}")
     if left.uncommitted:
         output.continued(f"possibly uncommitted entries that will be committed: {left.uncommitted:,}")
     if left.hints:

@@ -12,7 +12,7 @@ from kvcli import output
 from kvcli.exit_codes import Exit
 from kvcli.help.pages import Choice, group
 from kvcli.options import global_options, key_bytes, output_mode, run_with_client
-from kvcli.output import Mode, printable
+from kvcli.output import Mode, plural, printable
 from kvcli.parsing.keys import KEY_SETTINGS, vault_of
 from kvcli.parsing.setting_flags import setting_flags
 from kvcli.transfer.data_files import in_place
@@ -245,7 +245,7 @@ def _show(file: str, backup: "BackupSummary | int") -> None:
         output.write_rows(["", "backup"], [[name, _plain(value)] for name, value in summary.items()], mode)
     else:
         wrote = f"last write {summary['last_write'] or 'never'}"
-        keys = f"{backup.keys:,} keys{_types(backup)}"
+        keys = plural(backup.keys, "key") + _types(backup)
         output.write_line(f"{file}: revision {backup.revision}, {keys}, {backup.snapshot.size:,} bytes, {wrote}")
 
 

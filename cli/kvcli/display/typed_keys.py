@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvcli.display.progress import human_bytes
 from kvcli.help.sizes import duration
-from kvcli.output import printable
+from kvcli.output import plural, printable
 from kvstore.model.dumps import KeyInfo, StreamEvent
 
 if TYPE_CHECKING:
@@ -20,17 +20,13 @@ ELEMENT_COLUMNS: Final = {
     "zset": ("member", "score"),
     "stream": ("id", "fields"),
 }
+_PLURALS: Final = {"hash": "hashes"}
 _UNITS: Final = {"string": "byte", "list": "element", "hash": "field", "stream": "event"}
-
-
-def plural(count: int, noun: str) -> str:
-    """`count` and `noun`, in the right number."""
-    return f"{count:,} {noun}{'' if count == 1 else 'es' if noun.endswith('sh') else 's'}"
 
 
 def counted_types(counts: Mapping[str, int]) -> str:
     """Such as "2 lists, 1 hash and 3 streams"; types without keys are left out."""
-    *most, last = [plural(count, kind) for kind, count in counts.items() if count]
+    *most, last = [plural(count, kind, _PLURALS.get(kind)) for kind, count in counts.items() if count]
     return f"{', '.join(most)} and {last}" if most else last
 
 

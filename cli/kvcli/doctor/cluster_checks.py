@@ -8,6 +8,7 @@ from kvcli.doctor.report import Evidence, Finding, Outcome
 from kvcli.exit_codes import Exit
 from kvcli.help.cluster_diagnosis import NO_MEMBER, best
 from kvcli.help.sizes import even_size
+from kvcli.output import plural
 from kvstore.model.membership import majority
 from kvstore.model.results import ClusterView, MemberView
 
@@ -175,14 +176,14 @@ def handover(evidence: Evidence) -> Outcome:
     findings = [
         Finding(
             "writes_pending",
-            f"{name} has {count:,} writes at level one that it has not handed over",
+            f"{name} has {plural(count, 'write')} at level one that it has not handed over",
             "keep its disk until they are; they wait for a leader",
             Exit.OK,
         )
         for name, count in sorted(counts.items())
         if count
     ]
-    return Outcome(f"{sum(counts.values()):,} writes at level one wait", findings)
+    return Outcome(plural(sum(counts.values()), "write at level one waits", "writes at level one wait"), findings)
 
 
 def contents(evidence: Evidence) -> Outcome:

@@ -12,6 +12,7 @@ from kvcli.doctor.report import Evidence, Finding, Outcome
 from kvcli.exit_codes import Exit
 from kvcli.help.cluster_diagnosis import catch_up_progress
 from kvcli.help.sizes import duration
+from kvcli.output import plural
 from kvstore.model.results import ClusterView
 from kvstore.tls.expiry import expired_message
 
@@ -250,7 +251,7 @@ def lag(evidence: Evidence) -> Outcome:
         if entries > LAG_ENTRIES_MANY and name not in catching_up
     ]
     findings += [_catching_up(name, catch_up) for name, catch_up in sorted(catching_up.items())]
-    return _by_node(behind, lambda name: f"{max(0, behind[name]):,} entries", findings)
+    return _by_node(behind, lambda name: plural(max(0, behind[name]), "entry", "entries"), findings)
 
 
 def _catching_up(name: str, catch_up: dict[str, int]) -> Finding:

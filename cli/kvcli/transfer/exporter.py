@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, Final
 
-from kvcli.display.typed_keys import counted_types, plural
-from kvcli.output import printable
+from kvcli.display.typed_keys import counted_types
+from kvcli.output import plural, printable
 from kvcli.transfer.data_files import encode_line
 from kvstore.errors import LocalError, RouteNotFound
 from kvstore.model.dumps import KeyPart, part_json

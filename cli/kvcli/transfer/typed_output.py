@@ -5,8 +5,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from kvcli import output
-from kvcli.display.typed_keys import ELEMENT_COLUMNS, INFO_COLUMNS, element_row, info_row, other_types, plural, summary
-from kvcli.output import Mode, printable
+from kvcli.display.typed_keys import ELEMENT_COLUMNS, INFO_COLUMNS, element_row, info_row, other_types, summary
+from kvcli.output import Mode, plural, printable
 from kvcli.transfer.exporter import RecordEncoder, is_lock, now_ms
 from kvstore.errors import RouteNotFound
 from kvstore.model.dumps import KeyInfo, KeyPart, info_json

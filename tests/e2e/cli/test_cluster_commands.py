@@ -131,7 +131,7 @@ def test_no_leader_in_time_is_exit_code_4(cluster_dir: Path) -> None:
     [
         (["status", "--dir", "{}/nowhere"], "kv cluster up --dir"),
         (["kill", "n4", "--dir", "{}"], "n1, n2, n3"),
-        (["up", "--nodes", "5", "--dir", "{}"], "holds a cluster of 3 nodes"),
+        (["up", "--nodes", "5", "--dir", "{}"], "holds a cluster of size 3, not 5"),
         (["up", "--nodes", "16", "--dir", "{}/new"], "from 1 to 15"),
         (["up", "--nodes", "0", "--dir", "{}/new"], "from 1 to 15"),
         (["kill", "--dir", "{}"], "NODE"),

@@ -100,4 +100,4 @@ def test_etcdctl_manages_users_and_saves_a_backup(cluster: Cluster, tmp_path: Pa
     run_etcdctl(endpoints[:1], root, "snapshot", "save", str(tmp_path / "backup"))
     kv = [str(Path(sys.executable).parent / "kv"), "snapshot", "get", str(tmp_path / "backup"), "app/a"]
     assert subprocess.run(kv, capture_output=True, check=True, text=True).stdout.strip() == "1"
-    assert " 1 keys" in subprocess.run([*kv[:2], "verify", kv[3]], capture_output=True, text=True).stdout
+    assert " 1 key," in subprocess.run([*kv[:2], "verify", kv[3]], capture_output=True, text=True).stdout

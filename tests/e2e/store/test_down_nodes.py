@@ -29,7 +29,7 @@ def test_refusal_names_the_down_nodes(
     assert run(["put", "k", "v", "--level", "one"]) == Exit.OK
     capfd.readouterr()
     assert run(["doctor"]) == Exit.REFUSED
-    assert "n1 has 1 writes at level one that it has not handed over" in capfd.readouterr().out
+    assert "n1 has 1 write at level one that it has not handed over" in capfd.readouterr().out
 
     cluster.kill("n1")
     assert run(["get", "k", "--timeout", "1"]) == Exit.CANNOT_CONNECT

@@ -143,7 +143,7 @@ def test_second_cluster_up_resumes_paused_nodes(directory: Path) -> None:
 
 def test_second_cluster_up_with_another_node_count_is_refused(directory: Path) -> None:
     bring_up(directory, 1)
-    with pytest.raises(BadClusterDirectory, match="cluster of 1 nodes, not 3"):
+    with pytest.raises(BadClusterDirectory, match="cluster of size 1, not 3"):
         bring_up(directory, 3)
 
 
