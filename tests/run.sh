@@ -163,8 +163,8 @@ stage "mypy --strict" joined mypy
 stage "$newest" newest_python && stages[-1]=$newest
 beside tier sim
 stage "tests: integration, e2e" tier integration e2e regressions
-stage "tests: simulation" joined tier
 stage "tests: browser" tier browser
+stage "tests: simulation" joined tier
 [ "$long" = no ] || [ ! -d tests/bench ] || [ -z "$(find tests/bench -name 'test_*.py')" ] || stage "tests: bench" tier bench
 [ "$long" = no ] || stage "fuzzing" fuzz
 [ "$long" = no ] || { stage "audit of locked versions" audit && stages[-1]=$audited; }

@@ -28,7 +28,7 @@ from kvstore.testing.invariants import NodeMonitor
 from tests.support.commands import SOURCES, environment
 
 # Enough for the default tier: each mutant has known seeds below, and the long tier runs more.
-SEEDS = [range(start, start + 25) for start in range(0, 100, 25)]
+SEEDS = [range(25), range(25, 50), pytest.param(range(50, 100), marks=pytest.mark.long)]
 SEEDS_WITH_MEMBERS = [range(start, start + 10) for start in range(20_000, 20_030, 10)]
 
 # Mutant -> seeds of which at least one detects it: the first that does, and some spares in case plan generation

@@ -48,6 +48,7 @@ def run_odds(*arguments: str) -> Result:
     return CliRunner().invoke(cli, ["chaos", "odds", *arguments], standalone_mode=False)
 
 
+@pytest.mark.long
 def test_all_subsets_of_two_nodes_are_tested_across_a_resumed_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -10,6 +10,7 @@ from tests.support.commands import environment
 from tests.support.pages import blocks
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("guide", "tests"), [("django", 4), ("fastapi", 4), ("testing", 7)])
 def test_project_of_the_guide_passes_its_tests_and_leaves_no_data(guide: str, tests: int, tmp_path: Path) -> None:
     for block in blocks(f"docs/guides/{guide}.md"):

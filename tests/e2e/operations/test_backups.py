@@ -178,6 +178,7 @@ def test_manual_backup_is_saved_verified_and_restored(
         kv("snapshot", "restore", str(tmp_path / "a"), "--data-dir", str(new.topology.data_dir("n1")), code=7)
 
 
+@pytest.mark.long
 def test_surviving_member_becomes_a_cluster_that_others_join(
     steady_cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfdbinary: Captured
 ) -> None:

@@ -49,7 +49,7 @@ async def test_flipped_bit_in_the_synced_journal_stops_the_start(steady_cluster:
 
 async def test_flipped_bit_in_a_snapshot_stops_the_start(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(1, env={"KV_SNAPSHOT_LOG_BYTES": str(1 << 20), "KV_LOG_KEEP_BYTES": str(1 << 20)})
-    await put_keys(cluster, 1_500)
+    await put_keys(cluster, 150, 10 * VALUE)
     await eventually(lambda: any((cluster.topology.data_dir("n1") / "snapshots").glob("*.snap")))
     cluster.down()
     (snapshot,) = (cluster.topology.data_dir("n1") / "snapshots").glob("*.snap*")
