@@ -246,11 +246,8 @@ def test_a_rolling_restart_shows_no_error_to_clients_that_retry_lost_connections
 def test_haproxy_moves_a_blocked_client_without_a_timeout_to_another_node(fault, steady_cluster, start_haproxy):
     cluster = steady_cluster(3, redis=True)
     other = Redis.from_url(f"redis://{cluster.topology.nodes[1].redis}", retry=RETRY)
-    with (
-        other,
-        Redis(HOST, start_haproxy(cluster), retry=RETRY, socket_timeout=None) as client,
-        ThreadPoolExecutor() as pool,
-    ):
+    port = start_haproxy(cluster)
+    with other, Redis(HOST, port, retry=RETRY, socket_timeout=None) as client, ThreadPoolExecutor() as pool:
         other.sadd("first", "collection")  # that needs all members
         popped = pool.submit(client.blpop, "queue", 60)
         wait_for(lambda: client.info("clients")["blocked_clients"])
@@ -259,4 +256,12 @@ def test_haproxy_moves_a_blocked_client_without_a_timeout_to_another_node(fault,
             with suppress(RedisError):
                 other.rpush("queue", "job")
             time.sleep(0.5)
-        assert (popped.result(), client.info("replication")["kv_node"]) == ((b"queue", b"job"), "n2")
+        assert popped.result() == (b"queue", b"job")
+        # During an election both survivors can fail their checks, and the client moves to the first that passes again.
+        assert client.info("replication")["kv_node"] in ("n2", "n3")
+
+    def node_of_new_connection():
+        with Redis(HOST, port, retry=RETRY) as fresh:
+            return fresh.info("replication")["kv_node"]
+
+    wait_for(lambda: node_of_new_connection() == "n2")
