@@ -211,11 +211,6 @@ def visible(text: str) -> str:
     return _CONTROLS.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
 
 
-def plural(count: int, one: str, many: str | None = None) -> str:
-    """A count with its noun: "1 key", "2,000 keys". `many` replaces a plural that is not `one` plus "s"."""
-    return f"{count:,} {one if count == 1 else many or one + 's'}"
-
-
 def colourless() -> bool:
     """Whether colour is off: the output is not a terminal, or NO_COLOR is set."""
     return not sys.stdout.isatty() or bool(os.environ.get("NO_COLOR"))

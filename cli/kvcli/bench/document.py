@@ -4,7 +4,7 @@ from typing import Any, Final
 
 from kvcli.bench.load import Run
 from kvcli.bench.tally import percentiles_ms
-from kvcli.output import plural
+from kvstore.util.plurals import plural
 
 # Share of one core above which the load generator is the bottleneck.
 BUSY_SHARE: Final = 0.9

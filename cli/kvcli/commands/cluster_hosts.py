@@ -13,11 +13,12 @@ from kvcli import output
 from kvcli.help.pages import command
 from kvcli.help.sizes import even_size
 from kvcli.options import global_options, output_mode, settings
-from kvcli.output import Mode, plural
+from kvcli.output import Mode
 from kvcli.parsing.keys import KEY_SETTINGS, vault_of
 from kvcli.parsing.setting_flags import setting_flags
 from kvstore import limits
 from kvstore.errors import CannotConnect, LocalError
+from kvstore.util.plurals import plural
 
 if TYPE_CHECKING:
     from kvcluster.production.directory import Directory

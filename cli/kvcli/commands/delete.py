@@ -13,8 +13,9 @@ from kvcli.exit_codes import Exit
 from kvcli.help import completing
 from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
-from kvcli.output import Mode, plural, printable
+from kvcli.output import Mode, printable
 from kvstore.errors import KvError, LocalError, NotFound, TooLarge
+from kvstore.util.plurals import plural
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient, LevelName, WriteResult

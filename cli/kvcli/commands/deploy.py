@@ -13,7 +13,8 @@ from kvcli.exit_codes import Exit
 from kvcli.help import completing
 from kvcli.help.pages import Group, command, group
 from kvcli.options import global_options, run_with_client, settings
-from kvcli.output import Mode, plural, visible
+from kvcli.output import Mode, visible
+from kvstore.util.plurals import plural
 
 if TYPE_CHECKING:
     from kvfleet.deploy.deployments import Deployments

@@ -8,8 +8,9 @@ from kvcli import output
 from kvcli.help import completing
 from kvcli.help.pages import Choice, command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
-from kvcli.output import Mode, plural, printable
+from kvcli.output import Mode, printable
 from kvstore import limits
+from kvstore.util.plurals import plural
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient, LevelName

@@ -10,10 +10,11 @@ from kvcli import output
 from kvcli.exit_codes import Exit
 from kvcli.help.pages import group
 from kvcli.options import global_options, run_with_client, settings
-from kvcli.output import Mode, plural, visible
+from kvcli.output import Mode, visible
 from kvcli.parsing.dates import parse_past
 from kvfleet import limits as fleet_limits
 from kvstore import limits
+from kvstore.util.plurals import plural
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient, Event

@@ -9,8 +9,8 @@ from kvcli import output
 from kvcli.help import completing
 from kvcli.help.pages import Choice, command
 from kvcli.options import global_options, key_bytes, run_with_client
-from kvcli.output import plural
 from kvcli.transfer.data_files import in_place
+from kvstore.util.plurals import plural
 
 if TYPE_CHECKING:
     from kvcli.transfer.exporter import Exporter

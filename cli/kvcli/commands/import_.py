@@ -14,9 +14,10 @@ from kvcli import limits, output
 from kvcli.exit_codes import Exit, explain
 from kvcli.help.pages import Choice, command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
-from kvcli.output import Mode, plural
+from kvcli.output import Mode
 from kvstore import limits as store_limits
 from kvstore.errors import LocalError
+from kvstore.util.plurals import plural
 
 if TYPE_CHECKING:
     from kvcli.transfer.data_files import Item, Problem

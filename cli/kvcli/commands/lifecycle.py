@@ -6,7 +6,8 @@ from kvcli import output
 from kvcli.commands.deploy import report, with_deployments
 from kvcli.help.pages import command
 from kvcli.options import global_options, settings
-from kvcli.output import plural, visible
+from kvcli.output import visible
+from kvstore.util.plurals import plural
 
 
 @command(short_help="Replace the instances of a service.")

@@ -13,11 +13,12 @@ from kvcli.help import completing
 from kvcli.help.pages import group
 from kvcli.help.sizes import even_size
 from kvcli.options import global_options, output_mode, run_with_client
-from kvcli.output import Mode, plural
+from kvcli.output import Mode
 from kvcli.parsing.keys import KEY_SETTINGS, vault_of
 from kvcli.parsing.setting_flags import setting_flags
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
+from kvstore.util.plurals import plural
 
 if TYPE_CHECKING:
     from kvstore.model.results import ClusterView

@@ -12,11 +12,12 @@ from kvcli import output
 from kvcli.exit_codes import Exit
 from kvcli.help.pages import Choice, group
 from kvcli.options import global_options, key_bytes, output_mode, run_with_client
-from kvcli.output import Mode, plural, printable
+from kvcli.output import Mode, printable
 from kvcli.parsing.keys import KEY_SETTINGS, vault_of
 from kvcli.parsing.setting_flags import setting_flags
 from kvcli.transfer.data_files import in_place
 from kvstore.errors import LocalError, NewerFormat
+from kvstore.util.plurals import plural
 
 if TYPE_CHECKING:
     from kvstore.client import LevelName

@@ -5,8 +5,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvcli.display.progress import human_bytes
 from kvcli.help.sizes import duration
-from kvcli.output import plural, printable
+from kvcli.output import printable
 from kvstore.model.dumps import KeyInfo, StreamEvent
+from kvstore.util.plurals import plural
 
 if TYPE_CHECKING:
     from kvstore.client.keyspace import KeyCounts

@@ -8,9 +8,9 @@ from kvcli.doctor.report import Evidence, Finding, Outcome
 from kvcli.exit_codes import Exit
 from kvcli.help.cluster_diagnosis import NO_MEMBER, best
 from kvcli.help.sizes import even_size
-from kvcli.output import plural
 from kvstore.model.membership import majority
 from kvstore.model.results import ClusterView, MemberView
+from kvstore.util.plurals import plural
 
 # The remedy for each alarm. Some alarms name their own.
 _ADVICE: Final = {

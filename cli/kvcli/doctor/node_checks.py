@@ -12,9 +12,9 @@ from kvcli.doctor.report import Evidence, Finding, Outcome
 from kvcli.exit_codes import Exit
 from kvcli.help.cluster_diagnosis import catch_up_progress
 from kvcli.help.sizes import duration
-from kvcli.output import plural
 from kvstore.model.results import ClusterView
 from kvstore.tls.expiry import expired_message
+from kvstore.util.plurals import plural
 
 ROOM_SHARE_MIN: Final = 0.1
 ROOM_BYTES_MIN: Final = 1 << 30

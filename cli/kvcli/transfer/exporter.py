@@ -7,11 +7,12 @@ from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, Final
 
 from kvcli.display.typed_keys import counted_types
-from kvcli.output import plural, printable
+from kvcli.output import printable
 from kvcli.transfer.data_files import encode_line
 from kvstore.errors import LocalError, RouteNotFound
 from kvstore.model.dumps import KeyPart, part_json
 from kvstore.util.env_files import shell_assignment
+from kvstore.util.plurals import plural
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient, LevelName

@@ -6,10 +6,11 @@ from typing import TYPE_CHECKING, Final
 
 from kvcli import output
 from kvcli.display.typed_keys import ELEMENT_COLUMNS, INFO_COLUMNS, element_row, info_row, other_types, summary
-from kvcli.output import Mode, plural, printable
+from kvcli.output import Mode, printable
 from kvcli.transfer.exporter import RecordEncoder, is_lock, now_ms
 from kvstore.errors import RouteNotFound
 from kvstore.model.dumps import KeyInfo, KeyPart, info_json
+from kvstore.util.plurals import plural
 
 if TYPE_CHECKING:
     from kvcli.transfer.backup_reader import BackupReader

@@ -21,6 +21,7 @@ from kvcluster import faults
 from kvcluster.faults import NoProxies
 from kvjepsen.nemesis.fault import READY_S_MAX, EffectScope, Fault, FaultContext, Injection
 from kvjepsen.nemesis.kinds import FAULTS
+from kvstore.util.plurals import plural
 
 _LEADER_WAIT_S_MAX: Final = 5.0
 _DURATION_S_MIN: Final = 0.5
@@ -207,5 +208,6 @@ def _observed_effects(before: _ClusterState, after: _ClusterState, scope: Effect
     if scope is not EffectScope.NODES and after.held_bytes > before.held_bytes:
         effects.append(f"{after.held_bytes - before.held_bytes:,} bytes delayed")
     if scope is EffectScope.ANY and after.failed_operations > before.failed_operations:
-        effects.append(f"{after.failed_operations - before.failed_operations:,} operations refused or unanswered")
+        failed = plural(after.failed_operations - before.failed_operations, "operation")
+        effects.append(f"{failed} refused or unanswered")
     return effects

@@ -17,6 +17,7 @@ from typing import Final
 from kvcluster.privileged import DiskImage, copy_tree
 from kvjepsen.nemesis.fault import READY_S_MAX, Fault, FaultContext, Injection
 from kvjepsen.run.capabilities import Requirement
+from kvstore.util.plurals import plural
 
 _IMAGE_BYTES: Final = 256 << 20
 _ALL_NODES_PROBABILITY: Final = 0.6
@@ -55,7 +56,7 @@ class PowerLoss(Fault):
         yield injection
         await asyncio.gather(*(context.in_thread(context.cluster.pause, name) for name in targets))
         lost = await asyncio.gather(*(self._power_controls[name].cut_power() for name in targets))
-        injection.effects.append(f"{sum(lost)} nodes restarted on their synced data")
+        injection.effects.append(f"{plural(sum(lost), 'node')} restarted on synced data only")
 
 
 class _HeldDiskPower:

@@ -24,6 +24,7 @@ from kvjepsen.odds.trials import (
 )
 from kvjepsen.odds.write import WriteOutcome, write_with_retries
 from kvstore import availability
+from kvstore.util.plurals import plural
 
 FAULT: Final[Fault] = "kill"
 FAILOVER_LOSS_S_MAX: Final = 10.0
@@ -240,7 +241,8 @@ def _evaluate_level(record: OverTimeRecord, level: str) -> dict[str, Any]:
 def _level_violations(level: str, result: dict[str, Any]) -> list[str]:
     lines = []
     if result["served_while_down"]:
-        lines.append(f"{level}: {result['served_while_down']} writes were acknowledged while too few nodes were alive")
+        writes = plural(result["served_while_down"], "write was", "writes were")
+        lines.append(f"{level}: {writes} acknowledged while too few nodes were alive")
     if result["longest_loss_s"] > FAILOVER_LOSS_S_MAX:
         lines.append(
             f"{level}: not served for {result['longest_loss_s']:.1f} s in a row, although enough nodes were alive"

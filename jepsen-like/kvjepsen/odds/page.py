@@ -11,6 +11,7 @@ from kvjepsen.report import page as report
 from kvjepsen.report.markup import Child, Html, coordinate, join, tag
 from kvjepsen.report.results import RunVerdict
 from kvstore.availability import documented_survival, level_availability
+from kvstore.util.plurals import plural
 
 # Plots of availability against the probability that a node is down, for each cluster size and level. Pure.
 #
@@ -195,7 +196,7 @@ def _body(document: dict[str, Any]) -> Iterator[Html]:
         for n in sorted({each["n"] for each in document["subsets"]}):
             of_n = [each for each in document["subsets"] if each["n"] == n]
             wrong = sum(each["predicted"] != each["observed"] for each in of_n)
-            title = f"n = {n}: {len(of_n) // len(LEVELS)} trials, {wrong} writes not as predicted"
+            title = f"n = {n}: {plural(len(of_n) // len(LEVELS), 'trial')}, {plural(wrong, 'write')} not as predicted"
             yield tag("details", tag("summary", title), _subset_table(of_n), open="" if wrong else None)
 
 
@@ -215,7 +216,7 @@ def _verdict_section(document: dict[str, Any]) -> Iterator[Html]:
                        f"{median} (median of {failover['rounds']}), p99 {p99}, worst {worst}.")  # fmt: skip
     if document["unreached"]:
         count = len(document["unreached"])
-        yield tag("p", f"Not reached, and not counted: {count:,} trials.", class_="reason")
+        yield tag("p", f"Not reached, and not counted: {plural(count, 'trial')}.", class_="reason")
 
 
 def _legend_entries() -> Iterator[Child]:

@@ -12,6 +12,7 @@ from kvjepsen.odds.results import Observation, Results
 from kvjepsen.odds.write import Attempt, WriteOutcome, write_with_retries
 from kvstore.errors import LocalError
 from kvstore.model.results import ClusterView
+from kvstore.util.plurals import plural
 
 # Runs a plan of trials on several clusters in parallel, within a time budget, resuming where the last run stopped.
 #
@@ -140,7 +141,7 @@ def assess_health(views: Sequence[ClusterView | None]) -> Health:
     """Assess health from the nodes' cluster views. None stands for a node that did not respond."""
     complete = [view for view in views if view is not None]
     if len(complete) < len(views) or not complete:
-        return Health(None, f"{len(views) - len(complete)} nodes do not answer")
+        return Health(None, f"{plural(len(views) - len(complete), 'node does', 'nodes do')} not answer")
     leaders = {(view.leader, view.term) for view in complete}
     leader = complete[0].leader
     if len(leaders) > 1 or leader is None:

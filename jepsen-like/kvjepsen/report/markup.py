@@ -115,11 +115,6 @@ def key_name(key: str | None) -> str:
     return "the register" if key is None else f"key {_format_value(key, _CELL_CHARS_MAX)}"
 
 
-def plural(number: int, one: str, many: str | None = None) -> str:
-    """Format a count with its noun: 1 fault, 2 faults."""
-    return f"{number:,} {one if number == 1 else many or one + 's'}"
-
-
 def format_seconds(ns: int) -> str:
     """Format a time in the run, like 12.3 s, which is precise enough to tell faults apart."""
     return f"{ns / 1e9:.1f} s"

@@ -15,6 +15,7 @@ from kvjepsen.report import markup, plots, timeline
 from kvjepsen.report.markup import Child, Html, join, printable, tag
 from kvjepsen.report.plots import latency_ms
 from kvjepsen.report.results import Check, CheckVerdict, Counts, FaultRecord, FindingRecord, Results, Run, RunVerdict
+from kvstore.util.plurals import plural
 
 # The header: the verdict, its reasons and the size of the run, for a reader with no background.
 
@@ -52,10 +53,10 @@ def findings_to_show(results: Results) -> list[tuple[Check, FindingRecord]]:
 def _headline(results: Results) -> str:
     decided = [check for check in results.checks if check.verdict != "unknown"]
     if results.verdict == "passed":
-        return f"Passed: {len(decided):,} of {markup.plural(len(results.checks), 'check')}"
+        return f"Passed: {len(decided):,} of {plural(len(results.checks), 'check')}"
     if results.verdict == "failed":
         broken = sum(check.verdict == "invalid" for check in results.checks)
-        return f"Failed: {markup.plural(broken, 'check')} found violations" if broken else "Failed"
+        return f"Failed: {plural(broken, 'check')} found violations" if broken else "Failed"
     if results.verdict == "vacuous":
         return "Vacuous: the run exercised too little to prove anything"
     return "Unknown: the search could not decide every key"
@@ -94,7 +95,7 @@ def _expected_verdict_note(verdict: RunVerdict, expected: RunVerdict, what: str)
 def _summary_sentence(results: Results) -> str:
     kinds = len({fault.fault for fault in results.faults})
     faults = (
-        f"while {markup.plural(len(results.faults), 'fault')} of {markup.plural(kinds, 'kind')} "
+        f"while {plural(len(results.faults), 'fault')} of {plural(kinds, 'kind')} "
         f"{'was' if len(results.faults) == 1 else 'were'} injected"
         if results.faults
         else "while no fault was injected"
@@ -102,7 +103,7 @@ def _summary_sentence(results: Results) -> str:
     counts = results.operations
     done = counts.ok + counts.fail + counts.info
     return (
-        f"A cluster of {markup.plural(len(results.nodes), 'node')} received {markup.plural(done, 'operation')} from "
+        f"A cluster of {plural(len(results.nodes), 'node')} received {plural(done, 'operation')} from "
         f"concurrent clients in {results.seconds:,.0f} seconds, {faults}. Every request and every "
         "response was recorded, and then checked against the store's guarantees."
     )

@@ -9,6 +9,7 @@ from kvjepsen.records import FINAL, Operation, Outcome
 from kvjepsen.report import markup
 from kvjepsen.report.markup import Html, join, tag
 from kvjepsen.report.results import FaultRecord, Run
+from kvstore.util.plurals import plural
 
 # The axes: time runs from left to right, the same in all plots, and values from bottom to top.
 
@@ -164,7 +165,7 @@ def draw_fault_strip(
         drawn.append(_fault_bar(fault, label, (left, right), top + lane * LANE_HEIGHT, placement))
     bottom = top + LANE_HEIGHT * len(lanes)
     if hidden:
-        text = f"and {markup.plural(hidden, 'fault')} more; see the table of faults"
+        text = f"and {plural(hidden, 'fault')} more; see the table of faults"
         drawn.append(tag("text", text, x=PLOT_RIGHT_X, y=bottom + 12, class_="label end quiet"))
         bottom += LANE_HEIGHT
     return join(*drawn), bottom
@@ -322,9 +323,7 @@ def _outcome_marks(outcome: Outcome, points: Sequence[Point]) -> Html:
 
 
 def _latency_caption(shown: int, answered: int, last: int, unanswered: int) -> Html:
-    operations_text = markup.plural(answered, "answered operation") + (
-        f" ({last:,} of them final reads)" if last else ""
-    )
+    operations_text = plural(answered, "answered operation") + (f" ({last:,} of them final reads)" if last else "")
     drawn = (
         f"All {operations_text} are drawn."
         if shown == answered
@@ -332,7 +331,7 @@ def _latency_caption(shown: int, answered: int, last: int, unanswered: int) -> H
         "other are one, and of the most frequent outcomes only every n-th is drawn where too many are left. The next "
         "picture has the true shares."
     )
-    never = f" {markup.plural(unanswered, 'operation')} got no answer at all and cannot be drawn." if unanswered else ""
+    never = f" {plural(unanswered, 'operation')} got no answer at all and cannot be drawn." if unanswered else ""
     return markup.note(drawn, never, " Grey: at least one fault was active.")
 
 

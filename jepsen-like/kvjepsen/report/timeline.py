@@ -13,6 +13,7 @@ from kvjepsen.report import markup, plots
 from kvjepsen.report.markup import Html, join, tag
 from kvjepsen.report.plots import PLOT_LEFT_X, PLOT_RIGHT_X, TimeAxis, svg_figure
 from kvjepsen.report.results import Check, FindingRecord, Run
+from kvstore.util.plurals import plural
 
 # Selects the operations to show for a finding: its witness, and the operations around it. Pure.
 
@@ -257,9 +258,7 @@ def _time_axis_ticks(run: Run, scale: CompressedTimeAxis, bottom: float) -> Html
 
 
 def _caption(window: Window) -> Html:
-    hidden = (
-        f" {markup.plural(window.hidden, 'more operation')} on it in this time are not drawn." if window.hidden else ""
-    )
+    hidden = f" Not drawn: {plural(window.hidden, 'more operation')} on it in this time." if window.hidden else ""
     return markup.note(
         "Strong: the operations of the witness. Pale: others on the same key around them.", hidden,
         " Left to right is time, from request to response: order and overlap are exact, quiet stretches are shortened, "

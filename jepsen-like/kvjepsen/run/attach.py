@@ -11,6 +11,7 @@ from kvjepsen import limits
 from kvjepsen.run.access import Access
 from kvjepsen.run.plan import Plan
 from kvstore.errors import Forbidden, KvError, LocalError, Unauthenticated
+from kvstore.util.plurals import plural
 
 FINAL_WRITE_KEY: Final = "chaos/last"
 
@@ -57,7 +58,7 @@ async def probe_endpoints(nodes: Mapping[str, str], access: Access) -> list[Unre
 def attach_notice(plan: Plan, nodes: Mapping[str, str], unreachable: Sequence[UnreachableEndpoint]) -> list[str]:
     """Return the lines to print before the load starts."""
     prefixes = ", ".join(f"{name}/" for name in plan.workloads)
-    available = f"a cluster that runs already, at {len(nodes)} endpoint{'' if len(nodes) == 1 else 's'}"
+    available = f"a cluster that runs already, at {plural(len(nodes), 'endpoint')}"
     lines = [f"{available}: keys that begin with {prefixes} are written to it, and {FINAL_WRITE_KEY}; they stay there"]
     return lines + [f"{each.url} does not answer: {each.why}" for each in unreachable]
 

@@ -19,6 +19,7 @@ from kvjepsen.records import FINAL, History, Operation
 from kvjepsen.report.results import RunVerdict
 from kvjepsen.workloads import WORKLOADS
 from kvjepsen.workloads.workload import Check, LinearizabilityResult, Workload, make_check
+from kvstore.util.plurals import plural
 
 EXIT_CODES: Final[dict[RunVerdict, int]] = {"passed": 0, "failed": 1, "vacuous": 5, "unknown": 5}
 
@@ -80,7 +81,8 @@ def vacuity_reasons(
     reasons = []
     for phase, count in ok_by_phase(history, phases).items():
         if count < OK_PER_PHASE_MIN:
-            reasons.append(f"only {count} operations succeeded in the phase '{phase}'; {OK_PER_PHASE_MIN} are required")
+            operations = plural(count, "operation")
+            reasons.append(f"only {operations} succeeded in the phase '{phase}'; {OK_PER_PHASE_MIN} are required")
     if faults_wanted and not faults:
         reasons.append("no fault was injected")
     reasons += [f"{fault.fault} of {fault.detail} had no observable effect" for fault in faults if not fault.effects]

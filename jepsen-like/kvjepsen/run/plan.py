@@ -26,6 +26,7 @@ from kvjepsen.nemesis import FAULTS, pairing_error, split_pair
 from kvjepsen.workloads import HTTP, PROTOCOLS, WORKLOADS, supporting, usable_workloads
 from kvstore import limits as store_limits
 from kvstore.errors import LocalError
+from kvstore.util.plurals import plural
 from kvstore.util.text_files import text_of
 
 SCENARIOS: Final = Path(__file__).parents[1] / "scenarios"
@@ -117,10 +118,8 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def name(self) -> str:
         """The title, or else a summary of the plan."""
-        counts = (self.nodes, "node"), (len(self.workloads), "workload"), (len(self.faults), "kind")
-        phrases = [f"{count} {noun}{'' if count == 1 else 's'}" for count, noun in counts]
-        faults = f"{phrases[2]} of faults" if self.faults else "no faults"
-        return self.title or f"{phrases[0]}, {phrases[1]}, {faults}"
+        faults = f"{plural(len(self.faults), 'kind')} of faults" if self.faults else "no faults"
+        return self.title or f"{plural(self.nodes, 'node')}, {plural(len(self.workloads), 'workload')}, {faults}"
 
     def command(self, endpoints: Sequence[str] = ()) -> str:
         """Return the command line that repeats the run, against an existing cluster if `endpoints` are given."""

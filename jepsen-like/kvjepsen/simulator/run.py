@@ -37,6 +37,7 @@ from kvstore.testing import InvariantBroken, NodeFailed, NothingLeft, OutOfTime,
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.invariants import ONE_VOTE, LostEntries
 from kvstore.testing.network import short_hash
+from kvstore.util.plurals import plural
 
 # One run on a simulated cluster: seed -> plan -> faults and operations -> everything heals -> checks.
 #
@@ -453,11 +454,12 @@ def write_report(
     lines: list[str] = []
     result = run(shorter, mutant, lines.append)
     path = directory / f"seed-{seed}.txt"
+    operations = sum(map(len, shorter.clients))
     text = [
         f"replay: {replay_command(seed, members=members, mutant=mutant)}",
         *schedule.lines(),
         "",
-        f"shortened to {len(shorter.faults)} faults and {sum(map(len, shorter.clients))} operations:",
+        f"shortened to {plural(len(shorter.faults), 'fault')} and {plural(operations, 'operation')}:",
         *shorter.lines(),
         *(f"client {number}: {operation}" for number, plan in enumerate(shorter.clients) for operation in plan),
         "",

@@ -110,7 +110,7 @@ def test_a_power_loss_of_all_nodes_loses_nothing(tmp_path: Path) -> None:
     plan = Plan(nodes=3, workloads=("register", "levels"), faults=("power",), seconds=12, seed=2)
     result = run(plan, tmp_path / "out", log=print)
     assert (result.verdict, result.document["vacuous"], result.document["problem"]) == ("passed", [], None)
-    assert "3 nodes restarted on their synced data" in result.document["faults"][0]["effects"]
+    assert "3 nodes restarted on synced data only" in result.document["faults"][0]["effects"]
 
 
 @pytest.mark.long

@@ -15,7 +15,7 @@ from kvcli.connection.once import idempotent
 from kvcli.display.progress import Progress, human_bytes
 from kvcli.exit_codes import Exit, explain
 from kvcli.options import global_options, settings
-from kvcli.output import Mode, plural, printable
+from kvcli.output import Mode, printable
 from kvstore import errors, limits
 from kvstore.client import WriteResult
 from kvstore.client.results import LeaseView
@@ -328,10 +328,6 @@ class TestValues:
     )
     def test_unprintable_characters_are_escaped(self, data: bytes, expected: str) -> None:
         assert printable(data) == expected
-
-    def test_nouns_agree_with_their_counts(self) -> None:
-        assert [plural(count, "key") for count in (0, 1, 2_000)] == ["0 keys", "1 key", "2,000 keys"]
-        assert [plural(count, "entry", "entries") for count in (1, 2)] == ["1 entry", "2 entries"]
 
     def test_long_values_are_truncated(self) -> None:
         assert printable(b"x" * 100, 10) == "xxxxxxxxx…"

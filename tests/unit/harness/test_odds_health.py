@@ -30,7 +30,7 @@ def test_two_agreeing_nodes_are_healthy() -> None:
     ("views", "why"),
     [
         ([], "0 nodes do not answer"),
-        ([view("n1"), None], "1 nodes do not answer"),
+        ([view("n1"), None], "1 node does not answer"),
         ([view("n1", leader=None)], "the nodes name ['None'] as leaders"),
         ([view("n1"), view("n2", leader="n2")], "the nodes name ['n1', 'n2'] as leaders"),
         ([view("n1"), view("n2", term=3)], "the nodes name ['n1', 'n1'] as leaders"),

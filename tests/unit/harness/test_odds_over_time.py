@@ -106,7 +106,7 @@ class TestEvaluation:
 
     def test_write_served_by_too_few_nodes_refutes_the_prediction(self) -> None:
         found = evaluate_over_time(over_time_record([probe(10, served=True), probe(21, served=True)]))
-        assert found["wrong"] == ["quorum: 1 writes were acknowledged while too few nodes were alive"]
+        assert found["wrong"] == ["quorum: 1 write was acknowledged while too few nodes were alive"]
         assert evaluate([], [], [], [], [found]).verdict == "refuted"
 
     def test_level_that_does_not_recover_refutes_the_prediction(self) -> None:

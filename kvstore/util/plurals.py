@@ -1,0 +1,6 @@
+"""Counts with their nouns, for messages and reports."""
+
+
+def plural(count: int, one: str, many: str | None = None) -> str:
+    """A count with its noun: "1 key", "2,000 keys". `many` replaces a plural that is not `one` plus "s"."""
+    return f"{count:,} {one if count == 1 else many or one + 's'}"
