@@ -21,11 +21,13 @@ PATIENCE_S = 30.0
 
 @pytest.fixture(autouse=True)
 def default_signal_handlers() -> Iterator[None]:
-    """Restores the default handlers of SIGQUIT, SIGTSTP and SIGINT.
+    """Restores the default handlers of SIGHUP, SIGQUIT, SIGTSTP and SIGINT.
 
-    A test run that was started in the background may ignore these signals, and its children would inherit that.
+    A test run in the background or under nohup may ignore these signals, and its children would inherit that.
     """
-    before = {number: signal.signal(number, signal.SIG_DFL) for number in (signal.SIGQUIT, signal.SIGTSTP)}
+    before = {
+        number: signal.signal(number, signal.SIG_DFL) for number in (signal.SIGHUP, signal.SIGQUIT, signal.SIGTSTP)
+    }
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
         before[signal.SIGINT] = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
