@@ -313,6 +313,7 @@ class Server:
             authorize=peers.authorize,
             admits_unknown=peers.accept_non_member,
             has_log=lambda: node.engine.has_log,
+            identity_index=node.membership.identity_index,
             tls=None if tls is None else PeerTls(tls),
             on_incoming=peers.peer_connected,
             keepalive=node.engine.keepalive,

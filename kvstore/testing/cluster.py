@@ -315,6 +315,7 @@ class SimCluster:
                 authorize=connections.authorize,
                 admits_unknown=connections.accept_non_member,
                 has_log=lambda: node.engine.has_log,
+                identity_index=node.membership.identity_index,
                 on_incoming=connections.peer_connected,
                 rng=rng,
                 connector=DirectConnector,

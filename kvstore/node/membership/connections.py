@@ -5,7 +5,8 @@
   settings count.
 - A node of this cluster that is not in the local configuration is accepted too: the local log may be behind, and that
   node may be the leader. So is a removed member; its votes are not counted.
-- A member's name with the identity of another data directory is refused (rule M5).
+- A member's name with the identity of another data directory is refused (rule M5), unless the peer reports a newer
+  committed configuration with that identity: then this node has missed the replacement of that member.
 - The peer port is opened only once there is another member, so that single nodes with default settings do not compete
   for it.
 """
@@ -122,8 +123,9 @@ class Connections:
 
     def authorize(self, peer: Peer) -> str | None:
         """Why `peer` is refused, or None."""
-        member = self._configuration().member(peer.name)
-        if member is None or member.identity in ("", peer.identity):
+        configuration = self._configuration()
+        member = configuration.member(peer.name)
+        if member is None or member.identity in ("", peer.identity) or peer.identity_index > configuration.index:
             return None
         return (
             f"{peer.name} connected with identity {peer.identity}, but the member has {member.identity}: this is "

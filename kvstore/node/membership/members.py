@@ -258,6 +258,13 @@ class Membership:
         self._engine.transfer(name, done)
         await self._context.deadlines.wait(future, at)
 
+    def identity_index(self) -> int:
+        """The index of the current configuration, if it is applied and lists this data directory; otherwise 0."""
+        present = self._engine.configuration
+        own = present.member(self._engine.name)
+        listed = own is not None and own.identity == self.identity
+        return present.index if listed and present.index <= self._engine.applied_index else 0
+
     # -- the leader's automatic changes
 
     def start(self) -> None:

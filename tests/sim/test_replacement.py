@@ -1,0 +1,61 @@
+"""Which data directory is accepted under a member's name after that member was replaced (rule M5)."""
+
+from contextlib import closing
+
+import pytest
+
+from kvstore.testing import SimCluster
+from kvstore.testing.cluster import PORT, silence_logs
+
+
+@pytest.fixture
+def cluster():
+    """Five nodes, so that a member can be replaced while another is down."""
+    silence_logs()
+    with closing(SimCluster(("n1", "n2", "n3", "n4", "n5"), seed=1)) as cluster:
+        cluster.start_all()
+        cluster.run_for(3.0)
+        assert all(cluster.node(name).membership.identity_index() for name in cluster.names)
+        yield cluster
+
+
+def followers(cluster: SimCluster) -> list[str]:
+    return [name for name in cluster.names if name != cluster.leader()]
+
+
+def replace(cluster: SimCluster, name: str) -> None:
+    leader = cluster.leader()
+    cluster.wipe(name)
+    cluster.run(cluster.call(leader, lambda node: node.membership.remove(name, 2.0, force=True)))
+    cluster.run(cluster.call(leader, lambda node: node.membership.add(name, f"{name}:{PORT}", 2.0)))
+    cluster.start(name)
+    cluster.run_for(8.0)  # until the others know that the connection to its former host is dead
+    assert name in cluster.node(leader).engine.configuration.voters
+
+
+def test_member_that_missed_a_replacement_follows_the_new_member(cluster):
+    absent, replaced, *_ = followers(cluster)
+    cluster.kill(absent)
+    replace(cluster, replaced)
+    cluster.run(cluster.call(cluster.leader(), lambda node: node.membership.transfer(replaced, 2.0)))
+    cluster.run_for(1.0)
+    cluster.start(absent)
+    cluster.run_for(8.0)
+    assert cluster.node(absent).engine.leader == cluster.leader() == replaced
+    assert cluster.converged()
+
+
+def test_former_directory_of_a_replaced_member_is_refused(cluster):
+    replaced, *_ = followers(cluster)
+    former = cluster.copy_disk(replaced)
+    replace(cluster, replaced)
+    cluster.kill(replaced)
+    cluster.restore_disk(replaced, former)
+    cluster.start(replaced)
+    cluster.run_for(3.0)
+
+    async def refusal(node):
+        return node.engine.refusal(replaced)
+
+    assert "another data directory" in cluster.run(cluster.call(cluster.leader(), refusal))
+    assert cluster.node(replaced).engine.leader is None
