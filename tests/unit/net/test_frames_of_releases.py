@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+import msgpack
 import pytest
 
 from kvstore.model import commands, operations
@@ -26,13 +27,20 @@ def recorded_frames(recorded_release: dict[str, Any], name: str) -> list[Recorde
     return found
 
 
+def without_array_header(data: bytes) -> bytes:
+    unpacker = msgpack.Unpacker()
+    unpacker.feed(data)
+    unpacker.read_array_header()
+    return data[unpacker.tell() :]
+
+
 def test_old_greetings_decode_and_are_a_prefix_of_the_current_encoding(recorded_release: dict[str, Any]) -> None:
     for kind, fields, data in recorded_frames(recorded_release, "greetings"):
         greeting = framing.decode_greeting(data)
         assert type(greeting).__name__ == kind
         assert message_fields(greeting).items() >= fields.items()
-        # Skip the first byte, the array's length: later versions may append fields.
-        assert payload(framing.encode_greeting(greeting))[1:].startswith(data[1:])
+        current = payload(framing.encode_greeting(greeting))  # later versions may append fields
+        assert without_array_header(current).startswith(without_array_header(data))
 
 
 def test_old_messages_decode_and_encode_identically(recorded_release: dict[str, Any]) -> None:
