@@ -184,6 +184,7 @@ class Server:
             fixed=config.peers_fixed,
             listen=config.listen_peer,
             configuration=lambda: self._node.engine.configuration,
+            last_position=lambda: self._node.engine.last_term_and_index,
         )
         self._create_node(opened, peers)
         authenticator = self._start_auth()
@@ -313,7 +314,7 @@ class Server:
             authorize=peers.authorize,
             admits_unknown=peers.accept_non_member,
             has_log=lambda: node.engine.has_log,
-            identity_index=node.membership.identity_index,
+            identity_position=node.membership.identity_position,
             tls=None if tls is None else PeerTls(tls),
             on_incoming=peers.peer_connected,
             keepalive=node.engine.keepalive,

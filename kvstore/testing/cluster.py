@@ -280,6 +280,7 @@ class SimCluster:
             own={},
             listen=Address(host, PORT),
             configuration=lambda: node.engine.configuration,
+            last_position=lambda: node.engine.last_term_and_index,
         )
         executor = partial(SimDiskExecutor, process.loop, self._offload_rng, lambda: self.sync_s.get(host, 0.0))
         settings = self.settings._replace(priority=self.priorities.get(name, self.settings.priority))
@@ -315,7 +316,7 @@ class SimCluster:
                 authorize=connections.authorize,
                 admits_unknown=connections.accept_non_member,
                 has_log=lambda: node.engine.has_log,
-                identity_index=node.membership.identity_index,
+                identity_position=node.membership.identity_position,
                 on_incoming=connections.peer_connected,
                 rng=rng,
                 connector=DirectConnector,

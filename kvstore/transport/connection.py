@@ -118,7 +118,7 @@ class Registry:
     authorize: Callable[[Peer], str | None]
     admits_unknown: Callable[[Peer], bool]
     has_log: Callable[[], bool]
-    identity_index: Callable[[], int]
+    identity_position: Callable[[], tuple[int, int]]
     call_later: CallLater
     log: RepeatLog
     on_incoming: Callable[[Peer], None]
@@ -133,7 +133,7 @@ class Registry:
 
     def greeting(self) -> framing.Hello:
         """This node's current Hello."""
-        return framing.with_log_state(self.hello, has_log=self.has_log(), identity_index=self.identity_index())
+        return framing.with_log_state(self.hello, has_log=self.has_log(), identity_position=self.identity_position())
 
     def objection(self, hello: framing.Hello, expected: str | None = None) -> str | None:
         """Why the sender of `hello` is refused, or None. `expected` is the name that was dialed."""
@@ -500,7 +500,7 @@ def peer_of(hello: framing.Hello) -> Peer:
         etcd=hello.etcd,
         redis=hello.redis,
         priority=hello.priority,
-        identity_index=hello.identity_index,
+        identity_position=hello.identity_position,
     )
 
 

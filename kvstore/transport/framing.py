@@ -50,7 +50,7 @@ class FrameTooLong(ValueError):
 class Hello(msgspec.Struct, array_like=True, frozen=True, tag="hello"):
     """The handshake of a peer. `protocol` is the highest version that it knows, `features` its level of
     kvstore.model.features, `calls` the version of its calls (CALLS), `start` a random number of this start, 0 from
-    older versions. `identity_index`: see Peer. Later versions may add fields at the end.
+    older versions. `identity_position`: see Peer. Later versions may add fields at the end.
     """
 
     protocol: Annotated[int, msgspec.Meta(ge=1, le=0xFFFF)]
@@ -67,7 +67,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag="hello"):
     etcd: _Text = ""
     redis: _Text = ""
     priority: Index = limits.LEADER_PRIORITY_DEFAULT
-    identity_index: Index = 0
+    identity_position: tuple[Index, Index] = (0, 0)
 
 
 class Refusal(msgspec.Struct, array_like=True, frozen=True, tag="refused"):
@@ -83,9 +83,9 @@ class Refusal(msgspec.Struct, array_like=True, frozen=True, tag="refused"):
 Greeting = Hello | Refusal
 
 
-def with_log_state(hello: Hello, *, has_log: bool, identity_index: int) -> Hello:
-    """A copy of `hello` with the current `has_log` and `identity_index`, which may change between handshakes."""
-    return msgspec.structs.replace(hello, has_log=has_log, identity_index=identity_index)
+def with_log_state(hello: Hello, *, has_log: bool, identity_position: tuple[int, int]) -> Hello:
+    """A copy of `hello` with the current `has_log` and `identity_position`, which may change between handshakes."""
+    return msgspec.structs.replace(hello, has_log=has_log, identity_position=identity_position)
 
 
 def _reject_extension(code: int, data: memoryview) -> NoReturn:

@@ -52,7 +52,7 @@ class PeerTransport:
         peers: Mapping[str, Address] = _NO_PEERS,
         admits_unknown: Callable[[Peer], bool] = lambda _peer: False,
         has_log: Callable[[], bool] = lambda: True,
-        identity_index: Callable[[], int] = lambda: 0,
+        identity_position: Callable[[], tuple[int, int]] = lambda: (0, 0),
         call_later: CallLater | None = None,
         rng: random.Random | None = None,
         tls: PeerTls | None = None,
@@ -65,10 +65,10 @@ class PeerTransport:
 
         `authorize` returns why a peer is refused, or None, for incoming and outgoing connections. `admits_unknown`
         returns whether to admit an unknown node of this cluster, and may add it as a peer. `has_log` and
-        `identity_index` are sent in every handshake. `call_later` replaces the loop's own, `rng` the jitter of dialing.
-        With `tls`, every connection uses it. `on_incoming` is called for each peer that has connected. `connector`
-        opens the connections to a host and port. `keepalive` returns the keepalive for a peer, if there is one now.
-        Raises ValueError if `hello` exceeds the bounds of a handshake.
+        `identity_position` are sent in every handshake. `call_later` replaces the loop's own, `rng` the jitter of
+        dialing. With `tls`, every connection uses it. `on_incoming` is called for each peer that has connected.
+        `connector` opens the connections to a host and port. `keepalive` returns the keepalive for a peer, if there is
+        one now. Raises ValueError if `hello` exceeds the bounds of a handshake.
         """
         self._keepalive = keepalive
         # Cached, so that a name's lookup and its result outlast a change of the peer's other addresses.
@@ -94,7 +94,7 @@ class PeerTransport:
         later = call_later or _loop_call_later
         log = RepeatLog(hello.name)
         self._registry = Registry(
-            greeting, events, authorize, admits_unknown, has_log, identity_index, later, log, on_incoming, tls
+            greeting, events, authorize, admits_unknown, has_log, identity_position, later, log, on_incoming, tls
         )
         self._tls_listener = None if tls is None else tls.listener(self._accept)
         self._ready = self._registry.ready

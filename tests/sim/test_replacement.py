@@ -4,6 +4,7 @@ from contextlib import closing
 
 import pytest
 
+from kvstore.model import commands
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import PORT, silence_logs
 
@@ -15,7 +16,7 @@ def cluster():
     with closing(SimCluster(("n1", "n2", "n3", "n4", "n5"), seed=1)) as cluster:
         cluster.start_all()
         cluster.run_for(3.0)
-        assert all(cluster.node(name).membership.identity_index() for name in cluster.names)
+        assert all(cluster.node(name).membership.identity_position() > (0, 0) for name in cluster.names)
         yield cluster
 
 
@@ -33,9 +34,9 @@ def replace(cluster: SimCluster, name: str) -> None:
     assert name in cluster.node(leader).engine.configuration.voters
 
 
-def test_member_that_missed_a_replacement_follows_the_new_member(cluster):
-    absent, replaced, *_ = followers(cluster)
-    cluster.kill(absent)
+def assert_follows_replacement(cluster: SimCluster, absent: str) -> None:
+    """Replace a member while `absent` is down, make that member the leader, and start `absent`."""
+    replaced = next(name for name in followers(cluster) if name != absent)
     replace(cluster, replaced)
     cluster.run(cluster.call(cluster.leader(), lambda node: node.membership.transfer(replaced, 2.0)))
     cluster.run_for(1.0)
@@ -43,6 +44,29 @@ def test_member_that_missed_a_replacement_follows_the_new_member(cluster):
     cluster.run_for(8.0)
     assert cluster.node(absent).engine.leader == cluster.leader() == replaced
     assert cluster.converged()
+
+
+def test_member_that_missed_a_replacement_follows_the_new_member(cluster):
+    absent, *_ = followers(cluster)
+    cluster.kill(absent)
+    assert_follows_replacement(cluster, absent)
+
+
+def test_former_leader_with_an_uncommitted_configuration_follows_the_new_member(cluster):
+    absent = cluster.leader()
+    committed = cluster.node(absent).engine.configuration.index
+    cluster.partition([absent], followers(cluster))
+    for _ in range(20):
+        cluster.request(absent, lambda node: node.write(commands.put(b"key", b"value"), timeout_s=5.0))
+        cluster.run_for(0.005)
+    cluster.request(absent, lambda node: node.membership.add("n6", f"n6:{PORT}", 5.0))
+    cluster.run_for(0.05)
+    uncommitted = cluster.node(absent).engine.configuration.index
+    cluster.kill(absent)
+    cluster.run_for(5.0)
+    cluster.network.heal_all()
+    assert_follows_replacement(cluster, absent)
+    assert committed < cluster.node(absent).engine.status().last_index < uncommitted
 
 
 def test_former_directory_of_a_replaced_member_is_refused(cluster):

@@ -5,8 +5,8 @@
   settings count.
 - A node of this cluster that is not in the local configuration is accepted too: the local log may be behind, and that
   node may be the leader. So is a removed member; its votes are not counted.
-- A member's name with the identity of another data directory is refused (rule M5), unless the peer reports a newer
-  committed configuration with that identity: then this node has missed the replacement of that member.
+- A member's name with the identity of another data directory is refused (rule M5), unless that identity is committed
+  at a position beyond this node's log: then this node has missed the replacement of that member.
 - The peer port is opened only once there is another member, so that single nodes with default settings do not compete
   for it.
 """
@@ -47,7 +47,8 @@ NO_ADVERTISED_ADDRESSES: Final[Mapping[str, AdvertisedAddress]] = {}
 class Connections:
     """Opens and closes peer connections as the cluster configuration changes.
 
-    `own` maps member names to the peer addresses in this node's own settings.
+    `own` maps member names to the peer addresses in this node's own settings. `last_position` returns the (term,
+    index) of the last entry in this node's log.
     """
 
     def __init__(
@@ -58,6 +59,7 @@ class Connections:
         own: dict[str, Address],
         listen: Address,
         configuration: Callable[[], Configuration],
+        last_position: Callable[[], tuple[int, int]],
         fixed: bool = False,
     ) -> None:
         self._loop = loop
@@ -66,6 +68,7 @@ class Connections:
         self._fixed = fixed
         self._listen = listen
         self._configuration = configuration
+        self._last_position = last_position
         self._transport: PeerTransport | None = None
         self._dialed: set[str] = set()
         self._advertised: dict[str, AdvertisedAddress] = {}
@@ -123,9 +126,8 @@ class Connections:
 
     def authorize(self, peer: Peer) -> str | None:
         """Why `peer` is refused, or None."""
-        configuration = self._configuration()
-        member = configuration.member(peer.name)
-        if member is None or member.identity in ("", peer.identity) or peer.identity_index > configuration.index:
+        member = self._configuration().member(peer.name)
+        if member is None or member.identity in ("", peer.identity) or peer.identity_position > self._last_position():
             return None
         return (
             f"{peer.name} connected with identity {peer.identity}, but the member has {member.identity}: this is "

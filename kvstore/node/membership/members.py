@@ -258,12 +258,13 @@ class Membership:
         self._engine.transfer(name, done)
         await self._context.deadlines.wait(future, at)
 
-    def identity_index(self) -> int:
-        """The index of the current configuration, if it is applied and lists this data directory; otherwise 0."""
-        present = self._engine.configuration
+    def identity_position(self) -> tuple[int, int]:
+        """(term, index) of the last applied entry, if this data directory is a member as of that entry; else (0, 0)."""
+        present, machine = self._engine.configuration, self._context.state.machine
         own = present.member(self._engine.name)
-        listed = own is not None and own.identity == self.identity
-        return present.index if listed and present.index <= self._engine.applied_index else 0
+        if own is None or own.identity != self.identity or present.index > machine.applied_index:
+            return 0, 0
+        return machine.applied_term, machine.applied_index
 
     # -- the leader's automatic changes
 

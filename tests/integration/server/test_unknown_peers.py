@@ -43,6 +43,7 @@ async def test_peer_using_the_nodes_own_name_is_refused_and_counted() -> None:
         own={},
         listen=Address("127.0.0.1", 0),
         configuration=lambda: Configuration(1, members),
+        last_position=lambda: (1, 1),
     )
     transport = PeerTransport(
         hello=Peer("n1", "id of n1", 1, "", "127.0.0.1:1"),

@@ -199,6 +199,7 @@ class TestCluster:
             own={},
             listen=Address("h", 1),
             configuration=lambda: Configuration(1, (Member("n3", "h:2", "", True, "lost"),)),
+            last_position=lambda: (1, 1),
         ).authorize(Peer("n3", "new", 1, ""))
         for own, refusals in ((None, (stranger, None)), (view("n3", None, []), (None, stranger))):
             lost = found(refusals[0], own, refusals[1])
