@@ -158,6 +158,9 @@ class Engine(Protocol):
     def waits_for(self) -> tuple[str, ...]:
         """The initial members that must report an empty log before this node may vote in the first election."""
 
+    def configuration_at(self, index: int) -> Configuration:
+        """The configuration that was in effect at log index `index`."""
+
     def status(self) -> Status:
         """The current role, log indices and follower progress. They may be stale, so do not rely on them for safety."""
 

@@ -13,6 +13,7 @@ M5  A member is identified by its name and by the identity of its data directory
     another data directory is refused. An open connection is not enough: it may be left over from a former member with
     the same name whose host failed without closing it. A node that has missed a replacement accepts the new directory,
     which may be the leader. It cannot get that directory's vote, because its log lacks the committed removal.
+    When it learns of the replacement, it closes its connections to the former directory.
 M6  A node with an empty data directory votes only in the first election of a new cluster, and only after every other
     initial member has reported that it has no log either (elections.py).
 

@@ -67,7 +67,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag="hello"):
     etcd: _Text = ""
     redis: _Text = ""
     priority: Index = limits.LEADER_PRIORITY_DEFAULT
-    identity_position: tuple[Index, Index] = (0, 0)
+    identity_position: tuple[Index, Index] | None = None
 
 
 class Refusal(msgspec.Struct, array_like=True, frozen=True, tag="refused"):

@@ -13,7 +13,8 @@ class Peer(NamedTuple):
     calls (CALLS). `incarnation` counts the starts of its directory, `start` is a random number of this start. `found`:
     it was reached at the address that it advertises. `http`, `etcd`: its client URLs. `redis`: HOST:PORT
     for Redis clients; empty without that port, and before 0.11. `priority`: its `leader_priority`.
-    `identity_position`: (term, index) of a committed entry as of which it is a member with this `identity`, or (0, 0).
+    `identity_position`: (term, index) of a committed entry as of which it is a member with this `identity`, or (0, 0);
+    None before 0.11.
     """
 
     name: str
@@ -29,7 +30,7 @@ class Peer(NamedTuple):
     etcd: str = ""
     redis: str = ""
     priority: int = limits.LEADER_PRIORITY_DEFAULT
-    identity_position: tuple[int, int] = (0, 0)
+    identity_position: tuple[int, int] | None = None
 
     def outdates(self, other: "Peer") -> bool:
         """Whether this is a later start of the same data directory than `other`.

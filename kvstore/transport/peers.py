@@ -197,6 +197,12 @@ class PeerTransport:
         if incoming is not None:
             incoming.abort()
 
+    def disconnect_if(self, condition: Callable[[Peer], bool]) -> None:
+        """Abort each connection whose peer meets `condition`. Dialing continues."""
+        for link in (*self._ready.values(), *self._registry.incoming.values()):
+            if link.peer is not None and condition(link.peer):
+                link.abort()
+
     def send(self, peer: str, message: Message) -> bool:
         """See Transport.send. Raises wire.FrameTooLong for a message that no peer would accept."""
         link = self._ready.get(peer)

@@ -4,16 +4,26 @@ from contextlib import closing
 
 import pytest
 
+from kvstore.config import Address
 from kvstore.model import commands
+from kvstore.node.membership.connections import Connections
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import PORT, silence_logs
+from kvstore.testing.disk import SimDisk
+
+NAMES = ("n1", "n2", "n3", "n4", "n5")
 
 
 @pytest.fixture
-def cluster():
-    """Five nodes, so that a member can be replaced while another is down."""
+def cluster(monkeypatch):
+    """Five nodes, so that one can be replaced while another is down. Their settings list the peers."""
+
+    def connections(**arguments):
+        return Connections(**arguments | {"own": {name: Address(name, PORT) for name in NAMES}})
+
+    monkeypatch.setattr("kvstore.testing.cluster.Connections", connections)
     silence_logs()
-    with closing(SimCluster(("n1", "n2", "n3", "n4", "n5"), seed=1)) as cluster:
+    with closing(SimCluster(NAMES, seed=1)) as cluster:
         cluster.start_all()
         cluster.run_for(3.0)
         assert all(cluster.node(name).membership.identity_position() > (0, 0) for name in cluster.names)
@@ -83,3 +93,36 @@ def test_former_directory_of_a_replaced_member_is_refused(cluster):
 
     assert "another data directory" in cluster.run(cluster.call(cluster.leader(), refusal))
     assert cluster.node(replaced).engine.leader is None
+
+
+def test_connections_to_a_replaced_member_are_closed(cluster):
+    """Otherwise the former and the new directory would both vote under one name."""
+    leader, (partitioned, replaced, *others) = cluster.leader(), followers(cluster)
+    cluster.partition([partitioned, replaced], [leader, *others, "new-host"])
+    cluster.run_for(3.0)
+    cluster.run(cluster.call(leader, lambda node: node.membership.remove(replaced, 5.0, force=True)))
+    cluster.run_for(2.0)
+    cluster.run(cluster.call(leader, lambda node: node.membership.add(replaced, f"new-host:{PORT}", 2.0)))
+    cluster.wiped.add(replaced)  # so that the new directory joins
+    cluster.start_on("new-host", replaced, SimDisk())
+    cluster.run_for(8.0)
+    cluster.network.heal_all()
+    cluster.run_for(8.0)
+    cluster.run(cluster.call(leader, lambda node: node.membership.transfer(partitioned, 2.0)))
+    cluster.run_for(1.0)
+    engine = cluster.node(partitioned).engine
+    assert engine.peer(replaced).identity == cluster.node("new-host").membership.identity
+    assert engine.status().match[replaced] == engine.status().last_index
+    assert cluster.node(replaced).engine.leader is None
+
+
+def test_member_proves_its_identity_while_a_change_is_uncommitted(cluster):
+    """The change may need the acknowledgement of a node that has missed this member's replacement."""
+    leader = cluster.leader()
+    node = cluster.node(leader)
+    before = node.membership.identity_position()
+    cluster.partition([leader], followers(cluster))
+    cluster.request(leader, lambda node: node.membership.add("n6", f"n6:{PORT}", 5.0))
+    cluster.run_for(0.05)
+    assert node.engine.configuration.index > node.engine.applied_index
+    assert node.membership.identity_position() == before

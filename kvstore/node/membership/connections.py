@@ -6,7 +6,8 @@
 - A node of this cluster that is not in the local configuration is accepted too: the local log may be behind, and that
   node may be the leader. So is a removed member; its votes are not counted.
 - A member's name with the identity of another data directory is refused (rule M5), unless that identity is committed
-  at a position beyond this node's log: then this node has missed the replacement of that member.
+  at a position beyond this node's log: then this node has missed the replacement of that member. Open connections are
+  checked again after each change of the configuration.
 - The peer port is opened only once there is another member, so that single nodes with default settings do not compete
   for it.
 """
@@ -101,6 +102,7 @@ class Connections:
         if self._dialed - wanted.keys():
             # Delayed: a client that sent a node its own removal is still waiting there for the response.
             self._loop.call_later(REMOVED_LINGER_S, self._drop_non_members)
+        transport.disconnect_if(self._was_replaced)
         for name, addresses in wanted.items():
             first, *others = [(address.host, address.port) for address in addresses]
             transport.add_peer(name, first, *others)
@@ -127,12 +129,22 @@ class Connections:
     def authorize(self, peer: Peer) -> str | None:
         """Why `peer` is refused, or None."""
         member = self._configuration().member(peer.name)
-        if member is None or member.identity in ("", peer.identity) or peer.identity_position > self._last_position():
+        if member is None or member.identity in ("", peer.identity):
+            return None
+        if peer.identity_position is not None and peer.identity_position > self._last_position():
             return None
         return (
             f"{peer.name} connected with identity {peer.identity}, but the member has {member.identity}: this is "
             "another data directory; remove the member and add it again"
         )
+
+    def _was_replaced(self, peer: Peer) -> bool:
+        """Whether the connected `peer` would be refused now.
+
+        A peer older than 0.11 stays connected: it may be the leader, and could not prove its membership again while
+        this node replays an outdated configuration.
+        """
+        return peer.identity_position is not None and self.authorize(peer) is not None
 
     def accept_non_member(self, peer: Peer) -> bool:
         """Decide whether to accept a connection from a peer that is not in this node's configuration.

@@ -260,9 +260,11 @@ class Membership:
 
     def identity_position(self) -> tuple[int, int]:
         """(term, index) of the last applied entry, if this data directory is a member as of that entry; else (0, 0)."""
-        present, machine = self._engine.configuration, self._context.state.machine
-        own = present.member(self._engine.name)
-        if own is None or own.identity != self.identity or present.index > machine.applied_index:
+        configuration, machine = self._engine.configuration, self._context.state.machine
+        if configuration.index > machine.applied_index:
+            configuration = self._engine.configuration_at(machine.applied_index)
+        own = configuration.member(self._engine.name)
+        if own is None or own.identity != self.identity:
             return 0, 0
         return machine.applied_term, machine.applied_index
 
