@@ -177,6 +177,7 @@ class Server:
         key_source = KeySource(config.encryption_key_file, config.encryption_key_command)
         vault, keys_digest = await asyncio.to_thread(open_vault, key_source) if key_source else (NO_KEYS, b"")
         opened = open_directory(OsDisk(), config.data_dir, await _bootstrap(config), random.SystemRandom(), vault=vault)
+        journal = opened.journal  # a closure over `opened` would keep its state machine after a snapshot replaces it
         peers = Connections(
             loop=self._loop,
             name=config.name,
@@ -184,7 +185,7 @@ class Server:
             fixed=config.peers_fixed,
             listen=config.listen_peer,
             configuration=lambda: self._node.engine.configuration,
-            last_position=lambda: self._node.engine.last_term_and_index,
+            last_position=lambda: journal.last_term_and_index,
         )
         self._create_node(opened, peers)
         authenticator = self._start_auth()

@@ -74,12 +74,6 @@ class Context:
         """Names of all other members, including learners."""
         return [name for name in self.journal.configuration.names if name != self.name]
 
-    @property
-    def last_term_and_index(self) -> tuple[int, int]:
-        """(term, index) of the last entry. Comparing these tuples tells which log is more up to date (Raft 5.4.1)."""
-        _, index, term = self.journal.entries[-1]
-        return term, index
-
     def priority_of(self, name: str) -> int:
         """The `leader_priority` of the member `name`, or -1 (lower than any priority) if it is not connected."""
         peer = self.transport.peer(name)

@@ -57,7 +57,7 @@ class FirstElection:
     @property
     def waits_for(self) -> tuple[str, ...]:
         """The initial members that keep this node from voting: they have a log, or have not connected yet."""
-        if self._missing and self._context.last_term_and_index[1] > 1:
+        if self._missing and self._context.journal.last_term_and_index[1] > 1:
             self._missing.clear()
             self._founds = False
         return tuple(sorted(self._missing & self._have_logs if self._incomplete else self._missing))
@@ -156,7 +156,7 @@ class Elections:
         self._pre_votes = {context.name}
         self._pre_term = core.term + 1
         context.trace("pre_vote", term=self._pre_term)
-        term, index = context.last_term_and_index
+        term, index = context.journal.last_term_and_index
         for peer in context.voters:
             if peer != context.name:
                 context.send(peer, VoteRequest(self._pre_term, index, term, pre=True, transfer=False))
@@ -194,7 +194,7 @@ class Elections:
             return
         candidate_last = (message.last_term, message.last_index)
         if message.pre:
-            if rules.grants_pre_vote(core.term, message.term, context.last_term_and_index, candidate_last):
+            if rules.grants_pre_vote(core.term, message.term, context.journal.last_term_and_index, candidate_last):
                 context.send(peer, VoteReply(message.term, granted=True, pre=True))
             else:
                 context.send_after_sync(peer, VoteReply(core.term, granted=False, pre=True))

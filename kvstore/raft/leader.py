@@ -61,7 +61,7 @@ class Leadership:
         self._is_voter = False
         self._voters_total = 0
         # Replication starts at this leader's own first entry.
-        self._track_members(context.last_term_and_index[1])
+        self._track_members(context.journal.last_term_and_index[1])
         self.heartbeat_at = context.now_s + context.settings.heartbeat_s
         self._majority_until_s = -_NEVER  # a lower bound of when check-quorum fails
         self.reads = ReadRounds(context)
@@ -71,7 +71,7 @@ class Leadership:
         self._seq = 0
         self.level_all_waiters: list[tuple[int, DoneCallback]] = []
         self._sent_commit = 0
-        self._last_index = context.last_term_and_index[1]
+        self._last_index = context.journal.last_term_and_index[1]
         self._appended_s = -_NEVER
         self._appending_often = False
         self.send_commit_at = _NEVER  # deadline for sending the commit index without entries
@@ -123,7 +123,7 @@ class Leadership:
         """Handle a membership change: start replicating to new members, and stop replicating to removed ones."""
         for removed in self.progress.keys() - set(self._context.others):
             self.progress.pop(removed).drop_snapshot()
-        self._track_members(self._context.last_term_and_index[1] + 1)
+        self._track_members(self._context.journal.last_term_and_index[1] + 1)
 
     def _track_members(self, next_index: int) -> None:
         context = self._context
@@ -147,7 +147,7 @@ class Leadership:
         """
         if peer in self.progress:
             self.progress[peer].drop_snapshot()
-            self.progress[peer].reconnected(self._context.last_term_and_index[1], self._seq + 1)
+            self.progress[peer].reconnected(self._context.journal.last_term_and_index[1], self._seq + 1)
 
     def disconnected(self, peer: str) -> None:
         """Abort any snapshot transfer to `peer`, whose connection has closed.

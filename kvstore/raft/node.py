@@ -159,11 +159,6 @@ class RaftNode:
         return self._core.applied_index
 
     @property
-    def last_term_and_index(self) -> tuple[int, int]:
-        """(term, index) of the last log entry."""
-        return self._context.last_term_and_index
-
-    @property
     def has_log(self) -> bool:
         """Whether the log has grown beyond entry 1, the no-op with which every log begins."""
         return self._journal.entries[-1][1] > 1

@@ -233,6 +233,12 @@ class Journal:
         return journal
 
     @property
+    def last_term_and_index(self) -> tuple[int, int]:
+        """(term, index) of the last entry. Comparing these tuples tells which log is more up to date (Raft 5.4.1)."""
+        _, index, term = self.entries[-1]
+        return term, index
+
+    @property
     def durable_term(self) -> int:
         """The term as of the last sync."""
         return self._written[0]

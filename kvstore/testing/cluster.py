@@ -280,7 +280,7 @@ class SimCluster:
             own={},
             listen=Address(host, PORT),
             configuration=lambda: node.engine.configuration,
-            last_position=lambda: node.engine.last_term_and_index,
+            last_position=lambda: opened.journal.last_term_and_index,
         )
         executor = partial(SimDiskExecutor, process.loop, self._offload_rng, lambda: self.sync_s.get(host, 0.0))
         settings = self.settings._replace(priority=self.priorities.get(name, self.settings.priority))
