@@ -73,8 +73,8 @@ async def test_both_directions_connect_and_identify_the_peer() -> None:
         assert there is not None
         assert here is not None
         assert 0 < there.start != here.start > 0
-        assert there == Peer("b", "id-b", 4, "http://b", start=there.start)
-        assert here == Peer("a", "id-a", 3, "http://a", start=here.start)
+        assert there == Peer("b", "id-b", 4, "http://b", start=there.start, identity_position=(0, 0))
+        assert here == Peer("a", "id-a", 3, "http://a", start=here.start, identity_position=(0, 0))
         assert a.transport.send("b", TimeoutNow(1)) is True
         assert b.transport.send("a", TimeoutNow(2)) is True
         await a.events.until("message", "b", TimeoutNow(2))
