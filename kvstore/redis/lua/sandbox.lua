@@ -33,10 +33,27 @@ local function call(line, ...)
     return reply
 end
 
+local STACK_MAX = 8000 -- LUAI_MAXCSTACK: the arguments and results of a C function
+
+local function is_c_int(number) return -2 ^ 31 <= number and number < 2 ^ 31 end
+
+-- Lua 5.1 computes the size of the range in a C int, and crashes if that overflows (CVE-2025-46817).
+local function checked_unpack(...)
+    local list, first, last = ...
+    if type(list) ~= "table" then error("bad argument #1 to 'unpack' (table expected, got " .. type(list) .. ")", 2) end
+    local from, to = tonumber(first or 1), tonumber(last or #list)
+    if not (from and to) then error("bad argument to 'unpack' (number expected)", 2) end
+    if not (is_c_int(from) and is_c_int(to) and to - from + 1 + select("#", ...) <= STACK_MAX) then
+        error("too many results to unpack", 2)
+    end
+    return unpack(...)
+end
+
 local FUNCTIONS = {
     assert = assert, error = error, getmetatable = getmetatable, ipairs = ipairs, next = next, pairs = pairs,
     rawequal = rawequal, rawget = rawget, rawset = rawset, select = select, setmetatable = setmetatable,
-    tonumber = tonumber, tostring = tostring, type = type, unpack = unpack, xpcall = xpcall, _VERSION = _VERSION,
+    tonumber = tonumber, tostring = tostring, type = type, unpack = checked_unpack, xpcall = xpcall,
+    _VERSION = _VERSION,
 }
 
 -- As in Redis, pcall returns the error of a command as a string.

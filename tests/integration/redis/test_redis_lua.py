@@ -61,6 +61,15 @@ async def test_values_are_converted_as_in_redis(redis):
     assert (await redis("SCRIPT", "LOAD", "return (")).startswith("-ERR Error compiling script")
 
 
+async def test_unpack_rejects_a_range_that_overflows(redis):
+    for bounds in ("0, 2^31 - 1", "-2, 2^31 - 1", "-2^31, -2", "-2^31", "2^31, 2^31 - 1", "0/0", "1, 7998"):
+        reply = await redis("EVAL", f"return {{unpack({{1, 2, 3}}, {bounds})}}", 0)
+        assert reply.startswith("-ERR user_script:1: too many results to unpack"), bounds
+    for bounds, count in {"'2'": 2, "nil, 1": 1, "1, -1": 0, "-2^31, -2^31 + 2": 3, "1, 7997": 7997}.items():
+        assert await redis("EVAL", f"return select('#', unpack({{1, 2, 3}}, {bounds}))", 0) == count, bounds
+    assert await redis("EVAL", "local t = {} for i = 1, 7999 do t[i] = i end return #{unpack(t)}", 0) == 7999
+
+
 async def test_failed_call_ends_the_script_even_if_its_reply_is_unread(redis):
     script = "redis.call('set', 'a', 'x')\nredis.call('incr', 'a')\nredis.call('set', 'b', 1) return redis.call('ping')"
     reply = await redis("EVAL", script, 0)
