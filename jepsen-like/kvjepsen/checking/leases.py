@@ -12,7 +12,8 @@ requests: only short intervals between two acknowledged operations count. A QUOR
 
 - a key with a deadline (`check_deadlines`), once writes were served for its time to live plus `_GRACE_NS`;
 - a leased key, once the cluster has served for `_LEASE_GRACE_NS` since the last keepalive, without a gap or a fault.
-  Faults of wall clocks do not count, because they must not affect leases.
+  Faults of wall clocks do not count, because they must not affect leases. But a leader with a wrong clock transfers
+  leadership, and each new leader restarts the time to live; the grace period covers one such change.
 """
 
 from bisect import bisect_right
@@ -65,11 +66,15 @@ def check(history: History) -> Leases:
     """Check every leased key in the history."""
     served = _ServedTime(op for op in history.operations if op.linearizable)
     faults = [fault.t_ns or 0 for fault in history.faults if not fault.f.startswith(_WALL_CLOCK_FAULTS)]
+    terms = [(each.t_ns or 0, each.view["term"]) for each in history.observations if "term" in each.view]
 
     def is_late(renewals: Sequence[Operation], read_ns: int) -> bool:
         since_ns = read_ns - _LEASE_GRACE_NS
         # A keepalive whose outcome is unknown may arrive at any time.
         if any(op.outcome == "info" or op.ended_ns is None or op.ended_ns > since_ns for op in renewals):
+            return False
+        leader_changes = len({term for seen_ns, term in terms if since_ns <= seen_ns <= read_ns}) - 1
+        if leader_changes > 1:
             return False
         faultless = not any(since_ns <= fault_ns <= read_ns for fault_ns in faults)
         return faultless and served.between(since_ns, read_ns) >= _LEASE_GRACE_NS - _GAP_NS_MAX
