@@ -96,7 +96,7 @@ def test_former_directory_of_a_replaced_member_is_refused(cluster):
 
 
 def test_connections_to_a_replaced_member_are_closed(cluster):
-    """Otherwise the former and the new directory would both vote under one name."""
+    """A node that stayed connected to the former data directory would count its votes as those of the new member."""
     leader, (partitioned, replaced, *others) = cluster.leader(), followers(cluster)
     cluster.partition([partitioned, replaced], [leader, *others, "new-host"])
     cluster.run_for(3.0)
@@ -117,7 +117,7 @@ def test_connections_to_a_replaced_member_are_closed(cluster):
 
 
 def test_member_proves_its_identity_while_a_change_is_uncommitted(cluster):
-    """The change may need the acknowledgement of a node that has missed this member's replacement."""
+    """A lagging node accepts a replacement only with this proof, and a pending change may need that node to commit."""
     leader = cluster.leader()
     node = cluster.node(leader)
     before = node.membership.identity_position()
