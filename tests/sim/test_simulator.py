@@ -211,6 +211,37 @@ def test_after_a_node_ran_twice_the_disk_with_the_later_vote_is_kept() -> None:
     cluster.close()
 
 
+MAJORITY_DIVERGES_SEED = 747606557614  # n3 runs twice; n2 and the copy hold entries that the original overwrites
+
+
+def test_run_ends_early_if_a_majority_diverges() -> None:
+    trace: list[str] = []
+    result = simulate(MAJORITY_DIVERGES_SEED, members=True, trace=trace.append)
+    assert result.problem is None
+    assert result.counts["cut_short"] == 1
+    assert trace[-1] == "the run ends: n2, n3 have diverged, and no quorum is left"
+
+
+def test_responses_are_checked_if_a_majority_diverges() -> None:
+    silence_logs()
+    simulation = Run(make_schedule(MAJORITY_DIVERGES_SEED, members=True))
+
+    def acknowledge_write_that_is_not_in_the_log() -> None:
+        write = next(each for each in simulation.history.operations if each.kind == "put" and each.level != "one")
+        write.outcome, write.revision = "ok", 1000
+
+    simulation.cluster.loop.call_later(5.0, acknowledge_write_that_is_not_in_the_log)
+    assert str(simulation.execute().problem).startswith("Violation: ")
+
+
+def test_divergence_without_a_disk_copy_is_a_violation() -> None:
+    silence_logs()
+    simulation = Run(make_schedule(0, copies=False, expiry=False)._replace(faults=()))
+    cluster = simulation.cluster
+    cluster.loop.call_later(2.0, lambda: cluster.node("n1").fence.on_diverged("a false alarm"))
+    assert simulation.execute().problem == "Violation: n1 reports a divergence, but no data directory was copied"
+
+
 @pytest.mark.parametrize("mutant", DETECTING_SEEDS)
 def test_mutant_is_detected_by_its_known_seeds(mutant):
     events = mutant in EVENT_MUTANTS

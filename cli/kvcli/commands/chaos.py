@@ -40,6 +40,7 @@ _COUNTERS: Final = {
     "crashes": "crashes injected",
     "delivered": "messages delivered",
     "lost": "messages dropped by faults",
+    "cut_short": "runs ended early by a disk copy",
 }
 
 

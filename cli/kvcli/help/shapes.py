@@ -200,8 +200,8 @@ ELSEWHERE: Final[dict[str, str]] = {
     "chaos suite": "the suite's summary.json: runs, operations, verdicts, injections, ...",
     "chaos report": "{report}",
     "chaos simulate": (
-        "{seeds, failed: [], simulated_hours, acknowledged, reads, events, unknown, entries, elections, faults, "
-        "crashes, delivered, lost, wall_seconds}"
+        "{seeds, failed: [], simulated_hours, acknowledged, reads, events, expired, unknown, entries, elections, "
+        "faults, crashes, delivered, lost, cut_short, wall_seconds}"
     ),
     "chaos check": "{verdict, model, keys, ops, witness: {key, ops: []}}",
     "chaos odds": "the contents of odds.json (docs/internals/availability.md)",

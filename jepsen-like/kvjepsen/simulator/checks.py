@@ -136,14 +136,21 @@ class History:
             self.level_one.attempts.append(operation)
         return operation
 
+    def check_acknowledged(self, committed: Sequence[Entry]) -> None:
+        """Check the successful operations against the log `committed`. Raises Violation.
+
+        Unlike `check`, this does not expect that pending writes have reached the log.
+        """
+        ended = [operation for operation in self.operations if operation.outcome == "ok" and not operation.astray]
+        _, written = self._replay(committed, ended)
+        _check_writes(ended, written)
+
     def on_log_loss(self, committed: Sequence[Entry], start: int) -> None:
         """Handle the loss of the committed entries from index `start` on, which a restored disk can cause.
 
         Check the history so far against the former log `committed`, then start a new history. Raises Violation.
         """
-        ended = [operation for operation in self.operations if operation.outcome == "ok" and not operation.astray]
-        _, written = self._replay(committed, ended)
-        _check_writes(ended, written)
+        self.check_acknowledged(committed)
         common = self._replay(committed[: start - 2], [])[0]
         attempts, self.level_one = self.level_one.attempts, LevelOneWrites()
         self.level_one.attempts = attempts  # they may still be pending, and visible to reads

@@ -19,7 +19,7 @@ from typing import Any, ClassVar, Final
 from unittest import mock
 
 from kvjepsen.mutants.rules import MUTANTS, TRIGGERS
-from kvjepsen.simulator.checks import History, RecordedOperation
+from kvjepsen.simulator.checks import History, RecordedOperation, Violation
 from kvjepsen.simulator.clients import Clients
 from kvjepsen.simulator.clocks import JUMP_ACCEPTED_S
 from kvjepsen.simulator.events import StreamCall
@@ -31,7 +31,7 @@ from kvjepsen.simulator.shrink import shrink
 from kvstore import limits
 from kvstore.errors import KvError
 from kvstore.node.alarms import DIVERGENCE
-from kvstore.raft import membership
+from kvstore.raft import membership, rules
 from kvstore.state import snapshot
 from kvstore.testing import InvariantBroken, NodeFailed, NothingLeft, OutOfTime, SimCluster
 from kvstore.testing.cluster import silence_logs
@@ -83,6 +83,10 @@ def _expiry_limits(schedule: Schedule) -> AbstractContextManager[Any]:
 
 class NotRecovered(AssertionError):
     """All faults were healed, but the cluster did not converge or accept writes."""
+
+
+class MajorityDiverged(Exception):
+    """A copied data directory made the cluster lose committed entries, and the diverged members leave no quorum."""
 
 
 @dataclass(slots=True)
@@ -152,6 +156,9 @@ class Run:
                 counts["cut_short"] = 1
             else:
                 problem = f"{type(error).__name__}: {error}"
+        except MajorityDiverged as error:
+            self._trace_line(f"the run ends: {error}")
+            counts["cut_short"] = 1
         except (NodeFailed, NotRecovered, OutOfTime, NothingLeft, KvError) as error:
             problem = f"{type(error).__name__}: {error}"
         except AssertionError as error:
@@ -235,16 +242,12 @@ class Run:
         cluster = self.cluster
         while cluster.time.now < until_s:
             await asyncio.sleep(0.2)
+            self._wipe_diverged_members()
             leader = cluster.leader()
             node = cluster.node(leader) if leader else None
             if leader is None or node is None:
                 continue
             configuration = node.engine.configuration
-            for name in configuration.voters:
-                member = cluster.node(name)
-                if member is not None and (DIVERGENCE, name) in {alarm[:2] for alarm in member.alarms}:
-                    cluster.wipe(name)  # it holds entries that the cluster lost, so treat it as a dead node
-                    self.faults.started.discard(name)
             lost = [
                 name for name in sorted(cluster.wiped - self.faults.started) if configuration.member(name) is not None
             ]
@@ -253,6 +256,26 @@ class Run:
             elif len(configuration.voters) == len(configuration.members) and self._all_follow(configuration.voters):
                 return configuration.voters
         raise NotRecovered(f"the members are still changing after {HEAL_S_MAX:.0f} s")
+
+    def _wipe_diverged_members(self) -> None:
+        """Wipe the members that hold entries which the cluster has lost, so that they are removed like dead nodes.
+
+        Raises Violation if no copy of a data directory explains a divergence. If no quorum is left, only an operator
+        can recover the cluster: checks the responses so far, and raises MajorityDiverged.
+        """
+        cluster = self.cluster
+        for name in sorted(self.faults.started):
+            node = cluster.node(name)
+            if node is None or (DIVERGENCE, name) not in {alarm[:2] for alarm in node.alarms}:
+                continue
+            if not self.faults.rollbacks:
+                raise Violation(f"{name} reports a divergence, but no data directory was copied")
+            voters = node.engine.configuration.voters
+            cluster.wipe(name)
+            self.faults.started.discard(name)
+            if not rules.is_majority(self.faults.started, voters):
+                self.history.check_acknowledged(cluster.invariants.committed)
+                raise MajorityDiverged(f"{', '.join(sorted(cluster.wiped))} have diverged, and no quorum is left")
 
     def _all_follow(self, voters: tuple[str, ...]) -> bool:
         """Whether every voter is running and knows a leader."""
@@ -434,7 +457,7 @@ class Totals:
 
 _REPORTED_COUNTS: Final = (
     "acknowledged", "reads", "events", "expired", "unknown", "entries", "elections", "faults", "crashes", "delivered",
-    "lost",
+    "lost", "cut_short",
 )  # fmt: skip
 
 
