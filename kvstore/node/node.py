@@ -548,8 +548,6 @@ class Node(AppliedState):
         origin = decoded.origin
         if origin is not None and origin.node == self.name:
             self._hints.due = True
-            if self.machine.hint_progress(self.name) == (0, 0):
-                self._hints.on_origin_forgotten()
         return results
 
     def _set_machine(self, machine: Machine) -> None:

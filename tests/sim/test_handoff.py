@@ -4,11 +4,14 @@ A node's writes at level ONE reach the log once and in order, whatever happens t
 its membership.
 """
 
+from contextlib import closing
+
 import pytest
 
 from kvjepsen.mutants.rules import MUTANTS
 from kvstore import limits
 from kvstore.errors import KvError, MembershipRefused, NoLeader, NotAVoter
+from kvstore.model import settings
 from kvstore.node.hinted import handoff
 from kvstore.node.hinted.handoff import CALL_HINTS, Forwarder
 from kvstore.node.hinted.retirement import RETIREMENT_TIMEOUT_S
@@ -27,6 +30,7 @@ from tests.support.store.sim_levels import (
     running,
     start_write,
     states,
+    three_nodes,
     value,
     values,
     write,
@@ -330,3 +334,27 @@ def test_a_leader_that_is_removed_hands_over_its_writes_too(cluster) -> None:
     cluster.run_for(15.0)
     with pytest.raises(NotAVoter):
         write_one(cluster, leader, b"k", b"v")
+
+
+@pytest.mark.parametrize("crash_at", range(1, 13))
+def test_renumbered_writes_are_applied_once_after_a_crash_at_any_disk_operation(monkeypatch, crash_at):
+    monkeypatch.setitem(settings._DEFAULTS, settings.ORIGINS_MAX, 1)
+    with closing(three_nodes()) as cluster:
+        leader, forgotten, _ = leader_and_followers(cluster)
+        for name in (forgotten, leader):
+            write_one(cluster, name, name.encode(), b"v")
+            cluster.run_for(0.5)
+        assert running(cluster, leader).machine.hint_progress(forgotten) == (0, 0)
+
+        isolate(cluster, forgotten)
+        receipts = [write_one(cluster, forgotten, key, b"v") for key in (b"a", b"b", b"c")]
+        cluster.crash_in(forgotten, crash_at)
+        heal(cluster, 1.0)
+        cluster.power_off(forgotten)
+        cluster.disks[forgotten].crash_at = None
+        cluster.start(forgotten)
+        cluster.run_for(3.0)
+
+        assert cluster.converged()
+        assert running(cluster, leader).machine.revision == 5
+        assert [receipt(cluster, forgotten, each).revision for each in receipts] == [3, 4, 5]

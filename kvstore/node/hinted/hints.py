@@ -134,21 +134,25 @@ class HintLog:
         self._sequence = 0
 
     def _recover(self) -> int:
-        """Reload the hints from the journal, and return its highest epoch."""
+        """Reload the hints from the journal, and return its highest epoch.
+
+        A hint that was moved to a new epoch has several records with the same operation. Only the last one is pending.
+        """
         highest = 0
-        names: dict[Op, tuple[int, int]] = {}  # a hint that was moved is found again with the same stamp
+        hints: dict[Op, Hint] = {}  # in the order of their last records
         for command, position, _ in self._journal.entries[1:]:
             epoch, sequence, op, ms, counter = _read_record(command, position)
             if op is None:
                 self.retired = bool(sequence)
             else:
-                if (before := names.get(op)) is not None:
-                    self._moved[before] = epoch, sequence
-                names[op] = epoch, sequence
+                if (before := hints.pop(op, None)) is not None:
+                    self._moved[before.epoch, before.sequence] = epoch, sequence
+                hints[op] = Hint(position, epoch, sequence, op, Stamp(ms, counter, self._node, sequence))
             highest = max(highest, epoch)
             self._clock.resume(ms, counter)
-            if op is not None and position > self.drained_position:
-                self._add_pending(Hint(position, epoch, sequence, op, Stamp(ms, counter, self._node, sequence)))
+        for hint in hints.values():
+            if hint.position > self.drained_position:
+                self._add_pending(hint)
         return highest
 
     def _new_epoch(self, above: int, incarnation: int = 0) -> int:
@@ -338,18 +342,11 @@ class HintLog:
         if self._dropped_bytes > limits.HINT_SEGMENT_BYTES and not self._unsynced:
             self._compact()
 
-    def on_origin_forgotten(self) -> None:
-        """Renumber the pending writes in a new epoch, because the cluster has dropped its record of this node's writes.
-
-        See rule O5 of `kvstore.state.applied_hints`.
-        """
-        if self._pending and self._pending[0].sequence > 1:
-            self._start_new_epoch(self.epoch, since=0)
-
     def on_refused(self) -> None:
         """Handle a forwarded batch that the cluster did not apply.
 
-        If the cause is that the cluster has lost earlier hints, the pending ones are renumbered in a new epoch.
+        If the cluster has lost earlier hints, or has forgotten this node (rule O5), the pending ones are renumbered in
+        a new epoch. Call it only once this node has applied the refused batch: an older state may lack applied hints.
         """
         if not self._pending:
             return
@@ -485,7 +482,7 @@ def count_unapplied_hints(journal: Journal, machine: Machine, node: str) -> int:
     """The number of writes in the hint log of `node` that are not applied yet. Raises CorruptData."""
     epoch, mark = machine.hint_progress(node)
     records = (_read_record(command, position) for command, position, _ in journal.entries[1:])
-    return sum(1 for record in records if record[2] is not None and record[:2] > (epoch, mark))
+    return len({record[2] for record in records if record[2] is not None and record[:2] > (epoch, mark)})
 
 
 def _read_record(command: bytes, position: int) -> tuple[int, int, Op | None, int, int]:

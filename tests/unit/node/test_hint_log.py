@@ -10,6 +10,7 @@ from kvstore.errors import CorruptData, IdempotencyConflict, Overloaded, Storage
 from kvstore.model.commands import OP_PUT
 from kvstore.model.operations import op_bytes
 from kvstore.model.primitives import Stamp
+from kvstore.node.hinted.hints import count_unapplied_hints
 from kvstore.storage.journal import Journal, JournalFailed
 from kvstore.testing.disk import KEPT, LOST, SimDisk
 from tests.support.store.hint_logs import (
@@ -428,6 +429,8 @@ def test_renumbered_hints_are_durable_and_renumbered_once() -> None:
     copy.settle(copy.log.epoch + (1 << 40), 0)
     moved = copy.pending()
     restarted = HintLogFixture(disk.after_crash(LOST), incarnation=2)
+    assert restarted.pending() == moved
+    assert count_unapplied_hints(restarted.journal, restarted.machine, "n1") == 3
     restarted.settle(acknowledged[0].epoch + (1 << 40), 0)
     assert restarted.pending() == moved
     assert restarted.log.epoch > moved[0].epoch
@@ -466,7 +469,7 @@ def test_node_forgotten_by_the_cluster_moves_pending_hints_to_a_new_epoch() -> N
     acknowledged = [node.add(b"%d" % number) for number in range(4)]
     node.settle(acknowledged[0].epoch, 2)
     node.machine.at = 0, 0
-    node.log.on_origin_forgotten()
+    node.log.on_refused()
     moved = node.pending()
     assert [key_and_value(hint.op) for hint in moved] == [key_and_value(hint.op) for hint in acknowledged[2:]]
     assert [hint.sequence for hint in moved] == [1, 2]
