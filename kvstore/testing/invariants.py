@@ -85,6 +85,11 @@ class Invariants:
         """The highest commit index of any node."""
         return len(self.committed) + 1
 
+    @property
+    def last_elected_term(self) -> int:
+        """The highest term that has had a leader; 0 before the first election."""
+        return max(self._leaders, default=0)
+
     def record_vote(self, node: str, identity: str, term: int, candidate: str) -> None:
         """Record the vote in `term` of `node`, whose data directory is `identity`."""
         known, voter = self._votes.setdefault((identity, term), (candidate, node))

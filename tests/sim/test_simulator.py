@@ -153,7 +153,7 @@ REGRESSION_SEEDS_WITH_MEMBERS = [600087, 600170, 600258, 600386, 600477, 600568,
 REGRESSION_SEEDS_WITH_EVENTS = [31415953, 488105280, 848638794, 848639175, 848640311]
 REGRESSION_SEEDS_WITH_MEMBERS_AND_EVENTS = [815722981, 210001386]
 REGRESSION_SEEDS_WITH_EVERYTHING = [134642900793, 743845899997, 537075272036]
-REGRESSION_SEEDS_WITH_EXPIRY = [907787682964, 907787686023, 886446082297]
+REGRESSION_SEEDS_WITH_EXPIRY = [907787682964, 907787686023, 886446082297, 556000006668]
 
 
 def test_regression_seeds_pass() -> None:
@@ -220,6 +220,13 @@ def test_run_ends_early_if_a_majority_diverges() -> None:
     assert result.problem is None
     assert result.counts["cut_short"] == 1
     assert trace[-1] == "the run ends: n2, n3 have diverged, and no quorum is left"
+
+
+def test_run_ends_early_if_two_leaders_have_a_quorum() -> None:
+    trace: list[str] = []
+    result = simulate(556000004858, members=True, trace=trace.append)  # n2 leads with n1, and n3 with the copy of n2
+    assert result.problem is None
+    assert trace[-1] == "the run ends: n2 still has a quorum, although a later term has a leader"
 
 
 def test_responses_are_checked_if_a_majority_diverges() -> None:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, NoReturn
 from unittest import mock
 
 from kvjepsen.mutants.rules import MUTANTS, TRIGGERS
@@ -85,8 +85,8 @@ class NotRecovered(AssertionError):
     """All faults were healed, but the cluster did not converge or accept writes."""
 
 
-class MajorityDiverged(Exception):
-    """A copied data directory made the cluster lose committed entries, and the diverged members leave no quorum."""
+class EndedEarly(Exception):
+    """A copied data directory has led to a state for which nothing is promised (docs/internals/consistency.md)."""
 
 
 @dataclass(slots=True)
@@ -110,7 +110,7 @@ class Run:
         self._hash = hashlib.blake2b(digest_size=16)
         self._trace = trace
         self.cluster = self.CLUSTER(schedule.nodes, seed=schedule.seed, spares=schedule.spares, trace=self._trace_line)
-        self.cluster.network.trace = self._trace_delivery
+        self.cluster.network.trace = self._on_delivery
         self.history = History()
         self.faults = SimNemesis(self.cluster, schedule.nodes)
         self.history.astray = self.cluster.invariants.astray
@@ -122,6 +122,30 @@ class Run:
         self._hash.update(line.encode())
         if self._trace is not None:
             self._trace(line)
+
+    def _on_delivery(self, source: str, target: str, data: bytes) -> None:
+        self._trace_delivery(source, target, data)
+        if self.cluster.twins and self._has_stale_quorum(target, source):
+            self._end_early(f"{target} still has a quorum, although a later term has a leader")
+
+    def _has_stale_quorum(self, leader: str, follower: str) -> bool:
+        """Whether `leader` was succeeded, yet `follower` and a majority of the members are still in its term.
+
+        This takes a member that runs twice: one process has voted in the later term, and the other does not know.
+        """
+        cluster = self.cluster
+        node = cluster.node(leader)
+        if node is None or not node.engine.leads or node.engine.term >= cluster.invariants.last_elected_term:
+            return False
+        behind = {host: each for host, each in cluster.monitors.items() if each.journal.term <= node.engine.term}
+        members = {monitor.member_name for monitor in behind.values()}
+        connected = follower in behind and node.engine.peer(behind[follower].member_name) is not None
+        return connected and rules.is_majority(members, node.engine.configuration.voters)
+
+    def _end_early(self, reason: str) -> NoReturn:
+        """Check the responses so far, and end the run."""
+        self.history.check_acknowledged(self.cluster.invariants.committed)
+        raise EndedEarly(reason)
 
     def _trace_delivery(self, source: str, target: str, data: bytes) -> None:
         self._hash.update(f"{self.cluster.time.now!r}{source}{target}".encode())
@@ -156,7 +180,7 @@ class Run:
                 counts["cut_short"] = 1
             else:
                 problem = f"{type(error).__name__}: {error}"
-        except MajorityDiverged as error:
+        except EndedEarly as error:
             self._trace_line(f"the run ends: {error}")
             counts["cut_short"] = 1
         except (NodeFailed, NotRecovered, OutOfTime, NothingLeft, KvError) as error:
@@ -260,8 +284,8 @@ class Run:
     def _wipe_diverged_members(self) -> None:
         """Wipe the members that hold entries which the cluster has lost, so that they are removed like dead nodes.
 
-        Raises Violation if no copy of a data directory explains a divergence. If no quorum is left, only an operator
-        can recover the cluster: checks the responses so far, and raises MajorityDiverged.
+        Raises Violation if no copy of a data directory explains a divergence. Ends the run if no quorum is left,
+        because only an operator can then recover the cluster.
         """
         cluster = self.cluster
         for name in sorted(self.faults.started):
@@ -274,8 +298,7 @@ class Run:
             cluster.wipe(name)
             self.faults.started.discard(name)
             if not rules.is_majority(self.faults.started, voters):
-                self.history.check_acknowledged(cluster.invariants.committed)
-                raise MajorityDiverged(f"{', '.join(sorted(cluster.wiped))} have diverged, and no quorum is left")
+                self._end_early(f"{', '.join(sorted(cluster.wiped))} have diverged, and no quorum is left")
 
     def _all_follow(self, voters: tuple[str, ...]) -> bool:
         """Whether every voter is running and knows a leader."""
