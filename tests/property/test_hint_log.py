@@ -344,6 +344,15 @@ class HintLogCrashMachine(RuleBasedStateMachine):
         self.opened.settle(*self.marks[-1])
         self.dropped = self._covered_count(self.dropped)
 
+    def _forget_renumbered(self, end: int) -> None:
+        """Remove the records that a later one in `written[:end]` has renumbered: they must never be pending again."""
+        last = {each.stamp: place for place, each in enumerate(self.written[:end])}
+        for place in reversed(range(end)):
+            if last[self.written[place].stamp] != place:
+                del self.written[place]
+                self.dropped -= place < self.dropped
+                self.synced -= place < self.synced
+
     def _check_recovered(self, found: list[ModelHint]) -> None:
         """Assert that all acknowledged, undropped records were recovered. Dropped ones may precede them, unsynced ones
         follow.
@@ -356,6 +365,7 @@ class HintLogCrashMachine(RuleBasedStateMachine):
             name = names.pop() if names else 0
             whole = self.written = [each._replace(epoch=name) if each.epoch == 0 else each for each in whole]
         if found:
+            self._forget_renumbered(whole.index(found[-1]) + 1)
             ends = whole.index(found[-1]) + 1
             first = ends - len(found)
             assert first >= 0
