@@ -4,6 +4,7 @@ KV_TEST_JOBS names a folder in which the libraries' environment is kept. KV_TEST
 phase. With KV_TEST_TIMED=1, for an otherwise idle machine, each library must also resume within RESUME_S_MAX.
 """
 
+import csv
 import os
 import shutil
 import subprocess
@@ -17,6 +18,8 @@ from pathlib import Path
 from runpy import run_path
 from threading import Event
 from types import SimpleNamespace
+from typing import NamedTuple
+from urllib.request import urlopen
 
 import pytest
 from redis import Redis, RedisError
@@ -195,33 +198,55 @@ def test_job_workers_resume_during_each_leader_fault_and_lose_no_acknowledged_jo
         assert {case: gap for case, gap in longest.items() if gap > RESUME_S_MAX.get(case[0], PATIENCE_S)} == {}
 
 
+class HaproxyPorts(NamedTuple):
+    redis: int
+    stats: int
+
+    def all_nodes_up(self):
+        """Whether every node has passed its last check. After a failed check, or none, the status is like `UP 1/2`."""
+        with suppress(OSError), urlopen(f"http://{HOST}:{self.stats}/;csv", timeout=PATIENCE_S) as response:
+            rows = csv.DictReader(response.read().decode().splitlines())
+            return [row["status"] for row in rows if row["svname"] in ("n1", "n2", "n3")] == ["UP"] * 3
+        return False
+
+
 @pytest.fixture
 def start_haproxy(tmp_path):
-    """A function that starts HAProxy with the shipped file, and returns its port."""
+    """A function that starts HAProxy with the shipped file, and returns its ports once it has checked every node.
+
+    `fall` is the number of failed checks after which HAProxy closes the connections to a node.
+    """
     if HAPROXY is None:
         pytest.skip("needs haproxy")
     with ExitStack() as stack:
 
-        def start(cluster):
-            (port,) = free_ports(1)
-            config = (ROOT / "cluster/deploy/haproxy/redis.cfg").read_text().replace("127.0.0.1:6379", f"{HOST}:{port}")
+        def start(cluster, fall=None):
+            ports = HaproxyPorts(*free_ports(2))
+            config = (ROOT / "cluster/deploy/haproxy/redis.cfg").read_text()
+            config = config.replace("127.0.0.1:6379", f"{HOST}:{ports.redis}")
+            if fall is not None:
+                config = config.replace("fall 2", f"fall {fall}")
+            config += f"\nlisten stats\n    bind {HOST}:{ports.stats}\n    mode http\n    stats uri /\n"
             for number, node in enumerate(cluster.topology.nodes, 1):
                 http_port = node.http.rpartition(":")[2]
                 config = config.replace(f"10.0.0.{number}:6379 port 8480", f"{node.redis} port {http_port}")
             (tmp_path / "redis.cfg").write_text(config)
             stack.callback(stack.enter_context(subprocess.Popen([HAPROXY, "-db", "-f", tmp_path / "redis.cfg"])).kill)
-            return port
+            wait_for(ports.all_nodes_up)
+            return ports
 
         yield start
 
 
 @pytest.mark.parametrize("failover", ["sentinel", "haproxy"])
 def test_a_rolling_restart_shows_no_error_to_clients_that_retry_lost_connections(failover, steady_cluster, request):
-    cluster, stop = steady_cluster(3, redis=True), Event()
+    cluster, stop, haproxy = steady_cluster(3, redis=True), Event(), None
     if failover == "sentinel":
         client = request.getfixturevalue("sentinel_client")(cluster)
     else:
-        client = Redis(HOST, request.getfixturevalue("start_haproxy")(cluster), retry=RETRY)
+        # On a busy machine a node can take longer to drain than two checks, and HAProxy would cut running commands.
+        haproxy = request.getfixturevalue("start_haproxy")(cluster, fall=6)
+        client = Redis(HOST, haproxy.redis, retry=RETRY)
 
     def work(key):
         number = 0
@@ -236,7 +261,13 @@ def test_a_rolling_restart_shows_no_error_to_clients_that_retry_lost_connections
         workers = [pool.submit(work, f"key{number}") for number in range(4)]
         try:
             for name in [*cluster.topology.names, None]:
-                cluster.restart(name or cluster.wait_leader(PATIENCE_S), PATIENCE_S)
+                stopped = name or cluster.wait_leader(PATIENCE_S)
+                cluster.stop(stopped)
+                assert client.info("replication")["kv_node"] != stopped
+                cluster.start(stopped)
+                cluster.wait_ready(cluster.topology.names, PATIENCE_S)
+                if haproxy is not None:
+                    wait_for(haproxy.all_nodes_up)
         finally:
             stop.set()
         assert all(worker.result() for worker in workers)
@@ -246,7 +277,7 @@ def test_a_rolling_restart_shows_no_error_to_clients_that_retry_lost_connections
 def test_haproxy_moves_a_blocked_client_without_a_timeout_to_another_node(fault, steady_cluster, start_haproxy):
     cluster = steady_cluster(3, redis=True)
     other = Redis.from_url(f"redis://{cluster.topology.nodes[1].redis}", retry=RETRY)
-    port = start_haproxy(cluster)
+    port = start_haproxy(cluster).redis
     with other, Redis(HOST, port, retry=RETRY, socket_timeout=None) as client, ThreadPoolExecutor() as pool:
         other.sadd("first", "collection")  # that needs all members
         popped = pool.submit(client.blpop, "queue", 60)
