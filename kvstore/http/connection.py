@@ -384,7 +384,9 @@ class Connections:
         return True
 
     def hand_over(self, connection: PlainConnection, transport: asyncio.Transport, data: bytes) -> None:
-        """aiohttp takes the connection, beginning with `data`."""
+        """aiohttp takes the connection, beginning with `data`, unless the connection is already closing."""
+        if transport.is_closing():
+            return  # aiohttp's handler fails if the connection is lost before its task has started
         self._plain.discard(connection)
         handler = _AiohttpConnection(self.server, self._aiohttp, self._loop, transport)
         transport.set_protocol(handler)
