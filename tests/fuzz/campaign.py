@@ -36,7 +36,6 @@ RSS_MIB_MAX: Final = 600.0
 GAP_S_MAX: Final = 20.0
 SETTLE_S_MAX: Final = 60.0
 # These paths would disturb the load. tests/e2e/security/test_openapi.py fuzzes them.
-API_WORKERS: Final = 6
 API_EXCLUDED_PATHS: Final = "/v1/(auth|cluster/|settings/|compact|snapshot)"
 
 Log = Callable[[str], None]
@@ -236,7 +235,8 @@ class Campaign:
             # tests/e2e/security/test_openapi.py covers the boundary cases. Each watch takes two seconds, so only the
             # first run has watches.
             options = ["--suppress-health-check", "all", "--exclude-method", "HEAD"]
-            options += ["--phases", "fuzzing", "--workers", str(API_WORKERS)]
+            # One thread: Hypothesis calls ast.parse, which is not thread-safe in early releases of Python 3.11.
+            options += ["--phases", "fuzzing", "--workers", "1"]
             options += ["--exclude-path-regex", API_EXCLUDED_PATHS if run == 0 else f"{API_EXCLUDED_PATHS}|/v1/watch"]
             options += ["--max-examples", "5" if run == 0 else str(max(3, min(200, left // 20)))]
             options += ["--header", f"Authorization: Bearer {token}"]
