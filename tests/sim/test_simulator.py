@@ -15,6 +15,7 @@ import pytest
 from kvjepsen.mutants.events import EVENT_MUTANTS
 from kvjepsen.mutants.levels import LEVEL_MUTANTS
 from kvjepsen.mutants.rules import MUTANTS, TRIGGERS
+from kvjepsen.simulator.checks import History, Violation
 from kvjepsen.simulator.faults import SimNemesis
 from kvjepsen.simulator.plan import Fault, make_schedule
 from kvjepsen.simulator.run import Result, Run, campaign, run, simulate, write_report
@@ -398,3 +399,16 @@ def test_keyboard_interrupt_is_not_a_node_failure():
     with pytest.raises(KeyboardInterrupt):
         cluster.run(begin())
     cluster.close()
+
+
+def test_run_checks_the_responses_and_ends_early_if_a_member_votes_twice(monkeypatch) -> None:
+    trace: list[str] = []
+    result = simulate(561000006490, members=True, trace=trace.append)
+    assert result.problem is None
+    assert trace[-1] == "the run ends: one vote a term: n2 (start 2) and n2-copy (start 3) lead term 5"
+
+    def reject(history, committed):
+        raise Violation("a wrong response")
+
+    monkeypatch.setattr(History, "check_acknowledged", reject)
+    assert simulate(561000006490, members=True).problem == "Violation: a wrong response"

@@ -86,7 +86,7 @@ class NotRecovered(AssertionError):
 
 
 class EndedEarly(Exception):
-    """A copied data directory has led to a state for which nothing is promised (docs/internals/consistency.md)."""
+    """The run cannot continue: a copied data directory has voided the guarantees (docs/internals/consistency.md)."""
 
 
 @dataclass(slots=True)
@@ -129,9 +129,9 @@ class Run:
             self._end_early(f"{target} still has a quorum, although a later term has a leader")
 
     def _has_stale_quorum(self, leader: str, follower: str) -> bool:
-        """Whether `leader` was succeeded, yet `follower` and a majority of the members are still in its term.
+        """Whether `leader` still has a quorum that includes `follower`, although a later term has a leader.
 
-        This takes a member that runs twice: one process has voted in the later term, and the other does not know.
+        This requires a duplicated member: one of its processes voted in the later term, and the other still follows.
         """
         cluster = self.cluster
         node = cluster.node(leader)
@@ -141,6 +141,16 @@ class Run:
         members = {monitor.member_name for monitor in behind.values()}
         connected = follower in behind and node.engine.peer(behind[follower].member_name) is not None
         return connected and rules.is_majority(members, node.engine.configuration.voters)
+
+    @contextmanager
+    def _ending_on_double_vote(self) -> Iterator[None]:
+        """End the run early if a member votes twice in a term while a member is duplicated."""
+        try:
+            yield
+        except InvariantBroken as error:
+            if error.rule != ONE_VOTE or not self.cluster.twins:
+                raise
+            self._end_early(str(error))
 
     def _end_early(self, reason: str) -> NoReturn:
         """Check the responses so far, and end the run."""
@@ -171,21 +181,13 @@ class Run:
                 _tight_bounds() if self.schedule.tight else nullcontext(),
                 _expiry_limits(self.schedule) if self.schedule.expiry else nullcontext(),
                 mock.patch.object(limits, "CLOCK_JUMP_ACCEPTED_S", JUMP_ACCEPTED_S),
+                self._ending_on_double_vote(),
             ):
                 self._execute_plan()
-        except InvariantBroken as error:
-            if error.rule == ONE_VOTE and self.cluster.twins:
-                # A duplicated node can vote twice, which voids all guarantees (docs/internals/consistency.md).
-                self._trace_line(f"the run ends: {error}")
-                counts["cut_short"] = 1
-            else:
-                problem = f"{type(error).__name__}: {error}"
         except EndedEarly as error:
             self._trace_line(f"the run ends: {error}")
             counts["cut_short"] = 1
-        except (NodeFailed, NotRecovered, OutOfTime, NothingLeft, KvError) as error:
-            problem = f"{type(error).__name__}: {error}"
-        except AssertionError as error:
+        except (AssertionError, NodeFailed, OutOfTime, NothingLeft, KvError) as error:
             problem = f"{type(error).__name__}: {error}"
         counts.update(self.history.counts())
         counts["events"] = self.clients.events.acknowledged
