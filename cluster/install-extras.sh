@@ -3,7 +3,7 @@
 # that the speed is compared with), chromium (looks at the web page and the harness's reports), nftables (loses packets),
 # redis-tools (redis-cli and redis-benchmark, for the Redis door), prometheus (promtool and a Prometheus, for the alert
 # rules), haproxy (takes requests for services that are deployed), zsh and fish (completion of the command line in them),
-# etcd-client and nghttp2-client (clients of the etcd door).
+# etcd-client and nghttp2-client (clients of the etcd door), redis-server (the reference that replies are compared with).
 # Without root or apt it says so and ends well: what needs them is then reported as skipped.
 # If npm is there, axe-core is put beside the browser tests, too: the version and checksum of
 # tests/browser/package-lock.json, for these tests alone.
@@ -116,6 +116,7 @@ command -v etcd >/dev/null 2>&1 || missing+=(etcd-server)
 command -v chromium >/dev/null 2>&1 || missing+=(chromium)
 command -v nft >/dev/null 2>&1 || missing+=(nftables)
 command -v redis-cli >/dev/null 2>&1 || missing+=(redis-tools)
+command -v redis-server >/dev/null 2>&1 || missing+=(redis-server)
 command -v promtool >/dev/null 2>&1 || missing+=(prometheus)
 [ -x /usr/sbin/haproxy ] || command -v haproxy >/dev/null 2>&1 || missing+=(haproxy)
 command -v zsh >/dev/null 2>&1 || missing+=(zsh)
@@ -124,7 +125,7 @@ command -v etcdctl >/dev/null 2>&1 || missing+=(etcd-client)
 command -v nghttp >/dev/null 2>&1 || missing+=(nghttp2-client)
 
 if [ "${1:-}" = --peers ]; then
-    for package in zookeeper nats-server redis-server redis-tools \
+    for package in zookeeper nats-server \
         gcc libc6-dev libzookeeper-mt-dev golang-go golang-google-grpc-dev golang-github-nats-io-go-nats-dev \
         golang-github-gomodule-redigo-dev; do
         dpkg-query -W -f '${Status}' "$package" 2>/dev/null | grep -q "ok installed" || missing+=("$package")
@@ -132,7 +133,7 @@ if [ "${1:-}" = --peers ]; then
 fi
 
 if [ ${#missing[@]} -eq 0 ]; then
-    echo "wrk, etcd, chromium, nft, redis-tools, prometheus, haproxy, zsh, fish, etcdctl and nghttp are here already."
+    echo "wrk, etcd, chromium, nft, Redis, prometheus, haproxy, zsh, fish, etcdctl and nghttp are here already."
 elif install "${missing[@]}"; then
     # Measurements start their own, on free ports; what Debian starts as a service only takes time from them.
     for service in etcd:2379 redis-server:6379 nats-server:4222 prometheus:9090; do

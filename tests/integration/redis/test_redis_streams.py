@@ -178,7 +178,7 @@ async def test_event_without_room_fails_the_whole_transaction(store: MemoryStore
 async def redis_server(folder: Path) -> AsyncIterator[JsonConnection]:
     program = shutil.which("redis-server")
     if program is None:
-        pytest.skip("redis-server is not installed (cluster/install-extras.sh --events DIR)")
+        pytest.skip("redis-server is not installed (cluster/install-extras.sh)")
     path = folder / "socket"
     options = ["--port", "0", "--unixsocket", str(path), "--save", "", "--dir", str(folder)]
     process = await asyncio.create_subprocess_exec(program, *options, stdout=asyncio.subprocess.DEVNULL)
