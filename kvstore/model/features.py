@@ -15,13 +15,14 @@ member.
         KIND_CLOCK
     8   the expiry clock in entries, OP_EXPIRE_KEYS, OP_CHECKPOINT: deadlines; eviction of idle sessions;
         the step STRING_INCREMENT; claims of Redis clients
+    9   the changes of version 0.12.0
 """
 
 from typing import Final
 
 from kvstore.model.commands import IdempotencyToken
 
-LEVEL: Final = 8
+LEVEL: Final = 9
 """The highest feature level that this build knows."""
 FEATURE_LEVEL: Final = "feature_level"
 
