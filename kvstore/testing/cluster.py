@@ -171,6 +171,7 @@ class SimCluster:
         self._disk_bytes = disk_bytes
         self.vaults: dict[str, Vault] = {}  # for nodes with encryption at rest
         self.sync_s: dict[str, float] = {}  # hosts whose disk is slow, and how long each sync takes
+        self._hung_until_s: dict[str, float] = {}
         self.priorities: dict[str, int] = {}  # `leader_priority` by member, where it is not the default
         self.crashes_total = 0
         self.error: BaseException | None = None
@@ -253,7 +254,7 @@ class SimCluster:
         self.processes[name] = process
         self.network.up(name, loop)
         self.disks[name].power_lost = lambda: self.power_off(name)
-        self.disks[name].syncing = lambda: loop.block(self.sync_s.get(name, 0.0))
+        self.disks[name].syncing = lambda: loop.block(self._sync_duration_s(name, loop.now))
         self.note(f"{name} starts ({incarnation})")
         loop.call_soon(self._boot, process)
 
@@ -282,7 +283,9 @@ class SimCluster:
             configuration=lambda: node.engine.configuration,
             last_position=lambda: opened.journal.last_term_and_index,
         )
-        executor = partial(SimDiskExecutor, process.loop, self._offload_rng, lambda: self.sync_s.get(host, 0.0))
+        executor = partial(
+            SimDiskExecutor, process.loop, self._offload_rng, lambda: self._sync_duration_s(host, self.time.now)
+        )
         settings = self.settings._replace(priority=self.priorities.get(name, self.settings.priority))
         node = SimNode(
             opened=opened,
@@ -477,6 +480,17 @@ class SimCluster:
         if name in self.processes and self.processes[name].loop.state == PAUSED:
             self.note(f"{name} goes on")
             self.processes[name].loop.resume()
+
+    def hang_disk(self, name: str, seconds: float) -> None:
+        """Let no sync on the host `name` return within the next `seconds`, even after a restart.
+
+        A sync in the background leaves the node running. One on the event loop blocks the whole process.
+        """
+        self.note(f"the disk of {name} hangs")
+        self._hung_until_s[name] = max(self._hung_until_s.get(name, 0.0), self.time.now + seconds)
+
+    def _sync_duration_s(self, name: str, now_s: float) -> float:
+        return self.sync_s.get(name, 0.0) + max(self._hung_until_s.get(name, 0.0) - now_s, 0.0)
 
     def jump_clock(self, name: str, ms: int) -> None:
         """Shift the wall clock of the host `name` by `ms`, which may be negative. The shift survives restarts."""

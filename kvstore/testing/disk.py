@@ -297,6 +297,10 @@ class SimDisk:
         result._root = self._root.after_crash(fate)
         return result
 
+    def fill(self, free_bytes: int = 0) -> None:
+        """Lower the capacity so that only `free_bytes` are left. Removing files still frees space."""
+        self.capacity_bytes += free_bytes - self.free_bytes("")
+
     def copy(self) -> "SimDisk":
         """A deep copy of the disk, with no open files."""
         duplicate = copy.deepcopy(self)

@@ -10,6 +10,10 @@ it models:
 - **block(a, b)**: nothing gets from a to b. Data in flight is not lost but stalls, and is released late when the
   block ends, as retransmissions are. A stall of SILENCE_S_MAX ends the connection at both ends with ETIMEDOUT.
   Partitions of every shape, one-way ones too, are sets of blocks.
+- **block_dialing(a, b)**: a loses the connections that it opened to b, and cannot open new ones. The connections that b
+  opens to a still work, as behind a firewall, so this link works in one direction for any length of time.
+- **fall_behind(host)**: the host receives data more slowly than it is sent. It stays in contact, but what arrives is
+  ever older.
 - **reset(a, b)**: a connection breaks; everything in flight on it, both ways, is lost; both ends are notified.
 - **process_ended(host)**: the kernel closes the sockets: what was written may still arrive (the seed decides), then the
   other side sees the end. Dialing is refused.
@@ -32,6 +36,7 @@ from kvstore.testing.loop import SimLoop, VirtualTime
 
 SILENCE_S_MAX: Final = 5.0
 RETRANSMIT_S_MAX: Final = 0.4
+LAG_GROWTH: Final = 1.0  # seconds of delay that a host which falls behind adds for each second of traffic
 PACKET_S: Final = 0.005  # on a link with a bandwidth, a packet holds what the link carries in this time
 
 
@@ -80,6 +85,8 @@ class SimStream(asyncio.Transport):
 
     def __init__(self, network: "SimNetwork", loop: SimLoop, host: str) -> None:
         super().__init__()
+        self.dialed = False  # this end opened the connection
+        self.opened_s = network.time.now
         self.network = network
         self.loop = loop
         self.host = host
@@ -112,6 +119,8 @@ class SimStream(asyncio.Transport):
     def _schedule_delivery(self, data: bytes | None, queued_s: float = 0.0) -> None:
         network = self.network
         due = self.loop.now + queued_s + network.delay() + network.extra_s.get((self.host, self.other.host), 0.0)
+        if (behind_since_s := network.behind_since_s.get(self.other.host)) is not None:
+            due += LAG_GROWTH * (self.loop.now - max(behind_since_s, self.opened_s))
         if self.in_flight and self.in_flight[-1][0] > due:
             due = self.in_flight[-1][0]
         self.in_flight.append((due, data))
@@ -174,12 +183,14 @@ class SimNetwork:
         self.spike_chance = 0.0
         self.extra_s: dict[tuple[str, str], float] = {}
         self.bytes_per_s: dict[str, float] = {}
+        self.behind_since_s: dict[str, float] = {}  # the hosts that fall behind
         self.release_s_max = RETRANSMIT_S_MAX  # maximum delay of stalled data after a heal
         self.streams: dict[SimStream, None] = {}  # every end that may still get or send something
         self.delivered_total = 0
         self.lost_total = 0
         self.trace: Callable[[str, str, bytes], None] | None = None
         self._blocked: dict[tuple[str, str], float] = {}
+        self._cannot_dial: set[tuple[str, str]] = set()
         self._rng = rng
         self._loop = SimLoop(time, name="network")  # type: ignore[abstract]
 
@@ -205,13 +216,38 @@ class SimNetwork:
                 stream.silent_since = None
 
     def heal_all(self) -> None:
-        """Remove all blocks."""
+        """Remove all blocks, also of dialing."""
+        self._cannot_dial.clear()
         for source, target in list(self._blocked):
             self.heal(source, target)
 
     def blocked(self, source: str, target: str) -> bool:
         """Whether traffic from `source` to `target` is blocked."""
         return (source, target) in self._blocked
+
+    def block_dialing(self, source: str, target: str) -> None:
+        """Reset the connections that `source` has opened to `target`, and let its attempts to open others fail."""
+        self._cannot_dial.add((source, target))
+        for stream in list(self.streams):
+            if stream.dialed and (stream.host, stream.other.host) == (source, target):
+                self._break_connection(stream, ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET)))
+
+    def heal_dialing(self, source: str, target: str) -> None:
+        """Let `source` open connections to `target` again."""
+        self._cannot_dial.discard((source, target))
+
+    def fall_behind(self, host: str) -> None:
+        """Delay the data for `host` more and more, by LAG_GROWTH. A new connection starts without a backlog."""
+        self.behind_since_s.setdefault(host, self.time.now)
+
+    def catch_up(self, host: str) -> None:
+        """End `fall_behind`: the backlog arrives together with its first piece."""
+        self.behind_since_s.pop(host, None)
+        for stream in self.streams:
+            if stream.other.host == host and stream.in_flight:
+                # What a blocked process has written is not on the wire before the block ends.
+                due = max(stream.in_flight[0][0], stream.loop.now)
+                stream.in_flight = deque((min(at, due), data) for at, data in stream.in_flight)
 
     def reset(self, source: str, target: str) -> None:
         """Reset the connections between `source` and `target`, dropping the data in flight in both directions."""
@@ -256,13 +292,15 @@ class SimNetwork:
     ) -> tuple[asyncio.Transport, asyncio.Protocol]:
         """Connect to `host`. Raises ConnectionRefusedError if nothing listens, and hangs if the host is unreachable."""
         await asyncio.sleep(self.delay() + self.delay())
+        if (loop.name, host) in self._cannot_dial:
+            raise OSError(errno.EHOSTUNREACH, os.strerror(errno.EHOSTUNREACH))
         if self.blocked(loop.name, host) or self.blocked(host, loop.name) or host in self.powered_off:
             await loop.create_future()
         accept = self.listeners.get(host)
         if accept is None:
             raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
         near, far = SimStream(self, loop, loop.name), SimStream(self, self.hosts[host], host)
-        near.other, far.other = far, near
+        near.other, far.other, near.dialed = far, near, True
         self.streams[near] = self.streams[far] = None
         far.loop.call_soon(self._accept, far, accept)
         near.protocol = protocol = factory()

@@ -102,8 +102,7 @@ class SimNemesis:
         for name in fault.nodes:
             self._down[name] += 1
             self.cluster.expected_failures.add(name)
-            disk = self.cluster.disks[name]
-            disk.capacity_bytes = disk.capacity_bytes - disk.free_bytes("") + fault.amount
+            self.cluster.disks[name].fill(fault.amount)
 
     def _heal_disk(self, fault: Fault) -> None:
         for name in fault.nodes:

@@ -1,0 +1,54 @@
+"""Gray faults of the simulated cluster: a member keeps running and stays in contact, but does not do its work."""
+
+import pytest
+
+from kvstore.errors import KvError
+from tests.support.store.sim_levels import ALL, ONE, leader_and_followers, others, running, start_write, value, write
+
+
+def test_hung_disk_completes_no_sync_until_the_hang_ends(cluster):
+    leader, follower, _ = leader_and_followers(cluster)
+    cluster.hang_disk(follower, 4.0)
+    pending = start_write(cluster, follower, b"k", b"v", ONE, timeout_s=10.0)
+    cluster.run_for(3.9)
+    assert not pending.done()
+    write(cluster, leader, b"other", b"v")
+    cluster.run_for(0.2)
+    assert pending.result().receipt is not None
+    write(cluster, leader, b"k", b"v", ALL, timeout_s=5.0)
+
+
+def test_leader_keeps_running_while_its_background_sync_hangs(cluster):
+    leader, _, _ = leader_and_followers(cluster)
+    durable = cluster.monitors[leader].journal.durable_index
+    cluster.hang_disk(leader, 4.0)
+    write(cluster, leader, b"k", b"v")
+    assert value(cluster, leader, b"k") == b"v"
+    assert cluster.monitors[leader].journal.durable_index == durable
+
+
+def test_member_that_cannot_dial_is_still_dialed(cluster):
+    leader, follower, _ = leader_and_followers(cluster)
+    for other in others(follower):
+        cluster.network.block_dialing(follower, other)
+    cluster.run_for(8.0)
+    assert running(cluster, leader).engine.peer(follower) is not None
+    assert running(cluster, follower).engine.peer(leader) is None
+    with pytest.raises(KvError):
+        value(cluster, follower, b"k")
+    cluster.network.heal_all()
+    cluster.run_for(3.0)
+    assert value(cluster, follower, b"k") is None
+
+
+def test_follower_that_falls_behind_stays_in_contact_and_catches_up(cluster):
+    leader, follower, _ = leader_and_followers(cluster)
+    cluster.network.fall_behind(follower)
+    cluster.run_for(3.0)
+    write(cluster, leader, b"k", b"v")
+    cluster.run_for(2.0)
+    assert running(cluster, follower).engine.leader == leader
+    assert value(cluster, follower, b"k", ONE) is None
+    cluster.network.catch_up(follower)
+    cluster.run_for(0.3)
+    assert value(cluster, follower, b"k", ONE) == b"v"
