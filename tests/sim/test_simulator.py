@@ -3,7 +3,6 @@
 import asyncio
 import json
 import os
-import random
 import signal
 import subprocess
 import sys
@@ -128,22 +127,6 @@ def test_all_checks_pass_under_all_faults(seeds: range) -> None:
 @pytest.mark.parametrize("seeds", SEEDS_WITH_MEMBERS, ids=str)
 def test_all_checks_pass_under_membership_changes(seeds: range) -> None:
     assert problems(list(campaign(seeds, members=True))) == {}
-
-
-@pytest.mark.long
-@pytest.mark.both_cores
-def test_all_checks_pass_for_ten_thousand_fresh_seeds(capsys):
-    """A third of the seeds include membership changes. `kv chaos simulate --members --seed SEED` replays one."""
-    first = random.SystemRandom().randrange(10**9, 10**12)
-    results = []
-    with capsys.disabled():
-        print(f"\nkv chaos simulate --members --seed {first} --seeds 10000", flush=True)
-        for result in campaign(range(first, first + 10_000), jobs=2, members=True):
-            results.append(result)
-            if result.problem is not None:  # at once: the campaign can take more than an hour
-                print(f"seed {result.seed}: {result.problem}", flush=True)
-    assert len(results) == 10_000
-    assert problems(results) == {}
 
 
 # Seeds whose plans found a fault, and still draw the same plan.

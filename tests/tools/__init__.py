@@ -1,1 +1,1 @@
-"""Programs that `tests/run.sh` runs besides pytest."""
+"""Programs that check the project or generate pages of its manual."""

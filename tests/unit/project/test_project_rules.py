@@ -196,13 +196,6 @@ def test_only_the_adapter_imports_the_consensus_library():
     assert not re.search(r"(?m)^\s*(?:from|import) kvstore\.(?:consensus|node|server)", stock)
 
 
-def test_every_folder_with_tests_is_run():
-    script = (ROOT / "tests/run.sh").read_text(encoding="utf-8")
-    run = {folder for tier in re.findall(r'(?:"|beside) tier ([a-z0-9 ]+)', script) for folder in tier.split()}
-    existing = {path.relative_to(ROOT / "tests").parts[0] for path in (ROOT / "tests").rglob("test_*.py")}
-    assert existing - run == set()
-
-
 def test_no_test_module_imports_another() -> None:
     imports_a_test = re.compile(r"(?m)^\s*(?:from tests\S* import .*\btest_|(?:from|import) tests\S*\.test_)")
     modules = (ROOT / "tests").rglob("*.py")

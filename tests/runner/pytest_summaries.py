@@ -1,7 +1,6 @@
-"""Adds up the summary lines of several pytest runs, read from standard input, and prints one summary line."""
+"""Adds up the summary lines of several pytest runs."""
 
 import re
-import sys
 
 OUTCOME_ORDER = ("failed", "passed", "skipped", "deselected", "xfailed", "xpassed", "warning", "error")
 
@@ -24,7 +23,3 @@ def add(lines: list[str]) -> str:
 
 def _pluralize(word: str, count: int) -> str:
     return word + "s" if word in ("warning", "error") and count > 1 else word
-
-
-if __name__ == "__main__":
-    print(add(sys.stdin.read().splitlines()))

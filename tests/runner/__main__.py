@@ -1,0 +1,64 @@
+"""Runs the project's checks and tests in stages: style, layers and types, then the tests from quick to slow.
+
+  ./tests/run.sh                  the stages that belong in every change; ends at the first failure
+  ./tests/run.sh --long           every stage that has not passed on this commit yet: two hours or more on two cores
+  ./tests/run.sh unit seeds-1     these stages; `long`, `fuzz` and `seeds` stand for all that begin so
+  ./tests/run.sh --long seeds     of these stages, those that have not passed on this commit yet
+
+Temporary files are kept only after a failure.
+"""
+
+import argparse
+import signal
+import sys
+from pathlib import Path
+
+from tests.runner.record import Record
+from tests.runner.run import Run
+from tests.runner.stages import Stage, all_stages, select
+
+ROOT = Path(__file__).parents[2]
+
+
+def _print_stages(stages: list[Stage], record: Record) -> None:
+    latest = {each.stage: each for each in record.passes()} | record.current()
+    for stage in stages:
+        line = f"{stage.name:18}{'long' if stage.long else '':6}"
+        if last := latest.get(stage.name):
+            commit = "this commit" if last.commit == record.commit else last.commit[:8]
+            line += f"passed on {commit} in {last.seconds} s  {last.detail}"
+        print(line.rstrip())
+
+
+def main() -> int:
+    """Parse the command line and run the chosen stages."""
+    parser = argparse.ArgumentParser(
+        "./tests/run.sh", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("stages", nargs="*", metavar="STAGE")
+    parser.add_argument("--long", action="store_true", help="include the long stages, resume, and go on after failures")
+    parser.add_argument("--list", action="store_true", help="list the stages, and the commit on which each last passed")
+    options = parser.parse_intermixed_args()
+    record = Record(ROOT)
+    stages = all_stages(record.commit)
+    if options.stages:
+        try:
+            stages = select(stages, options.stages)
+        except KeyError as error:
+            parser.error(f"there is no stage {error}; --list shows them")
+    elif not (options.long or options.list):
+        stages = [stage for stage in stages if not stage.long]
+    if options.list:
+        _print_stages(stages, record)
+        return 0
+    if options.long and not record.is_clean:
+        print("The work tree has uncommitted changes, so this run is not recorded and cannot be resumed.")
+    # Stages have process groups of their own, so they learn of these signals only from this process.
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # nohup
+            signal.signal(number, signal.default_int_handler)
+    return Run(stages, ROOT, record, long=options.long).execute()
+
+
+if __name__ == "__main__":
+    sys.exit(main())

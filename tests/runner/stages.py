@@ -1,0 +1,117 @@
+"""The stages of `tests/run.sh`, in the order in which they run."""
+
+import hashlib
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+STAGE_S_MAX: Final = 20 * 60
+SEED_STAGES: Final = 10
+SEEDS_PER_STAGE: Final = 1_000
+SCRATCH: Final = "{scratch}"
+"""Stands for the stage's temporary folder in a command."""
+
+
+@dataclass(frozen=True)
+class Stage:
+    """One command, which passes if it exits with 0.
+
+    - `long`: it runs only with `--long`, or when it is named.
+    - `starts_with`: if that stage runs too, this one starts with it, in the background and at low priority.
+    - `skip_status`: the exit status with which the command says that it could not check everything.
+    - `downloads`: it needs the system's CA certificates.
+    - `detail`: what the record says about a pass, if the command is not pytest.
+    """
+
+    name: str
+    command: tuple[str, ...]
+    long: bool = False
+    starts_with: str | None = None
+    skip_status: int | None = None
+    downloads: bool = False
+    detail: str = ""
+
+    @property
+    def is_pytest(self) -> bool:
+        """Whether the last line of the output is pytest's summary."""
+        return self.command[1:3] == ("-m", "pytest")
+
+
+def _program(name: str, *arguments: str) -> tuple[str, ...]:
+    return (str(Path(sys.executable).with_name(name)), *arguments)
+
+
+def _module(name: str, *arguments: str) -> tuple[str, ...]:
+    return (sys.executable, "-m", name, *arguments)
+
+
+def _tests(name: str, *paths: str, processes: int, marks: str = "not long") -> Stage:
+    """A pytest stage. Tests that wait for sockets or clusters part of their time keep three processes busy."""
+    options = (f"--basetemp={SCRATCH}/pytest", "--durations=15", "--durations-min=1", "--dist=worksteal")
+    return Stage(name, _module("pytest", *options, f"-n{processes}", "-m", marks, *paths))
+
+
+def _long_tests(name: str, *paths: str, processes: int = 3, marks: str = "long or hypothesis") -> Stage:
+    """A stage of long tests. Property tests run again, because only here do they draw new examples."""
+    return replace(_tests(f"long-{name}", *paths, processes=processes, marks=marks), long=True)
+
+
+def _fuzzing(name: str, *options: str) -> Stage:
+    return Stage(name, _module("tests.fuzz", "--out", f"{SCRATCH}/fuzz", *options), long=True)
+
+
+def _seeds(number: int, commit: str) -> Stage:
+    """A range of simulator seeds that depends on the commit, so that repeating a failed stage repeats its failure."""
+    first = int.from_bytes(hashlib.sha256(commit.encode()).digest()[:5]) + (number - 1) * SEEDS_PER_STAGE
+    options = ("--members", "--seed", str(first), "--seeds", str(SEEDS_PER_STAGE), "--jobs", "2", "--dir", SCRATCH)
+    detail = f"seeds {first} to {first + SEEDS_PER_STAGE - 1}"
+    return Stage(f"seeds-{number}", _program("kv", "chaos", "simulate", *options), long=True, detail=detail)
+
+
+_UNIT: Final = ("tests/unit", "tests/property", "tests/docs")
+_SERVER_MUTANTS: Final = "tests/e2e/harness/test_server_mutants.py"
+_ODDS: Final = "tests/e2e/harness/test_odds.py"
+_OWN_LONG_STAGE: Final = ("store", "redis", "etcd", "fleet", "operations", "manual")
+
+
+def all_stages(commit: str) -> list[Stage]:
+    """Every stage: first those that belong in every change, from quick to slow, then the long ones."""
+    other_e2e = (f"--ignore=tests/e2e/{folder}" for folder in (*_OWN_LONG_STAGE, "harness"))
+    return [
+        Stage("lint", _program("ruff", "check", ".")),
+        Stage("format", _program("ruff", "format", "--check", ".")),
+        Stage("layers", _program("lint-imports")),
+        _tests("unit", *_UNIT, processes=2),
+        Stage("types", _program("mypy"), starts_with="unit"),
+        Stage("newest-python", ("tests/newest_python.sh",), starts_with="lint", skip_status=3, downloads=True),
+        _tests("integration", "tests/integration", "tests/e2e", "jepsen-like/regressions", processes=3),
+        _tests("browser", "tests/browser", processes=0),  # they share one browser and one cluster
+        replace(_tests("sim", "tests/sim", processes=2), starts_with="integration"),
+        _long_tests("unit", *_UNIT, processes=2, marks=""),  # some property tests carry no mark
+        _long_tests("sim", "tests/sim", processes=2),
+        _long_tests("integration", "tests/integration", "jepsen-like/regressions", "tests/e2e", *other_e2e),
+        *(_long_tests(folder, f"tests/e2e/{folder}") for folder in _OWN_LONG_STAGE),
+        _long_tests("harness", "tests/e2e/harness", f"--ignore={_SERVER_MUTANTS}", f"--ignore={_ODDS}"),
+        _long_tests("mutants", _SERVER_MUTANTS),
+        _long_tests("odds", _ODDS),
+        _long_tests("browser", "tests/browser", processes=0),
+        _long_tests("bench", "tests/bench", processes=2, marks=""),
+        _fuzzing("fuzz-plain"),
+        _fuzzing("fuzz-tls", "--tls", "--frames=20000", "--requests=5000", "--api-requests=0", "--commands=5000",
+                 "--calls=100000"),
+        Stage("audit", _module("tests.tools.lock_audit"), long=True, skip_status=3, downloads=True),
+        *(_seeds(number, commit) for number in range(1, SEED_STAGES + 1)),
+    ]  # fmt: skip
+
+
+def select(stages: Sequence[Stage], names: Sequence[str]) -> list[Stage]:
+    """The stages with these names. `seeds` also stands for every `seeds-...`. Raises KeyError for an unknown name."""
+    chosen: set[Stage] = set()
+    for name in names:
+        matching = {stage for stage in stages if stage.name == name or stage.name.startswith(f"{name}-")}
+        if not matching:
+            raise KeyError(name)
+        chosen |= matching
+    return [stage for stage in stages if stage in chosen]

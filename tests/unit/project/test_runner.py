@@ -1,0 +1,149 @@
+"""`tests/run.sh` runs every test in some stage, and resumes only from what has passed on the same commit."""
+
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.runner import process
+from tests.runner.record import FILE_NAME, Record
+from tests.runner.run import Run
+from tests.runner.stages import Stage, all_stages, select
+
+ROOT = Path(__file__).parents[3]
+
+
+def runs_file(stage, path):
+    ignored = [argument.removeprefix("--ignore=") for argument in stage.command if argument.startswith("--ignore=")]
+    return any(map(path.is_relative_to, filter(None, stage.command))) and not any(map(path.is_relative_to, ignored))
+
+
+def test_every_test_file_is_in_one_default_and_one_long_stage():
+    stages = [stage for stage in all_stages("abc") if stage.is_pytest]
+    for folder in ("tests", "jepsen-like"):
+        for path in (each.relative_to(ROOT) for each in (ROOT / folder).rglob("test_*.py")):
+            kinds = sorted(stage.long for stage in stages if runs_file(stage, path))
+            assert kinds == ([True] if path.is_relative_to("tests/bench") else [False, True]), path
+
+
+def seeds_of(commit):
+    seeds = []
+    for stage in select(all_stages(commit), ["seeds"]):
+        first, count = (int(stage.command[stage.command.index(option) + 1]) for option in ("--seed", "--seeds"))
+        assert stage.detail == f"seeds {first} to {first + count - 1}"
+        seeds += range(first, first + count)
+    return seeds
+
+
+def test_each_commit_has_ten_thousand_seeds_of_its_own():
+    assert len(set(seeds_of("abc"))) == 10_000
+    assert seeds_of("abc") == seeds_of("abc")
+    assert set(seeds_of("abc")).isdisjoint(seeds_of("abd"))
+
+
+def test_stages_are_selected_by_name_or_prefix_in_their_usual_order():
+    chosen = select(all_stages("abc"), ["seeds-1", "fuzz", "unit"])
+    assert [stage.name for stage in chosen] == ["unit", "fuzz-plain", "fuzz-tls", "seeds-1"]
+    with pytest.raises(KeyError, match="uni"):
+        select(all_stages("abc"), ["uni"])
+
+
+class Project:
+    """A git repository whose stages are shell commands."""
+
+    def __init__(self, folder):
+        self.root, self.log = folder / "project", folder / "started"
+        self.root.mkdir()
+        (self.root / ".gitignore").write_text(FILE_NAME, encoding="utf-8")
+        self.git("init")
+        self.commit()
+
+    def git(self, *arguments):
+        identity = ("-c", "user.name=test", "-c", "user.email=test@example.com", "-c", "commit.gpgsign=false")
+        subprocess.run(["git", *identity, *arguments], cwd=self.root, check=True, capture_output=True)
+
+    def commit(self):
+        self.git("add", ".")
+        self.git("commit", "--allow-empty", "-m", "A change")
+
+    def stage(self, name, script="true", **options):
+        return Stage(name, ("sh", "-c", f"echo {name} >> {self.log}; {script}"), **options)
+
+    def run(self, *stages, long=True):
+        """Return the exit status, and the names of the stages that started."""
+        self.log.write_text("", encoding="utf-8")
+        status = Run(stages, self.root, Record(self.root), long=long).execute()
+        return status, self.log.read_text(encoding="utf-8").split()
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    monkeypatch.setattr(process, "_POLL_S", 0.005)
+    return Project(tmp_path)
+
+
+def test_long_run_goes_on_after_a_failure_and_repeats_only_what_has_not_passed(project, capfd):
+    stages = (project.stage("a", detail="seeds 1 to 9"), project.stage("b", "false"), project.stage("c"))
+    assert project.run(*stages) == (1, ["a", "b", "c"])
+    assert project.run(*stages) == (1, ["b"])
+    assert "a: passed earlier; seeds 1 to 9" in capfd.readouterr().out
+    project.commit()
+    assert project.run(*stages) == (1, ["a", "b", "c"])
+
+
+def test_default_run_repeats_every_stage_and_ends_at_the_first_failure(project, capfd):
+    stages = (project.stage("a"), project.stage("b", "false"), project.stage("c"))
+    assert project.run(*stages, long=False) == project.run(*stages, long=False) == (1, ["a", "b"])
+    assert "c: not run" in capfd.readouterr().out
+
+
+def test_interrupted_run_resumes_with_the_stage_that_was_running(project):
+    first, last = project.stage("a"), project.stage("c")
+    previous = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    try:
+        interrupts = project.stage("b", "trap 'exit 0' INT; kill -USR1 $PPID; while :; do sleep 0.01; done")
+        assert project.run(first, interrupts, last) == (130, ["a", "b"])
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+    assert project.run(first, project.stage("b"), last) == (0, ["b", "c"])
+
+
+def test_pass_does_not_count_for_a_work_tree_with_changes(project):
+    stage = project.stage("a")
+    assert project.run(stage) == (0, ["a"])
+    (project.root / "new.py").touch()
+    assert project.run(stage, project.stage("b")) == (0, ["a", "b"])
+    (project.root / "new.py").unlink()
+    assert project.run(stage, project.stage("b")) == (0, ["b"])
+
+
+def test_stage_is_not_recorded_if_the_work_tree_changes_while_it_runs(project, capfd):
+    assert project.run(project.stage("a", "touch new.py")) == (0, ["a"])
+    assert "not recorded" in capfd.readouterr().out
+    assert Record(project.root).passes() == []
+
+
+def test_skipped_stage_is_neither_a_failure_nor_a_pass(project, capfd):
+    stage = project.stage("a", "exit 3", skip_status=3)
+    assert project.run(stage) == project.run(stage) == (0, ["a"])
+    assert "a: SKIPPED" in capfd.readouterr().out
+
+
+def test_background_stage_runs_at_the_same_time_and_can_fail_the_run(project, tmp_path):
+    waits = project.stage("a", f"while [ ! -e {tmp_path}/ready ]; do sleep 0.01; done")
+    status, started = project.run(waits, project.stage("b", f"touch {tmp_path}/ready; false", starts_with="a"))
+    assert (status, sorted(started)) == (1, ["a", "b"])
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_stage_fails_if_it_leaves_a_process_behind(project, tmp_path, monkeypatch, capfd):
+    monkeypatch.setattr(process, "EXIT_S_MAX", 0.0)
+    try:
+        script = f"cd $TMPDIR; while [ ! -e {tmp_path}/done ]; do sleep 0.01; done &"
+        assert project.run(project.stage("a", script)) == (1, ["a"])
+    finally:
+        (tmp_path / "done").touch()
+    assert "left behind: " in capfd.readouterr().out
