@@ -152,7 +152,8 @@ class Clients:
         )
         if outcome == "ok":
             if recorded.outcome == "ok":
-                if response.revision is not None and response.revision != recorded.revision:
+                # If entries were lost meanwhile, the idempotency key may be lost with the first attempt.
+                if response.revision not in (None, recorded.revision) and not recorded.before_log_loss:
                     raise Violation(f"revision {response.revision} for a repetition of {recorded}")
                 return
             if operation.level == "one":

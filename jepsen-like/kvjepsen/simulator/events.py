@@ -116,7 +116,8 @@ class StreamWorkload:
                 operation.timeout_s,
             )
             if outcome == "ok":
-                if call.outcome == "ok" and call.event != result.detail:
+                # If entries were lost meanwhile, the idempotency key may be lost with the first attempt.
+                if call.outcome == "ok" and call.event != result.detail and call.losses == self._losses:
                     raise Violation(f"the id {show_id(result.detail)} for a repetition of {call}")
                 call.outcome, call.event = "ok", result.detail
                 self._observe_id(call, result.detail)

@@ -1,0 +1,51 @@
+"""What the simulator's checks expect of a repeated request when an old copy of a data directory loses entries."""
+
+import asyncio
+
+import pytest
+
+from kvjepsen.mutants.rules import MUTANTS
+from kvjepsen.simulator.plan import APPEND, PUT, Fault, Operation, Schedule
+from kvjepsen.simulator.run import Run
+from kvstore.testing.cluster import silence_logs
+
+# The plan of seed 52888612, reduced, and with margins that make it independent of the timing of messages. n1 and n3
+# commit without n2. Then n1 dies and n3 forgets, so n2 and n3 elect a leader that has none of those entries.
+LOSING_ENTRIES = (
+    Fault(2.0, 6.1, "kill", ("n2",)),
+    Fault(2.0, 6.0, "old-copy", ("n3",)),
+    Fault(5.9, 12.0, "kill", ("n1",)),
+)
+REPETITION_DELAY_S = 4.0
+
+
+def repeated_write(kind: str, faults: tuple[Fault, ...]) -> Run:
+    """n1 acknowledges three writes. The last is repeated at n2, where it arrives after a new election."""
+    silence_logs()
+    write = Operation(1.0, kind, "k0", "n1", "quorum", None, 20, 8.0)
+    writes = (write, write._replace(pause_s=4.0), write._replace(pause_s=0.1, repeat_at="n2"))
+    simulation = Run(Schedule(52888612, False, ("n1", "n2", "n3"), (), faults, (writes,)))
+    request = simulation.cluster.request
+
+    async def delayed_request(name, call):
+        if name == "n2" and simulation.cluster.time.now < 6.0:
+            await asyncio.sleep(REPETITION_DELAY_S)
+        return await request(name, call)
+
+    simulation.cluster.request = delayed_request
+    return simulation
+
+
+@pytest.mark.parametrize("kind", [APPEND, PUT])
+def test_repetition_may_be_applied_anew_if_the_first_attempt_was_lost(kind):
+    simulation = repeated_write(kind, LOSING_ENTRIES)
+    assert simulation.execute().problem is None
+    (lost,) = simulation.cluster.invariants.lost
+    for entries in (lost.entries, simulation.cluster.invariants.committed):
+        assert sum(b"0.2.xxxx" in command for command, _, _ in entries) == 1
+
+
+@pytest.mark.parametrize(("kind", "mutant"), [(APPEND, "events-appended-twice"), (PUT, "keys-without-answers")])
+def test_repetition_with_another_result_is_a_violation_if_nothing_was_lost(kind, mutant):
+    with MUTANTS[mutant]():
+        assert "for a repetition of" in str(repeated_write(kind, LOSING_ENTRIES[:1]).execute().problem)
