@@ -15,7 +15,8 @@ member.
         KIND_CLOCK
     8   the expiry clock in entries, OP_EXPIRE_KEYS, OP_CHECKPOINT: deadlines; eviction of idle sessions;
         the step STRING_INCREMENT; claims of Redis clients
-    9   the changes of version 0.12.0
+    9   the tombstone of an expired key takes the stamp of its value (snapshot format 5); a new leader asks the voters
+        for the expiry clock
 """
 
 from typing import Final
@@ -39,6 +40,8 @@ COLLECTIONS: Final = 7
 DEADLINES: Final = 8
 COUNTERS: Final = 8
 SESSION_EVICTION: Final = 8
+EXPIRY_KEEPS_STAMP: Final = 9
+EXPIRY_CLOCK_QUERY: Final = 9
 
 
 def is_user_scoped(idempotency_token: IdempotencyToken | None) -> bool:

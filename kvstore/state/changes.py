@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final
 
 from kvstore.model.commands import KEEP_LEASE, NO_LEASE
+from kvstore.model.features import EXPIRY_KEEPS_STAMP, FEATURE_LEVEL
 from kvstore.model.primitives import ZERO_STAMP
 from kvstore.model.settings import HISTORY_BYTES_MAX, HISTORY_REVISIONS_MAX, TOMBSTONES_MAX
 from kvstore.state.digest import DIGEST_MASK, RawStamp, raw_stamp, tombstone_hasher
@@ -180,7 +181,7 @@ def write(
         contents.records_bytes += contents.databases.add(key, KEY_OVERHEAD_BYTES + len(key) + len(value))
         tombstone = contents.tombstones.get(key)
         if tombstone is not None:
-            _, prior, replaced = contents.tombstones.remove(key)
+            _, prior, replaced, _ = contents.tombstones.remove(key)
     else:
         create, prior, version, old_lease, replaced = metadata(old)
         version += 1
@@ -201,7 +202,9 @@ def write(
     return version
 
 
-def write_tombstone(contents: "Contents", revision: int, key: bytes, old: PackedRecord | None, stamp: RawStamp) -> None:
+def write_tombstone(
+    contents: "Contents", revision: int, key: bytes, old: PackedRecord | None, stamp: RawStamp, expired_ms: int = 0
+) -> None:
     """Write a tombstone for `key` at `revision`, replacing its record or older tombstone, if any."""
     replaced = prior = 0
     if old is not None:
@@ -212,9 +215,9 @@ def write_tombstone(contents: "Contents", revision: int, key: bytes, old: Packed
             contents.leases.detach(old_lease, key)
         contents.deadlines.strings.pop(key)
     elif contents.tombstones.get(key) is not None:
-        _, prior, replaced = contents.tombstones.remove(key)
+        _, prior, replaced, _ = contents.tombstones.remove(key)
     added = tombstone_hasher(stamp)(key, revision)
-    contents.tombstones.put(key, (stamp, revision, added))
+    contents.tombstones.put(key, (stamp, revision, added, expired_ms))
     contents.history.append(revision, key, None, old, prior)
     contents.revision = revision
     contents.digest = (contents.digest + added - replaced) & DIGEST_MASK
@@ -222,12 +225,25 @@ def write_tombstone(contents: "Contents", revision: int, key: bytes, old: Packed
         _drop_tombstone(contents)
 
 
+def expire(contents: "Contents", revision: int, key: bytes, entry_stamp: RawStamp) -> None:
+    """Remove `key` at `revision`, because it is due or evicted, or its lease has ended.
+
+    This ends one value, and is no later write. So the tombstone takes the stamp of that value, and a hint that would
+    have replaced the value is still applied (SM7).
+    """
+    old = contents.records.get(key)
+    if contents.settings.get(FEATURE_LEVEL, 1) < EXPIRY_KEEPS_STAMP:
+        write_tombstone(contents, revision, key, old, entry_stamp)
+    else:
+        write_tombstone(contents, revision, key, old, stamp_of(contents, key, old), entry_stamp[0])
+
+
 def end_lease(contents: "Contents", lease: int, stamp: RawStamp) -> int:
     """End `lease` and delete its keys, at one revision. Returns the number of keys."""
     keys = contents.leases.keys(lease)
     revision = contents.revision + 1
     for key in keys:
-        write_tombstone(contents, revision, key, contents.records.get(key), stamp)
+        expire(contents, revision, key, stamp)
     contents.leases.end(lease)
     return len(keys)
 
@@ -287,7 +303,7 @@ def _move_to_lease(contents: "Contents", key: bytes, old_lease: int, lease: int)
 
 
 def _drop_tombstone(contents: "Contents") -> None:
-    stamp, revision, dropped = contents.tombstones.remove(contents.tombstones.oldest())
+    stamp, revision, dropped, _ = contents.tombstones.remove(contents.tombstones.oldest())
     contents.stamp_floor = max(contents.stamp_floor, contents.clock_steps.effective(stamp, revision))
     contents.history.compact(revision)
     contents.digest = (contents.digest - dropped) & DIGEST_MASK

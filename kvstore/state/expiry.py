@@ -65,7 +65,7 @@ def _delete(contents: Contents, keys: Sequence[ExpiringKey], stamp: RawStamp) ->
             others += 1
     strings, revision = sorted(name for _, name, is_string in keys if is_string), contents.revision + 1
     for key in strings:
-        changes.write_tombstone(contents, revision, key, contents.records.get(key), stamp)
+        changes.expire(contents, revision, key, stamp)
     return len(strings) + others
 
 

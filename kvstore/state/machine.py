@@ -15,7 +15,8 @@ SM5. An entry's stamp is above all earlier stamps. It is the envelope's stamp if
      set stamps back (`clock_steps`).
 SM6. A put of an absent key creates it (version 1, create_revision = mod_revision) and clears its tombstone.
 SM7. A delete leaves a tombstone. Beyond the replicated bound the oldest is dropped, and `stamp_floor` rises to its
-     stamp.
+     stamp. From feature level 9 on, the tombstone of an expiry, an eviction or the end of a lease has the stamp of the
+     value that it removes.
 SM8. A hint (a write acknowledged at level ONE) carries the stamp that its node gave it, capped at `clock_drift_ms_max`
      ahead of the leader's wall clock, or at its entry's stamp if that is later. Capped hints of one node keep their
      order, and are above everything applied before. A hint is superseded, and changes nothing, if it is below the
@@ -368,7 +369,10 @@ class Machine:
             if after is not None:
                 return effective(record_stamp(after), revision)
             tombstone = contents.tombstones.get(key)
-            return effective(tombstone[0], revision) if tombstone is not None and tombstone[1] == revision else None
+            if tombstone is None or tombstone[1] != revision:
+                return None
+            stamp, _, _, expired_ms = tombstone
+            return effective((expired_ms, 0, "", 0) if expired_ms else stamp, revision)
 
         if ms >= contents.last_stamp[0]:
             return contents.revision

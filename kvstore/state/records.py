@@ -22,8 +22,12 @@ from kvstore.state.digest import RECORD_TAG, RawStamp, hasher_for_stamp, pack_re
 RawRecord = tuple[bytes, int, int, int, int, RawStamp, int]
 """(value, create_revision, mod_revision, version, lease, stamp, hash)"""
 
-RawTombstone = tuple[RawStamp, int, int]
-"""(stamp, revision, hash)"""
+RawTombstone = tuple[RawStamp, int, int, int]
+"""(stamp, revision, hash, expired_ms)
+
+`expired_ms` is the log time at which the key expired, if `stamp` is that of its value; otherwise 0. Like the history,
+it serves only reads of the past, and is not hashed.
+"""
 
 PackedRecord = object
 """A record in its stored form; opaque outside this module."""

@@ -5,7 +5,8 @@ larger record travels alone). In this order:
 
     0 header      a map, see `_header`; what is reserved for later is empty or 0
     1 records     [[key, value, create_revision, mod_revision, version, lease, stamp], ...], keys rising over all frames
-    2 tombstones  [[key, stamp, revision], ...], keys rising over all frames
+    2 tombstones  [[key, stamp, revision], ...], keys rising over all frames; [key, stamp, revision, expired_ms] for
+                  one that has the stamp of its expired value
     3 sessions    [[number, used_ms, floor, [[sequence, digest, status, revision, version, detail], ...]], ...], by use;
                   the owning user, if any, is the detail of sequence 0
     4 idempotency keys  [[key, ms, digest, status, revision, version, detail, 1 for a hint], ...], by age
@@ -19,7 +20,8 @@ larger record travels alone). In this order:
    12 deadlines   rows of `deadlines`: of strings, of other keys, and of leases
 
 A state that never had users or roles has neither auth frames nor the header field `auth`, so that older versions can
-read it; likewise for streams, collections and deadlines. The format is 4 once the expiry clock runs, else 3.
+read it; likewise for streams, collections and deadlines. The format is 5 from feature level 9 on. Below that it is 4
+once the expiry clock runs, else 3.
 
 A change's new record is not written: it is the old record of the key's next change, or the current record.
 Records, tombstones and collections are read incrementally while they change (copy on write). The rest is copied at
@@ -39,7 +41,7 @@ from typing import Any, Final
 import msgpack
 
 from kvstore.limits import SNAPSHOT_FRAME_BYTES_MAX, SNAPSHOT_FRAME_RECORDS
-from kvstore.model.features import FEATURE_LEVEL, LEVEL
+from kvstore.model.features import EXPIRY_KEEPS_STAMP, FEATURE_LEVEL, LEVEL
 from kvstore.state.changes import RawChange
 from kvstore.state.clock_steps import ClockSteps
 from kvstore.state.contents import Contents
@@ -54,7 +56,8 @@ from kvstore.state.records import (
     value_bytes,
 )
 
-FORMAT: Final = 4
+FORMAT: Final = 5
+_FORMAT_WITH_DEADLINES: Final = 4
 _FORMAT_WITHOUT_DEADLINES: Final = 3
 
 _HEADER: Final = 0
@@ -136,7 +139,7 @@ def _frames(contents: Contents) -> Generator[bytes, None, None]:
             tombstone_rows = tombstones.chunk(
                 SNAPSHOT_FRAME_RECORDS, SNAPSHOT_FRAME_BYTES_MAX - _ROW_OVERHEAD_BYTES, _tombstone_size
             )
-            yield _pack(_TOMBSTONES, [(key, *tombstone[:2]) for key, tombstone in tombstone_rows])
+            yield _pack(_TOMBSTONES, [_tombstone_row(key, tombstone) for key, tombstone in tombstone_rows])
         for frame_type, rows, rows_max in copies:
             for chunk in _chunks(rows, rows_max):
                 yield _pack(frame_type, chunk)
@@ -214,7 +217,7 @@ def _header(contents: Contents) -> dict[str, Any]:
         "roles": len(auth.roles),
     }
     return {
-        "format": FORMAT if contents.deadlines.running else _FORMAT_WITHOUT_DEADLINES,
+        "format": _format(contents.settings, has_deadlines=contents.deadlines.running),
         "index": contents.index,
         "term": contents.term,
         "revision": contents.revision,
@@ -239,6 +242,18 @@ def _header(contents: Contents) -> dict[str, Any]:
         **({"collections": contents.collections.header()} if contents.collections.version else {}),
         **({"deadlines": contents.deadlines.header()} if contents.deadlines.running else {}),
     }
+
+
+def _format(settings: Mapping[str, int], *, has_deadlines: bool) -> int:
+    """The format of a state's snapshot: one that every version which can be a member of its cluster reads."""
+    if settings.get(FEATURE_LEVEL, 1) >= EXPIRY_KEEPS_STAMP:
+        return FORMAT
+    return _FORMAT_WITH_DEADLINES if has_deadlines else _FORMAT_WITHOUT_DEADLINES
+
+
+def _tombstone_row(key: bytes, tombstone: RawTombstone) -> tuple[Any, ...]:
+    stamp, revision, _, expired_ms = tombstone
+    return (key, stamp, revision, expired_ms) if expired_ms else (key, stamp, revision)
 
 
 def _record_size(key: bytes, record: PackedRecord) -> int:
@@ -378,7 +393,7 @@ class SnapshotLoader:
             deadlines.load(deadlines.leases, name, deadline)
 
     def _add_header(self, header: dict[str, Any]) -> None:
-        expected_format = FORMAT if "deadlines" in header else _FORMAT_WITHOUT_DEADLINES
+        expected_format = _format(header["settings"], has_deadlines="deadlines" in header)
         if header["format"] != expected_format or header.keys() - _OPTIONAL_FIELDS != self._expected:
             raise CorruptSnapshot(f"format {header['format']!r} with {sorted(header)} is not known to this build")
         for name in ("index", "term", "revision", "digest", "sessions_next", "leases_next", "compaction_revision"):
@@ -440,13 +455,15 @@ class SnapshotLoader:
     def _add_tombstones(self, rows: tuple[Any, ...]) -> None:
         if not self._tombstones:
             self._last_key = None
-        for key, raw_stamp, revision in rows:
+        for key, raw_stamp, revision, *optional in rows:
             self._check_order(key)
+            (expired_ms,) = optional or (0,)
+            _check(type(expired_ms) is int and expired_ms >= 0, "time of expiry")
             _check(type(revision) is int and 0 < revision <= self._contents.revision, "revision")
             _check(self._contents.records.get(key) is None, "a key and its tombstone at once")
             stamp = self._parse_stamp(raw_stamp)
             digest = tombstone_hasher(stamp)(key, revision)
-            self._tombstones.append((revision, key, (stamp, revision, digest)))
+            self._tombstones.append((revision, key, (stamp, revision, digest, expired_ms)))
             self._digest = (self._digest + digest) & DIGEST_MASK
 
     def _parse_record(self, raw: Any) -> tuple[bytes, int, int, int, int, RawStamp]:
