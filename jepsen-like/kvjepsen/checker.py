@@ -80,7 +80,7 @@ def check(
     Raises UnknownOperation if the model does not support an operation, and Disagreement if the search and the revision
     checker disagree.
     """
-    failed: dict[str | None, tuple[list[Call], SearchResult]] = {}
+    failed: dict[str | None, tuple[list[Call], SearchResult[Call]]] = {}
     by_revision: dict[str | None, tuple[int, ...]] = {}
     undecided: list[tuple[str | None, str]] = []
     by_key = history.by_key()
@@ -122,7 +122,7 @@ def _check_by_revisions(operations: list[Operation]) -> KeyResult:
     return check_key(operations) if has_revisions else KeyResult(Verdict.UNKNOWN)
 
 
-def _search_key(calls: list[Call], bounds: Bounds, clock: Callable[[], float]) -> SearchResult:
+def _search_key(calls: list[Call], bounds: Bounds, clock: Callable[[], float]) -> SearchResult[Call]:
     if len(calls) > bounds.ops_max:
         return SearchResult(Verdict.UNKNOWN, reason=f"{len(calls):,} operations, more than {bounds.ops_max:,}")
     width = concurrency(calls)

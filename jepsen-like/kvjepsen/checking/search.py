@@ -1,4 +1,4 @@
-"""Searches for a linearization of one key's calls: Wing and Gong's algorithm with Lowe's memoization.
+"""Searches for a linearization of calls: Wing and Gong's algorithm with Lowe's memoization.
 
 The search is iterative and bounded. A configuration is a set of linearized calls (a bitmask) and the resulting state. A
 call is enabled if no call that is still to be linearized completed before its invocation. The history is linearizable
@@ -7,6 +7,9 @@ if some path reaches a configuration that contains all required calls. These red
 1. No configuration is visited twice. A configuration is also skipped if a visited configuration has the same required
    calls and state, and a subset of its optional calls (those with unknown outcome).
 2. An enabled read-only call is linearized at once, since it does not affect other calls.
+
+`linearize` does this for any model. `search` is for the calls on one register, which allow more reductions:
+
 3. Identical optional calls are linearized in invocation order. Values that no call observes count as identical.
 4. An optional call is linearized only if the next call needs its result, since a write that is overwritten unobserved
    might as well not have happened. Calls whose result no call could need are dropped at the start. This does not apply
@@ -14,9 +17,10 @@ if some path reaches a configuration that contains all required calls. These red
 5. Known revisions determine the order of calls.
 """
 
+import math
 import time
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple
+from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
 from kvjepsen import limits
 from kvjepsen.checking.models import (
@@ -38,7 +42,21 @@ _CLOCK_CHECK_INTERVAL: Final = 512
 _UNOBSERVED: Final = object()
 
 
-class SearchResult(NamedTuple):
+class Interval(Protocol):
+    """What the search needs to know of a call; see `kvjepsen.checking.models.Call`."""
+
+    @property
+    def invoked(self) -> int: ...
+    @property
+    def ended(self) -> int: ...
+    @property
+    def is_read_only(self) -> bool: ...
+
+
+C = TypeVar("C", bound=Interval)
+
+
+class SearchResult(NamedTuple, Generic[C]):
     """The result of a search for a linearization.
 
     If the verdict is VALID, `linearization` is a legal order of the calls. If it is INVALID, `reached` is the history
@@ -49,7 +67,7 @@ class SearchResult(NamedTuple):
     reached: int = NEVER
     states: int = 0
     reason: str = ""
-    linearization: tuple[Call, ...] = ()
+    linearization: tuple[C, ...] = ()
 
 
 # The path to a configuration: the path to its parent, the read-only calls linearized there (a bitmask), the next call.
@@ -63,10 +81,21 @@ def search(
     seconds_max: float = limits.CHECK_KEY_S_MAX,
     states_max: int = limits.CHECK_STATES_PER_KEY_MAX,
     clock: Callable[[], float] = time.monotonic,
-) -> SearchResult:
+) -> SearchResult[Call]:
     """Search for a linearization of one key's calls. The verdict is UNKNOWN if a bound is exceeded."""
     first, step = initial_state_and_step(calls)
-    space = _SearchSpace(calls, step)
+    return linearize(_RegisterSpace(calls, step), first, seconds_max=seconds_max, states_max=states_max, clock=clock)
+
+
+def linearize(
+    space: "SearchSpace[C]",
+    first: State,
+    *,
+    states_max: int,
+    seconds_max: float = math.inf,
+    clock: Callable[[], float] = time.monotonic,
+) -> SearchResult[C]:
+    """Search `space` for a linearization from the state `first`. The verdict is UNKNOWN if a bound is exceeded."""
     seen: dict[tuple[int, State], list[int]] = {}
     stack: list[Configuration] = [(0, 0, first, None)]
     until = clock() + seconds_max
@@ -91,24 +120,33 @@ def search(
     return SearchResult(Verdict.INVALID, reached, states)
 
 
-class _SearchSpace:
-    """The calls to linearize, with precomputed ordering constraints."""
+class SearchSpace(Generic[C]):
+    """The calls to linearize, with precomputed ordering constraints.
 
-    def __init__(self, calls: Sequence[Call], step: Step) -> None:
+    `required` and `optional` are sorted by invocation. `before` has, for each required call, a bitmask of the required
+    calls that must precede it although they overlap with it.
+    """
+
+    def __init__(
+        self, required: Sequence[C], optional: Sequence[C], step: Callable[[State, C], State], before: list[int] | None
+    ) -> None:
         self._step = step
-        self._required = sorted((call for call in calls if call.required), key=lambda call: call.invoked)
-        self._prune_unobserved = not any(call.version is not None for call in calls)
-        optional = [call for call in calls if not call.required]
-        if self._prune_unobserved:
-            optional = _useful_calls(optional, self._required)
-        self._optional = sorted(_merge_unobserved_values(optional, calls), key=lambda call: call.invoked)
+        self._required = required
+        self._optional = optional
+        self._before = before
         # For the hot loop: indexing a list is much faster than reading an attribute of a call.
         self._invoked = [call.invoked for call in self._required]
         self._ended = [call.ended for call in self._required]
         self._read_only = [call.is_read_only for call in self._required]
         self.all_required = (1 << len(self._required)) - 1
-        self._before = _order_by_revision(self._required)
-        self._previous_identical = _previous_identical_calls(self._optional)
+
+    def may_take(self, k: int, done: int, used: int) -> bool:
+        """Whether the optional call `k` may follow the required calls `done` and the optional calls `used`."""
+        return True
+
+    def is_result_needed(self, state: State, used: int, frontier: list[int], moment: int) -> bool:
+        """Whether it can help to linearize an optional call that leads to `state`."""
+        return True
 
     def advance(self, done: int, state: State) -> tuple[int, list[int], int]:
         """Linearize every read-only call that may come next and is legal in `state`.
@@ -150,12 +188,12 @@ class _SearchSpace:
         for k, call in enumerate(self._optional):
             if call.invoked > moment:
                 break
-            if used >> k & 1 or (self._previous_identical[k] >= 0 and not used >> self._previous_identical[k] & 1):
+            if used >> k & 1 or not self.may_take(k, done, used):
                 continue
             after = step(state, call)
             if after is ILLEGAL or after == state:
                 continue
-            if not self._prune_unobserved or self._is_result_needed(after, used | 1 << k, frontier, moment):
+            if self.is_result_needed(after, used | 1 << k, frontier, moment):
                 successors.append((done, used | 1 << k, after, (path, reads_done, ~k)))
         for j in reversed(frontier):
             after = step(state, required[j])
@@ -163,9 +201,9 @@ class _SearchSpace:
                 successors.append((done | 1 << j, used, after, (path, reads_done, j)))
         return successors
 
-    def linearization(self, path: SearchPath, reads_done: int) -> tuple[Call, ...]:
+    def linearization(self, path: SearchPath, reads_done: int) -> tuple[C, ...]:
         """Reconstruct the linearization from a path."""
-        backwards: list[Call] = []
+        backwards: list[C] = []
         while True:
             backwards += [call for j, call in enumerate(self._required) if reads_done >> j & 1]
             if path is None:
@@ -173,11 +211,30 @@ class _SearchSpace:
             path, reads_done, taken = path
             backwards.append(self._required[taken] if taken >= 0 else self._optional[~taken])
 
-    def _is_result_needed(self, state: State, used: int, frontier: list[int], moment: int) -> bool:
+
+class _RegisterSpace(SearchSpace[Call]):
+    """The calls on one register, with the reductions 3 to 5."""
+
+    def __init__(self, calls: Sequence[Call], step: Step) -> None:
+        required = sorted((call for call in calls if call.required), key=lambda call: call.invoked)
+        self._prune_unobserved = not any(call.version is not None for call in calls)
+        optional = [call for call in calls if not call.required]
+        if self._prune_unobserved:
+            optional = _useful_calls(optional, required)
+        optional = sorted(_merge_unobserved_values(optional, calls), key=lambda call: call.invoked)
+        super().__init__(required, optional, step, _order_by_revision(required))
+        self._previous_identical = _previous_identical_calls(optional)
+
+    def may_take(self, k: int, done: int, used: int) -> bool:
+        return self._previous_identical[k] < 0 or bool(used >> self._previous_identical[k] & 1)
+
+    def is_result_needed(self, state: State, used: int, frontier: list[int], moment: int) -> bool:
         """Whether a call that may come next depends on the key's value and is legal in `state`.
 
         If there is none, linearizing an optional call to reach `state` is pointless.
         """
+        if not self._prune_unobserved:
+            return True
         step = self._step
         for j in frontier:
             call = self._required[j]

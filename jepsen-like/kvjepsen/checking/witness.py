@@ -46,7 +46,7 @@ def find_witness(
     """
     until = clock() + seconds_max
 
-    def trial(candidate: Sequence[Call]) -> SearchResult:
+    def trial(candidate: Sequence[Call]) -> SearchResult[Call]:
         left = min(_TRIAL_S_MAX, until - clock())
         return search(candidate, seconds_max=left, clock=clock) if left > 0 else SearchResult(Verdict.UNKNOWN)
 
@@ -84,7 +84,7 @@ def _is_kept(call: Call, needed: set[int]) -> bool:
 
 
 def _grow_witness(
-    calls: Sequence[Call], reached: int, initial: set[int], trial: Callable[[Sequence[Call]], SearchResult]
+    calls: Sequence[Call], reached: int, initial: set[int], trial: Callable[[Sequence[Call]], SearchResult[Call]]
 ) -> set[int] | None:
     """Add calls to the set `initial` until it has no linearization, and return it. Return None on a timeout.
 
