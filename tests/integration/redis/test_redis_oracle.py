@@ -1,4 +1,7 @@
-"""Random commands, alone and in transactions, get the same replies from this server as from redis-server."""
+"""Random commands, alone and in transactions, get the same replies from this server as from redis-server.
+
+So do those of the model against which the simulator checks replies.
+"""
 
 import asyncio
 import random
@@ -7,14 +10,20 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from hiredis import Reader
 
+from kvjepsen.checking.redis import model, scripts
+from kvjepsen.checking.redis.commands import BY_TYPE, CommandSource, parse_forms, random_command
+from kvjepsen.checking.redis.history import Exchange, check
+from kvjepsen.checking.verdict import Verdict
 from kvstore.redis import RedisServer
 from kvstore.telemetry.metrics import Metrics
 from tests.support.servers.memory_store import MemoryStore
+from tests.support.servers.redis_server import TextRedisConnection
 
-pytestmark = [pytest.mark.long, pytest.mark.skipif(not shutil.which("redis-server"), reason="needs redis-server")]
+pytestmark = pytest.mark.skipif(not shutil.which("redis-server"), reason="needs redis-server")
 
-# Upper-case words stand for themselves, alternatives are separated by `|`, and `?` makes a part optional.
+# `kvjepsen.checking.redis.commands` explains the notation.
 PLACEHOLDERS = {
     "k": "a b c d",
     "e": "x y z 1 -7 0.5 9223372036854775807",
@@ -59,15 +68,6 @@ ZLEXCOUNT LEX l l; ZREMRANGEBYLEX LEX l l
 UNORDERED_REPLIES = {"SMEMBERS", "SINTER", "SUNION", "SDIFF", "SPOP", "SRANDMEMBER", "KEYS"}
 
 
-def random_command(rng, forms):
-    words = []
-    for part in rng.choice(forms):
-        if not part.startswith("?") or rng.random() < 0.5:
-            word = rng.choice(part.removeprefix("?").split("|"))
-            words.append(rng.choice(PLACEHOLDERS.get(word, word).split()))
-    return words
-
-
 class TypedConnection:
     """A connection whose replies keep the RESP type of every element."""
 
@@ -98,30 +98,45 @@ def normalize(words, reply):
 
 
 @pytest.fixture
-async def servers(tmp_path_factory):
-    path = tmp_path_factory.mktemp("redis") / "socket"
+async def connect_to_redis(tmp_path_factory):
+    """Opens a connection of the given class to a new redis-server."""
+    path, connections = tmp_path_factory.mktemp("redis") / "socket", []
     command = ["redis-server", "--port", "0", "--unixsocket", path, "--save", "", "--hz", "500"]
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
-    server = RedisServer(MemoryStore(), Metrics(), listen=("127.0.0.1", 0), drain_s=0.0)
-    await server.start()
+
+    async def connect(connection_class):
+        connections.append(connection_class(*await asyncio.open_unix_connection(path)))
+        return connections[-1]
+
     try:
         async with asyncio.timeout(30):
             while not path.exists():
                 await asyncio.sleep(0.05)
-        both = [TypedConnection(*await asyncio.open_unix_connection(path))]
-        both.append(TypedConnection(*await asyncio.open_connection(*server.address)))
-        yield both
-        for connection in both:
-            connection.writer.close()
+        yield connect
     finally:
+        for connection in connections:
+            connection.writer.close()
         process.kill()
         process.wait()
+
+
+@pytest.fixture
+async def servers(connect_to_redis):
+    server = RedisServer(MemoryStore(), Metrics(), listen=("127.0.0.1", 0), drain_s=0.0)
+    await server.start()
+    try:
+        ours = TypedConnection(*await asyncio.open_connection(*server.address))
+        yield [await connect_to_redis(TypedConnection), ours]
+        ours.writer.close()
+    finally:
         await server.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("protocol", "database"), [("2", "0"), ("3", "1")])
 async def test_random_commands_get_the_replies_of_redis(servers, protocol, database):
     rng, differences = random.Random(protocol), []
+    values = {name: words.split() for name, words in PLACEHOLDERS.items()}
     for connection in servers:
         await connection.send("HELLO", protocol)
         await connection.send("SELECT", database)
@@ -133,8 +148,8 @@ async def test_random_commands_get_the_replies_of_redis(servers, protocol, datab
                 rng.choice((1, 1, 2)),
             ),
         ]
-        forms = [form.split() for group in groups for form in group.replace("\n", ";").split(";") if form.strip()]
-        rounds = [[random_command(rng, forms) for _ in range(rng.choice((1, 1, 1, 6)))] for _ in range(20)]
+        forms = parse_forms("".join(groups))
+        rounds = [[random_command(rng, forms, values) for _ in range(rng.choice((1, 1, 1, 6)))] for _ in range(20)]
         for commands in [[["FLUSHDB"]], *rounds, [["KEYS", "*"]], [["DBSIZE"]]]:
             expected, actual = [await replies_of(connection, commands) for connection in servers]
             if expected != actual:
@@ -158,6 +173,7 @@ async def replies_of(connection, commands):
 SCRIPTS = (Path(__file__).parents[2] / "golden" / "redis_scripts.lua").read_text().splitlines()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("protocol", ["2", "3"])
 async def test_scripts_get_the_replies_of_redis(servers, protocol):
     pytest.importorskip("lupa")
@@ -170,3 +186,53 @@ async def test_scripts_get_the_replies_of_redis(servers, protocol):
         if expected != actual:
             differences.append(f"{script}\n    Redis: {expected}\n    here:  {actual}")
     assert not differences, "\n".join(differences)
+
+
+class ModelConnection(TextRedisConnection):
+    """A connection that takes and returns the values of the model."""
+
+    def __init__(self, reader, writer):
+        super().__init__(reader, writer)
+        self._parser = Reader(encoding="utf-8", replyError=lambda text: model.Error(text.split()[0]))
+
+    async def pipeline(self, commands):
+        for command in commands:
+            self.write(*scripts.with_lua(command))
+        return [await self.read() for _ in commands]
+
+
+def source_of(rng):
+    return CommandSource(rng, "a:", rng.sample(list(BY_TYPE), rng.choice((1, 1, 2))), list(scripts.SCRIPTS))
+
+
+async def test_the_model_gives_the_replies_of_redis(connect_to_redis):
+    redis, rng, succeeded = await connect_to_redis(ModelConnection), random.Random(1), set()
+    invalidations = parse_forms(f"EVAL {'|'.join(scripts.INVALIDATIONS)} 0 p")
+    for _ in range(150):
+        await redis("FLUSHDB")
+        db, source = model.Database(), source_of(rng)
+        commands = [source.draw(invalidations if rng.random() < 0.02 else ()) for _ in range(50)]
+        commands += [(name, key) for key in source.keys for name in ("TYPE", "TTL")]
+        for at, (command, reply) in enumerate(zip(commands, await redis.pipeline(commands), strict=True)):
+            assert scripts.execute(db, command) == model.normalize(command, reply), commands[: at + 1]
+            if reply and not isinstance(reply, model.Error):
+                succeeded.add(command[1] if command[0] == "EVAL" else command[0])
+    assert succeeded == model.COMMAND_NAMES | scripts.SCRIPTS.keys()
+
+
+async def test_the_checker_accepts_the_transactions_of_redis(connect_to_redis):
+    first, second = [await connect_to_redis(ModelConnection) for _ in range(2)]
+    rng, aborted = random.Random(2), []
+    for _ in range(40):
+        await first("FLUSHDB")
+        source, history = source_of(rng), []
+        for _ in range(8):
+            transaction = [("MULTI",), *(source.draw() for _ in range(rng.randint(0, 3))), ("EXEC",)]
+            watch = [("WATCH", *rng.sample(source.keys, 2))]
+            for redis, commands in ((first, watch), (second, [source.draw()]), (first, transaction)):
+                for command, reply in zip(commands, await redis.pipeline(commands), strict=True):
+                    history.append(Exchange(id(redis), command, reply, 2 * len(history), 2 * len(history) + 1))
+            aborted.append(history[-1].reply is None)
+        result = check(history)
+        assert result.verdict is Verdict.VALID, result.findings
+    assert 40 < sum(aborted) < 280

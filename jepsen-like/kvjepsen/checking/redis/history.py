@@ -1,0 +1,272 @@
+"""Checks that the replies of one Redis database are linearizable against the model. Pure.
+
+Each command, script and transaction takes effect at one moment between its request and its reply, and those of one
+connection in their order, also when they are pipelined. Further:
+
+- A command that was refused has no effect. One without a reply, or with UNKNOWNOUTCOME, takes effect at any time after
+  its request, or never. One with LEVELNOTMET has taken effect.
+- KEYS, and a complete iteration with SCAN, are not atomic, not even in a transaction or script. They list every key
+  that exists all the time, and none that is absent all the time. So each counts as one EXISTS for every name.
+- EXEC fails if a watched key has changed, and succeeds if none was written. After a write that changed nothing it may
+  do either.
+
+A pop outside a transaction or script is checked like any other command. Clients that are exposed to faults must not
+send it, because kvstore may put its element back (docs/reference/redis.md).
+"""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from itertools import chain
+from typing import Final, NamedTuple
+
+from kvjepsen import limits
+from kvjepsen.checking.models import ILLEGAL, State
+from kvjepsen.checking.redis.model import READ_ONLY, Command, Database, Entry, Error, Reply, normalize
+from kvjepsen.checking.redis.scripts import INVALIDATIONS, execute
+from kvjepsen.checking.search import SearchSpace, linearize
+from kvjepsen.checking.verdict import Finding, Result, Verdict
+from kvjepsen.records import NEVER
+
+UNKNOWN_OUTCOME: Final = Error("UNKNOWNOUTCOME")
+"""Also stands for a reply that never arrived."""
+_LEVEL_NOT_MET: Final = Error("LEVELNOTMET")
+# The errors with which a correct server may refuse a valid command. Any other error must be the model's reply.
+_REFUSALS: Final = tuple(
+    map(
+        Error,
+        (
+            "NOQUORUM", "NOLEADER", "MEMBERSUNREACHABLE", "DISCARDED", "TIMEOUT", "CONTENDED", "OVERLOADED",
+            "STORAGEFULL", "UPGRADEINCOMPLETE", "EXECABORT",
+        ),
+    )
+)  # fmt: skip
+_ANY: Final = object()
+"""In place of a reply that is not compared with the model's."""
+_SHOWN_CHARACTERS_MAX: Final = 300
+
+
+class Exchange(NamedTuple):
+    """A command and its reply. `sent` and `answered` are readings of one counter that all clients share."""
+
+    connection: int
+    command: Command
+    reply: Reply
+    sent: int
+    answered: int
+
+
+def check(history: Sequence[Exchange], *, states_max: int = limits.CHECK_REDIS_STATES_MAX) -> Result:
+    """Check a history that begins with an empty database, and has the commands of each connection in their order.
+
+    The verdict is UNKNOWN, with a finding that says why, if the search gives up.
+    """
+    calls = _Calls(history)
+    found = linearize(_Space(calls.calls), _State(), states_max=states_max)
+    if found.verdict is Verdict.VALID:
+        return Result(verdict=Verdict.VALID)
+    if found.verdict is Verdict.UNKNOWN:
+        problem = f"the search for an order of {len(calls.calls)} Redis commands gave up: {found.reason}"
+        return Result(verdict=Verdict.UNKNOWN, findings=(Finding("undecided", problem, ()),))
+    stuck = next(call.source for call in calls.calls if call.ended == found.reached)
+    problem = f"no order of the Redis commands explains {describe(stuck)}"
+    return Result(verdict=Verdict.INVALID, broken=1, findings=(Finding("not-linearizable", problem, (stuck.sent,)),))
+
+
+def describe(exchange: Exchange) -> str:
+    """An exchange in one line."""
+    command, reply = (text[:_SHOWN_CHARACTERS_MAX] for text in (" ".join(exchange.command), repr(exchange.reply)))
+    return f"[{exchange.sent}, {exchange.answered}] connection {exchange.connection}: {command} -> {reply}"
+
+
+class _Call(NamedTuple):
+    """Commands that take effect atomically, with a reply for each; `replies` is None for an EXEC that failed.
+
+    `watch` identifies the WATCH that this call is, or that it ends.
+    """
+
+    source: Exchange
+    invoked: int
+    ended: int
+    commands: Sequence[Command]
+    replies: Sequence[Reply] | None
+    watch: int | None = None
+
+    @property
+    def is_read_only(self) -> bool:
+        return self.watch is None and all(command[0] in READ_ONLY for command in self.commands)
+
+
+class _Watch(NamedTuple):
+    """A watched key, and what has happened to it since."""
+
+    watch: int
+    key: str
+    written: bool = False
+    changed: bool = False
+
+
+class _State(NamedTuple):
+    entries: frozenset[tuple[str, Entry]] = frozenset()
+    watches: frozenset[_Watch] = frozenset()
+
+
+def _step(state: _State, call: _Call) -> State:
+    """The state after `call`, or ILLEGAL."""
+    watches = state.watches
+    if call.watch is not None:
+        if call.source.command[0] == "WATCH":
+            return _State(state.entries, watches | {_Watch(call.watch, key) for key in call.source.command[1:]})
+        own = {each for each in watches if each.watch == call.watch}
+        watches -= own
+        if call.replies is None:
+            return _State(state.entries, watches) if any(each.written for each in own) else ILLEGAL
+        if any(each.changed for each in own):
+            return ILLEGAL
+    if call.replies is None or len(call.replies) != len(call.commands):
+        return ILLEGAL
+    db = Database(state.entries)
+    for command, reply in zip(call.commands, call.replies, strict=True):
+        if execute(db, command) != reply and reply is not _ANY:
+            return ILLEGAL
+    if not db.written:
+        return _State(state.entries, watches)
+    entries = frozenset(db.entries.items())
+    changed = {key for key, _ in entries ^ state.entries}
+    marked = (
+        each._replace(written=True, changed=each.changed or each.key in changed) if each.key in db.written else each
+        for each in watches
+    )
+    return _State(entries, frozenset(marked))
+
+
+class _Space(SearchSpace[_Call]):
+    """A call follows the required calls that precede it on its connection.
+
+    It need not follow an optional one: a write with an unknown outcome may take effect after later commands.
+    """
+
+    def __init__(self, calls: Iterable[_Call]) -> None:
+        required: list[_Call] = []
+        optional: list[_Call] = []
+        before: list[int] = []
+        self._before_optional: list[int] = []
+        earlier: dict[int, int] = {}  # for each connection, a bitmask of its required calls so far
+        listing = 0  # the bits of the current exchange's EXISTS calls, which have no order among themselves
+        for call in sorted(calls, key=lambda call: call.invoked):
+            mask = earlier.get(call.source.connection, 0)
+            if call.ended == NEVER:
+                optional.append(call)
+                self._before_optional.append(mask)
+                continue
+            if not (required and required[-1].source is call.source and call.is_read_only):
+                listing = 0
+            before.append(mask & ~listing)
+            listing |= 1 << len(required)
+            earlier[call.source.connection] = mask | 1 << len(required)
+            required.append(call)
+        super().__init__(required, optional, _step, before)
+
+    def may_take(self, k: int, done: int, used: int) -> bool:
+        return not self._before_optional[k] & ~done
+
+
+@dataclass(slots=True)
+class _Connection:
+    """What a connection has begun: a WATCH, a transaction, and the pages of a SCAN."""
+
+    watch: Exchange | None = None
+    queued: list[Command] | None = None
+    pages: list[Exchange] = field(default_factory=list)
+
+
+class _Calls:
+    """Translates exchanges to calls. A connection may send one WATCH for each transaction."""
+
+    def __init__(self, history: Sequence[Exchange]) -> None:
+        self.calls: list[_Call] = []
+        self._words = sorted({word for exchange in history for word in exchange.command[1:]})
+        connections: dict[int, _Connection] = {}
+        for exchange in history:
+            self._add(connections.setdefault(exchange.connection, _Connection()), exchange)
+
+    def _add(self, connection: _Connection, exchange: Exchange) -> None:
+        name = exchange.command[0]
+        if name == "MULTI":
+            connection.queued = []
+        elif name in ("EXEC", "DISCARD"):
+            if name == "EXEC":
+                self._add_atomic(exchange, connection.queued or [], exchange.reply, connection.watch)
+            connection.queued = connection.watch = None
+        elif connection.queued is not None:
+            connection.queued.append(exchange.command)
+        elif name in ("WATCH", "UNWATCH"):
+            connection.watch = exchange if name == "WATCH" and exchange.reply == "OK" else None
+        elif name == "SCAN":
+            self._add_page(connection.pages, exchange)
+        elif name == "EVAL" and exchange.command[1] in INVALIDATIONS:
+            self._add_invalidation(exchange)
+        else:
+            self._add_atomic(exchange, [exchange.command], [exchange.reply])
+
+    def _add_atomic(
+        self, exchange: Exchange, commands: Sequence[Command], replies: Reply, watch: Exchange | None = None
+    ) -> None:
+        """Add a single command or a transaction."""
+        if exchange.reply in _REFUSALS:
+            return
+        if exchange.reply in (UNKNOWN_OUTCOME, _LEVEL_NOT_MET):
+            if all(command[0] in READ_ONLY for command in commands):
+                return
+            replies = [_ANY] * len(commands)
+        elif isinstance(replies, list) and len(replies) == len(commands):
+            replies = [self._comparable(exchange, commands[: at + 1], reply) for at, reply in enumerate(replies)]
+        elif replies is not None:
+            replies = [_ANY] * (len(commands) + 1)  # a malformed reply of EXEC, which no state explains
+        if watch is not None:
+            self.calls.append(_Call(watch, watch.sent, watch.answered, (), (), watch.sent))
+        ended = NEVER if exchange.reply == UNKNOWN_OUTCOME else exchange.answered
+        self.calls.append(_Call(exchange, exchange.sent, ended, commands, replies, watch and watch.sent))
+
+    def _comparable(self, exchange: Exchange, commands: Sequence[Command], reply: Reply) -> Reply:
+        """What the model must reply to the last of `commands`. The reply of KEYS is added as a listing instead."""
+        *earlier, command = commands
+        if command[0] != "KEYS" or not isinstance(reply, list):
+            return normalize(command, reply)
+        self._add_listing(exchange, command[1], reply, exempt=set(chain(*earlier)))
+        return _ANY
+
+    def _add_listing(self, exchange: Exchange, pattern: str, listed: list[str], exempt: Iterable[str] = ()) -> None:
+        """Add an EXISTS for each name that could be listed. `exempt`: its transaction may have written these."""
+        matching = {word for word in self._words if fnmatchcase(word, pattern)}
+        for name in sorted(matching.union(listed).difference(exempt)):
+            # EXISTS never replies 2 or -1, so a name that is listed twice, or does not match, is a violation.
+            count = listed.count(name) if name in matching else -1
+            self.calls.append(_Call(exchange, exchange.sent, exchange.answered, [("EXISTS", name)], [count]))
+
+    def _add_page(self, pages: list[Exchange], exchange: Exchange) -> None:
+        """`SCAN cursor MATCH pattern ...`, which may list a name twice. A failed page can be requested again."""
+        if exchange.reply in (*_REFUSALS, UNKNOWN_OUTCOME):
+            return
+        if isinstance(exchange.reply, Error):
+            self.calls.append(_Call(exchange, exchange.sent, exchange.answered, (), None))
+            return
+        if exchange.command[1] == "0":
+            pages.clear()
+        pages.append(exchange)
+        if exchange.reply[0] == "0":
+            names = sorted({name for page in pages for name in page.reply[1]})
+            self._add_listing(exchange._replace(sent=pages[0].sent, reply=names), exchange.command[3], names)
+
+    def _add_invalidation(self, exchange: Exchange) -> None:
+        """A listing, and then one DEL of what it has listed. Without the reply, it may have deleted any match."""
+        pattern = exchange.command[3]
+        if isinstance(exchange.reply, list):
+            self._add_listing(exchange, pattern, exchange.reply)
+            self._add_atomic(exchange, [("DEL", *exchange.reply)], [_ANY])
+        elif exchange.reply in (UNKNOWN_OUTCOME, _LEVEL_NOT_MET):
+            for name in self._words:
+                if fnmatchcase(name, pattern):
+                    self._add_atomic(exchange._replace(reply=UNKNOWN_OUTCOME), [("DEL", name)], None)
+        else:
+            self._add_atomic(exchange, [exchange.command], [exchange.reply])
