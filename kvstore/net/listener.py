@@ -234,6 +234,8 @@ def client_address(transport: asyncio.BaseTransport | None) -> str:
 
 def peer_has_closed(transport: asyncio.BaseTransport) -> bool:
     """Whether the peer has closed the connection, even if some of its data is still unread. Only Linux knows that."""
+    if (simulated := transport.get_extra_info("tcp_state")) is not None:
+        return bool(simulated.peer_has_closed())
     poller = select.poll()
     poller.register(transport.get_extra_info("socket"), getattr(select, "POLLRDHUP", 0))
     return bool(poller.poll(0))

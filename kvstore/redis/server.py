@@ -58,7 +58,7 @@ class RedisServer:
         self._shutdown_s = shutdown_s
         self._drain_s = drain_s
         self._services: Services | None = None
-        self._connections: set[Connection] = set()
+        self._connections: dict[Connection, None] = {}
         metrics.watch("kv_redis_connections", lambda: len(self._connections))
 
     @property
@@ -120,7 +120,7 @@ class RedisServer:
 class _Admitted(Connection):
     """A connection that is counted by the listener, and is in `connections` while it is open."""
 
-    def __init__(self, services: Services, listener: Listener, connections: set[Connection]) -> None:
+    def __init__(self, services: Services, listener: Listener, connections: dict[Connection, None]) -> None:
         super().__init__(services, self._release)
         self._listener = listener
         self._connections = connections
@@ -131,11 +131,11 @@ class _Admitted(Connection):
             return
         super().connection_made(transport)
         self.services.connections_total += 1
-        self._connections.add(self)
+        self._connections[self] = None
         if (sock := transport.get_extra_info("socket")) is not None:
             # A peer that has vanished without closing must not keep its place for ever.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
     def _release(self, connection: Connection) -> None:
-        self._connections.discard(connection)
+        self._connections.pop(connection, None)
         self._listener.release(self._transport)

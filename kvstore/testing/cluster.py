@@ -17,7 +17,7 @@ import random
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 import structlog
 
@@ -122,6 +122,19 @@ class SimProcess:
     waiting: dict["asyncio.Future[Any]", None] = field(default_factory=dict)  # client requests in flight
 
 
+class ClientServer(Protocol):
+    """The server of a client protocol, in every process of a cluster."""
+
+    def start(self, process: SimProcess, node: SimNode) -> str:
+        """Start it for a node that is booting. Returns its address."""
+
+    async def stop(self, process: SimProcess) -> None:
+        """Shut it down gracefully."""
+
+    def on_exit(self, process: SimProcess, *, power_lost: bool) -> None:
+        """The process has ended."""
+
+
 def silence_logs() -> None:
     """Disable logging in this process, so that simulated nodes do not write into the logs of real ones."""
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
@@ -173,6 +186,7 @@ class SimCluster:
         self.sync_s: dict[str, float] = {}  # hosts whose disk is slow, and how long each sync takes
         self._hung_until_s: dict[str, float] = {}
         self.priorities: dict[str, int] = {}  # `leader_priority` by member, where it is not the default
+        self.redis: ClientServer | None = None  # set it before the nodes start
         self.crashes_total = 0
         self.error: BaseException | None = None
         self.expected_failures: set[str] = set()  # nodes whose disk fails: they may stop by themselves
@@ -313,6 +327,7 @@ class SimCluster:
                     f"http://{host}",
                     f"{host}:{PORT}",
                     priority=settings.priority,
+                    redis="" if self.redis is None else self.redis.start(process, node),
                 ),
                 cluster_id=identity.cluster_id,
                 events=node,
@@ -429,6 +444,8 @@ class SimCluster:
             return
         self.note(f"{name} is killed")
         self.network.process_ended(name)
+        if self.redis is not None:
+            self.redis.on_exit(process, power_lost=False)
         self._crash(process, KEPT)
 
     def power_off(self, name: str, fate: Fate | None = None) -> None:
@@ -441,6 +458,8 @@ class SimCluster:
             return
         self.note(f"{name} loses power")
         self.network.power_lost(name)
+        if self.redis is not None:
+            self.redis.on_exit(process, power_lost=True)
         self._crash(process, fate or self._random_fate(name))
 
     def crash_in(self, name: str, operations: int) -> None:
@@ -462,6 +481,8 @@ class SimCluster:
         async def close() -> None:
             assert transport is not None
             await node.hand_over(HAND_OVER_S_MAX)
+            if self.redis is not None:
+                await self.redis.stop(process)
             await transport.close()
             await node.close()
             self.kill(name)

@@ -90,6 +90,10 @@ class Invariants:
         """The highest term that has had a leader; 0 before the first election."""
         return max(self._leaders, default=0)
 
+    def leader_of(self, term: int) -> str | None:
+        """The host that was elected in `term`, if any."""
+        return self._leaders[term][0] if term in self._leaders else None
+
     def record_vote(self, node: str, identity: str, term: int, candidate: str) -> None:
         """Record the vote in `term` of `node`, whose data directory is `identity`."""
         known, voter = self._votes.setdefault((identity, term), (candidate, node))

@@ -306,6 +306,13 @@ class SimLoop(asyncio.AbstractEventLoop):
         """Listen on the simulated network. `backlog` is ignored."""
         return self.network.listen(self, protocol_factory, host, port)
 
+    async def connect_accepted_socket(  # type: ignore[override]
+        self, protocol_factory: Callable[[], asyncio.Protocol], sock: Any
+    ) -> tuple[asyncio.Transport, asyncio.Protocol]:
+        """Serve a `kvstore.testing.sockets.SimSocket`, which is its own transport."""
+        sock.attach(protocol := protocol_factory())
+        return sock, protocol
+
     async def getaddrinfo(self, host: str, port: int, **_wanted: Any) -> Any:  # type: ignore[override]
         """Return `host` unresolved, because host names serve as addresses on the simulated network."""
         return [(0, 0, 0, "", (host, port))]

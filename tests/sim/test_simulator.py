@@ -142,7 +142,7 @@ REGRESSION_SEEDS_WITH_EXPIRY = [907787682964, 907787686023, 886446082297, 556000
 
 def test_regression_seeds_pass() -> None:
     # Times to live, copies of directories, streams, clocks that are set and queues came later than these plans.
-    replay = partial(simulate, timing=False, queues=False, expiry=False)
+    replay = partial(simulate, timing=False, queues=False, expiry=False, redis=False)
     assert problems([replay(seed, ttls=False, copies=False, events=False) for seed in REGRESSION_SEEDS]) == {}
     assert problems([replay(seed, events=False) for seed in REGRESSION_SEEDS_WITH_COPIES]) == {}
     assert problems([replay(seed) for seed in REGRESSION_SEEDS_WITH_EVENTS]) == {}
@@ -150,8 +150,11 @@ def test_regression_seeds_pass() -> None:
     assert (
         problems([replay(seed, ttls=False, members=True, events=False) for seed in REGRESSION_SEEDS_WITH_MEMBERS]) == {}
     )
-    assert problems([simulate(seed, members=True, expiry=False) for seed in REGRESSION_SEEDS_WITH_EVERYTHING]) == {}
-    assert problems([simulate(seed, members=True) for seed in REGRESSION_SEEDS_WITH_EXPIRY]) == {}
+    assert (
+        problems([simulate(seed, members=True, expiry=False, redis=False) for seed in REGRESSION_SEEDS_WITH_EVERYTHING])
+        == {}
+    )
+    assert problems([simulate(seed, members=True, redis=False) for seed in REGRESSION_SEEDS_WITH_EXPIRY]) == {}
 
 
 def test_node_restarts_even_if_stopping_outlasts_the_fault() -> None:
@@ -237,7 +240,9 @@ def test_divergence_without_a_disk_copy_is_a_violation() -> None:
 def test_mutant_is_detected_by_its_known_seeds(mutant):
     events = mutant in EVENT_MUTANTS
     runs = (
-        simulate(seed, ttls=False, events=events, timing=False, queues=False, expiry=False, mutant=mutant).problem
+        simulate(
+            seed, ttls=False, events=events, timing=False, queues=False, expiry=False, redis=False, mutant=mutant
+        ).problem
         for seed in DETECTING_SEEDS[mutant]
     )
     found = next(filter(None, runs), None)
@@ -248,7 +253,9 @@ def test_mutant_is_detected_by_its_known_seeds(mutant):
 
 @pytest.mark.parametrize("mutant", EXPIRY_DETECTING_SEEDS)
 def test_early_or_late_expiry_is_detected(mutant):
-    schedules = (make_schedule(seed, events=False, queues=False) for seed in EXPIRY_DETECTING_SEEDS[mutant])
+    schedules = (
+        make_schedule(seed, events=False, queues=False, redis=False) for seed in EXPIRY_DETECTING_SEEDS[mutant]
+    )
     found = next(filter(None, (run(schedule, mutant).problem for schedule in schedules if schedule.expiry)), "")
     assert found.startswith(("Violation: expired early", "Violation: expired late")), found
 

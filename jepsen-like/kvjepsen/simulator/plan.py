@@ -3,6 +3,8 @@
 import random
 from typing import Any, Final, NamedTuple
 
+from kvjepsen.simulator.redis.plan import draw_workloads
+
 # A plan lists the faults and client operations of one run.
 #
 # It can be printed, and parts can be removed (`kvjepsen.simulator.shrink`) without changing the rest.
@@ -62,6 +64,7 @@ class Schedule(NamedTuple):
     - `tight`: lower the replication limits so far that they are reached constantly.
     - `sessions`: the number of clients that use a session, and so retry writes with an unknown outcome.
     - `expiry`: also check that keys and leases expire on time (`kvjepsen.simulator.expiry`).
+    - `redis`: the names of the workloads of Redis clients (`kvjepsen.simulator.redis`).
     """
 
     seed: int
@@ -72,6 +75,7 @@ class Schedule(NamedTuple):
     clients: tuple[tuple[Operation, ...], ...]
     sessions: int = 0
     expiry: bool = False
+    redis: tuple[str, ...] = ()
 
     def lines(self) -> list[str]:
         """The plan as human-readable lines."""
@@ -84,7 +88,8 @@ class Schedule(NamedTuple):
         return [
             f"seed {self.seed}: {len(self.nodes)} nodes, {len(self.clients)} clients with {operations} operations"
             + (", tight bounds" if self.tight else "")
-            + (", times to live" if self.expiry else ""),
+            + (", times to live" if self.expiry else "")
+            + (f", Redis clients ({', '.join(self.redis)})" if self.redis else ""),
             *faults,
         ]
 
@@ -143,6 +148,7 @@ def make_schedule(
     timing: bool = True,
     queues: bool = True,
     expiry: bool = True,
+    redis: bool = True,
 ) -> Schedule:
     """Generate the plan for `seed`. Faults start within `seconds`, and each client sends `operations` requests.
 
@@ -155,6 +161,7 @@ def make_schedule(
     - `timing`: wall clocks are set far off, or disks or links are slow.
     - `queues`: more clients push and pop jobs (a third).
     - `expiry`: expiry is checked, and the whole cluster may be down for seconds (a third of those without copies).
+    - `redis`: the nodes serve Redis clients too (half of those without copies).
     """
     rng = random.Random(f"{seed} schedule")
     nodes = tuple(f"n{number + 1}" for number in range(rng.choice((3, 3, 3, 5))))
@@ -191,7 +198,9 @@ def make_schedule(
     if expiry and rng.random() < 0.4:
         at_s = round(rng.uniform(1.0, seconds / 2), 4)
         faults.append(Fault(at_s, round(at_s + rng.uniform(2.5, 4.0), 4), "blackout", nodes))
-    return Schedule(seed, tight, nodes, spares, tuple(sorted(faults)), clients, sessions, expiry)
+    redis = redis and not any(fault.kind in DISK_COPY_FAULTS for fault in faults)
+    workloads = draw_workloads(seed) if redis else ()
+    return Schedule(seed, tight, nodes, spares, tuple(sorted(faults)), clients, sessions, expiry, redis=workloads)
 
 
 def _draw_disk_copy_faults(rng: random.Random, nodes: tuple[str, ...], seconds: float) -> list[Fault]:

@@ -27,6 +27,7 @@ from kvjepsen.simulator.expiry import CREDIT_DELAY_MS, LONG_LEASE_MS, ExpiryWork
 from kvjepsen.simulator.faults import SimNemesis
 from kvjepsen.simulator.plan import PUT, SET_CLOCK, SLOW_LINK, Operation, Schedule, make_schedule
 from kvjepsen.simulator.queues import QueueCall
+from kvjepsen.simulator.redis.run import RedisRun
 from kvjepsen.simulator.shrink import shrink
 from kvstore import limits
 from kvstore.errors import KvError
@@ -117,6 +118,7 @@ class Run:
         self.cluster.invariants.losing = self._on_log_loss
         self.clients = Clients(self.cluster, self.history, schedule, self._reliable_voters, self._trace_operation)
         self.expiry = ExpiryWorkload(self.cluster, schedule.seed)
+        self.redis = RedisRun(self.cluster, schedule.redis)
 
     def _trace_line(self, line: str) -> None:
         self._hash.update(line.encode())
@@ -181,6 +183,7 @@ class Run:
                 _tight_bounds() if self.schedule.tight else nullcontext(),
                 _expiry_limits(self.schedule) if self.schedule.expiry else nullcontext(),
                 mock.patch.object(limits, "CLOCK_JUMP_ACCEPTED_S", JUMP_ACCEPTED_S),
+                self.redis.environment(),
                 self._ending_on_double_vote(),
             ):
                 self._execute_plan()
@@ -190,6 +193,7 @@ class Run:
         except (AssertionError, NodeFailed, OutOfTime, NothingLeft, KvError) as error:
             problem = f"{type(error).__name__}: {error}"
         counts.update(self.history.counts())
+        counts.update(self.redis.counts())
         counts["events"] = self.clients.events.acknowledged
         counts["jobs"] = self.clients.queues.acknowledged
         counts["expired"] = self.expiry.expired
@@ -213,6 +217,7 @@ class Run:
         sets_clocks = any(fault.kind == SET_CLOCK for fault in self.schedule.faults)
         preparing = cluster.loop.create_task(self.faults.clocks.prepare()) if sets_clocks else None
         expiring = cluster.loop.create_task(self.expiry.run()) if self.schedule.expiry else None
+        self.redis.start()
         cluster.run(self.clients.run(), timeout_s=600.0)
         if preparing is not None:
             preparing.cancel()
@@ -222,9 +227,12 @@ class Run:
         self.faults.heal()
         if expiring is not None:
             cluster.run(expiring, timeout_s=2 * HEAL_S_MAX)
+        if self.schedule.redis:
+            cluster.run(self.redis.wait(), timeout_s=2 * HEAL_S_MAX)
         cluster.run(self._converge(), timeout_s=2 * HEAL_S_MAX)
         machine = self.history.check(cluster.invariants.committed, cluster.wiped, self.faults.rollbacks)
         self.clients.events.check(machine)
+        self.redis.check(cluster.invariants.committed)
         self.clients.queues.check(cluster.invariants.committed)
         index, digest = max(cluster.digests().values())
         if (machine.applied_index, machine.digest) != (index, digest):
@@ -341,6 +349,7 @@ class Run:
         await self.clients.events.drain(voters)
         if not self.faults.rollbacks:  # a restored data directory may have lost the preparatory write
             await self.faults.clocks.check(voters[0], until)
+        await self.redis.finish(voters)
         while not cluster.converged(voters):
             await asyncio.sleep(0.05)
 
@@ -365,13 +374,22 @@ def simulate(
     timing: bool = True,
     queues: bool = True,
     expiry: bool = True,
+    redis: bool = True,
     mutant: str | None = None,
     trace: Callable[[str], None] | None = None,
 ) -> Result:
     """Generate and run the plan of one seed."""
     return run(
         make_schedule(
-            seed, members=members, ttls=ttls, copies=copies, events=events, timing=timing, queues=queues, expiry=expiry
+            seed,
+            members=members,
+            ttls=ttls,
+            copies=copies,
+            events=events,
+            timing=timing,
+            queues=queues,
+            expiry=expiry,
+            redis=redis,
         ),
         mutant,
         trace,

@@ -36,7 +36,7 @@ def shrink(schedule: Schedule, run_plan: PlanRunner, runs_max: int = 200) -> Sch
     before = None
     while before != schedule and left > 0:
         before = schedule
-        schedule = _shrink_faults(schedule, fails)
+        schedule = _shrink_redis_workloads(_shrink_faults(schedule, fails), fails)
         for position in range(len(schedule.clients)):
             schedule = _shrink_operations(schedule, position, fails)
     return schedule
@@ -47,6 +47,13 @@ def _shrink_faults(schedule: Schedule, fails: Callable[[Schedule], bool]) -> Sch
         return schedule._replace(faults=tuple(kept))
 
     return with_faults(_delta_debug(schedule.faults, lambda kept: fails(with_faults(kept))))
+
+
+def _shrink_redis_workloads(schedule: Schedule, fails: Callable[[Schedule], bool]) -> Schedule:
+    def with_workloads(kept: Sequence[str]) -> Schedule:
+        return schedule._replace(redis=tuple(kept))
+
+    return with_workloads(_delta_debug(schedule.redis, lambda kept: fails(with_workloads(kept))))
 
 
 def _shrink_operations(schedule: Schedule, position: int, fails: Callable[[Schedule], bool]) -> Schedule:

@@ -1,0 +1,79 @@
+"""Replaces what the Redis server takes from its process, so that a seed gives one trace: clocks, random numbers,
+counters, the cache of scripts and the process that runs Lua. All nodes of a run share that cache.
+"""
+
+import asyncio
+import itertools
+import random
+import secrets
+import sys
+import time
+from collections import OrderedDict
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import cache
+from types import ModuleType, SimpleNamespace
+from typing import Any, cast
+from unittest import mock
+
+from kvjepsen.simulator.redis import lua
+from kvstore.redis import command
+from kvstore.redis.commands import scripts
+from kvstore.redis.lua import child
+from kvstore.testing import NodeFailed, SimCluster, SimLoop
+from kvstore.testing.loop import EPOCH_MS
+
+
+class _FailingLogger:
+    """The server survives a bug in a command, and only logs it. In a simulation that fails the run."""
+
+    def error(self, event: str, *, exc_info: BaseException | None = None, **_details: object) -> None:
+        failure = NodeFailed(f"{event}: {exc_info!r}")
+        failure.__cause__ = exc_info
+        asyncio.get_running_loop().call_exception_handler({"exception": failure})
+
+    def __getattr__(self, _level: str) -> Any:
+        return lambda *_event, **_details: None
+
+
+@cache
+def _imports() -> list[tuple[ModuleType, str]]:
+    """Each module of the Redis server, with each of its global names that `deterministic` replaces."""
+    sources = (time, time.monotonic, random, secrets)
+    return [
+        (module, name)
+        for path, module in sys.modules.items()
+        if path.startswith("kvstore.redis.")
+        for name, value in vars(module).items()
+        if name == "_log" or any(value is source for source in sources)
+    ]
+
+
+@contextmanager
+def deterministic(cluster: SimCluster) -> Iterator[None]:
+    """Within the block, the Redis servers depend on nothing but `cluster` and its seed."""
+    rng = random.Random(f"{cluster.seed} redis servers")
+
+    def monotonic() -> float:
+        return asyncio.get_running_loop().time()
+
+    def wall_ms() -> int:
+        process = cluster.processes.get(cast(SimLoop, asyncio.get_running_loop()).name)
+        return EPOCH_MS if process is None else process.clock.wall_ms()
+
+    replacements = {
+        "time": SimpleNamespace(monotonic=monotonic, time=lambda: wall_ms() / 1000, time_ns=lambda: wall_ms() * 10**6),
+        "monotonic": monotonic,
+        "random": rng,
+        "secrets": SimpleNamespace(randbits=rng.getrandbits, randbelow=rng.randrange),
+        "_log": _FailingLogger(),
+    }
+    no_cpu_timer = SimpleNamespace(ITIMER_PROF=0, setitimer=lambda *_: None, getitimer=lambda _: (0.0, 0.0))
+    with ExitStack() as stack:
+        for module, name in _imports():
+            stack.enter_context(mock.patch.object(module, name, replacements[name]))
+        stack.enter_context(mock.patch.object(command, "_IDS", itertools.count(1)))
+        stack.enter_context(mock.patch.object(scripts, "_cache", OrderedDict()))
+        stack.enter_context(mock.patch.object(child, "signal", no_cpu_timer))
+        stack.enter_context(mock.patch.object(asyncio, "create_subprocess_exec", lua.start_process))
+        yield

@@ -1,0 +1,108 @@
+"""Clients that ask any node for the master, as they would ask a Sentinel.
+
+1. A node that calls a master healthy names the leader of the epoch that it reports.
+2. The messages of +switch-master on one connection form a chain: each leaves the master that the previous one named.
+3. After the faults, every voter names the leader, lists the other members and finds a quorum. A subscriber that is
+   still connected has been told of that leader.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from typing import Final
+
+from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.redis.client import Connection, Failure, Reply
+from kvjepsen.simulator.redis.hosts import PORT
+from kvjepsen.simulator.redis.workload import Workload
+from kvstore import limits
+
+_NAME: Final = "mymaster"
+_SETTLE_S_MAX: Final = 10.0
+
+
+def _fields(reply: Reply) -> dict[str, str]:
+    pairs = reply.items() if isinstance(reply, dict) else zip(reply[::2], reply[1::2], strict=True)
+    return {name.decode(): value.decode() for name, value in pairs}
+
+
+class SentinelWorkload(Workload):
+    """One client that polls, and one that subscribes to +switch-master."""
+
+    _subscriber: Connection
+    _master: str | None = None
+    """What the subscriber believes."""
+
+    async def run(self) -> None:
+        await asyncio.gather(self._poll(), self._subscribe())
+
+    async def _poll(self) -> None:
+        while self.active:
+            await self.pause(0.4)
+            connection = await self.connect()
+            _, master, _, _ = await connection.request(
+                ("HELLO", self.rng.choice((2, 3))),
+                ("SENTINEL", "MASTER", _NAME),
+                ("SENTINEL", "SENTINELS", _NAME),
+                ("ROLE",),
+            )
+            self.leave(connection)
+            if not isinstance(master, Failure):
+                self._check_master(connection.node, _fields(master))
+
+    def _check_master(self, node: str, master: dict[str, str]) -> None:
+        self.counts["sentinel_replies"] += 1
+        cluster = self.redis.cluster
+        leader = cluster.invariants.leader_of(int(master["config-epoch"]))
+        # A node whose log does not list the leader as a member has no address of it, and names itself.
+        allowed = (leader,) if cluster.names == cluster.first_names else (leader, node)
+        if master["flags"] == "master" and (master["ip"] not in allowed or master["port"] != str(PORT)):
+            raise Violation(f"a wrong master: {node} names {master}, but {leader} has led that term")
+
+    async def _subscribe(self) -> None:
+        while True:
+            self._subscriber = connection = await self.connect()
+            reply, _ = await connection.request(
+                ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", _NAME), ("SUBSCRIBE", "+switch-master")
+            )
+            self._master = None
+            if reply is None:
+                connection.close()
+            while connection.open and self.active:
+                await self.pause(0.3)
+                self._read_switches()
+            if not self.active:
+                return
+            await self.pause(0.3)
+
+    def _read_switches(self) -> None:
+        connection = self._subscriber
+        while connection.unread:
+            _, old, _, new, _ = connection.unread.popleft()[2].decode().split()
+            if old == new or self._master not in (None, old):
+                raise Violation(f"a missed failover: {connection.node} switches {old} to {new} after {self._master}")
+            self._master = new
+            self.counts["master_switches"] += 1
+
+    async def finish(self, voters: Sequence[str]) -> None:
+        until_s = self.now + _SETTLE_S_MAX
+        while (problem := await self._disagreement(voters)) is not None:
+            if self.now > until_s:
+                raise Violation(f"a wrong master after the faults: {problem}")
+            await asyncio.sleep(limits.SENTINEL_CHECK_S)
+
+    async def _disagreement(self, voters: Sequence[str]) -> str | None:
+        leader = str(self.redis.cluster.leader())
+        for node in voters:
+            connection = await self.connect(node)
+            replies = address, others, quorum = await connection.request(
+                *(("SENTINEL", query, _NAME) for query in ("GET-MASTER-ADDR-BY-NAME", "SENTINELS", "CKQUORUM"))
+            )
+            connection.close()
+            if address != [leader.encode(), b"%d" % PORT] or isinstance(others, Failure) or isinstance(quorum, Failure):
+                return f"{leader} leads, but {node} replies {replies}"
+            if {_fields(each)["ip"] for each in others} != set(voters) - {node}:
+                return f"the voters are {voters}, but {node} lists {others}"
+        self._read_switches()
+        if self._subscriber.open and not self._subscriber.socket.other.vanished and self._master not in (None, leader):
+            return f"{leader} leads, but {self._subscriber.node} has last announced {self._master}"
+        return None
