@@ -229,6 +229,8 @@ REDIS_REPLY_BYTES_MAX: Final = 16 << 20
 REDIS_PENDING_BYTES_MAX: Final = 4 * REDIS_COMMAND_BYTES_MAX
 REDIS_WRITE_BUFFER_BYTES_MAX: Final = 64 << 10
 REDIS_WRITE_S_MAX: Final = 30.0
+# A connection ends once the client's machine has been silent for so long, although it was probed.
+REDIS_KEEPALIVE_S: Final = 120
 REDIS_SHUTDOWN_S_MAX: Final = 5.0
 REDIS_DRAIN_S_MAX: Final = 0.5
 # Sentinel: how often a node checks the leader; after how many checks without one it closes its connections (2 s); how
@@ -268,7 +270,7 @@ LUA_MEMORY_BYTES_MAX: Final = 64 << 20
 LUA_START_S_MAX: Final = 60.0
 # A hash or set that is sent to a script as a whole, in place of many calls.
 LUA_LOOKUP_BYTES_MAX: Final = 16 << 20
-# A popped element counts as received after so long; how long a reset can follow the end of a connection.
+# A pop whose reply was acknowledged is final after so long; how long a reset can follow the end of a connection.
 REDIS_RECEIVED_AFTER_S: Final = 5.0
 REDIS_RESET_WAIT_S: Final = 0.2
 REDIS_SCAN_COUNT_DEFAULT: Final = 10

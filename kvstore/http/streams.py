@@ -1,7 +1,8 @@
 """Handlers of streams: events are appended and read, and shared by the consumers of a group."""
 
 import base64
-from typing import Annotated, Any, Final
+from collections.abc import Coroutine
+from typing import Annotated, Any, Final, TypeVar
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
@@ -84,6 +85,8 @@ from kvstore.util.cloudevents import (
 )
 
 _DECODING_COST: Final = 8  # of a byte of an event, compared with copying it
+
+T = TypeVar("T")
 
 _STREAM: Final = Key("stream", "The stream: any bytes, percent-encoded.", bytes_min=1)
 _ID: Final = r"[0-9]{1,20}(-[0-9]{1,20})?"
@@ -572,11 +575,11 @@ async def consume(services: Services, request: Request, raw_key: str, query: str
             services.store, name, group, consumer, idle_ms=idle_ms, count=body.limit, timeout_s=timeout_s
         )
 
-    async def waits(event: Any) -> bool:
-        woken: bool | None = await services.waiting.client(request, event)
-        if woken is None:
+    async def while_connected(wait: Coroutine[Any, Any, T]) -> T:
+        result = await services.waiting.client(request, wait)
+        if result is None or request.transport is None or request.transport.is_closing():
             raise _Disconnected
-        return woken
+        return result
 
     if not body.ids and (given is None or not given.events):
         try:
@@ -588,7 +591,7 @@ async def consume(services: Services, request: Request, raw_key: str, query: str
                 count=body.limit,
                 wait_s=body.wait_seconds or None,
                 timeout_s=timeout_s,
-                waits=waits,
+                interruptible=while_connected,
             )
         except _Disconnected:
             delivered = {}

@@ -9,7 +9,6 @@ is chosen to serve it calls `adopt`.
 
 import asyncio
 import os
-import select
 import socket
 from collections import Counter
 from collections.abc import Callable
@@ -230,15 +229,6 @@ def client_address(transport: asyncio.BaseTransport | None) -> str:
     """The IP address at the other end, without a port; empty if it is unknown."""
     peer = None if transport is None else transport.get_extra_info("peername")
     return str(peer[0]) if isinstance(peer, tuple) else ""
-
-
-def peer_has_closed(transport: asyncio.BaseTransport) -> bool:
-    """Whether the peer has closed the connection, even if some of its data is still unread. Only Linux knows that."""
-    if (simulated := transport.get_extra_info("tcp_state")) is not None:
-        return bool(simulated.peer_has_closed())
-    poller = select.poll()
-    poller.register(transport.get_extra_info("socket"), getattr(select, "POLLRDHUP", 0))
-    return bool(poller.poll(0))
 
 
 class _Diverted(asyncio.Protocol):

@@ -9,7 +9,7 @@ import secrets
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from kvstore import limits
 from kvstore.auth.authenticator import Caller
@@ -27,6 +27,8 @@ from kvstore.redis.updates import Changes, Watched
 from kvstore.redis.view import Call, Function
 from kvstore.service import Service
 from kvstore.telemetry.meters import RedisMeter
+
+T = TypeVar("T")
 
 # One row of the table of commands, and what a command may use.
 #
@@ -63,11 +65,12 @@ class Client(Protocol):
     async def writable(self) -> bool:
         """Waits until the client has read enough of what was sent. False if it has disconnected."""
 
-    async def wait_for(self, event: Coroutine[Any, Any, bool]) -> bool:
-        """The result of `event`. Raises CommandError if the connection is lost or the node stops."""
+    async def block(self, wait: Coroutine[Any, Any, T]) -> T:
+        """The result of `wait`, which must change nothing. Every blocking command waits through this method.
 
-    async def wait_while_connected(self, event: Coroutine[Any, Any, bool]) -> bool:
-        """Like `wait_for`, but it also ends when the client closes its side of the connection."""
+        If the client closes its side first, the connection is lost or the node ends it, `wait` is cancelled, the
+        connection ends without a reply, and CommandError is raised.
+        """
 
     def end(self, last: Reply | None = None) -> None:
         """Send `last`, and close the connection once everything has been sent."""
@@ -321,6 +324,7 @@ class Services:
         self.cursors = Cursors()
         self.since_s = time.monotonic()
         self.port = 0
+        self.blocked_clients = 0
         self.connections_total = 0
         self.refused_total = 0
 

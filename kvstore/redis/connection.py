@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from time import monotonic
-from typing import Any, Final, cast
+from typing import Any, Final, TypeVar, cast
 
 import structlog
 
@@ -24,7 +24,7 @@ from kvstore.model.commands import OP_PUT, Op, plain
 from kvstore.model.permissions import Need
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult
-from kvstore.net.listener import peer_has_closed
+from kvstore.net.tcp import tcp_state
 from kvstore.node.store import Result
 from kvstore.redis.access import Access, need_of
 from kvstore.redis.channels import Message
@@ -66,6 +66,8 @@ from kvstore.redis.replies import (
 from kvstore.redis.requests import ProtocolError, Refused, memory_of
 from kvstore.redis.view import Call, Context, View
 from kvstore.util import slices
+
+T = TypeVar("T")
 
 # What is not queued between MULTI and EXEC.
 CONTROL: Final = frozenset(("EXEC", "DISCARD", "MULTI", "WATCH", "QUIT", "RESET"))
@@ -113,8 +115,7 @@ class Connection(asyncio.Protocol):
         self._batch_ops: list[Op] = []
         self._batch_auth_revision = 0
         self._tasks: set[asyncio.Task[None]] = set()
-        self._event: asyncio.Task[bool] | None = None
-        self._event_ends_at_eof = False
+        self._wait: asyncio.Task[Any] | None = None
         self._eof = False
 
     # -- asyncio.Protocol
@@ -129,14 +130,15 @@ class Connection(asyncio.Protocol):
         self._input = Input(self._transport, self.session, self.services.store.budget, self._pump)
         self._queue = self._input.queue
         self._out, self._flush = self._output.replies, self._output.flush
-        self._deliveries = Deliveries(self.services.handouts, self.services.loop, self._transport)
+        self._tcp = tcp_state(transport)
+        self._deliveries = Deliveries(self.services.handouts, self.services.loop, self._output, self._tcp)
 
     def data_received(self, data: bytes) -> None:
         if self._ending or self._retiring:
             return
         if self._deliveries.sent:
             self._deliveries.on_sign_of_life()
-        if self.services.sentinel.may_have_failed_over(self.services.loop.time()) and peer_has_closed(self._transport):
+        if self.services.sentinel.may_have_failed_over(self.services.loop.time()) and self._tcp.peer_has_closed():
             # The client has given up, and may have written newer values at another node.
             self._abort()
             return
@@ -144,12 +146,11 @@ class Connection(asyncio.Protocol):
         self._input.feed(data)
 
     def eof_received(self) -> bool:
-        """The client sends no more; what it has sent is still answered."""
+        """The client sends no more. What it has sent is still answered, up to a command that blocks."""
         self._eof = True
         if self.idle and not self._deliveries.sent:
             return False
-        if self._event_ends_at_eof:
-            self.stop_waiting()
+        self._interrupt_wait()
         self._input.feed_eof()
         return True
 
@@ -164,9 +165,9 @@ class Connection(asyncio.Protocol):
         self._lost = self._ending = True
         self._output.on_connection_lost()
         self._input.on_connection_lost()
-        self.stop_waiting()
+        self._interrupt_wait()
         self.session.end_subscriptions()
-        self._deliveries.on_connection_lost(reset=exc is not None or self._output.aborted)
+        self._deliveries.requeue_all()
         self._on_close(self)
         # End the cycles of references: old objects are rarely scanned for them (`kvstore.runtime.garbage`).
         self.session.buffered_bytes = lambda: (0, 0)
@@ -183,39 +184,33 @@ class Connection(asyncio.Protocol):
         await self._output.writable()
         return not self._ending
 
-    async def wait_for(self, event: Coroutine[Any, Any, bool]) -> bool:
-        if self._retiring:
-            event.close()
-            raise self._interrupted()
-        self._event = self.services.loop.create_task(event)
-        try:
-            return await self._event
-        except asyncio.CancelledError:
-            if self._lost or self._eof or self._retiring:
-                raise self._interrupted() from None
-            raise
-        finally:
-            self._event = None
-
-    async def wait_while_connected(self, event: Coroutine[Any, Any, bool]) -> bool:
-        if not (self._eof or self._ending):
-            self._event_ends_at_eof = True
+    async def block(self, wait: Coroutine[Any, Any, T]) -> T:
+        if self._may_block():
+            self._wait = self.services.loop.create_task(wait)
+            self.services.blocked_clients += 1
             try:
-                result = await self.wait_for(event)
+                result: T = await self._wait
+            except asyncio.CancelledError:
+                if self._may_block():
+                    raise
+            else:
+                # The end of the input is not read while the queue is full, or may be next in this turn of the loop.
+                if self._may_block() and not self._tcp.peer_has_closed():
+                    return result
             finally:
-                self._event_ends_at_eof = False
-                if self._eof and not self._deliveries.sent:
-                    self.end()  # without a reply, as in Redis: that is how BullMQ interrupts a blocked pop
-            if not (self._eof or self._ending):
-                return result
-        event.close()
-        raise self._interrupted()
+                self.services.blocked_clients -= 1
+                self._wait = None
+        else:
+            wait.close()
+        self.end()  # without a reply, as in Redis: that is how BullMQ interrupts a blocked pop
+        raise CommandError("the connection was closed while the command waited")  # only counted and audited
 
-    def _interrupted(self) -> CommandError:
-        """Close the connection in place of a blocking command's reply. The error is only counted and audited."""
-        if not self._deliveries.sent or self._retiring:
-            self.end()
-        return CommandError("the connection was closed while the command waited")
+    def _may_block(self) -> bool:
+        return not (self._eof or self._ending or self._retiring or self._output.closed)
+
+    def _interrupt_wait(self) -> None:
+        if self._wait is not None:
+            self._wait.cancel()
 
     def deliver(self, message: Message) -> None:
         if self._output.unsent_bytes > limits.REDIS_SUBSCRIBER_BYTES_MAX:
@@ -225,26 +220,23 @@ class Connection(asyncio.Protocol):
             self._out.append(message.encoded(self.session.protocol))
             self._flush()
 
-    def stop_waiting(self) -> None:
-        """Interrupt a blocking command."""
-        if self._event is not None:
-            self._event.cancel()
-
     def end(self, last: Reply | None = None) -> None:
         if self._ending:
             return
         if last is not None:
             self._send(last)
         self._ending = True
+        self._interrupt_wait()
         self._input.close()
-        self._output.close()
+        self._output.finish()
+        self._deliveries.close_when_settled(self._output.close)
 
     # -- for the server
 
     def retire(self) -> None:
         """Close once the commands received so far are answered. Clients retry a lost connection, but not an error."""
         self._retiring = True
-        self.stop_waiting()
+        self._interrupt_wait()
         if self.idle:
             self.end()
 
@@ -257,6 +249,7 @@ class Connection(asyncio.Protocol):
 
     def _evict_output(self, _reason: Overloaded) -> None:
         """After dropped replies an error would seem to answer a command that was executed: only subscribers get one."""
+        self._deliveries.requeue_all()
         if self.session.listens_only and self._output.unsent_bytes <= limits.REDIS_WRITE_BUFFER_BYTES_MAX * 4:
             self.end(LAGGED)
         else:
@@ -310,11 +303,7 @@ class Connection(asyncio.Protocol):
 
     def _refuse(self, item: ProtocolError | Refused | EndOfInput) -> None:
         if isinstance(item, EndOfInput):
-            if self._deliveries.sent:
-                self._flush()
-                self._deliveries.close_after_eof(self.end)
-            else:
-                self.end()
+            self.end()
             return
         self._count(_STRAY, item.reply)
         if isinstance(item, ProtocolError):
@@ -609,7 +598,7 @@ class Connection(asyncio.Protocol):
         self._access.audit(command, arguments, reply)
         if self._lost:
             self.session.end_subscriptions()  # what began while it was lost
-            self._deliveries.on_connection_lost(reset=True)
+            self._deliveries.requeue_all()
         if len(chunks) == 1:
             self._out.append(chunks[0])
         elif chunks:

@@ -30,8 +30,8 @@ class Output:
         """Encoded replies that the next `flush` sends in one write."""
         self.paused = False
         """Whether the client has to read before more is sent."""
-        self.aborted = False
-        """Whether the connection was cut with replies unsent."""
+        self.written_bytes = 0
+        """Of all replies that were flushed, including `unsent_bytes`."""
         self._account = budget.account("responses", self._evict)
         self._transport = transport
         self._loop = loop
@@ -41,7 +41,13 @@ class Output:
         self._backlog_bytes = 0
         self._writable: asyncio.Future[None] | None = None
         self._cut_off: asyncio.TimerHandle | None = None
+        self._finished = False
         self._closing = False
+
+    @property
+    def closed(self) -> bool:
+        """Whether the transport is closed, or about to be."""
+        return self._transport.is_closing()
 
     @property
     def unsent_bytes(self) -> int:
@@ -63,8 +69,9 @@ class Output:
             self._write(chunk)
 
     def _write(self, data: bytes) -> None:
-        if self._closing:
+        if self._finished:
             return
+        self.written_bytes += len(data)
         if self.paused:
             self._backlog.append(data)
             self._backlog_bytes += len(data)
@@ -104,7 +111,7 @@ class Output:
 
     async def writable(self) -> None:
         """Return once the client has read most of what was sent, or has disconnected."""
-        if self.paused and not self._closing:
+        if self.paused and not self._finished:
             if self._writable is None:
                 self._writable = self._loop.create_future()
             await asyncio.shield(self._writable)
@@ -114,16 +121,22 @@ class Output:
         connection has ended.
         """
         await self.writable()
-        while not self._closing:
+        while not self._finished:
             await slices.take(1, size)
             if self._budget.admits(size):
                 return True
             await self._budget.wait_for_room(size)
         return False
 
-    def close(self) -> None:
-        """Close the connection after everything is sent."""
+    def finish(self) -> None:
+        """Send `replies`, and ignore all later ones."""
         self.flush()
+        self._finished = True
+
+    def close(self) -> None:
+        """After `finish`, close the connection once everything is sent."""
+        if self._closing:
+            return
         self._closing = True
         if not self._backlog:
             self._transport.close()
@@ -131,12 +144,12 @@ class Output:
 
     def abort(self) -> None:
         """Close the connection at once."""
-        self._closing = self.aborted = True
+        self._finished = self._closing = True
         self._transport.abort()
 
     def on_connection_lost(self) -> None:
         """Drop everything."""
-        self._closing = True
+        self._finished = self._closing = True
         if self._cut_off is not None:
             self._cut_off.cancel()
         self._drop_backlog()
@@ -146,7 +159,7 @@ class Output:
 
     def _evict(self, reason: Overloaded) -> None:
         self._drop_backlog()
-        if self._closing:
+        if self._finished:
             self.abort()
         else:
             self._on_evict(reason)

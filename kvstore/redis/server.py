@@ -1,7 +1,6 @@
 """The Redis server: listening, counting connections, ending cleanly."""
 
 import asyncio
-import socket
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import cast
@@ -11,6 +10,7 @@ from kvstore.auth.authenticator import Authenticator
 from kvstore.config import Address
 from kvstore.model.primitives import Level
 from kvstore.net.listener import Listener
+from kvstore.net.tcp import enable_keepalive
 from kvstore.node.store import NodeStore
 from kvstore.redis.command import Services, Session
 from kvstore.redis.commands import COMMANDS
@@ -134,7 +134,7 @@ class _Admitted(Connection):
         self._connections[self] = None
         if (sock := transport.get_extra_info("socket")) is not None:
             # A peer that has vanished without closing must not keep its place for ever.
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            enable_keepalive(sock, limits.REDIS_KEEPALIVE_S)
 
     def _release(self, connection: Connection) -> None:
         self._connections.pop(connection, None)

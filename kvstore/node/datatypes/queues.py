@@ -6,24 +6,22 @@ keeps its place.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 from kvstore import limits
 from kvstore.errors import KvError, NoLeader, NoQuorum
 from kvstore.model.steps import RELEASE, RETURN, Step
 from kvstore.node import queries
 from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
+from kvstore.node.datatypes.blocking import Interruptible, uninterrupted
 from kvstore.node.store import NodeStore
 from kvstore.util import slices
 
 T = TypeVar("T")
 
 _POP_COST_ITEMS: Final = 32
-
-InterruptibleWait = Callable[[Coroutine[Any, Any, bool]], Awaitable[bool]]
-"""Awaits a coroutine, or raises if the client disconnects first."""
 
 
 class _Waiter:
@@ -54,7 +52,7 @@ class Waiters:
         *,
         wait_s: float,
         timeout_s: float,
-        interruptible: InterruptibleWait | None = None,
+        interruptible: Interruptible = uninterrupted,
     ) -> T | None:
         """Wait until one of the queues `names` has an element, then call `attempt` to pop it, and return the result.
 
@@ -69,9 +67,7 @@ class Waiters:
         try:
             while (left_s := until - self._loop.time()) > 0:
                 self._wake(names)
-                woken = self._wait_until_woken(waiter, min(left_s, limits.QUEUE_CHECK_S))
-                if await (woken if interruptible is None else interruptible(woken)):
-                    await slices.take(_POP_COST_ITEMS)
+                if await interruptible(self._wait_until_woken(waiter, min(left_s, limits.QUEUE_CHECK_S))):
                     if (result := await attempt()) is not None:
                         return result
                 elif left_s <= limits.QUEUE_CHECK_S:
@@ -92,7 +88,10 @@ class Waiters:
     async def _wait_until_woken(waiter: _Waiter, timeout_s: float) -> bool:
         if not waiter.woken.done():
             await asyncio.wait([waiter.woken], timeout=timeout_s)
-        return waiter.woken.done()
+        if not waiter.woken.done():
+            return False
+        await slices.take(_POP_COST_ITEMS)
+        return True
 
     def _wake(self, names: Iterable[bytes]) -> None:
         for name in names:

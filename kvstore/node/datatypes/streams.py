@@ -5,11 +5,11 @@ new event would cost as many log entries as there are consumers.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Mapping, Sequence
+from typing import Final
 
 from kvstore import limits
-from kvstore.errors import Overloaded, StreamFull, StreamNotFound
+from kvstore.errors import KvError, Overloaded, StreamFull, StreamNotFound
 from kvstore.model.commands import OP_CONSUME, Op, consume, plain
 from kvstore.model.primitives import Level
 from kvstore.model.settings import stream_bound
@@ -24,6 +24,7 @@ from kvstore.model.streams import (
     unpack_delivered,
 )
 from kvstore.node import queries
+from kvstore.node.datatypes.blocking import Interruptible, uninterrupted
 from kvstore.node.deadlines import Deadlines, Expired
 from kvstore.node.store import DataStore
 from kvstore.state.machine import Machine, MachineOwner
@@ -163,12 +164,11 @@ async def deliver_next_events(
     no_ack: bool = False,
     wait_s: float | None,
     timeout_s: float,
-    waits: Callable[[Coroutine[Any, Any, bool]], Awaitable[bool]] | None = None,
+    interruptible: Interruptible = uninterrupted,
 ) -> dict[bytes, Delivered]:
     """Deliver the next events of the consumer group `group` to `consumer`, and return them by stream name.
 
-    If there are none, wait up to `wait_s` seconds; with None, do not wait. The optional function `waits` is given each
-    wait as a coroutine to await, so that it can interrupt the wait. Raises StreamNotFound.
+    If there are none, wait up to `wait_s` seconds; with None, do not wait. Raises StreamNotFound.
     """
     loop = asyncio.get_running_loop()
     until = loop.time() + (wait_s or 0.0)
@@ -178,8 +178,8 @@ async def deliver_next_events(
         consumers = None if stream is None else stream.groups.get(group)
         return None if stream is None or consumers is None else stream.bytes_of_events_after(consumers.last_id, count)
 
-    level = Level.ONE
-    while True:
+    async def next_sizes(level: Level) -> dict[bytes, int]:
+        """The streams that have events for the group, with the bytes to deliver from each."""
         sizes: dict[bytes, int] = {}
         for name in names:
             size = await store.view(queries.stream(name, waiting, as_consumer=True), level=level, timeout_s=timeout_s)
@@ -188,23 +188,39 @@ async def deliver_next_events(
                 size = await store.view(queries.stream(name, waiting, as_consumer=True), timeout_s=timeout_s)
             if size is None:
                 raise _group_not_found(name, group)
-            sizes[name] = min(size, limits.EVENTS_BYTES_AT_ONCE_MAX)
+            if size:
+                sizes[name] = min(size, limits.EVENTS_BYTES_AT_ONCE_MAX)
+        return sizes
+
+    async def wait(left_s: float) -> tuple[Level, dict[bytes, int]]:
+        """The sizes after a wait, and the level of their read, which may take long too."""
+        woken = left_s > 0 and await store.wait_for_events(
+            dict.fromkeys(names, b""), group=group, timeout_s=min(left_s, _WAIT_S_MAX)
+        )
+        level = Level.ONE if woken else Level.QUORUM
+        return level, await next_sizes(level)
+
+    async def deliver(sizes: dict[bytes, int]) -> dict[bytes, Delivered]:
         by_stream: dict[bytes, Delivered] = {}
         for name, size in sizes.items():
-            if size:
-                op = consume(CONSUME_NEW, name, group, consumer, count, size, int(no_ack))
+            op = consume(CONSUME_NEW, name, group, consumer, count, size, int(no_ack))
+            try:
                 delivered = unpack_delivered((await store.write(op, timeout_s=timeout_s)).result.detail)
-                if delivered.events:
-                    by_stream[name] = delivered
+            except KvError as error:
+                if by_stream and error.outcome == "not_applied":
+                    break  # the error would hide the events of the earlier streams
+                raise
+            if delivered.events:
+                by_stream[name] = delivered
+        return by_stream
+
+    level, sizes = Level.ONE, await next_sizes(Level.ONE)
+    while not (by_stream := await deliver(sizes)):
         left_s = until - loop.time()
-        if by_stream or (level is Level.QUORUM and (wait_s is None or left_s <= 0)):
-            return by_stream
-        if wait_s is None or left_s <= 0:
-            level = Level.QUORUM  # only a linearizable read may conclude that there is nothing
-        else:
-            event = store.wait_for_events(dict.fromkeys(names, b""), group=group, timeout_s=min(left_s, _WAIT_S_MAX))
-            woken = await (event if waits is None else waits(event))
-            level = Level.ONE if woken else Level.QUORUM
+        if level is Level.QUORUM and left_s <= 0:
+            break  # only a linearizable read may conclude that there is nothing
+        level, sizes = await (wait(0.0) if wait_s is None else interruptible(wait(left_s)))
+    return by_stream
 
 
 def _group_not_found(stream: bytes, group: bytes) -> StreamNotFound:

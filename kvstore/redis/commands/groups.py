@@ -128,7 +128,7 @@ async def _read_new(client: Client, options: ReadOptions, names: list[bytes], *,
         no_ack=options.no_ack,
         wait_s=options.wait_s if wait else None,
         timeout_s=limits.REDIS_COMMAND_S_MAX,
-        waits=client.wait_for,
+        interruptible=client.block,
     )
 
 

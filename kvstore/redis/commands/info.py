@@ -49,7 +49,7 @@ async def _clients(client: Client) -> _Section:
     return {
         "connected_clients": len(sessions),
         "maxclients": limits.REDIS_CONNECTIONS_MAX,
-        "blocked_clients": client.services.waiters.blocked,
+        "blocked_clients": client.services.blocked_clients,
         "pubsub_clients": sum(bool(session.subscriptions) for session in sessions),
     }
 

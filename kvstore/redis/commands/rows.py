@@ -175,7 +175,7 @@ def blocking(kind: int, *, timeout_at: int = -1, sources: slice = slice(None)) -
                 except Overloaded:
                     if services.loop.time() >= until:
                         raise
-                    await client.wait_while_connected(asyncio.sleep(limits.ATOMIC_BATCH_RETRY_S, result=True))
+                    await client.block(asyncio.sleep(limits.ATOMIC_BATCH_RETRY_S))
                 else:
                     return None if reply is NIL_ARRAY else reply
 
@@ -187,7 +187,7 @@ def blocking(kind: int, *, timeout_at: int = -1, sources: slice = slice(None)) -
                 attempt,
                 wait_s=timeout_of(arguments[timeout_at]),
                 timeout_s=limits.REDIS_COMMAND_S_MAX,
-                interruptible=client.wait_while_connected,
+                interruptible=client.block,
             )
         return NIL_ARRAY if reply is None else reply
 

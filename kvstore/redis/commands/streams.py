@@ -408,7 +408,7 @@ async def xread(client: Client, arguments: list[bytes]) -> Reply:
         left_s = until - loop.time()
         if result or options.wait_s is None or left_s <= 0:
             return by_stream(client, result)
-        woken = await client.wait_for(store.wait_for_events(behind, timeout_s=min(left_s, _CHECK_S)))
+        woken = await client.block(store.wait_for_events(behind, timeout_s=min(left_s, _CHECK_S)))
         level = Level.ONE if woken else client.session.read_level
 
 

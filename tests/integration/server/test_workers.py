@@ -20,6 +20,7 @@ from kvstore.server import Server
 from kvstore.telemetry.metric_table import ROWS
 from kvstore.workers import pool, process
 from tests.support.servers.http_server import HttpConnection
+from tests.support.servers.silent_peer import drop_incoming_packets, needs_linux
 from tests.support.steady import eventually
 
 
@@ -180,6 +181,22 @@ async def test_login_attempts_are_limited_and_audited_for_the_node(start, tmp_pa
     assert (await conns[0].request("GET", "/v1/kv/k")).status == 401
     await eventually(lambda: '"keys": ["k"]' in (tmp_path / "audit").read_text())
     assert (tmp_path / "audit").read_text().count('"what": "login"') == 1 + len(tries)
+
+
+@needs_linux
+async def test_a_worker_requeues_a_pop_whose_reply_is_not_acknowledged(start, monkeypatch) -> None:
+    monkeypatch.setattr(limits, "REDIS_RECEIVED_AFTER_S", 0.0)
+    monkeypatch.setattr(limits, "HANDOUT_HOLD_MS", 1_000)
+    node = await start()
+    vanished = await node.connect("redis")
+    await vanished.send(hiredis.pack_command(("BLPOP", "jobs", "0")))
+    await eventually(lambda: node.worker.process.worker._servers["redis"]._services.blocked_clients)
+    drop_incoming_packets(vanished.writer)
+    healthy = await node.connect("redis")
+    await healthy.send(hiredis.pack_command(("RPUSH", "jobs", "a")))
+    assert await healthy.reader.readline() == b":1\r\n"
+    collections = node.server._node.machine.collections
+    await eventually(lambda: collections.version >= 3 and collections.get(b"jobs"))  # pushed, popped, put back
 
 
 async def test_a_node_that_stops_drains_its_worker(start) -> None:

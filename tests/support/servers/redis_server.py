@@ -87,8 +87,8 @@ class RedisFixture:
             connection.close()
         await self.server.close()
 
-    async def connect(self):
-        connection = self.connection_class(*await asyncio.open_connection(*self.server.address))
+    async def connect(self, **options):
+        connection = self.connection_class(*await asyncio.open_connection(*self.server.address, **options))
         self.connections.append(connection)
         return connection
 
@@ -106,13 +106,16 @@ class TextRedisFixture(RedisFixture):
         super().__init__(drain_s=0.0, **options)
         self.store.apply(commands.set_setting("feature_level", level))
 
-    async def blocked(self, command):
+    async def blocked(self, command, **options):
         """Send a blocking command on a new connection, and return the connection once the command blocks."""
-        connection, waiters = await self.connect(), self.server._services.waiters
-        before = waiters.blocked
+        connection, before = await self.connect(**options), self.blocked_clients
         connection.write(command)
-        await eventually(lambda: waiters.blocked > before)
+        await eventually(lambda: self.blocked_clients > before)
         return connection
+
+    @property
+    def blocked_clients(self):
+        return self.server._services.blocked_clients
 
     @property
     def handouts(self):

@@ -1,0 +1,79 @@
+"""What the kernel knows about a TCP connection, and an asyncio transport does not tell.
+
+A transport that has no real socket, such as a simulated one, answers for itself: its extra info "tcp_state" is a
+`TcpState`.
+"""
+
+import asyncio
+import fcntl
+import select
+import socket
+import sys
+import termios
+from array import array
+from typing import Protocol
+
+
+class TcpState(Protocol):
+    """The state of one connection. Ask only while its transport is not closing."""
+
+    def unacknowledged_bytes(self) -> int:
+        """The bytes that have left the transport's write buffer, and that the peer's machine has not acknowledged.
+
+        With TLS, these are encrypted bytes. Always 0 on a platform that cannot tell.
+        """
+
+    def peer_has_closed(self) -> bool:
+        """Whether the peer has closed the connection, even if some of its data is still unread."""
+
+    def was_reset(self) -> bool:
+        """Whether the connection has failed. A transport that no longer reads does not notice that."""
+
+
+def tcp_state(transport: asyncio.BaseTransport) -> TcpState:
+    """The state of the connection below `transport`."""
+    return transport.get_extra_info("tcp_state") or _SocketState(transport.get_extra_info("socket"))
+
+
+class _SocketState:
+    """Asks the kernel. Only Linux reports unacknowledged bytes, and a close behind unread data."""
+
+    __slots__ = ("_socket",)
+
+    def __init__(self, sock: socket.socket) -> None:
+        self._socket = sock
+
+    def unacknowledged_bytes(self) -> int:
+        if sys.platform != "linux":
+            return 0
+        count = array("i", [0])
+        try:
+            fcntl.ioctl(self._socket.fileno(), termios.TIOCOUTQ, count)  # SIOCOUTQ in tcp(7)
+        except OSError:  # an emulated kernel may lack it
+            return 0
+        return count[0]
+
+    def peer_has_closed(self) -> bool:
+        poller = select.poll()
+        poller.register(self._socket, getattr(select, "POLLRDHUP", 0))
+        return bool(poller.poll(0))
+
+    def was_reset(self) -> bool:
+        return bool(self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
+
+
+def enable_keepalive(sock: socket.socket, silence_s: int) -> None:
+    """Make the kernel end the connection once the peer's machine has not answered for `silence_s`.
+
+    An idle connection is probed six times in the second half of that time. A platform that lacks one of the options
+    keeps its own default.
+    """
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for option, value in (
+        ("TCP_KEEPIDLE", max(silence_s // 2, 1)),
+        ("TCP_KEEPINTVL", max(silence_s // 12, 1)),
+        ("TCP_KEEPCNT", 6),
+        ("TCP_USER_TIMEOUT", silence_s * 1_000),  # no probes are sent while data is unacknowledged
+    ):
+        if hasattr(socket, option):
+            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)

@@ -1,0 +1,190 @@
+"""Clients that close or vanish while they wait or are served, over real sockets. They take nothing with them."""
+
+import asyncio
+
+import pytest
+
+from kvstore import limits
+from kvstore.errors import Overloaded
+from kvstore.model import commands
+from kvstore.model.features import LEVEL
+from kvstore.model.streams import STREAM_ADD, pack_fields
+from kvstore.node.datatypes import streams
+from tests.support.security.pki import Pki
+from tests.support.servers.redis_server import TextRedisFixture
+from tests.support.servers.silent_peer import accept_incoming_packets, drop_incoming_packets, needs_linux
+from tests.support.steady import eventually
+
+BLOCKING = [
+    "BLPOP q 0",
+    "BLMOVE q done LEFT LEFT 0",
+    "BZMPOP 0 1 z MIN",
+    "XREAD BLOCK 0 STREAMS s $",
+    "XREADGROUP GROUP g old BLOCK 0 STREAMS s >",
+    "XREADGROUP GROUP g old BLOCK 0 NOACK STREAMS s >",
+    "WAIT 5 0",
+]
+
+
+@pytest.fixture
+async def server():
+    async with TextRedisFixture(LEVEL) as server:
+        yield server
+
+
+@pytest.fixture(params=["plain", "tls"])
+async def either(request, tmp_path, monkeypatch):
+    """A server without and with TLS that checks its pops often, and the options that connect to it."""
+    monkeypatch.setattr(limits, "REDIS_RECEIVED_AFTER_S", 0.0)
+    monkeypatch.setattr(limits, "REDIS_RESET_WAIT_S", 0.01)
+    pki = Pki(tmp_path) if request.param == "tls" else None
+    async with TextRedisFixture(LEVEL, tls=pki and pki.reloader("n1"), shutdown_s=0.0) as server:
+        yield server, {"ssl": pki and pki.context()}
+
+
+async def check_nothing_is_taken(redis):
+    for command in ("RPUSH q a", "ZADD z 1 a", "XADD s 1-1 f v"):
+        await redis(command)
+    assert await redis("XREADGROUP GROUP g new STREAMS s >") == [["s", [["1-1", ["f", "v"]]]]]
+    assert [await redis("LLEN q"), await redis("ZCARD z")] == [1, 1]
+
+
+# Waits.
+
+
+@pytest.mark.parametrize("command", BLOCKING)
+async def test_a_blocking_command_ends_with_its_connection(server, redis, command):
+    await redis("XGROUP CREATE s g $ MKSTREAM")
+    client = await server.blocked(command)
+    assert "blocked_clients:1\r\n" in await redis("INFO clients")
+    client.close()
+    await eventually(lambda: len(server.server.sessions()) == 1)
+    assert server.blocked_clients == 0
+    await check_nothing_is_taken(redis)
+
+
+@needs_linux
+@pytest.mark.parametrize("command", BLOCKING[1::4])
+async def test_a_close_is_noticed_behind_a_full_pipeline(server, redis, command, monkeypatch):
+    monkeypatch.setattr(limits, "REDIS_PIPELINE_COMMANDS_MAX", 1)
+    await redis("XGROUP CREATE s g $ MKSTREAM")
+    client = await server.blocked(command)
+    client.writer.write(b"PING\r\n" * 3)
+    await eventually(lambda: not all(each._transport.is_reading() for each in server.server._connections))
+    client.close()
+    await eventually(lambda: any(each._tcp.peer_has_closed() for each in server.server._connections))
+    for each in ("RPUSH q a", "XADD s 1-1 f v"):
+        await redis(each)
+    await eventually(lambda: len(server.server.sessions()) == 1)
+    assert [await redis("LLEN q"), len(await redis("XREADGROUP GROUP g new STREAMS s >"))] == [1, 1]
+
+
+async def test_a_consumer_that_closes_while_its_node_catches_up_takes_nothing(server, redis, monkeypatch):
+    monkeypatch.setattr(streams, "_WAIT_S_MAX", 0.01)
+    await redis("XGROUP CREATE s g $ MKSTREAM")
+    client = await server.blocked("XREADGROUP GROUP g old BLOCK 0 NOACK STREAMS s >")
+    server.store.gate, server.store.entered = asyncio.Event(), asyncio.Event()
+    await server.store.entered.wait()
+    client.close()
+    await eventually(lambda: len(server.server.sessions()) == 1)
+    server.store.apply(commands.stream(STREAM_ADD, b"s", b"", pack_fields([b"f", b"v"]), None, 0))
+    server.store.gate.set()
+    assert len(await redis("XREADGROUP GROUP g new STREAMS s >")) == 1
+
+
+async def test_commands_behind_an_interrupted_wait_are_not_executed(server, redis):
+    await redis("RPUSH other a")
+    client = await server.connect()
+    client.writer.write(b"LPOP other\r\nBLPOP q 0\r\nSET late 1\r\n")
+    client.writer.write_eof()
+    assert await client.read() == "a"
+    with pytest.raises(EOFError):
+        await client.read()
+    await eventually(lambda: not server.handouts)
+    assert await redis("EXISTS late other") == 0
+
+
+async def test_a_refusal_for_one_stream_does_not_hide_the_events_of_another(server, redis):
+    for name in "st":
+        await redis(f"XGROUP CREATE {name} g $ MKSTREAM")
+        await redis(f"XADD {name} 1-1 f v")
+
+    def refuse_second(op):
+        if commands.plain(op)[2] == b"t":
+            raise Overloaded("busy")
+        return server.store.apply(op)
+
+    server.store.apply_submitted = refuse_second
+    assert await redis("XREADGROUP GROUP g c NOACK STREAMS s t > >") == [["s", [["1-1", ["f", "v"]]]]]
+
+
+@needs_linux
+async def test_the_connection_of_a_vanished_client_ends(server, monkeypatch):
+    monkeypatch.setattr(limits, "REDIS_KEEPALIVE_S", 1)
+    drop_incoming_packets((await server.blocked("BLPOP q 0")).writer)
+    await eventually(lambda: not server.server.sessions() and not server.blocked_clients)
+
+
+# Pops.
+
+
+@needs_linux
+@pytest.mark.parametrize("then", ["silence", "command", "close", "node closes"])
+async def test_a_pop_whose_reply_is_not_acknowledged_is_requeued(either, then, monkeypatch):
+    monkeypatch.setattr(limits, "HANDOUT_HOLD_MS", 100)
+    server, options = either
+    redis, worker = await server.connect(**options), await server.blocked("BLPOP q 0", **options)
+    drop_incoming_packets(worker.writer)
+    collections = server.store.machine.collections
+    await redis("RPUSH q a")
+    await eventually(lambda: collections.version >= 2)  # pushed and popped
+    if then == "command":
+        worker.write("PING")
+    elif then == "close":
+        worker.close()
+    elif then == "node closes":
+        worker.write("QUIT")
+    await eventually(lambda: not server.handouts)
+    assert await redis("LRANGE q 0 -1") == ["a"]
+
+
+@needs_linux
+async def test_a_pop_whose_reply_is_acknowledged_late_is_final(either, monkeypatch):
+    monkeypatch.setattr(limits, "HANDOUT_HOLD_MS", 600_000)
+    server, options = either
+    redis, worker = await server.connect(**options), await server.blocked("BLPOP q 0", **options)
+    drop_incoming_packets(worker.writer)
+    await redis("RPUSH q a")
+    await eventually(lambda: server.handouts)
+    await asyncio.sleep(0.05)
+    assert server.handouts
+    accept_incoming_packets(worker.writer)
+    assert await worker.read() == ["q", "a"]
+    await eventually(lambda: not server.handouts)
+    assert await redis("EXISTS q") == 0
+
+
+@needs_linux
+async def test_an_acknowledged_pop_is_final_while_a_later_reply_is_not_acknowledged(server, redis, monkeypatch):
+    monkeypatch.setattr(limits, "REDIS_RECEIVED_AFTER_S", 600)
+    await redis("RPUSH q a")
+    worker = await server.connect()
+    worker.writer.write(b"LPOP q\r\nBLPOP q 0\r\n")
+    assert await worker.read() == "a"
+    await eventually(lambda: not any(each._tcp.unacknowledged_bytes() for each in server.server._connections))
+    drop_incoming_packets(worker.writer)
+    await redis("RPUSH q b")
+    await eventually(lambda: len(server.handouts) == 2)
+    worker.write("PING")
+    await eventually(lambda: len(server.handouts) < 2)
+    assert [each.elements for each in server.handouts.values()] == [(b"b",)]
+
+
+async def test_a_pop_before_quit_is_final(either):
+    server, options = either
+    client = await server.connect(**options)
+    client.writer.write(b"RPUSH q a\r\nLPOP q\r\nQUIT\r\n")
+    assert [await client.read() for _ in range(3)] == [1, "a", "OK"]
+    assert await client.closed()
+    await eventually(lambda: not server.handouts)
+    assert server.store.machine.collections.get(b"q") is None
