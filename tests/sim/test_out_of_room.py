@@ -124,8 +124,11 @@ def test_data_size_is_unchanged_by_restart(cluster):
     assert running(cluster, "n1").machine.data_bytes == size
 
 
-@pytest.mark.parametrize(("names", "restart"), [(("n1",), False), (("n1",), True), (NODES, False)])
-def test_writes_resume_when_everything_is_deleted_from_full_disks(names, restart, monkeypatch):
+@pytest.mark.parametrize(
+    ("names", "restart", "roomy"),
+    [(("n1",), False, ()), (("n1",), True, ()), (NODES, False, ()), (NODES, False, ["n3"])],
+)
+def test_writes_resume_when_everything_is_deleted_from_full_disks(names, restart, roomy, monkeypatch):
     # The proportions of production: two segments of log per snapshot, four of the largest entries per segment.
     segment_bytes = 64 << 10
     monkeypatch.setattr("kvstore.limits.ENTRY_BYTES_MAX", segment_bytes // 4)
@@ -133,6 +136,8 @@ def test_writes_resume_when_everything_is_deleted_from_full_disks(names, restart
     silence_logs()
     settings = RaftSettings(snapshot_log_bytes=2 * segment_bytes, log_keep_bytes=segment_bytes // 2)
     cluster = SimCluster(names, settings=settings, segment_bytes=segment_bytes, disk_bytes=int(14.9 * segment_bytes))
+    for name in roomy:  # it becomes the leader, and its own disk never fills
+        cluster.disks[name].capacity_bytes, cluster.priorities[name] = 1 << 30, 100
     cluster.start_all()
     cluster.run_for(2.0)
     noise = random.Random(1)

@@ -55,7 +55,7 @@ class DiskRecovery:
             self._task.cancel()
 
     async def _run(self) -> None:
-        attempted_index = 0
+        attempted_index, followers_were_stuck = 0, False
         while True:
             await asyncio.sleep(limits.DISK_RECOVERY_CHECK_S)
             if not self._engine.full:
@@ -65,7 +65,18 @@ class DiskRecovery:
                 # A failed snapshot is logged and counted by `Compaction`.
                 with suppress(KvError, OSError, Expired, NotProposed):
                     await self._take_snapshot()
+            # Only the leader can drop the history. Its followers get one interval to find room for it in a snapshot.
+            followers_are_stuck = self._history_fills_followers()
+            if followers_are_stuck and followers_were_stuck:
+                with suppress(KvError, OSError, NotProposed):
+                    await self._drop_history()
+            followers_were_stuck = followers_are_stuck
             await self._drop_old_log_segments()
+
+    def _history_fills_followers(self) -> bool:
+        """Whether this leader has room but a majority has none, and most of the state is history."""
+        engine, machine = self._engine, self._state.machine
+        return engine.storage_full() and not engine.full and machine.history_bytes > machine.data_bytes
 
     async def _drop_old_log_segments(self) -> None:
         while (newest := self._snapshots.latest()) is not None and self._engine.compact(newest):
