@@ -98,7 +98,7 @@ EXPIRY_ENTRIES_IN_FLIGHT_MAX: Final = 2
 DOWNTIME_CREDIT_DELAY_MS: Final = 600_000
 # While deadlines exist, the expiry clock is logged at least so often.
 EXPIRY_CLOCK_LOG_S: Final = 10.0
-# The pause before a refused expiry, or a refused rise of the feature level for deadlines, is tried again.
+# The pause before a refused expiry is tried again.
 EXPIRY_RETRY_S: Final = 1.0
 
 # etcd's API: a request as JSON; an answer to a range, and what is read of it before others have their turn; what waits
@@ -611,6 +611,8 @@ ELECTION_MS_MIN: Final = 20
 ELECTION_MS_MAX: Final = 60_000
 LEADER_PRIORITY_DEFAULT: Final = 50
 LEADER_PRIORITY_MAX: Final = 100
+# The highest feature level that a handshake can carry.
+FEATURE_LEVEL_MAX: Final = 0xFFFF
 # A voter with a higher priority gets the leadership once it has been healthy for so long; the longest pause between two
 # such handovers.
 PRIORITY_SETTLE_S: Final = 5.0

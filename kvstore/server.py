@@ -186,6 +186,7 @@ class Server:
             listen=config.listen_peer,
             configuration=lambda: self._node.engine.configuration,
             last_position=lambda: journal.last_term_and_index,
+            feature_level=lambda: self._node.machine.feature_level,
         )
         self._create_node(opened, peers)
         authenticator = self._start_auth()
@@ -235,6 +236,7 @@ class Server:
             committed=metrics.commit_seconds.observe,
             on_members=peers.follow,
             on_failure=lambda _error: self._stop(EXIT_INTERNAL),
+            feature_level_max=self._config.feature_level_max or None,
         )
         self._closers.append(self._node.close)
         metrics.watch("kv_slow_requests_total", lambda: self._slow.total)
@@ -305,6 +307,7 @@ class Server:
             str(config.advertised("peer")),
             etcd=etcd_url,
             priority=config.leader_priority,
+            feature_level_max=node.announcements.own.feature_level_max,
         )
         if isinstance(redis := self._protocols.get("redis"), RedisServer):
             hello = hello._replace(redis=str(redis.sentinel.address))

@@ -79,6 +79,7 @@ class ServerConfig:
     election_ms_min: int
     election_ms_max: int
     leader_priority: int
+    feature_level_max: int
     snapshot_log_bytes: int
     log_keep_bytes: int
     data_bytes_max: int

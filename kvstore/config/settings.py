@@ -386,6 +386,14 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         whole("points", 0, limits.LEADER_PRIORITY_MAX),
         "Leadership moves to the healthy voter with the highest priority, 0 to 100. Give a distant member a lower one.",
     ),
+    _setting(
+        "feature_level_max",
+        "N",
+        0,
+        whole("levels", 0, limits.FEATURE_LEVEL_MAX),
+        "Holds the cluster's feature level at or below N, so that an upgrade can be undone "
+        "(docs/operations/upgrades.md). 0: no hold.",
+    ),
     _bytes(
         "snapshot_log_bytes",
         32 << 20,

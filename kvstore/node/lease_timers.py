@@ -45,8 +45,6 @@ class LeaseTimers:
         self._paused = False
         self.without_checkpoint: list[int] = []
         """Long leases that lacked a checkpoint when their timers started."""
-        self.needs_checkpoints = False
-        """Whether a lease in `without_checkpoint` was granted in this term."""
         self._loading = loop.create_task(self._start_timers_gradually(list(state.machine.leases)))
 
     def __len__(self) -> int:
@@ -54,10 +52,9 @@ class LeaseTimers:
 
     def on_granted(self) -> None:
         """Start the timers of leases that were granted since the last call."""
-        leases, lacking = self._state.machine.leases, len(self.without_checkpoint)
+        leases = self._state.machine.leases
         self._start_timers(range(self._next_id, leases.next_id))
         self._next_id = leases.next_id
-        self.needs_checkpoints |= len(self.without_checkpoint) > lacking
         # Each put of a key with a long time to live leaves an ended lease in the heap.
         if len(self._heap) > 2 * len(leases) + STALE_HEAP_ENTRIES_MAX and self._loading.done():
             self._rebuild_heap()

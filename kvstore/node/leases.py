@@ -12,7 +12,7 @@ LK3. The command that expires a lease names the leader's term, and is ignored in
      in flight, a keepalive waits for its outcome.
 LK4. A stall of the leader does not count against leases, because no client could renew them.
 LK5. Long leases from before feature level 8 get their checkpoints in bounded entries, and those of Redis keys become
-     deadlines. The first long lease that is granted raises the level, as soon as every member knows it.
+     deadlines.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ from kvstore.node.calls import NotSent, PeerGone
 from kvstore.node.context import NodeContext
 from kvstore.node.deadlines import Expired
 from kvstore.node.lease_timers import LeaseTimers
-from kvstore.node.proposals import Features, NotProposed, Proposals
+from kvstore.node.proposals import NotProposed, Proposals
 from kvstore.raft.interfaces import Engine
 from kvstore.util import slices
 
@@ -50,14 +50,12 @@ class LeaseKeeper:
         self,
         context: NodeContext,
         proposals: Proposals,
-        features: Features,
         clock_ms: Callable[[], int],
         catch_up: Callable[[float], Awaitable[None]],
     ) -> None:
         self._context = context
         self._engine: Engine = context.engine
         self._proposals = proposals
-        self._features = features
         self._state = context.state
         self._clock_ms = clock_ms
         self._catch_up = catch_up
@@ -240,8 +238,6 @@ class LeaseKeeper:
             await asyncio.sleep(limits.EXPIRY_RETRY_S)
 
     async def _write_missing_checkpoints(self, timers: LeaseTimers, term: int) -> None:
-        if timers.needs_checkpoints and (raise_level := self._features.level_change_for(commands.checkpoint(term, ()))):
-            await self._proposals.add(raise_level)
         machine = self._state.machine
         while (waiting := timers.without_checkpoint) and machine.feature_level >= DEADLINES:
             some = waiting[-limits.LEASES_CHECKPOINTED_AT_ONCE_MAX :]

@@ -30,6 +30,7 @@ from kvstore.node.context import NodeContext
 from kvstore.node.datatypes.streams import check_claim_bound
 from kvstore.node.deadlines import AppliedWaits, Deadlines, Expired
 from kvstore.node.expiry import KeyExpiry
+from kvstore.node.feature_level import Announcements, FeatureLevel
 from kvstore.node.fence import Fence
 from kvstore.node.hinted.drains import Drains
 from kvstore.node.hinted.handoff import Forwarder
@@ -46,7 +47,7 @@ from kvstore.node.membership.overview import DIGEST_EVERY_ENTRIES, Overview
 from kvstore.node.membership.priority import PriorityHandover
 from kvstore.node.membership.removal import RemovalCheck
 from kvstore.node.op_work import estimate_changes
-from kvstore.node.proposals import Features, Proposals
+from kvstore.node.proposals import Proposals
 from kvstore.node.quota import Quota
 from kvstore.node.read_index import QuorumReads
 from kvstore.node.reads import Reads
@@ -130,11 +131,13 @@ class Node(AppliedState):
         committed: Callable[[float], None] = lambda _seconds: None,
         on_members: Callable[[Configuration], None],
         on_failure: Callable[[Exception], None],
+        feature_level_max: int | None = None,
     ) -> None:
         """Create the Raft engine and the services on the data directory `opened`.
 
         Three callbacks receive durations in seconds. `synced` gets that of each journal sync, and `hints_synced` that
         of each hint log sync. On the leader, `committed` gets the time from creating an entry to applying it.
+        `feature_level_max` caps the feature level that this node announces.
         """
         super().__init__(loop, Deadlines(loop), opened.machine, clock.monotonic)
         self.name = opened.identity.name
@@ -164,6 +167,7 @@ class Node(AppliedState):
         self._journal = opened.journal
         self._snapshots = opened.snapshots
         self._init_context(settings, rng, slow)
+        self.announcements = Announcements(self._context, feature_level_max)
         self._init_clocks(opened, clock)
         self._init_hints(opened, rng, hints_executor, hints_synced)
         self._init_writes(committed)
@@ -184,13 +188,12 @@ class Node(AppliedState):
         self.fence = Fence(self.name, loop, self.alarms)
         self._leaders = LeaderTracker(loop, deadlines, engine, self.fence, patience_s=2 * settings.election_s_max)
         self._context = NodeContext(loop, deadlines, engine, self._calls, self._leaders, self.fence, self)
-        self._features = Features(self._context)
 
     def _init_clocks(self, opened: DataDirectory, clock: Clock) -> None:
         self.clock = SteadyClock(clock, lambda: self.machine.clock_drift_ms_max)
         self._clock = HybridClock(self.clock, self.name, self.clock.drift_ms_max)
         resume_clock(self._clock, opened)
-        self._log_clock = LogClock(self._context, self.clock, self._clock, self._features, opened.journal.entries)
+        self._log_clock = LogClock(self._context, self.clock, self._clock, self.announcements, opened.journal.entries)
         self.stamp = self._clock.highest
         self.observe_stamp = self._clock.observe
 
@@ -229,13 +232,14 @@ class Node(AppliedState):
             self.expiry_clock.reading,
             lambda op: estimate_changes(op, self.machine),
         )
+        self._feature_level = FeatureLevel(self._context, self.announcements, self._proposals)
         self.forwarder: Forwarder = Forwarder(self._context, self._proposals, self._hints, self._applied_waits)
         self._writes = Writes(
             self._context,
             self._proposals,
             self._drains,
             self._clock,
-            self._features,
+            self._feature_level,
             LocalWrites(self.name, self._hints, self._status, self),
             lambda op: check_claim_bound(self.machine, op),
         )
@@ -260,7 +264,7 @@ class Node(AppliedState):
 
     def _init_expiry(self, clock: Clock) -> None:
         context = self._context
-        self.leases = leases = LeaseKeeper(context, self._proposals, self._features, self.clock_ms, self.reads.catch_up)
+        self.leases = leases = LeaseKeeper(context, self._proposals, self.clock_ms, self.reads.catch_up)
         self.keep_alive, self.lease, self.remaining_ms = leases.keep_alive, leases.lease, leases.remaining_ms
         self.expiry = KeyExpiry(context, self._proposals, self.expiry_clock)
         self.clock_monitor = ClockMonitor(
@@ -270,7 +274,9 @@ class Node(AppliedState):
     def _init_membership(self, opened: DataDirectory, settings: RaftSettings, clock: Clock) -> None:
         context, identity = self._context, opened.identity
         self._catch_up = StartupCatchUp(self.engine, clock, self)
-        self.membership = Membership(context, self._applied_waits, self._retirement, identity.identity)
+        self.membership = Membership(
+            context, self._applied_waits, self._retirement, self._feature_level, identity.identity
+        )
         self.removal = RemovalCheck(context)
         self._priority_handover = PriorityHandover(self._loop, self.engine, self.alarms, settings.priority)
         self._overview = Overview(context, identity.cluster_id, self._hints, self.alarms, settings.priority)
@@ -621,6 +627,7 @@ class Node(AppliedState):
         if not self.engine.leads:
             self._proposals.leadership_lost()
         self.clock_monitor.leadership_changed()
+        self._feature_level.raise_if_announced()
         self.leases.leadership_changed()
         self.expiry.check()
         self._leaders.on_change()
@@ -661,6 +668,7 @@ class Node(AppliedState):
     def peer_connected(self, peer: Peer) -> None:
         """A connection to `peer` is up."""
         self.fence.on_accepted_by_peer(peer.name)
+        self.announcements.on_handshake(peer)
         self._leaders.on_message(peer.name)
         self.engine.peer_connected(peer)
 

@@ -187,6 +187,7 @@ class SimCluster:
         self._hung_until_s: dict[str, float] = {}
         self.priorities: dict[str, int] = {}  # `leader_priority` by member, where it is not the default
         self.redis: ClientServer | None = None  # set it before the nodes start
+        self.feature_levels_max: dict[str, int] = {}  # `feature_level_max` by member; read at each start
         self.crashes_total = 0
         self.error: BaseException | None = None
         self.expected_failures: set[str] = set()  # nodes whose disk fails: they may stop by themselves
@@ -296,6 +297,7 @@ class SimCluster:
             listen=Address(host, PORT),
             configuration=lambda: node.engine.configuration,
             last_position=lambda: opened.journal.last_term_and_index,
+            feature_level=lambda: node.machine.feature_level,
         )
         executor = partial(
             SimDiskExecutor, process.loop, self._offload_rng, lambda: self._sync_duration_s(host, self.time.now)
@@ -314,6 +316,7 @@ class SimCluster:
             synced=lambda _seconds: None,
             on_members=connections.follow,
             on_failure=lambda error: self._process_error(process, error),
+            feature_level_max=self.feature_levels_max.get(name),
         )
         node.report_digest = lambda index, digest, term: self.invariants.check_digest(host, index, digest, term)
         identity = opened.identity
@@ -328,6 +331,7 @@ class SimCluster:
                     f"{host}:{PORT}",
                     priority=settings.priority,
                     redis="" if self.redis is None else self.redis.start(process, node),
+                    feature_level_max=node.announcements.own.feature_level_max,
                 ),
                 cluster_id=identity.cluster_id,
                 events=node,

@@ -30,6 +30,7 @@ from kvstore.client.arguments import seconds
 from kvstore.client.runner import LoopThread
 from kvstore.errors import LeaseNotFound, Outcome
 from kvstore.model import commands, steps
+from kvstore.model.features import LEVEL
 from kvstore.node.node import Node
 from kvstore.node.recovery.directory import Bootstrap, open_directory
 from kvstore.raft.context import RaftSettings
@@ -148,7 +149,7 @@ class InProcessStore:
             await server.start()
             self._exit_stack.push_async_callback(server.close)
         node.start(_NoPeers(), f"http://{_HOST}:{self._http.address[1]}")
-        await _wait_until(lambda: node.engine.leads)
+        await _wait_until(lambda: node.machine.feature_level == LEVEL)
 
     async def _advance(self, duration_s: float) -> None:
         node = self._node

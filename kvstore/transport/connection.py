@@ -494,13 +494,14 @@ def peer_of(hello: framing.Hello) -> Peer:
         hello.http,
         hello.address,
         hello.has_log,
-        hello.features,
+        hello.features_known or hello.features,
         hello.calls,
         hello.start,
         etcd=hello.etcd,
         redis=hello.redis,
         priority=hello.priority,
         identity_position=hello.identity_position,
+        feature_level_max=hello.features if hello.features_known else None,
     )
 
 

@@ -48,9 +48,10 @@ class FrameTooLong(ValueError):
 
 
 class Hello(msgspec.Struct, array_like=True, frozen=True, tag="hello"):
-    """The handshake of a peer. `protocol` is the highest version that it knows, `features` its level of
-    kvstore.model.features, `calls` the version of its calls (CALLS), `start` a random number of this start, 0 from
-    older versions. `identity_position`: see Peer. Later versions may add fields at the end.
+    """The handshake of a peer. `protocol` is the highest version that it knows, `features` the feature level that it
+    announces, `calls` the version of its calls (CALLS), `start` a random number of this start, 0 from older versions.
+    `identity_position`: see Peer. A node with a hold announces that, so that older versions respect it too, and sends
+    the level that it knows as `features_known`; other nodes send 0 there. Later versions may add fields at the end.
     """
 
     protocol: Annotated[int, msgspec.Meta(ge=1, le=0xFFFF)]
@@ -61,13 +62,14 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag="hello"):
     http: _Text
     address: _Text = ""
     has_log: bool = True
-    features: Annotated[int, msgspec.Meta(ge=1, le=0xFFFF)] = 1
+    features: Annotated[int, msgspec.Meta(ge=1, le=limits.FEATURE_LEVEL_MAX)] = 1
     calls: Annotated[int, msgspec.Meta(ge=1, le=0xFFFF)] = 1
     start: Index = 0
     etcd: _Text = ""
     redis: _Text = ""
     priority: Index = limits.LEADER_PRIORITY_DEFAULT
     identity_position: tuple[Index, Index] | None = None
+    features_known: Annotated[int, msgspec.Meta(ge=0, le=limits.FEATURE_LEVEL_MAX)] = 0
 
 
 class Refusal(msgspec.Struct, array_like=True, frozen=True, tag="refused"):

@@ -9,12 +9,12 @@ from kvstore.transport.messages import CALLS, Message
 
 class Peer(NamedTuple):
     """The other end of a connection, according to its handshake. `address` is where it can be dialed; `has_log` whether
-    its log held anything at that moment; `features` its level (kvstore.model.features); `calls` the version of its
-    calls (CALLS). `incarnation` counts the starts of its directory, `start` is a random number of this start. `found`:
-    it was reached at the address that it advertises. `http`, `etcd`: its client URLs. `redis`: HOST:PORT
-    for Redis clients; empty without that port, and before 0.11. `priority`: its `leader_priority`.
-    `identity_position`: (term, index) of a committed entry as of which it is a member with this `identity`, or (0, 0);
-    None before 0.11.
+    its log held anything at that moment; `features` the highest feature level that its version knows
+    (kvstore.model.features), and `feature_level_max` its hold, if it has one; `calls` the version of its calls (CALLS).
+    `incarnation` counts the starts of its directory, `start` is a random number of this start. `found`: it was reached
+    at the address that it advertises. `http`, `etcd`: its client URLs. `redis`: HOST:PORT for Redis clients; empty
+    without that port, and before 0.11. `priority`: its `leader_priority`. `identity_position`: (term, index) of a
+    committed entry as of which it is a member with this `identity`, or (0, 0); None before 0.11.
     """
 
     name: str
@@ -31,6 +31,12 @@ class Peer(NamedTuple):
     redis: str = ""
     priority: int = limits.LEADER_PRIORITY_DEFAULT
     identity_position: tuple[int, int] | None = None
+    feature_level_max: int | None = None
+
+    @property
+    def announced_level(self) -> int:
+        """The highest feature level that this member lets the cluster have."""
+        return min(self.features, self.feature_level_max or self.features)
 
     def outdates(self, other: "Peer") -> bool:
         """Whether this is a later start of the same data directory than `other`.

@@ -83,12 +83,13 @@ class PeerTransport:
                 hello.incarnation,
                 hello.http,
                 hello.address,
-                features=hello.features,
+                features=hello.announced_level,
                 calls=hello.calls,
                 start=self._rng.getrandbits(62),
                 etcd=hello.etcd,
                 redis=hello.redis,
                 priority=hello.priority,
+                features_known=hello.features if hello.feature_level_max else 0,
             )
         )
         later = call_later or _loop_call_later

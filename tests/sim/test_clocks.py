@@ -3,10 +3,13 @@
 If the clocks stay at the new time, log time follows them without making anything expire.
 """
 
+from contextlib import closing
+
 import pytest
 
 from kvstore import limits
 from kvstore.model import commands
+from kvstore.model.features import CLOCK_STEPS, LEVEL
 from kvstore.model.streams import STREAM_ADD, STREAM_BOUND, pack_fields
 from kvstore.state.clock_steps import AGE_TRIM_PAUSE_MS
 from kvstore.state.machine import Machine
@@ -22,6 +25,7 @@ from tests.support.store.sim_levels import (
     receipt,
     run_until,
     running,
+    three_nodes,
     value,
     write,
     write_one,
@@ -42,6 +46,10 @@ def now_ms(cluster) -> int:
 
 def leader_machine(cluster) -> Machine:
     return running(cluster, cluster.leader()).machine
+
+
+def has_stepped(cluster) -> bool:
+    return bool(leader_machine(cluster)._contents.clock_steps.ages_from_ms)
 
 
 def execute(cluster, op):
@@ -132,7 +140,7 @@ def test_a_short_jump_of_all_clocks_leaves_no_trace(cluster):
     jump_clocks(cluster, NODES, SIX_HOURS_MS)
     keep_writing(cluster, 3.0)
     assert abs(log_time_error_ms(cluster)) < 1_500
-    assert leader_machine(cluster).feature_level == 1
+    assert not has_stepped(cluster)
 
 
 def test_restart_with_clocks_ahead_keeps_idempotency_keys(cluster):
@@ -146,14 +154,17 @@ def test_restart_with_clocks_ahead_keeps_idempotency_keys(cluster):
     assert idempotent_write(cluster) == 2
 
 
-def test_a_restart_raises_no_feature_level_while_nothing_can_expire(cluster):
-    write(cluster, "n1", b"k", b"v", ALL)
-    restart_all(cluster, SIX_HOURS_MS)
-    assert abs(log_time_error_ms(cluster) - SIX_HOURS_MS) < 1_500
-    assert leader_machine(cluster).feature_level == 1
+@pytest.mark.parametrize("level", [CLOCK_STEPS - 1, LEVEL])
+def test_a_restart_below_the_level_of_clock_steps_makes_one_unless_the_level_is_held(level):
+    with closing(three_nodes(feature_level_max=1)) as cluster:
+        idempotent_write(cluster)
+        cluster.feature_levels_max = dict.fromkeys(NODES, level)
+        restart_all(cluster, SIX_HOURS_MS)
+        assert abs(log_time_error_ms(cluster) - SIX_HOURS_MS) < 1_500
+        assert (leader_machine(cluster).feature_level, has_stepped(cluster)) == (level, level >= CLOCK_STEPS)
 
 
-def test_a_rolling_restart_of_an_idle_cluster_raises_no_feature_level(cluster):
+def test_a_rolling_restart_of_an_idle_cluster_makes_no_clock_step(cluster):
     idempotent_write(cluster)
     cluster.run_for(limits.CLOCK_GAP_MS_MAX / 1000 + 5)
     for name in NODES * 2:
@@ -161,7 +172,7 @@ def test_a_rolling_restart_of_an_idle_cluster_raises_no_feature_level(cluster):
         cluster.start(name)
         cluster.run_for(3.0)
     assert abs(log_time_error_ms(cluster)) < 1_500
-    assert leader_machine(cluster).feature_level == 1
+    assert not has_stepped(cluster)
 
 
 def test_log_time_follows_clocks_after_restart_without_one_member(cluster):

@@ -6,6 +6,7 @@ import pytest
 
 from kvstore import limits
 from kvstore.model import commands, steps
+from kvstore.model.features import DEADLINES, LEVEL
 from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
 from kvstore.testing import SimCluster
 from tests.support.store.sim_levels import NODES, isolate, leader_and_followers, new_lease, run_until, running
@@ -67,11 +68,11 @@ def test_short_time_to_live_is_kept_to_a_few_milliseconds(cluster):
     assert cluster.time.now == pytest.approx(due, abs=0.03)
 
 
-def test_first_ttl_raises_feature_level_and_sets_deadline(cluster):
+def test_first_ttl_of_a_new_cluster_is_a_deadline(cluster):
     run = commands.atomic_batch((), [(steps.PUT, (b"k",), b"v", 5_000)])
     machine = running(cluster, cluster.leader()).machine
     call(cluster, lambda node: node.write(run, timeout_s=2.0), leader_and_followers(cluster)[1])
-    assert (machine.feature_level, machine.remaining_ms(b"k"), len(machine.leases)) == (8, 5_000, 0)
+    assert (machine.remaining_ms(b"k"), len(machine.leases)) == (5_000, 0)
 
 
 def test_remaining_ttl_survives_elections_and_clock_jumps(cluster):
@@ -203,20 +204,23 @@ def test_long_lease_survives_an_outage_that_blocks_renewal(cluster):
     assert call(cluster, lambda node: node.keep_alive([lease], timeout_s=2.0)) == [5_000]
 
 
-def test_ttl_leases_become_deadlines_once_every_member_supports_deadlines(cluster, monkeypatch):
-    leader, absent, _ = leader_and_followers(cluster)
-    call(cluster, lambda node: node.write(commands.atomic_batch((), ()), timeout_s=2.0))
+def test_ttl_leases_become_deadlines_once_every_member_supports_deadlines(request, monkeypatch):
     monkeypatch.setattr(limits, "LEASES_CHECKPOINTED_AT_ONCE_MAX", 7)
-    cluster.kill(absent)
-    cluster.run_for(0.5)
+    cluster = SimCluster(NODES)
+    request.addfinalizer(cluster.close)
+    cluster.priorities["n1"], cluster.feature_levels_max["n2"] = 100, DEADLINES - 1
+    cluster.start_all()
+    run_until(cluster, lambda: cluster.leader() == "n1")
     due = set_keys(cluster, HOUR_MS, *(b"__db1__:%d" % number for number in range(20)))
     cluster.run_for(3.0)
-    machine = running(cluster, leader).machine
-    assert (machine.feature_level, len(machine.leases)) == (7, 20)
-    cluster.start(absent)
+    machine = running(cluster, "n1").machine
+    assert (machine.feature_level, len(machine.leases)) == (DEADLINES - 1, 20)
+    cluster.kill("n2")
+    cluster.feature_levels_max.clear()
+    cluster.start("n2")
     cluster.run_for(4.0)
-    assert (machine.feature_level, len(machine.leases), machine.deadlines.key_count) == (8, 0, 20)
-    assert remaining_s(cluster, b"__db1__:0", absent) == pytest.approx(due - cluster.time.now, abs=0.1)
+    assert (machine.feature_level, len(machine.leases), machine.deadlines.key_count) == (LEVEL, 0, 20)
+    assert remaining_s(cluster, b"__db1__:0", "n2") == pytest.approx(due - cluster.time.now, abs=0.1)
     assert cluster.converged()
 
 

@@ -8,7 +8,6 @@ from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.plan import Fault
 from kvstore.errors import CannotConnect, ConnectionLost, KvError
 from kvstore.model import commands
-from kvstore.model.features import CLOCK_STEPS, FEATURE_LEVEL
 from kvstore.model.streams import STREAM_ADD, STREAM_BOUND, pack_fields
 from kvstore.testing import SimCluster
 from kvstore.testing.loop import EPOCH_MS
@@ -21,7 +20,6 @@ _APPEND_COMMAND: Final = commands.stream(
     STREAM_ADD, _STREAM_KEY, b"", pack_fields([b"v", b"1"]), None, 0, idempotency_token=b"before the jump"
 )
 _SETUP_COMMANDS: Final = (
-    commands.set_setting(FEATURE_LEVEL, CLOCK_STEPS),
     _APPEND_COMMAND,
     commands.stream(STREAM_BOUND, _STREAM_KEY, 0, 0, 7_200_000, 1),
 )

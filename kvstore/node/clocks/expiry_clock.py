@@ -15,14 +15,14 @@ from typing import Final
 
 from kvstore.model import commands
 from kvstore.model.commands import KIND_OPS, ClockReading, Op
-from kvstore.model.features import DEADLINES, FEATURE_LEVEL
+from kvstore.model.features import DEADLINES, FEATURE_LEVEL, LEVEL
 from kvstore.raft.core import REGULAR_ENTRY
 from kvstore.state.machine import MachineOwner
 
 # Monotonic clocks run at slightly different rates. An old estimate is discounted by this share of its age when it is
 # compared with a new reading, so that a fast follower does not get ahead of the leader during a long term.
 _CLOCK_RATE_ERROR_MAX: Final = 0.001
-_ENABLE_DEADLINES_OP: Final = commands.set_setting(FEATURE_LEVEL, DEADLINES)
+_ENABLE_DEADLINES_OPS: Final = [commands.set_setting(FEATURE_LEVEL, level) for level in range(DEADLINES, LEVEL + 1)]
 
 
 class ExpiryClock:
@@ -117,7 +117,9 @@ class ExpiryClock:
         Returns None below feature level 8, where entries carry no such value.
         """
         self._is_logged = (
-            self._is_logged or self._state.machine.feature_level >= DEADLINES or _ENABLE_DEADLINES_OP in ops
+            self._is_logged
+            or self._state.machine.feature_level >= DEADLINES
+            or any(op in ops for op in _ENABLE_DEADLINES_OPS)
         )
         return ClockReading(self.now_ms(), self._resumed) if self._is_logged else None
 

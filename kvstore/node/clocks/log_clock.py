@@ -9,8 +9,9 @@ is closed only when the wall clock is steady and agrees with those of a majority
 - a larger one is closed by a clock step: an entry that sets log time without ageing anything
   (`kvstore.state.clock_steps`).
 
-A step needs feature level 7, which permanently excludes older versions. So below that level a step is made only if some
-data could expire. If a member is too old or cannot be reached, the gap counts as time that has passed.
+A step needs feature level 7. Writes wait while a gap is closed, and so does a rise of the level. Below level 7, a step
+is therefore made only if it is needed, because time would run backwards or data would expire, and if every member has
+announced level 7; the step then raises the level itself. Otherwise the gap counts as time that has passed.
 """
 
 import asyncio
@@ -25,7 +26,7 @@ from kvstore.model import commands
 from kvstore.model.features import CLOCK_STEPS
 from kvstore.model.primitives import HybridClock, Stamp
 from kvstore.node.context import NodeContext
-from kvstore.node.proposals import Features
+from kvstore.node.feature_level import Announcements
 from kvstore.raft.core import REGULAR_ENTRY
 from kvstore.raft.interfaces import ProposalCallback
 from kvstore.util.clock import Clock
@@ -82,13 +83,13 @@ class LogClock:
         context: NodeContext,
         wall: SteadyClock,
         hybrid: HybridClock,
-        features: Features,
+        announcements: Announcements,
         entries: Sequence[tuple[bytes, int, int]],
     ) -> None:
         self._context = context
         self._wall = wall
         self._hybrid = hybrid
-        self._features = features
+        self._announcements = announcements
         self._entries = entries
         self._state = context.state
         self._task: asyncio.Task[None] | None = None
@@ -253,16 +254,17 @@ class LogClock:
             log.warning("log_time_stepped", by_ms=gap_ms)
 
     async def _members_support_clock_steps(self) -> bool:
-        """Whether all members run a version that supports clock steps (log entries that set log time).
+        """Whether all members have announced the feature level of clock steps (log entries that set log time).
 
-        Waits briefly for members that are not connected, because some connect late after a restart of the cluster.
+        Waits briefly for members that do not respond, because some connect late after a restart of the cluster.
         """
 
-        def lacking() -> tuple[list[str], list[str]]:
-            return self._features.members_lacking_level(CLOCK_STEPS, self._context.engine.configuration.names)
+        def is_decided() -> bool:
+            peers = self._announcements.of_members().values()
+            return None not in peers or any(peer and peer.announced_level < CLOCK_STEPS for peer in peers)
 
-        await self._wait_until(lambda: bool(lacking()[0]) or not lacking()[1])
-        return not any(lacking())
+        await self._wait_until(is_decided)
+        return (self._announcements.lowest() or 1) >= CLOCK_STEPS
 
     async def _wait_until(self, condition: Callable[[], bool]) -> bool:
         """Wait for `condition`; False if it does not come true in time."""

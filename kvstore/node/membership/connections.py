@@ -8,6 +8,8 @@
 - A member's name with the identity of another data directory is refused (rule M5), unless that identity is committed
   at a position beyond this node's log: then this node has missed the replacement of that member. Open connections are
   checked again after each change of the configuration.
+- A node whose version does not know the cluster's feature level is refused. It could not apply the log, and would stop
+  after it had become a voter.
 - The peer port is opened only once there is another member, so that single nodes with default settings do not compete
   for it.
 """
@@ -49,7 +51,7 @@ class Connections:
     """Opens and closes peer connections as the cluster configuration changes.
 
     `own` maps member names to the peer addresses in this node's own settings. `last_position` returns the (term,
-    index) of the last entry in this node's log.
+    index) of the last entry in this node's log, and `feature_level` the level that it has applied.
     """
 
     def __init__(
@@ -61,6 +63,7 @@ class Connections:
         listen: Address,
         configuration: Callable[[], Configuration],
         last_position: Callable[[], tuple[int, int]],
+        feature_level: Callable[[], int] = lambda: 1,
         fixed: bool = False,
     ) -> None:
         self._loop = loop
@@ -70,6 +73,7 @@ class Connections:
         self._listen = listen
         self._configuration = configuration
         self._last_position = last_position
+        self._feature_level = feature_level
         self._transport: PeerTransport | None = None
         self._dialed: set[str] = set()
         self._advertised: dict[str, AdvertisedAddress] = {}
@@ -102,7 +106,7 @@ class Connections:
         if self._dialed - wanted.keys():
             # Delayed: a client that sent a node its own removal is still waiting there for the response.
             self._loop.call_later(REMOVED_LINGER_S, self._drop_non_members)
-        transport.disconnect_if(self._was_replaced)
+        transport.disconnect_if(self._is_refused_now)
         for name, addresses in wanted.items():
             first, *others = [(address.host, address.port) for address in addresses]
             transport.add_peer(name, first, *others)
@@ -128,6 +132,11 @@ class Connections:
 
     def authorize(self, peer: Peer) -> str | None:
         """Why `peer` is refused, or None."""
+        if peer.features < (level := self._feature_level()):
+            return (
+                f"the cluster uses feature level {level}, but the version of {peer.name} knows only levels up to "
+                f"{peer.features}: upgrade {peer.name}"
+            )
         member = self._configuration().member(peer.name)
         if member is None or member.identity in ("", peer.identity):
             return None
@@ -138,13 +147,15 @@ class Connections:
             "another data directory; remove the member and add it again"
         )
 
-    def _was_replaced(self, peer: Peer) -> bool:
+    def _is_refused_now(self, peer: Peer) -> bool:
         """Whether the connected `peer` would be refused now.
 
-        A peer older than 0.11 stays connected: it may be the leader, and could not prove its membership again while
-        this node replays an outdated configuration.
+        The identity of a peer older than 0.11 is not checked again: it may be the leader, and could not prove its
+        membership while this node replays an outdated configuration.
         """
-        return peer.identity_position is not None and self.authorize(peer) is not None
+        if peer.identity_position is None:
+            return peer.features < self._feature_level()
+        return self.authorize(peer) is not None
 
     def accept_non_member(self, peer: Peer) -> bool:
         """Decide whether to accept a connection from a peer that is not in this node's configuration.

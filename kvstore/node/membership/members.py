@@ -1,7 +1,8 @@
 """Membership changes and leadership transfers. Any node accepts them; the leader executes them.
 
 While no change is in progress, the leader also records the data directory identity of each member that has responded
-(rule M5), records the address of a member that has moved, and promotes a learner that has caught up (M4).
+(rule M5), records the address of a member that has moved, and promotes a learner that has caught up (M4). The same
+periodic check raises the feature level (`kvstore.node.feature_level`).
 """
 
 import asyncio
@@ -16,6 +17,7 @@ from kvstore.model.membership import Configuration, Member, majority
 from kvstore.node.calls import NotSent, PeerGone
 from kvstore.node.context import NodeContext
 from kvstore.node.deadlines import AppliedWaits, Expired
+from kvstore.node.feature_level import FeatureLevel
 from kvstore.node.hinted.retirement import RETIREMENT_TIMEOUT_S, Retirement
 from kvstore.raft import membership
 from kvstore.util.request_context import current_context
@@ -32,17 +34,25 @@ RETIRE_S_MAX: Final = 2.0
 RETIRE_TIMEOUT_FRACTION_MAX: Final = 0.75
 CHECK_EVERY_S: Final = 0.05
 CHECK_MAJORITY_EVERY_S: Final = 0.005
-STABLE_CHECK_EVERY_S: Final = 0.5  # while every member votes and has an identity: only addresses can change
+STABLE_CHECK_EVERY_S: Final = 0.5  # while every member votes and has an identity: only addresses and levels can change
 
 
 class Membership:
     """Adds and removes members, and transfers leadership. `identity` is that of this node's data directory."""
 
-    def __init__(self, context: NodeContext, applied: AppliedWaits, retirement: Retirement, identity: str) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        applied: AppliedWaits,
+        retirement: Retirement,
+        feature_level: FeatureLevel,
+        identity: str,
+    ) -> None:
         self._context = context
         self._engine = context.engine
         self._applied = applied
         self._retirement = retirement
+        self._feature_level = feature_level
         self.identity = identity
         self._timer: asyncio.TimerHandle | None = None
         context.calls.serve(CALL_CHANGE_MEMBERS, self._serve_change_call)
@@ -283,7 +293,9 @@ class Membership:
 
     def _check_members(self) -> None:
         self.start()
-        if not self._engine.leads:
+        self._feature_level.raise_if_announced()
+        # A node is ready once its identity is recorded, and a new cluster must have its feature level by then.
+        if not self._engine.leads or self._feature_level.is_rising:
             return
         present = self._engine.configuration
         known = {self._engine.name: self.identity}

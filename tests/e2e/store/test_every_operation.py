@@ -19,6 +19,7 @@ from kvcluster.supervisor import Cluster
 from kvcluster.topology import HOST, free_ports
 from kvstore.client import AsyncClient, Client, Get, KeyPart, Put, txn
 from kvstore.http.routes import ROUTES, TEMPLATES
+from kvstore.model.features import LEVEL
 from tests.support.cli.kv_command import Captured, Kv
 
 PATIENCE_S = 30.0
@@ -83,7 +84,7 @@ def test_every_http_route_works(steady_cluster: ClusterFactory, tmp_path: Path) 
     assert request("POST", "/v1/compact", {"revision": 2})
     assert len(request("GET", "/v1/snapshot")) > 500
     assert request("GET", "/v1/jobs?database=1") == {"queues": []}
-    assert request("GET", "/v1/settings")["feature_level"] == 1
+    assert request("GET", "/v1/settings")["feature_level"] == LEVEL
     assert request("PUT", "/v1/settings/leases_max", {"value": 5_000})["settings"]["leases_max"]["value"] == 5_000
     assert len(request("GET", "/v1/cluster")["members"]) == 3
     assert request("POST", "/v1/cluster/members", {"name": "n4", "peer": f"{HOST}:{free_ports(1)[0]}"})

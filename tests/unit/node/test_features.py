@@ -1,16 +1,13 @@
 """Feature levels: what may go into the log while versions are mixed, and the settings that came with level 2."""
 
-from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
-from kvstore.errors import UpgradeIncomplete, from_problem
 from kvstore.model.auth import USER_ADD
 from kvstore.model.commands import (
     OP_DELETE,
     OP_TXN,
-    Op,
     UnknownCommand,
     auth,
     checked,
@@ -20,39 +17,14 @@ from kvstore.model.commands import (
     user_scoped_key,
 )
 from kvstore.model.features import FEATURE_LEVEL, LEVEL, USER_SCOPES
-from kvstore.model.membership import Configuration, Member
 from kvstore.model.operations import is_well_formed, required_level, within_limits
 from kvstore.model.settings import CLUSTER_SETTING_BOUNDS, default_settings, with_defaults
 from kvstore.model.transactions import EQUAL, LESS, TARGET_CHANGE, TARGET_MOD_REVISION, transaction
-from kvstore.node.context import NodeContext
-from kvstore.node.proposals import Features
 from kvstore.state.machine import Machine
 from kvstore.transport import framing
 from tests.support.store.machines import apply, load
 
 OLD_HELLO = ["hello", 1, "cluster", "n2", "identity", 3, "http://x", "x:1", True]
-
-
-def features(machine: Machine, **peers: int | None) -> Features:
-    """The features of the leader n1, given the levels that its peers reported (None: not connected)."""
-    connections = {name: None if level is None else SimpleNamespace(features=level) for name, level in peers.items()}
-    members = tuple(Member(name, "", "", True, "") for name in ("n1", *peers))
-    engine = SimpleNamespace(name="n1", peer=connections.get, configuration=Configuration(1, members))
-    return Features(cast(NodeContext, SimpleNamespace(engine=engine, state=SimpleNamespace(machine=machine))))
-
-
-SET_SETTING: Op = set_setting("history_revisions_max", 500)
-
-
-def test_first_operation_that_needs_a_feature_level_raises_it_once() -> None:
-    machine = Machine()
-    assert machine.feature_level == 1
-    assert features(machine, n2=2, n3=LEVEL).level_change_for(put(b"k", b"v")) is None
-    before = features(machine, n2=2, n3=LEVEL).level_change_for(SET_SETTING)
-    assert before == set_setting(FEATURE_LEVEL, 2)
-    apply(machine, before, SET_SETTING)
-    assert (machine.feature_level, machine.settings["history_revisions_max"]) == (2, 500)
-    assert features(machine, n2=1, n3=None).level_change_for(SET_SETTING) is None
 
 
 def test_comparison_in_any_position_may_require_a_feature_level() -> None:
@@ -63,40 +35,12 @@ def test_comparison_in_any_position_may_require_a_feature_level() -> None:
     assert required_level(checked(transaction([new], (), ()), 7)) == 4
 
 
-@pytest.mark.parametrize(("peers", "missing"), [({"n2": 1, "n3": 2}, ("n2",)), ({"n2": None, "n3": 1}, ("n3", "n2"))])
-def test_refusal_names_the_outdated_or_unreachable_member(
-    peers: dict[str, int | None], missing: tuple[str, ...]
-) -> None:
-    with pytest.raises(UpgradeIncomplete) as raised:
-        features(Machine(), **peers).level_change_for(SET_SETTING)
-    assert raised.value.missing == missing
-    assert (raised.value.outcome, raised.value.status) == ("not_applied", 503)
-    assert isinstance(from_problem(raised.value.to_problem()), UpgradeIncomplete)
-
-
-def test_user_operations_raise_the_feature_level_once_all_members_support_it() -> None:
-    machine, grant, owned = (
-        Machine(),
-        checked(auth(USER_ADD, "ann", b""), 1),
-        put(b"k", b"v", None, user_scoped_key("a", b"1")),
-    )
-    assert features(machine, n2=3).level_change_for(grant) == set_setting(FEATURE_LEVEL, 3)
+def test_idempotency_keys_and_sessions_of_a_user_need_their_level() -> None:
+    owned = put(b"k", b"v", None, user_scoped_key("a", b"1"))
+    assert required_level(checked(auth(USER_ADD, "ann", b""), 1)) == 3
     for op in (owned, checked(owned, 7), open_session("ann")):
-        with pytest.raises(UpgradeIncomplete):
-            features(machine, n2=3).level_change_for(op)
-        assert features(machine, n2=LEVEL).level_change_for(op) == set_setting(FEATURE_LEVEL, USER_SCOPES)
+        assert required_level(op) == USER_SCOPES
         assert is_well_formed(op)
-    raised = features(machine, n2=LEVEL).level_change_for(grant)
-    assert raised == set_setting(FEATURE_LEVEL, USER_SCOPES)
-    apply(machine, raised)
-    features(machine, n2=None).check_leader_supports("n2", owned)  # the cluster's level proves that it supports this
-
-
-def test_old_leader_is_not_sent_unsupported_operations() -> None:
-    mixed = features(Machine(), n2=1)
-    mixed.check_leader_supports("n2", put(b"k", b"v"))
-    with pytest.raises(UpgradeIncomplete, match="n2 must be upgraded"):
-        mixed.check_leader_supports("n2", SET_SETTING)
 
 
 def test_feature_level_never_falls_and_an_unsupported_one_stops_the_node() -> None:
@@ -144,8 +88,5 @@ def test_handshake_without_a_feature_level_means_an_old_version() -> None:
 
 def test_put_with_ttl_needs_level_4_even_with_auth() -> None:
     op = put(b"k", b"v", ttl_ms=1_000)
-    for operation in (op, checked(op, 7)):
-        with pytest.raises(UpgradeIncomplete, match="n2 must be upgraded"):
-            features(Machine(), n2=3).level_change_for(operation)
-        assert features(Machine(), n2=4).level_change_for(operation) == set_setting(FEATURE_LEVEL, 4)
+    assert required_level(op) == required_level(checked(op, 7)) == 4
     assert required_level(checked(put(b"k", b"v"), 7)) == 3

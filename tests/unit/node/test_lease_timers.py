@@ -114,7 +114,7 @@ async def test_keepalive_yields_to_the_expiry_it_waited_for() -> None:
     )
     proposal: asyncio.Future[Any] = loop.create_future()
     proposals: Any = SimpleNamespace(add=lambda _op: proposal)
-    keeper = LeaseKeeper(context, proposals, None, lambda: 0, caught_up)
+    keeper = LeaseKeeper(context, proposals, lambda: 0, caught_up)
     apply(machine, grant(60_000))
     keeper.leadership_changed()
     await asyncio.sleep(0)

@@ -28,13 +28,15 @@ from kvstore.node.awaited_writes import submit_future
 from kvstore.node.calls import Calls
 from kvstore.node.context import NodeContext
 from kvstore.node.deadlines import Deadlines, Expired
+from kvstore.node.feature_level import Announcements, FeatureLevel
 from kvstore.node.fence import Fence
 from kvstore.node.hinted.drains import Drains
 from kvstore.node.leader_tracker import LeaderTracker
-from kvstore.node.proposals import Features, Proposals
+from kvstore.node.proposals import Proposals
 from kvstore.node.writes import Writes
 from kvstore.raft.interfaces import Engine
 from kvstore.state.machine import Machine
+from kvstore.transport.interfaces import Peer
 from tests.support.steady import deadline_in
 
 
@@ -63,9 +65,9 @@ def stalled_writes() -> tuple[Writes, Proposals]:
     leaders = LeaderTracker(loop, deadlines, engine, fence, patience_s=1.0)
     context = NodeContext(loop, deadlines, engine, calls, leaders, fence, SimpleNamespace(machine=Machine()))
     proposals = Proposals(loop, engine, lambda: ZERO_STAMP, lambda: 0)
-    return Writes(
-        context, proposals, cast(Drains, None), cast(HybridClock, None), Features(context), cast(Any, None)
-    ), proposals
+    feature_level = FeatureLevel(context, Announcements(context, None), proposals)
+    writes = Writes(context, proposals, cast(Drains, None), cast(HybridClock, None), feature_level, cast(Any, None))
+    return writes, proposals
 
 
 async def submit_and_wait(
@@ -183,10 +185,13 @@ async def test_leader_admits_forwarded_writes_only_up_to_its_bound() -> None:
 
 async def test_batch_refuses_only_operations_that_an_old_member_does_not_support() -> None:
     writes, _ = stalled_writes()
-    old = SimpleNamespace(features=3)
+    old = Peer("n2", "", 1, "", features=3)
     members = (*_StalledEngine.configuration.members, Member("n2", "", "", True, ""))
     engine = cast(Any, writes._engine)
     engine.configuration, engine.peer = Configuration(1, members), {"n2": old}.get
+    level_3 = commands.set_setting("feature_level", 3)
+    engine.status = lambda: SimpleNamespace(term=0)
+    writes._context.state.machine.apply(2, 0, commands.Command(commands.KIND_OPS, [level_3], ZERO_STAMP))
     ops = [commands.put(b"a", b"v", ttl_ms=1_000), commands.put(b"b", b"v")]
     new, plain = await submit_and_wait(writes, ops, deadline_in(0.005))
     assert isinstance(new, UpgradeIncomplete)
