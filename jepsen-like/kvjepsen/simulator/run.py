@@ -27,6 +27,7 @@ from kvjepsen.simulator.expiry import CREDIT_DELAY_MS, LONG_LEASE_MS, ExpiryWork
 from kvjepsen.simulator.faults import SimNemesis
 from kvjepsen.simulator.plan import PUT, SET_CLOCK, SLOW_LINK, Operation, Schedule, make_schedule
 from kvjepsen.simulator.queues import QueueCall
+from kvjepsen.simulator.redis.linearizable import outlives_run
 from kvjepsen.simulator.redis.run import RedisRun
 from kvjepsen.simulator.shrink import shrink
 from kvstore import limits
@@ -264,7 +265,11 @@ class Run:
         node = None if leader is None else self.cluster.node(leader)
         if node is None:
             return []
-        return [*node.machine.leases, *(name for _, name, _ in node.machine.deadlines.ascending())]
+        leases, now_ms = node.machine.leases, node.clock_ms()
+        return [
+            *(lease for lease in leases if not outlives_run(leases.ttl_ms(lease) or 0)),
+            *(name for due_ms, name, _ in node.machine.deadlines.ascending() if not outlives_run(due_ms - now_ms)),
+        ]
 
     # -- the end
 

@@ -10,11 +10,13 @@ from typing import Final
 from kvjepsen.simulator.checks import Entry
 from kvjepsen.simulator.redis.environment import deterministic
 from kvjepsen.simulator.redis.hosts import RedisHosts
+from kvjepsen.simulator.redis.linearizable import LinearizableWorkload
 from kvjepsen.simulator.redis.sentinel import SentinelWorkload
 from kvjepsen.simulator.redis.workload import Workload
 from kvstore.testing import SimCluster
 
 WORKLOADS: Final[dict[str, type[Workload]]] = {
+    "linearizable": LinearizableWorkload,
     "sentinel": SentinelWorkload,
 }
 

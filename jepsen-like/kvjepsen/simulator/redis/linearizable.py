@@ -1,0 +1,249 @@
+"""Clients at all nodes contend for a few keys, and their replies must be linearizable (`kvjepsen.checking.redis`).
+
+The search for an order takes exponential time in the number of writes with an unknown outcome. So the clients move on
+to new keys before there can be too many of them, and the history of each set of keys is checked by itself.
+"""
+
+import asyncio
+import random
+from collections.abc import Callable, Sequence
+from itertools import chain, count
+from typing import Final
+
+from kvjepsen.checking.redis import history
+from kvjepsen.checking.redis.commands import BY_TYPE, TTL_S, CommandSource, parse_forms
+from kvjepsen.checking.redis.history import UNKNOWN_OUTCOME, Exchange
+from kvjepsen.checking.redis.model import READ_ONLY, Command, Error, Reply
+from kvjepsen.checking.redis.scripts import IDIOMS, INVALIDATIONS, SCRIPTS, with_lua
+from kvjepsen.checking.verdict import Verdict
+from kvjepsen.simulator.checks import Entry, Violation
+from kvjepsen.simulator.redis import client
+from kvjepsen.simulator.redis.client import LOST, Connection, Failure
+from kvjepsen.simulator.redis.hosts import RedisHosts
+from kvjepsen.simulator.redis.workload import Workload
+from kvstore import limits
+
+Pipeline = list[Command]
+
+_BURST_EVERY_S: Final = 0.7
+_REQUESTS_PER_KEY_SET_MAX: Final = 30
+_UNSETTLED_WRITES_MAX: Final = 7
+_FINAL_ATTEMPTS_MAX: Final = 20
+# Some clients give up early, and others wait until the server does.
+_TIMEOUTS_S: Final = (0.5, 2.0, limits.REDIS_COMMAND_S_MAX + 1.0)
+# An element that these pop may return to its key, unless they are part of a transaction.
+_POPS: Final = ("LPOP", "RPOP", "ZPOPMIN")
+_PLAIN_SETS: Final = parse_forms("SET k v")
+_PLAIN_GETS: Final = parse_forms("GET k")
+_INVALIDATIONS: Final = parse_forms(f"EVAL {'|'.join(INVALIDATIONS)} 0 p")
+_CONTENT_READS: Final = {
+    "none": ("GET",),
+    "string": ("GET",),
+    "list": ("LRANGE", "0", "-1"),
+    "hash": ("HGETALL",),
+    "set": ("SMEMBERS",),
+    "zset": ("ZRANGE", "0", "-1", "WITHSCORES"),
+    "stream": ("XRANGE", "-", "+"),
+}
+
+
+def outlives_run(remaining_ms: int) -> bool:
+    """Whether this is what remains of a time to live of this workload, which is not meant to end."""
+    return abs(remaining_ms / 1_000 - TTL_S) < 3_600
+
+
+class _KeySet:
+    """A few keys of one database, their history, and random requests on them.
+
+    A request is a list of pipelines, each of which is sent once the previous one is answered.
+    """
+
+    def __init__(self, rng: random.Random, number: int, has_lua: bool) -> None:
+        self._rng = rng
+        self._has_lua = has_lua
+        self.database = number % 2  # both databases get the same names
+        types = rng.sample([*BY_TYPE, "string", "string"], rng.choice((1, 1, 2)))
+        self.source = CommandSource(rng, f"a{number // 2}:", types, list(SCRIPTS if has_lua else IDIOMS))
+        self.history: list[Exchange] = []
+        self.requests = 0
+        self.unsettled = 0
+        """The writes that are in flight, or whose outcome is unknown."""
+
+    def draw_request(self, level: str) -> list[Pipeline]:
+        """A random request for a connection at `level`."""
+        weights: dict[Callable[[], list[Pipeline]], float] = {
+            self._single: 40,
+            self._pipeline: 12,
+            self._batch: 8,
+            self._transaction: 12,
+            self._watched_transaction: 10,
+            self._listing_transaction: 6,
+            self._invalidation: 6 * self._has_lua,
+            self._scan: 3,
+            self._large_reply: 1,
+        }
+        while True:
+            request = self._rng.choices(list(weights), list(weights.values()))[0]()
+            if level != "all" or not any(command[0] in ("KEYS", "SCAN") for command in chain(*request)):
+                return request  # keys cannot be listed at level all
+
+    def _some(self, most: int) -> Pipeline:
+        return [self.source.draw() for _ in range(self._rng.randint(1, most))]
+
+    def _single(self) -> list[Pipeline]:
+        command = self.source.draw()
+        return [_multi([command]) if command[0] in _POPS else [command]]
+
+    def _pipeline(self) -> list[Pipeline]:
+        return [[command for _ in range(self._rng.randint(2, 4)) for command in self._single()[0]]]
+
+    def _batch(self) -> list[Pipeline]:
+        """The server executes consecutive plain SETs together, and likewise GETs."""
+        runs = self._rng.sample((_PLAIN_SETS, _PLAIN_GETS), 2)
+        return [[self.source.draw(forms) for forms in runs for _ in range(self._rng.randint(1, 3))]]
+
+    def _transaction(self) -> list[Pipeline]:
+        return [_multi(self._some(5), "DISCARD" if self._rng.random() < 0.05 else "EXEC")]
+
+    def _watched_transaction(self) -> list[Pipeline]:
+        watch = [("WATCH", *self._rng.sample(self.source.keys, self._rng.randint(1, 2)))]
+        if self._rng.random() < 0.1:
+            watch.append(("UNWATCH",))
+        return [watch, _multi(self._some(3))]
+
+    def _listing_transaction(self) -> list[Pipeline]:
+        return [_multi([("KEYS", self.source.pattern), self.source.draw(_PLAIN_SETS)])]
+
+    def _invalidation(self) -> list[Pipeline]:
+        return [[self.source.draw(_INVALIDATIONS)]]
+
+    def _scan(self) -> list[Pipeline]:
+        return [[("SCAN", "0", "MATCH", self.source.pattern, "COUNT", self._rng.choice(("1", "2", "10")))]]
+
+    def _large_reply(self) -> list[Pipeline]:
+        """A write that is small enough for a slow link, and reads whose replies the server builds in slices."""
+        key, other = self._rng.sample(self.source.keys, 2)
+        many = [str(number) for number in range(limits.SLICE_ITEMS_MAX + 20)]
+        value = "x" * 3_000
+        copies = limits.BUFFER_SMALL_BYTES // len(value) + 2
+        pipelines: list[Pipeline] = [
+            [("SET", key, value), *[("GET", key)] * copies],
+            [("SET", key, value), ("MGET", *[key] * copies)],
+            [("RPUSH", key, *many), ("LRANGE", key, "0", "-1")],
+            [("SADD", key, *many), ("SMEMBERS", key), ("SUNION", key, other)],
+            [("HSET", key, *many, *many[1:], "0"), ("HGETALL", key), ("HMGET", key, *many)],
+            [("ZADD", key, *many, *many[1:], "0"), *_multi([("ZRANGE", key, "0", "-1", "WITHSCORES")])],
+        ]
+        return [[("DEL", key), *self._rng.choice(pipelines)]]
+
+    def count_writes(self, commands: Sequence[Command]) -> int:
+        """The number of writes that the checker has to place if the outcomes of `commands` are unknown."""
+        writes, queued = 0, False
+        for command in commands:
+            queued = command[0] == "MULTI" or (queued and command[0] not in ("EXEC", "DISCARD"))
+            if not queued and command[0] not in (*READ_ONLY, "SCAN", "WATCH", "UNWATCH"):
+                writes += len(self.source.keys) if command[0] == "EVAL" and command[1] in INVALIDATIONS else 1
+        return writes
+
+
+def _multi(commands: Pipeline, end: str = "EXEC") -> Pipeline:
+    return [("MULTI",), *commands, (end,)]
+
+
+def _as_in_model(reply: client.Reply) -> Reply:
+    if isinstance(reply, Failure):
+        return UNKNOWN_OUTCOME if reply is LOST else Error(reply.code)
+    if isinstance(reply, list):
+        return [_as_in_model(each) for each in reply]
+    return reply.decode() if isinstance(reply, bytes) else reply
+
+
+class LinearizableWorkload(Workload):
+    """Clients that send their requests in simultaneous bursts, so that few requests make many conflicts."""
+
+    def __init__(self, redis: RedisHosts, rng: random.Random) -> None:
+        super().__init__(redis, rng)
+        self._key_sets = [_KeySet(rng, 0, redis.has_lua)]
+        self._clock = count()
+        self._selected: dict[Connection, int] = {}
+
+    async def run(self) -> None:
+        await asyncio.gather(*(self._client() for _ in range(self.rng.randint(3, 4))))
+
+    async def _client(self) -> None:
+        connection: Connection | None = None
+        timeout_s = self.rng.choice(_TIMEOUTS_S)
+        level = "all" if self.rng.random() < 0.1 else "quorum"
+        while True:
+            await asyncio.sleep(_BURST_EVERY_S - self.now % _BURST_EVERY_S)
+            if not self.active:
+                return
+            if connection is None or not connection.open:
+                connection = await self.connect()
+                if level != "quorum":
+                    await connection.call("KV.LEVEL", level)
+            for _ in range(self.rng.randint(1, 5)):
+                if connection.open and self.active:
+                    await self._request(connection, level, timeout_s)
+            if self.rng.random() < 0.2:
+                self.leave(connection)
+
+    async def _request(self, connection: Connection, level: str, timeout_s: float) -> None:
+        while True:
+            keys = self._key_sets[-1]
+            request = keys.draw_request(level)
+            writes = sum(map(keys.count_writes, request))
+            if keys.unsettled + writes <= _UNSETTLED_WRITES_MAX and keys.requests < _REQUESTS_PER_KEY_SET_MAX:
+                break
+            self._key_sets.append(_KeySet(self.rng, len(self._key_sets), self.redis.has_lua))
+        keys.requests += 1
+        keys.unsettled += writes
+        for pipeline in request:
+            replies = await self._send(connection, keys, pipeline, timeout_s)
+            while pipeline[0][0] == "SCAN" and isinstance(replies[0], list) and replies[0][0] != "0":
+                replies = await self._send(connection, keys, [("SCAN", replies[0][0], *pipeline[0][2:])], timeout_s)
+            unknown = [command for command, reply in zip(pipeline, replies, strict=True) if reply == UNKNOWN_OUTCOME]
+            writes -= keys.count_writes(unknown)
+        keys.unsettled -= writes
+
+    async def _send(self, connection: Connection, keys: _KeySet, pipeline: Pipeline, timeout_s: float) -> list[Reply]:
+        """Send a pipeline, add it to the history, and return its replies."""
+        if not connection.open:
+            return [None] * len(pipeline)
+        select = [] if self._selected.get(connection, 0) == keys.database else [("SELECT", keys.database)]
+        self._selected[connection] = keys.database
+        sent = [next(self._clock) for _ in pipeline]
+        received = await connection.request(*select, *map(with_lua, pipeline), timeout_s=timeout_s)
+        replies = [_as_in_model(reply) for reply in received[len(select) :]]
+        number = self.redis.connections.index(connection) + 1
+        for command, reply, moment in zip(pipeline, replies, sent, strict=True):
+            keys.history.append(Exchange(number, command, reply, moment, next(self._clock)))
+        return replies
+
+    async def finish(self, voters: Sequence[str]) -> None:
+        """Read every key, so that a wrong last write is found too."""
+        for keys in self._key_sets:
+            names = keys.source.keys
+            types = await self._read_finally(voters, keys, [("TYPE", name) for name in names])
+            reads = [_CONTENT_READS[kind] for kind in types]
+            contents = [(read[0], name, *read[1:]) for read, name in zip(reads, names, strict=True)]
+            await self._read_finally(voters, keys, [*contents, *(("TTL", name) for name in names)])
+
+    async def _read_finally(self, voters: Sequence[str], keys: _KeySet, reads: Pipeline) -> list[Reply]:
+        for _ in range(_FINAL_ATTEMPTS_MAX):
+            connection = await self.connect(self.rng.choice(voters))
+            reply = (await self._send(connection, keys, _multi(reads), client.TIMEOUT_S))[-1]
+            connection.close()
+            if isinstance(reply, list):
+                return reply
+            await asyncio.sleep(_BURST_EVERY_S)
+        raise Violation(f"the healed cluster does not answer {reads}: {reply}")
+
+    def check(self, committed: Sequence[Entry]) -> None:
+        for keys in self._key_sets:
+            result = history.check(keys.history)
+            if result.verdict is not Verdict.VALID:
+                for exchange in sorted(keys.history, key=lambda exchange: exchange.sent):
+                    self.redis.cluster.note(history.describe(exchange))
+                raise Violation(result.findings[0].problem)
+            self.counts["redis_checked"] += len(keys.history)
