@@ -33,6 +33,7 @@ _FINAL_ATTEMPTS_MAX: Final = 20
 _TIMEOUTS_S: Final = (0.5, 2.0, limits.REDIS_COMMAND_S_MAX + 1.0)
 # An element that these pop may return to its key, unless they are part of a transaction.
 _POPS: Final = ("LPOP", "RPOP", "ZPOPMIN")
+_NOT_AT_LEVEL_ALL: Final = ("KEYS", "SCAN", "XLEN", "XRANGE")
 _PLAIN_SETS: Final = parse_forms("SET k v")
 _PLAIN_GETS: Final = parse_forms("GET k")
 _INVALIDATIONS: Final = parse_forms(f"EVAL {'|'.join(INVALIDATIONS)} 0 p")
@@ -84,8 +85,8 @@ class _KeySet:
         }
         while True:
             request = self._rng.choices(list(weights), list(weights.values()))[0]()
-            if level != "all" or not any(command[0] in ("KEYS", "SCAN") for command in chain(*request)):
-                return request  # keys cannot be listed at level all
+            if level != "all" or not any(command[0] in _NOT_AT_LEVEL_ALL for command in chain(*request)):
+                return request
 
     def _some(self, most: int) -> Pipeline:
         return [self.source.draw() for _ in range(self._rng.randint(1, most))]
