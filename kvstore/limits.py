@@ -233,10 +233,8 @@ REDIS_WRITE_S_MAX: Final = 30.0
 REDIS_KEEPALIVE_S: Final = 120
 REDIS_SHUTDOWN_S_MAX: Final = 5.0
 REDIS_DRAIN_S_MAX: Final = 0.5
-# Sentinel: how often a node checks the leader; after how many checks without one it closes its connections (2 s); how
-# long discovery waits for an election (1 s).
+# Sentinel: how often a node checks the leader, and how long discovery waits for an election (1 s).
 SENTINEL_CHECK_S: Final = 0.25
-SENTINEL_CUT_OFF_CHECKS: Final = 8
 SENTINEL_ELECTION_POLL_S: Final = 0.025
 SENTINEL_ELECTION_POLLS_MAX: Final = 40
 # A gap between two checks from which on the process counts as paused, and its clients may have failed over.
@@ -499,6 +497,17 @@ SNAPSHOT_LOAD_S_MAX: Final = 300.0
 ELECTION_SYNCS_MIN: Final = 4
 ELECTION_STRETCH_MAX: Final = 20.0
 DISK_SPEED_VALID_S: Final = 10.0
+# A disk hangs once a sync has lasted twice as long as the recent ones, within these bounds.
+DISK_HUNG_S_MIN: Final = 3.0
+DISK_HUNG_S_MAX: Final = 10.0
+# A leader that has stepped down because it could not commit does not campaign for so many election timeouts.
+ABSTAIN_ELECTIONS: Final = 10
+# Health: how often a node checks its progress. It is unavailable after so many seconds without any, or so many election
+# timeouts if that is longer. Then it ends the requests that wait for changes, at this interval.
+HEALTH_CHECK_S: Final = 0.25
+UNAVAILABLE_AFTER_S: Final = 3.0
+UNAVAILABLE_AFTER_ELECTIONS: Final = 3
+UNAVAILABLE_NOTICE_S: Final = 1.0
 # Thrifty replication: the largest entry that is deferred for a follower, and for how long. None are deferred
 # for a while after a request from that follower's clients.
 THRIFTY_ENTRY_BYTES_MAX: Final = 32 << 10

@@ -336,10 +336,8 @@ class Server:
 
     def _start_background_work(self, identity: Identity, vault: Vault, tls: CertificateReloader | None) -> None:
         node = self._node
-        monitor = Monitor(node, self._loop, tls)
-        monitoring.publish_monitor(self._metrics, monitor)
         jobs: list[Monitor | Recording | LoopLag | ScheduledBackups]
-        jobs = [monitor, Recording(self._metrics), LoopLag(self._loop, self._metrics)]
+        jobs = [Monitor(node, self._loop, tls), Recording(self._metrics), LoopLag(self._loop, self._metrics)]
         if self._config.backup_dir:
             backups = _scheduled_backups(self._config, node, identity, vault)
             monitoring.publish_backups(self._metrics, backups)

@@ -89,7 +89,7 @@ class Members:
             if (view := views.get(address)) is not None
             and address not in self.endpoints
             and (view.cluster_id, _responder(view)) == (self.cluster_id, member)
-            and view.leader is not None
+            and _can_serve(view)
         ]
         replacements = {endpoint: self.replacements.get(endpoint, endpoint) for endpoint in self.removed}
         for endpoint, address in replacements.items():
@@ -120,6 +120,11 @@ class Members:
 
 def _responder(view: ClusterView) -> _Member | None:
     return next((_Member(member.name, member.peer) for member in view.members if member.name == view.node), None)
+
+
+def _can_serve(view: ClusterView) -> bool:
+    """Whether the responding node can serve. One that is too old to say is judged by whether it has a leader."""
+    return view.leader is not None and all(each.ready is not False for each in view.members if each.name == view.node)
 
 
 def _address(member: MemberView, source: str) -> str | None:
@@ -209,7 +214,7 @@ class DiscoveringTransport:
                 views |= await self._views(addresses)
                 members.observe(views)
         members.replace(views)
-        self._failing -= {endpoint for endpoint, view in views.items() if view.leader is not None}
+        self._failing -= {endpoint for endpoint, view in views.items() if _can_serve(view)}
 
     @property
     def _all_failing(self) -> bool:

@@ -83,7 +83,7 @@ class Parser:
 #    the next revision.
 # 2. The changes of one revision are delivered together, once the last has arrived (only that one has an id). If the
 #    connection closes before that, all are received again. Changes at or below `revision` are dropped.
-# 3. A progress event advances `revision`, too, so that a quiet watch does not fall out of the history.
+# 3. The events `progress` and `closed` advance `revision`, too, so that a quiet watch does not fall out of the history.
 # 4. The watch reconnects after `lagged` and `closed`, a broken connection, a timeout, and any error that another
 #    endpoint might not return. Compacted, and errors that every node would return, are raised.
 # 5. Nothing runs in the background. A slow reader holds the node up until it is dropped as lagging, and then resumes
@@ -151,6 +151,7 @@ class AsyncWatch:
         self._partial: list[WatchEvent] = []
         self._partial_bytes = 0
         self._ready: deque[WatchEvent] = deque()
+        self._confirmed = 0  # the node has sent every change up to this revision
         self._line = _Connection()
         self._index: int | None = None
         self._begun = False
@@ -175,7 +176,7 @@ class AsyncWatch:
         self._finalizer()
 
     def silent_s(self) -> float | None:
-        """Seconds since a node with a leader last sent a change or confirmed that there is none; later changes may be
+        """Seconds since a node that can serve last sent a change or confirmed that there is none; later changes may be
         missing. None before the first.
         """
         return None if self._received_at is None else self._pacing.now() - self._received_at
@@ -188,6 +189,8 @@ class AsyncWatch:
         tried to reconnect for `reconnect_timeout_s`.
         """
         while not self._ready:
+            if self._confirmed:  # it may have arrived behind events that were still buffered
+                self.revision, self._confirmed = max(self.revision or 0, self._confirmed), 0
             if self._closed:
                 raise StopAsyncIteration
             if self._line.stream is None:
@@ -227,12 +230,13 @@ class AsyncWatch:
         if event.name in ("put", "delete"):
             self._change(event, document)
         elif event.name == "progress":
-            if not self._ready:
-                self.revision = max(self.revision or 0, int(document["revision"]))
+            self._confirmed = int(document["revision"])
         elif event.name == "compacted":
             self._disconnect()
             raise Compacted.at(int(document["revision"]), f"the history begins at revision {document['revision']}")
         elif event.name in ("lagged", "closed"):
+            if event.name == "closed":
+                self._confirmed = int(document.get("revision", 1)) - 1
             self._drop(Broken(f"the node ended the watch: {event.name}"))
 
     def _change(self, event: Event, document: dict[str, Any]) -> None:

@@ -40,7 +40,7 @@ from kvstore.etcd.proto.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from kvstore.etcd.service import Call
+from kvstore.etcd.service import Call, unavailable_error
 from kvstore.model.primitives import prefix_end
 
 _TTL_S: Final = 60
@@ -176,14 +176,17 @@ class Locks(KeyValues, Leases):
         except Compacted:
             return
         try:
-            while True:
-                self.check_authenticated(store)
-                if await watch.changes(loop.time() + limits.WATCH_PROGRESS_S):
-                    break
+            with store.on_unavailable(lambda _reason: watch.close()):
+                while True:
+                    self.check_authenticated(store)
+                    if await watch.changes(loop.time() + limits.WATCH_PROGRESS_S):
+                        break
         finally:
             watch.close()
         if self.stopping:
             raise EtcdError(*STOPPED)
+        if store.ready() is not None:
+            raise unavailable_error(call)
 
     async def _dequeue(
         self, enqueuing: asyncio.Future[tuple[KeyValue, bool]], key: bytes, own: int, call: Call, *, waits: bool

@@ -87,7 +87,7 @@ class Call:
 
     `token` is what the client sent as `authorization` or, by gRPC, `token`. `certificate` is that of its connection, as
     `getpeercert()` gives it. `deadline` is a time of the event loop; a call without one gets the usual time.
-    `has_leader`: the call is refused, and a stream ends, where there has been no leader for a time.
+    `has_leader`: the call is refused, and a stream ends, with "no leader" if the node cannot serve.
     """
 
     address: str
@@ -119,6 +119,14 @@ class Call:
         """The seconds left until the deadline."""
         left_s = self.until - asyncio.get_running_loop().time()
         return min(max(left_s, 0.001), limits.TIMEOUT_MS_MAX / 1000)
+
+
+def unavailable_error(call: Call) -> EtcdError:
+    """The error that ends a waiting call on a node that cannot serve.
+
+    After "no leader", etcd's clients give up a watch instead of resuming it. So only those get it that asked for it.
+    """
+    return EtcdError(*(NO_LEADER if call.has_leader else TIMED_OUT))
 
 
 def is_leaderless_error(error: Exception) -> bool:
@@ -178,14 +186,14 @@ class Service:
         return self.layer.store(caller)
 
     async def wait_for_leader(self, call: Call) -> None:
-        """Returns once there is a leader. Clients give up on "no leader", so a short election is waited out. Raises
-        EtcdError.
+        """Returns once this node has a leader and can serve. Clients give up on "no leader", so a short election is
+        waited out. Raises EtcdError.
         """
         now = asyncio.get_running_loop().time
         until = now() + limits.ETCD_WITHOUT_LEADER_S_MAX
         if call.deadline is not None:
             until = min(until, call.deadline)
-        while self.members.consensus.leader is None:
+        while self.members.consensus.leader is None or self.node.ready() is not None:
             if now() >= until:
                 raise EtcdError(*NO_LEADER)
             await asyncio.sleep(_LEADER_POLL_S)

@@ -8,6 +8,8 @@
    after it. So that revision is read from the state that is left. What it has deleted may be forgotten there: then the
    watch ends as one does that begins too early.
 4. Starting a watch needs no majority: it starts at this node's applied revision.
+5. A node that cannot serve reports no progress, and ends the stream, so that the client resumes elsewhere.
+6. When the node stops, each watch that asked for progress notifications gets a last one, and resumes after it.
 """
 
 import asyncio
@@ -19,11 +21,11 @@ import structlog
 
 from kvstore import limits
 from kvstore.errors import Compacted, KvError
-from kvstore.etcd.errors import COMPACTED, INTERNAL, NO_LEADER, PERMISSION_DENIED, STOPPED, Code, EtcdError, of_error
+from kvstore.etcd.errors import COMPACTED, INTERNAL, PERMISSION_DENIED, STOPPED, Code, EtcdError, of_error
 from kvstore.etcd.events import EventsResponse
 from kvstore.etcd.proto.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from kvstore.etcd.records import Span, span
-from kvstore.etcd.service import Call, Service
+from kvstore.etcd.service import Call, Service, unavailable_error
 from kvstore.model.primitives import Level, prefix_end, successor
 from kvstore.node import queries
 from kvstore.node.store import Watch
@@ -36,8 +38,7 @@ _log = structlog.get_logger("kvstore.etcd")
 _NO_WATCH_ID: Final = -1
 """The watch id of a response that concerns no single watch."""
 
-_LEADER_CHECK_S: Final = 1.0
-_CHECKS_WITHOUT_LEADER: Final = 3
+_STOP_WAIT_S: Final = 0.25
 
 # In items of `kvstore.util.slices`: serving a request, and cancelling a watch's task.
 _REQUEST_ITEMS: Final = 48
@@ -54,18 +55,16 @@ class Watches(Service):
     async def watch(self, requests: AsyncIterator[WatchRequest], call: Call) -> AsyncIterator[_Response]:
         """Streams changes until the client disconnects. The end of its requests does not end the stream."""
         stream = _Stream(self, call)
-        tasks = [asyncio.ensure_future(stream.read(requests))]
-        if call.has_leader:
-            tasks.append(asyncio.ensure_future(stream.require_leader()))
+        reader = asyncio.ensure_future(stream.read(requests))
         try:
-            while not isinstance(response := await stream.responses.get(), EtcdError):
-                yield response
+            with self.node.on_unavailable(stream.on_unavailable):
+                while not isinstance(response := await stream.responses.get(), EtcdError):
+                    yield response
             raise response
         finally:
-            for task in tasks:
-                task.cancel()
+            reader.cancel()
             stream.close()
-            await asyncio.wait(tasks)
+            await asyncio.wait([reader])
 
 
 class _Stream:
@@ -81,16 +80,12 @@ class _Stream:
         """The revision of a progress request, which is answered once all watches have reached it."""
         self._behind: set[int] = set()
         """The watches that have not reached it."""
+        self._stopping = False
 
-    async def require_leader(self) -> None:
-        """Ends the stream once this node has had no leader for a while."""
-        now = asyncio.get_running_loop().time
-        misses = tick = 0
-        while misses < _CHECKS_WITHOUT_LEADER:
-            tick = max(tick, int(now() / _LEADER_CHECK_S)) + 1  # all streams check together, in one wake-up
-            await asyncio.sleep(tick * _LEADER_CHECK_S - now())
-            misses = 0 if self.service.members.consensus.leader else misses + 1
-        await self.put(EtcdError(*NO_LEADER))
+    def on_unavailable(self, _reason: str) -> None:
+        """End the stream (rule 5). If its queue is full, that is left to the next notice."""
+        if not self.responses.full():
+            self.responses.put_nowait(unavailable_error(self.call))
 
     async def put(self, response: _Response | EtcdError) -> None:
         """Queue a response, or the error that ends the stream."""
@@ -184,7 +179,7 @@ class _Stream:
     async def _report_progress(self) -> None:
         """Responds to a pending progress request if all watches have reached its revision."""
         revision = self._progress
-        if revision is not None and not self._behind:
+        if revision is not None and not self._behind and self.service.node.ready() is None:
             self._progress = None
             await self.put(WatchResponse(header=self.service.header(revision), watch_id=_NO_WATCH_ID))
 
@@ -200,6 +195,14 @@ class _Stream:
         if self._progress is not None and revision >= self._progress:
             self._behind.discard(number)
             await self._report_progress()
+
+    async def stop(self) -> None:
+        """End the stream because the node stops. The first watch that calls this waits for the others to end."""
+        if not self._stopping:
+            self._stopping = True
+            if others := {watch.task for watch in self._watches.values() if watch.task} - {asyncio.current_task()}:
+                await asyncio.wait(others, timeout=_STOP_WAIT_S)
+            await self.put(EtcdError(*STOPPED))
 
     async def ended(self, number: int, **why: Any) -> None:
         """Ends a watch from the server's side. It stays registered until that is sent, so that `close` cancels its
@@ -224,7 +227,7 @@ class _Watch:
         self._filters = frozenset(request.filters)
         self._store: Store = self._service.store(stream.call, lasting=True)
         self._source: Watch
-        self._task: asyncio.Task[None] | None = None
+        self.task: asyncio.Task[None] | None = None
         self._first: list[Event] = []
         self.revision = 0
         """All changes up to this revision have been sent."""
@@ -289,7 +292,7 @@ class _Watch:
 
     def run(self) -> None:
         """Starts sending events."""
-        self._task = asyncio.ensure_future(self._run())
+        self.task = asyncio.ensure_future(self._run())
 
     def wake(self) -> None:
         """Makes the watch report its progress soon."""
@@ -298,9 +301,9 @@ class _Watch:
     def close(self) -> None:
         """Stops sending events. Idempotent."""
         self._source.close()
-        if self._task is not None and self._task is not asyncio.current_task():
-            self._task.cancel()
-            self._task = None  # its traceback will refer to this watch, which would be a reference cycle
+        if self.task is not None and self.task is not asyncio.current_task():
+            self.task.cancel()
+            self.task = None  # its traceback will refer to this watch, which would be a reference cycle
 
     async def _run(self) -> None:
         try:
@@ -330,16 +333,22 @@ class _Watch:
                     sent_s = loop.time()
                 elif self._request.progress_notify and loop.time() >= sent_s + limits.ETCD_WATCH_PROGRESS_S:
                     sent_s = loop.time()
-                    await self._stream.put(self._envelope())
+                    await self._notify_progress(self.revision)
                 await self._stream.reached(self._number, self.revision)
             elif found.why == "compacted":
                 return await self._stream.ended(self._number, compact_revision=found.revision)
             elif found.why == "closed" and self._service.stopping:
-                return await self._stream.put(EtcdError(*STOPPED))
+                if self._request.progress_notify:
+                    await self._notify_progress(found.revision - 1)
+                return await self._stream.stop()
             elif (refused := getattr(self._source, "refused", None)) is not None:
                 raise refused if isinstance(refused, KvError) else EtcdError(*PERMISSION_DENIED)
             else:
                 await self._open(found.revision)
+
+    async def _notify_progress(self, revision: int) -> None:
+        if self._service.node.ready() is None:
+            await self._stream.put(WatchResponse(header=self._service.header(revision), watch_id=self._number))
 
     async def _send(self, events: Sequence[Event]) -> bool:
         """Queues the events that pass the filters, in responses of about the size that they may have, without splitting

@@ -369,7 +369,7 @@ async def get_events(services: Services, request: Request, raw_key: str, query: 
     records, last_id = await services.store.view(page, level=level, timeout_s=timeout_s)
     wait_ms = _WAIT_MS.of(given)
     if not records and wait_ms and not reverse:
-        event = services.store.wait_for_events({name: after or FIRST_ID}, timeout_s=wait_ms / 1_000)
+        event = services.store.wait_for_events({name: after or FIRST_ID}, level=level, timeout_s=wait_ms / 1_000)
         woken = await services.waiting.client(request, event)
         records, last_id = await services.store.view(page, level=Level.ONE if woken else level, timeout_s=timeout_s)
     events = await slices.each(event_of, records, size=lambda record: _DECODING_COST * len(record))

@@ -6,7 +6,7 @@
 
 The changes of one revision are sent together, in key order. Control events carry `{"revision"}`. `progress`, every few
 seconds without a change, means that all changes up to that revision have been sent. `lagged` and `compacted` end the
-watch, and so does `closed`, when the node stops or has no leader; a new watch can start at their revision. Control
+watch, and so does `closed`, when the node stops or cannot serve; a new watch can start at their revision. Control
 events and the opening comment have an id too, because a browser (EventSource) reconnects with the last id of any kind.
 """
 
@@ -129,20 +129,15 @@ async def get_watch(services: Services, request: Request, raw_key: str, query: s
 async def _events(services: Services, watch: Watch, *, previous: bool) -> AsyncGenerator[bytes, None]:
     loop = asyncio.get_running_loop()
     yield b": from revision %d on\nid: %d\n\n" % (watch.revision + 1, watch.revision)
-    while True:
-        changes = await watch.changes(loop.time() + limits.WATCH_PROGRESS_S)
-        if not isinstance(changes, list):
-            yield _ended(changes.why, changes.revision)
-            return
-        if changes:
-            async for part in _encoded(changes, _with_previous if previous else _plain):
-                yield part
-        elif services.store.ready() is None:
-            yield _control("progress", watch.revision, watch.revision)
-        else:
-            # A node that is cut off from the leader would report for ever that nothing changes.
-            yield _ended("closed", watch.revision + 1)
-            return
+    # A node that receives no more entries would report for ever that nothing changes.
+    with services.store.on_unavailable(lambda _reason: watch.close()):
+        while isinstance(changes := await watch.changes(loop.time() + limits.WATCH_PROGRESS_S), list):
+            if changes:
+                async for part in _encoded(changes, _with_previous if previous else _plain):
+                    yield part
+            elif services.store.ready() is None:
+                yield _control("progress", watch.revision, watch.revision)
+    yield _ended(changes.why, changes.revision)
 
 
 async def _encoded(events: list[Event], encode_event: Callable[[Change], bytes]) -> AsyncIterator[bytes]:

@@ -197,7 +197,8 @@ class MemberView(NamedTuple):
     `refusal` says why a handshake with the member was rejected. `priority` is the member's `leader_priority`, known
     while it is connected. `catch_up` is set while the member lags far behind. It has `snapshot_bytes` (0 without a
     snapshot), `snapshot_received_bytes`, `log_bytes` (the log that is needed after the snapshot), and
-    `snapshots_installed` (since the member was last up to date).
+    `snapshots_installed` (since the member was last up to date). `ready` is whether the member says that it can serve,
+    as at `/readyz`, and None if it did not answer or is older than 0.12. If it cannot, `not_ready` is the reason.
     """
 
     name: str
@@ -213,6 +214,8 @@ class MemberView(NamedTuple):
     refusal: str | None = None
     catch_up: dict[str, int] | None = None
     priority: int | None = None
+    ready: bool | None = None
+    not_ready: str | None = None
 
 
 class ClusterView(NamedTuple):

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.datatypes.streams import StreamWaits
 from kvstore.node.deadlines import AppliedWaits, Deadlines
+from kvstore.node.health import UnavailableListeners
 from kvstore.node.store import CollectionsListener
 from kvstore.node.watches import Watches
 from kvstore.state.machine import Machine
@@ -31,7 +32,9 @@ class AppliedState:
         self.clock_ms = self.expiry_clock.now_ms
         self.watches = Watches(deadlines, self.budget, self)
         self.end_watches = self.watches.close
-        self._stream_waits = StreamWaits(loop, deadlines, self)
+        self.unavailable = UnavailableListeners(loop.time)
+        self.on_unavailable = self.unavailable.add
+        self._stream_waits = StreamWaits(loop, deadlines, self, self.on_unavailable)
         self.wait_for_events = self._stream_waits.wait
         self._auth_revision = machine.auth.revision
         self._auth_waits = AppliedWaits()

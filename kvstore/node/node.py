@@ -15,7 +15,7 @@ import structlog
 from kvstore.errors import KvError, StorageFull
 from kvstore.model import commands
 from kvstore.model.commands import Op
-from kvstore.model.membership import Configuration, majority
+from kvstore.model.membership import Configuration
 from kvstore.model.primitives import HybridClock, Level
 from kvstore.model.results import ClusterView, Receipt
 from kvstore.node.alarms import Alarms
@@ -26,12 +26,14 @@ from kvstore.node.calls import Calls
 from kvstore.node.clocks.log_clock import LogClock, SteadyClock
 from kvstore.node.clocks.monitor import ClockMonitor
 from kvstore.node.clocks.resume import resume_clock
+from kvstore.node.commit_watchdog import CommitWatchdog
 from kvstore.node.context import NodeContext
 from kvstore.node.datatypes.streams import check_claim_bound
 from kvstore.node.deadlines import AppliedWaits, Deadlines, Expired
 from kvstore.node.expiry import KeyExpiry
 from kvstore.node.feature_level import Announcements, FeatureLevel
 from kvstore.node.fence import Fence
+from kvstore.node.health import Health, join_instructions
 from kvstore.node.hinted.drains import Drains
 from kvstore.node.hinted.handoff import Forwarder
 from kvstore.node.hinted.hints import HintLog
@@ -41,7 +43,6 @@ from kvstore.node.hinted.receipts import Receipts
 from kvstore.node.hinted.retirement import Retirement
 from kvstore.node.leader_tracker import LeaderTracker
 from kvstore.node.leases import LeaseKeeper
-from kvstore.node.membership.catch_up import StartupCatchUp
 from kvstore.node.membership.members import Membership
 from kvstore.node.membership.overview import DIGEST_EVERY_ENTRIES, Overview
 from kvstore.node.membership.priority import PriorityHandover
@@ -173,7 +174,7 @@ class Node(AppliedState):
         self._init_writes(committed)
         self._init_reads()
         self._init_expiry(clock)
-        self._init_membership(opened, settings, clock)
+        self._init_membership(opened, settings)
         self._init_snapshots(opened, settings, offload)
 
     # -- construction: each step uses the services of the earlier ones
@@ -271,15 +272,16 @@ class Node(AppliedState):
             context, clock, self.clock, self._clock, self._log_clock, self.expiry_clock, self._hints, self.alarms
         )
 
-    def _init_membership(self, opened: DataDirectory, settings: RaftSettings, clock: Clock) -> None:
+    def _init_membership(self, opened: DataDirectory, settings: RaftSettings) -> None:
         context, identity = self._context, opened.identity
-        self._catch_up = StartupCatchUp(self.engine, clock, self)
+        self.health = Health(context, self.engine, settings, self.reads.catch_up, self.unavailable.on_check)
         self.membership = Membership(
             context, self._applied_waits, self._retirement, self._feature_level, identity.identity
         )
         self.removal = RemovalCheck(context)
         self._priority_handover = PriorityHandover(self._loop, self.engine, self.alarms, settings.priority)
-        self._overview = Overview(context, identity.cluster_id, self._hints, self.alarms, settings.priority)
+        self._overview = Overview(context, identity.cluster_id, self._hints, self.alarms, settings.priority, self.ready)
+        self.commit_watchdog = CommitWatchdog(self._loop, self.engine, self.trace.note, self._overview.writable_from)
 
     def _init_snapshots(self, opened: DataDirectory, settings: RaftSettings, offload: Offload) -> None:
         self.compaction = Compaction(
@@ -315,6 +317,7 @@ class Node(AppliedState):
         """Joins the cluster through `transport`. Clients reach this node at the URL `http`."""
         self._overview.http = http
         self.engine.start(transport)
+        self.health.start()
         self.membership.start()
         self._priority_handover.start()
         self.clock_monitor.start()
@@ -330,9 +333,7 @@ class Node(AppliedState):
     @property
     def join_instructions(self) -> str:
         """The advice for the operator of a node that waits to join."""
-        own = self.engine.configuration.member(self.name)
-        address = "HOST:PORT" if own is None else own.peer
-        return f"{self.name} waits to be added to the cluster; run: kv member add {self.name} {address}"
+        return join_instructions(self.engine)
 
     def learn_members(self, bootstrap: Bootstrap) -> None:
         """Adopt the member list that a member of the cluster has reported to this joining node."""
@@ -364,6 +365,8 @@ class Node(AppliedState):
         self.fence.close()
         self.forwarder.close()
         self._drains.close()
+        self.health.close()
+        self.commit_watchdog.close()
         self.engine.stop()
         self.renewal.close()
         self._disk_recovery.close()
@@ -458,30 +461,8 @@ class Node(AppliedState):
         return await self._overview.view()
 
     def ready(self) -> str | None:
-        """None if the node is ready to serve, otherwise the reason why it is not.
-
-        The node is ready when a leader is known, the configuration lists the node's data directory, and the node has
-        applied everything that was committed when it started. A node that has been ready once can serve level ONE even
-        if it restarts and reaches no peer.
-        """
-        if not self._overview.http:  # the protocols listen before `start`, which needs their ports
-            return "the node is starting"
-        if self.fence.reason is not None:
-            return self.fence.reason
-        if self.engine.leader is not None:
-            own = self.engine.configuration.member(self.name)
-            if own is not None and not own.identity:
-                return "the leader has not registered this node's data directory yet"
-            return None if self._catch_up.complete else self._catch_up.progress
-        if self.is_waiting_to_join:
-            return self.join_instructions
-        if waits_for := self.engine.waits_for:
-            return f"the first election of a new cluster waits for {', '.join(waits_for)}"
-        missing = self._leaders.unreachable()
-        voters = self.engine.configuration.voters
-        if len(voters) - len(missing) < majority(len(voters)):
-            return f"no quorum: {', '.join(missing)} cannot be reached"
-        return "no leader is known"
+        """See NodeStore."""
+        return self.health.reason()
 
     @property
     def data_bytes_max(self) -> int:
@@ -629,6 +610,7 @@ class Node(AppliedState):
         self.clock_monitor.leadership_changed()
         self._feature_level.raise_if_announced()
         self.leases.leadership_changed()
+        self.commit_watchdog.on_leadership_changed()
         self.expiry.check()
         self._leaders.on_change()
         if status.leader is not None:

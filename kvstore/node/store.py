@@ -4,6 +4,7 @@ Nothing here checks permissions. Protocol handlers use `kvstore.service.Store`, 
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -208,12 +209,18 @@ class DataStore(Writer, Protocol):
         """Read one key without creating a task. Calls `pending.on_read` or `pending.on_error` by loop time `at`."""
 
     async def wait_for_events(
-        self, after: Mapping[bytes, EventId], *, group: bytes | None = None, timeout_s: float
+        self,
+        after: Mapping[bytes, EventId],
+        *,
+        group: bytes | None = None,
+        level: Level = Level.QUORUM,
+        timeout_s: float,
     ) -> bool:
         """Wait for a new event in one of the streams in `after`. Returns False after `timeout_s`.
 
         An event is new if it follows the id given for its stream or, with `group`, if that group has not received it.
-        The wait also ends if the group does not exist.
+        The wait also ends if the group does not exist. Except at level ONE, it raises Unavailable if the node cannot
+        serve.
         """
 
 
@@ -307,7 +314,14 @@ class NodeStore(DataStore, Protocol):
         """Advance the hybrid clock past a client's stamp, unless that exceeds the allowed clock drift."""
 
     def ready(self) -> str | None:
-        """None if the node can serve, otherwise the reason."""
+        """None if the node can serve, otherwise the reason (`kvstore.node.health`)."""
+
+    def on_unavailable(self, listener: Callable[[str], object]) -> AbstractContextManager[object]:
+        """Call `listener` with the reason about once a second while the node cannot serve.
+
+        A request that waits for changes ends then, so that its client moves to another node. The result is a context
+        manager that unregisters the listener.
+        """
 
     async def trace_lines(self, since: int, limit: int) -> bytes:
         """Up to `limit` events of the consensus trace as JSON lines, starting at the event number `since`."""

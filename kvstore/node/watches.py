@@ -209,9 +209,10 @@ class Watch:
             self._watches.awaiting_progress[self] = None
 
     def close(self) -> None:
-        """Close the watch. Idempotent."""
+        """Close the watch, and drop its queue. Idempotent."""
+        _, delivered = self.queue_length_and_revision
         self._take_queue()
-        self.end(WatchEnd("closed", self.revision + 1))
+        self.end(WatchEnd("closed", delivered + 1))
 
     def _resume(self) -> None:
         if self.state == "paused" and self.ended is None:
@@ -468,9 +469,9 @@ class Watches:
             self._start()
 
     def close(self) -> None:
-        """End all watches; their clients can resume on another node."""
+        """End all watches. Their clients resume after the revision that this node has reached, however quiet."""
         for watch in list(self._all):
-            watch.end(WatchEnd("closed", watch.revision + 1))
+            watch.end(WatchEnd("closed", watch.offered_revision + 1))
 
     # -- called by a watch
 

@@ -22,11 +22,25 @@ class DiskSpeed:
         self._valid_until_s = 0.0
         self._latest: deque[tuple[float, float]] = deque(maxlen=limits.LATEST_SYNCS_MAX)  # start and end of each
         self.syncing_since_s: float | None = None
+        self._overdue = False  # the running sync has taken longer than a heartbeat interval
 
     @property
     def may_be_slow(self) -> bool:
         """Whether a sync on the event loop could delay a heartbeat: recent ones did, or a large snapshot is written."""
-        return self._sync_s > self._heartbeat_s or self._snapshots.writes_large_snapshot
+        return self._sync_s > self._heartbeat_s or self._overdue or self._snapshots.writes_large_snapshot
+
+    @property
+    def hung_after_s(self) -> float:
+        """How long a sync may take before the disk counts as hung, and no longer as slow."""
+        return min(max(2 * self._sync_s, limits.DISK_HUNG_S_MIN), limits.DISK_HUNG_S_MAX)
+
+    def hangs(self, now_s: float) -> bool:
+        """Whether a background sync has been running for `hung_after_s`."""
+        return self.syncing_since_s is not None and now_s - self.syncing_since_s >= self.hung_after_s
+
+    def observe_running(self, now_s: float) -> None:
+        """Take into account that the background sync has not ended yet."""
+        self._overdue = self.syncing_since_s is not None and now_s - self.syncing_since_s > self._heartbeat_s
 
     def observe(self, began_s: float, ended_s: float) -> None:
         """Update the estimated sync duration with a completed sync.
@@ -34,6 +48,7 @@ class DiskSpeed:
         The new estimate is that sync's duration or half the old estimate, whichever is larger.
         """
         self._sync_s = max(ended_s - began_s, self._sync_s / 2)
+        self._overdue = False
         self._valid_until_s = ended_s + limits.DISK_SPEED_VALID_S
         self._latest.append((began_s, ended_s))
 

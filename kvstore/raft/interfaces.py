@@ -158,6 +158,14 @@ class Engine(Protocol):
     def waits_for(self) -> tuple[str, ...]:
         """The initial members that must report an empty log before this node may vote in the first election."""
 
+    @property
+    def full(self) -> bool:
+        """Whether this node's disk has no space for new entries, apart from the journal's reserve."""
+
+    @property
+    def disk_hangs(self) -> bool:
+        """Whether a sync of the journal is overdue by far more than a slow disk would explain."""
+
     def configuration_at(self, index: int) -> Configuration:
         """The configuration that was in effect at log index `index`."""
 

@@ -1,8 +1,8 @@
 """Decides whether the journal is synced on the event loop or in a background thread.
 
-A leader syncs entries in the background, so that a sync that hangs cannot stop its heartbeats. A follower normally
-syncs inline, on the event loop, because handing the sync to a thread would cost more than it saves. It uses the thread
-only if inline syncs could keep it from answering heartbeats and reads: its disk is slow, or busy with a large snapshot.
+Entries are synced in the thread, so that a sync that hangs stops neither a leader's heartbeats nor a follower's health
+checks. A follower normally waits for the thread, for up to a heartbeat interval, because one reply after the sync costs
+less than one before and one after it. It does not wait if its disk is slow, or busy with a large snapshot.
 """
 
 from collections.abc import Callable
@@ -35,6 +35,7 @@ class JournalSync:
         self._executor = executor
         self._on_duration = on_duration
         self._synced = synced
+        self._in_step = False  # whether the caller of `sync` is still waiting
 
     def sync(self, lead: Leadership | None, *, commit_too: bool, blocking: bool) -> None:
         """Sync the buffered records, or start a background sync.
@@ -45,12 +46,12 @@ class JournalSync:
         journal = self._context.journal
         if journal.failed:
             journal.check()
+        if journal.background_sync:
+            self._context.disk.observe_running(self._context.now_s)
         force = commit_too and journal.commit_index > journal.durable_commit
         if not blocking and self._may_sync_in_background(lead, force):
             if (journal.dirty or force) and not journal.background_sync:
-                began = self._clock.monotonic()
-                journal.sync_in_background(self._executor, partial(self._on_background_sync_done, began))
-                self._context.disk.syncing_since_s = began
+                self._start_background_sync(waits=lead is None and not self._context.disk.may_be_slow)
         elif journal.dirty or force or journal.background_sync:
             began = self._clock.monotonic()
             # The reserve is for records accepted on a full disk: votes, terms, and entries that free space.
@@ -69,13 +70,27 @@ class JournalSync:
             return False
         if lead is not None:
             return bool(lead.peers) and not context.held and (not force or context.disk.may_be_slow)
-        return context.disk.may_be_slow and all(type(message) is AppendReply for _, _, message in context.held)
+        return all(type(message) is AppendReply for _, _, message in context.held)
+
+    def _start_background_sync(self, *, waits: bool) -> None:
+        context, began = self._context, self._clock.monotonic()
+        done = partial(self._on_background_sync_done, began)
+        self._in_step = True
+        try:
+            context.journal.sync_in_background(self._executor, done, context.settings.heartbeat_s if waits else 0.0)
+        finally:
+            self._in_step = False
+        if context.journal.background_sync:
+            context.disk.syncing_since_s = began
+        elif context.journal.failed:
+            context.journal.check()
 
     def _on_background_sync_done(self, began: float) -> None:
         self._context.disk.syncing_since_s = None
         self._record_duration(began)
         self._context.acknowledge_synced_entries()
-        self._synced()
+        if not self._in_step:
+            self._synced()
 
     def _record_duration(self, began: float) -> None:
         ended = self._clock.monotonic()

@@ -77,6 +77,7 @@ class Leadership:
         self.send_commit_at = _NEVER  # deadline for sending the commit index without entries
         self._majority_age_us = UNKNOWN_MAJORITY_AGE_US
         self._frees_room = False
+        self.cannot_commit = False  # why this leadership ends (R16)
 
     def end(self) -> None:
         """End this term's leadership: abort snapshot transfers, and fail all waiting reads and level ALL writes."""

@@ -1,6 +1,6 @@
 """One member of the Raft group. It connects PySyncObj, the journal and the network, and does its work in steps.
 
-A step is one pass over all pending events. It does the following, in this order (R1 to R15 are listed in `rules`):
+A step is one pass over all pending events. It does the following, in this order (R1 to R16 are listed in `rules`):
 
 1. Process received messages (filtered by `rules`) and connection events.
 2. Start an election if one is due (R8, R14). A leader advances its commit index (R13), steps down if it has lost its
@@ -34,6 +34,7 @@ from kvstore.errors import NoLeader, StorageFull
 from kvstore.model.membership import Configuration, Member
 from kvstore.raft.admission import ProposalAppender
 from kvstore.raft.applier import Applier
+from kvstore.raft.compaction import LogCompaction
 from kvstore.raft.context import Context, RaftSettings
 from kvstore.raft.core import LEADER, ROLE_NAMES, Core
 from kvstore.raft.disk_speed import DiskSpeed
@@ -92,16 +93,17 @@ class RaftNode:
         self._elections = Elections(context, self._first_election)
         self._journal_sync = JournalSync(context, clock, executor, synced, self._on_synced)
         self._configuration_tracker = ActiveConfiguration(context, initial, self._members_changed)
+        self._pending = PendingProposals()
+        self._compaction = LogCompaction(context, host, self._pending, self._configuration_tracker)
         self._follower = Follower(
             context,
             host,
             self._elections.on_leader_message,
             self._configuration_tracker.recompute,
-            self._install_snapshot,
+            self._compaction.install,
         )
         self.leadership: Leadership | None = None  # exactly while this node leads
         self._inbox: list[tuple[str, wire.Message]] = []
-        self._pending = PendingProposals()
         self._appender = ProposalAppender(context, host, self._pending)
         self._applier = Applier(context, clock, host, self._pending)
         self._transfer: LeadershipTransfer | None = None
@@ -226,6 +228,11 @@ class RaftNode:
         """The tracker of this node's recent fsync durations."""
         return self._context.disk
 
+    @property
+    def disk_hangs(self) -> bool:
+        """Whether a sync of the journal is overdue by far more than a slow disk would explain."""
+        return self._context.disk.hangs(self._clock.monotonic())
+
     def configuration_at(self, index: int) -> Configuration:
         """The configuration that was in effect at log index `index`, for a snapshot that ends there."""
         return self._configuration_tracker.configuration_at(index)
@@ -330,13 +337,7 @@ class RaftNode:
         """Transfer leadership to `target` (default: the best voter). Calls `done` with None or with an error."""
         self._read_clock()
         if self.leadership is None or self._transfer is not None:
-            done(
-                NoLeader(
-                    "this node does not lead"
-                    if self.leadership is None
-                    else "another leadership transfer is in progress"
-                )
-            )
+            done(NoLeader("another leadership transfer is in progress" if self.leads else "this node does not lead"))
             return
         target = target or best_transfer_target(self._context, self.leadership)
         if target not in self.leadership.peers:
@@ -345,6 +346,17 @@ class RaftNode:
         self._transfer = LeadershipTransfer(self._context, self.leadership, target, done)
         self._context.trace("handover", term=self._core.term, to=target)
         self._schedule_step()
+
+    def step_down_for(self, successor: str) -> None:
+        """Stop leading, and ask `successor` to campaign at once (R16). Unlike a transfer, this needs no disk."""
+        if (lead := self.leadership) is not None:
+            self._read_clock()
+            self._context.send(successor, wire.TimeoutNow(lead.term))
+            lead.cannot_commit = True
+            self._elections.abstain()
+            self._core.resign()
+            self._handle_role_change()
+            self._schedule_step()
 
     def change(self, members: tuple[Member, ...], done: ProposalCallback) -> Objection | None:
         """Change the membership to `members`, effective at once. Returns None, or why the change is not allowed now."""
@@ -446,7 +458,9 @@ class RaftNode:
             return
         try:
             self._context.now_s = self._core.now_s = self._clock.monotonic()
-            if not self._allows_lean_step():
+            if self.leadership is None and self._context.disk.hangs(self._context.now_s):
+                self._wait_for_disk()
+            elif not self._allows_lean_step():
                 self._full_step()
             elif self.leadership is None:
                 self._lean_follower_step()
@@ -621,6 +635,7 @@ class RaftNode:
             handed_over=self._transfer is not None,
             outdated=self._core.term > lead.term and not self._stalled,
             no_room=self._stalled,
+            cannot_commit=lead.cannot_commit,
         )
         self._context.trace("leadership_ended", term=lead.term, reason=why)
         self._reads_before = self.reads_served()
@@ -667,6 +682,13 @@ class RaftNode:
         self._follower.sync_commit = False
         self._journal_sync.sync(lead, commit_too=commit_too, blocking=self._transfer is not None)
 
+    def _wait_for_disk(self) -> None:
+        """Take no part in Raft while the disk hangs (R16). A vote or a new term would block the event loop on it."""
+        self._inbox.clear()
+        self._core.step_down(self._core.term)
+        self._handle_role_change()
+        self._pending.resolve()
+
     def _stall_on_full_disk(self) -> None:
         """Pause Raft because even the space reserved for elections is full. Nothing that needs a sync is sent."""
         self._stalled = self._context.full = self._context.reserve_used = True
@@ -708,22 +730,6 @@ class RaftNode:
 
     # -- snapshots
 
-    def _install_snapshot(self, info: SnapshotInfo, replace_state: Callable[[], None]) -> None:
-        """Install a received snapshot. The log is replaced too, unless it contains the snapshot's last entry."""
-        core, journal = self._core, self._journal
-        offset = info.index - journal.entries[0][1]
-        log_matches = 0 <= offset < len(journal.entries) and journal.entries[offset][2] == info.term
-        if not log_matches:
-            journal.reset(info.index, info.term, info.configuration)
-            self._configuration_tracker.on_configuration_replaced()
-        self._pending.fail_with_unknown_outcome(write_failures.COVERED, up_to=info.index)
-        replace_state()
-        core.applied_index = info.index
-        core.commit_index = max(core.commit_index, info.index)
-        journal.set_commit(core.commit_index)
-        self._host.on_applied(info.index)
-        self._context.trace("snapshot_installed", index=info.index, bytes=info.size)
-
     def compact(self, info: SnapshotInfo) -> bool:
         """Drop the log entries that the snapshot `info` covers, except recent ones and those that followers need.
 
@@ -732,15 +738,8 @@ class RaftNode:
         if self._stopped:
             return False
         self._read_clock()
-        journal, keep_bytes = self._journal, self._settings.log_keep_bytes
-        # A received snapshot may have taken the place of this one meanwhile, and not be applied yet.
-        covered = min(info.index, self._core.applied_index)
-        if self.leadership is not None and not self._context.full:
-            bytes_max = info.size + limits.CATCH_UP_LOG_SNAPSHOT_INTERVALS * self._settings.snapshot_log_bytes
-            if (needed := self.leadership.oldest_index_followers_need(bytes_max)) is not None:
-                keep_bytes = max(keep_bytes, journal.bytes_since(needed) - journal.bytes_since(covered))
         try:
-            journal.compact(covered, keep_bytes)
+            self._compaction.compact(info, self.leadership)
         except Exception as error:
             self._fail(error)
-        return journal.compacting and not self._stopped
+        return self._journal.compacting and not self._stopped

@@ -39,6 +39,9 @@ R15 Bulk data between a leader and its follower carries keepalives of the term i
     counts as contact for R7, R8 and R10. It never counts for reads, staleness or changes of members. A former leader
     sends no keepalives, so its traffic prevents no election. A node whose event loop is busy for long also sends them,
     or announces a pause of bounded length, during which its peers repeat them.
+R16 Contact is not progress. A leader that cannot commit steps down if another majority could, and does not campaign for
+    a while (`kvstore.node.commit_watchdog`). A node whose disk hangs can make nothing durable: unless it leads, it
+    ignores all Raft messages until the sync returns.
 """
 
 from collections.abc import Collection, Sequence

@@ -21,13 +21,17 @@ def trace_role_change(trace: Trace, before: RoleState, now: RoleState) -> None:
     trace("role", role=ROLE_NAMES[role], term=term, leader=leader)
 
 
-def end_of_leadership_reason(*, stopped: bool, handed_over: bool, outdated: bool, no_room: bool) -> str:
+def end_of_leadership_reason(
+    *, stopped: bool, cannot_commit: bool, handed_over: bool, outdated: bool, no_room: bool
+) -> str:
     """The reason to record in the trace for the end of a leadership.
 
     The first true argument decides. If all are false, the reason is "no_majority".
     """
     if stopped:
         return "stopped"
+    if cannot_commit:
+        return "cannot_commit"
     if handed_over:
         return "handed_over"
     if outdated:

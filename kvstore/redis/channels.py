@@ -73,12 +73,12 @@ class Channels:
         self.by_channel: dict[bytes, dict[Subscriber, _Subscription]] = {}
         self.by_pattern: dict[bytes, dict[Subscriber, _Subscription]] = {}
         self._globs: dict[bytes, Glob] = {}
-        self._timer: asyncio.TimerHandle | None = None
         self._published = 0
         self._backlog: deque[_Published] = deque()
         self._account = store.budget.account("messages", self._drop_backlog)
         self._delivering: asyncio.Task[None] | None = None
         store.on_collections_changed(self._on_applied)
+        store.on_unavailable(lambda _reason: self._disconnect_all())
 
     def subscribe(self, subscriber: Subscriber, name: bytes, need: Need, *, pattern: bool) -> Callable[[], None]:
         """Subscribe to a channel or a pattern. Returns the function that unsubscribes; repeating it is harmless."""
@@ -86,8 +86,6 @@ class Channels:
         table.setdefault(name, {})[subscriber] = _Subscription(need, self._published)
         if pattern and name not in self._globs:
             self._globs[name] = Glob(name)
-        if self._timer is None:
-            self._check_contact(failures=0)
 
         def unsubscribe() -> None:
             if table.get(name, {}).pop(subscriber, None) is not None and not table[name]:
@@ -156,15 +154,6 @@ class Channels:
         self._backlog.clear()
         self._account = self._store.budget.account("messages", self._drop_backlog)
         self._disconnect_all(LAGGED)
-
-    def _check_contact(self, failures: int) -> None:
-        """A node that is cut off would deliver nothing forever. One failure may be just an election."""
-        self._timer = None
-        failures = 0 if self._store.ready() is None else failures + 1
-        if failures > 1:
-            self._disconnect_all()
-        if self.by_channel or self.by_pattern:
-            self._timer = self._loop.call_later(limits.QUEUE_CHECK_S, self._check_contact, failures)
 
     def _disconnect_all(self, reason: Reply | None = None) -> None:
         """Client libraries subscribe again after a lost connection, but not after an error."""

@@ -72,7 +72,7 @@ class Sentinel:
         self.last_master: Instance | None = None
         self._ready = ready
         self._addresses: dict[str, Address] = {}
-        self._failed_checks = 0
+        self._was_ready = False
         self._check_due_s = math.inf
         self._paused_until_s = -math.inf
         self._timer: asyncio.TimerHandle | None = None
@@ -100,7 +100,7 @@ class Sentinel:
         return None if known is None else Instance(member.name, known, peer is not None)
 
     def master(self) -> Instance | None:
-        """The leader, or this node if the leader advertises no Redis address. None without contact with a leader."""
+        """The leader, or this node if the leader advertises no Redis address. None unless this node can serve."""
         name = self.consensus.leader
         if name is None or self._ready() is not None:
             return None
@@ -114,7 +114,7 @@ class Sentinel:
     async def elected_master(self) -> Instance | None:
         """`master`, after waiting briefly for an election: a client that finds no master backs off for much longer."""
         for _ in range(limits.SENTINEL_ELECTION_POLLS_MAX):
-            if self.master() is not None or self._failed_checks >= limits.SENTINEL_CUT_OFF_CHECKS:
+            if self.master() is not None or self._ready() is not None:
                 break
             await asyncio.sleep(limits.SENTINEL_ELECTION_POLL_S)
         return self.master()
@@ -125,20 +125,19 @@ class Sentinel:
         return paused and len(self.consensus.configuration.members) > 1
 
     def monitor(self, on_switch: Callable[[Instance, Instance], None], on_cut_off: Callable[[], None]) -> None:
-        """Until `close`, report each change of master (old, new), and each time that this node loses the cluster."""
+        """Until `close`, report each change of master (old, new), and each time that this node stops serving."""
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(limits.SENTINEL_CHECK_S, self.monitor, on_switch, on_cut_off)
         due_s, self._check_due_s = self._check_due_s, loop.time() + limits.SENTINEL_PAUSE_S_MIN
         if loop.time() > due_s:
             self._paused_until_s = self._check_due_s  # input from the pause is read over several turns
-        # Checks are counted instead of seconds, so that a stall of this process is not taken for a partition.
-        self._failed_checks = 0 if self._ready() is None else self._failed_checks + 1
+        was_ready, self._was_ready = self._was_ready, self._ready() is None
         old, new = self.last_master, self.master()
         if new is not None:
             self.last_master = new
             if old is not None and old.address != new.address:
                 on_switch(old, new)
-        elif old is not None and self._failed_checks == limits.SENTINEL_CUT_OFF_CHECKS:
+        elif was_ready and not self._was_ready:
             on_cut_off()
 
     def close(self) -> None:

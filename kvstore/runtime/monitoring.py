@@ -34,13 +34,11 @@ log = structlog.get_logger("kvstore.node")
 CHECK_EVERY_S: Final = 1.0
 # How often the leader compares the members' digests, which they compute anyway.
 COMPARE_EVERY_S: Final = 15.0
-# Entries that wait longer than this for their commit are a stall; a disk that is merely slow is not.
-STALLED_S_MIN: Final = 2.0
 
 
 class Monitor:
     """Periodic checks for conditions that no request would reveal: stored data near its bound, an expired certificate,
-    the node's removal, and on the leader a stalled commit index and replicas that differ.
+    the node's removal, and on the leader replicas that differ.
     """
 
     def __init__(self, node: Node, loop: asyncio.AbstractEventLoop, tls: CertificateReloader | None = None) -> None:
@@ -50,14 +48,6 @@ class Monitor:
         self._timer: asyncio.TimerHandle | None = None
         self._peer_check: asyncio.Task[None] | None = None
         self._compared_s = loop.time()
-        self._position = (0, 0)
-        self._waiting_since_s: float | None = None
-        self._stall_logged = False
-
-    @property
-    def stalled_s(self) -> float:
-        """How long entries have been waiting on this leader while none was committed."""
-        return 0.0 if self._waiting_since_s is None else self._loop.time() - self._waiting_since_s
 
     def start(self) -> None:
         """Schedule the next check."""
@@ -72,27 +62,10 @@ class Monitor:
     def _check(self) -> None:
         self.start()
         self._node.quota.update_alarms()
-        self._check_commit()
         if self._tls is not None:
             self._check_certificate(self._tls.contexts.expires_s)
         if self._peer_check is None or self._peer_check.done():
             self._peer_check = self._loop.create_task(self._check_peers())
-
-    def _check_commit(self) -> None:
-        status = self._node.engine.status()
-        position = (status.term, status.commit_index)
-        waiting = self._node.engine.leads and status.last_index > status.commit_index
-        if not waiting or position != self._position or self._waiting_since_s is None:
-            if self._stall_logged:
-                self._node.trace.note("commit_resumed", stalled_s=round(self.stalled_s, 1))
-            self._waiting_since_s = self._loop.time() if waiting else None
-            self._stall_logged = False
-        elif self.stalled_s > STALLED_S_MIN and not self._stall_logged:
-            self._stall_logged = True
-            match = dict(status.match)
-            self._node.trace.note("commit_stalled", commit=status.commit_index, last=status.last_index, match=match)
-            log.warning("commit_stalled", commit=status.commit_index, last=status.last_index, match=match)
-        self._position = position
 
     def _check_certificate(self, expires_s: float) -> None:
         name, alarms = self._node.name, self._node.alarms
@@ -123,6 +96,8 @@ def publish_node(metrics: Metrics, node: Node, transport: PeerTransport, cluster
         ("kv_raft_term", lambda: engine.term),
         ("kv_raft_is_leader", lambda: int(engine.leads)),
         ("kv_raft_has_leader", lambda: int(engine.leader is not None)),
+        ("kv_ready", lambda: int(node.ready() is None)),
+        ("kv_raft_commit_stalled_seconds", lambda: node.commit_watchdog.stalled_s),
         ("kv_raft_voters", lambda: len(engine.configuration.voters)),
         ("kv_raft_quorum_margin", lambda: _margin(node)),
         ("kv_raft_member_reachable", lambda: _reachable(node)),
@@ -196,11 +171,6 @@ def publish_buffers(metrics: Metrics, budget: MemoryBudget) -> None:
     metrics.watch("kv_buffer_bytes", budget.usage)
     metrics.watch("kv_buffer_limit_bytes", lambda: budget.bytes_max)
     metrics.watch("kv_buffer_evictions_total", lambda: budget.evictions)
-
-
-def publish_monitor(metrics: Metrics, monitor: Monitor) -> None:
-    """Publish the results of the periodic checks."""
-    metrics.watch("kv_raft_commit_stalled_seconds", lambda: monitor.stalled_s)
 
 
 def publish_disk(metrics: Metrics, node: Node, config: ServerConfig) -> None:

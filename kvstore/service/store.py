@@ -38,6 +38,7 @@ class Store:
         self.check = self._authorizer.check
         # These need no permission.
         self.name, self.ready, self.stamp, self.observe_stamp = node.name, node.ready, node.stamp, node.observe_stamp
+        self.on_unavailable = node.on_unavailable
 
     # -- writes
 
@@ -97,11 +98,18 @@ class Store:
         return result
 
     async def wait_for_events(
-        self, after: Mapping[bytes, EventId], *, group: bytes | None = None, timeout_s: float
+        self,
+        after: Mapping[bytes, EventId],
+        *,
+        group: bytes | None = None,
+        level: Level = Level.QUORUM,
+        timeout_s: float,
     ) -> bool:
         """Waits for an event in one of these streams."""
         need = permissions.all_of(*(permissions.on_key(READ, name) for name in after))
-        return await self._read(need, partial(self._node.wait_for_events, after, group=group, timeout_s=timeout_s))
+        return await self._read(
+            need, partial(self._node.wait_for_events, after, group=group, level=level, timeout_s=timeout_s)
+        )
 
     async def watch(
         self,

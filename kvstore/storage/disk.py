@@ -54,6 +54,9 @@ class DiskExecutor(Protocol):
         When it ends, `done` is called once on the event loop, with the OSError that `work` raised or with None.
         """
 
+    def start_and_wait(self, work: Callable[[], None], done: Callable[[OSError | None], None], wait_s: float) -> None:
+        """Like `start`, but block for up to `wait_s`. If `work` ends by then, `done` has been called on return."""
+
     def finish(self) -> None:
         """Block until the current work, if any, has completed and its `done` has been called."""
 
@@ -213,6 +216,7 @@ class DiskThread:
         self._failed: OSError | None = None
         self._done: _WorkDoneCallback | None = None
         self._number = 0
+        self._awaited = False  # the loop is blocked on `_busy`, and needs no wake-up
         self._thread = threading.Thread(target=self._run, name="disk", daemon=True)
         self._thread.start()
 
@@ -222,6 +226,16 @@ class DiskThread:
         self._failed, self._done = None, done
         self._number += 1
         self._requests.put(work)
+
+    def start_and_wait(self, work: Callable[[], None], done: _WorkDoneCallback, wait_s: float) -> None:
+        self._awaited = True
+        self.start(work, done)
+        ended = self._busy.acquire(timeout=wait_s)
+        self._awaited = False
+        # The work may have ended just after the timeout, while the thread still saw `_awaited`.
+        if ended or self._busy.acquire(blocking=False):
+            self._busy.release()
+            self._complete(self._number)
 
     def finish(self) -> None:
         if self._done is not None:
@@ -243,8 +257,9 @@ class DiskThread:
             except OSError as error:
                 self._failed = error
             self._busy.release()
-            with suppress(RuntimeError):  # the loop is closed, so there is no waiter
-                self._loop.call_soon_threadsafe(self._complete, number)
+            if not self._awaited:
+                with suppress(RuntimeError):  # the loop is closed, so there is no waiter
+                    self._loop.call_soon_threadsafe(self._complete, number)
 
     def _complete(self, number: int) -> None:
         """Call the `done` callback of job `number` on the event loop, unless `finish` has already called it."""

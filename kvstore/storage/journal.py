@@ -353,8 +353,8 @@ class Journal:
         if self._dropped or self._drop_below:
             self._free_dropped_entries()
 
-    def sync_in_background(self, executor: DiskExecutor, done: Callable[[], None]) -> None:
-        """Write the buffered records and sync them in the background.
+    def sync_in_background(self, executor: DiskExecutor, done: Callable[[], None], wait_s: float = 0.0) -> None:
+        """Write the buffered records and sync them in the background, after blocking for up to `wait_s` for that.
 
         Only log entries may be buffered, and no other background sync may be running. `done` is called on the event
         loop after success or failure; call `check` then to raise any failure. Raises the same errors as
@@ -366,7 +366,11 @@ class Journal:
             self._free_dropped_entries()
         written = self._write_group(self._commit_index > self._durable_commit, reserve=True)
         self._executor = executor
-        executor.start(self._file.sync, partial(self._background_sync_done, written, done))
+        ended = partial(self._background_sync_done, written, done)
+        if wait_s:
+            executor.start_and_wait(self._file.sync, ended, wait_s)
+        else:
+            executor.start(self._file.sync, ended)
 
     def _background_sync_done(self, written: WrittenBatch, done: Callable[[], None], error: OSError | None) -> None:
         self._executor = None

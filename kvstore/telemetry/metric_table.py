@@ -157,6 +157,7 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
             _gauge_row("kv_raft_term", "Current term."),
             _gauge_row("kv_raft_is_leader", "1 while this node leads."),
             _gauge_row("kv_raft_has_leader", "1 while this node knows of a leader."),
+            _gauge_row("kv_ready", "1 while this node can serve, which means that it could answer a quorum read."),
             _gauge_row("kv_raft_voters", "Voters of the configuration in effect."),
             _gauge_row(
                 "kv_raft_quorum_margin",
@@ -195,7 +196,7 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
             _counter_row("kv_raft_elections_won_total", "Elections that this node won."),
             _counter_row(
                 "kv_raft_step_downs_total",
-                "Leaderships that ended: higher_term, no_majority, handed_over, no_room, stopped.",
+                "Leaderships that ended: higher_term, no_majority, cannot_commit, handed_over, no_room, stopped.",
                 "reason",
             ),
             _counter_row("kv_raft_votes_granted_total", "Votes given to others."),

@@ -210,6 +210,10 @@ class _InlineDisk:
         self._done = partial(done, None)
         self._loop.call_soon(self.finish)
 
+    def start_and_wait(self, work: Callable[[], None], done: Callable[[OSError | None], None], wait_s: float) -> None:
+        self.start(work, done)
+        self.finish()
+
     def finish(self) -> None:
         done, self._done = self._done, None
         if done is not None:

@@ -388,6 +388,14 @@ class SimClock:
 _DISK_WORK_S_MAX: Final = 0.005
 
 
+def _error_of(work: Callable[[], None]) -> OSError | None:
+    try:
+        work()
+    except OSError as error:
+        return error
+    return None
+
+
 class SimDiskExecutor:
     """Simulated background disk executor (`kvstore.storage.disk.DiskExecutor`). Pending work dies with `loop`.
 
@@ -407,18 +415,21 @@ class SimDiskExecutor:
         self._work, self._done = work, done
         self._timer = self._loop.call_later(self._rng.uniform(0.0, _DISK_WORK_S_MAX) + self._sync_s(), self.finish)
 
+    def start_and_wait(self, work: Callable[[], None], done: Callable[[OSError | None], None], wait_s: float) -> None:
+        if self._sync_s() > wait_s:
+            self.start(work, done)
+            self._loop.block(wait_s)
+        else:
+            done(_error_of(work))
+
     def finish(self) -> None:
         work, done, timer = self._work, self._done, self._timer
         self._work = self._done = self._timer = None
         if work is None or done is None or timer is None:
             return
         timer.cancel()
-        failed: OSError | None = None
         blocked_until = self._loop.blocked_until
-        try:
-            work()
-        except OSError as error:
-            failed = error
+        failed = _error_of(work)
         # The work ran in parallel: the loop blocks only for its remaining time.
         self._loop.blocked_until = max(blocked_until, timer.at) if self._sync_s() else blocked_until
         done(failed)

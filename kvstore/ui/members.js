@@ -7,6 +7,9 @@ const HEADS = ["Member", "Applied index", "Match index", "Pending level-one writ
 // The address of a member's page. Members report their own addresses, so anything but a plain URL is no link.
 export const pageOf = (member) => (/^https?:\/\/[^/\s]+$/.test(member.http ?? "") ? `${member.http}/ui` : null);
 
+// Whether a member responds and can serve. Without a leader none can, which is not the fault of a member.
+export const isUp = (member, cluster) => member.reachable && (member.ready !== false || cluster.leader === null);
+
 export function memberCard(member, cluster) {
   const role = member.name === cluster.leader ? "leader" : member.voter ? member.role : "learner";
   const own = member.name === cluster.node;
@@ -15,12 +18,12 @@ export function memberCard(member, cluster) {
   const address = page ? el("a", { href: page, rel: "noreferrer" }, host) : el("span", {}, host);
   return el(
     "li",
-    { class: `panel member${member.reachable ? "" : " down"}` },
+    { class: `panel member${isUp(member, cluster) ? "" : " down"}` },
     el(
       "div",
       { class: "card-head" },
       el("span", {}, el("span", { class: "dot", "aria-hidden": "true" }), el("strong", {}, member.name), own && el("span", { class: "soft" }, " this node")),
-      member.reachable ? tag(role, role) : tag("bad", "unreachable"),
+      isUp(member, cluster) ? tag(role, role) : tag("bad", member.reachable ? "cannot serve" : "unreachable"),
     ),
     member.reachable
       ? el("p", { class: "soft about" }, address, el("span", {}, progress(member, cluster)))
@@ -31,6 +34,7 @@ export function memberCard(member, cluster) {
 function progress(member, cluster) {
   const { snapshot_bytes: size, snapshot_received_bytes: received } = member.catch_up ?? {};
   if (size) return `Receiving a snapshot, ${Math.floor((100 * received) / size)}%`;
+  if (!isUp(member, cluster)) return member.not_ready;
   const behind = member.applied_index === null ? null : cluster.commit_index - member.applied_index;
   return [
     behind === null ? "Progress unknown" : behind > 0 ? `${plural(behind, "entry", "entries")} behind` : "Up to date",

@@ -180,8 +180,9 @@ class Replica(AppliedState):
     def _check_contact(self) -> None:
         self._timer = self._loop.call_later(limits.WORKER_HEARTBEAT_S, self._check_contact)
         self._missed_heartbeats += 1
-        if self._missed_heartbeats * limits.WORKER_HEARTBEAT_S > limits.WORKER_SILENCE_S_MAX:
+        if self._missed_heartbeats * limits.WORKER_HEARTBEAT_S > limits.UNAVAILABLE_AFTER_S:
             self.consensus.outdate()
+        self.unavailable.on_check(self.consensus.not_ready)
 
     def _on_closed(self, _closed: object) -> None:
         self._timer.cancel()

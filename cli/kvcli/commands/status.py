@@ -34,7 +34,7 @@ def status(watch: bool, interval_s: float) -> int:
 
     UP: whether that node reaches the member. MATCH: the last log entry known to be replicated to it. APPLIED: the last
     entry it has applied. PENDING: its writes at level one that are not yet replicated. PRIORITY, if they differ:
-    its leader_priority.
+    its leader_priority. A member that is up but cannot serve is named below the table, with the reason.
     """
     if not watch:
         show_cluster()
@@ -129,6 +129,8 @@ def _alarms(document: dict[str, Any]) -> list[str]:
     for member in document.get("members", []):
         if member.get("refusal"):
             lines.append(f"{member['name']} is running but cannot be reached: {member['refusal']}")
+        if member.get("not_ready"):
+            lines.append(f"{member['name']} cannot serve: {member['not_ready']}")
         if member.get("catch_up"):
             lines.append(catch_up_progress(member["name"], member["catch_up"]))
     return lines + [

@@ -29,6 +29,17 @@ ANOTHER_DIRECTORY: Final = "remove the member and add it again"
 _ANOTHER_CLUSTER: Final = "another cluster id"
 _EXPIRED: Final = "expired"
 _FENCED: Final = ("divergence", "runs_twice", "removed")
+# Parts of the reasons for which a node cannot serve, each with its remedy and exit code.
+_NOT_READY_REMEDIES: Final = {
+    "is full": ("make room on its disk: docs/runbooks/disk-full.md", Exit.ABSENT),
+    "does not respond": ("repair its disk, or replace the member: docs/runbooks/lost-disk.md", Exit.ABSENT),
+    "after its start": ("wait; kv status --watch shows the progress", Exit.OK),
+    "has not registered": ("wait a moment", Exit.OK),
+}
+_CHECK_MEMBER: Final = (
+    "check its CPU and its disk, and that it reaches the others at their peer addresses",
+    Exit.ABSENT,
+)
 _NO_RESPONSE: Final = Outcome(None, skipped="no endpoint answers")
 
 
@@ -82,8 +93,7 @@ def leader(evidence: Evidence) -> Outcome:
     for name in sorted({view.node for view in views if view.cluster_id == leading.cluster_id} - members.keys()):
         detail, _, todo = NO_MEMBER.partition(": ")
         findings.append(Finding("no_member", f"{name} runs, and is {detail}", todo))
-    # A fenced node has an alarm with the reason.
-    fenced = {alarm.get("node") for view in views for alarm in view.alarms if alarm.get("code") in _FENCED}
+    fenced = _fenced(views)
     # Unreachable members are reported by the quorum check.
     reachable = {name for name, member in members.items() if member.reachable}
     if behind := sorted(view.node for view in views if view.leader not in newest and view.node in reachable - fenced):
@@ -95,25 +105,45 @@ def leader(evidence: Evidence) -> Outcome:
 
 
 def quorum(evidence: Evidence) -> Outcome:
-    """Which members are down, and how many more may fail."""
+    """Which members are down or cannot serve, and how many more may fail."""
     if not evidence.views:
         return _NO_RESPONSE
     view = best(list(evidence.views.values()))
     alive, voters, margin = _margin(view)
     findings = [_unreachable(evidence, view, member) for member in view.members if not member.reachable]
+    findings += _not_ready(evidence, view)
     fragile = Exit.ABSENT if evidence.production else Exit.OK
-    if margin < 0:
+    if alive < majority(voters):
         detail = f"{alive} of {voters} voters are reachable, {majority(voters)} are needed"
         todo = "start the others again; if they are lost for good: kv member recover --help"
         findings.append(Finding("no_quorum", detail, todo, Exit.REFUSED))
     elif voters == 1:
         detail = "a cluster of one: while the node is down, nothing can be read or written"
         findings.append(Finding("single_node", detail, "two more members survive a failure: kv member add", fragile))
-    elif margin == 0:
+    elif margin <= 0:
         detail = "one more failure, and writes are refused"
-        todo = "add members: kv member add" if alive == voters else "bring back the members that are down"
+        todo = "add members: kv member add" if voters == majority(voters) else "bring back the other members"
         findings.append(Finding("no_margin", detail, todo, fragile))
     return Outcome(f"{alive} of {voters} voters reachable, {max(0, margin)} more may fail", findings)
+
+
+def _not_ready(evidence: Evidence, view: ClusterView) -> list[Finding]:
+    """The members that say that they cannot serve. Without a leader none can, and the leader check reports that."""
+    if view.leader is None:
+        return []
+    views = [each for each in evidence.views.values() if each.cluster_id == view.cluster_id]
+    names = {member.name for member in view.members} - _fenced(views)
+    reasons = {member.name: member.not_ready for member in _members(views) if member.not_ready and member.name in names}
+    findings = []
+    for name, reason in sorted(reasons.items()):
+        todo, code = next((remedy for part, remedy in _NOT_READY_REMEDIES.items() if part in reason), _CHECK_MEMBER)
+        findings.append(Finding("not_ready", f"{name} cannot serve: {reason}", todo, code))
+    return findings
+
+
+def _fenced(views: Iterable[ClusterView]) -> set[str | None]:
+    """The nodes that are barred from serving. Each has an alarm with the reason."""
+    return {alarm.get("node") for view in views for alarm in view.alarms if alarm.get("code") in _FENCED}
 
 
 def _unreachable(evidence: Evidence, view: ClusterView, member: MemberView) -> Finding:
@@ -242,7 +272,8 @@ def _members(views: Iterable[ClusterView]) -> list[MemberView]:
 
 
 def _margin(view: ClusterView) -> tuple[int, int, int]:
-    """Voters that are reachable, all voters, and how many more may fail."""
+    """Voters that are reachable, all voters, and how many more may fail. One that cannot serve has failed already."""
     voters = [member for member in view.members if member.voter]
     alive = sum(member.reachable for member in voters)
-    return alive, len(voters), alive - majority(len(voters))
+    stuck = sum(member.ready is False for member in voters) if view.leader is not None else 0
+    return alive, len(voters), alive - stuck - majority(len(voters))

@@ -172,8 +172,8 @@ groups:
           runbook: docs/runbooks/alerts.md#kvintentsstuck
       - alert: KvMemberStale
         expr: >-
-          (kv_staleness_seconds{job="kvstore"} > 10) and on (job) (max by (job)
-          (kv_raft_has_leader{job="kvstore"}) == 1)
+          ((kv_staleness_seconds{job="kvstore"} > 10) or (kv_staleness_seconds{job="kvstore"} and on (job, instance)
+          (kv_ready{job="kvstore"} == 0))) and on (job) (max by (job) (kv_raft_has_leader{job="kvstore"}) == 1)
         for: 1m
         labels:
           severity: warning

@@ -5,7 +5,9 @@ new event would cost as many log entries as there are consumers.
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Final
 
 from kvstore import limits
@@ -26,6 +28,7 @@ from kvstore.model.streams import (
 from kvstore.node import queries
 from kvstore.node.datatypes.blocking import Interruptible, uninterrupted
 from kvstore.node.deadlines import Deadlines, Expired
+from kvstore.node.health import fail_wait
 from kvstore.node.store import DataStore
 from kvstore.state.machine import Machine, MachineOwner
 from kvstore.state.stream import Stream
@@ -61,7 +64,14 @@ def check_claim_bound(machine: Machine, op: Op) -> StreamFull | None:
 class StreamWaits:
     """The readers and consumers that wait for events on this node."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, deadlines: Deadlines, state: MachineOwner) -> None:
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        deadlines: Deadlines,
+        state: MachineOwner,
+        on_unavailable: Callable[[Callable[[str], object]], AbstractContextManager[object]],
+    ) -> None:
+        self._on_unavailable = on_unavailable
         self._loop = loop
         self._deadlines = deadlines
         self._state = state
@@ -69,7 +79,14 @@ class StreamWaits:
         self._waiting: dict[tuple[bytes, bytes | None], dict[asyncio.Future[None], None]] = {}
         self.waits = 0
 
-    async def wait(self, after: Mapping[bytes, EventId], *, group: bytes | None = None, timeout_s: float) -> bool:
+    async def wait(
+        self,
+        after: Mapping[bytes, EventId],
+        *,
+        group: bytes | None = None,
+        level: Level = Level.QUORUM,
+        timeout_s: float,
+    ) -> bool:
         """See `kvstore.node.store.DataStore.wait_for_events`."""
         if any(self._has_undelivered_events(name, group, event) for name, event in after.items()):
             return True
@@ -80,7 +97,8 @@ class StreamWaits:
             self._waiting.setdefault((name, group), {})[woken] = None
         self.waits += 1
         try:
-            await self._deadlines.wait(woken, self._loop.time() + timeout_s)
+            with nullcontext() if level is Level.ONE else self._on_unavailable(partial(fail_wait, woken)):
+                await self._deadlines.wait(woken, self._loop.time() + timeout_s)
         except Expired:
             return False
         finally:

@@ -1,4 +1,4 @@
-"""Membership: adding and removing members, and the readiness of a member that has just started.
+"""Membership: adding and removing members, their connections and their status.
 
 Like the rest of `kvstore.node`, it may import `raft`, `storage`, `state` and the layers below them, but no client
 protocol.

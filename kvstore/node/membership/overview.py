@@ -5,6 +5,7 @@ shows them at the highest index that all responding members have.
 """
 
 import asyncio
+from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -21,8 +22,11 @@ from kvstore.raft.interfaces import Backlog
 from kvstore.state.machine import Machine
 
 CALL_STATUS: Final = "status"
-# Asks for the leader's backlogs too. Versions before 0.11.0 ignore it, and accept only the first fields.
+# The options of the call. Each adds one field to the response, in this order. A version that does not know an option
+# ignores it: before 0.11.0 all of them, and 0.11.0 all but the first.
 INCLUDE_BACKLOGS_OPTION: Final = "backlogs"
+INCLUDE_HEALTH_OPTION: Final = "health"
+INCLUDE_WRITABLE_OPTION: Final = "writable"
 STATUS_TIMEOUT_S: Final = 0.3
 DIGEST_EVERY_ENTRIES: Final = 1_024
 DIGESTS_KEPT: Final = 8
@@ -55,8 +59,15 @@ class Digests:
         return {**self._kept, machine.applied_index: machine.digest}
 
 
+class _MemberHealth(NamedTuple):
+    """Why a member cannot serve, if it cannot, and whether its disk takes new entries."""
+
+    not_ready: str | None
+    writable: bool
+
+
 class _StatusPoll(NamedTuple):
-    """Data collected while the members' status is queried: the followers' backlogs, and the busy members.
+    """Data collected while the members' status is queried: the followers' backlogs, the busy members, and health.
 
     A member is busy if it is sending data but did not respond in time. On a slow link, the status call queues behind
     log entries.
@@ -64,12 +75,22 @@ class _StatusPoll(NamedTuple):
 
     backlogs: dict[str, Backlog]
     busy_members: set[str]
+    health: dict[str, _MemberHealth]
 
 
 class Overview:
     """Builds the status report of the cluster by querying every member."""
 
-    def __init__(self, context: NodeContext, cluster_id: str, hints: HintLog, alarms: Alarms, priority: int) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        cluster_id: str,
+        hints: HintLog,
+        alarms: Alarms,
+        priority: int,
+        ready: Callable[[], str | None],
+    ) -> None:
+        self._ready = ready
         self._priority = priority
         self._context = context
         self._cluster_id = cluster_id
@@ -94,22 +115,34 @@ class Overview:
             [list(alarm) for alarm in self._alarms],
         ]
 
+    def _local_health(self) -> _MemberHealth:
+        engine = self._engine
+        return _MemberHealth(self._ready(), not (engine.full or engine.disk_hangs or self._context.fence.reason))
+
     async def _serve_status_call(self, _peer: str, body: list[Any]) -> list[Any]:
-        return (
-            [*self._local_status(), self._engine.backlogs()]
-            if INCLUDE_BACKLOGS_OPTION in body
-            else self._local_status()
-        )
+        response = self._local_status()
+        if INCLUDE_BACKLOGS_OPTION in body:
+            response.append(self._engine.backlogs())
+        if INCLUDE_HEALTH_OPTION in body:
+            response.append(self._local_health())
+        if INCLUDE_WRITABLE_OPTION in body:
+            response.append(await self._writable_members())
+        return response
 
     async def _query_member_status(self, name: str, poll: _StatusPoll) -> list[Any] | None:
         if name == self._engine.name:
             poll.backlogs.update(self._engine.backlogs())
+            poll.health[name] = self._local_health()
             return self._local_status()
         try:
             at = self._context.deadline_in(STATUS_TIMEOUT_S)
-            response = await self._context.calls.call(name, CALL_STATUS, [INCLUDE_BACKLOGS_OPTION], at)
+            response = await self._context.calls.call(
+                name, CALL_STATUS, [INCLUDE_BACKLOGS_OPTION, INCLUDE_HEALTH_OPTION], at
+            )
             if len(response) > _STATUS_FIELD_COUNT:
                 poll.backlogs.update(msgspec.convert(response[_STATUS_FIELD_COUNT], dict[str, Backlog]))
+            if len(response) > _STATUS_FIELD_COUNT + 1:
+                poll.health[name] = msgspec.convert(response[_STATUS_FIELD_COUNT + 1], _MemberHealth)
             return list(msgspec.convert(response[:_STATUS_FIELD_COUNT], _Status))
         except Expired:
             if self._engine.has_contact_within(name, STATUS_TIMEOUT_S):
@@ -118,11 +151,29 @@ class Overview:
         except (NotSent, PeerGone, KvError, msgspec.ValidationError):
             return None
 
+    async def _writable_members(self) -> list[str]:
+        """The members that respond to this node and can store entries. One that is too old to say is included."""
+        names, poll = self._engine.configuration.names, _StatusPoll({}, set(), {})
+        answers = await asyncio.gather(*(self._query_member_status(name, poll) for name in names))
+        unable = {name for name, health in poll.health.items() if not health.writable}
+        return [name for name, answer in zip(names, answers, strict=True) if answer is not None and name not in unable]
+
+    async def writable_from(self, name: str) -> list[str] | None:
+        """The members that respond to `name` and can store entries; None if `name` is too old to say."""
+        at = self._context.deadline_in(3 * STATUS_TIMEOUT_S)
+        try:
+            response = await self._context.calls.call(name, CALL_STATUS, [INCLUDE_WRITABLE_OPTION], at)
+            if len(response) <= _STATUS_FIELD_COUNT:
+                return None
+            return msgspec.convert(response[_STATUS_FIELD_COUNT], list[str])
+        except (Expired, NotSent, PeerGone, KvError, msgspec.ValidationError):
+            return []
+
     async def view(self) -> ClusterView:
         """Query all members, and return the cluster's status. Waits at most STATUS_TIMEOUT_S for their responses."""
         status = self._engine.status()
         members = self._engine.configuration.members
-        poll = _StatusPoll({}, set())
+        poll = _StatusPoll({}, set(), {})
         answers = await asyncio.gather(*(self._query_member_status(member.name, poll) for member in members))
         digests = [dict(response[4]) for response in answers if response is not None]
         common = set.intersection(*(set(shown) for shown in digests)) if digests else set()
@@ -198,6 +249,10 @@ class Overview:
         digest = None if at is None else {"index": at, "value": f"{dict(shown)[at]:016x}"}
         if name == self._engine.name:
             match = last
+        if (health := poll.health.get(name)) is not None:
+            view = view._replace(ready=health.not_ready is None, not_ready=health.not_ready)
+            if not health.writable:  # it lags, but is not catching up
+                view = view._replace(catch_up=None)
         return view._replace(
             role=role, match_index=match, applied_index=applied, intents_pending=pending, digest=digest
         )

@@ -135,26 +135,24 @@ class Listener:
         refused = self._watch.refused
         return refused.reply if isinstance(refused, CommandError) else None
 
+    async def _forward_changes(self) -> None:
+        client = self._client
+        loop = client.services.loop
+        while isinstance(changes := await self._watch.changes(loop.time() + limits.WATCH_PROGRESS_S), list):
+            async for part in slices.split(changes, weight=_CHANGE_ITEMS, size=_change_size):
+                if not self._watch.allowed():
+                    client.end(self._refusal())
+                    return
+                client.push(*chain.from_iterable(map(self._messages, part)))
+                if not await client.writable():
+                    return
+        client.end(self._refusal() or _closing_error(changes.why))
+
     async def _forward(self) -> None:
         client = self._client
-        loop, store = client.services.loop, client.services.store
         try:
-            while True:
-                changes = await self._watch.changes(loop.time() + limits.WATCH_PROGRESS_S)
-                if not isinstance(changes, list):
-                    client.end(self._refusal() or _closing_error(changes.why))
-                    return
-                if not changes and store.ready() is not None:
-                    # Cut off from the leader, this node would stay silent forever.
-                    client.end(_closing_error("closed"))
-                    return
-                async for part in slices.split(changes, weight=_CHANGE_ITEMS, size=_change_size):
-                    if not self._watch.allowed():
-                        client.end(self._refusal())
-                        return
-                    client.push(*chain.from_iterable(map(self._messages, part)))
-                    if not await client.writable():
-                        return
+            with client.services.store.on_unavailable(lambda _reason: self._watch.close()):
+                await self._forward_changes()
         except KvError as exc:
             client.end(error_reply(exc))
         except Exception as exc:

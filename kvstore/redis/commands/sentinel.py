@@ -80,7 +80,7 @@ async def _replicas(client: Client, name: bytes) -> Reply:
 async def _check_quorum(client: Client, name: bytes) -> Reply:
     _known_name(client.services.sentinel, name)
     voters = [member for member in (await client.services.store.cluster()).members if member.voter]
-    usable = sum(member.reachable for member in voters)
+    usable = sum(member.reachable and member.ready is not False for member in voters)
     if usable < majority(len(voters)):
         raise CommandError(f"{usable} usable Sentinels. Not enough available Sentinels to reach a majority", "NOQUORUM")
     return Simple(b"OK %d usable Sentinels. Quorum and failover authorization can be reached" % usable)

@@ -4,7 +4,7 @@ import { loadServices, serviceLink } from "../fleet.js";
 import { age, count, listed, plural } from "../format.js";
 import { follow, live, poll } from "../live.js";
 import { loadLocks } from "../locks.js";
-import { memberCard, memberDetails, pageOf } from "../members.js";
+import { isUp, memberCard, memberDetails, pageOf } from "../members.js";
 import { loading, loadNotice, problemNotice } from "../notice.js";
 import { BACKLOGS_MAX, loadStreams, streamLink } from "../streams.js";
 import { LATENCY, mountCharts, REQUESTS } from "./activity.js";
@@ -21,7 +21,7 @@ const CARDS = [
 
 // [kind, text]
 export function health(cluster) {
-  const up = cluster.members.filter((member) => member.reachable).length;
+  const up = cluster.members.filter((member) => isUp(member, cluster)).length;
   if (cluster.leader === null) return ["bad", "No leader"];
   if (cluster.alarms.length > 0) return ["bad", plural(cluster.alarms.length, "alarm")];
   if (up < cluster.members.length) return ["open", `${up} of ${cluster.members.length} up`];
@@ -73,8 +73,9 @@ function banner(cluster, sample) {
 
 function explain(cluster) {
   const voters = cluster.members.filter((member) => member.voter);
-  const up = voters.filter((member) => member.reachable).length;
+  const up = voters.filter((member) => isUp(member, cluster)).length;
   const down = cluster.members.filter((member) => !member.reachable).map((member) => member.name);
+  const stuck = cluster.members.filter((member) => member.reachable && !isUp(member, cluster)).map((member) => member.name);
   const majority = Math.floor(voters.length / 2) + 1;
   const unreachable = down.length > 0 && `${listed(down)} ${down.length === 1 ? "is" : "are"} unreachable.`;
   if (cluster.leader === null) {
@@ -84,7 +85,8 @@ function explain(cluster) {
   return [
     `${cluster.leader} is the leader.`,
     unreachable,
-    up > majority ? `The cluster can lose ${plural(up - majority, "node")}.` : `If one ${down.length ? "more " : ""}node fails, writes stop.`,
+    stuck.length > 0 && `${listed(stuck)} cannot serve.`,
+    up > majority ? `The cluster can lose ${plural(up - majority, "node")}.` : `If one ${down.length + stuck.length ? "more " : ""}node fails, writes stop.`,
     voters.length % 2 === 0 && `${voters.length} voters survive no more failures than ${voters.length - 1}.`,
   ];
 }

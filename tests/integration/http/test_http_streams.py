@@ -105,17 +105,20 @@ async def test_pagination_stays_at_the_revision_of_the_first_page(node: HttpFixt
     assert {each["value_base64"] for each in second["records"]} == {"b2xk"}
 
 
-async def test_watch_reports_events_and_ends_when_its_node_has_no_leader(
+async def test_watch_reports_events_and_ends_when_its_node_cannot_serve(
     node: HttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A partitioned node that kept the watch open would report forever that nothing changes."""
-    monkeypatch.setattr(limits, "WATCH_PROGRESS_S", 0.05)
+    monkeypatch.setattr(limits, "WATCH_PROGRESS_S", 3_600.0)
     for value in (b"1", b"2"):
         await node.request("PUT", "/v1/kv/k", body=value)
     await node.request("PUT", "/v1/kv/other", body=b"x")
     await node.request("DELETE", "/v1/kv/k")
+    conn = await node.connect()
+    await conn.send(b"GET /v1/watch?key=k&from=2&previous=true HTTP/1.1\r\nHost: x\r\n\r\n")
+    await eventually(lambda: node.store.watches and node.store.watches.queued_changes_and_lag() == (0, 0))
     node.store.not_ready = "no leader is known"
-    reply = await node.request("GET", "/v1/watch?key=k&from=2&previous=true")
+    reply = await conn.reply()
     assert (reply.status, reply.headers["Content-Type"]) == (200, "text/event-stream")
     assert reply.headers["X-Accel-Buffering"] == "no"
     first_block, *blocks = [

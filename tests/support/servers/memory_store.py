@@ -37,6 +37,7 @@ from kvstore.model.results import (
 from kvstore.node import queries
 from kvstore.node.awaited_writes import write_one
 from kvstore.node.deadlines import Deadlines
+from kvstore.node.health import UnavailableListeners
 from kvstore.node.hinted.overlay import Overlay, OverlayEntry
 from kvstore.node.hinted.receipts import parse_receipt_id
 from kvstore.node.queries import Query, State
@@ -95,7 +96,9 @@ class MemoryStore:
         self.fail: Exception | None = None
         self.gate: asyncio.Event | None = None
         self.entered = asyncio.Event()
-        self.not_ready: str | None = None
+        self._not_ready: str | None = None
+        self.unavailable = UnavailableListeners(time.monotonic)
+        self.on_unavailable = self.unavailable.add
         self.calls: list[tuple[object, ...]] = []
         self.watches: Watches | None = None
         self.backup_bytes = b""
@@ -106,6 +109,16 @@ class MemoryStore:
         self.listeners: list[Callable[[], None]] = []
 
     # -- for tests
+
+    @property
+    def not_ready(self) -> str | None:
+        return self._not_ready
+
+    @not_ready.setter
+    def not_ready(self, reason: str | None) -> None:
+        """Each assignment counts as a health check."""
+        self._not_ready = reason
+        self.unavailable.on_check(reason)
 
     @property
     def revision(self) -> int:
@@ -208,7 +221,7 @@ class MemoryStore:
         return LeaseAnswer(lease, ttl_ms, ttl_ms, tuple(self.machine.lease_keys(lease)))
 
     async def wait_for_events(
-        self, after: Mapping[bytes, bytes], *, group: bytes | None = None, timeout_s: float
+        self, after: Mapping[bytes, bytes], *, group: bytes | None = None, level: Level = Level.QUORUM, timeout_s: float
     ) -> bool:
         until = asyncio.get_running_loop().time() + timeout_s
         while asyncio.get_running_loop().time() < until:

@@ -91,6 +91,12 @@ class LabNode:
         if not self.slow_disk:
             self.soon.append(self.finish)
 
+    def start_and_wait(self, work: Callable[[], None], done: Callable[[OSError | None], None], _wait_s: float) -> None:
+        assert self.disk_job is None
+        self.disk_job = (work, done)
+        if not self.slow_disk:
+            self.finish()
+
     def finish(self) -> None:
         if self.disk_job is None:
             return

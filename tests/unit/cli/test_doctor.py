@@ -232,6 +232,21 @@ class TestCluster:
         report = diagnose(*cluster()[:2], scrape_of(view("n3", None, alone, term=7)))
         assert (report.exit_code, finding_codes(report)) == (Exit.ABSENT, ["leader_not_agreed"])
 
+    @pytest.mark.parametrize(
+        ("reason", "exit_code", "advice"),
+        [
+            ("the disk of n3 is full, so it cannot store what the leader n1 sends", Exit.ABSENT, "disk-full.md"),
+            ("n3 cannot connect to the leader n1", Exit.ABSENT, "peer addresses"),
+            ("n3 is catching up after its start; it has applied entry 5", Exit.OK, "wait"),
+        ],
+    )
+    def test_member_that_cannot_serve_is_named_and_leaves_no_margin(self, reason, exit_code, advice) -> None:
+        members = [*THREE_MEMBERS[:2], THREE_MEMBERS[2]._replace(ready=False, not_ready=reason)]
+        report = diagnose(*(scrape_of(view(each.name, "n1", members)) for each in members))
+        assert (report.exit_code, finding_codes(report)) == (exit_code, ["not_ready", "no_margin"])
+        assert (reason in report.findings[0].detail, advice in report.findings[0].todo) == (True, True)
+        assert report.summary.endswith("0 more may fail")
+
     def test_two_leaders_in_one_term_are_reported(self) -> None:
         report = diagnose(*cluster()[::2], scrape_of(view("n2", "n2", THREE_MEMBERS)))
         assert (report.exit_code, finding_codes(report)) == (Exit.INTERNAL, ["two_leaders"])

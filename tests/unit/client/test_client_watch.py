@@ -141,6 +141,14 @@ async def test_progress_advances_the_resume_revision() -> None:
     assert net.connections == [(A, 5), (B, 91)]
 
 
+@pytest.mark.parametrize("before", [[], [("a", 5)]], ids=["quiet", "behind an event"])
+async def test_closed_watch_resumes_at_the_revision_that_the_node_had_reached(before: list[tuple[str, int]]) -> None:
+    first = b"".join(put_event(*each) for each in before) + control_event("closed", 91)
+    net = WatchTransport([first], [put_event("b", 95)])
+    assert await take_events(net.watch(start=5), len(before) + 1) == [*before, ("b", 95)]
+    assert net.connections == [(A, 5), (B, 91)]
+
+
 async def test_progress_does_not_skip_queued_events() -> None:
     net = WatchTransport([put_event("a", 5) + control_event("progress", 9)])
     watch = net.watch()

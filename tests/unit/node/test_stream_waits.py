@@ -1,6 +1,7 @@
 """Consumers that wait for events of their group."""
 
 import asyncio
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -18,7 +19,7 @@ STREAM = b"orders"
 async def start_waiters(count: int) -> tuple[Machine, StreamWaits, list[asyncio.Future[bool]]]:
     """Starts `count` waiting consumers of a group that has already received every event."""
     loop, machine = asyncio.get_running_loop(), Machine()
-    waits = StreamWaits(loop, Deadlines(loop, 0.001), SimpleNamespace(machine=machine))
+    waits = StreamWaits(loop, Deadlines(loop, 0.001), SimpleNamespace(machine=machine), nullcontext)
     apply(machine, stream(GROUP_CREATE, STREAM, b"g", FIRST_ID, -1, 1))
     waits.on_applied()
     waiters = [asyncio.ensure_future(waits.wait({STREAM: FIRST_ID}, group=b"g", timeout_s=30)) for _ in range(count)]

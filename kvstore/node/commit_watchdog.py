@@ -1,0 +1,107 @@
+"""Notices that the leader commits nothing, and makes it step down if another majority could (rule R16).
+
+Check-quorum does not cover this. A leader whose disk hangs, and which reaches only one of two followers, is in contact
+with a majority and cannot commit. That follower ignores the other's vote requests, because it has a leader.
+
+The leader cannot tell a failed link from a failed member. So it asks the followers that have the waiting entries which
+voters they reach. If one of them reaches a majority that can store entries, including a voter that the leader does not
+reach, that follower takes over. Otherwise an election would gain nothing, and the leader goes on serving reads.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection
+from typing import Final
+
+import structlog
+
+from kvstore.raft.node import RaftNode
+from kvstore.raft.rules import is_majority
+from kvstore.telemetry.protocol_trace import Trace
+
+log = structlog.get_logger()
+
+CHECK_EVERY_S: Final = 0.25
+# Entries that wait longer than this for their commit are logged as a stall.
+STALLED_S_MIN: Final = 2.0
+# A voter that has sent nothing for so long counts as not reached.
+SILENT_S: Final = 2.0
+
+
+class CommitWatchdog:
+    """Watches the commit index while this node leads.
+
+    `writable_from(name)` returns the members that `name` reaches and that can store entries; None if it is too old to
+    say.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        engine: RaftNode,
+        trace: Trace,
+        writable_from: Callable[[str], Awaitable[Collection[str] | None]],
+    ) -> None:
+        self._loop = loop
+        self._engine = engine
+        self._trace = trace
+        self._writable_from = writable_from
+        self._timer: asyncio.TimerHandle | None = None
+        self._search: asyncio.Task[None] | None = None
+        self._waiting_at: tuple[int, int] | None = None
+        self._waiting_since_s = 0.0
+        self._stall_logged = False
+
+    @property
+    def stalled_s(self) -> float:
+        """How long entries have been waiting on this leader while none was committed."""
+        return 0.0 if self._waiting_at is None else self._loop.time() - self._waiting_since_s
+
+    def on_leadership_changed(self) -> None:
+        """Begin the checks if this node leads. They end by themselves."""
+        if self._timer is None and self._engine.leads:
+            self._timer = self._loop.call_later(CHECK_EVERY_S, self._check)
+
+    def close(self) -> None:
+        """Stop the checks."""
+        for running in (self._timer, self._search):
+            if running is not None:
+                running.cancel()
+
+    def _position(self) -> tuple[int, int] | None:
+        """The term and the commit index, if this node leads and entries wait for their commit."""
+        status = self._engine.status()
+        waiting = self._engine.leads and status.last_index > status.commit_index
+        return (status.term, status.commit_index) if waiting else None
+
+    def _check(self) -> None:
+        self._timer = self._loop.call_later(CHECK_EVERY_S, self._check) if self._engine.leads else None
+        position = self._position()
+        if position != self._waiting_at:
+            if self._stall_logged:
+                self._trace("commit_resumed", stalled_s=round(self.stalled_s, 1))
+            self._waiting_at, self._waiting_since_s, self._stall_logged = position, self._loop.time(), False
+        if self.stalled_s > STALLED_S_MIN and not self._stall_logged:
+            self._stall_logged = True
+            status = self._engine.status()
+            facts = {"commit": status.commit_index, "last": status.last_index, "match": status.match}
+            self._trace("commit_stalled", **facts)
+            log.warning("commit_stalled", **facts)
+        if self.stalled_s >= self._engine.disk.hung_after_s and (self._search is None or self._search.done()):
+            self._search = self._loop.create_task(self._step_down_if_others_could_commit())
+
+    async def _step_down_if_others_could_commit(self) -> None:
+        engine, stalled_at = self._engine, self._waiting_at
+        status, voters = engine.status(), engine.configuration.voters
+        for name in sorted(status.match, key=status.match.__getitem__, reverse=True):
+            if name not in voters or status.match[name] <= status.commit_index or not engine.is_responsive(name):
+                continue
+            writable = await self._writable_from(name)
+            if self._position() != stalled_at:
+                return
+            if writable is None:  # then only this node's own disk is a sure reason
+                writable = set(voters) - {engine.name} if engine.disk_hangs else ()
+            cut_off = (each for each in voters if each != engine.name and not engine.has_contact_within(each, SILENT_S))
+            if name in writable and is_majority(writable, voters) and any(each in writable for each in cut_off):
+                log.warning("steps_down", reason="it cannot commit, and another majority could", successor=name)
+                engine.step_down_for(name)
+                return

@@ -1,0 +1,51 @@
+"""Shortening the log: after a snapshot of this node, and when a snapshot from the leader replaces it."""
+
+from collections.abc import Callable
+
+from kvstore import limits, write_failures
+from kvstore.raft.context import Context
+from kvstore.raft.interfaces import Host
+from kvstore.raft.leader import Leadership
+from kvstore.raft.membership import ActiveConfiguration
+from kvstore.raft.proposals import PendingProposals
+from kvstore.storage.snapshots import SnapshotInfo
+
+
+class LogCompaction:
+    """Drops the log entries that a snapshot covers."""
+
+    def __init__(
+        self, context: Context, host: Host, pending: PendingProposals, configuration: ActiveConfiguration
+    ) -> None:
+        self._context = context
+        self._host = host
+        self._pending = pending
+        self._configuration = configuration
+
+    def install(self, info: SnapshotInfo, replace_state: Callable[[], None]) -> None:
+        """Install a received snapshot. The log is replaced too, unless it contains the snapshot's last entry."""
+        core, journal = self._context.core, self._context.journal
+        offset = info.index - journal.entries[0][1]
+        log_matches = 0 <= offset < len(journal.entries) and journal.entries[offset][2] == info.term
+        if not log_matches:
+            journal.reset(info.index, info.term, info.configuration)
+            self._configuration.on_configuration_replaced()
+        self._pending.fail_with_unknown_outcome(write_failures.COVERED, up_to=info.index)
+        replace_state()
+        core.applied_index = info.index
+        core.commit_index = max(core.commit_index, info.index)
+        journal.set_commit(core.commit_index)
+        self._host.on_applied(info.index)
+        self._context.trace("snapshot_installed", index=info.index, bytes=info.size)
+
+    def compact(self, info: SnapshotInfo, lead: Leadership | None) -> None:
+        """Drop entries that this node's snapshot `info` covers, except recent ones and those that followers need."""
+        context, journal = self._context, self._context.journal
+        keep_bytes = context.settings.log_keep_bytes
+        # A received snapshot may have taken the place of this one meanwhile, and not be applied yet.
+        covered = min(info.index, context.core.applied_index)
+        if lead is not None and not context.full:
+            bytes_max = info.size + limits.CATCH_UP_LOG_SNAPSHOT_INTERVALS * context.settings.snapshot_log_bytes
+            if (needed := lead.oldest_index_followers_need(bytes_max)) is not None:
+                keep_bytes = max(keep_bytes, journal.bytes_since(needed) - journal.bytes_since(covered))
+        journal.compact(covered, keep_bytes)

@@ -1,0 +1,257 @@
+"""A node serves, or says that it cannot. A leader that cannot commit makes way for a majority that could."""
+
+import pytest
+
+from kvstore.errors import StorageFull, Unavailable
+from kvstore.model.streams import FIRST_ID
+from kvstore.node.membership import overview
+from kvstore.node.node import Node
+from kvstore.testing.cluster import SimCluster
+from tests.support.store.sim_levels import (
+    NODES,
+    ONE,
+    isolate,
+    leader_and_followers,
+    others,
+    running,
+    start_write,
+    value,
+    write,
+)
+
+
+def fill_disk(cluster, name):
+    cluster.disks[name].fill()
+    while not running(cluster, name).engine.full:
+        write(cluster, cluster.leader(), b"filler", bytes(1_000))
+    cluster.disks[name].fill()  # a snapshot may have made room
+    for _ in range(15):
+        write(cluster, cluster.leader(), b"filler", bytes(1_000))
+
+
+def stop_dialing(cluster, name):
+    for other in others(name):
+        cluster.network.block_dialing(name, other)
+
+
+def repair(cluster, name):
+    cluster.disks[name].capacity_bytes = 1 << 40
+    cluster.network.heal_all()
+    cluster.network.catch_up(name)
+
+
+def readiness(cluster, names, seconds, *, writing_at=None):
+    """The reasons that each node gives during `seconds`, without repetitions. None stands for ready."""
+    seen = {name: [] for name in names}
+    for step in range(round(seconds / 0.05)):
+        if writing_at is not None and step % 5 == 0:
+            start_write(cluster, writing_at, b"load", b"%d" % step, timeout_s=60.0).add_done_callback(ignore)
+        cluster.run_for(0.05)
+        for name, reasons in seen.items():
+            if (reason := running(cluster, name).ready()) not in reasons[-1:]:
+                reasons.append(reason)
+    return seen
+
+
+def ignore(future):
+    future.exception()
+
+
+def always_ready(names):
+    return {name: [None] for name in names}
+
+
+# -- a stuck follower
+
+FAULTS = {
+    "full disk": (fill_disk, "is full"),
+    "hung disk": (lambda cluster, name: cluster.hang_disk(name, 12.0), "does not respond"),
+    "cannot dial": (stop_dialing, "the leader"),
+    "cut off": (isolate, "no quorum"),
+}
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_stuck_follower_admits_it_within_five_seconds_and_recovers(cluster, fault):
+    leader, follower, other = leader_and_followers(cluster)
+    write(cluster, leader, b"k", b"old")
+    cluster.run_for(0.5)
+    notices = []
+    running(cluster, follower).on_unavailable(notices.append)
+    begin, reason = FAULTS[fault]
+    begin(cluster, follower)
+    write(cluster, leader, b"k", b"new")
+
+    assert readiness(cluster, (leader, other), 4.5) == always_ready((leader, other))
+    assert reason in running(cluster, follower).ready()
+    assert notices
+    assert value(cluster, follower, b"k", ONE) in (b"old", b"new")
+    assert None not in readiness(cluster, [follower], 3.0)[follower]
+
+    repair(cluster, follower)
+    cluster.run_for(6.0)
+    notices.clear()
+    assert readiness(cluster, NODES, 1.5) == always_ready(NODES)
+    assert (value(cluster, follower, b"k"), notices) == (b"new", [])
+
+
+def test_follower_that_falls_ever_further_behind_turns_unavailable_once(cluster):
+    leader, follower, _ = leader_and_followers(cluster)
+    cluster.network.fall_behind(follower)
+    first, *later = readiness(cluster, [follower], 14.0, writing_at=leader)[follower]
+    assert first is None
+    assert later
+    assert all("does not keep up" in reason for reason in later)
+
+
+def test_follower_that_cannot_dial_accepts_writes_at_level_one(cluster):
+    _, follower, _ = leader_and_followers(cluster)
+    stop_dialing(cluster, follower)
+    cluster.run_for(5.0)
+    write(cluster, follower, b"k", b"local", ONE)
+    assert value(cluster, follower, b"k", ONE) == b"local"
+
+
+def test_view_of_the_cluster_has_the_reason(cluster):
+    leader, follower, other = leader_and_followers(cluster)
+    fill_disk(cluster, follower)
+    cluster.run_for(5.0)
+    members = {member.name: member for member in cluster.run(cluster.call(other, Node.cluster)).members}
+    assert [members[name].ready for name in (leader, follower, other)] == [True, False, True]
+    assert members[follower].not_ready == running(cluster, follower).ready()
+
+
+def test_waiting_readers_of_streams_are_sent_away_except_at_level_one(cluster):
+    _, follower, _ = leader_and_followers(cluster)
+    waits = [
+        cluster.call(follower, lambda node: node.wait_for_events({b"s": FIRST_ID}, timeout_s=60.0)),
+        cluster.call(follower, lambda node: node.wait_for_events({b"s": FIRST_ID}, level=ONE, timeout_s=60.0)),
+    ]
+    stop_dialing(cluster, follower)
+    cluster.run_for(5.0)
+    assert isinstance(waits[0].exception(), Unavailable)
+    assert not waits[1].done()
+
+
+# -- no false alarm
+
+
+@pytest.mark.parametrize("fault", [SimCluster.kill, SimCluster.pause, SimCluster.stop], ids=lambda each: each.__name__)
+def test_nodes_stay_ready_during_an_election(cluster, fault):
+    leader, *followers = leader_and_followers(cluster)
+    fault(cluster, leader)
+    assert readiness(cluster, followers, 4.0) == always_ready(followers)
+
+
+@pytest.mark.parametrize("sync_s", [0.3, 2.5])
+def test_nodes_stay_ready_on_slow_disks(cluster, sync_s):
+    leader, term = cluster.leader(), running(cluster, "n1").engine.term
+    cluster.sync_s.update(dict.fromkeys(NODES, sync_s))
+    assert readiness(cluster, NODES, 10.0, writing_at=leader) == always_ready(NODES)
+    assert running(cluster, "n1").engine.term == term
+
+
+def test_long_turn_of_a_follower_does_not_count_against_it(cluster):
+    _, follower, _ = leader_and_followers(cluster)
+    cluster.pause(follower)
+    cluster.run_for(4.0)
+    cluster.resume(follower)
+    assert readiness(cluster, [follower], 2.0) == always_ready([follower])
+
+
+def test_nodes_stay_ready_while_all_disks_are_full(cluster):
+    for name in NODES:
+        cluster.disks[name].fill()
+    with pytest.raises(StorageFull):  # noqa: PT012 - the loop ends with the error
+        for number in range(1_000):
+            write(cluster, cluster.leader(), b"%d" % number, bytes(500))
+    assert readiness(cluster, NODES, 6.0) == always_ready(NODES)
+
+
+def test_healthy_cluster_needs_no_reads_to_know_it(cluster):
+    def reads():
+        return running(cluster, cluster.leader()).engine.reads_served()
+
+    before = reads()
+    cluster.run_for(5.0)
+    assert reads() == before
+
+
+# -- a leader that cannot commit
+
+
+def cut_link(cluster, leader, follower):
+    cluster.partition([leader], [follower])
+
+
+def lose_replies(cluster, leader, follower):
+    cluster.network.block(follower, leader)
+
+
+@pytest.mark.parametrize("fail_link", [cut_link, lose_replies])
+@pytest.mark.parametrize("old_followers", [False, True], ids=["", "followers of 0.11.0"])
+def test_leader_with_a_hung_disk_and_a_failed_link_steps_down(cluster, fail_link, old_followers):
+    if old_followers:
+
+        async def old_status(_peer, _body):
+            return running(cluster, "n1")._overview._local_status()
+
+        for name in NODES:
+            running(cluster, name)._calls.serve(overview.CALL_STATUS, old_status)
+    leader, near, far = leader_and_followers(cluster)
+    cluster.hang_disk(leader, 10.0)
+    fail_link(cluster, leader, far)
+    start_write(cluster, leader, b"k", b"stuck").add_done_callback(ignore)
+    cluster.run_for(4.5)
+
+    node = running(cluster, leader)
+    assert node.trace.reasons == {"cannot_commit": 1}
+    assert "does not respond" in node.ready()
+    write(cluster, far, b"k", b"new")
+    elections = cluster.invariants.elections_total
+    cluster.run_for(8.0)
+    assert (cluster.leader(), cluster.invariants.elections_total) == (near, elections)
+
+
+def test_leader_with_a_hung_disk_stays_if_no_other_majority_exists(cluster):
+    leader, near, far = leader_and_followers(cluster)
+    write(cluster, leader, b"k", b"old")
+    cluster.run_for(0.1)
+    cluster.kill(far)
+    cluster.hang_disk(leader, 9.0)
+    stuck = start_write(cluster, leader, b"k", b"new", timeout_s=20.0)
+    assert readiness(cluster, (leader, near), 8.0) == always_ready((leader, near))
+    node = running(cluster, leader)
+    assert (value(cluster, near, b"k"), node.commit_watchdog.stalled_s > 7) == (b"old", True)
+
+    cluster.run(stuck)
+    cluster.run_for(0.5)
+    assert node.commit_watchdog.stalled_s == 0
+    assert (node.trace.counts["commit_stalled"], node.trace.counts["commit_resumed"], node.trace.reasons) == (1, 1, {})
+
+
+def test_leader_with_a_slow_disk_and_a_failed_link_stays(cluster):
+    leader, _, far = leader_and_followers(cluster)
+    cluster.sync_s[leader] = 2.0
+    cut_link(cluster, leader, far)
+    readiness(cluster, (), 10.0, writing_at=leader)
+    trace = running(cluster, leader).trace
+    assert (trace.reasons, trace.counts["commit_stalled"]) == ({}, 0)
+
+
+def test_healthy_leader_makes_way_if_its_majority_includes_a_full_disk():
+    names = [f"n{number}" for number in range(1, 6)]
+    cluster = SimCluster(names, seed=1)
+    try:
+        cluster.start_all()
+        cluster.run_for(3.0)
+        leader = cluster.leader()
+        full, near, *far = (name for name in names if name != leader)
+        fill_disk(cluster, full)
+        cluster.partition([leader], far)
+        start_write(cluster, leader, b"k", b"stuck").add_done_callback(ignore)
+        cluster.run_for(5.0)
+        assert cluster.leader() == near
+        write(cluster, far[0], b"k", b"new")
+    finally:
+        cluster.close()
