@@ -16,7 +16,8 @@ member.
     8   the expiry clock in entries, OP_EXPIRE_KEYS, OP_CHECKPOINT: deadlines; eviction of idle sessions;
         the step STRING_INCREMENT; claims of Redis clients
     9   the tombstone of an expired key takes the stamp of its value (snapshot format 5); a new leader asks the voters
-        for the expiry clock
+        for the expiry clock;
+        a popped element that is put back keeps its deadline; a step on a stream fails if its name holds a string
 """
 
 from typing import Final
@@ -41,6 +42,8 @@ DEADLINES: Final = 8
 COUNTERS: Final = 8
 SESSION_EVICTION: Final = 8
 EXPIRY_KEEPS_STAMP: Final = 9
+REQUEUE_KEEPS_DEADLINE: Final = 9
+STREAM_STEPS_CHECK_TYPE: Final = 9
 EXPIRY_CLOCK_QUERY: Final = 9
 
 

@@ -24,7 +24,7 @@ from kvstore.model.packing import pack
 from kvstore.model.steps import LIST, SORTED_SET
 from kvstore.state.collection import TYPES, Collection
 from kvstore.state.databases import DatabaseSizes
-from kvstore.state.deadline_index import DeadlineIndex
+from kvstore.state.deadlines import Deadlines
 from kvstore.state.digest import DIGEST_MASK
 from kvstore.state.keyspace import FrozenIteration, Keyspace
 from kvstore.state.leases import Leases
@@ -74,10 +74,11 @@ class Collections:
     calling `notify` after each log entry.
     """
 
-    def __init__(self, leases: Leases, deadlines: DeadlineIndex[bytes], databases: DatabaseSizes) -> None:
+    def __init__(self, leases: Leases, deadlines: Deadlines, databases: DatabaseSizes) -> None:
         self._databases = databases
         self._leases = leases
-        self._deadlines = deadlines
+        self._deadlines = deadlines.others
+        self._emptied_deadlines = deadlines.emptied
         self._table: Keyspace[Collection] = Keyspace()
         self._deleted: OrderedDict[bytes, int] = OrderedDict()
         self._generation = 0
@@ -251,6 +252,15 @@ class Collections:
         self._handouts_of.setdefault(handout.name, {})[lease] = None
         self._add_to_totals(handout.name, _digest(lease, *handout), handout.size)
 
+    def leave_deadline_to_handouts(self, name: bytes) -> None:
+        """The collection `name` is about to disappear. Keep its deadline if it has hand-outs (D7 of `deadlines`)."""
+        if name in self._handouts_of:
+            deadline = self._deadlines.get(name)
+            if deadline is None:
+                self._emptied_deadlines.pop(name)  # that of an earlier collection of this name
+            else:
+                self._emptied_deadlines.put(name, deadline)
+
     def take_handout(self, lease: int) -> Handout | None:
         """End `lease`, and remove and return the popped elements that it holds; None if it holds none."""
         handout = self.handouts.pop(lease, None)
@@ -259,6 +269,7 @@ class Collections:
             del siblings[lease]
             if not siblings:
                 del self._handouts_of[handout.name]
+                self._emptied_deadlines.pop(handout.name)
             self._add_to_totals(handout.name, -_digest(lease, *handout), -handout.size)
             self._end_lease(lease)
         return handout

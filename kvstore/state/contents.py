@@ -88,7 +88,7 @@ class Contents:
         self.auth = Auth()
         self.streams = Streams(self.databases)
         self.clock_steps = ClockSteps()
-        self.collections = Collections(self.leases, self.deadlines.others, self.databases)
+        self.collections = Collections(self.leases, self.deadlines, self.databases)
 
     def expire(self, now_ms: int) -> None:
         """Drop the events, sessions and idempotency keys that have expired at `now_ms`, the next entry's log time."""

@@ -14,6 +14,8 @@ D5. `DOWNTIME_CREDIT_DELAY_MS` later, the downtime is subtracted from the deadli
 
 D6. A key that was set with a time to live and only if absent, like a lock, is pinned: it is never evicted. It stays
     pinned when its time to live is extended.
+D7. A collection that is emptied or renamed while popped elements await delivery leaves its deadline in `emptied`, for
+    as long as they do. If one is put back and recreates the collection, that deadline is the collection's again.
 
 A stored deadline is an integer of (database, pinned, epoch, milliseconds). So D5 changes one number for each epoch, and
 the keys that a database may evict are adjacent in the index.
@@ -86,6 +88,7 @@ class Deadlines:
         "clock_term",
         "credits",
         "earliest_ms",
+        "emptied",
         "evicted_total",
         "expired_total",
         "first_lease",
@@ -106,12 +109,13 @@ class Deadlines:
         self._ended: dict[int, _EndedEpoch] = {}
         self.strings: DeadlineIndex[bytes] = DeadlineIndex(b"string")
         self.others: DeadlineIndex[bytes] = DeadlineIndex(b"other")
+        self.emptied: DeadlineIndex[bytes] = DeadlineIndex(b"emptied")
         self.leases: DeadlineIndex[int] = DeadlineIndex(b"lease")
         self.earliest_ms = 0
         self.credits = self.expired_total = self.evicted_total = 0
 
     def __len__(self) -> int:
-        return self.key_count + len(self.leases)
+        return self.key_count + len(self.emptied) + len(self.leases)
 
     @property
     def key_count(self) -> int:
@@ -131,7 +135,7 @@ class Deadlines:
     def digest(self) -> int:
         """A hash of all deadlines; equal on replicas with equal deadlines."""
         credit = sum((epoch + 1) * ended.downtime_ms for epoch, ended in self._ended.items()) if self._ended else 0
-        return self.strings.digest + self.others.digest + self.leases.digest + credit
+        return self.strings.digest + self.others.digest + self.emptied.digest + self.leases.digest + credit
 
     # -- the clock
 
@@ -148,7 +152,7 @@ class Deadlines:
             self._subtract_downtime(self._offset_ms - 2 * drift_ms_max)
 
     def _end_epoch(self) -> None:
-        indexes = (self.strings, self.others, self.leases)
+        indexes = (self.strings, self.others, self.emptied, self.leases)
         in_use = {group & _EPOCH_MAX for index in indexes for group in index.groups(0, _DEADLINE_END, _MS_BITS)}
         if len(in_use) > _EPOCH_MAX:
             return
@@ -183,6 +187,15 @@ class Deadlines:
         They are counted from `now_ms` or from the expiry clock's last reading, whichever is later.
         """
         return None if deadline is None else max(self._due_ms(deadline) - max(now_ms or 0, self.clock_ms), 0)
+
+    def has_passed(self, deadline: int) -> bool:
+        """Whether a key with this stored deadline is due (D2)."""
+        return self._due_ms(deadline) < self.clock_ms
+
+    def restore(self, name: bytes, deadline: int) -> None:
+        """Give the collection `name` a stored deadline that it had before (D7)."""
+        self.others.put(name, deadline)
+        self.earliest_ms = min(self.earliest_ms, self._due_ms(deadline))
 
     def _due_ms(self, deadline: int) -> int:
         ended = self._ended.get(deadline >> _MS_BITS & _EPOCH_MAX)
@@ -241,10 +254,10 @@ class Deadlines:
     def rows(self) -> Iterator[tuple[int, int, bytes | int]]:
         """Snapshot rows of the current deadlines: (kind, deadline, name or lease id).
 
-        The kind is 0 for a string, 1 for any other key, and 2 for a lease.
+        The kind is 0 for a string, 1 for any other key, 2 for a lease, and 3 for an emptied collection.
         """
         indexes: list[Iterator[tuple[int, bytes | int]]]
-        indexes = [self.strings.copy_entries(), self.others.copy_entries(), self.leases.copy_entries()]
+        indexes = [index.copy_entries() for index in (self.strings, self.others, self.leases, self.emptied)]
         return ((kind, *entry) for kind, entries in enumerate(indexes) for entry in entries)
 
     def load(self, index: DeadlineIndex[N], name: N, deadline: Any) -> None:

@@ -17,7 +17,7 @@ larger record travels alone). In this order:
     9 auth        rows of `auth`: users, roles, signing keys. These are secrets
    10 streams     rows of `streams`: each stream with its events and groups
    11 collections rows of `collections`: lists, hashes, sets and sorted sets, hand-outs, leases of streams
-   12 deadlines   rows of `deadlines`: of strings, of other keys, and of leases
+   12 deadlines   rows of `deadlines`: of strings, of other keys, of leases, and in format 5 of emptied collections
 
 A state that never had users or roles has neither auth frames nor the header field `auth`, so that older versions can
 read it; likewise for streams, collections and deadlines. The format is 5 from feature level 9 on. Below that it is 4
@@ -388,6 +388,9 @@ class SnapshotLoader:
         elif kind == 1:
             _check(contents.collections.get(name) is not None or contents.streams.get(name) is not None, "deadline")
             deadlines.load(deadlines.others, name, deadline)
+        elif kind == 3:
+            _check(name in contents.collections.handed_out, "deadline")
+            deadlines.load(deadlines.emptied, name, deadline)
         else:
             _check(kind == 2 and type(name) is int and name in contents.leases, "checkpoint")
             deadlines.load(deadlines.leases, name, deadline)

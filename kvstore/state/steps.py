@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from kvstore.model import steps
 from kvstore.model.commands import NO_LEASE
+from kvstore.model.features import FEATURE_LEVEL, REQUEUE_KEEPS_DEADLINE, STREAM_STEPS_CHECK_TYPE
 from kvstore.model.results import APPLIED, STREAM_FULL, TOO_LARGE, WRONG_TYPE, OpResult, bound_reached
 from kvstore.model.settings import LEASES_MAX
 from kvstore.model.steps import EVENTS, LIST, STRING, Guard, Step, StepResult
@@ -242,9 +243,18 @@ class _BatchExecutor:
         return cls() if collection is None else collection
 
     def _store(self, name: bytes, collection: Collection, *, filled: bool = False) -> None:
+        if not len(collection):
+            self._leave_deadline_to_handouts(name)
         self._collections.store(name, collection)
         if filled:
             self._collections.filled[name] = None
+
+    def _leave_deadline_to_handouts(self, name: bytes) -> None:
+        if self._has_feature(REQUEUE_KEEPS_DEADLINE):
+            self._collections.leave_deadline_to_handouts(name)
+
+    def _has_feature(self, level: int) -> bool:
+        return self._contents.settings.get(FEATURE_LEVEL, 1) >= level
 
     def _count_result_bytes(self, parts: Sequence[Any]) -> None:
         """Count the bytes of `parts` against the size limit for the batch's results."""
@@ -319,6 +329,7 @@ class _BatchExecutor:
             )
             return 1
         delete_non_string(self._contents, target, self._stamp[0])
+        self._leave_deadline_to_handouts(source)
         deadline = for_renamed_key(self._deadlines.others.pop(source), target)
         if kind == EVENTS:
             self._contents.streams.rename(self._contents.stream_context(self._stamp[0]), source, target)
@@ -348,12 +359,12 @@ class _BatchExecutor:
             if source is not None:
                 elements = self._pop(source, min(count, len(source)), left=bool(left))
                 lease = NO_LEASE
-                if elements:
-                    self._store(name, source)
                 if elements and hold_ms:
                     # Not bounded by `leases_max`: a full table of leases must not keep queues from draining.
                     lease = self._contents.leases.grant(hold_ms)
                     self._collections.add_handout(lease, Handout(name, kind, left, elements))
+                if elements:
+                    self._store(name, source)
                 return name, elements, lease
         return None
 
@@ -373,13 +384,23 @@ class _BatchExecutor:
         return sum(self._collections.take_handout(lease) is not None for lease in leases)
 
     def return_handouts(self, leases: tuple[int, ...]) -> int:
-        returned = 0
-        for lease in sorted(leases, reverse=True):  # in reverse, so that the element popped first is next again
-            handout = self._collections.take_handout(lease)
-            if handout is not None and self._kind(handout.name) in (None, handout.kind):
-                self._put_back(*handout)
-                returned += 1
-        return returned
+        # In reverse, so that the element popped first is next again.
+        return sum([self._return_handout(lease) for lease in sorted(leases, reverse=True)])
+
+    def _return_handout(self, lease: int) -> bool:
+        """Put popped elements back, unless their name holds another type by now, or their collection has expired."""
+        handout = self._collections.handouts.get(lease)
+        if handout is None:
+            return False
+        kind = self._kind(handout.name)
+        deadline = self._deadlines.emptied.get(handout.name) if kind is None else None
+        self._collections.take_handout(lease)
+        if kind not in (None, handout.kind) or (deadline is not None and self._deadlines.has_passed(deadline)):
+            return False
+        self._put_back(*handout)
+        if deadline is not None:
+            self._deadlines.restore(handout.name, deadline)
+        return True
 
     def _put_back(self, name: bytes, kind: int, left: int, elements: tuple[Any, ...]) -> None:
         if kind == LIST:
@@ -511,6 +532,9 @@ class _BatchExecutor:
     # -- streams and channels
 
     def stream(self, action: int, arguments: tuple[Any, ...], name: bytes) -> OpResult:
+        only_string = self._contents.streams.get(name) is None and self._kind(name) == STRING
+        if only_string and self._has_feature(STREAM_STEPS_CHECK_TYPE):
+            return OpResult(WRONG_TYPE, 0, 0)
         return _without_bound_name(change_stream(self._contents, self._stamp[0], action, name, arguments))
 
     def consume(self, action: int, arguments: tuple[Any, ...], name: bytes) -> OpResult:
