@@ -261,7 +261,7 @@ class Node(AppliedState):
         )
         self._receipts = Receipts(self._context, self._hints, reads.catch_up)
         self.view, self.read, self.ensure_fresh = reads.view, reads.read, reads.wait
-        self.read_now, self.record_now = reads.read_now, reads.record_now
+        self.read_now, self.record_now, self.pending_keys = reads.read_now, reads.record_now, reads.pending_keys
 
     def _init_expiry(self, clock: Clock) -> None:
         context = self._context

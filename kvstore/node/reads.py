@@ -1,7 +1,7 @@
 """Reads at every level: wait until the applied state is as fresh as the level requires, then read it."""
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -260,6 +260,10 @@ class Reads:
         # tuple.__new__, because the constructor of a NamedTuple costs as much as the rest.
         state = machine.revision, machine.applied_index, self._context.leaders.leader, self._clock.highest()
         return _new_tuple(ReadAnswer, (record, *state))
+
+    def pending_keys(self, start: bytes, end: bytes | None) -> Iterable[bytes]:
+        """See `kvstore.node.store.NodeStore`."""
+        return self._hints.overlay.keys(start, end)
 
     def record_now(self, key: bytes, level: Level) -> Record | None:
         """See `kvstore.node.store.NodeStore`."""

@@ -260,6 +260,9 @@ class NodeStore(DataStore, Protocol):
     def record_now(self, key: bytes, level: Level) -> Record | None:
         """The record of `key` in the applied state, without waiting. Level ONE also sees this node's pending writes."""
 
+    def pending_keys(self, start: bytes, end: bytes | None) -> Iterable[bytes]:
+        """The keys of this node's pending writes at level ONE, from `start` to before `end`, ascending."""
+
     def read_now(self, key: bytes, level: Level) -> ReadAnswer:
         """Like `record_now`, but also returns the state's revision and applied index."""
 

@@ -41,7 +41,6 @@ from kvstore.redis.error_replies import (
     error_reply,
     parse_error,
     prefix_of,
-    reply_too_large,
     too_large,
     wrong_number,
     wrong_type,
@@ -521,7 +520,8 @@ class Connection(asyncio.Protocol):
         assert command.pure is not None
         check = partial(self.permit, need_of(command, arguments)) if self.services.gate.enabled else None
         on_handout = None if nested else self._deliveries.popped.append
-        context = Context(self.session.prefix, self.services.channels.count, on_handout, self.permit, self._run_script)
+        subscribers, bytes_max = self.services.channels.count, self.services.store.budget.admitted_bytes_max
+        context = Context(self.session.prefix, subscribers, on_handout, self.permit, self._run_script, bytes_max)
         return Call(command.pure, arguments, check, context)
 
     def _run_script(self, view: View, *script: Any) -> Coroutine[Any, Any, Reply]:
@@ -619,18 +619,23 @@ class Connection(asyncio.Protocol):
             return reply, []
         if (data := encode_small(reply, protocol)) is not None:
             return reply, [data]
-        size = estimate_bytes(reply)
-        with self.services.store.budget.account("responses", lambda _reason: self._abort()) as held:
-            if "readonly" in command.flags and "blocking" not in command.flags and not held.admits(size):
+        size, budget = estimate_bytes(reply), self.services.store.budget
+        with budget.account("responses", lambda _reason: self._abort()) as held:
+            # The largest replies would otherwise wait until no other client holds a byte.
+            awaited = min(size, budget.admitted_bytes_max // 2)
+            if "readonly" in command.flags and "blocking" not in command.flags and not held.admits(awaited):
                 reply = None
-                if not await self._output.wait_to_send(size):
+                if not await self._output.wait_to_send(awaited):
                     return NO_REPLY, []
                 held.add(size)
                 if type(reply := await self._reply_to(command, arguments)) is Error:
                     return reply, []
+                size = estimate_bytes(reply)
             held.set(size)
-            chunks = await LargeReply(protocol, held).encode(reply)
-        return (reply_too_large().reply, []) if chunks and chunks[0].startswith(b"-") else (reply, chunks)
+            try:
+                return reply, await LargeReply(protocol, held, budget.admitted_bytes_max).encode(reply)
+            except CommandError as exc:
+                return exc.reply, []
 
     async def _reply_to(self, command: Command, arguments: list[bytes]) -> Reply:
         try:
@@ -655,7 +660,8 @@ class Connection(asyncio.Protocol):
 
     async def _execute(self, command: Command, arguments: list[bytes]) -> Reply:
         if command.group == "stream":
-            await check_are_streams(self, command.keys_of(arguments))
+            level = self.session.write_level if command.writes else self.session.read_level
+            await check_are_streams(self, command.keys_of(arguments), level)
         if command.served is not None:
             return await command.served(self, arguments)
         call = self.call(command, arguments)

@@ -176,6 +176,11 @@ def reply_too_large() -> CommandError:
     return too_large(f"the values of one answer have {limits.REDIS_REPLY_BYTES_MAX:,} bytes at most")
 
 
+def above_budget() -> CommandError:
+    """The error for a range of events that does not fit into the clients' memory budget."""
+    return too_large("the events do not fit into the memory for clients (buffer_bytes_max); read them with COUNT")
+
+
 class TooMuchWork(CommandError):
     """A transaction or script would keep the nodes busy for too long (`kvstore.state.work`)."""
 

@@ -5,7 +5,7 @@ from itertools import chain, islice
 from typing import Final
 
 from kvstore import limits
-from kvstore.redis.error_replies import reply_too_large
+from kvstore.redis.error_replies import CommandError, above_budget, reply_too_large
 from kvstore.redis.replies import AGGREGATES, RESP2, Paged, Pairs, Reply, Stepwise, encode, encode_small, header
 from kvstore.util import slices
 from kvstore.util.memory_budget import Account
@@ -18,6 +18,8 @@ _STEPWISE_BYTES: Final = 64  # of each input element, with its share of a hash t
 
 def estimate_bytes(reply: Reply) -> int:
     """Roughly the memory that encoding `reply` takes."""
+    if type(reply) is Paged and reply.size is not None:
+        return reply.size
     return min(_estimate(reply), limits.REDIS_REPLY_BYTES_MAX)
 
 
@@ -47,9 +49,13 @@ def _counted_bytes(part: Reply) -> int:
 
 
 class LargeReply:
-    """Encodes one reply. `account` is charged for the chunks; if it is closed, encoding stops early."""
+    """Encodes one reply. `account` is charged for the chunks; if it is closed, encoding stops early.
 
-    def __init__(self, protocol: int, account: Account) -> None:
+    `bytes_max` is the most that the memory budget admits.
+    """
+
+    def __init__(self, protocol: int, account: Account, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
         self._protocol = protocol
         self._account = account
         self._chunks: list[bytes] = []
@@ -59,7 +65,7 @@ class LargeReply:
         self._room = limits.REDIS_REPLY_BYTES_MAX
 
     async def encode(self, reply: Reply) -> list[bytes]:
-        """The encoded reply in chunks. A Paged reply above the bound on a reply becomes an error."""
+        """The encoded reply in chunks. Raises CommandError if it is a Paged reply above its bound."""
         await self._add(reply)
         self._end_chunk()
         return self._chunks
@@ -100,27 +106,42 @@ class LargeReply:
                     return
             data = encode_small(element, protocol)
             if data is None:
-                await self._add(element)
+                await self._add_or_error(element)
             else:
                 self._append(data)
                 cost += 1 + len(data) // (limits.SLICE_ITEM_BYTES if type(element) is bytes else 4 * _ELEMENT_BYTES)
 
-    async def _add_pages(self, reply: Paged) -> None:
+    async def _add_or_error(self, element: Reply) -> None:
+        """An element above its bound becomes an error, so that the other replies of a transaction stay."""
         self._end_chunk()
-        first_chunk, protocol = len(self._chunks), self._protocol
+        chunks, size = len(self._chunks), self._size
+        try:
+            await self._add(element)
+        except CommandError as error:
+            del self._chunks[chunks:]
+            self._pending, self._pending_bytes, self._size = [], 0, size
+            self._append(encode(error.reply, self._protocol))
+
+    async def _add_pages(self, reply: Paged) -> None:
+        protocol, account = self._protocol, self._account
+        if reply.size is not None and (missing := self._size + reply.size - account.size) > 0:
+            if not account.admits(missing):
+                raise above_budget()
+            account.add(missing)
         self._append(header(type(reply.part(slice(0))), len(reply), protocol))
         step = max(1, limits.SLICE_ITEMS_MAX // reply.weight)
         for start in range(0, len(reply), step):
             await slices.take(step * reply.weight)
-            if self._account.closed:
+            if account.closed:
                 return
             part = reply.part(slice(start, start + step))
             size = _counted_bytes(part)
-            self._room -= size
-            if self._room < 0:
-                self._end_chunk()
-                self._chunks[first_chunk:] = [encode(reply_too_large().reply, protocol)]
-                return
+            if reply.size is None:
+                self._room -= size
+                if self._room < 0:
+                    raise reply_too_large()
+            elif self._size > self._bytes_max:  # many short fields take more than `size` says
+                raise above_budget()
             slices.spend(0, size)
             self._append(encode(part, protocol)[len(header(type(part), len(part), protocol)) :])
 

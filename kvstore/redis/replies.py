@@ -66,14 +66,18 @@ class Pairs(list[tuple[Reply, Reply]]):
 class Paged:
     """An array, set or map of `length` elements. `part` builds those of a slice from a private copy of the data, and
     each costs `weight` items (`kvstore.util.slices`).
+
+    `size`, if given, is about the memory that it takes. Such a reply is bounded by the memory budget, and not by
+    REDIS_REPLY_BYTES_MAX.
     """
 
-    __slots__ = ("_length", "part", "weight")
+    __slots__ = ("_length", "part", "size", "weight")
 
-    def __init__(self, length: int, part: Callable[[slice], Reply], weight: int = 1) -> None:
+    def __init__(self, length: int, part: Callable[[slice], Reply], weight: int = 1, size: int | None = None) -> None:
         self._length = length
         self.part = part
         self.weight = weight
+        self.size = size
 
     def __len__(self) -> int:
         return self._length

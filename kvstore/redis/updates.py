@@ -5,7 +5,7 @@
    holds only if every key that they read is unchanged. Otherwise they are computed again on a fresh state, a bounded
    number of times. A write whose outcome is unknown is never computed again.
 3. If they change nothing, the reply must be of a state as fresh as the level requires: it is computed once more on
-   such a state.
+   such a state. So are commands that read what no condition covers, such as the names that match a pattern.
 
 So one round through the log is enough if no other node changes the key. Calls of this node's clients on one key wait
 for each other, and those that wait together are computed one on top of the other and written once (`single`). Calls
@@ -96,13 +96,15 @@ class WatchLost(Exception):
 class _Attempts:
     """What the attempts of one commit share."""
 
-    __slots__ = ("aborted", "calls", "known_ttls", "level", "since", "watched")
+    __slots__ = ("aborted", "calls", "caught_up", "known_ttls", "level", "since", "watched")
 
     def __init__(self, calls: Sequence[Call], level: Level, watched: Mapping[bytes, Watched]) -> None:
         self.calls, self.level, self.watched = calls, level, watched
         self.since = {key: each.revision for key, each in watched.items()}
         self.known_ttls: dict[int, int] = {}
         self.aborted: dict[int, Reply] = {}
+        self.caught_up = False
+        """Whether this node has applied every write that was acknowledged before the calls arrived."""
 
 
 class Changes:
@@ -138,8 +140,8 @@ class Changes:
 
     async def fresh(self, level: Level, keys: Sequence[bytes]) -> None:
         """Wait until what this node has applied of `keys` is as fresh as `level` requires. Raises KvError."""
-        if level is not Level.ALL:
-            await self._batcher.freshened(level)
+        if level is not Level.ALL or not keys:  # without a key, the voters have nothing to compare
+            await self._batcher.freshened(Level.ONE if level is Level.ONE else Level.QUORUM)
             return
         at = self._loop.time() + limits.REDIS_COMMAND_S_MAX
         left = iter(dict.fromkeys(keys))
@@ -185,7 +187,10 @@ class Changes:
     def view(self, level: Level, remaining_ms: dict[int, int]) -> View:
         """A view of the applied state."""
         store = self._store
-        return View(store.machine, lambda key: store.record_now(key, level), remaining_ms, store.clock_ms())
+        pending_keys = store.pending_keys if level is Level.ONE else None
+        return View(
+            store.machine, lambda key: store.record_now(key, level), remaining_ms, store.clock_ms(), pending_keys
+        )
 
     # -- writes
 
@@ -277,11 +282,15 @@ class Changes:
                     await self._claims.add(claim, (guard[0] for guard in changed_first))
                 if self._loop.time() >= until:
                     break
-                await self._batcher.freshened(Level.QUORUM)
+                await self._catch_up(attempts)
         finally:
             if claim is not None:
                 self._claims.release(claim)
         raise contended()
+
+    async def _catch_up(self, attempts: _Attempts) -> None:
+        await self._batcher.freshened(Level.QUORUM)
+        attempts.caught_up = True
 
     async def _has_claims(self) -> bool:
         """Raises the feature level if all members know it, which also makes counters steps."""
@@ -293,8 +302,8 @@ class Changes:
         compute = partial(self._compute, attempts.calls, level, attempts.watched, attempts.aborted)
         at = self._batcher.auth_revision if all(call.check is not None for call in attempts.calls) else 0
         view, replies = await self._with_ttls(compute, known_ttls)
-        if view.maybe_stale:
-            await self._batcher.freshened(Level.QUORUM)
+        if view.changes and view.maybe_stale and not attempts.caught_up:
+            await self._catch_up(attempts)
             view, replies = await self._with_ttls(compute, known_ttls)
         if not view.changes:
             await self.fresh(level, list(view.reads))

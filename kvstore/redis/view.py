@@ -64,7 +64,7 @@ class Context(NamedTuple):
     `prefix`: that of the selected database, which the key arguments already have. `subscribers`: counts those of a
     channel. `on_handout`: receives the hand-outs of pops; without it, popped elements are gone at once.
     `permit`: raises CommandError unless the client has a permission. `run_script`: takes a view, the script, KEYS and
-    ARGV.
+    ARGV. `reply_bytes_max`: the bound on a range of events, which the memory budget sets.
     """
 
     prefix: bytes = b""
@@ -72,6 +72,7 @@ class Context(NamedTuple):
     on_handout: Callable[[int], None] | None = None
     permit: Callable[[Need], None] = lambda _need: None
     run_script: Callable[["View", bytes, list[bytes], list[bytes]], Coroutine[Any, Any, Reply]] | None = None
+    reply_bytes_max: int = limits.REDIS_REPLY_BYTES_MAX
 
 
 Function = Callable[["View", list[bytes]], Reply]
@@ -127,15 +128,22 @@ def _unchanged(value: Any) -> Reply:
 
 class View:
     """`read` returns the record of a key in `machine`; `remaining_ms` has the remaining time of some leases;
-    `clock_ms` is the expiry clock, which stands still for the commands of one view.
+    `clock_ms` is the expiry clock, which stands still for the commands of one view. `pending_keys` lists, for a range,
+    the keys for which `read` may return a write at level ONE that `machine` lacks.
     """
 
     def __init__(
-        self, machine: Machine, read: Callable[[bytes], Record | None], remaining_ms: dict[int, int], clock_ms: int = 0
+        self,
+        machine: Machine,
+        read: Callable[[bytes], Record | None],
+        remaining_ms: dict[int, int],
+        clock_ms: int = 0,
+        pending_keys: Callable[[bytes, bytes | None], Iterable[bytes]] | None = None,
     ) -> None:
         self._clock_ms = clock_ms
         self._machine = machine
         self._read = read
+        self._pending_keys = pending_keys
         self.known_ttls = remaining_ms
         self._room = limits.REDIS_REPLY_BYTES_MAX
         self._pending_bytes = 0  # of `writes`, and of the first `_measured` steps
@@ -170,7 +178,9 @@ class View:
         self.suspended = False
         """Whether a script or another long command has run, during which the applied state can change."""
         self.maybe_stale = False
-        """Whether an acknowledged event was not pending, and might be in a newer state."""
+        """Whether a command has read something that no guard covers, so that it needs a fresh state: a list of names,
+        or that an event to acknowledge is not pending.
+        """
 
     def run(self, call: Call) -> Reply:
         """The reply of a command, or its error. Raises CommandError once the commands are too much for one write."""
@@ -278,11 +288,14 @@ class View:
         return self.kind(name) is not None
 
     def names(self, prefix: bytes, after: bytes | None = None) -> Iterator[bytes]:
-        """The names with `prefix` that follow `after`, ascending. The write does not depend on the result."""
-        start = prefix if after is None else max(prefix, successor(after))
-        changed = [name for name in self.changed_names if name >= start and name.startswith(prefix)]
-        for name, _ in groupby(merge(sorted(changed), self._machine.names(start, prefix_end(prefix)))):
-            if (name not in self.writes and name not in self._undrafted) or self.has(name):
+        """The names with `prefix` that follow `after`, ascending. No guard covers the result; see `maybe_stale`."""
+        self.maybe_stale = True
+        start, end = prefix if after is None else max(prefix, successor(after)), prefix_end(prefix)
+        changed = {name for name in self.changed_names if name >= start and name.startswith(prefix)}
+        if self._pending_keys is not None:
+            changed.update(self._pending_keys(start, end))
+        for name, _ in groupby(merge(sorted(changed), self._machine.names(start, end))):
+            if name not in changed or self.has(name):
                 yield name
 
     def seems_absent(self, name: bytes) -> bool:
@@ -290,7 +303,7 @@ class View:
         return name not in self.writes and name not in self._undrafted and self._machine.kind_of(name) is None
 
     def holds_string_only(self, name: bytes) -> bool:
-        """Whether `name` holds a string and no stream. Steps on streams do not check that themselves."""
+        """Whether `name` holds a string and no stream. Steps on streams check that only from feature level 9 on."""
         maybe = name in self.writes or self._machine.kind_of(name) == STRING or name in self._put_by_steps
         return maybe and self.kind(name) == STRING and self._state_of(name).streams.get(name) is None
 

@@ -376,6 +376,13 @@ class Stream:
             first = False
             yield record
 
+    def copy_records(self, start: EventId, end: EventId, limit: int, *, reverse: bool = False) -> list[bytes]:
+        """Like `records` without a bound on bytes, and much faster for many events."""
+        begin, stop = self._position_from(start), self._position_after(end)
+        if reverse:
+            return self._events[max(begin, stop - limit) : stop][::-1]
+        return self._events[begin : min(stop, begin + limit)]
+
     @property
     def newest_id(self) -> EventId:
         """The id of the last existing event, FIRST_ID if there is none."""

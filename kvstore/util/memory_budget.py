@@ -99,6 +99,11 @@ class MemoryBudget:
         self.evictions: Counter[str] = Counter(dict.fromkeys(_KINDS, 0))
         self._next_stall_check_at = float("-inf")
 
+    @property
+    def admitted_bytes_max(self) -> int:
+        """The first half of the budget (B2): no consumer is admitted with more."""
+        return self.bytes_max // 2
+
     def account(self, kind: Kind, evict: Evict | None = None) -> Account:
         """A new, empty account."""
         return Account(self, kind, evict)
@@ -112,7 +117,7 @@ class MemoryBudget:
 
     def admits(self, size: int) -> bool:
         """Whether `size` bytes more fit into the first half (B2), if need be after evicting stalled accounts (B3)."""
-        target = self.bytes_max // 2 - size
+        target = self.admitted_bytes_max - size
         if self.used > target and (now := self.clock()) >= self._next_stall_check_at:
             self._next_stall_check_at = now + limits.BUFFER_POLL_S
             self._evict(target, only_stalled=True)

@@ -7,7 +7,7 @@ requests to the main process (`kvstore.workers.feed`).
 import asyncio
 import copy
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -300,6 +300,10 @@ class Replica(AppliedState):
     def _state(self, level: Level) -> State:
         overlay = self._overlay if level is Level.ONE else None
         return State(self.machine, overlay, self.consensus.leader, self._stamp, self.clock_ms())
+
+    def pending_keys(self, start: bytes, end: bytes | None) -> Iterable[bytes]:
+        """See NodeStore."""
+        return self._overlay.keys(start, end)
 
     def record_now(self, key: bytes, level: Level) -> Record | None:
         """See NodeStore."""

@@ -198,9 +198,7 @@ _STREAM_OPERATION: Final = _collection_operation(
     "redis-stream",
     (10_000, 100_000),
     ["each XADD x 1-1# text v"],
-    _split_commands(
-        "XRANGE x - + COUNT 10000; XREVRANGE x + - COUNT 10000; XREAD COUNT 10000 STREAMS x 0; XINFO STREAM x FULL"
-    ),
+    _split_commands("XRANGE x - +; XREVRANGE x + -; XREAD COUNT 10000 STREAMS x 0; XINFO STREAM x FULL COUNT 0"),
     _split_commands(
         """XGROUP CREATE x g 0; XREADGROUP GROUP g c COUNT 10000 STREAMS x >; XPENDING x g - + 10000;
         XAUTOCLAIM x g d 0 0 COUNT 10000; XCLAIM x g c 0 1-1#; XACK x g 1-1#; XGROUP DESTROY x g; XDEL x 1-1#;

@@ -7,7 +7,7 @@ The result is a prediction and has no revision.
 """
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple, Protocol
 
 from sortedcontainers import SortedDict
@@ -84,10 +84,14 @@ class Overlay:
                 return pending if pending.stamp >= machine.stamp_of(key) else None
         return None
 
+    def keys(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
+        """The keys from `start` to before `end` that have pending hints, ascending."""
+        return iter(self._keys.irange(start, end, inclusive=(True, False)))
+
     def overrides(self, machine: Machine, start: bytes, end: bytes | None) -> Overrides:
         """The records that replace the applied ones in a read of this range; see `Machine.range`."""
         records: Overrides = SortedDict()
-        for key in self._keys.irange(start, end, inclusive=(True, False)):
+        for key in self.keys(start, end):
             pending = self.visible_entry(machine, key)
             if pending is not None:
                 records[key] = to_record(pending)

@@ -209,7 +209,7 @@ def _list(client: Client, arguments: list[bytes]) -> Reply:
     if len(arguments) > 2:
         raise CommandError("CLIENT LIST takes no options here")
     sessions = sorted(client.services.peers.sessions(), key=lambda session: session.id)
-    return Text("".join(line(session) + "\n" for session in sessions[: limits.REDIS_CLIENTS_LISTED_MAX]))
+    return Text("".join(line(session) + "\n" for session in sessions))
 
 
 def line(session: Session) -> str:

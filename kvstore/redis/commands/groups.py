@@ -1,7 +1,7 @@
 """Groups of consumers that share the events of a stream."""
 
 from collections.abc import Callable, Sequence
-from itertools import takewhile
+from itertools import islice, takewhile
 from typing import Any, Final, NoReturn
 
 from kvstore import limits
@@ -34,6 +34,7 @@ from kvstore.redis.commands.streams import (
     NO_KEYS,
     READ,
     SECOND,
+    SHORT_READ,
     ReadOptions,
     as_step,
     bound,
@@ -48,13 +49,14 @@ from kvstore.redis.commands.streams import (
     read_options,
     read_stream,
     row,
+    rows_reply,
     shown,
     store_of,
 )
 from kvstore.redis.error_replies import CommandError, syntax_error, wrong_number
-from kvstore.redis.replies import NIL_ARRAY, OK, Paged, Reply
+from kvstore.redis.replies import NIL_ARRAY, OK, Reply
 from kvstore.redis.view import View
-from kvstore.state.stream import UNKNOWN, Group, Stream
+from kvstore.state.stream import UNKNOWN, Group, PendingEntry, Stream
 from kvstore.util.clock import SystemClock
 
 _COUNT_DEFAULT: Final = 100
@@ -87,10 +89,7 @@ async def xreadgroup(client: Client, arguments: list[bytes]) -> Reply:
 
 
 def _events_reply(events: Sequence[Any]) -> Reply:
-    def part(positions: slice) -> Reply:
-        return [*map(event_reply, events[positions])]
-
-    return part(slice(None)) if len(events) <= limits.SLICE_ITEMS_MAX else Paged(len(events), part, weight=2)
+    return rows_reply(list(events), event_reply)
 
 
 async def _read_pending(client: Client, options: ReadOptions, name: bytes, after: EventId) -> Delivered:
@@ -176,16 +175,18 @@ async def xpending(client: Client, arguments: list[bytes]) -> Reply:
     start, end, count = bound(rest[0], end=False), bound(rest[1], end=True), count_of(rest[2])
     consumer, at_ms = rest[3] if len(rest) == 4 else None, SystemClock().wall_ms()
 
+    def row_of(entry: tuple[EventId, PendingEntry]) -> Reply:
+        event, (owner, ms, times) = entry
+        return [show_id(event), owner, max(at_ms - ms, 0), times]
+
     def listed(stream: Stream | None) -> Reply:
-        group = _group(stream, key, name)
-        result: list[Reply] = []
-        for event in group.pending.irange(start, end):
-            if len(result) == count:
-                break
-            owner, ms, times = group.pending[event]
-            if (consumer is None or owner == consumer) and at_ms - ms >= idle_ms:
-                result.append([show_id(event), owner, max(at_ms - ms, 0), times])
-        return result
+        pending = _group(stream, key, name).pending
+        wanted = (
+            (event, entry)
+            for event in pending.irange(start, end)
+            if at_ms - (entry := pending[event])[1] >= idle_ms and consumer in (None, entry[0])
+        )
+        return rows_reply([*islice(wanted, count)], row_of)
 
     return await read_stream(client, key, listed)
 
@@ -345,6 +346,7 @@ async def _set_position(client: Client, action: str, arguments: list[bytes]) -> 
 
 
 _NEEDS: Final = "read watch"
+_CLAIM_DIFFERS: Final = f"Claims {limits.EVENTS_BYTES_AT_ONCE_MAX >> 20} MiB of events at most, or one event."
 
 
 def _claim_row(name: str, parse: Callable[[list[bytes]], _Claim], summary: str, since: str) -> Command:
@@ -367,7 +369,7 @@ def _claim_row(name: str, parse: Callable[[list[bytes]], _Claim], summary: str, 
 
         return as_step(view, op, reply)
 
-    return row(name, -6, served, summary, _NEEDS, since=since, pure=pure)
+    return row(name, -6, served, summary, _NEEDS, since=since, differs=_CLAIM_DIFFERS, pure=pure)
 
 
 COMMANDS: Final = (
@@ -380,6 +382,7 @@ COMMANDS: Final = (
         _NEEDS,
         keys=NO_KEYS,
         flags=("write", "blocking"),
+        differs=SHORT_READ,
         keys_in=read_keys,
     ),
     counting_row("XACK", -4, _xack, "Acknowledges events.", _NEEDS)._replace(pure=_queued_xack),

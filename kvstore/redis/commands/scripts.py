@@ -16,9 +16,10 @@ from kvstore.redis.command import COLLECTION_GROUPS, Client, Command, check_key,
 from kvstore.redis.commands import databases, idioms, queue_purge, streams
 from kvstore.redis.commands.idioms import Idiom
 from kvstore.redis.error_replies import CommandError, too_large, wrong_number
-from kvstore.redis.replies import OK, Error, Reply
+from kvstore.redis.replies import OK, Error, Paged, Reply
 from kvstore.redis.view import RemainingTtlNeeded, View
 from kvstore.state.collection import Hash, Set
+from kvstore.util import slices
 
 Script = Idiom | bytes
 
@@ -28,6 +29,7 @@ _FLAGS: Final = (b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"al
 _LOOKUPS: Final = {"HEXISTS": Hash, "HGET": Hash, "SISMEMBER": Set}
 _CALLS_BEFORE_LOOKUP: Final = 8
 _FIELDS_PER_CALL: Final = 100  # sending so many to the script takes about as long as one call
+_LUA_EVENT_BYTES: Final = 256  # the tables and the id of one event
 _NO_LUA: Final = "this script needs Lua, which is not installed on this node: pip install lupa"
 
 _cache: Final[OrderedDict[str, Script]] = OrderedDict()
@@ -155,7 +157,8 @@ class _ScriptCommands:
                 call = call._replace(function=streams.xadd_in_script)
             while True:
                 try:
-                    return view.resolve(view.run(call))
+                    reply = view.resolve(view.run(call))
+                    break
                 except RemainingTtlNeeded as needed:
                     view.guards()
                     await client.services.changes.load_ttl(needed.lease, view.known_ttls)
@@ -163,6 +166,7 @@ class _ScriptCommands:
             return error.reply
         finally:
             view.guards()
+        return await _decoded_events(reply) if type(reply) is Paged else reply
 
     def lookup(self, words: list[bytes]) -> lua.Lookup | None:
         """A loop that tests many fields of one hash or set gets all of them, once its calls have cost as much."""
@@ -178,6 +182,17 @@ class _ScriptCommands:
             return (dict(source.fields), None) if source.size <= limits.LUA_LOOKUP_BYTES_MAX else None
         fits = sum(map(len, source.fields)) <= limits.LUA_LOOKUP_BYTES_MAX
         return (dict.fromkeys(source.fields, 1), 0) if fits else None
+
+
+async def _decoded_events(events: Paged) -> Reply:
+    """A long range of events as a list, if that leaves the script half of its memory."""
+    bytes_max = limits.LUA_MEMORY_BYTES_MAX // 2
+    if (events.size or 0) + _LUA_EVENT_BYTES * len(events) > bytes_max:
+        return too_large(f"a script can hold {bytes_max >> 20} MiB of events; read them with COUNT").reply
+    decoded: list[Reply] = []
+    async for positions in slices.split(range(len(events)), weight=events.weight):
+        decoded += events.part(slice(positions[0], positions[-1] + 1))
+    return decoded
 
 
 def _command_of(client: Client, words: list[bytes]) -> Command:

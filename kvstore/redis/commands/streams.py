@@ -31,7 +31,15 @@ from kvstore.model.streams import (
 from kvstore.node import queries
 from kvstore.node.refusals import refusal
 from kvstore.redis.command import Client, Command, integer, upper
-from kvstore.redis.error_replies import CommandError, error_reply, syntax_error, too_large, wrong_number, wrong_type
+from kvstore.redis.error_replies import (
+    CommandError,
+    above_budget,
+    error_reply,
+    syntax_error,
+    too_large,
+    wrong_number,
+    wrong_type,
+)
 from kvstore.redis.replies import NIL_ARRAY, RESP3, Paged, Reply
 from kvstore.redis.view import Function, View
 from kvstore.service import Store
@@ -40,15 +48,18 @@ from kvstore.state.stream import UNKNOWN, Group, Stream, event_of
 from kvstore.util.clock import SystemClock
 
 T = TypeVar("T")
-_Reader = Callable[[Stream | None], Reply]
+_Reader = Callable[[Stream | None, int], Reply]
+"""Takes a stream, and the most bytes that a reply may have."""
 
-_COUNT_DEFAULT: Final = 100
 _SEQUENCE_MAX: Final = (1 << 64) - 1
 _ID_LOW: Final = "The ID specified in XADD is equal or smaller than the target stream top item"
 _UNBOUNDED: Final = 1 << 62
 # The cost of decoding an event, which may consist of many short fields.
 _EVENT_ITEMS: Final = 2
 _EVENT_BYTES_PER_ITEM: Final = 64
+# What an event takes in a reply beyond the size of its record, and at least.
+_EVENT_REPLY_OVERHEAD_BYTES: Final = 16
+_EVENT_REPLY_BYTES_MIN: Final = 48
 
 
 def store_of(client: Client) -> Store:
@@ -68,16 +79,15 @@ async def read_stream(client: Client, name: bytes, read: Callable[[Stream | None
     return await store_of(client).view(queries.stream(name, read), level=level, timeout_s=limits.REDIS_COMMAND_S_MAX)
 
 
-async def check_are_streams(client: Client, names: Sequence[bytes]) -> None:
-    """Raises CommandError if one of `names` holds another type, and no stream of the same name."""
+async def check_are_streams(client: Client, names: Sequence[bytes], level: Level) -> None:
+    """Raises CommandError if one of `names` holds another type, and no stream of the same name.
 
-    def other_type() -> bool:
-        machine = client.services.store.machine
-        return any(machine.streams.get(name) is None and machine.kind_of(name) is not None for name in names)
-
-    if other_type():
-        await client.services.changes.fresh(Level.QUORUM, ())
-        if other_type():
+    Unless this node knows all of them as streams, it first catches up as `level` requires. Raises KvError.
+    """
+    store = client.services.store
+    if any(store.machine.streams.get(name) is None for name in names):
+        await client.services.changes.fresh(level, ())
+        if any(store.machine.streams.get(name) is None and store.machine.kind_of(name) is not None for name in names):
             raise wrong_type()
 
 
@@ -183,20 +193,45 @@ def event_reply(event: Event | EventId) -> Reply:
     return [show_id(event.id), _pairs(event.fields)] if isinstance(event, Event) else [show_id(event), NIL_ARRAY]
 
 
-def _events_reply(records: Iterable[bytes]) -> Reply:
-    """The reply for `Stream.records`."""
-    listed = list(records)
+def _events_reply(records: list[bytes], *, budgeted: bool = False) -> Reply:
+    """The reply for a copy of a stream's records. If `budgeted`, only the memory budget bounds it; see `Paged`."""
 
     def part(positions: slice) -> Reply:
-        return [event_reply(event_of(record)) for record in listed[positions]]
+        return [event_reply(event_of(record)) for record in records[positions]]
 
-    items = _EVENT_ITEMS * len(listed) + sum(map(len, listed)) // _EVENT_BYTES_PER_ITEM
-    return part(slice(None)) if items <= limits.SLICE_ITEMS_MAX else Paged(len(listed), part, items // len(listed))
+    size = sum(map(len, records))
+    items = _EVENT_ITEMS * len(records) + size // _EVENT_BYTES_PER_ITEM
+    if items <= limits.SLICE_ITEMS_MAX:
+        return part(slice(None))
+    reply_bytes = size + _EVENT_REPLY_OVERHEAD_BYTES * len(records)
+    return Paged(len(records), part, items // len(records), reply_bytes if budgeted else None)
+
+
+def _range_reply(
+    stream: Stream, first: EventId, last: EventId, count: int, bytes_max: int, *, reverse: bool = False
+) -> Reply:
+    """The first `count` events of a range, and never fewer. Raises CommandError if they cannot fit into `bytes_max`."""
+    count = min(count, stream.count(first, last))
+    if count * _EVENT_REPLY_BYTES_MIN > bytes_max:  # not worth a copy
+        raise above_budget()
+    reply = _events_reply(stream.copy_records(first, last, count, reverse=reverse), budgeted=True)
+    if type(reply) is Paged and (reply.size or 0) > bytes_max:
+        raise above_budget()
+    return reply
+
+
+def rows_reply(entries: list[T], row_of: Callable[[T], Reply]) -> Reply:
+    """An array with a row for each of `entries`, a list that nothing else changes."""
+
+    def part(positions: slice) -> Reply:
+        return [*map(row_of, entries[positions])]
+
+    return part(slice(None)) if len(entries) <= limits.SLICE_ITEMS_MAX else Paged(len(entries), part, weight=2)
 
 
 def count_of(written: bytes) -> int:
-    """Parse a count, within the limit on counts. Raises CommandError."""
-    return min(max(integer(written), 0), limits.EVENTS_AT_ONCE_MAX)
+    """Parse a count. Raises CommandError."""
+    return max(integer(written), 0)
 
 
 # Events.
@@ -273,7 +308,7 @@ def _range_reader(arguments: list[bytes]) -> _Reader:
     reverse = upper(arguments[0]) == "XREVRANGE"
     start, end = arguments[2:4][:: -1 if reverse else 1]
     first, last = bound(start, end=False), bound(end, end=True)
-    count = limits.EVENTS_AT_ONCE_MAX
+    count = _UNBOUNDED
     rest = arguments[4:]
     while rest:
         if upper(rest[0]) != "COUNT" or len(rest) < 2:
@@ -281,11 +316,10 @@ def _range_reader(arguments: list[bytes]) -> _Reader:
         count = count_of(rest[1])
         rest = rest[2:]
 
-    def read(stream: Stream | None) -> Reply:
+    def read(stream: Stream | None, bytes_max: int) -> Reply:
         if not count:
             return NIL_ARRAY
-        size = limits.REDIS_REPLY_BYTES_MAX
-        return [] if stream is None else _events_reply(stream.records(first, last, count, size, reverse=reverse))
+        return [] if stream is None else _range_reply(stream, first, last, count, bytes_max, reverse=reverse)
 
     return read
 
@@ -331,7 +365,7 @@ def read_options(arguments: list[bytes], command: str) -> ReadOptions:
     while place < first - 1:
         name, more = upper(arguments[place]), first - 2 - place
         if name == "COUNT" and more:
-            count = count_of(arguments[place + 1]) or limits.EVENTS_AT_ONCE_MAX
+            count = min(count_of(arguments[place + 1]) or _UNBOUNDED, limits.EVENTS_AT_ONCE_MAX)
             place += 2
         elif name == "BLOCK" and more:
             wait_s = _block_s(arguments[place + 1])
@@ -389,10 +423,12 @@ async def xread(client: Client, arguments: list[bytes]) -> Reply:
             else id_of(written)
         )
 
-    def after(event: EventId) -> _Reader:
+    def after(event: EventId) -> Callable[[Stream | None], Reply]:
         start, size = id_after(event), limits.REDIS_REPLY_BYTES_MAX // len(behind)
         return lambda stream: (
-            [] if stream is None or start is None else _events_reply(stream.records(start, LAST_ID, options.most, size))
+            []
+            if stream is None or start is None
+            else _events_reply([*stream.records(start, LAST_ID, options.most, size)])
         )
 
     until = loop.time() + (options.wait_s or 0.0)
@@ -444,7 +480,7 @@ async def xinfo(client: Client, arguments: list[bytes]) -> Reply:
                 {"name": name, "pending": len(one.pending), "idle": max(at_ms - one.seen_ms, 0)}
                 for name, one in sorted(group.consumers.items())
             ]
-        return _stream_row(stream, arguments[3:])
+        return _stream_row(stream, arguments[3:], client.services.store.budget.admitted_bytes_max)
 
     return await read_stream(client, arguments[2], read)
 
@@ -460,7 +496,7 @@ def _group_row(stream: Stream, name: bytes, group: Group) -> Reply:
     }
 
 
-def _stream_row(stream: Stream, rest: list[bytes]) -> Reply:
+def _stream_row(stream: Stream, rest: list[bytes], bytes_max: int) -> Reply:
     whole = {
         "length": len(stream),
         "radix-tree-keys": int(len(stream) > 0),
@@ -476,18 +512,17 @@ def _stream_row(stream: Stream, rest: list[bytes]) -> Reply:
         return whole | {"groups": len(stream.groups), "first-entry": first, "last-entry": last}
     if upper(rest[0]) != "FULL" or len(rest) not in (1, 3) or (len(rest) == 3 and upper(rest[1]) != "COUNT"):
         raise syntax_error()
-    count = count_of(rest[2]) if len(rest) == 3 else 10
-    count = count or limits.EVENTS_AT_ONCE_MAX
+    count = (count_of(rest[2]) or _UNBOUNDED) if len(rest) == 3 else 10
     return whole | {
-        "entries": _events_reply(stream.records(FIRST_ID, LAST_ID, count, limits.REDIS_REPLY_BYTES_MAX)),
+        "entries": _range_reply(stream, FIRST_ID, LAST_ID, count, bytes_max),
         "groups": [_full_group_row(stream, name, group, count) for name, group in sorted(stream.groups.items())],
     }
 
 
 def _full_group_row(stream: Stream, name: bytes, group: Group, count: int) -> Reply:
     def pending(events: Iterable[EventId], *, with_consumer: bool) -> Reply:
-        rows = ((event, group.pending[event]) for event in islice(events, count))
-        return [[show_id(event), *row[0 if with_consumer else 1 :]] for event, row in rows]
+        entries = [(event, group.pending[event]) for event in islice(events, count)]
+        return rows_reply(entries, lambda entry: [show_id(entry[0]), *entry[1][0 if with_consumer else 1 :]])
 
     return {
         "name": name,
@@ -514,7 +549,8 @@ NO_KEYS: Final = (0, 0, 0)
 _WRITE: Final = ("write", "fast")
 READ: Final = ("readonly",)
 _EXACT: Final = "`~` trims exactly."
-_MANY: Final = f"{limits.EVENTS_AT_ONCE_MAX:,} events at most."
+_WHOLE_RANGE: Final = "The whole range, or `TOOLARGE`. See Streams."
+SHORT_READ: Final = "May return fewer than COUNT. See Streams."
 
 
 def row(
@@ -569,14 +605,14 @@ def _read_row(
     name: str, arity: int, reader: Callable[[list[bytes]], _Reader], summary: str, differs: str = ""
 ) -> Command:
     async def served(client: Client, arguments: list[bytes]) -> Reply:
-        return await read_stream(client, arguments[1], reader(arguments))
+        read, bytes_max = reader(arguments), client.services.store.budget.admitted_bytes_max
+        return await read_stream(client, arguments[1], lambda stream: read(stream, bytes_max))
 
     def pure(view: View, arguments: list[bytes]) -> Reply:
-        reply = reader(arguments)(view.stream(arguments[1]))
-        if type(reply) is Paged:
-            reply = reply.part(slice(None))
-        if isinstance(reply, list):  # of events
+        reply = reader(arguments)(view.stream(arguments[1]), view.context.reply_bytes_max)
+        if isinstance(reply, list | Paged):  # of events
             view.charge(len(reply), work.CHANGE_COST)
+        if isinstance(reply, list):
             view.counted(part for _, fields in reply for part in fields)
         return reply
 
@@ -596,8 +632,8 @@ COMMANDS: Final = (
             view, commands.stream(STREAM_ADD, arguments[1], *_parse_xadd(arguments)), _new_id
         ),
     ),
-    _read_row("XRANGE", -4, _range_reader, "The events of a range.", _MANY),
-    _read_row("XREVRANGE", -4, _range_reader, "The events of a range, newest first.", _MANY),
+    _read_row("XRANGE", -4, _range_reader, "The events of a range.", _WHOLE_RANGE),
+    _read_row("XREVRANGE", -4, _range_reader, "The events of a range, newest first.", _WHOLE_RANGE),
     row(
         "XREAD",
         -4,
@@ -606,9 +642,10 @@ COMMANDS: Final = (
         "read",
         keys=NO_KEYS,
         flags=("readonly", "blocking"),
+        differs=SHORT_READ,
         keys_in=read_keys,
     ),
-    _read_row("XLEN", 2, lambda _: lambda stream: 0 if stream is None else len(stream), "The number of events."),
+    _read_row("XLEN", 2, lambda _: lambda stream, _: 0 if stream is None else len(stream), "The number of events."),
     counting_row("XDEL", -3, _xdel, "Deletes events.", "delete"),
     counting_row("XTRIM", -4, _xtrim, "Deletes the oldest events.", "delete", differs=_EXACT),
     row("XINFO", -2, xinfo, "Describes a stream, its groups or its consumers.", "read", keys=SECOND, flags=READ),

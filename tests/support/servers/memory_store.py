@@ -5,7 +5,7 @@ Writes at level ONE stay pending until `commit_pending` is called, as on a node 
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any
 
 from kvstore import write_failures
@@ -202,6 +202,10 @@ class MemoryStore:
 
     def read_now(self, key: bytes, level: Level) -> ReadAnswer:
         return queries.get(key).run(self._state(level))
+
+    def pending_keys(self, start: bytes, end: bytes | None) -> Iterable[bytes]:
+        overlay = self._state(Level.ONE).overlay
+        return () if overlay is None else overlay.keys(start, end)
 
     def record_now(self, key: bytes, level: Level) -> Record | None:
         return self._state(level).record(key)
