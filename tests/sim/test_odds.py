@@ -15,8 +15,9 @@ from kvjepsen.mutants.odds import MUTANTS
 from kvjepsen.odds.over_time import evaluate_over_time
 from kvjepsen.odds.plan import FAULTS, FailureModel, Fault, Trial, exhaustive_trials, plan_trials
 from kvjepsen.odds.results import Observation
-from kvjepsen.odds.simulated import simulate, simulate_all, simulate_over_time
+from kvjepsen.odds.simulated import SimulatedCluster, simulate, simulate_all, simulate_over_time
 from kvjepsen.odds.verdict import evaluate
+from kvstore.errors import NoQuorum
 
 
 def run_trials(trials: list[Trial], fault: Fault) -> list[Observation]:
@@ -32,6 +33,16 @@ def test_every_subset_matches_its_prediction(n: int, fault: Fault) -> None:
     assert [note for note in found.notes if "MISMATCH" in note] == []
     assert found.verdict == "confirmed"
     assert len(found.subsets) == 3 * 2 * (2**n - 1)
+    assert [row["kind"] for row in found.kinds] == [
+        "ttl",
+        "lease",
+        "transaction",
+        "event",
+        "collection",
+        "setting",
+        "read",
+    ]
+    assert {row["verdict"] for row in found.kinds} == {"confirmed" if n > 2 else "inconclusive"}
 
 
 @pytest.mark.parametrize("trials", [10, pytest.param(400, marks=pytest.mark.long)])
@@ -89,7 +100,7 @@ def test_random_failures_over_time_match_the_formulas() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("mutant", MUTANTS)
+@pytest.mark.parametrize("mutant", ["half-quorum", "one-by-leader"])
 def test_broken_level_is_detected_by_random_failures_over_time(mutant: str) -> None:
     with MUTANTS[mutant]():
         record = simulate_over_time(FailureModel(4, 20.0, 20.0, 600.0, 3))
@@ -105,3 +116,39 @@ def test_broken_level_is_detected_by_failing_subsets_of_nodes(mutant: str, level
         observations = run_trials(exhaustive_trials(n), fault)
     assert {each for one in observations for each in ("one", "quorum", "all") if one.mismatch(each)} == {level}
     assert evaluate(observations, [0.1], unreached=[], problems=[]).verdict == "refuted"
+
+
+MINORITY_FAILS = Trial(3, ("n1",), leader_failed=False)
+
+
+def test_first_use_that_needs_every_member_is_detected_although_plain_puts_are_served() -> None:
+    with MUTANTS["first-use-all"]():
+        all_alive, one_down = run_trials([Trial(3, (), leader_failed=False), MINORITY_FAILS], "kill")
+    assert all_alive.mismatched_kinds() == []
+    refused = ["store/ttl", "store/event", "store/collection", "store/setting"]
+    assert one_down.errors == dict.fromkeys(refused, "upgrade_incomplete")
+    found = evaluate([all_alive, one_down], [0.1], unreached=[], problems=[])
+    assert (found.verdict, {cell["mismatches"] for cell in found.cells}) == ("refuted", {0})
+
+
+def test_kind_that_is_acknowledged_without_effect_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def acknowledge(*_: Any) -> None:
+        return None
+
+    monkeypatch.setattr(SimulatedCluster, "send", acknowledge)
+    (observation,) = run_trials([MINORITY_FAILS], "kill")
+    assert [line.partition(":")[0] for line in observation.wrong] == list(observation.kinds)
+    assert observation.wrong[0].endswith("was acknowledged and is gone")
+    assert observation.wrong[-1].endswith("was then read as None")
+
+
+def test_kind_that_is_refused_but_applied_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    send = SimulatedCluster.send
+
+    async def apply_and_refuse(*arguments: Any) -> None:
+        await send(*arguments)
+        raise NoQuorum("a lie")
+
+    monkeypatch.setattr(SimulatedCluster, "send", apply_and_refuse)
+    (observation,) = run_trials([MINORITY_FAILS], "kill")
+    assert [line.endswith("was refused as not applied, and is there") for line in observation.wrong] == [True] * 6

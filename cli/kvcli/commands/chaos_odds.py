@@ -99,9 +99,10 @@ def odds(
 ) -> int:  # fmt: skip
     """Fail subsets of the nodes of temporary clusters, and compare the observed availability with the formulas.
 
-    A trial fails some nodes, waits for the longest election, and writes at each level through every node. The number of
-    live nodes determines which levels must succeed; a single mismatch refutes the formulas. OBSERVED is the share of
-    random trials, or the probability-weighted sum over all subsets. See docs/internals/availability.md.
+    A trial fails some nodes, waits for the longest election, and writes at each level through every node. At QUORUM it
+    also sends one write of each kind, and a read, through each protocol. The number of live nodes determines what must
+    succeed; a single mismatch refutes the formulas. OBSERVED is the share of random trials, or the probability-weighted
+    sum over all subsets. See docs/internals/availability.md.
 
     Exit code 0 if the exact formulas are confirmed, 1 if refuted, 5 if the time limit left trials undone.
     """

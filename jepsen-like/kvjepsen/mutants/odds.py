@@ -2,6 +2,7 @@
 
     half-quorum     QUORUM is acknowledged when half of an even cluster is alive, as the documented formula predicts
     one-by-leader   ONE is acknowledged only by a node that knows a leader
+    first-use-all   the feature level rises only at the first use of a feature, which therefore needs every member
 
 In a simulation, use `with MUTANTS[name]()`. For a real cluster, see kvjepsen.programs.mutant_server.
 """
@@ -10,11 +11,14 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Final
 from unittest import mock
+from weakref import WeakKeyDictionary
 
 from kvstore.errors import KvError
 from kvstore.model.commands import Op
+from kvstore.model.operations import required_level
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult
+from kvstore.node.feature_level import Announcements, FeatureLevel
 from kvstore.node.hinted.local_writes import LocalWrites
 from kvstore.node.store import NO_ENTRY, Pending, Written
 from kvstore.node.writes import Writes
@@ -67,7 +71,29 @@ def level_one_needs_a_leader() -> Iterator[None]:
         yield
 
 
+@contextmanager
+def first_use_needs_all_members() -> Iterator[None]:
+    """A leader raises the feature level no further than its writes have required, as version 0.11 did."""
+    allows, lowest = FeatureLevel.allows, Announcements.lowest
+    required: WeakKeyDictionary[Announcements, int] = WeakKeyDictionary()
+
+    def note_required_level(self: FeatureLevel, ops: Sequence[Op]) -> bool:
+        required[self._announcements] = max(required.get(self._announcements, 1), *map(required_level, ops))
+        return allows(self, ops)
+
+    def lowest_required(self: Announcements) -> int | None:
+        level = lowest(self)
+        return None if level is None else min(level, required.get(self, 1))
+
+    with (
+        mock.patch.object(FeatureLevel, "allows", note_required_level),
+        mock.patch.object(Announcements, "lowest", lowest_required),
+    ):
+        yield
+
+
 MUTANTS: Final[dict[str, Callable[[], AbstractContextManager[None]]]] = {
     "half-quorum": half_quorum,
     "one-by-leader": level_one_needs_a_leader,
+    "first-use-all": first_use_needs_all_members,
 }

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import quote
 
 from kvcluster import lifecycle
 from kvcluster.supervisor import NO_ENV, PROGRAM, Cluster
@@ -18,8 +19,10 @@ from kvjepsen.failover import Failover
 from kvjepsen.nemesis.fault import FaultContext, Injection, ToggleFault
 from kvjepsen.nemesis.network import Isolate
 from kvjepsen.nemesis.processes import Kill, Pause
+from kvjepsen.odds.kinds import SETTING_NAME, Request
 from kvjepsen.odds.over_time import REAL_PROBES, OverTimeRecord, ProbeSettings, run_over_time
 from kvjepsen.odds.plan import FailureModel, Fault, Trial
+from kvjepsen.odds.protocols import SENDERS, request_once
 from kvjepsen.odds.results import Observation, Results
 from kvjepsen.odds.trials import (
     HEALTHY_S_MAX,
@@ -28,20 +31,19 @@ from kvjepsen.odds.trials import (
     assess_health,
     run_trial,
 )
-from kvjepsen.odds.write import CONNECTION_REFUSED, Attempt
+from kvjepsen.odds.write import CONNECTION_REFUSED, NO_RESPONSE, Attempt
 from kvjepsen.run.connection import Connection, HttpResponse
 from kvjepsen.run.observer import in_thread
 from kvstore.availability import nearest_rank_percentile
 from kvstore.client.results import parse_cluster
 from kvstore.config import SETTINGS
-from kvstore.errors import LocalError
+from kvstore.errors import CannotConnect, ConnectionLost, LocalError
 from kvstore.model.results import ClusterView
 
-# Trials on a real cluster: its processes are killed, paused or isolated, and queried over plain HTTP.
+# Trials on a real cluster: its processes are killed, paused or isolated, and queried through each protocol.
 
 _REQUEST_TIMEOUT_S: Final = 1.0
 _READ_TIMEOUT_S: Final = 5.0
-_ACCEPT_JSON_HEADERS: Final = {"Accept": "application/json"}
 
 
 def election_settings() -> dict[str, str]:
@@ -60,14 +62,20 @@ class RealCluster:
         self.fault = fault
         self.election_ms_max = election_ms_max
         self._context = FaultContext(cluster, random.Random(0))
+        self._is_new = True
 
     async def run_trial(self, trial: Trial) -> Observation:
         """Run one trial. Raises LocalError if the cluster is unhealthy before or after it."""
-        return await run_trial(self, trial, self.fault, self.election_ms_max)
+        is_new, self._is_new = self._is_new, False
+        return await run_trial(self, trial, self.fault, self.election_ms_max, new_cluster=is_new)
 
     @property
     def names(self) -> Sequence[str]:
         return self.cluster.topology.names
+
+    @property
+    def kinds(self) -> Sequence[str]:
+        return list(SENDERS)
 
     async def health(self) -> Health:
         return assess_health(await asyncio.gather(*(self._cluster_view(name) for name in self.names)))
@@ -113,10 +121,21 @@ class RealCluster:
                 return _to_attempt(await connection.request("PUT", target, value, {"Idempotency-Key": key}))
         except (OSError, EOFError, TimeoutError):
             # Without a connection nothing was sent; with one, the outcome is unknown.
-            return Attempt("refused", CONNECTION_REFUSED) if connection is None else Attempt("unknown", "silent")
+            return Attempt("refused", CONNECTION_REFUSED) if connection is None else Attempt("unknown", NO_RESPONSE)
         finally:
             if connection is not None:
                 connection.close()
+
+    async def send(self, kind: str, request: Request) -> bytes | None:
+        return await SENDERS[kind](self.cluster.topology.node(request.node), request)
+
+    async def exists(self, name: str, key: str) -> bool:
+        response = await self._request(name, "GET", f"/v1/keys?key={quote(key)}&level=quorum", _READ_TIMEOUT_S)
+        return bool(_require_ok(response).json()["keys"])
+
+    async def setting(self, name: str) -> int:
+        response = await self._request(name, "GET", "/v1/settings", _READ_TIMEOUT_S)
+        return int(_require_ok(response).json()["settings"][SETTING_NAME]["value"])
 
     async def read(self, name: str, key: str) -> bytes | None:
         response = await self._request(name, "GET", f"/v1/kv/{key}?level=quorum", _READ_TIMEOUT_S)
@@ -132,12 +151,8 @@ class RealCluster:
     async def _request(self, name: str, method: str, target: str, timeout_s: float, body: bytes = b"") -> HttpResponse:
         try:
             async with asyncio.timeout(timeout_s):
-                connection = await Connection.open(self.cluster.topology.node(name).http_port)
-                try:
-                    return await connection.request(method, target, body, _ACCEPT_JSON_HEADERS)
-                finally:
-                    connection.close()
-        except (OSError, EOFError, TimeoutError) as error:
+                return await request_once(self.cluster.topology.node(name).http_port, method, target, body)
+        except (CannotConnect, ConnectionLost, TimeoutError) as error:
             raise NoResponse(f"{name} does not answer {method} {target}: {error!r}") from error
 
 
@@ -175,10 +190,10 @@ def real_cluster_factory(
     @asynccontextmanager
     async def real_cluster(n: int) -> AsyncIterator[RealCluster]:
         directory = Path(tempfile.mkdtemp(prefix=f"kv-odds-{n}-"))
-        keep_logs = False
+        keep_logs, proxy = False, fault == "isolate" and n > 1
         try:
             cluster = await in_thread(
-                lifecycle.bring_up, directory, n, env=env, proxy=fault == "isolate" and n > 1, program=program
+                lifecycle.bring_up, directory, n, env=env, proxy=proxy, redis=True, etcd=True, program=program
             )
             yield RealCluster(cluster, fault, int(env["KV_ELECTION_MS_MAX"]))
         except LocalError:

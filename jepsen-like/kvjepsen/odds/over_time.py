@@ -182,10 +182,12 @@ def evaluate_over_time(record: OverTimeRecord) -> dict[str, Any]:
     """Compare a run with the formulas, and return its entry for the list `over_time` in odds.json.
 
     All fractions in that entry are fractions of time. A level that never had enough live nodes is listed as `untried`.
+    That, or a run in which no node failed, makes the verdict incomplete.
     """
     failure_model = record.failure_model
     levels = {level: _evaluate_level(record, level) for level in LEVELS}
     untried = [level for level, result in levels.items() if not result["up"]]
+    failures = sum(not change.up for change in record.changes)
     violations = [
         *record.violations,
         *(line for level, result in levels.items() for line in _level_violations(level, result)),
@@ -199,11 +201,11 @@ def evaluate_over_time(record: OverTimeRecord) -> dict[str, Any]:
         "seed": failure_model.seed,
         "probe_s": record.probe_settings.interval_s,
         "deadline_s": record.probe_settings.deadline_s,
-        "failures": sum(not change.up for change in record.changes),
+        "failures": failures,
         "levels": levels,
         "wrong": violations,
         "untried": untried,
-        "verdict": "refuted" if violations else "incomplete" if untried else "confirmed",
+        "verdict": "refuted" if violations else "incomplete" if untried or not failures else "confirmed",
     }
 
 

@@ -4,8 +4,17 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
-from kvjepsen.odds.plan import LEVELS
-from kvjepsen.odds.verdict import COLUMNS, OVER_TIME_COLUMNS, conclusion, over_time_line, over_time_rows, table_rows
+from kvjepsen.odds.plan import LEVELS, exhaustive_trials
+from kvjepsen.odds.verdict import (
+    COLUMNS,
+    KIND_COLUMNS,
+    OVER_TIME_COLUMNS,
+    conclusion,
+    kind_table_rows,
+    over_time_line,
+    over_time_rows,
+    table_rows,
+)
 from kvjepsen.report import markup
 from kvjepsen.report import page as report
 from kvjepsen.report.markup import Child, Html, coordinate, join, tag
@@ -151,8 +160,8 @@ def _y_coordinate(value: float) -> float:
     return _MARGIN_TOP + (1 - value) * (HEIGHT - _MARGIN_TOP - _MARGIN_BOTTOM)
 
 
-# The HTML page for odds.json, in the style of all reports: verdict, plots, table of cells, failures over time, and
-# subsets. Pure.
+# The HTML page for odds.json, in the style of all reports: verdict, plots, table of cells, kinds of request,
+# failures over time, and subsets. Pure.
 
 _BANNER_VERDICTS: Final[dict[str, RunVerdict]] = {"confirmed": "passed", "refuted": "failed", "incomplete": "vacuous"}
 _STYLE: Final = """
@@ -181,6 +190,12 @@ def _body(document: dict[str, Any]) -> Iterator[Html]:
                        "served though enough were. EXACT may miss one 95 % interval in twenty; it must lie in the "
                        "wider one that is corrected for the number of cells (ci_family in odds.json).")  # fmt: skip
         yield markup.table(COLUMNS, _highlight_refuted(table_rows(document["cells"])))
+    if document.get("kinds"):
+        yield tag("h2", "Every kind of request, at QUORUM")
+        yield tag("p", "The plots and figures above count plain puts. These requests too must be served exactly when "
+                       "a majority is alive. FIRST USES counts the trials in which a minority had failed in a cluster "
+                       "that had never served a client.")  # fmt: skip
+        yield markup.table(KIND_COLUMNS, _highlight_refuted(kind_table_rows(document["kinds"])))
     if document.get("over_time"):
         yield tag("h2", "Random failures and repairs over time")
         yield tag("p", "What happened, and in brackets what the formulas for the steady state expect. Down, outages "
@@ -190,13 +205,14 @@ def _body(document: dict[str, Any]) -> Iterator[Html]:
         yield markup.table(OVER_TIME_COLUMNS, _highlight_refuted(over_time_rows(document["over_time"])))
         yield tag("ul", *(tag("li", over_time_line(each)) for each in document["over_time"]))
     if document["subsets"]:
-        yield tag("h2", "Every subset")
+        yield tag("h2", "The subsets")
         yield tag("p", "What was served when these nodes had failed. What should have been served and was not, or the "
                        "reverse, is marked.")  # fmt: skip
         for n in sorted({each["n"] for each in document["subsets"]}):
             of_n = [each for each in document["subsets"] if each["n"] == n]
             wrong = sum(each["predicted"] != each["observed"] for each in of_n)
-            title = f"n = {n}: {plural(len(of_n) // len(LEVELS), 'trial')}, {plural(wrong, 'write')} not as predicted"
+            tried = f"{len(of_n) // len(LEVELS)} of {len(exhaustive_trials(n))} trials"
+            title = f"n = {n}: {tried}, {plural(wrong, 'plain put')} not as predicted"
             yield tag("details", tag("summary", title), _subset_table(of_n), open="" if wrong else None)
 
 
@@ -227,7 +243,7 @@ def _legend_entries() -> Iterator[Child]:
         line = tag("line", x1=0.0, x2=24.0, y1=5.0, y2=5.0, class_=kind)
         yield from (tag("svg", line, class_="key", viewBox="0 0 24 10"), f" {text}")
     yield "Points: observed, with 95 % intervals where trials were drawn; without one it is the sum over all subsets, "
-    yield "each weighted by its probability."
+    yield "each weighted by its probability. That sum has no point until every subset has been tried."
 
 
 def _panels(cells: Sequence[dict[str, Any]]) -> Iterator[Html]:

@@ -21,7 +21,7 @@ LEVELS: Final = ("one", "quorum", "all")
 
 
 class Trial(NamedTuple):
-    """One availability experiment: fail some of n nodes, then attempt a write at each level.
+    """One availability experiment: fail some of n nodes, then attempt a write at each level and of each kind.
 
     `failed` has the sorted names of the failed nodes. For a random trial, `p` is the failure probability and `number`
     its sequence number; otherwise they are None and 0.
@@ -39,6 +39,16 @@ class Trial(NamedTuple):
         if self.p is not None:
             return f"n{self.n}/p{self.p!r}/{self.number}"
         return f"n{self.n}/{'+'.join(self.failed) or 'none'}/leader-{'in' if self.leader_failed else 'out'}"
+
+    @property
+    def has_quorum(self) -> bool:
+        """Whether a majority stays alive."""
+        return is_available("quorum", self.n, len(self.failed))
+
+    @property
+    def fails_minority(self) -> bool:
+        """Whether some nodes fail, but a majority stays alive."""
+        return bool(self.failed) and self.has_quorum
 
 
 def node_names(n: int) -> tuple[str, ...]:

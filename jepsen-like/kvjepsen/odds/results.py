@@ -37,8 +37,10 @@ class BadFolder(LocalError):
 class Observation:
     """The result of one availability trial.
 
-    `outcomes` has the outcome of the write at each level, `wrong` lists other violations, and `leader` is the node that
-    was leading when the nodes failed.
+    `outcomes` has the outcome of the plain put at each level, `wrong` lists other violations, and `leader` is the node
+    that was leading when the nodes failed. `kinds` has the outcome of each other request (kinds.py), and `errors` the
+    error code of those that a live majority did not serve. `new_cluster` says that the cluster had served no client
+    before. Trials that were stored by version 0.11 or earlier have no `kinds`.
     """
 
     trial: Trial
@@ -46,6 +48,9 @@ class Observation:
     outcomes: dict[str, Outcome]
     wrong: list[str] = field(default_factory=list)
     seconds: float = 0.0
+    kinds: dict[str, Outcome] = field(default_factory=dict)
+    errors: dict[str, str] = field(default_factory=dict)
+    new_cluster: bool = False
 
     def served(self, level: str) -> bool:
         """Whether the write was acknowledged within its deadline."""
@@ -54,6 +59,10 @@ class Observation:
     def mismatch(self, level: str) -> bool:
         """Whether the outcome at `level` differs from the prediction for this number of live nodes."""
         return self.served(level) != is_available(level, self.trial.n, len(self.trial.failed))
+
+    def mismatched_kinds(self) -> list[str]:
+        """The requests in `kinds` that were served without a live majority, or not served with one."""
+        return [kind for kind, outcome in self.kinds.items() if (outcome == "acknowledged") != self.trial.has_quorum]
 
     def to_json(self) -> dict[str, Any]:
         """Return the observation's line in trials.jsonl."""
@@ -67,9 +76,19 @@ def parse_observation(line: dict[str, Any]) -> Observation:
     """Parse a line of trials.jsonl. Raises KeyError, TypeError or ValueError if it is not a valid observation."""
     trial = Trial(int(line["n"]), tuple(line["failed"]), bool(line["leader_failed"]), line["p"], int(line["number"]))
     outcomes = {level: line["outcomes"][level] for level in LEVELS}
-    if trial.id != line["id"] or not set(outcomes.values()) <= {"acknowledged", "refused", "unknown"}:
+    kinds = dict(line.get("kinds", {}))
+    if trial.id != line["id"] or not {*outcomes.values(), *kinds.values()} <= {"acknowledged", "refused", "unknown"}:
         raise ValueError(f"{line['id']} does not match the fields of its line")
-    return Observation(trial, str(line["leader"]), outcomes, list(line["wrong"]), float(line["seconds"]))
+    return Observation(
+        trial,
+        str(line["leader"]),
+        outcomes,
+        list(line["wrong"]),
+        float(line["seconds"]),
+        kinds,
+        dict(line.get("errors", {})),
+        bool(line.get("new_cluster")),
+    )
 
 
 @contextmanager

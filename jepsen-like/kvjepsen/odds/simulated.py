@@ -11,18 +11,21 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from functools import partial
 from itertools import islice
-from typing import Final
+from typing import Final, TypeVar
 
+from kvjepsen.odds.kinds import READ, SETTING_NAME, TTL_S, Request, kind_of, setting_value
 from kvjepsen.odds.over_time import SIMULATED_PROBES, OverTimeRecord, ProbeSettings, run_over_time
 from kvjepsen.odds.plan import FailureModel, Fault, Trial, node_names
 from kvjepsen.odds.results import Observation, Results
 from kvjepsen.odds.trials import Health, NoResponse, assess_health, remaining_trials, run_trial
-from kvjepsen.odds.write import CONNECTION_REFUSED, Attempt
+from kvjepsen.odds.write import ATTEMPT_ERRORS, Attempt, failed_attempt
 from kvjepsen.simulator.run import deferred_gc, end_with_parent
-from kvstore.errors import CannotConnect, ConnectionLost, KvError, LocalError, NotFound
-from kvstore.model.commands import IdempotencyToken
+from kvstore.errors import CannotConnect, ConnectionLost, KvError, LocalError
+from kvstore.model import commands, permissions, steps, transactions
+from kvstore.model.commands import NO_LEASE, OP_PUT, IdempotencyToken, Op
 from kvstore.model.primitives import Level
-from kvstore.model.results import ReadAnswer
+from kvstore.model.streams import STREAM_ADD, pack_fields
+from kvstore.node import queries
 from kvstore.node.deadlines import Expired
 from kvstore.testing import InvariantBroken, NodeFailed, NothingLeft, OutOfTime, SimCluster
 from kvstore.testing.cluster import SimNode, silence_logs
@@ -33,6 +36,35 @@ _READ_TIMEOUT_S: Final = 5.0
 _TRIAL_S_MAX: Final = 300.0
 _NO_RESPONSE_ERRORS: Final = (KvError, CannotConnect, ConnectionLost, TimeoutError, Expired)
 _SIMULATION_ERRORS: Final = (InvariantBroken, NodeFailed, NothingLeft, OutOfTime)
+_KINDS: Final = ("ttl", "lease", "transaction", "event", "collection", "setting", READ)
+
+_T = TypeVar("_T")
+
+
+async def _serve(kind: str, request: Request, node: SimNode) -> bytes | None:
+    """Carry out a request on `node`, as the protocols do after parsing it."""
+    key, value = request.key.encode(), request.value.encode()
+    if kind == READ:
+        record = (await node.get(key, level=Level.QUORUM, timeout_s=request.left_s)).record
+        return None if record is None else record.value
+    op: Op
+    match kind:
+        case "ttl":
+            op = commands.put(key, value, ttl_ms=TTL_S * 1_000)
+        case "lease":
+            granted = await node.write(commands.grant(TTL_S * 1_000), timeout_s=request.left_s)
+            op = commands.put(key, value, lease=granted.result.revision)
+        case "transaction":
+            absent = (transactions.TARGET_EXISTS, key, transactions.EQUAL, 0)
+            op = transactions.transaction([absent], [(OP_PUT, key, value, NO_LEASE)], [])
+        case "event":
+            op = commands.stream(STREAM_ADD, key, b"", pack_fields([b"value", value]), None, 0)
+        case "collection":
+            op = commands.atomic_batch((), [(steps.HASH_SET, (key,), (b"value", value), 0)])
+        case _:
+            op = commands.set_setting(SETTING_NAME, setting_value(request.key))
+    await node.write(op, timeout_s=request.left_s)
+    return None
 
 
 class SimulatedCluster:
@@ -44,6 +76,11 @@ class SimulatedCluster:
     @property
     def names(self) -> Sequence[str]:
         return self._cluster.names
+
+    @property
+    def kinds(self) -> Sequence[str]:
+        """Simulated nodes have no listeners, so each kind is sent once, to the store itself."""
+        return [f"store/{kind}" for kind in _KINDS]
 
     async def health(self) -> Health:
         """Return the cluster's health. The nodes are first inspected directly, because that takes no virtual time."""
@@ -109,25 +146,34 @@ class SimulatedCluster:
 
         try:
             receipt = await asyncio.wait_for(self._cluster.call(name, put), left_s)
-        except KvError as error:
-            return Attempt("refused" if error.outcome == "not_applied" else "unknown", error.code)
-        except CannotConnect:
-            return Attempt("refused", CONNECTION_REFUSED)
-        except (ConnectionLost, TimeoutError):
-            return Attempt("unknown", "silent")
+        except ATTEMPT_ERRORS as error:
+            return failed_attempt(error)
         return Attempt("acknowledged", receipt=receipt)
 
-    async def read(self, name: str, key: str) -> bytes | None:
-        async def get(node: SimNode) -> ReadAnswer:
-            return await node.get(key.encode(), level=Level.QUORUM, timeout_s=_READ_TIMEOUT_S)
+    async def send(self, kind: str, request: Request) -> bytes | None:
+        return await self._cluster.call(request.node, partial(_serve, kind_of(kind), request))
 
+    async def read(self, name: str, key: str) -> bytes | None:
+        record = (await self._view(name, queries.get(key.encode()))).record
+        return None if record is None else record.value
+
+    async def exists(self, name: str, key: str) -> bool:
+        def run(state: queries.State) -> bool:
+            types = (state.machine, state.machine.collections, state.machine.streams)
+            return any(each.get(key.encode()) is not None for each in types)
+
+        return await self._view(name, queries.Query("exists", permissions.any_user, run))
+
+    async def setting(self, name: str) -> int:
+        _, settings = await self._view(name, queries.settings())
+        return settings[SETTING_NAME]
+
+    async def _view(self, name: str, query: queries.Query[_T]) -> _T:
         try:
-            result = await asyncio.wait_for(self._cluster.call(name, get), _READ_TIMEOUT_S)
-        except NotFound:
-            return None
+            response = self._cluster.call(name, lambda node: node.view(query, timeout_s=_READ_TIMEOUT_S))
+            return await asyncio.wait_for(response, _READ_TIMEOUT_S)
         except _NO_RESPONSE_ERRORS as error:
             raise NoResponse(repr(error)) from error
-        return None if result.record is None else result.record.value
 
     async def receipt(self, name: str, receipt: str) -> str:
         request = partial(SimNode.receipt, text=receipt, timeout_s=_READ_TIMEOUT_S)
@@ -143,7 +189,8 @@ def simulate(trial: Trial, fault: Fault, seed: int) -> Observation | str:
     cluster = SimCluster(node_names(trial.n), seed=f"odds {seed} {fault} {trial.id}")
     try:
         cluster.start_all()
-        work = run_trial(SimulatedCluster(cluster), trial, fault, int(cluster.settings.election_s_max * 1_000))
+        election_ms_max = int(cluster.settings.election_s_max * 1_000)
+        work = run_trial(SimulatedCluster(cluster), trial, fault, election_ms_max, new_cluster=True)
         return cluster.run(work, timeout_s=_TRIAL_S_MAX)
     except (*_SIMULATION_ERRORS, LocalError) as error:
         return f"{trial.id}: {type(error).__name__}: {error}"

@@ -2,11 +2,13 @@
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Final, NamedTuple, Protocol
+from functools import partial
+from typing import Final, NamedTuple, Protocol, TypeVar
 
 from kvcluster.supervisor import NotReady
+from kvjepsen.odds.kinds import READ, SETTING, KindSender, kind_key, kind_of, setting_value, try_each_kind
 from kvjepsen.odds.plan import Fault, Trial
 from kvjepsen.odds.results import Observation, Results
 from kvjepsen.odds.write import Attempt, WriteOutcome, write_with_retries
@@ -14,11 +16,16 @@ from kvstore.errors import LocalError
 from kvstore.model.results import ClusterView
 from kvstore.util.plurals import plural
 
+_T = TypeVar("_T")
+
 # Runs a plan of trials on several clusters in parallel, within a time budget, resuming where the last run stopped.
 #
 # A runner is a real or simulated cluster that trials run on. Each worker keeps its runner while there are trials for
 # that cluster size. If a trial cannot be run, it is reported but not counted, and its runner is discarded. Trials still
 # running when the budget expires are abandoned and listed as not reached.
+#
+# Only the first trial on a cluster can show that the first use of a feature needs more than a majority. So each cluster
+# starts with a trial in which a minority fails, if one is left.
 
 
 class TrialRunner(Protocol):
@@ -92,8 +99,12 @@ class _TrialQueue:
     def release_size(self, n: int) -> None:
         self._workers[n] -= 1
 
-    def next(self, n: int) -> Trial | None:
-        return self._waiting[n].popleft() if self._waiting[n] else None
+    def next(self, n: int, *, new_cluster: bool) -> Trial | None:
+        waiting = self._waiting[n]
+        if new_cluster and (first := next((trial for trial in waiting if trial.fails_minority), None)) is not None:
+            waiting.remove(first)
+            return first
+        return waiting.popleft() if waiting else None
 
     def done(self, observation: Observation) -> None:
         self._results.add(observation)
@@ -118,13 +129,15 @@ async def _run_trial_worker(queue: _TrialQueue, open_runner: RunnerFactory, resu
 
 
 async def _run_queued_trials(runner: TrialRunner, n: int, queue: _TrialQueue, until: float) -> None:
-    while asyncio.get_running_loop().time() < until and (trial := queue.next(n)) is not None:
+    new_cluster = True
+    while asyncio.get_running_loop().time() < until and (trial := queue.next(n, new_cluster=new_cluster)) is not None:
         async with asyncio.timeout_at(until):
             try:
                 observation = await runner.run_trial(trial)
             except LocalError as error:
                 raise TrialFailed(f"{trial.id}: {error}") from error
         queue.done(observation)
+        new_cluster = False
 
 
 # Cluster health: all nodes agree on one leader, reach all voters, and have applied everything. Pure.
@@ -159,7 +172,8 @@ def assess_health(views: Sequence[ClusterView | None]) -> Health:
 # One trial, on a real cluster (clusters.py) or a simulated one (simulated.py).
 #
 # The steps: wait until all voters are healthy and caught up, move the leader into or out of the subset, fail the
-# subset, wait a fixed time to settle, write once per level, restore the nodes, and verify the writes.
+# subset, wait a fixed time to settle, write once per level, send each other kind of request, restore the nodes, and
+# verify the writes.
 #
 # The settling time depends only on the election timeout, not on whether writes succeed. The leader notices that it has
 # lost its majority within one timeout, an election ends within another, and SETTLE_ELECTIONS adds half of a third.
@@ -174,7 +188,7 @@ DEADLINE_S: Final = 2.0
 POLL_S: Final = 0.02
 
 
-class TrialCluster(Protocol):
+class TrialCluster(KindSender, Protocol):
     """The interface that availability trials use to take nodes down, restore them and send them requests.
 
     A method raises no exception for an unresponsive node unless its docstring says so.
@@ -209,6 +223,14 @@ class TrialCluster(Protocol):
         """Read a key at level QUORUM. Return its value, or None if it is absent. Raises NoResponse."""
         ...
 
+    async def exists(self, name: str, key: str) -> bool:
+        """Whether `key` holds a value of any type, at level QUORUM. Raises NoResponse."""
+        ...
+
+    async def setting(self, name: str) -> int:
+        """Return the value of the setting that trials change, at level QUORUM. Raises NoResponse."""
+        ...
+
     async def receipt(self, name: str, receipt: str) -> str:
         """Return the state of a write at level ONE, given its receipt. Raises NoResponse."""
         ...
@@ -218,19 +240,35 @@ class NoResponse(Exception):
     """A node did not respond to a request. The caller retries, on this node or another."""
 
 
-async def run_trial(cluster: TrialCluster, trial: Trial, fault: Fault, election_ms_max: int) -> Observation:
-    """Run the trial. Raises LocalError if the cluster is unhealthy before or after it."""
+async def run_trial(
+    cluster: TrialCluster, trial: Trial, fault: Fault, election_ms_max: int, *, new_cluster: bool
+) -> Observation:
+    """Run the trial. Raises LocalError if the cluster is unhealthy before or after it.
+
+    `new_cluster` says that no trial has run on the cluster yet.
+    """
     loop = asyncio.get_running_loop()
     begun = loop.time()
+    order, key_prefix = _nodes_to_try(cluster, trial, fault), f"odds/{trial.id}"
     leader = await _place_leader(cluster, trial)
     await cluster.fail(trial.failed, fault)
     await asyncio.sleep(settle_s(election_ms_max))
-    written = await _write_at_each_level(cluster, trial, fault)
+    written = await _write_at_each_level(cluster, order, key_prefix)
+    attempts = await try_each_kind(cluster, order, key_prefix, written["quorum"], DEADLINE_S)
     await cluster.restore(trial.failed, fault)
     await wait_healthy(cluster)
     violations = await verify_writes(cluster, written)
-    outcomes = {level: each.outcome for level, each in written.items()}
-    return Observation(trial, leader, outcomes, violations, round(loop.time() - begun, 2))
+    violations += await _verify_kinds(cluster, attempts, key_prefix, written["quorum"])
+    return Observation(
+        trial,
+        leader,
+        {level: each.outcome for level, each in written.items()},
+        violations,
+        round(loop.time() - begun, 2),
+        kinds={kind: each.outcome for kind, each in attempts.items()},
+        errors={kind: each.code for kind, each in attempts.items() if each.code and trial.has_quorum},
+        new_cluster=new_cluster,
+    )
 
 
 def settle_s(election_ms_max: int) -> float:
@@ -260,12 +298,14 @@ async def _place_leader(cluster: TrialCluster, trial: Trial) -> str:
     return leader
 
 
-async def _write_at_each_level(cluster: TrialCluster, trial: Trial, fault: Fault) -> dict[str, WriteOutcome]:
+def _nodes_to_try(cluster: TrialCluster, trial: Trial, fault: Fault) -> list[str]:
     # An isolated node is cut off from clients too.
     reachable = [name for name in cluster.names if fault != "isolate" or name not in trial.failed]
     turn = (len(trial.failed) + trial.number) % max(len(reachable), 1)
-    order = reachable[turn:] + reachable[:turn]
-    key_prefix = f"odds/{trial.id}"
+    return reachable[turn:] + reachable[:turn]
+
+
+async def _write_at_each_level(cluster: TrialCluster, order: list[str], key_prefix: str) -> dict[str, WriteOutcome]:
     every, quorum = await asyncio.gather(
         *(write_with_retries(cluster.attempt, order, level, key_prefix, DEADLINE_S) for level in ("all", "quorum"))
     )
@@ -279,7 +319,7 @@ async def verify_writes(cluster: TrialCluster, written: dict[str, WriteOutcome])
     for level, each in written.items():
         if each.outcome == "unknown":
             continue
-        found = await _read_with_retries(cluster, each.key)
+        found = await _read_with_retries(cluster, each.key, partial(cluster.read, key=each.key))
         if each.outcome == "acknowledged" and found != each.value:
             violations.append(f"{level}: {each.key} was acknowledged and is {'gone' if found is None else 'altered'}")
         if each.outcome == "refused" and found is not None:
@@ -289,12 +329,36 @@ async def verify_writes(cluster: TrialCluster, written: dict[str, WriteOutcome])
     return violations
 
 
-async def _read_with_retries(cluster: TrialCluster, key: str) -> bytes | None:
+async def _verify_kinds(
+    cluster: TrialCluster, attempts: dict[str, Attempt], key_prefix: str, put: WriteOutcome
+) -> list[str]:
+    """Check that acknowledged writes are present, rejected ones absent, and reads returned the value of `put`."""
+
+    async def violation(kind: str, attempt: Attempt) -> str | None:
+        acknowledged, key = attempt.outcome == "acknowledged", kind_key(key_prefix, kind)
+        if kind_of(kind) == READ:
+            stale = acknowledged and put.outcome == "acknowledged" and attempt.value != put.value
+            return f"{kind}: {put.key} was acknowledged, and was then read as {attempt.value!r}" if stale else None
+        if attempt.outcome == "unknown":
+            return None
+        if kind_of(kind) == SETTING:
+            present = await _read_with_retries(cluster, key, cluster.setting) == setting_value(key)
+        else:
+            present = await _read_with_retries(cluster, key, partial(cluster.exists, key=key))
+        if present == acknowledged:
+            return None
+        return f"{kind}: {key} was {'refused as not applied, and is there' if present else 'acknowledged and is gone'}"
+
+    return [line for kind, attempt in attempts.items() if (line := await violation(kind, attempt))]
+
+
+async def _read_with_retries(cluster: TrialCluster, key: str, read: Callable[[str], Awaitable[_T]]) -> _T:
+    """Call `read` with the name of one node after another, until one responds. `key` is for the error message."""
     until = asyncio.get_running_loop().time() + HEALTHY_S_MAX
     while True:
         for name in cluster.names:
             try:
-                return await cluster.read(name, key)
+                return await read(name)
             except NoResponse as error:
                 last_error = error
         if asyncio.get_running_loop().time() >= until:

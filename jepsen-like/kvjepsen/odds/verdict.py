@@ -5,11 +5,12 @@ Builds the verdict, the contents of odds.json and the printed table. Does no I/O
 
 import math
 import platform
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from importlib.metadata import version
 from typing import Any, Final, Literal, NamedTuple
 
-from kvjepsen.odds.plan import LEVELS, Fault, Trial, is_available_as_documented
+from kvjepsen.odds.plan import LEVELS, Fault, Trial, exhaustive_trials, is_available_as_documented
 from kvjepsen.odds.results import Observation
 from kvstore.availability import (
     Interval,
@@ -20,6 +21,7 @@ from kvstore.availability import (
     level_availability,
     post_stratified,
 )
+from kvstore.util.plurals import plural
 
 # Compares each cell (n, p, level) with both formulas, and derives the verdict. Pure.
 #
@@ -31,9 +33,14 @@ from kvstore.availability import (
 # Also, every cell's interval, corrected so that all hold together with FAMILY_CONFIDENCE, must contain the exact value.
 # The documented formula counts a tie (exactly half of the nodes failed) as consistent. Trials that contradict it are
 # counted, and for random trials its p-value is reported.
+#
+# A cell counts plain puts. It is `incomplete` while trials of it are missing, and `inconclusive` if its random trials
+# are too few to say anything about its figure. The other kinds of request have rows of their own, and one mismatch
+# among them refutes the formula too.
 
 FAMILY_CONFIDENCE: Final = 0.99
 P_VALUE_MAX: Final = 0.001
+CONCLUSIVE_INTERVAL_WIDTH_MAX: Final = 0.5
 _TOLERANCE: Final = 1e-9
 
 Verdict = Literal["confirmed", "refuted", "incomplete"]
@@ -44,7 +51,7 @@ class Evaluation(NamedTuple):
 
     `cells` has one result per cluster size, failure probability and level, and `subsets` one per set of failed nodes
     and level. `notes` are lines for the user. `documented_refuted` lists the cluster sizes at which trials contradict
-    the commonly documented formula.
+    the commonly documented formula. `kinds` has one result per protocol and kind of request.
     """
 
     verdict: Verdict
@@ -52,6 +59,7 @@ class Evaluation(NamedTuple):
     subsets: list[dict[str, Any]]
     notes: list[str]
     documented_refuted: list[int]
+    kinds: list[dict[str, Any]]
 
 
 def evaluate(
@@ -69,19 +77,20 @@ def evaluate(
     nodes = sorted({each.trial.n for each in observations})
     ps = sorted({*ps, *(each.trial.p for each in observations if each.trial.p is not None)})
     count = max(1, len(nodes) * len(ps) * len(LEVELS))
-    cells = [_evaluate_cell(observations, n, p, level, count) for n in nodes for p in ps for level in LEVELS]
-    mismatches = sum(each.mismatch(level) for each in observations for level in LEVELS)
+    cells = [_evaluate_cell(observations, unreached, n, p, level, count) for n in nodes for p in ps for level in LEVELS]
+    kinds = _kind_rows(observations, unreached)
+    mismatches = list(_mismatch_notes(observations))
     violations = [f"{each.trial.id}: {line}" for each in observations for line in each.wrong]
     violations += [f"over time, n={each['n']}: {line}" for each in over_time for line in each["wrong"]]
-    refuted = bool(mismatches or violations or problems) or any(cell["verdict"] == "refuted" for cell in cells)
-    short = [each for each in over_time if each["untried"]]
-    incomplete = bool(unreached or short) or not (observations or over_time)
+    verdicts = {row["verdict"] for row in (*cells, *kinds, *over_time)}
+    refuted = bool(mismatches or violations or problems) or "refuted" in verdicts
+    incomplete = bool(unreached) or "incomplete" in verdicts or not (observations or over_time)
     verdict: Verdict = "refuted" if refuted else "incomplete" if incomplete else "confirmed"
     notes = [
-        *_mismatch_notes(observations),
+        *mismatches,
         *violations,
         *(each.splitlines()[0] for each in problems),
-        *(f"over time, n={each['n']}: never enough nodes for {', '.join(each['untried'])}" for each in short),
+        *_gap_notes(observations, cells, over_time),
         *_tie_notes(observations, nodes, cells),
     ]
     contradicting = (
@@ -90,7 +99,7 @@ def evaluate(
         if is_available_as_documented(each.trial.n, len(each.trial.failed)) != each.served("quorum")
     )
     return Evaluation(
-        verdict, cells, _subset_rows(observations), notes, sorted({each.trial.n for each in contradicting})
+        verdict, cells, _subset_rows(observations), notes, sorted({each.trial.n for each in contradicting}), kinds
     )
 
 
@@ -105,10 +114,13 @@ def conclusion(verdict: Verdict, documented_refuted: Sequence[int]) -> str:
     return f"{exact}; the documented one (no majority has failed) is refuted for n={sizes}"
 
 
-def _evaluate_cell(observations: Sequence[Observation], n: int, p: float, level: str, cells: int) -> dict[str, Any]:
+def _evaluate_cell(
+    observations: Sequence[Observation], unreached: Sequence[Trial], n: int, p: float, level: str, cells: int
+) -> dict[str, Any]:
     drawn = [each for each in observations if (each.trial.n, each.trial.p) == (n, p)]
     exhaustive = [each for each in observations if each.trial.n == n and each.trial.p is None]
     used = drawn or exhaustive
+    all_subsets = {each.trial for each in exhaustive} == set(exhaustive_trials(n))
     exact = level_availability(level, n, p)
     documented_value = documented_survival(n, p) if level == "quorum" else None
     successes = sum(each.served(level) for each in used)
@@ -117,6 +129,7 @@ def _evaluate_cell(observations: Sequence[Observation], n: int, p: float, level:
         "n": n, "p": p, "level": level, "documented": documented_value, "exact": exact,
         "from": "drawn" if drawn else "subsets",
         "trials": len(used), "successes": successes, "unknown": sum(each.outcomes[level] == "unknown" for each in used),
+        "observed": None, "ci95": None, "ci_family": None, "p_value_documented": None, "p_value_exact": None,
     }  # fmt: skip
     if drawn:
         family = clopper_pearson(successes, len(drawn), familywise_confidence(FAMILY_CONFIDENCE, cells))
@@ -129,18 +142,19 @@ def _evaluate_cell(observations: Sequence[Observation], n: int, p: float, level:
             else binomial_p_value(successes, len(drawn), documented_value),
             "p_value_exact": binomial_p_value(successes, len(drawn), exact),
         }
+        complete = not any(trial.n == n and trial.p in (p, None) for trial in unreached)
+        conclusive = all_subsets or cell["ci95"][1] - cell["ci95"][0] <= CONCLUSIVE_INTERVAL_WIDTH_MAX
+        verdict = "incomplete" if not complete else "confirmed" if conclusive else "inconclusive"
         agrees = _contains(family, exact)
-    elif exhaustive:
-        found, interval, complete = stratified_estimate(exhaustive, n, p, level)
-        cell |= {"observed": found, "ci95": list(interval), "ci_family": None}
-        cell |= {"p_value_documented": None, "p_value_exact": None}
-        agrees = found is None or not complete or math.isclose(found, exact, abs_tol=_TOLERANCE)
+    elif all_subsets:
+        found, interval, _ = stratified_estimate(exhaustive, n, p, level)
+        cell |= {"observed": found, "ci95": list(interval)}
+        verdict = "incomplete" if any((trial.n, trial.p) == (n, p) for trial in unreached) else "confirmed"
+        agrees = found is not None and math.isclose(found, exact, abs_tol=_TOLERANCE)
     else:
-        cell |= {"observed": None, "ci95": None, "ci_family": None, "p_value_documented": None, "p_value_exact": None}
-        agrees = True
-    cell["mismatches"] = mismatches
-    cell["verdict"] = "untested" if not used else "refuted" if mismatches or not agrees else "confirmed"
-    return cell
+        # A sum over some of the subsets estimates nothing: they are tried in order, those with few failures first.
+        verdict, agrees = "incomplete" if exhaustive else "untested", True
+    return cell | {"mismatches": mismatches, "verdict": "refuted" if mismatches or not agrees else verdict}
 
 
 def stratified_estimate(
@@ -179,14 +193,60 @@ def _subset_rows(observations: Sequence[Observation]) -> list[dict[str, Any]]:
     ]
 
 
-def _mismatch_notes(observations: Sequence[Observation]) -> list[str]:
-    return [
-        f"MISMATCH {each.trial.id}: {level} must {'not ' * each.served(level)}be served when "
-        f"{len(each.trial.failed)} of {each.trial.n} fail, and was {each.outcomes[level]} (leader {each.leader})"
-        for each in observations
-        for level in LEVELS
-        if each.mismatch(level)
-    ]
+def _kind_rows(observations: Sequence[Observation], unreached: Sequence[Trial]) -> list[dict[str, Any]]:
+    """Return one row per protocol and kind. `first_uses` counts its trials on new clusters with a minority failed."""
+    rows = []
+    mismatches = Counter(name for each in observations for name in each.mismatched_kinds())
+    for name in dict.fromkeys(name for each in observations for name in each.kinds):
+        tried = [each for each in observations if name in each.kinds]
+        first_uses = sum(each.new_cluster and each.trial.fails_minority for each in tried)
+        verdict = "incomplete" if unreached else "confirmed" if first_uses else "inconclusive"
+        protocol, _, kind = name.partition("/")
+        rows.append({
+            "protocol": protocol, "kind": kind, "trials": len(tried),
+            "successes": sum(each.kinds[name] == "acknowledged" for each in tried), "first_uses": first_uses,
+            "mismatches": mismatches[name], "verdict": "refuted" if mismatches[name] else verdict,
+        })  # fmt: skip
+    return rows
+
+
+def _mismatch_notes(observations: Sequence[Observation]) -> Iterator[str]:
+    for each in observations:
+        trial = each.trial
+        when = f"when {len(trial.failed)} of {trial.n} fail"
+        for level in filter(each.mismatch, LEVELS):
+            yield (
+                f"MISMATCH {trial.id}: {level} must {'not ' * each.served(level)}be served {when}, "
+                f"and was {each.outcomes[level]} (leader {each.leader})"
+            )
+        by_result: dict[str, list[str]] = {}
+        for kind in each.mismatched_kinds():
+            error = f" with {each.errors[kind]}" if kind in each.errors else ""
+            by_result.setdefault(f"{each.kinds[kind]}{error}", []).append(kind)
+        for result, kinds in by_result.items():
+            were = "was" if len(kinds) == 1 else "were"
+            yield (
+                f"MISMATCH {trial.id}{' on a new cluster' * each.new_cluster}: {', '.join(kinds)} must "
+                f"{'not ' * (not trial.has_quorum)}be served {when}, and {were} {result}"
+            )
+
+
+def _gap_notes(
+    observations: Sequence[Observation], cells: Sequence[dict[str, Any]], over_time: Sequence[dict[str, Any]]
+) -> Iterator[str]:
+    """Yield notes on what the trials have not shown."""
+    for n in sorted({cell["n"] for cell in cells if cell["observed"] is None and cell["trials"]}):
+        tried = sum(each.trial.n == n and each.trial.p is None for each in observations)
+        yield f"n={n}: only {tried} of the {len(exhaustive_trials(n))} trials of all subsets have run"
+    if inconclusive := sum(cell["verdict"] == "inconclusive" for cell in cells):
+        yield f"{plural(inconclusive, 'row has', 'rows have')} too few trials to confirm a figure; raise --trials"
+    if earlier := sum(not each.kinds for each in observations):
+        yield f"{plural(earlier, 'trial')} of an earlier version sent only plain puts; a new --out sends every kind"
+    for each in over_time:
+        if each["untried"]:
+            yield f"over time, n={each['n']}: never enough nodes for {', '.join(each['untried'])}"
+        if not each["failures"]:
+            yield f"over time, n={each['n']}: no node failed; raise --over-time, or lower --mttf"
 
 
 def _tie_notes(observations: Sequence[Observation], nodes: Sequence[int], cells: list[dict[str, Any]]) -> list[str]:
@@ -213,6 +273,7 @@ COLUMNS: Final = ("n", "p", "level", "documented", "exact", "observed", "95 %", 
 OVER_TIME_COLUMNS: Final = (
     "n", "level", "down (formula)", "outages (formula)", "mean s (formula)", "not served", "failover loss", "verdict",
 )  # fmt: skip
+KIND_COLUMNS: Final = ("protocol", "kind", "trials", "served", "first uses", "wrong", "exact is")
 LISTED_TRIALS_MAX: Final = 20
 _PACKAGES: Final = ("kvstore", "pysyncobj", "aiohttp")
 
@@ -243,6 +304,7 @@ def build_document(
         "trials": trials,
         "cells": evaluation.cells,
         "subsets": evaluation.subsets,
+        "kinds": evaluation.kinds,
         "failover_s": failover_s,
         "over_time": list(over_time),
         "notes": evaluation.notes,
@@ -268,6 +330,22 @@ def table_rows(cells: Sequence[dict[str, Any]]) -> list[list[str]]:
         ]
         for cell in cells
     ]
+
+
+def kind_table_rows(kinds: Sequence[dict[str, Any]]) -> list[list[str]]:
+    """Return one row per protocol and kind of request, matching KIND_COLUMNS."""
+    fields = ("protocol", "kind", "trials", "successes", "first_uses", "mismatches", "verdict")
+    return [[str(row[name]) for name in fields] for row in kinds]
+
+
+def _kind_lines(kinds: Sequence[dict[str, Any]]) -> Iterator[str]:
+    """Yield one line for each protocol and verdict, which names the kinds of request that have it."""
+    groups: dict[tuple[str, str], list[str]] = {}
+    for row in kinds:
+        groups.setdefault((row["protocol"], row["verdict"]), []).append(row["kind"])
+    for (protocol, verdict), names in groups.items():
+        why = ", since no minority of a new cluster failed" * (verdict == "inconclusive")
+        yield f"{protocol} at quorum ({', '.join(names)}): {verdict}{why}"
 
 
 def over_time_rows(over_time: Sequence[dict[str, Any]]) -> list[list[str]]:
@@ -307,7 +385,7 @@ def summary_lines(
     failover_s: dict[str, Any] | None = None,
 ) -> list[str]:
     """Return the lines to print below the table. The last is the verdict."""
-    lines = list(evaluation.notes)
+    lines = [*evaluation.notes, *_kind_lines(evaluation.kinds)]
     if failover_s is not None:
         median, p99, worst = (f"{failover_s[name]:.2f} s" for name in ("median", "p99", "worst"))
         rounds = failover_s["rounds"]

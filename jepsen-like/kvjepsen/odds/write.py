@@ -1,31 +1,51 @@
-"""The write that an availability trial makes: a client tries every node, at one consistency level, until a deadline.
+"""How an availability trial sends a request: a client tries every node until a deadline.
 
 The nodes are tried in order. After a rejection the client moves on at once. After `next_node_after_s` without a
-response it moves on too, but a late response still counts until the deadline. All attempts share one idempotency key,
-so the write takes effect at most once. A round without success is repeated until the deadline, since an election may be
-in progress. But the client gives up after two whole rounds in which every rejection is of a kind that waiting cannot
-fix.
+response it moves on too, but a late response still counts until the deadline. All attempts of a plain put share one
+idempotency key, so it takes effect at most once. A round without success is repeated until the deadline, since an
+election may be in progress. But the client gives up after two whole rounds in which every rejection is of a kind that
+waiting cannot fix.
 """
 
 import asyncio
+import statistics
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple
 
 from kvjepsen.odds.results import Outcome
+from kvstore.errors import CannotConnect, ConnectionLost, KvError
 
 NEXT_NODE_AFTER_S: Final = 0.25
 CONNECTION_REFUSED: Final = "nobody_listens"
+NO_RESPONSE: Final = "silent"
 _ROUND_PAUSE_S: Final = 0.05
 _PERMANENT_ERRORS: Final = frozenset({"no_quorum", "members_unreachable", CONNECTION_REFUSED})
 _PERMANENT_ERROR_ROUNDS: Final = 2
 
 
 class Attempt(NamedTuple):
-    """The result of a write at one node. `code` is the error code, and `receipt` the receipt of a write at ONE."""
+    """The result of a request at one node.
+
+    `code` is the error code, `receipt` the receipt of a write at ONE, and `value` what a read returned.
+    """
 
     outcome: Outcome
     code: str = ""
     receipt: str | None = None
+    value: bytes | None = None
+
+
+ATTEMPT_ERRORS: Final = (KvError, CannotConnect, ConnectionLost, TimeoutError)
+
+
+def failed_attempt(error: Exception) -> Attempt:
+    """Return the attempt that ended with `error`, one of ATTEMPT_ERRORS."""
+    if isinstance(error, KvError):
+        return Attempt("refused" if error.outcome == "not_applied" else "unknown", error.code)
+    # Without a connection nothing was sent; with one, the outcome is unknown.
+    if isinstance(error, CannotConnect):
+        return Attempt("refused", CONNECTION_REFUSED)
+    return Attempt("unknown", NO_RESPONSE)
 
 
 # Arguments: node, key, value, level, and the seconds left.
@@ -52,26 +72,45 @@ async def write_with_retries(
     """Write the new key `key_prefix`/`level`, trying the nodes in the order of `names`."""
     key = f"{key_prefix}/{level}"
     value = f"{key} written".encode()
+    final = await try_nodes(
+        lambda name, left_s: attempt(name, key, value, level, left_s), names, deadline_s, next_node_after_s
+    )
+    return WriteOutcome(key, value, final.outcome, final.receipt)
+
+
+async def try_nodes(
+    attempt: Callable[[str, float], Awaitable[Attempt]],
+    names: Sequence[str],
+    deadline_s: float,
+    next_node_after_s: float,
+) -> Attempt:
+    """Call `attempt` with each node's name and the seconds left, until one acknowledges the request.
+
+    Return that attempt. Otherwise the outcome is unknown if that of any attempt was, and the code is the most frequent
+    one of the nodes that responded.
+    """
     loop = asyncio.get_running_loop()
     until = loop.time() + deadline_s
     attempts: list[Attempt] = []
     settled = 0
 
     async def begin(name: str) -> Attempt:
-        return await attempt(name, key, value, level, max(until - loop.time(), 0.001))
+        return await attempt(name, max(until - loop.time(), 0.001))
 
     while names and settled < _PERMANENT_ERROR_ROUNDS:
         this_round = await _try_each_node(begin, names, next_node_after_s)
         attempts += this_round
         if this_round[-1].outcome == "acknowledged":
-            return WriteOutcome(key, value, "acknowledged", this_round[-1].receipt)
+            return this_round[-1]
         all_settled = all(each.outcome == "refused" and each.code in _PERMANENT_ERRORS for each in this_round)
         settled = settled + 1 if all_settled else 0
         if loop.time() + _ROUND_PAUSE_S >= until:
             break
         await asyncio.sleep(_ROUND_PAUSE_S)
     unknown = any(each.outcome == "unknown" for each in attempts)
-    return WriteOutcome(key, value, "unknown" if unknown else "refused", None)
+    codes = [each.code for each in attempts if each.code not in (CONNECTION_REFUSED, NO_RESPONSE)]
+    code = statistics.mode(codes) if codes else NO_RESPONSE if unknown else CONNECTION_REFUSED
+    return Attempt("unknown" if unknown else "refused", code)
 
 
 async def _try_each_node(

@@ -13,6 +13,7 @@ from click.testing import CliRunner, Result
 from kvcli.main import cli
 from kvjepsen.odds.clusters import real_cluster_factory
 from kvjepsen.odds.plan import LEVELS, Trial, exhaustive_trials
+from kvjepsen.odds.protocols import SENDERS
 from kvjepsen.odds.results import Results
 from kvjepsen.odds.trials import run_trials
 from kvjepsen.programs.mutant_server import ENV_VARIABLE, PROGRAM
@@ -89,6 +90,8 @@ def assert_confirmed(done: Result, folder: Path, nodes: str) -> None:
     found = json.loads((folder / "odds.json").read_text())
     assert json.loads(done.stdout) == found
     assert (found["verdict"], found["unreached"]) == ("confirmed", [])
+    assert {row["protocol"] for row in found["kinds"]} == {"http", "redis", "etcd"}
+    assert {row["verdict"] for row in found["kinds"]} == {"confirmed" if int(nodes[-1]) > 2 else "inconclusive"}
     assert all(each["predicted"] == each["observed"] for each in found["subsets"])
     assert len(found["subsets"]) == sum(3 * 2 * (2 ** int(n) - 1) for n in nodes.split(","))
     ids = [line["id"] for line in map(json.loads, (folder / "trials.jsonl").read_text().splitlines()) if "id" in line]
@@ -154,3 +157,18 @@ async def test_broken_level_misses_its_prediction_only_at_that_level(mutant: str
     )
     assert len(results.observations) == len(exhaustive_trials(4))
     assert {each for one in results.observations for each in LEVELS if one.mismatch(each)} == {level}
+
+
+@pytest.mark.long
+async def test_trial_on_a_new_cluster_detects_a_first_use_that_needs_every_member() -> None:
+    trials = [Trial(3, (), leader_failed=False), Trial(3, ("n1",), leader_failed=False)]
+    results = Results(None, seed=1, fault="kill", simulated=False)
+    open_cluster = real_cluster_factory("kill", print, PROGRAM, {ENV_VARIABLE: "first-use-all"})
+    await run_trials(trials, results, open_cluster, jobs=1, budget_s=120)
+    assert results.problems == []
+    first, second = results.observations
+    assert (first.trial, first.new_cluster, second.new_cluster) == (trials[1], True, False)
+    assert {"http/ttl", "http/event", "redis/event", "redis/collection"} <= set(first.mismatched_kinds())
+    assert set(first.errors.values()) == {"upgrade_incomplete"}
+    assert second.kinds == dict.fromkeys(SENDERS, "acknowledged")
+    assert first.wrong == second.wrong == []

@@ -120,6 +120,11 @@ class TestEvaluation:
             in evaluate_over_time(over_time_record([probe(40 + x, False) for x in range(count)]))["wrong"][0]
         )
 
+    def test_run_in_which_no_node_failed_gives_an_incomplete_verdict(self) -> None:
+        record = run_virtually(InstantFailoverStore(), FailureModel(3, 1e9, 1.0, 5.0, 1))
+        found = evaluate_over_time(record)
+        assert (found["failures"], found["untried"], found["verdict"]) == (0, [], "incomplete")
+
     def test_level_that_never_had_enough_nodes_gives_an_incomplete_verdict(self) -> None:
         found = evaluate_over_time(over_time_record([probe(21, served=False)]))
         assert (found["wrong"], found["untried"], found["verdict"]) == ([], ["quorum"], "incomplete")

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import math
+import shutil
 from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
@@ -32,7 +33,7 @@ def correct_observation(trial: Trial) -> Observation:
     """The observation that a correct store gives."""
     served = {level: is_available(level, trial.n, len(trial.failed)) for level in LEVELS}
     outcomes: dict[str, Outcome] = {level: "acknowledged" if each else "refused" for level, each in served.items()}
-    return Observation(trial, "n1", outcomes)
+    return Observation(trial, "n1", outcomes, kinds={"redis/event": outcomes["quorum"]}, new_cluster=True)
 
 
 def evaluate_with_defaults(observations: list[Observation], ps: list[float], **more: Any) -> Evaluation:
@@ -235,6 +236,90 @@ class TestRunning:
         assert 0 < len(results.observations) < len(wanted)
         assert len(remaining_trials(wanted, results)) == len(wanted) - len(results.observations)
         assert runner.closed == 1
+
+
+class TestFirstTrial:
+    async def test_each_cluster_starts_with_a_failed_minority(self) -> None:
+        results = Results(None, seed=1, fault="kill", simulated=False)
+        wanted = plan_trials([3, 4], [], 0, 1, every=True)
+        await run_trials(wanted, results, lambda n: _StubRunner(set()), jobs=1, budget_s=30)
+        for n in (3, 4):
+            ids = [each.trial.id for each in results.observations if each.trial.n == n]
+            assert ids[:3] == [f"n{n}/n1/leader-out", f"n{n}/none/leader-out", f"n{n}/n1/leader-in"]
+
+
+class TestUnfinishedRun:
+    @pytest.mark.parametrize("done", [1, 13])
+    def test_row_without_all_subsets_is_incomplete_and_shows_no_figure(self, done: int) -> None:
+        trials = exhaustive_trials(3)
+        found = evaluate_with_defaults(list(map(correct_observation, trials[:done])), [0.5], unreached=trials[done:])
+        assert {(cell["verdict"], cell["observed"], cell["ci95"]) for cell in found.cells} == {
+            ("incomplete", None, None)
+        }
+        assert {(row[5], row[-1]) for row in table_rows(found.cells)} == {("-", "incomplete")}
+        assert {row["verdict"] for row in found.kinds} == {"incomplete"}
+        shown = build_document(
+            found, command="", seed=1, fault="kill", simulated=False, trials=done, unreached=trials[done:], seconds=1.0,
+            failover_s=None,
+        )  # fmt: skip
+        page = render_page(shown)
+        assert ">confirmed<" not in page
+        assert f"n = 3: {done} of 14 trials" in page
+        assert "<title>p = " not in page + render_svg(shown), "no point is drawn"
+
+    def test_subsets_that_an_earlier_run_left_out_are_missed_although_they_are_not_planned_now(self) -> None:
+        trials = [*exhaustive_trials(3)[:5], *exhaustive_trials(2)]
+        found = evaluate_with_defaults(list(map(correct_observation, trials)), [0.5])
+        assert {(cell["n"], cell["verdict"]) for cell in found.cells} == {(2, "confirmed"), (3, "incomplete")}
+        assert found.verdict == "incomplete"
+        assert "n=3: only 5 of the 14 trials of all subsets have run" in found.notes
+
+    def test_mismatch_refutes_a_row_without_all_subsets(self) -> None:
+        observation = correct_observation(exhaustive_trials(3)[0])
+        observation.outcomes["all"] = "refused"
+        found = evaluate_with_defaults([observation], [0.5])
+        assert [cell["verdict"] for cell in found.cells] == ["incomplete", "incomplete", "refuted"]
+
+    @pytest.mark.parametrize(
+        ("done", "planned", "verdict"), [(1, 1, "inconclusive"), (30, 40, "incomplete"), (30, 30, "confirmed")]
+    )
+    def test_row_of_random_trials_needs_all_of_them_and_enough(self, done: int, planned: int, verdict: str) -> None:
+        trials = plan_trials([3], [0.5], planned, 1, every=False)
+        found = evaluate_with_defaults(list(map(correct_observation, trials[:done])), [0.5], unreached=trials[done:])
+        assert {cell["verdict"] for cell in found.cells} == {verdict}
+
+
+class TestKinds:
+    def test_refused_kind_refutes_the_prediction_but_leaves_the_figures_of_plain_puts(self) -> None:
+        observations = [correct_observation(trial) for trial in exhaustive_trials(3)]
+        cells = evaluate_with_defaults(observations, [0.1]).cells
+        observations[2].kinds["redis/event"], observations[2].errors["redis/event"] = "refused", "upgrade_incomplete"
+        found = evaluate_with_defaults(observations, [0.1])
+        assert (found.verdict, found.cells) == ("refuted", cells)
+        assert found.kinds == [
+            {"protocol": "redis", "kind": "event", "trials": 14, "successes": 6, "first_uses": 6, "mismatches": 1,
+             "verdict": "refuted"}
+        ]  # fmt: skip
+        assert found.notes == [
+            "MISMATCH n3/n1/leader-in on a new cluster: redis/event must be served when 1 of 3 fail, "
+            "and was refused with upgrade_incomplete"
+        ]
+        assert "redis at quorum (event): refuted" in summary_lines(found, 14, [], 1.0)
+
+    def test_kind_that_is_served_without_a_majority_refutes_the_prediction(self) -> None:
+        observations = [correct_observation(trial) for trial in exhaustive_trials(2)]
+        observations[1].kinds["redis/event"] = "acknowledged"
+        assert evaluate_with_defaults(observations, [0.1]).verdict == "refuted"
+
+    def test_kind_is_not_confirmed_unless_a_minority_of_a_new_cluster_failed(self) -> None:
+        found = evaluate_with_defaults([correct_observation(trial) for trial in exhaustive_trials(2)], [0.1])
+        assert [row["verdict"] for row in found.kinds] == ["inconclusive"]
+
+    def test_trials_of_an_earlier_version_are_kept_and_named(self, tmp_path: Path) -> None:
+        shutil.copy(Path(__file__).parents[3] / "docs/odds/drawn-kill" / TRIALS_FILE, tmp_path)
+        found = evaluate_with_defaults(Results(tmp_path, seed=1, fault="kill", simulated=False).observations, [])
+        assert (found.verdict, found.kinds) == ("confirmed", [])
+        assert found.notes[0].startswith("1,008 trials of an earlier version sent only plain puts")
 
 
 class TestVerdict:
