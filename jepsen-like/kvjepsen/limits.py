@@ -15,6 +15,8 @@ CHECK_CONCURRENT_OPS_MAX: Final = 100
 CHECK_STATES_PER_KEY_MAX: Final = 500_000
 CHECK_KEY_S_MAX: Final = 10.0
 WITNESS_S_MAX: Final = 5.0
+# How many totals the additions with an unknown outcome may have, for a check of a final sum.
+CHECK_SUBSET_SUMS_MAX: Final = 1 << 20
 # A search in a history of Redis commands has no time limit, so that a seed has the same result on every machine.
 CHECK_REDIS_STATES_MAX: Final = 200_000
 

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Iterable
 from contextlib import closing
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -162,12 +163,16 @@ def check(history: Path, form: str, model: str, seconds_per_key: float) -> int:
     """
     from kvcli.display.windows import WORDS, explain, to_json
     from kvjepsen import checker
+    from kvjepsen.checking.verdict import Verdict
     from kvjepsen.formats import read_history
 
     recorded = read_history(history, form)
     bounds = checker.Bounds(seconds_max=seconds_per_key)
     with Progress("checked", len(recorded.by_key())) as progress:
         result = checker.check(recorded, model, bounds, each=progress.advance)
+    if result.verdict is Verdict.VALID and not any(op.outcome == "ok" for op in recorded.operations):
+        result = replace(result, verdict=Verdict.UNKNOWN)
+        output.message("no operation of the history succeeded, so there is nothing to check")
     word, code = WORDS[result.verdict]
     mode = output_mode()
     if mode is Mode.JSON:

@@ -348,10 +348,11 @@ def run_suite(scenarios: tuple[str, ...], rounds: int, seconds: float | None, ou
 
     Each starts a temporary cluster. 'kv chaos run --scenario help' lists them.
 
-    Exit code 0 if every run ended as its scenario expects, otherwise 1.
+    Exit code 0 if every run ended as its scenario expects, otherwise 1; 5 if no scenario could be run.
     """
     from kvjepsen.run import suite
     from kvjepsen.run.plan import scenario_names
+    from kvjepsen.run.runner import missing_package
 
     for name in scenarios:
         check_scenario(name)
@@ -360,14 +361,13 @@ def run_suite(scenarios: tuple[str, ...], rounds: int, seconds: float | None, ou
     )
     reject_endpoints_flag("kv chaos suite")
     out.mkdir(parents=True, exist_ok=True)
-    done = 0
+    done: list[str] = []
 
     def each(name: str, document: dict[str, Any]) -> None:
-        nonlocal done
-        done += 1
+        done.append(name)
         operations = document["operations"]
         output.message(
-            f"{done} of {len(wanted)}: {name}: {document['verdict']}, {operations['ok']:,} operations succeeded, "
+            f"{len(done)} of {len(wanted)}: {name}: {document['verdict']}, {operations['ok']:,} operations succeeded, "
             f"{len(document['faults'])} faults"
         )
         for reason in [*document["vacuous"], *([document["problem"]] if document["problem"] else [])]:
@@ -382,7 +382,10 @@ def run_suite(scenarios: tuple[str, ...], rounds: int, seconds: float | None, ou
     else:
         rows = [[name.replace("_", " "), _format(value)] for name, value in counted.items()]
         output.write_rows(["what", "value"], rows, output_mode())
-    return 1 if summary.unexpected else Exit.OK
+    for name, plan in wanted:
+        if name not in done and (missing := missing_package(plan)):
+            output.message(f"{name} is left out: {missing}")
+    return 1 if summary.unexpected else Exit.OK if summary.runs else Exit.UNKNOWN
 
 
 def _format(value: Any) -> str:

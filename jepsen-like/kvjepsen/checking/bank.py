@@ -3,17 +3,18 @@
 Every read, at any level or revision, must show all accounts, the same total and no negative balance. Each final balance
 must reflect all acknowledged transfers plus some subset of those with unknown outcome. This is checked for each account
 separately.
+
+A `create` may be refused or have an unknown outcome, and is then repeated. A read may show no accounts until some
+operation has proved that they exist. If every `create` was refused, they must not exist.
 """
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any
 
+from kvjepsen.checking.subset_sums import subset_sums
 from kvjepsen.checking.verdict import Findings, Result, first_findings
-from kvjepsen.records import FINAL, History, Operation
-
-# The subset-sum check is skipped if the transfers with unknown outcome add up to more than this.
-_SUBSET_SUM_MAX: Final = 1 << 20
+from kvjepsen.records import FINAL, UNMET, History, Operation
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,21 +38,29 @@ def check(history: History) -> Bank:
     findings = Findings()
     transfers: list[Operation] = []
     checked: list[Operation] = []
+    complete = True
     for operations in history.by_key().values():
-        creation = next((op for op in operations if op.f == "create"), None)
-        if creation is None:
-            continue
+        creations = [op for op in operations if op.f == "create"]
+        possible = [op for op in creations if op.outcome != "fail"]
+        if not creations or (not possible and any(op.error == UNMET for op in creations)):
+            continue  # the accounts existed before this history, with balances that it does not know
+        accounts: dict[str, int] = creations[0].value
         key_transfers = [op for op in operations if op.f == "transfer"]
         reads = [op for op in operations if op.f == "read" and op.outcome == "ok"]
+        proof = min(filter(_proves_accounts, operations), key=lambda op: op.ended, default=None)
+        if proof is not None and not possible:
+            findings.add("unexpected", "the accounts exist, although their creation was refused", creations[-1], proof)
         for read in reads:
-            _check_read(creation, read, findings)
-        for read in reads:
-            if read.client == FINAL:
-                _check_final(creation, key_transfers, read, findings)
+            if read.shown:
+                _check_read(accounts, read, findings)
+            elif proof is not None and proof.ended < read.i and (read.linearizable or read.client == FINAL):
+                findings.add("missing", "a read shows no accounts, although they had been created", proof, read)
+        shown = [read for read in reads if read.shown]
+        complete &= _check_final(accounts, key_transfers, [read for read in shown if read.client == FINAL], findings)
         transfers += key_transfers
-        checked += reads
+        checked += shown
     return Bank(
-        verdict=findings.verdict(len(checked)),
+        verdict=findings.verdict(len(checked) if complete else 0),
         broken=len(findings),
         findings=first_findings(findings),
         acknowledged=sum(op.outcome == "ok" for op in transfers),
@@ -64,17 +73,18 @@ def check(history: History) -> Bank:
     )
 
 
-def _check_read(creation: Operation, read: Operation, findings: Findings) -> None:
-    accounts: dict[str, int] = creation.value
-    shown: dict[str, Any] = read.shown or {}
-    if not shown:
-        known = creation.outcome == "ok" and creation.ended < read.i
-        if known and (read.linearizable or read.client == FINAL):
-            findings.add("missing", "a read shows no accounts, although they had been created", creation, read)
-        return
+def _proves_accounts(op: Operation) -> bool:
+    """Whether the accounts must exist once `op` has completed."""
+    if op.f == "read":
+        return op.outcome == "ok" and bool(op.shown)
+    return op.outcome == "ok" or (op.f == "create" and op.error == UNMET)
+
+
+def _check_read(accounts: dict[str, int], read: Operation, findings: Findings) -> None:
+    shown: dict[str, Any] = read.shown
     if shown.keys() != accounts.keys():
         problem = f"a read shows the accounts {sorted(shown)}; there are {sorted(accounts)}"
-        findings.add("accounts", problem, creation, read)
+        findings.add("accounts", problem, read)
     elif sum(shown.values()) != sum(accounts.values()):
         problem = f"a read ({read.value}) shows {sum(shown.values())} in total, instead of {sum(accounts.values())}"
         findings.add("wrong total", problem, read)
@@ -83,14 +93,23 @@ def _check_read(creation: Operation, read: Operation, findings: Findings) -> Non
             findings.add("below zero", f"account {account} has {balance}", read)
 
 
-def _check_final(creation: Operation, transfers: Sequence[Operation], read: Operation, findings: Findings) -> None:
-    for account, initial in creation.value.items():
+def _check_final(
+    accounts: dict[str, int], transfers: Sequence[Operation], reads: Sequence[Operation], findings: Findings
+) -> bool:
+    """Check the balances in the final `reads`. Return False if too many transfers have an unknown outcome for that."""
+    complete = True
+    for account, initial in accounts.items():
         certain = initial + sum(_balance_change(op, account) for op in transfers if op.outcome == "ok")
-        unknown_changes = [_balance_change(op, account) for op in transfers if op.outcome == "info"]
-        shown = (read.shown or {}).get(account, 0)
-        if not _is_subset_sum(shown - certain, unknown_changes):
-            problem = f"account {account} has {shown} in the end; acknowledged transfers make {certain}"
-            findings.add("wrong balance", problem, read)
+        possible = subset_sums([_balance_change(op, account) for op in transfers if op.outcome == "info"])
+        if possible is None:
+            complete = False
+            continue
+        for read in reads:
+            shown = read.shown.get(account, 0)
+            if shown - certain not in possible:
+                problem = f"account {account} has {shown} in the end; acknowledged transfers make {certain}"
+                findings.add("wrong balance", problem, read)
+    return complete
 
 
 def _balance_change(transfer: Operation, account: str) -> int:
@@ -98,14 +117,3 @@ def _balance_change(transfer: Operation, account: str) -> int:
     arguments = transfer.value
     amount = int(arguments["amount"])
     return amount * (int(account == arguments["to"]) - int(account == arguments["from"]))
-
-
-def _is_subset_sum(total: int, changes: Sequence[int]) -> bool:
-    """Whether some subset of `changes` adds up to `total`. If the amounts are too large to search, assume so."""
-    if sum(map(abs, changes)) > _SUBSET_SUM_MAX:
-        return True
-    above = total - sum(share for share in changes if share < 0)
-    sums = 1
-    for share in changes:
-        sums |= sums << abs(share)
-    return above >= 0 and bool(sums >> above & 1)

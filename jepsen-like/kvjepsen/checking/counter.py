@@ -12,13 +12,10 @@ import bisect
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import Final
 
+from kvjepsen.checking.subset_sums import subset_sums
 from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import FINAL, History, Operation
-
-# The subset-sum check is skipped if the increments with unknown outcome add up to more than this.
-_SUBSET_SUM_MAX: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,10 +34,11 @@ def check(history: History, *, exactly_once: bool = True) -> Counter:
     """Check every counter (key) in the history. With `exactly_once=False`, an increment may apply more than once."""
     findings = Findings()
     acknowledged = unknown = checked = 0
+    complete = True
     for operations in history.by_key().values():
-        increments = [op for op in operations if op.f == "increment" and op.outcome != "fail"]
-        if not increments:
+        if not any(op.f == "increment" for op in operations):
             continue
+        increments = [op for op in operations if op.f == "increment" and op.outcome != "fail"]
         reads = [op for op in operations if op.f == "read" and op.outcome == "ok" and op.linearizable]
         acknowledged += sum(_amount(op) for op in increments if op.outcome == "ok")
         unknown += sum(_amount(op) for op in increments if op.outcome == "info")
@@ -49,9 +47,9 @@ def check(history: History, *, exactly_once: bool = True) -> Counter:
         if exactly_once and all(_amount(op) > 0 for op in increments):
             _check_returned_values(increments, findings)
         if exactly_once:
-            _check_final(increments, [op for op in reads if op.client == FINAL], findings)
+            complete &= _check_final(increments, [op for op in reads if op.client == FINAL], findings)
     return Counter(
-        verdict=findings.verdict(checked),
+        verdict=findings.verdict(checked if complete else 0),
         broken=len(findings),
         findings=first_findings(findings),
         acknowledged=acknowledged,
@@ -111,23 +109,20 @@ class _PrefixSums:
         return self._sums[bisect.bisect_left(self._indices, index)]
 
 
-def _check_final(increments: Sequence[Operation], reads: Iterable[Operation], findings: Findings) -> None:
+def _check_final(increments: Sequence[Operation], reads: Sequence[Operation], findings: Findings) -> bool:
+    """Check the sum in the final `reads`. Return False if the unknown increments are too large for that."""
     certain = sum(_amount(op) for op in increments if op.outcome == "ok")
     unknown_amounts = [_amount(op) for op in increments if op.outcome == "info"]
-    if sum(map(abs, unknown_amounts)) > _SUBSET_SUM_MAX:
-        return
-    # Bit n is set if some subset of the unknown increments adds up to `lowest` + n.
-    lowest = sum(amount for amount in unknown_amounts if amount < 0)
-    sums = 1
-    for amount in unknown_amounts:
-        sums |= sums << abs(amount)
+    possible = subset_sums(unknown_amounts)
+    if possible is None:
+        return not reads
     for read in reads:
-        extra = (read.shown or 0) - certain - lowest
-        if extra < 0 or not sums >> extra & 1:
+        if (read.shown or 0) - certain not in possible:
             problem = (
                 f"the final value is {read.shown or 0}; {certain} was acknowledged, unknown are {unknown_amounts[:10]}"
             )
             findings.add("wrong sum", problem, read)
+    return True
 
 
 def _counter_value(op: Operation) -> int | None:

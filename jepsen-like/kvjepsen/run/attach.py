@@ -1,15 +1,17 @@
 """Before a run against an existing cluster: check that it responds, and announce which keys will be written.
 
-The check writes nothing. Without it, a run against dead endpoints would last its full duration and prove nothing.
+The check writes nothing. Without it, a run against dead endpoints would last its full duration and prove nothing,
+and the checkers would report the keys of an earlier run as values that nobody wrote.
 """
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import ClassVar, Final, NamedTuple
 
 from kvjepsen import limits
 from kvjepsen.run.access import Access
-from kvjepsen.run.plan import Plan
+from kvjepsen.run.plan import BadPlan, Plan
 from kvstore.errors import Forbidden, KvError, LocalError, Unauthenticated
 from kvstore.util.plurals import plural
 
@@ -53,6 +55,20 @@ async def probe_endpoints(nodes: Mapping[str, str], access: Access) -> list[Unre
     if len(unreachable) == len(nodes):
         raise NoEndpointResponds(_no_response_message(unreachable))
     return unreachable
+
+
+async def require_unused_keys(plan: Plan, nodes: Mapping[str, str], access: Access) -> None:
+    """Raise BadPlan if a key of any type has the prefix of one of the plan's workloads."""
+    used: list[str] = []
+    async with access.client(list(nodes.values()), timeout_s=limits.CHAOS_ATTACH_S_MAX, sessions=False) as client:
+        with suppress(KvError, LocalError):  # the run itself shows that the cluster does not serve
+            used = [f"{name}/" for name in plan.workloads if any(await client.count_keys(f"{name}/"))]
+    if used:
+        commands = "; ".join(f"kv delete --prefix {prefix} --all-types" for prefix in used)
+        raise BadPlan(
+            f"the cluster has keys that begin with {', '.join(used)}, but the checks need to know every write to such "
+            f"keys. Nothing was written. If an earlier run left them, delete them: {commands}"
+        )
 
 
 def attach_notice(plan: Plan, nodes: Mapping[str, str], unreachable: Sequence[UnreachableEndpoint]) -> list[str]:

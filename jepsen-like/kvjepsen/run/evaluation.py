@@ -3,7 +3,8 @@ faults.
 
 failed    a check found a violation, or the cluster did not recover
 unknown   the check of some key exceeded its bounds
-vacuous   no violation, but too few operations succeeded or a fault had no effect, so the run proves nothing
+vacuous   no violation, but too few operations succeeded, a fault had no effect, or no check of some workload was
+          decided, so the run proves nothing
 passed    everything else
 """
 
@@ -89,6 +90,13 @@ def vacuity_reasons(
     if not last_write:
         reasons.append("no write succeeded after everything was healed")
     return reasons
+
+
+def undecided_workloads(results: Sequence[tuple[str | None, Check]]) -> list[str]:
+    """Return a further reason why the run proves nothing for each workload none of whose checks was decided."""
+    decided = {workload for workload, check in results if check.result.verdict is not Verdict.UNKNOWN}
+    names = dict.fromkeys(workload for workload, _ in results if workload is not None)
+    return [f"no check of the workload {name} was decided" for name in names if name not in decided]
 
 
 def ok_by_phase(history: History, phases: Sequence[Phase]) -> dict[str, int]:

@@ -28,7 +28,7 @@ from kvjepsen.records import Recorder
 from kvjepsen.report.results import HISTORY, RESULTS, RunVerdict
 from kvjepsen.run import capabilities, evaluation
 from kvjepsen.run.access import NO_CREDENTIALS, Access, EncryptionKeyFile, secure_cluster
-from kvjepsen.run.attach import FINAL_WRITE_KEY, attach_notice, probe_endpoints
+from kvjepsen.run.attach import FINAL_WRITE_KEY, attach_notice, probe_endpoints, require_unused_keys
 from kvjepsen.run.capabilities import Capability, Requirement
 from kvjepsen.run.evaluation import Phase
 from kvjepsen.run.observer import NotConverged, Observer, wait_converged
@@ -147,7 +147,9 @@ def run(
     if endpoints:
         existing = _node_urls(None, endpoints)
         plan = msgspec.structs.replace(plan, nodes=len(existing))
-        for line in attach_notice(plan, existing, asyncio.run(probe_endpoints(existing, access))):
+        unreachable = asyncio.run(probe_endpoints(existing, access))
+        asyncio.run(require_unused_keys(plan, existing, access))
+        for line in attach_notice(plan, existing, unreachable):
             log(line)
     out.mkdir(parents=True, exist_ok=True)
     cluster: Cluster | None = None
@@ -251,6 +253,7 @@ async def _execute_and_check(
     vacuity_reasons = evaluation.vacuity_reasons(
         history, outcome.phases, outcome.faults, faults_wanted=bool(plan.faults), last_write=outcome.last_write
     )
+    vacuity_reasons += evaluation.undecided_workloads(checks)
     verdict = evaluation.run_verdict(checks, vacuity_reasons, outcome.problem)
     injected = {fault.fault for fault in outcome.faults}
     reached = tuple(name for name in faults if injected.issuperset(split_pair(name)))

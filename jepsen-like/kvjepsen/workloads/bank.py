@@ -1,5 +1,7 @@
 """The bank workload: one transaction creates the accounts, and each transfer reads two of them and writes both.
 
+The creation is sent again until it succeeds, or finds that an attempt with an unknown outcome has succeeded.
+
 A transfer is conditioned on the revisions of both records that it read. A range read returns all accounts. It is made
 in one of four ways: at QUORUM, at ONE, at a past revision, or in small pages. All pages must show the revision of the
 first page.
@@ -35,7 +37,7 @@ class Bank(Workload):
 
     def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
         super().__init__(context, rate_hz)
-        self._created = False
+        self._needs_creation = True
         # Revisions at which the accounts are known to exist.
         self._revisions: deque[int] = deque(maxlen=_REVISIONS_KEPT)
 
@@ -43,9 +45,10 @@ class Bank(Workload):
         return [_HISTORY_KEY]
 
     async def run_operation(self, worker: Worker) -> None:
-        if not self._created:
-            self._created = True
-            await worker.transact("create", _HISTORY_KEY, _ACCOUNTS, lambda: _create(worker))
+        if self._needs_creation:
+            self._needs_creation = False  # one client at a time
+            done = await worker.transact("create", _HISTORY_KEY, _ACCOUNTS, lambda: _create(worker))
+            self._needs_creation = done is None
         elif (chance := worker.rng.random()) < 0.6:
             await self._transfer(worker)
         elif chance < 0.7:

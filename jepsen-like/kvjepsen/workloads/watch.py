@@ -1,4 +1,4 @@
-"""Watches: clients put and delete keys, singly or in transactions, while watchers follow from the first revision.
+"""Watches: clients put and delete keys, singly or in transactions, while watchers follow from the start of the run.
 
 Each node has a watcher that uses only that node, and one more watcher uses all nodes. Watchers resume by themselves
 after every fault. At the end, each catches up to one last change, and its events are recorded in the history.
@@ -8,6 +8,7 @@ import asyncio
 import json
 import random
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -130,6 +131,12 @@ class Watchers(Workload):
         return [*_KEYS, _LAST_KEY]
 
     async def run(self) -> None:
+        # The history of a cluster that was not started for this run may hold the changes of an earlier one.
+        async with self.context.access.client(list(self.context.nodes.values()), timeout_s=FINAL_S_MAX) as client:
+            with suppress(KvError, LocalError):
+                revision = (await client.range(prefix=_PREFIX, limit=1)).revision
+                for watcher in self._watchers:
+                    watcher.start = revision + 1
         following = [asyncio.create_task(watcher.follow()) for watcher in self._watchers]
         try:
             await super().run()
@@ -165,12 +172,17 @@ class Watchers(Workload):
             await worker.write("change", _HISTORY_KEY, value, lambda: client.delete(key, timeout_s=timeout_s))
 
     async def prepare_final_reads(self) -> None:
-        """Make one last change, wait for every watcher to receive it, and record their events."""
+        """Make one last change, wait for every watcher to receive it, and record their events.
+
+        If that change fails, nothing tells when a watcher has received everything. Then no watcher is recorded, and the
+        check is undecided.
+        """
         async with self.context.access.client(list(self.context.nodes.values()), timeout_s=FINAL_S_MAX) as client:
             worker = Worker(self.context, "watch-last", next(iter(self.context.nodes)), client, random.Random(0))
             await self._change(worker, [_LAST_KEY], [], FINAL_S_MAX)
-        until = self.context.last_revision if worker.succeeded else 1
-        await asyncio.gather(*(self._catch_up(watcher, until) for watcher in self._watchers))
+        if not worker.succeeded:
+            return
+        await asyncio.gather(*(self._catch_up(watcher, self.context.last_revision) for watcher in self._watchers))
         for watcher in self._watchers:
             self._record(watcher)
 

@@ -166,3 +166,13 @@ class TestWindow:
         window = windows.explain(history(read), check(history(read)))
         assert list(window.columns[3:5]) == ["from line", "to line"]
         assert window.rows[0][3:5] == ["4", "5"]
+
+
+def test_history_without_a_successful_operation_is_not_called_linearizable(tmp_path: Path) -> None:
+    path = tmp_path / "refused.jsonl"
+    with path.open("wb") as sink:
+        recorder = Recorder(sink)
+        recorder.fail(recorder.invoke(0, "write", key="k", value=1), "no_quorum")
+    done = kv("chaos", "check", str(path))
+    assert (done.returncode, done.stdout.strip()) == (5, "unknown")
+    assert "nothing to check" in done.stderr

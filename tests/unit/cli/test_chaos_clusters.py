@@ -107,3 +107,11 @@ def test_shell_endpoints_do_not_count_as_command_line_endpoints(
         assert "the cluster of this shell is ignored" in capsys.readouterr().err
         assert main.run(["--endpoints", "http://127.0.0.1:8", "chaos", "run", "--endpoints", ENDPOINT]) == 2
     assert run_endpoints == [(), (ENDPOINT,)]
+
+
+def test_suite_names_the_scenarios_that_it_leaves_out_and_does_not_pass_without_a_run(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(runner, "missing_package", lambda plan: "a package is missing")
+    assert run("suite", "etcd-door") == 5
+    assert "is left out: a package is missing" in capsys.readouterr().err

@@ -6,7 +6,7 @@ import pytest
 
 from kvjepsen.checking import bank
 from kvjepsen.checking.verdict import Verdict
-from kvjepsen.records import FINAL, Operation
+from kvjepsen.records import FINAL, UNMET, Operation
 from tests.support.harness.histories import history, op
 
 CREATE_ACCOUNTS = op("create", {"a": 10, "b": 10}, (0, 1))
@@ -60,3 +60,44 @@ def test_lost_duplicated_or_partial_transfer_gives_wrong_balance(shown: Operatio
 
 def test_history_without_reads_is_unknown() -> None:
     assert bank.check(history(CREATE_ACCOUNTS, transfer(3, (2, 3)))).verdict is Verdict.UNKNOWN
+
+
+ACCOUNTS = {"a": 10, "b": 10}
+REFUSED_CREATION = op("create", ACCOUNTS, (0, 1), fail="storage_full")
+UNKNOWN_CREATION = op("create", ACCOUNTS, (0, None))
+NO_ACCOUNTS = op("read", {}, (90, 91), client=FINAL, level="quorum")
+
+
+@pytest.mark.parametrize("creation", [REFUSED_CREATION, UNKNOWN_CREATION])
+def test_accounts_that_were_never_created_are_not_lost_money(creation: Operation) -> None:
+    assert bank.check(history(creation, NO_ACCOUNTS)).verdict is Verdict.UNKNOWN
+
+
+def test_repeated_creation_is_checked_like_a_first_one() -> None:
+    created = (REFUSED_CREATION, op("create", ACCOUNTS, (2, 3)), transfer(3, (4, 5)))
+    assert bank.check(history(*created, final_read(7, 13))).verdict is Verdict.VALID
+    assert finding_kinds(*created, final_read(10, 10)) == {"wrong balance"}
+    assert finding_kinds(*created, NO_ACCOUNTS) == {"missing"}
+
+
+@pytest.mark.parametrize(
+    "proof",
+    [op("create", ACCOUNTS, (2, 3), fail=UNMET), transfer(3, (2, 3)), op("read", ACCOUNTS, (2, 3), level="one")],
+)
+def test_accounts_of_a_creation_with_unknown_outcome_must_stay_once_they_were_seen(proof: Operation) -> None:
+    assert finding_kinds(UNKNOWN_CREATION, proof, NO_ACCOUNTS) == {"missing"}
+
+
+def test_refused_creation_that_took_effect_is_found() -> None:
+    assert finding_kinds(REFUSED_CREATION, final_read(10, 10)) == {"unexpected"}
+
+
+def test_accounts_from_before_the_history_are_not_judged() -> None:
+    found = bank.check(history(op("create", ACCOUNTS, (0, 1), fail=UNMET), final_read(4, 16)))
+    assert found.verdict is Verdict.UNKNOWN
+
+
+def test_final_balances_that_cannot_be_searched_are_not_decided() -> None:
+    assert (
+        bank.check(history(CREATE_ACCOUNTS, transfer(1 << 21, (2, None)), final_read(9, 11))).verdict is Verdict.UNKNOWN
+    )

@@ -337,10 +337,14 @@ class TestCounter:
         assert finding_kinds(counter.check(history(*fallen))) == []
         assert finding_kinds(counter.check(history(*increments), exactly_once=False)) == []
 
-    def test_other_keys_and_huge_sums_are_tolerated(self) -> None:
+    def test_refused_increment_that_took_effect_is_found(self) -> None:
+        refused = op("increment", 1, (0, 1), fail="no_quorum")
+        assert "too high" in finding_kinds(counter.check(history(refused, final_read(1, (2, 3)))))
+
+    def test_other_keys_are_ignored_and_a_huge_unknown_sum_is_not_decided(self) -> None:
         wide = (op("increment", 1 << 21, (0, None)), op("write", 5, (1, 2), key="y"), op("read", 5, (3, 4), key="y"))
         result = counter.check(history(*wide, final_read(77, (6, 7))))
-        assert (result.verdict, result.reads) == (VALID, 1)
+        assert (result.verdict, result.reads) == (UNKNOWN, 1)
 
     def test_level_one_reads_are_ignored_and_no_reads_give_an_unknown_verdict(self) -> None:
         assert self.check(op("read", 99, (4, 5), level="one")) == []

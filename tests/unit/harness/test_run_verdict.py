@@ -96,6 +96,12 @@ def test_worst_result_decides_the_verdict() -> None:
     assert evaluation.run_verdict([good, linearizability_check(undecided=0)], ["doubt"], None) == "vacuous"
 
 
+def test_workload_without_a_decided_check_makes_the_run_vacuous() -> None:
+    valid, undecided = (Check("check", "", Result(verdict=each), {}) for each in (Verdict.VALID, Verdict.UNKNOWN))
+    results = [("levels", valid), ("levels", undecided), ("bank", undecided), (None, undecided)]
+    assert evaluation.undecided_workloads(results) == ["no check of the workload bank was decided"]
+
+
 def history_without_successes() -> History:
     """A history with every node down: writes end unknown or refused, reads are refused, no node reports."""
     sink = io.BytesIO()
