@@ -69,8 +69,6 @@ HANDOUT_WRITE_S_MAX: Final = 2.0
 ATOMIC_BATCH_RETRY_S: Final = 0.1
 ATOMIC_BATCH_SESSION_WRITES_MAX: Final = 1_000
 KEY_TTL_MS_MAX: Final = 100 * 366 * 86_400_000
-# How often a node checks, for blocked clients and subscribers, that it is still in contact with the cluster.
-QUEUE_CHECK_S: Final = 5.0
 # Blocked clients of one queue whose pops are in flight together.
 QUEUE_WOKEN_MAX: Final = 128
 
@@ -508,6 +506,7 @@ HEALTH_CHECK_S: Final = 0.25
 UNAVAILABLE_AFTER_S: Final = 3.0
 UNAVAILABLE_AFTER_ELECTIONS: Final = 3
 UNAVAILABLE_NOTICE_S: Final = 1.0
+QUEUE_CHECK_S: Final = UNAVAILABLE_NOTICE_S  # its name in earlier releases
 # Thrifty replication: the largest entry that is deferred for a follower, and for how long. None are deferred
 # for a while after a request from that follower's clients.
 THRIFTY_ENTRY_BYTES_MAX: Final = 32 << 10

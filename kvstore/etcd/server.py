@@ -125,7 +125,7 @@ class EtcdServer:
             return
         self.services.stopping = True
         await self.listener.stop_accepting()
-        self.services.node.end_watches()
+        await self.services.end_watches()
         await asyncio.gather(
             self._connections.drain(self._drain_s, self._shutdown_s), self._http2.close(self._shutdown_s)
         )

@@ -19,10 +19,11 @@ from typing import Any, Final
 
 import structlog
 
-from kvstore import limits
+from kvstore import limits, service
 from kvstore.errors import Compacted, KvError
 from kvstore.etcd.errors import COMPACTED, INTERNAL, PERMISSION_DENIED, STOPPED, Code, EtcdError, of_error
 from kvstore.etcd.events import EventsResponse
+from kvstore.etcd.members import Members
 from kvstore.etcd.proto.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from kvstore.etcd.records import Span, span
 from kvstore.etcd.service import Call, Service, unavailable_error
@@ -52,9 +53,21 @@ _Response = WatchResponse | EventsResponse
 class Watches(Service):
     """One stream for each call."""
 
+    def __init__(self, layer: service.Service, members: Members) -> None:
+        super().__init__(layer, members)
+        self._streams: set[_Stream] = set()
+
+    async def end_watches(self) -> None:
+        """End all watches because the node stops, and wait briefly until their last notifications are sent (rule 6)."""
+        notified = [stream.closed for stream in self._streams if stream.has_progress_notifications]
+        self.node.end_watches()
+        if notified:
+            await asyncio.wait(notified, timeout=2 * _STOP_WAIT_S)
+
     async def watch(self, requests: AsyncIterator[WatchRequest], call: Call) -> AsyncIterator[_Response]:
         """Streams changes until the client disconnects. The end of its requests does not end the stream."""
         stream = _Stream(self, call)
+        self._streams.add(stream)
         reader = asyncio.ensure_future(stream.read(requests))
         try:
             with self.node.on_unavailable(stream.on_unavailable):
@@ -62,6 +75,7 @@ class Watches(Service):
                     yield response
             raise response
         finally:
+            self._streams.discard(stream)
             reader.cancel()
             stream.close()
             await asyncio.wait([reader])
@@ -81,6 +95,12 @@ class _Stream:
         self._behind: set[int] = set()
         """The watches that have not reached it."""
         self._stopping = False
+        self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    @property
+    def has_progress_notifications(self) -> bool:
+        """Whether one of the watches has asked for them."""
+        return any(watch.progress_notify for watch in self._watches.values())
 
     def on_unavailable(self, _reason: str) -> None:
         """End the stream (rule 5). If its queue is full, that is left to the next notice."""
@@ -93,6 +113,7 @@ class _Stream:
 
     def close(self) -> None:
         """Closes all watches: the client has disconnected."""
+        self.closed.set_result(None)
         for number in list(self._watches):
             slices.call(partial(self._remove, number), _CLOSE_ITEMS)
 
@@ -223,6 +244,7 @@ class _Watch:
         self._service = stream.service
         self._number = number
         self._request = request
+        self.progress_notify = request.progress_notify
         self._span = span(request.key or b"\0", request.range_end)
         self._filters = frozenset(request.filters)
         self._store: Store = self._service.store(stream.call, lasting=True)
@@ -331,14 +353,14 @@ class _Watch:
                 self.revision = self._source.revision
                 if sent:
                     sent_s = loop.time()
-                elif self._request.progress_notify and loop.time() >= sent_s + limits.ETCD_WATCH_PROGRESS_S:
+                elif self.progress_notify and loop.time() >= sent_s + limits.ETCD_WATCH_PROGRESS_S:
                     sent_s = loop.time()
                     await self._notify_progress(self.revision)
                 await self._stream.reached(self._number, self.revision)
             elif found.why == "compacted":
                 return await self._stream.ended(self._number, compact_revision=found.revision)
             elif found.why == "closed" and self._service.stopping:
-                if self._request.progress_notify:
+                if self.progress_notify:
                     await self._notify_progress(found.revision - 1)
                 return await self._stream.stop()
             elif (refused := getattr(self._source, "refused", None)) is not None:

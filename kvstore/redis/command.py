@@ -65,11 +65,12 @@ class Client(Protocol):
     async def writable(self) -> bool:
         """Waits until the client has read enough of what was sent. False if it has disconnected."""
 
-    async def block(self, wait: Coroutine[Any, Any, T]) -> T:
+    async def block(self, wait: Coroutine[Any, Any, T], level: Level = Level.QUORUM) -> T:
         """The result of `wait`, which must change nothing. Every blocking command waits through this method.
 
         If the client closes its side first, the connection is lost or the node ends it, `wait` is cancelled, the
-        connection ends without a reply, and CommandError is raised.
+        connection ends without a reply, and CommandError is raised. A node that cannot serve ends it, unless the
+        command needs only `level` ONE.
         """
 
     def end(self, last: Reply | None = None) -> None:

@@ -10,6 +10,7 @@ a client that does not read for REDIS_WRITE_S_MAX is disconnected.
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import nullcontext
 from functools import partial
 from time import monotonic
 from typing import Any, Final, TypeVar, cast
@@ -183,12 +184,15 @@ class Connection(asyncio.Protocol):
         await self._output.writable()
         return not self._ending
 
-    async def block(self, wait: Coroutine[Any, Any, T]) -> T:
+    async def block(self, wait: Coroutine[Any, Any, T], level: Level = Level.QUORUM) -> T:
         if self._may_block():
             self._wait = self.services.loop.create_task(wait)
             self.services.blocked_clients += 1
             try:
-                result: T = await self._wait
+                with (
+                    nullcontext() if level is Level.ONE else self.services.store.on_unavailable(lambda _: self.retire())
+                ):
+                    result: T = await self._wait
             except asyncio.CancelledError:
                 if self._may_block():
                     raise

@@ -15,7 +15,7 @@ from kvstore.node import queries
 from kvstore.testing import NodeFailed
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.workers import SimClusterWithWorkers
-from tests.support.store.sim_levels import ALL, NODES, ONE, QUORUM, heal, isolate, running
+from tests.support.store.sim_levels import ALL, NODES, ONE, QUORUM, heal, isolate, others, running
 
 
 def start_cluster(names: tuple[str, ...]) -> Iterator[SimClusterWithWorkers]:
@@ -93,6 +93,15 @@ def test_level_one_writes_are_visible_in_all_processes_while_isolated(
     heal(three_nodes, 6.0)
     assert call_in_worker(three_nodes, lambda store: store.receipt(receipt, timeout_s=1.0)).state == "committed"
     assert call_in_worker(three_nodes, get(b"b", ONE)).record.mod_revision == 2
+
+
+def test_worker_ends_waits_when_its_node_cannot_serve(three_nodes: SimClusterWithWorkers) -> None:
+    follower, notices = others(three_nodes.leader())[0], []
+    three_nodes.workers[follower].replica.on_unavailable(notices.append)
+    for other in others(follower):
+        three_nodes.network.block_dialing(follower, other)
+    three_nodes.run_for(4.5)
+    assert notices[-1] == running(three_nodes, follower).ready()
 
 
 def test_broken_link_gives_in_flight_write_unknown_outcome(single_node: SimClusterWithWorkers) -> None:

@@ -6,6 +6,7 @@ keeps its place.
 """
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Final, TypeVar
@@ -57,7 +58,8 @@ class Waiters:
         """Wait until one of the queues `names` has an element, then call `attempt` to pop it, and return the result.
 
         If `attempt` returns None, the wait continues. Returns None if nothing was popped within `wait_s`. `timeout_s`
-        limits each read of the store. Raises KvError, for example if this node loses contact with the cluster.
+        limits each read of the store. Raises KvError. It is for `interruptible` to end the wait if the node
+        cannot serve.
         """
         until = self._loop.time() + wait_s
         waiter = _Waiter(kind, self._loop.create_future())
@@ -67,11 +69,10 @@ class Waiters:
         try:
             while (left_s := until - self._loop.time()) > 0:
                 self._wake(names)
-                if await interruptible(self._wait_until_woken(waiter, min(left_s, limits.QUEUE_CHECK_S))):
-                    if (result := await attempt()) is not None:
-                        return result
-                elif left_s <= limits.QUEUE_CHECK_S:
+                if not await interruptible(self._wait_until_woken(waiter, left_s)):
                     break
+                if (result := await attempt()) is not None:
+                    return result
                 # Catch up, so that an element that another node has taken does not wake this client again.
                 await self._store.view(queries.revision(), timeout_s=timeout_s)
                 waiter.woken = self._loop.create_future()
@@ -87,7 +88,7 @@ class Waiters:
     @staticmethod
     async def _wait_until_woken(waiter: _Waiter, timeout_s: float) -> bool:
         if not waiter.woken.done():
-            await asyncio.wait([waiter.woken], timeout=timeout_s)
+            await asyncio.wait([waiter.woken], timeout=None if math.isinf(timeout_s) else timeout_s)
         if not waiter.woken.done():
             return False
         await slices.take(_POP_COST_ITEMS)

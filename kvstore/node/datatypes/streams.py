@@ -5,6 +5,7 @@ new event would cost as many log entries as there are consumers.
 """
 
 import asyncio
+import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
@@ -34,8 +35,6 @@ from kvstore.state.machine import Machine, MachineOwner
 from kvstore.state.stream import Stream
 from kvstore.util.clock import SystemClock
 
-# A consumer that waits longer reads at level QUORUM in between, in case this node is cut off.
-_WAIT_S_MAX: Final = 30.0
 _WAKE_NEXT_CONSUMER_S: Final = 1.0
 
 
@@ -98,7 +97,7 @@ class StreamWaits:
         self.waits += 1
         try:
             with nullcontext() if level is Level.ONE else self._on_unavailable(partial(fail_wait, woken)):
-                await self._deadlines.wait(woken, self._loop.time() + timeout_s)
+                await (woken if math.isinf(timeout_s) else self._deadlines.wait(woken, self._loop.time() + timeout_s))
         except Expired:
             return False
         finally:
@@ -212,9 +211,7 @@ async def deliver_next_events(
 
     async def wait(left_s: float) -> tuple[Level, dict[bytes, int]]:
         """The sizes after a wait, and the level of their read, which may take long too."""
-        woken = left_s > 0 and await store.wait_for_events(
-            dict.fromkeys(names, b""), group=group, timeout_s=min(left_s, _WAIT_S_MAX)
-        )
+        woken = left_s > 0 and await store.wait_for_events(dict.fromkeys(names, b""), group=group, timeout_s=left_s)
         level = Level.ONE if woken else Level.QUORUM
         return level, await next_sizes(level)
 

@@ -444,12 +444,9 @@ async def xread(client: Client, arguments: list[bytes]) -> Reply:
         left_s = until - loop.time()
         if result or options.wait_s is None or left_s <= 0:
             return by_stream(client, result)
-        woken = await client.block(store.wait_for_events(behind, timeout_s=min(left_s, _CHECK_S)))
-        level = Level.ONE if woken else client.session.read_level
-
-
-# A longer wait reads from the cluster in between, in case this node has lost contact.
-_CHECK_S: Final = 30.0
+        level = client.session.read_level
+        if await client.block(store.wait_for_events(behind, level=level, timeout_s=left_s), level):
+            level = Level.ONE
 
 
 # What there is.

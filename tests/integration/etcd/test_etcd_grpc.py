@@ -504,6 +504,36 @@ async def test_streams_end_with_an_error_that_makes_clients_fail_over(etcd: Etcd
         assert raised.value.details() == "etcdserver: server stopped"
 
 
+async def test_quiet_watches_get_a_last_progress_notification_if_they_asked(etcd: EtcdFixture, stub: Stub) -> None:
+    watch = stub.Watch()
+    for number, notify in enumerate((False, True, True), 1):
+        await watch.write(watch_request(key=b"quiet", watch_id=number, progress_notify=notify))
+        await watch.read()
+    revision = (await stub.put(b"other")).header.revision
+    await etcd.server.close()
+    responses = [await watch.read() for _ in range(2)]
+    assert sorted((each.watch_id, each.header.revision) for each in responses) == [(2, revision), (3, revision)]
+    with pytest.raises(grpc.aio.AioRpcError, match="server stopped"):
+        await watch.read()
+
+
+async def test_node_that_cannot_serve_ends_watches_and_waits_for_locks(etcd: EtcdFixture, stub: Stub) -> None:
+    """Clients resume a watch after any `Unavailable` except "no leader", which only some have asked for."""
+    plain, strict = stub.Watch(), stub.Watch(metadata=(("hasleader", "true"),))
+    for watch in (plain, strict):
+        await watch.write(watch_request(key=b"a"))
+        await watch.read()
+    await stub.Lock(lock_pb2.LockRequest(name=b"job"))
+    waiting = asyncio.ensure_future(stub.Lock(lock_pb2.LockRequest(name=b"job")))
+    await eventually(lambda: len(etcd.store.unavailable) == 3)
+    etcd.store.not_ready = "the disk is full"
+    for call, text in ((plain.read(), "timed out"), (strict.read(), "no leader"), (waiting, "timed out")):
+        with pytest.raises(grpc.aio.AioRpcError, match=text) as raised:
+            await call
+        assert raised.value.code() is grpc.StatusCode.UNAVAILABLE
+    assert len(etcd.store.unavailable) == 0
+
+
 async def test_cancelled_streams_are_freed(etcd: EtcdFixture, stub: Stub) -> None:
     streams = [stub.Watch() for _ in range(20)]
     for stream in streams:

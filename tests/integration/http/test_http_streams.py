@@ -12,7 +12,6 @@ from kvstore.errors import NoQuorum
 from kvstore.model import commands
 from kvstore.model.primitives import Level
 from kvstore.model.streams import GROUP_CREATE, STREAM_ADD, pack_fields
-from kvstore.node.datatypes import streams
 from tests.support.servers.http_server import HttpFixture
 from tests.support.servers.memory_store import MemoryBackup
 from tests.support.steady import eventually
@@ -137,6 +136,16 @@ async def test_watch_reports_events_and_ends_when_its_node_cannot_serve(
     assert closed == {"revision": 5}
 
 
+async def test_quiet_watch_is_closed_at_the_revision_that_the_node_has_reached(node: HttpFixture) -> None:
+    conn = await node.connect()
+    await conn.send(b"GET /v1/watch?key=quiet HTTP/1.1\r\nHost: x\r\n\r\n")
+    await eventually(lambda: node.store.watches and node.store.watches.active)
+    for _ in range(3):
+        await node.request("PUT", "/v1/kv/other", body=b"v")
+    await node.server.close()
+    assert (await conn.reply()).body.endswith(b'id: 3\nevent: closed\ndata: {"revision":4}\n\n')
+
+
 async def test_a_server_that_stops_ends_its_watches_at_once(node: HttpFixture) -> None:
     conn = await node.connect()
     await conn.send(b"GET /v1/watch?prefix= HTTP/1.1\r\nHost: x\r\n\r\n")
@@ -220,10 +229,7 @@ async def test_stream_of_a_disconnected_client_is_closed(node: HttpFixture, targ
 
 @pytest.mark.parametrize("header", ["", "Connection: close\r\n"], ids=["plain", "aiohttp"])
 @pytest.mark.parametrize("during", ["wait", "read"])
-async def test_a_consumer_that_disconnects_takes_no_event(
-    node: HttpFixture, monkeypatch: pytest.MonkeyPatch, header: str, during: str
-) -> None:
-    monkeypatch.setattr(streams, "_WAIT_S_MAX", 60.0 if during == "wait" else 0.01)
+async def test_a_consumer_that_disconnects_takes_no_event(node: HttpFixture, header: str, during: str) -> None:
     node.store.apply(commands.stream(GROUP_CREATE, b"s", b"g", b"", -1, 1))
     conn, body = await node.connect(), '{"group": "g", "consumer": "old", "wait_seconds": 60}'
     head = f"POST /v1/streams/s/consume HTTP/1.1\r\nHost: x\r\n{header}Content-Length: {len(body)}\r\n\r\n"
@@ -231,7 +237,8 @@ async def test_a_consumer_that_disconnects_takes_no_event(
     waits = node.server._anonymous.waiting._tasks
     await eventually(lambda: waits)
     node.store.gate, node.store.entered = asyncio.Event(), asyncio.Event()
-    if during == "read":  # the one by which the node checks that it is not cut off
+    if during == "read":  # the one that follows the wait
+        node.store.wake_readers = True
         await node.store.entered.wait()
     conn.writer.close()
     await eventually(lambda: not waits and not node.server.listener.connections)

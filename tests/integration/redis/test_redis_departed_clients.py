@@ -9,7 +9,6 @@ from kvstore.errors import Overloaded
 from kvstore.model import commands
 from kvstore.model.features import LEVEL
 from kvstore.model.streams import STREAM_ADD, pack_fields
-from kvstore.node.datatypes import streams
 from tests.support.security.pki import Pki
 from tests.support.servers.redis_server import TextRedisFixture
 from tests.support.servers.silent_peer import accept_incoming_packets, drop_incoming_packets, needs_linux
@@ -79,11 +78,11 @@ async def test_a_close_is_noticed_behind_a_full_pipeline(server, redis, command,
     assert [await redis("LLEN q"), len(await redis("XREADGROUP GROUP g new STREAMS s >"))] == [1, 1]
 
 
-async def test_a_consumer_that_closes_while_its_node_catches_up_takes_nothing(server, redis, monkeypatch):
-    monkeypatch.setattr(streams, "_WAIT_S_MAX", 0.01)
+async def test_a_consumer_that_closes_while_its_node_catches_up_takes_nothing(server, redis):
     await redis("XGROUP CREATE s g $ MKSTREAM")
     client = await server.blocked("XREADGROUP GROUP g old BLOCK 0 NOACK STREAMS s >")
     server.store.gate, server.store.entered = asyncio.Event(), asyncio.Event()
+    server.store.wake_readers = True
     await server.store.entered.wait()
     client.close()
     await eventually(lambda: len(server.server.sessions()) == 1)

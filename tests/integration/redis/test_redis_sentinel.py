@@ -123,6 +123,26 @@ async def test_partitioned_node_closes_connections_except_at_level_one(server, c
     assert await (await server.connect())("SENTINEL get-master-addr-by-name mymaster") is None
 
 
+@pytest.mark.parametrize(
+    "command", ["BLPOP q 0", "XREADGROUP GROUP g c BLOCK 0 STREAMS s >", "SUBSCRIBE news", "SUBSCRIBE __keyspace@0__:k"]
+)
+async def test_node_that_cannot_serve_ends_waits_for_the_cluster_also_at_level_one(server, client, command):
+    await client("XGROUP CREATE s g $ MKSTREAM")
+    waiting, reader = await server.connect(), await server.connect()
+    for connection in (waiting, reader):
+        await connection("READONLY")
+    reader.write("XREAD BLOCK 0 STREAMS other $")
+    waiting.write(command)
+    if subscribes := command.startswith("SUBSCRIBE"):
+        await waiting.read()
+    await eventually(lambda: server.blocked_clients == 2 - subscribes)
+    await asyncio.sleep(0)  # a keyspace subscription begins in the turn after its confirmation
+    server.store.not_ready = "the disk is full"
+    with pytest.raises(EOFError):
+        await waiting.read()
+    assert server.blocked_clients == 1
+
+
 def send_and_close(server, command):
     """Sends the command and closes the connection while the event loop is blocked, so the server sees both at once."""
     with socket.create_connection(server.server.address) as connection:

@@ -96,6 +96,8 @@ class MemoryStore:
         self.fail: Exception | None = None
         self.gate: asyncio.Event | None = None
         self.entered = asyncio.Event()
+        self.wake_readers = False
+        """Ends the next wait for events although there is none, as when another node's consumer has taken it."""
         self._not_ready: str | None = None
         self.unavailable = UnavailableListeners(time.monotonic)
         self.on_unavailable = self.unavailable.add
@@ -234,6 +236,9 @@ class MemoryStore:
                 last_id = event if group is None or stream is None else stream.groups[group].last_id
                 if stream is not None and stream.newest_id > last_id:
                     return True
+            if self.wake_readers:
+                self.wake_readers = False
+                return True
             await asyncio.sleep(0.005)
         return False
 
