@@ -23,7 +23,7 @@ from typing import Any, Final
 
 from kvstore.testing.loop import SimLoop
 
-KERNEL_BUFFER_BYTES: Final = 8 << 10
+KERNEL_BUFFER_BYTES: Final = 2 << 10
 """Of each direction, at each end. Small, so that little data fills it."""
 
 _DELAY_S: Final = (0.0001, 0.002)
@@ -45,8 +45,6 @@ class SimSocket(asyncio.Transport):
         super().__init__()
         self.address = address
         self.vanished = False
-        self.lost_at_s: float | None = None
-        """When the protocol was told that the other end has left."""
         self._loop = loop
         self._wire = wire
         self._rng = rng
@@ -70,6 +68,15 @@ class SimSocket(asyncio.Transport):
         self._protocol = protocol
         protocol.connection_made(self)
         self._poll_soon()
+
+    @property
+    def disconnected(self) -> bool:
+        """Whether the transport has seen the end of the connection, or of its input."""
+        return self._closed or self._eof_reported
+
+    def has_unread_data(self) -> bool:
+        """Whether the kernel holds data that the process has not read."""
+        return bool(self._unread)
 
     # -- faults
 
@@ -187,7 +194,7 @@ class SimSocket(asyncio.Transport):
                 self._poll_soon()
             self._protocol.data_received(data)
         elif self._fin_received:
-            self._eof_reported, self.lost_at_s = True, self._wire.now
+            self._eof_reported = True
             if not self._protocol.eof_received():
                 self.close()
         elif self._error is not None:
@@ -218,8 +225,6 @@ class SimSocket(asyncio.Transport):
         else:
             self._send_fin()
         if self._protocol is not None:
-            if self.lost_at_s is None:
-                self.lost_at_s = self._wire.now
             self._loop.call_soon(self._protocol.connection_lost, error)
 
     # -- the kernel's work

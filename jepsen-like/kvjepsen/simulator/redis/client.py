@@ -2,13 +2,14 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, cast
 
 import hiredis
 
+from kvjepsen.simulator.checks import Violation
 from kvstore.errors import Outcome
 from kvstore.redis.error_replies import LEVEL_NOT_MET, UNKNOWN_OUTCOME
 from kvstore.testing.sockets import SimSocket
@@ -21,6 +22,10 @@ Reply = Any
 TIMEOUT_S: Final = 2.0
 _TRACED_BYTES_MAX: Final = 300
 _OUTCOMES: Final[dict[str, Outcome]] = {UNKNOWN_OUTCOME: "unknown", LEVEL_NOT_MET: "committed"}
+_TRANSIENT: Final = frozenset((
+    "LOST", "UNSENT", "NOLEADER", "NOQUORUM", "DISCARDED", "TIMEOUT", UNKNOWN_OUTCOME, "OVERLOADED", "CONTENDED",
+    "STORAGEFULL", "UPGRADEINCOMPLETE", "READONLY",
+))  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +35,11 @@ class Failure:
     code: str
     text: str
     outcome: Outcome
+
+    @property
+    def transient(self) -> bool:
+        """Whether a fault or a full server explains it."""
+        return self.code in _TRANSIENT
 
 
 LOST: Final = Failure("LOST", "the connection ended, or the reply did not arrive in time", "unknown")
@@ -57,9 +67,16 @@ class Connection(asyncio.Protocol):
         self.open = False
         self.unread: deque[Reply] = deque()
         """The replies that this client's machine has received, and that `read` has not returned yet."""
+        self.expected_errors: Collection[str] | None = None
+        """If set, any other error that is not transient is a Violation."""
         self._note = note
         self._reader = hiredis.Reader(replyError=_failure)  # type: ignore[arg-type]
         self._wakeup: asyncio.Future[None] | None = None
+
+    @property
+    def reaches_server(self) -> bool:
+        """Whether it is open at both ends. A client finds that out with PING, which a node without power ignores."""
+        return self.open and not self.socket.other.vanished
 
     async def request(self, *commands: Command, timeout_s: float = TIMEOUT_S) -> list[Reply]:
         """Send a pipeline and return its replies. If they take longer than `timeout_s`, the connection is closed."""
@@ -131,8 +148,14 @@ class Connection(asyncio.Protocol):
         self._trace("<", data)
         self._reader.feed(data)
         while (reply := self._reader.gets()) is not False:
+            if isinstance(reply, Failure):
+                self._check_error(reply)
             self.unread.append(reply)
         self._wake()
+
+    def _check_error(self, error: Failure) -> None:
+        if self.expected_errors is not None and not error.transient and error.code not in self.expected_errors:
+            raise Violation(f"an unexpected error for {self.name} at {self.node}: {error.text}")
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self.open:

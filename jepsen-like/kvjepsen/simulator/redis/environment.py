@@ -22,6 +22,7 @@ from kvstore.redis.commands import scripts
 from kvstore.redis.lua import child
 from kvstore.testing import NodeFailed, SimCluster, SimLoop
 from kvstore.testing.loop import EPOCH_MS
+from kvstore.util.clock import SystemClock
 
 
 class _FailingLogger:
@@ -39,7 +40,7 @@ class _FailingLogger:
 @cache
 def _imports() -> list[tuple[ModuleType, str]]:
     """Each module of the Redis server, with each of its global names that `deterministic` replaces."""
-    sources = (time, time.monotonic, random, secrets)
+    sources = (time, time.monotonic, SystemClock, random, secrets)
     return [
         (module, name)
         for path, module in sys.modules.items()
@@ -64,6 +65,7 @@ def deterministic(cluster: SimCluster) -> Iterator[None]:
     replacements = {
         "time": SimpleNamespace(monotonic=monotonic, time=lambda: wall_ms() / 1000, time_ns=lambda: wall_ms() * 10**6),
         "monotonic": monotonic,
+        "SystemClock": lambda: SimpleNamespace(monotonic=monotonic, wall_ms=wall_ms),
         "random": rng,
         "secrets": SimpleNamespace(randbits=rng.getrandbits, randbelow=rng.randrange),
         "_log": _FailingLogger(),

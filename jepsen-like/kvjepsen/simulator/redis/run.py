@@ -5,21 +5,42 @@ import random
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final
+from typing import Any, Final
+from unittest import mock
 
 from kvjepsen.simulator.checks import Entry
+from kvjepsen.simulator.redis.channels import ChannelsWorkload
+from kvjepsen.simulator.redis.departures import DeparturesWorkload
 from kvjepsen.simulator.redis.environment import deterministic
+from kvjepsen.simulator.redis.groups import GroupsWorkload
 from kvjepsen.simulator.redis.hosts import RedisHosts
+from kvjepsen.simulator.redis.jobs import JobsWorkload
+from kvjepsen.simulator.redis.limits import LimitsWorkload
 from kvjepsen.simulator.redis.linearizable import LinearizableWorkload
+from kvjepsen.simulator.redis.logins import LoginsWorkload
 from kvjepsen.simulator.redis.sentinel import SentinelWorkload
 from kvjepsen.simulator.redis.workload import Workload
+from kvstore import limits
 from kvstore.testing import SimCluster
 
 WORKLOADS: Final[dict[str, type[Workload]]] = {
     "linearizable": LinearizableWorkload,
     "sentinel": SentinelWorkload,
+    "jobs": JobsWorkload,
+    "groups": GroupsWorkload,
+    "departures": DeparturesWorkload,
+    "channels": ChannelsWorkload,
+    "limits": LimitsWorkload,
+    "logins": LoginsWorkload,
 }
 
+# Scaled down, so that a short run sees hand-outs end, and a few messages fill a subscriber's buffer.
+_LIMITS: Final[dict[str, Any]] = {
+    "HANDOUT_HOLD_MS": 2_000,
+    "REDIS_RECEIVED_AFTER_S": 0.8,
+    "REDIS_SUBSCRIBER_BYTES_MAX": 4 << 10,
+    "REDIS_WRITE_BUFFER_BYTES_MAX": 1 << 10,
+}
 _POLL_S: Final = 0.05
 
 
@@ -37,7 +58,8 @@ class RedisRun:
     @contextmanager
     def environment(self) -> Iterator[None]:
         """The context in which the whole run has to execute."""
-        with deterministic(self._cluster):
+        lowered = _LIMITS | {name: value for each in self.workloads for name, value in each.LIMITS.items()}
+        with deterministic(self._cluster), mock.patch.multiple(limits, **lowered):
             yield
 
     def start(self) -> None:
@@ -57,8 +79,7 @@ class RedisRun:
         """Let the workloads finish on the healed cluster. Raises Violation."""
         for workload in self.workloads:
             await workload.finish(voters)
-        for connection in self.hosts.connections:
-            connection.close()
+        await self.hosts.disconnect_all()
 
     def check(self, committed: Sequence[Entry]) -> None:
         """Check the replies of all workloads. Raises Violation."""

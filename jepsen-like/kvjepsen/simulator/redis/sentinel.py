@@ -28,6 +28,8 @@ def _fields(reply: Reply) -> dict[str, str]:
 class SentinelWorkload(Workload):
     """One client that polls, and one that subscribes to +switch-master."""
 
+    EXPECTED_ERRORS = ("LAGGED",)
+
     _subscriber: Connection
     _master: str | None = None
     """What the subscriber believes."""
@@ -103,6 +105,6 @@ class SentinelWorkload(Workload):
             if {_fields(each)["ip"] for each in others} != set(voters) - {node}:
                 return f"the voters are {voters}, but {node} lists {others}"
         self._read_switches()
-        if self._subscriber.open and not self._subscriber.socket.other.vanished and self._master not in (None, leader):
+        if self._subscriber.reaches_server and self._master not in (None, leader):
             return f"{leader} leads, but {self._subscriber.node} has last announced {self._master}"
         return None

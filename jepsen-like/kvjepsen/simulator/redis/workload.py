@@ -3,15 +3,18 @@
 import asyncio
 import random
 from collections import Counter
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, ClassVar, Final
 
-from kvjepsen.simulator.checks import Entry
-from kvjepsen.simulator.redis.client import Connection
+from kvjepsen.simulator.checks import Entry, Violation
+from kvjepsen.simulator.redis.client import Command, Connection, Failure, Reply
 from kvjepsen.simulator.redis.hosts import RedisHosts
 
 ACTIVE_S: Final = 6.0
 """As long as faults begin."""
+
+_POLL_S: Final = 0.02
+_RECOVERY_S_MAX: Final = 15.0
 
 
 class Workload:
@@ -21,11 +24,22 @@ class Workload:
     run waits for their end.
     """
 
+    LIMITS: ClassVar[dict[str, Any]] = {}
+    """Values of `kvstore.limits` for the runs that have this workload."""
+
+    EXPECTED_ERRORS: ClassVar[Collection[str] | None] = None
+    """The codes of the errors that may occur besides transient ones; None if the workload judges its errors itself.
+    Without this, a workload whose commands are all refused would pass."""
+
     def __init__(self, redis: RedisHosts, rng: random.Random) -> None:
         self.redis = redis
         self.rng = rng
         self.nodes = redis.cluster.first_names
         self.counts: Counter[str] = Counter()
+        self.prepare()
+
+    def prepare(self) -> None:
+        """Set up the state of the workload, before the nodes start."""
 
     async def run(self) -> None:
         """Send commands while faults are injected, as long as `active`."""
@@ -52,7 +66,34 @@ class Workload:
 
     async def connect(self, node: str | None = None) -> Connection:
         """A new connection, by default to a random node. It is not open if it was refused."""
-        return await self.redis.connect(node or self.rng.choice(self.nodes))
+        connection = await self.redis.connect(node or self.rng.choice(self.nodes))
+        connection.expected_errors = self.EXPECTED_ERRORS
+        return connection
+
+    async def insist(self, voters: Sequence[str], *pipeline: Command) -> list[Reply]:
+        """Repeat `pipeline` on the healed cluster until its replies have no transient error."""
+        until_s = self.now + _RECOVERY_S_MAX
+        while True:
+            connection = await self.connect(self.rng.choice(voters))
+            replies = await connection.request(*pipeline)
+            connection.close()
+            if not any(isinstance(reply, Failure) and reply.transient for reply in replies):
+                return replies
+            if self.now > until_s:
+                raise Violation(f"commands fail after the faults: {pipeline} gave {replies}")
+            await self.pause(0.1)
+
+    async def wait_until(self, condition: Callable[[], bool], timeout_s: float) -> bool:
+        """Whether `condition` becomes true in time."""
+        until_s = self.now + timeout_s
+        while not (holds := condition()) and self.now < until_s:
+            await asyncio.sleep(_POLL_S)
+        return holds
+
+    async def eventually(self, condition: Callable[[], bool], problem: str, timeout_s: float = _RECOVERY_S_MAX) -> None:
+        """Raises Violation with `problem` unless `condition` becomes true in time."""
+        if not await self.wait_until(condition, timeout_s):
+            raise Violation(f"{problem}, after {timeout_s:g} s")
 
     def leave(self, connection: Connection) -> None:
         """End a connection in one of the three ways."""

@@ -1,0 +1,159 @@
+"""Subscribers to channels, patterns and keyspace notifications. None misses a message silently.
+
+1. What a subscription receives is a run of the matching messages in the order of the log, without a gap.
+2. The run begins no later than with the first message that was sent after the subscription was confirmed.
+3. After the faults, each subscriber receives a last message, or is disconnected.
+4. An acknowledged message is in the log once, and a refused one is not.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from kvjepsen.simulator.checks import Entry, Violation
+from kvjepsen.simulator.redis.client import Command, Connection, Failure
+from kvjepsen.simulator.redis.replay import replay
+from kvjepsen.simulator.redis.workload import Workload
+from kvstore import limits
+from kvstore.state.machine import Machine
+
+_NEWS: Final = b"e:news"
+_NOTES: Final = b"e:notes"
+_KEYS: Final = b"e:key:"
+_KEYSPACE: Final = b"__keyspace@0__:"
+_LAST_MESSAGE_S_MAX: Final = 10.0
+
+
+class _Topic(NamedTuple):
+    """A subscription's command, and the sources of its messages: channels, or _KEYS for the keys with that prefix."""
+
+    command: Command
+    sources: tuple[bytes, ...]
+
+
+_TOPICS: Final = (
+    _Topic(("SUBSCRIBE", _NEWS), (_NEWS,)),
+    _Topic(("SUBSCRIBE", _NOTES), (_NOTES,)),
+    _Topic(("PSUBSCRIBE", "e:n*s"), (_NEWS, _NOTES)),
+    _Topic(("PSUBSCRIBE", "?:*[^a-v]*s"), (_NEWS,)),
+    _Topic(("PSUBSCRIBE", r"*\:*ot*"), (_NOTES,)),
+    _Topic(("PSUBSCRIBE", _KEYSPACE + _KEYS + b"*"), (_KEYS,)),
+)
+
+
+def _message(source: bytes, number: bytes, padding: bytes) -> Command:
+    return ("SET", _KEYS + number, "x") if source == _KEYS else ("PUBLISH", source, number + padding)
+
+
+class _Sent(NamedTuple):
+    at_s: float
+    outcome: str
+
+
+class _Subscription(NamedTuple):
+    connection: Connection
+    topic: _Topic
+    confirmed_s: float
+
+    def received(self) -> list[int]:
+        """The numbers of the messages so far."""
+        messages = (each for each in self.connection.unread if not isinstance(each, Failure) and b"message" in each[0])
+        return [int(channel.rpartition(b":")[2] if text == b"set" else text) for *_, channel, text in messages]
+
+
+class ChannelsWorkload(Workload):
+    """One publisher, and three subscribers that subscribe again when they are disconnected."""
+
+    EXPECTED_ERRORS = ("LAGGED",)
+
+    def prepare(self) -> None:
+        self._sent: list[_Sent] = []
+        self._subscriptions: list[_Subscription] = []
+
+    async def run(self) -> None:
+        await asyncio.gather(self._publish(), self._listen(), self._listen(), self._listen())
+
+    async def _publish(self) -> None:
+        while self.active:
+            await self.pause(0.4)
+            await self._send(await self.connect(), self.rng.choices((_NEWS, _NOTES, _KEYS), k=self.rng.randint(1, 2)))
+
+    async def _send(self, connection: Connection, sources: Sequence[bytes]) -> bool:
+        """Send one message from each source. Returns whether all were acknowledged."""
+        at_s, padding = self.now, b" " * self.rng.choice((0, 0, 1_500))
+        numbered = enumerate(sources, len(self._sent))
+        replies = await connection.request(*(_message(source, b"%d" % number, padding) for number, source in numbered))
+        connection.close()
+        self._sent += [_Sent(at_s, each.outcome if isinstance(each, Failure) else "committed") for each in replies]
+        return not any(isinstance(each, Failure) for each in replies)
+
+    async def _listen(self) -> None:
+        while self.active:
+            await self.pause(0.4)
+            connection, topic = await self.connect(), self.rng.choice(_TOPICS)
+            _, confirmation = await connection.request(("HELLO", self.rng.choice((2, 3))), topic.command)
+            if isinstance(confirmation, Failure):
+                connection.close()
+                continue
+            self._subscriptions.append(_Subscription(connection, topic, self.now))
+            slow = self.rng.random() < 0.25
+            if slow:
+                connection.socket.pause_reading()
+            while connection.open and self.active:
+                await self.pause(0.3)
+                if self.rng.random() < 0.04:
+                    self.leave(connection)
+            connection.socket.resume_reading()
+
+    async def finish(self, voters: Sequence[str]) -> None:
+        sources = (_NEWS, _NOTES, _KEYS)
+        for _ in range(10):
+            if await self._send(await self.connect(self.rng.choice(voters)), sources):
+                break
+        else:
+            raise Violation("no message can be published after the faults")
+        last = dict(zip(sources, range(len(self._sent) - len(sources), len(self._sent)), strict=True))
+        for subscription in self._subscriptions:
+            await self._await_message(subscription, last[subscription.topic.sources[-1]])
+
+    async def _await_message(self, subscription: _Subscription, number: int) -> None:
+        connection = subscription.connection
+        await self.eventually(
+            lambda: not connection.reaches_server or number in subscription.received(),
+            f"a subscriber missed messages silently: {connection.name} at {connection.node}",
+            _LAST_MESSAGE_S_MAX,
+        )
+
+    def check(self, committed: Sequence[Entry]) -> None:
+        logged = _logged_messages(committed)
+        times = Counter(number for _, number in logged)
+        for number, sent in enumerate(self._sent):
+            if times[number] not in {"committed": (1,), "not_applied": (0,), "unknown": (0, 1)}[sent.outcome]:
+                raise Violation(f"a message is in the log {times[number]} times: number {number}, {sent.outcome}")
+        for subscription in self._subscriptions:
+            self._check_run(subscription, [number for source, number in logged if source in subscription.topic.sources])
+
+    def _check_run(self, subscription: _Subscription, matching: list[int]) -> None:
+        received = subscription.received()
+        if not received:
+            return
+        self.counts["messages"] += len(received)
+        first = matching.index(received[0]) if received[0] in matching else 0
+        skipped = any(self._sent[number].at_s > subscription.confirmed_s for number in matching[:first])
+        if skipped or received != matching[first : first + len(received)]:
+            connection = subscription.connection
+            raise Violation(
+                f"a subscriber missed messages silently: {connection.name} at {connection.node} has {received} of "
+                f"{matching}"
+            )
+
+
+def _logged_messages(committed: Sequence[Entry]) -> list[tuple[bytes, int]]:
+    """The source and the number of each message, in the order of the log; the changes of keys follow the others."""
+    machine = Machine()
+    for _ in replay(machine, committed):
+        pass
+    published = [(channel, int(text)) for channel, text in machine.collections.published if channel in (_NEWS, _NOTES)]
+    keys = (change[1] for change in machine.changes(0, limits.REVISION_MAX))
+    return published + [(_KEYS, int(key.removeprefix(_KEYS))) for key in keys if key.startswith(_KEYS)]

@@ -1,0 +1,133 @@
+"""Clients that log in, after the faults: auth would lock the run's other clients out. It is disabled again at the end.
+
+1. A client is served only after it has logged in, and only on its own keys and channels. Every refusal is audited.
+2. Once a role has been revoked, nothing is read or written under it, even at a node that was paused meanwhile, and the
+   subscribers that had it get no further message.
+"""
+
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any, Final
+from unittest import mock
+
+from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.redis.client import Command, Connection, Failure, Reply
+from kvjepsen.simulator.redis.workload import Workload
+from kvstore import limits
+from kvstore.auth import passwords
+from kvstore.errors import KvError
+from kvstore.model import auth, commands
+from kvstore.node import queries
+from kvstore.telemetry.audit import AuditSink
+from kvstore.testing.cluster import SimNode
+
+_PASSWORD: Final = "correct horse"
+_OWN: Final = b"g:own"
+_FOREIGN: Final = b"h:foreign"
+_TIMEOUT_S: Final = 3.0
+_ON_OWN_KEYS: Final[tuple[tuple[Command, ...], ...]] = (
+    (("GET", _OWN),),
+    (("SET", _OWN, "x"),),
+    (("APPEND", _OWN, "x"),),
+    (("MGET", _OWN, _OWN),),
+    (("RPUSH", _OWN + b":list", "x"),),
+    (("KEYS", b"g:*"),),
+    (("MULTI",), ("SET", _OWN, "x"), ("EXEC",)),
+)
+_FORBIDDEN: Final[tuple[Command, ...]] = (
+    ("GET", _FOREIGN),
+    ("SET", _FOREIGN, "x"),
+    ("RENAME", _OWN, _FOREIGN),
+    ("PUBLISH", _FOREIGN, "x"),
+    ("CLIENT", "LIST"),
+)
+
+
+class _AuditEntries(AuditSink):
+    def __init__(self) -> None:
+        super().__init__(("read", "write", "refused"))
+        self.refusals = 0
+
+    def note(self, *, keys: Sequence[bytes] = (), **entry: Any) -> None:
+        self.refusals += entry.get("code") == "NOPERM"
+
+
+class LoginsWorkload(Workload):
+    """The users alice, who loses her role, and bob, who keeps it."""
+
+    def prepare(self) -> None:
+        self.redis.audit = self._audit = _AuditEntries()
+
+    async def finish(self, voters: Sequence[str]) -> None:
+        await self.redis.disconnect_all()  # enabling auth ends the other workloads' subscriptions in any order
+        self._voters = voters
+        try:
+            await self._enable_auth()
+            await self._check_permissions(self.rng.choice(voters))
+            await self._check_revocation(self.rng.choice(voters))
+            await self._change((auth.AUTH_DISABLE,))
+        except KvError as error:
+            raise Violation(f"users cannot be changed after the faults: {error!r}") from error
+
+    async def _change(self, change: tuple[Any, ...]) -> None:
+        async def write(node: SimNode) -> None:
+            await node.view(queries.revision(), timeout_s=_TIMEOUT_S)
+            op = commands.auth(*change)
+            op = commands.checked(op, node.auth.revision) if node.auth.enabled else op
+            await node.write(op, timeout_s=_TIMEOUT_S)
+
+        await self.redis.cluster.call(self.redis.cluster.leader() or self._voters[0], write)
+
+    async def _enable_auth(self) -> None:
+        with mock.patch.multiple(passwords, _LOG2_N=4, secrets=SimpleNamespace(token_bytes=bytes)):
+            record = passwords.hash_password(_PASSWORD)  # cheap to verify, and the same in every run
+        await self._change((auth.ROLE_ADD, "app"))
+        await self._change((auth.ROLE_GRANT, "app", auth.ALL_VERBS & ~(auth.ADMIN | auth.LEASE), b"g:", b"g;"))
+        for user in ("alice", "bob"):
+            await self._change((auth.USER_ADD, user, record))
+            await self._change((auth.USER_GRANT, user, "app"))
+        await self._change((auth.AUTH_ENABLE, bytes(limits.SIGNING_KEY_BYTES), record))
+        nodes = [self.redis.cluster.node(name) for name in self._voters]
+        await self.eventually(lambda: all(node and node.auth.enabled for node in nodes), "auth is not enabled")
+
+    async def _log_in(self, node: str, user: str) -> Connection:
+        connection = await self.connect(node)
+        command = self.rng.choice([("AUTH", user, _PASSWORD), ("HELLO", 3, "AUTH", user, _PASSWORD)])
+        await self._expect(connection, (command,), None)
+        return connection
+
+    async def _expect(self, connection: Connection, pipeline: Sequence[Command], code: str | None) -> None:
+        """Raises Violation unless the first error among the replies has `code`; with None, unless there is none."""
+        replies = await connection.request(*pipeline)
+        if next((each.code for each in replies if isinstance(each, Failure)), None) != code:
+            raise Violation(f"a wrong reply under auth: {pipeline} gave {replies}, and not {code or 'a result'}")
+        self.counts["replies_under_auth"] += 1
+
+    async def _check_permissions(self, node: str) -> None:
+        stranger = await self.connect(node)
+        await self._expect(stranger, self.rng.choice(_ON_OWN_KEYS), "NOAUTH")
+        await self._expect(stranger, [("AUTH", "alice", "a wrong password")], "WRONGPASS")
+        alice, audited = await self._log_in(node, "alice"), self._audit.refusals
+        for pipeline in self.rng.sample(_ON_OWN_KEYS, 3):
+            await self._expect(alice, pipeline, None)
+        for command in _FORBIDDEN:
+            await self._expect(alice, [command], "NOPERM")
+        if (count := self._audit.refusals - audited) != len(_FORBIDDEN):
+            raise Violation(f"a refusal was not audited: {count} entries for {len(_FORBIDDEN)} commands")
+
+    async def _check_revocation(self, node: str) -> None:
+        cluster = self.redis.cluster
+        alice, subscriber = await self._log_in(node, "alice"), await self._log_in(node, "alice")
+        await self._expect(subscriber, [("SUBSCRIBE", self.rng.choice((_OWN, b"__keyspace@0__:" + _OWN)))], None)
+        if node != cluster.leader() and len(self._voters) > 2:
+            cluster.pause(node)
+        await self._change((auth.USER_REVOKE, "alice", "app"))
+        cluster.loop.call_later(self.rng.uniform(0.0, 0.02), cluster.resume, node)
+        pipeline = self.rng.choice(_ON_OWN_KEYS)
+        reply = (await alice.request(*pipeline))[-1]
+        if not isinstance(reply[0] if reply and isinstance(reply, list) else reply, Failure):  # EXEC may hold the error
+            raise Violation(f"a revoked role was honoured: {pipeline} gave {reply!r} at {node}")
+        await self._expect(await self._log_in(node, "bob"), [("SET", _OWN, "y"), ("PUBLISH", _OWN, "y")], None)
+        message: Reply = await subscriber.read(0.2)
+        if not isinstance(message, Failure):
+            raise Violation(f"a revoked role was honoured: a subscriber at {node} received {message}")

@@ -1,0 +1,29 @@
+"""Replays the committed log, for checks that look at the state after each entry."""
+
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from kvjepsen.simulator.checks import REGULAR_ENTRY_TAG, Entry
+from kvstore.model import commands
+from kvstore.model.commands import OP_ATOMIC_BATCH
+from kvstore.model.steps import Step
+from kvstore.state.machine import Machine
+
+
+class AppliedEntry(NamedTuple):
+    """An entry that has just been applied, with the steps of its atomic batches."""
+
+    log_index: int
+    steps: list[Step]
+
+
+def replay(machine: Machine, committed: Iterable[Entry]) -> Iterator[AppliedEntry]:
+    """Apply `committed` to the new `machine`, and yield after each entry that carries a command."""
+    for data, index, term in committed:
+        if data[:1] != REGULAR_ENTRY_TAG:
+            machine.skip(index, term)
+            continue
+        command = commands.decode(data[1:])
+        machine.apply(index, term, command)
+        batches = (op[2] for op in map(commands.plain, command.ops) if op[0] == OP_ATOMIC_BATCH)
+        yield AppliedEntry(index, [step for batch in batches for step in batch])
