@@ -43,6 +43,7 @@ from kvstore.errors import (
     TooLarge,
     TooManyTries,
     Unauthenticated,
+    Unavailable,
     UpgradeIncomplete,
     WrongType,
 )
@@ -83,6 +84,7 @@ PREFIXES: Final[dict[type[KvError], str]] = {
     Divergence: "DIVERGENCE",
     NoQuorum: "NOQUORUM",
     NoLeader: "NOLEADER",
+    Unavailable: "NOLEADER",
     MembersUnreachable: "MEMBERSUNREACHABLE",
     Discarded: "DISCARDED",
     NotAVoter: "READONLY",

@@ -57,6 +57,7 @@ def test_every_error_has_a_documented_prefix() -> None:
     leaves = [
         cls for cls in _leaves(KvError) if cls not in (KvError, Unavailable) and cls.__module__ == KvError.__module__
     ]
+    leaves.append(Unavailable)  # it is also raised as it is, by a node that cannot serve
     assert set(error_replies.PREFIXES) == set(leaves)
     assert set(error_replies.PREFIXES.values()) | {error_replies.UNKNOWN_OUTCOME, error_replies.LEVEL_NOT_MET} <= set(
         error_replies.MEANINGS
