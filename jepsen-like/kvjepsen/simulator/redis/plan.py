@@ -8,6 +8,7 @@ _SHARE_OF_PLANS: Final = 0.55
 # Workload -> the chance that a plan with Redis clients has it. `kvjepsen.simulator.redis.run` has their classes.
 CHANCES: Final[dict[str, float]] = {
     "sentinel": 0.2,
+    "jobs": 0.35,
     "groups": 0.25,
     "departures": 0.3,
     "channels": 0.3,
