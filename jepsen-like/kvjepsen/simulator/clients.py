@@ -16,12 +16,10 @@ from kvjepsen.simulator.plan import (
     GET,
     KEY_COUNT,
     PUT,
-    QUEUE_OPERATIONS,
     STREAM_OPERATIONS,
     Operation,
     Schedule,
 )
-from kvjepsen.simulator.queues import QueueCall, QueueWorkload
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, MembersUnreachable
 from kvstore.model.commands import MUST_BE_ABSENT, MUST_EXIST, IdempotencyToken
 from kvstore.model.primitives import Level
@@ -56,7 +54,7 @@ class Clients:
         history: History,
         schedule: Schedule,
         voters: Callable[[], tuple[str, ...]],
-        on_complete: Callable[[RecordedOperation | StreamCall | QueueCall], None],
+        on_complete: Callable[[RecordedOperation | StreamCall], None],
     ) -> None:
         self._cluster = cluster
         self._history = history
@@ -64,7 +62,6 @@ class Clients:
         self._voters = voters
         self._on_complete = on_complete
         self.events = StreamWorkload(cluster, schedule.nodes)
-        self.queues = QueueWorkload(cluster)
         self._known_revisions: dict[bytes, int] = {}
 
     async def run(self) -> None:
@@ -78,9 +75,6 @@ class Clients:
             if operation.kind in STREAM_OPERATIONS:
                 value = f"{number}.{position}.".encode().ljust(operation.size, b"x")
                 self._on_complete(await self.events.operate(operation, value, b"%d" % number))
-                continue
-            if operation.kind in QUEUE_OPERATIONS:
-                self._on_complete(await self.queues.operate(operation, f"{number}.{position}".encode()))
                 continue
             if session is None and number < self._schedule.sessions:
                 session = await self._open_session(operation.node)

@@ -20,10 +20,6 @@ CONSUME: Final = "consume"
 FOLLOW: Final = "follow"
 STREAM_OPERATIONS: Final = (APPEND, CONSUME, FOLLOW)
 """The operations on a stream (`kvjepsen.simulator.events`)."""
-ENQUEUE: Final = "enqueue"
-WORK: Final = "work"
-QUEUE_OPERATIONS: Final = (ENQUEUE, WORK)
-"""Requests to job queues (`kvjepsen.simulator.queues`)."""
 
 
 class Fault(NamedTuple):
@@ -39,7 +35,7 @@ class Fault(NamedTuple):
 class Operation(NamedTuple):
     """One planned client request, sent `pause_s` seconds after the client's previous one.
 
-    - `condition`: the kind of precondition of a write, or a variant of a stream or queue operation.
+    - `condition`: the kind of precondition of a write, or a variant of a stream operation.
     - `repeat_at`: a node that gets the same request again under the same idempotency key, whatever the outcome.
     - `staleness_s`: the staleness bound of a read at level ONE.
     - `ttl_s`: the time to live of a put, or None.
@@ -159,9 +155,9 @@ def make_schedule(
     - `copies`: a data directory is restored from a copy, or runs twice (a quarter of those without membership changes).
     - `events`: more clients share an event stream (a third).
     - `timing`: wall clocks are set far off, or disks or links are slow.
-    - `queues`: more clients push and pop jobs (a third).
     - `expiry`: expiry is checked, and the whole cluster may be down for seconds (a third of those without copies).
     - `redis`: the nodes serve Redis clients too (half of those without copies).
+    - `queues`: Redis clients push and pop jobs (a third of those with Redis clients).
     """
     rng = random.Random(f"{seed} schedule")
     nodes = tuple(f"n{number + 1}" for number in range(rng.choice((3, 3, 3, 5))))
@@ -191,15 +187,13 @@ def make_schedule(
         faults += _draw_timing_faults(random.Random(f"{seed} timing"), nodes + spares, seconds)
     if events:
         clients += _draw_stream_clients(random.Random(f"{seed} events"), nodes, pace_s, operations)
-    if queues:
-        clients += _draw_queue_clients(random.Random(f"{seed} queues"), nodes, 3 * pace_s, operations // 3)
     rng = random.Random(f"{seed} expiry")
     expiry = expiry and rng.random() < 0.35 and not any(fault.kind in DISK_COPY_FAULTS for fault in faults)
     if expiry and rng.random() < 0.4:
         at_s = round(rng.uniform(1.0, seconds / 2), 4)
         faults.append(Fault(at_s, round(at_s + rng.uniform(2.5, 4.0), 4), "blackout", nodes))
     redis = redis and not any(fault.kind in DISK_COPY_FAULTS for fault in faults)
-    workloads = draw_workloads(seed) if redis else ()
+    workloads = draw_workloads(seed, jobs=queues) if redis else ()
     return Schedule(seed, tight, nodes, spares, tuple(sorted(faults)), clients, sessions, expiry, redis=workloads)
 
 
@@ -263,30 +257,6 @@ def _draw_stream_clients(
 
     plans = [(APPEND, APPEND, FOLLOW)] * rng.randint(1, 2) + [(CONSUME,)] * rng.randint(1, 2)
     return tuple(tuple(draw_operation(kinds) for _ in range(operations // 2)) for kinds in plans)
-
-
-def _draw_queue_clients(
-    rng: random.Random, nodes: tuple[str, ...], pace_s: float, operations: int
-) -> tuple[tuple[Operation, ...], ...]:
-    """Draw the plans of one job producer and some workers. Some workers die or disconnect before a job reaches them."""
-    if rng.random() > 0.35:
-        return ()
-
-    def draw_operation(kind: str) -> Operation:
-        return Operation(
-            round(rng.expovariate((1 if kind == ENQUEUE else 2) / pace_s), 4),
-            kind,
-            rng.choice(("list", "list", "ranked")),
-            rng.choice(nodes),
-            "quorum",
-            rng.choice((None, "moves") if kind == ENQUEUE else (None, None, None, "dies", "resets")),
-            rng.choice((0, 20)),
-            rng.choice((0.3, 1.0, 2.0)),
-        )
-
-    return tuple(
-        tuple(draw_operation(kind) for _ in range(operations)) for kind in (ENQUEUE, *[WORK] * rng.randint(1, 2))
-    )
 
 
 def _with_ttls(rng: random.Random, clients: tuple[tuple[Operation, ...], ...]) -> tuple[tuple[Operation, ...], ...]:

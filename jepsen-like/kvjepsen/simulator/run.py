@@ -26,7 +26,6 @@ from kvjepsen.simulator.events import StreamCall
 from kvjepsen.simulator.expiry import CREDIT_DELAY_MS, LONG_LEASE_MS, ExpiryWorkload
 from kvjepsen.simulator.faults import SimNemesis
 from kvjepsen.simulator.plan import PUT, SET_CLOCK, SLOW_LINK, Operation, Schedule, make_schedule
-from kvjepsen.simulator.queues import QueueCall
 from kvjepsen.simulator.redis.linearizable import outlives_run
 from kvjepsen.simulator.redis.run import RedisRun
 from kvjepsen.simulator.shrink import shrink
@@ -166,7 +165,7 @@ class Run:
         if self._trace is not None:
             self._trace(f"{self.cluster.time.now:10.6f}   {source} > {target} {len(data)} bytes {short_hash(data)}")
 
-    def _trace_operation(self, operation: RecordedOperation | StreamCall | QueueCall) -> None:
+    def _trace_operation(self, operation: RecordedOperation | StreamCall) -> None:
         if self._trace is not None:
             self._trace_line(f"{self.cluster.time.now:10.6f} {operation}")
         else:
@@ -196,7 +195,6 @@ class Run:
         counts.update(self.history.counts())
         counts.update(self.redis.counts())
         counts["events"] = self.clients.events.acknowledged
-        counts["jobs"] = self.clients.queues.acknowledged
         counts["expired"] = self.expiry.expired
         counts["elections"] = self.cluster.invariants.elections_total
         counts["entries"] = len(self.cluster.invariants.committed)
@@ -234,7 +232,6 @@ class Run:
         machine = self.history.check(cluster.invariants.committed, cluster.wiped, self.faults.rollbacks)
         self.clients.events.check(machine)
         self.redis.check(cluster.invariants.committed)
-        self.clients.queues.check(cluster.invariants.committed)
         index, digest = max(cluster.digests().values())
         if (machine.applied_index, machine.digest) != (index, digest):
             raise NotRecovered(f"the nodes hold digest {digest:x} at {index}, the log gives {machine.digest:x}")
@@ -256,7 +253,6 @@ class Run:
     def _on_log_loss(self, lost: LostEntries) -> None:
         self._trace_line(f"{self.cluster.time.now:10.6f} entries from {lost.start} on are lost: {len(lost.entries)}")
         self.clients.events.on_log_loss()
-        self.clients.queues.on_log_loss()
         self.history.on_log_loss([*self.cluster.invariants.committed, *lost.entries], lost.start)
 
     def _unexpired(self) -> list[int | bytes]:
