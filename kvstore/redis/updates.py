@@ -275,7 +275,8 @@ class Changes:
                     lost >= limits.REDIS_CLAIM_AFTER_ATTEMPTS
                     or self._loop.time() - began_s > limits.REDIS_CLAIM_AFTER_S
                 )
-                if starves and guards and not watched and level is not Level.ONE and await self._has_claims():
+                has_claims = self._store.machine.feature_level >= COUNTERS
+                if starves and guards and not watched and level is not Level.ONE and has_claims:
                     if claim is None:
                         claim, until = self._claims.open(), self._loop.time() + limits.REDIS_COMMAND_S_MAX
                     changed_first = sorted(guards, key=self._store.machine.holds)
@@ -291,10 +292,6 @@ class Changes:
     async def _catch_up(self, attempts: _Attempts) -> None:
         await self._batcher.freshened(Level.QUORUM)
         attempts.caught_up = True
-
-    async def _has_claims(self) -> bool:
-        """Raises the feature level if all members know it, which also makes counters steps."""
-        return await self.atomic_batches.enable_deadlines(limits.REDIS_COMMAND_S_MAX)
 
     async def _attempt(self, attempts: _Attempts, claim: int | None, until: float) -> list[Reply]:
         """Compute the calls and write their changes. Raises Outdated if that has to be repeated."""
@@ -314,7 +311,7 @@ class Changes:
         if not view.changes or (self._claims and await self._waits_for_claims(view, claim, until) and guards):
             raise Outdated(guards)
         try:
-            if _needs_atomic_batch(view) or await self._sets_deadlines(view):
+            if _needs_atomic_batch(view):
                 results = await self.write_atomic_batch(view, level, at)
             else:
                 results = await self._write_transaction(view, level, at, attempts.since)
@@ -401,12 +398,6 @@ class Changes:
         finally:
             self._batcher.meter.waited("write", level.value, self._loop.time() - began_s)
 
-    async def _sets_deadlines(self, view: View) -> bool:
-        """Whether `view` sets a time to live, and the cluster has deadlines by now."""
-        if not view.new_ttls_ms:
-            return False
-        return await self.atomic_batches.enable_deadlines(limits.REDIS_COMMAND_S_MAX)
-
     async def _write_transaction(
         self, view: View, level: Level, auth_revision: int, since: Mapping[bytes, int]
     ) -> Sequence[StepResult] | None:
@@ -441,7 +432,7 @@ def contended() -> CommandError:
 
 
 def _needs_atomic_batch(view: View) -> bool:
-    """Until the cluster has reached the feature level of atomic batches, only what needs them raises it."""
+    """Below the feature level of atomic batches, a transaction is used wherever one will do."""
     if view.upgraded:
         return True
     if len(view.writes) + len(view.reads) + len(view.steps) + len(view.acknowledged) > limits.TXN_OPS_MAX:

@@ -147,11 +147,6 @@ class Machine:
         """How many sessions there are."""
         return len(self._contents.sessions)
 
-    @property
-    def sessions_near_limit(self) -> bool:
-        """Whether the sessions are so close to their limits that idle sessions may soon be evicted."""
-        return self._contents.sessions.near_limit(self._contents.settings)
-
     def session_user(self, number: int) -> str | None:
         """The owner of a session; see `Sessions.user`."""
         return self._contents.sessions.user(number)

@@ -112,14 +112,6 @@ class Sessions:
         session = self._sessions.get(number)
         return "" if session is None else session.user
 
-    def near_limit(self, settings: Mapping[str, int]) -> bool:
-        """Whether the sessions or their stored results have reached half the level at which eviction begins (S7)."""
-        return (
-            2 * len(self._sessions) >= settings[SESSIONS_MAX]
-            or 4 * self.answers >= settings[ANSWERS_MAX]
-            or 2 * self.bytes >= settings[KEPT_ANSWERS_BYTES_MAX]
-        )
-
     def _close_idle(self, now_ms: int, settings: Mapping[str, int]) -> bool:
         """Evict the least recently used idle session (S7). False if none is idle."""
         if settings.get(FEATURE_LEVEL, 1) >= SESSION_EVICTION:

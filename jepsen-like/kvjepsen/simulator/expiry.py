@@ -166,7 +166,7 @@ async def _create(node: SimNode, kind: str, key: bytes, ttl_ms: int) -> tuple[by
         has_deadline = node.machine.feature_level >= DEADLINES and ttl_ms > LONG_LEASE_MS
         return (await node.write(commands.grant(ttl_ms), timeout_s=_TIMEOUT_S)).result.revision, has_deadline
     writer = AtomicBatchWriter(node, asyncio.get_running_loop())
-    has_deadline = await writer.enable_deadlines(_TIMEOUT_S)
+    has_deadline = node.machine.feature_level >= DEADLINES
     run: list[steps.Step] = [(steps.PUT, (key,), b"v", ttl_ms)]
     if kind == "list":
         run = [(steps.PUSH, (key,), 1, (b"x",), 0), (steps.EXPIRE, (key,), ttl_ms, steps.ALWAYS)]

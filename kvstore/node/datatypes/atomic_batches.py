@@ -18,14 +18,13 @@ from kvstore.errors import (
     KvError,
     NoLeader,
     NoQuorum,
-    UpgradeIncomplete,
 )
 from kvstore.model import commands
 from kvstore.model.commands import Op
 from kvstore.model.features import COLLECTIONS, DEADLINES
 from kvstore.model.primitives import Level
 from kvstore.model.settings import SESSION_WINDOW_MS
-from kvstore.model.steps import Guard, Step, StepResult, ttl_ms_of, unpack_results, with_ttl_at_least
+from kvstore.model.steps import Guard, Step, StepResult, unpack_results, with_ttl_at_least
 from kvstore.node.store import NodeStore
 from kvstore.state.sessions import NODE_USER
 
@@ -58,33 +57,12 @@ class AtomicBatchWriter:
         self._loop = loop
         self._session: _Session | None = None
         self._opening: asyncio.Task[None] | None = None
-        self._deadlines_refused_until = 0.0
 
     @property
     def auth_revision(self) -> int:
         """The auth revision to attach to the node's own operations so that they are authorized; 0 if auth is off."""
         auth = self._store.auth
         return auth.revision if auth.enabled else 0
-
-    async def enable_deadlines(self, timeout_s: float) -> bool:
-        """Raise the cluster's feature level so that keys can have expiry deadlines, and return True on success.
-
-        Returns False if a member is too old or unreachable. Any other KvError is raised with its outcome set to
-        "not_applied", because the write that the caller is preparing has not been sent yet.
-        """
-        if self._store.machine.feature_level >= DEADLINES:
-            return True
-        if self._loop.time() < self._deadlines_refused_until:
-            return False
-        try:
-            await self._write_with_retries(commands.expire_keys(0), Level.QUORUM, self._loop.time() + timeout_s)
-        except UpgradeIncomplete:
-            self._deadlines_refused_until = self._loop.time() + limits.EXPIRY_RETRY_S
-            return False
-        except KvError as error:
-            error.outcome = "not_applied"
-            raise
-        return True
 
     async def write(
         self,
@@ -97,8 +75,7 @@ class AtomicBatchWriter:
     ) -> tuple[StepResult, ...] | None:
         """Write an atomic batch and return its steps' results; None if a guard did not hold. Raises KvError."""
         until = self._loop.time() + timeout_s
-        sets_ttl = self._store.machine.feature_level < DEADLINES and any(map(ttl_ms_of, steps))
-        if sets_ttl and not await self.enable_deadlines(timeout_s / 2):
+        if self._store.machine.feature_level < DEADLINES:  # a time to live is a lease, which has a minimum
             steps = [with_ttl_at_least(step, limits.LEASE_TTL_MS_MIN) for step in steps]
         session = await self._usable_session(timeout_s / 2)
         if session is None:

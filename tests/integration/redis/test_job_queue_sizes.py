@@ -8,6 +8,7 @@ import pytest
 
 from kvcli import main
 from kvstore import limits
+from kvstore.model.features import LEVEL
 from kvstore.node.datatypes.jobs import job_queues
 from tests.support.servers.redis_server import TextRedisFixture
 
@@ -49,7 +50,7 @@ SIZES = {
 
 
 async def test_the_queues_of_each_library_are_found_in_their_database(monkeypatch):
-    async with TextRedisFixture(7) as server:
+    async with TextRedisFixture(LEVEL) as server:
 
         async def listed(database):
             return await server.store.view(job_queues(database, 5_000), timeout_s=60)

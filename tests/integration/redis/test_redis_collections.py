@@ -12,6 +12,7 @@ import pytest
 from kvstore import limits
 from kvstore.errors import DeadlineExceeded, NoQuorum, Overloaded, UpgradeIncomplete
 from kvstore.model import commands, steps
+from kvstore.model.features import LEVEL
 from kvstore.model.operations import required_level
 from tests.support.servers.redis_server import TextRedisFixture
 from tests.support.steady import eventually
@@ -19,11 +20,11 @@ from tests.support.steady import eventually
 
 @pytest.fixture
 async def server(request):
-    async with TextRedisFixture(getattr(request, "param", 7)) as server:
+    async with TextRedisFixture(getattr(request, "param", LEVEL)) as server:
         yield server
 
 
-before_and_after_upgrade = pytest.mark.parametrize("server", [6, 7], indirect=True)
+before_and_after_upgrade = pytest.mark.parametrize("server", [6, 7, LEVEL], indirect=True)
 
 
 # Blocking pops.
@@ -181,7 +182,6 @@ async def test_streams_are_keys_like_any_other(server, redis):
 
 @pytest.mark.parametrize("server", [6], indirect=True)
 async def test_renamed_key_keeps_its_ttl_lease_when_the_old_name_is_reused(server, redis):
-    server.store.has_older_member = True
     for command in ("SET a v EX 100", "RENAME a b", "SET a w EX 5", "PING", "GET a", "GET a"):
         await redis(command)
     assert await redis("TTL b") == 100

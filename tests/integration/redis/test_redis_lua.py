@@ -9,6 +9,7 @@ import pytest
 
 from kvstore import limits
 from kvstore.model import commands, steps
+from kvstore.model.features import LEVEL
 from kvstore.redis.commands.scripts import _ScriptCommands
 from kvstore.redis.lua import interpreter
 from tests.support.servers.redis_server import TextRedisFixture
@@ -25,7 +26,7 @@ def long_command_timeout(monkeypatch):
 
 @pytest.fixture
 async def server():
-    async with TextRedisFixture(7) as server:
+    async with TextRedisFixture(LEVEL) as server:
         yield server
 
 

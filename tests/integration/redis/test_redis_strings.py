@@ -165,8 +165,8 @@ async def test_expire_honours_its_options(node: RedisFixture) -> None:
     assert error_text(await conn.call("EXPIRE", "k", 1 << 60)) == "ERR invalid expire time in 'expire' command"
 
 
+@pytest.mark.parametrize("node", [1], indirect=True)
 async def test_ttl_uses_a_lease_while_a_member_runs_an_older_version(node: RedisFixture) -> None:
-    node.store.has_older_member = True
     leases, conn = node.store.machine.leases, await node.connect()
     for number in range(5):
         await conn.call("SET", "k", number, "PX", 20)

@@ -6,6 +6,7 @@ import pytest
 
 from kvstore import limits
 from kvstore.model import commands, steps
+from kvstore.model.features import LEVEL
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import APPLIED, TOO_LARGE
 from kvstore.state import work
@@ -21,7 +22,7 @@ TOO_MUCH_WORK = "-TOOLARGE the transaction or script changes or searches too man
 async def server(monkeypatch):
     monkeypatch.setattr(limits, "LUA_SCRIPT_S_MAX", 120.0)
     monkeypatch.setattr(limits, "REDIS_COMMAND_S_MAX", 120.0)
-    async with TextRedisFixture(7) as server:
+    async with TextRedisFixture(LEVEL) as server:
         yield server
 
 

@@ -16,11 +16,10 @@ from kvstore.errors import (
     InternalError,
     KvError,
     LeaseNotFound,
-    UpgradeIncomplete,
 )
 from kvstore.model import commands
 from kvstore.model.commands import Command, IdempotencyToken, Op, Origin
-from kvstore.model.features import DEADLINES, FEATURE_LEVEL
+from kvstore.model.features import DEADLINES
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import (
     APPLIED,
@@ -88,7 +87,6 @@ class MemoryStore:
         self.pending: list[Op] = []
         self.committed_count = 0
         self.counter = 0
-        self.has_older_member = False
         self.now_ms = 0
         """The expiry clock. It stands still unless a test moves it."""
         self.trace = ProtocolTrace(self.name, lambda: WALL_MS)
@@ -364,10 +362,6 @@ class MemoryStore:
         return results
 
     def apply(self, op: Op) -> OpResult:
-        if op[0] == commands.OP_EXPIRE_KEYS and self.machine.feature_level < DEADLINES:
-            if self.has_older_member:
-                raise UpgradeIncomplete("n2 must be upgraded", missing=("n2",))
-            self.apply(commands.set_setting(FEATURE_LEVEL, DEADLINES))
         clock = commands.ClockReading(self.now_ms) if self.machine.feature_level >= DEADLINES else None
         return self._apply_entry(Command(commands.KIND_OPS, [op], self._tick(), clock=clock))[0]
 

@@ -6,6 +6,7 @@ from typing import Any
 from hiredis import Reader, ReplyError
 
 from kvstore.model import commands
+from kvstore.model.features import FEATURE_LEVEL, LEVEL
 from kvstore.redis import RedisServer
 from kvstore.redis.error_replies import MEANINGS
 from kvstore.telemetry.metrics import Metrics
@@ -68,12 +69,16 @@ class TextRedisConnection(RedisConnection):
 
 
 class RedisFixture:
-    """A Redis server with its store and metrics. It listens inside `async with`. `options` go to RedisServer."""
+    """A Redis server with its metrics, and its store at the feature `level`.
+
+    It listens inside `async with`. `options` go to RedisServer.
+    """
 
     connection_class = RedisConnection
 
-    def __init__(self, **options: Any) -> None:
+    def __init__(self, level: int = LEVEL, **options: Any) -> None:
         self.store = MemoryStore()
+        self.store.apply(commands.set_setting(FEATURE_LEVEL, level))
         self.metrics = Metrics()
         self.server = RedisServer(self.store, self.metrics, listen=("127.0.0.1", 0), **options)
         self.connections: list[RedisConnection] = []
@@ -103,8 +108,7 @@ class TextRedisFixture(RedisFixture):
     connection_class = TextRedisConnection
 
     def __init__(self, level, **options):
-        super().__init__(drain_s=0.0, **options)
-        self.store.apply(commands.set_setting("feature_level", level))
+        super().__init__(level, drain_s=0.0, **options)
 
     async def blocked(self, command, **options):
         """Send a blocking command on a new connection, and return the connection once the command blocks."""
