@@ -47,6 +47,7 @@ client library raises the same class again, the CLI turns it into an exit code.
       LeaseLost             exit 5: a lease, or a lock or an election on it, is no longer held
       CorruptData           exit 7: file, offset and what to do
         NewerFormat         exit 7: a file of a newer version
+      UnknownFeatureLevel   exit 7: the cluster's data needs a newer version
 """
 
 from typing import Any, ClassVar, Literal
@@ -367,7 +368,7 @@ class NotAVoter(Unavailable):
 
 
 class UpgradeIncomplete(Unavailable):
-    """A member does not support this operation yet, or cannot be reached to confirm that it does; see `missing`."""
+    """The operation needs a higher feature level, but a member is too old, holds the level or is down: `missing`."""
 
     code, title = "upgrade_incomplete", "Upgrade incomplete"
 
@@ -432,6 +433,20 @@ class CorruptData(LocalError):
 
 class NewerFormat(CorruptData):
     """A data file was written by a newer version. As far as this version can tell, it is intact."""
+
+
+class UnknownFeatureLevel(LocalError):
+    """A log entry or a snapshot has the feature level `level`, but this version knows only those up to `known`."""
+
+    exit_code = 7
+
+    def __init__(self, level: int, known: int) -> None:
+        super().__init__(
+            f"the cluster uses feature level {level}, but this version of kvstore knows only levels up to {known}. "
+            "Nothing is damaged: run the newer version. The level cannot fall, so the only way back to this version is "
+            "a backup from before the level rose (docs/operations/upgrades.md)"
+        )
+        self.level = level
 
 
 def _leaves(cls: type[KvError]) -> list[type[KvError]]:

@@ -27,7 +27,7 @@ from kvstore.config import Address, ConfigError, ServerConfig
 from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.encryption.keys import KeySource
 from kvstore.encryption.reloader import KeyReloader, open_vault
-from kvstore.errors import KvError, LocalError, StorageFull
+from kvstore.errors import KvError, LocalError, StorageFull, UnknownFeatureLevel
 from kvstore.http.server import HttpServer
 from kvstore.node.alarms import CERTIFICATES, ENCRYPTION_KEYS, Alarm
 from kvstore.node.membership.connections import Connections
@@ -86,8 +86,8 @@ MISSING_ADVICE = (
 
 
 def run(config: ServerConfig, etcd_socket: socket.socket | None = None) -> int:
-    """Serve until SIGTERM or SIGINT. Returns the exit code: 0, 3 (an address is taken), 7 (corrupt, in use), 8.
-    `etcd_socket` listens at `listen_etcd` already; see kvstore.runtime.early_listener.
+    """Serve until SIGTERM or SIGINT. Returns the exit code: 0, 3 (an address is taken), 7 (the data is corrupt, in
+    use or too new), 8. `etcd_socket` listens at `listen_etcd` already; see kvstore.runtime.early_listener.
     """
     set_up_logging(level=config.log_level, format=config.log_format)
     # SIGHUP must not end a node that is still starting. Not SIG_IGN, which child processes would inherit.
@@ -235,7 +235,9 @@ class Server:
             hints_synced=metrics.hint_sync_seconds.observe,
             committed=metrics.commit_seconds.observe,
             on_members=peers.follow,
-            on_failure=lambda _error: self._stop(EXIT_INTERNAL),
+            on_failure=lambda error: self._stop(
+                error.exit_code if isinstance(error, UnknownFeatureLevel) else EXIT_INTERNAL
+            ),
             feature_level_max=self._config.feature_level_max or None,
         )
         self._closers.append(self._node.close)

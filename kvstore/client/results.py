@@ -247,6 +247,7 @@ def parse_cluster(document: dict[str, Any]) -> ClusterView:
             int(document["revision"]),
             [_member(member) for member in document["members"]],
             list(document["alarms"]),
+            document.get("feature_level"),
         ),
         "cluster",
     )

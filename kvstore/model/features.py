@@ -1,9 +1,12 @@
 """Feature levels: what a cluster may put into its log while nodes of different versions run together.
 
-A node stops at a command that it does not know. So each operation added after the first version requires a feature
-level, and is put into the log only once every member has announced that level in its handshake. The level is then
-written into the replicated state (`feature_level`, 1 if absent) and is permanent: an older version can no longer be a
-member.
+A node stops at a command that it does not know. So a new operation, and any change to the result of an entry, to a
+digest or to a stored format, applies only from a new feature level. The level is part of the replicated state
+(`feature_level`, 1 if absent). The leader raises it once every member has announced it (`kvstore.node.feature_level`).
+That is permanent: an older version can no longer be a member.
+
+The entry that raises the level, and the `settings` in a snapshot's header, must stay readable for older versions, so
+that they can report which level they lack (`check_known`).
 
     1   everything that existed when feature levels were introduced
     2   OP_SET: replicated settings that can be changed
@@ -22,6 +25,7 @@ member.
 
 from typing import Final
 
+from kvstore.errors import UnknownFeatureLevel
 from kvstore.model.commands import IdempotencyToken
 
 LEVEL: Final = 9
@@ -45,6 +49,12 @@ EXPIRY_KEEPS_STAMP: Final = 9
 REQUEUE_KEEPS_DEADLINE: Final = 9
 STREAM_STEPS_CHECK_TYPE: Final = 9
 EXPIRY_CLOCK_QUERY: Final = 9
+
+
+def check_known(level: object) -> None:
+    """Raise UnknownFeatureLevel if `level`, from a log entry or a snapshot, is a level above those of this build."""
+    if type(level) is int and level > LEVEL:
+        raise UnknownFeatureLevel(level, LEVEL)
 
 
 def is_user_scoped(idempotency_token: IdempotencyToken | None) -> bool:

@@ -485,7 +485,9 @@ _VALID_ENTRY_SHAPES: Final = ((KIND_OPS, True), (KIND_HINTS, False), (KIND_CLOCK
 
 
 def check_command(command: Command) -> None:
-    """Raises UnknownCommand unless this build can apply every part of `command`. Called before any part is applied."""
+    """Raises UnknownCommand unless this build can apply every part of `command`, or UnknownFeatureLevel if it
+    raises the level too far. Called before any part is applied.
+    """
     kind, ops, stamp, session, origin, clock = command
     if session is not None or (kind, origin is None) not in _VALID_ENTRY_SHAPES or (kind == KIND_CLOCK and ops):
         raise UnknownCommand(f"kind {kind!r} with session {session!r} and origin {origin!r} is not known to this build")
@@ -514,6 +516,8 @@ def check_command(command: Command) -> None:
     well_formed = is_well_formed if origin is None else is_well_formed_hint
     for op in ops:
         if not well_formed(op):
+            if type(op) is tuple and op[:-1] == (OP_SET, FEATURE_LEVEL):
+                features.check_known(op[-1])
             raise UnknownCommand(f"malformed or unknown operation {redact_op(op)}")
 
 

@@ -199,6 +199,8 @@ class MemberView(NamedTuple):
     snapshot), `snapshot_received_bytes`, `log_bytes` (the log that is needed after the snapshot), and
     `snapshots_installed` (since the member was last up to date). `ready` is whether the member says that it can serve,
     as at `/readyz`, and None if it did not answer or is older than 0.12. If it cannot, `not_ready` is the reason.
+    `feature_level_known` is the highest feature level that its version knows, and `feature_level_max` its hold, if it
+    has one; both are known while it is connected.
     """
 
     name: str
@@ -216,10 +218,12 @@ class MemberView(NamedTuple):
     priority: int | None = None
     ready: bool | None = None
     not_ready: str | None = None
+    feature_level_known: int | None = None
+    feature_level_max: int | None = None
 
 
 class ClusterView(NamedTuple):
-    """The response to `GET /v1/cluster`."""
+    """The response to `GET /v1/cluster`. `feature_level` is the level in use; None from versions before 0.12."""
 
     cluster_id: str
     node: str
@@ -229,3 +233,4 @@ class ClusterView(NamedTuple):
     revision: int
     members: list[MemberView]
     alarms: list[dict[str, str]]
+    feature_level: int | None = None

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol
 
 import structlog
 
-from kvstore.errors import KvError, StorageFull
+from kvstore.errors import KvError, StorageFull, UnknownFeatureLevel
 from kvstore.model import commands
 from kvstore.model.commands import Op
 from kvstore.model.membership import Configuration
@@ -280,7 +280,8 @@ class Node(AppliedState):
         )
         self.removal = RemovalCheck(context)
         self._priority_handover = PriorityHandover(self._loop, self.engine, self.alarms, settings.priority)
-        self._overview = Overview(context, identity.cluster_id, self._hints, self.alarms, settings.priority, self.ready)
+        own = self.announcements.own._replace(priority=settings.priority)
+        self._overview = Overview(context, identity.cluster_id, self._hints, self.alarms, own, self.ready)
         self.commit_watchdog = CommitWatchdog(self._loop, self.engine, self.trace.note, self._overview.writable_from)
 
     def _init_snapshots(self, opened: DataDirectory, settings: RaftSettings, offload: Offload) -> None:
@@ -520,6 +521,8 @@ class Node(AppliedState):
         try:
             decoded = commands.decode(command)
             results = self.machine.apply(index, term, decoded)
+        except UnknownFeatureLevel:
+            raise
         except Exception as error:
             shown = commands.redact_command(command)
             raise ApplyFailed(f"log index {index}, term {term}: {error!r}; the command is {shown}") from error
@@ -637,7 +640,10 @@ class Node(AppliedState):
             for subscriber in self._subscribers:
                 subscriber.on_state_discarded("the node has diverged from the cluster")
             return
-        log.error("stopped", error=repr(error), exc_info=error)
+        if isinstance(error, UnknownFeatureLevel):
+            log.error("stopped", error=str(error))
+        else:
+            log.error("stopped", error=repr(error), exc_info=error)
         self._on_failure(error)
 
     def _on_compacted(self, info: SnapshotInfo) -> None:

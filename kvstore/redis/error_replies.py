@@ -116,7 +116,7 @@ MEANINGS: Final = {
     "room; nothing was applied",
     "STORAGEFULL": "a majority of the voters has no room on disk; reads and deletes still work",
     "LEASENOTFOUND": "the time to live ended while it was being set; nothing was applied",
-    "UPGRADEINCOMPLETE": "a member does not know this operation yet; nothing was applied",
+    "UPGRADEINCOMPLETE": "the operation needs a higher feature level; nothing was applied",
     "COMPACTED": "the requested revision is older than the history that is kept",
     "DIVERGENCE": "replicas hold different content: an alarm is raised, no answer is given",
     "INTERNAL": "an internal server error; a write was not applied",

@@ -91,6 +91,8 @@ def publish_node(metrics: Metrics, node: Node, transport: PeerTransport, cluster
     info: dict[tuple[str, ...], float] = {(node.name, cluster_id, kvstore.__version__, str(LEVEL)): 1.0}
     table: tuple[tuple[str, Callable[[], Value]], ...] = (
         ("kv_node_info", lambda: info),
+        ("kv_feature_level", lambda: node.machine.feature_level),
+        ("kv_feature_level_max", lambda: node.announcements.own.feature_level_max or 0),
         ("kv_alarms", node.alarms.counts),
         ("kv_log_lines_dropped_total", dropped_lines),
         ("kv_raft_term", lambda: engine.term),

@@ -246,7 +246,7 @@ class Machine:
     def apply(self, index: int, term: int, command: Command) -> list[OpResult]:
         """Apply the log entry at `index`, and return one result for each of its operations, in order.
 
-        Raises OutOfOrder or UnknownCommand, in both cases without changing the state.
+        Raises OutOfOrder, UnknownCommand or UnknownFeatureLevel, each without changing the state.
         """
         self._check_next(index, term)
         check_command(command)

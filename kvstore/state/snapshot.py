@@ -40,8 +40,9 @@ from typing import Any, Final
 
 import msgpack
 
+from kvstore.errors import UnknownFeatureLevel
 from kvstore.limits import SNAPSHOT_FRAME_BYTES_MAX, SNAPSHOT_FRAME_RECORDS
-from kvstore.model.features import EXPIRY_KEEPS_STAMP, FEATURE_LEVEL, LEVEL
+from kvstore.model.features import EXPIRY_KEEPS_STAMP, FEATURE_LEVEL, check_known
 from kvstore.state.changes import RawChange
 from kvstore.state.clock_steps import ClockSteps
 from kvstore.state.contents import Contents
@@ -270,10 +271,10 @@ def _pack(frame_type: int, payload: Any) -> bytes:
 
 
 def is_from_newer_version(first_frame: bytes) -> bool:
-    """Whether the header names a format or a feature level that this build does not know."""
+    """Whether the header names a format that this build does not know."""
     try:
         _, header = msgpack.unpackb(first_frame)
-        return bool(header["format"] > FORMAT or header["settings"].get(FEATURE_LEVEL, 1) > LEVEL)
+        return bool(header["format"] > FORMAT)
     except (ValueError, TypeError, KeyError, AttributeError, msgpack.UnpackException):
         return False
 
@@ -308,7 +309,7 @@ class SnapshotLoader:
         self._changes: list[tuple[int, bytes, int, PackedRecord | None]] = []
 
     def add(self, frame: bytes) -> None:
-        """Load the snapshot's next frame. Raises CorruptSnapshot if it is invalid."""
+        """Load the snapshot's next frame. Raises CorruptSnapshot if it is invalid, and UnknownFeatureLevel."""
         try:
             frame_type, payload = msgpack.unpackb(frame, use_list=False, strict_map_key=True)
             if (frame_type == _HEADER) != (self._header is None) or frame_type < self._last_type:
@@ -326,7 +327,7 @@ class SnapshotLoader:
                 add_row = self._add_row[frame_type]
                 for row in payload:
                     add_row(row)
-        except CorruptSnapshot:
+        except (CorruptSnapshot, UnknownFeatureLevel):
             raise
         # Any malformed input is a CorruptSnapshot; struct.error, for example, comes from numbers out of range.
         except Exception as error:
@@ -396,6 +397,7 @@ class SnapshotLoader:
             deadlines.load(deadlines.leases, name, deadline)
 
     def _add_header(self, header: dict[str, Any]) -> None:
+        check_known(header["settings"].get(FEATURE_LEVEL))
         expected_format = _format(header["settings"], has_deadlines="deadlines" in header)
         if header["format"] != expected_format or header.keys() - _OPTIONAL_FIELDS != self._expected:
             raise CorruptSnapshot(f"format {header['format']!r} with {sorted(header)} is not known to this build")

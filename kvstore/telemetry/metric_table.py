@@ -39,12 +39,14 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
         (
             _gauge_row(
                 "kv_node_info",
-                "Always 1; the labels give the node, its cluster, its version and its feature level.",
+                "Always 1; the labels give the node, its cluster, its version and that version's feature level.",
                 "node",
                 "cluster_id",
                 "version",
                 "features",
             ),
+            _gauge_row("kv_feature_level", "The cluster's feature level, as this node has applied it."),
+            _gauge_row("kv_feature_level_max", "The level at which this node holds the feature level; 0: no hold."),
             _gauge_row(
                 "kv_alarms", "Alarms that this node has raised: divergence, clock_drift, backup_failed, ...", "code"
             ),

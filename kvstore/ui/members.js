@@ -2,7 +2,7 @@
 import { el, facts, table, tag } from "./dom.js";
 import { count, plural, seconds } from "./format.js";
 
-const HEADS = ["Member", "Applied index", "Match index", "Pending level-one writes", "Peer address"];
+const HEADS = ["Member", "Applied index", "Match index", "Pending level-one writes", "Peer address", "Feature level"];
 
 // The address of a member's page. Members report their own addresses, so anything but a plain URL is no link.
 export const pageOf = (member) => (/^https?:\/\/[^/\s]+$/.test(member.http ?? "") ? `${member.http}/ui` : null);
@@ -58,6 +58,22 @@ function remedy(member, cluster) {
   );
 }
 
+function knownLevel({ feature_level_known: known, feature_level_max: hold }) {
+  return hold ? `${known}, held at ${hold}` : count(known);
+}
+
+// The notice that members hold the feature level, or false.
+export function holdNotice(cluster) {
+  const held = cluster.members.filter((member) => member.feature_level_max);
+  const holds = held.map((member) => `${member.feature_level_max} on ${member.name}`).join(", ");
+  const works = held.some((member) => member.feature_level_max >= cluster.feature_level);
+  const [title, effect] = works
+    ? ["The feature level is held", "Remove the setting once you will not go back to the older version."]
+    : ["A hold has no effect", "The level has risen already, and cannot fall."];
+  const text = `The level is ${cluster.feature_level}; feature_level_max is ${holds}. ${effect}`;
+  return held.length > 0 && el("div", { class: "notice open" }, el("strong", {}, title), el("p", {}, text));
+}
+
 export function memberDetails(cluster, sample) {
   const rows = cluster.members.map((member) => [
     el("strong", {}, member.name),
@@ -65,6 +81,7 @@ export function memberDetails(cluster, sample) {
     count(member.match_index),
     count(member.reachable ? member.intents_pending : null),
     member.peer,
+    knownLevel(member),
   ]);
   return [
     facts([
@@ -72,6 +89,7 @@ export function memberDetails(cluster, sample) {
       ["Commit index", count(cluster.commit_index)],
       [`Leader changes seen by ${cluster.node}`, count(sample?.total("kv_raft_leader_changes_total"))],
       [`Staleness of ${cluster.node}`, seconds(sample?.total("kv_staleness_seconds"))],
+      ["Feature level", count(cluster.feature_level)],
       ["Cluster ID", cluster.cluster_id],
     ]),
     table("Raft state of the members", HEADS, rows),

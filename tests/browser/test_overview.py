@@ -49,6 +49,17 @@ def test_the_overview_shows_members_and_charts_and_keeps_raft_in_the_details(pag
     tab.get_by_text(kv.cluster().cluster_id).wait_for()
 
 
+def test_the_overview_shows_a_hold_of_the_feature_level(page: MonitoredPage, kv: Client) -> None:
+    cluster = kv.cluster_document()
+    cluster["members"][1]["feature_level_max"] = level = cluster["feature_level"]
+    page.page.route("**/v1/cluster", lambda route: route.fulfill(json=cluster))
+    tab = page.go()
+    tab.get_by_text("The feature level is held").wait_for()
+    tab.get_by_text("Member details").click()
+    shown = [row[-1] for row in table_cells(tab, "Raft state of the members")]
+    assert shown == [f"{level}", f"{level}, held at {level}", f"{level}"]
+
+
 @pytest.fixture
 def fleet_rows(kv: Client) -> Iterator[None]:
     """The rows of a healthy, a crashing and an unhealthy service, and of a schedule whose last run failed."""

@@ -65,7 +65,7 @@ def commands_on(keys: st.SearchStrategy[bytes]) -> st.SearchStrategy[list[bytes]
 class StoreFixture:
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
-        self.store = MemoryStore()
+        self.store = MemoryStore().at_level()
         lane = Batcher(Service("redis", self.store, None), loop, RedisMeter(Metrics()))
         self.changes = Changes(self.store, loop, lane)
 

@@ -10,7 +10,7 @@ from kvcli import limits, output
 from kvcli.connection.settings import Settings
 from kvcli.display.live import interval_option
 from kvcli.exit_codes import Exit, explain
-from kvcli.help.cluster_diagnosis import NO_MEMBER, catch_up_progress, query_all
+from kvcli.help.cluster_diagnosis import NO_MEMBER, catch_up_progress, describe_hold, query_all
 from kvcli.help.connection_help import advice
 from kvcli.help.pages import command
 from kvcli.options import global_options, run_with_client, settings
@@ -34,7 +34,7 @@ def status(watch: bool, interval_s: float) -> int:
 
     UP: whether that node reaches the member. MATCH: the last log entry known to be replicated to it. APPLIED: the last
     entry it has applied. PENDING: its writes at level one that are not yet replicated. PRIORITY, if they differ:
-    its leader_priority. A member that is up but cannot serve is named below the table, with the reason.
+    its leader_priority. Below the table are members that are up but cannot serve, and holds of the feature level.
     """
     if not watch:
         show_cluster()
@@ -133,6 +133,8 @@ def _alarms(document: dict[str, Any]) -> list[str]:
             lines.append(f"{member['name']} cannot serve: {member['not_ready']}")
         if member.get("catch_up"):
             lines.append(catch_up_progress(member["name"], member["catch_up"]))
+    holds = {each["name"]: hold for each in document.get("members", []) if (hold := each.get("feature_level_max"))}
+    lines += [describe_hold(document["feature_level"], hold, holds) for hold in sorted(set(holds.values()))]
     return lines + [
         f"alarm {alarm.get('code')} on {alarm.get('node')}: {alarm.get('detail')}"
         for alarm in document.get("alarms", [])

@@ -27,6 +27,7 @@ _ADVICE: Final = {
 # Parts of the reasons for which a node refuses a peer: another data directory, another cluster, an expired certificate.
 ANOTHER_DIRECTORY: Final = "remove the member and add it again"
 _ANOTHER_CLUSTER: Final = "another cluster id"
+_UNKNOWN_FEATURE_LEVEL: Final = "the cluster uses feature level"
 _EXPIRED: Final = "expired"
 _FENCED: Final = ("divergence", "runs_twice", "removed")
 # Parts of the reasons for which a node cannot serve, each with its remedy and exit code.
@@ -180,6 +181,8 @@ def _refusal_remedy(view: ClusterView, name: str, refusal: str) -> str:
             f"if {name} alone was restored, start it on its old directory, or on an empty one: {replace}. To go back "
             "to a backup, restore every member from the same file with the same --cluster-token"
         )
+    if _UNKNOWN_FEATURE_LEVEL in refusal:
+        return "install the version of the other members on the outdated node: docs/operations/upgrades.md"
     if _EXPIRED in refusal:
         return "renew the expired certificate (kv cluster renew, or kv cert node); no restart is needed"
     return f"correct that; {name} runs, and need not be started"

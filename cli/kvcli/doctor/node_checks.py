@@ -179,21 +179,6 @@ def versions(evidence: Evidence) -> Outcome:
     return Outcome(shown, [Finding("versions_differ", f"versions differ: {shown}", todo, Exit.OK)] * (len(running) > 1))
 
 
-def features(evidence: Evidence) -> Outcome:
-    """Whether the cluster can use the features of its newest node."""
-    known = {int(level): names for level, names in _info(evidence, "features").items() if level.isdecimal()}
-    if not known:
-        return Outcome(None, skipped="no node reports its feature level")
-    lowest, highest = min(known), max(known)
-    used = "" if evidence.feature_level is None else f"level {evidence.feature_level} in use, "
-    seen = f"{used}level {lowest} known to all"
-    if highest == lowest:
-        return Outcome(seen)
-    old = sorted(name for level, names in known.items() if level < highest for name in names)
-    detail = f"{', '.join(old)} does not support feature level {highest}, so newer operations are refused"
-    return Outcome(seen, [Finding("features_held_back", detail, "upgrade it: docs/operations/upgrades.md", Exit.OK)])
-
-
 def certificates(evidence: Evidence) -> Outcome:
     """The remaining validity of the nodes' certificates."""
     ends = evidence.values("kv_tls_certificate_expires_seconds")

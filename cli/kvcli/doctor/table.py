@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from kvcli.doctor import cluster_checks, node_checks, production_checks
+from kvcli.doctor import cluster_checks, feature_levels, node_checks, production_checks
 from kvcli.doctor.report import Check, Evidence, Report, verdict_of
 
 CHECKS: Final[dict[str, Check]] = {
@@ -22,7 +22,7 @@ CHECKS: Final[dict[str, Check]] = {
     "loop": node_checks.event_loop,
     "clocks": node_checks.clocks,
     "versions": node_checks.versions,
-    "features": node_checks.features,
+    "features": feature_levels.features,
     "certificates": node_checks.certificates,
     "access": production_checks.access,
     "backups": production_checks.backups,

@@ -132,6 +132,14 @@ def _observers(views: "list[ClusterView]") -> str:
     return " and ".join(sorted({view.node for view in views}))
 
 
+def describe_hold(in_use: int, hold: int, holds: dict[str, int]) -> str:
+    """One line about the members whose `feature_level_max` is `hold`. `holds` has that setting by member."""
+    setting = f"feature_level_max={hold} on {', '.join(sorted(name for name in holds if holds[name] == hold))}"
+    if hold < in_use:
+        return f"{setting} has no effect: the feature level is {in_use} already, and cannot fall"
+    return f"{setting} holds the feature level, which is {in_use}"
+
+
 def catch_up_progress(name: str, catch_up: dict[str, int]) -> str:
     """One line about a member that is catching up; `catch_up` is the field of `MemberView`."""
     log = f"{human_bytes(catch_up['log_bytes'])} of log"

@@ -20,6 +20,7 @@ from kvstore.node.deadlines import Expired
 from kvstore.node.hinted.hints import HintLog
 from kvstore.raft.interfaces import Backlog
 from kvstore.state.machine import Machine
+from kvstore.transport.interfaces import Peer
 
 CALL_STATUS: Final = "status"
 # The options of the call. Each adds one field to the response, in this order. A version that does not know an option
@@ -87,11 +88,12 @@ class Overview:
         cluster_id: str,
         hints: HintLog,
         alarms: Alarms,
-        priority: int,
+        own: Peer,
         ready: Callable[[], str | None],
     ) -> None:
+        """`own` has the priority and the feature levels that this node sends in its handshakes."""
+        self._own = own
         self._ready = ready
-        self._priority = priority
         self._context = context
         self._cluster_id = cluster_id
         self._engine = context.engine
@@ -191,6 +193,7 @@ class Overview:
                 for member, response in zip(members, answers, strict=True)
             ],
             self._all_alarms(answers),
+            self._state.machine.feature_level,
         )
 
     def _compare_digests(self, names: list[str], answers: list[list[Any] | None]) -> None:
@@ -228,7 +231,7 @@ class Overview:
         http = self.http if name == self._engine.name else (peer.http if peer else member.http) or None
         role = "follower" if member.voter else "learner"
         catch_up = poll.backlogs[name]._asdict() if name in poll.backlogs else None
-        priority = self._priority if name == self._engine.name else peer.priority if peer else None
+        handshake = self._own if name == self._engine.name else peer
         view = MemberView(
             name,
             role,
@@ -241,7 +244,9 @@ class Overview:
             0,
             None,
             catch_up=catch_up,
-            priority=priority,
+            priority=handshake.priority if handshake else None,
+            feature_level_known=handshake.features if handshake else None,
+            feature_level_max=handshake.feature_level_max if handshake else None,
         )
         if response is None:
             return view._replace(reachable=name in poll.busy_members, refusal=self._engine.refusal(name))

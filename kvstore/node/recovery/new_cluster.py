@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 
 from kvstore import limits
 from kvstore.encryption.envelope import NO_KEYS, Vault
-from kvstore.errors import CorruptData, LocalError, NewerFormat
+from kvstore.errors import CorruptData, LocalError, NewerFormat, UnknownFeatureLevel
 from kvstore.model import commands
 from kvstore.model.membership import Configuration
 from kvstore.node.hinted.hints import DIRECTORY as HINTS_DIRECTORY
@@ -208,6 +208,8 @@ def _reraise_as_backup_errors(disk: Disk, path: str, vault: Vault) -> Iterator[N
     """
     try:
         yield
+    except UnknownFeatureLevel as unknown:
+        raise NewerFormat(path, 0, f"the unknown feature level {unknown.level}", _NEWER_VERSION_ADVICE) from unknown
     except NewerFormat as newer:
         raise NewerFormat(path, newer.offset, newer.problem, _NEWER_VERSION_ADVICE) from newer
     except CorruptData as error:

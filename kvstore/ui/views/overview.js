@@ -4,7 +4,7 @@ import { loadServices, serviceLink } from "../fleet.js";
 import { age, count, listed, plural } from "../format.js";
 import { follow, live, poll } from "../live.js";
 import { loadLocks } from "../locks.js";
-import { isUp, memberCard, memberDetails, pageOf } from "../members.js";
+import { holdNotice, isUp, memberCard, memberDetails, pageOf } from "../members.js";
 import { loading, loadNotice, problemNotice } from "../notice.js";
 import { BACKLOGS_MAX, loadStreams, streamLink } from "../streams.js";
 import { LATENCY, mountCharts, REQUESTS } from "./activity.js";
@@ -39,7 +39,7 @@ export function mount(host) {
   function show() {
     const { cluster, clusterError, samples } = live;
     if (!cluster) return clusterError && update(top, loadNotice(clusterError));
-    update(top, clusterError ? outage(clusterError, cluster) : [banner(cluster, samples.at(-1)), ...cluster.alarms.map(alarm)]);
+    update(top, clusterError ? outage(clusterError, cluster) : [banner(cluster, samples.at(-1)), ...cluster.alarms.map(alarm), holdNotice(cluster)]);
     update(members, cluster.members.map((member) => memberCard(member, cluster)));
     return update(details, memberDetails(cluster, samples.at(-1)));
   }

@@ -1,4 +1,4 @@
-"""An agent of the last release is replaced by this one, and its services and its HAProxy keep running."""
+"""An agent of an earlier release is replaced by this one, and its services and its HAProxy keep running."""
 
 import json
 import os
@@ -11,7 +11,7 @@ from tests.support.commands import ROOT
 from tests.support.fleet.proxied import ProxiedHost, needs_haproxy, running_agent, steady_requests
 from tests.support.steady import wait_for
 
-OLD_RELEASE_COMMIT = "e9e411e"
+RELEASE_COMMITS = {"0.10.0": "e9e411e", "0.11.0": "0ce2338"}
 
 pytestmark = [pytest.mark.long, needs_haproxy]
 
@@ -21,10 +21,11 @@ def running_pids(host):
         return {task["id"]: task["pid"] for task in json.load(response)["tasks"] if task["state"] == "running"}
 
 
-def test_services_keep_running_while_their_agent_is_upgraded(kv_cluster, tmp_path):
-    archive = subprocess.run(["git", "-C", ROOT, "archive", OLD_RELEASE_COMMIT], capture_output=True, check=False)
+@pytest.mark.parametrize(("version", "commit"), RELEASE_COMMITS.items())
+def test_services_keep_running_while_their_agent_is_upgraded(kv_cluster, tmp_path, version, commit):
+    archive = subprocess.run(["git", "-C", ROOT, "archive", commit], capture_output=True, check=False)
     if archive.returncode:
-        pytest.skip("the history of this checkout does not reach back to the last release")
+        pytest.skip("the history of this checkout does not reach back to that release")
     (old := tmp_path / "old").mkdir()
     subprocess.run(["tar", "-x", "-C", old], input=archive.stdout, check=True)
     host = ProxiedHost(tmp_path, kv_cluster(1).endpoints[0], "")
@@ -32,7 +33,7 @@ def test_services_keep_running_while_their_agent_is_upgraded(kv_cluster, tmp_pat
     host.env["PYTHONPATH"] = os.pathsep.join(str(old / folder) for folder in (".", "cli", "cluster", "jepsen-like"))
     try:
         with running_agent(host):
-            assert "0.10.0" in host.kv("--version")
+            assert version in host.kv("--version")
             host.deploy("shop", "replicas = 2\nerrors_max = 5")
             before = running_pids(host)
         old.rename(tmp_path / "replaced")  # an upgrade removes the old modules

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 import os
 import re
 import subprocess
@@ -10,8 +11,8 @@ import threading
 import time
 import urllib.request
 import zipfile
-from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -22,10 +23,10 @@ from kvcluster.supervisor import Cluster
 from kvcluster.topology import Topology
 from kvjepsen.run.ledger import Ledger, RecordingClient, audit
 from kvstore.client import AsyncClient, Client, txn
-from kvstore.errors import IdempotencyConflict, UpgradeIncomplete
-from kvstore.model.features import DEADLINES, STREAMS, USER_SCOPES
+from kvstore.errors import ConnectionLost, IdempotencyConflict, KvError, MembershipRefused, UpgradeIncomplete
+from kvstore.model.features import DEADLINES, LEVEL
 from tests.support.commands import ROOT
-from tests.support.steady import STEADY, wait_for
+from tests.support.steady import STEADY, eventually, wait_for
 
 FEATURE_LEVEL_1_COMMIT = "8251505cd226c2b56d149d02f6a7f5eeb6acedb4"
 """The last version whose handshake has no feature level: level 1."""
@@ -37,6 +38,8 @@ RELEASE_0_6 = "d8b525a9"
 """0.6.0, which has no collections: level 6."""
 RELEASE_0_10 = "e9e411e"
 """0.10.0, which sends no keepalives and has no deadlines: level 7."""
+RELEASE_0_11 = "0ce2338"
+"""0.11.0, the last version that raises the feature level only at its first use, and has no hold: level 8."""
 
 BUILD_WHEEL_SCRIPT = "import sys; from hatchling.build import build_wheel; build_wheel(sys.argv[1])"
 
@@ -123,10 +126,9 @@ async def test_an_old_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path
                 assert set(refused.value.missing) & set(topology.names[upgraded:])
                 assert refused.value.outcome == "not_applied"
         async with AsyncClient(topology.endpoints, timeout_s=20) as client:
-            assert (await client.settings())["feature_level"] == 1
-            assert await retry_until_upgraded(change_setting_at) == 2
+            await eventually(lambda: has_level(client, LEVEL))
+            assert await change_setting_at("n3") == LEVEL
             await client.put(b"for a time", b"v", ttl=60)
-            assert (await client.settings())["feature_level"] == 4
             assert (await client.settings())["settings"]["history_revisions_max"]["value"] == 1_000
             new.kill("n3")  # once the level is reached, it needs no member's confirmation
             result = await client.change_setting("history_revisions_max", 2_000)
@@ -143,13 +145,8 @@ async def test_an_old_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path
         new.down()
 
 
-async def retry_until_upgraded(change_setting_at: Callable[[str], Awaitable[int]]) -> int:
-    """Retry a settings change while the leader is still connecting to the node that started last."""
-    async with asyncio.timeout(30):
-        while True:
-            with contextlib.suppress(UpgradeIncomplete):
-                return await change_setting_at("n3")
-            await asyncio.sleep(0.05)
+async def has_level(client: AsyncClient, level: int) -> bool:
+    return (await client.settings())["feature_level"] == level
 
 
 @pytest.mark.long
@@ -189,10 +186,7 @@ def test_user_names_and_sessions_survive_an_upgrade(tmp_path: Path, wheels: tupl
                 new.wait_ready([name], 30.0)
                 assert ann.put("in a session", str(count)).version == count + 1
             with Client(topology.endpoints, user="root", password=password, timeout_s=20) as root:
-                deadline = time.monotonic() + 30
-                while root.settings()["feature_level"] < USER_SCOPES:  # until the leader is connected to all
-                    assert time.monotonic() < deadline
-                    root.grant_role("ann", "all")
+                wait_for(lambda: root.settings()["feature_level"] == LEVEL)
             write_all("again", "n1")
         with Client(topology.endpoints, user="ben", password=password, timeout_s=20) as ben:
             assert ben.put("k", "ben's", idempotency_key="again").revision not in written.values()
@@ -231,14 +225,8 @@ def test_streams_become_available_once_every_node_supports_them(tmp_path: Path, 
                             upgraded.txn(then=[billed, txn.Append("orders", {"n": "0"})])
                         assert upgraded.streams() == []
                 assert client.get_value("billed") is None
-            deadline = time.monotonic() + 30
-            while True:  # until the leader is connected to all
-                try:
-                    first = publish("n1")
-                    break
-                except UpgradeIncomplete:
-                    assert time.monotonic() < deadline
-            assert client.settings()["feature_level"] == STREAMS
+            wait_for(lambda: client.settings()["feature_level"] == LEVEL)
+            first = publish("n1")
             client.add_group("orders", "billing", after="0")
             client.txn(then=[billed, txn.Append("orders", {"n": "0"})])
             events = client.consume("orders", "billing", "worker")
@@ -293,14 +281,12 @@ def test_collections_are_refused_until_every_node_knows_them(tmp_path: Path, whe
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("wheels", [RELEASE_0_10], indirect=True)
+@pytest.mark.parametrize("wheels", [RELEASE_0_10, RELEASE_0_11], indirect=True)
 @pytest.mark.parametrize("leader", ["n1", "n2"], ids=["new leader", "old leader"])
 def test_large_writes_snapshots_and_removals_work_between_versions(
     tmp_path: Path, wheels: tuple[str, str], leader: str
 ) -> None:
-    """A member of version 0.10.0 must tolerate what is new: keepalives, priorities in the handshake, and added status
-    fields.
-    """
+    """An old member must tolerate what is new: keepalives, and added fields in the handshake and the status."""
     topology = Topology.create(tmp_path / "cluster", 3)
     topology.directory.mkdir()
     topology.save()
@@ -344,7 +330,7 @@ def test_large_writes_snapshots_and_removals_work_between_versions(
 @pytest.mark.parametrize("wheels", [RELEASE_0_10], indirect=True)
 @pytest.mark.parametrize("has_collections", [False, True])
 def test_times_to_live_become_deadlines_in_an_upgrade_under_load(tmp_path, wheels, has_collections):
-    """A 0.10.0 cluster without collections stays below feature level 7, where a time to live is a lease granted before
+    """A 0.10.0 cluster without collections starts below feature level 7, where a time to live is a lease granted before
     the put.
     """
     topology = Topology.create(tmp_path / "cluster", 3, redis=True)
@@ -401,7 +387,7 @@ def test_times_to_live_become_deadlines_in_an_upgrade_under_load(tmp_path, wheel
             wait_for(lambda: not client.range(prefix="__db1__:short:").count)
             # Each node may have had one write with a lease in flight when the level rose.
             wait_for(lambda: sum(bool(r.lease) for _, r in client.range(prefix="__db1__:", limit=10_000).records) <= 3)
-            assert (client.settings()["feature_level"], client.get("session").lease) == (DEADLINES, lease)
+            assert (client.settings()["feature_level"], client.get("session").lease) == (LEVEL, lease)
             assert lease in client.keep_alive([lease]).leases
             leader = new.wait_leader()
             before = wait_for(lambda: remaining_ms(leader, keys))
@@ -409,5 +395,152 @@ def test_times_to_live_become_deadlines_in_an_upgrade_under_load(tmp_path, wheel
             new.kill(leader)
             after = wait_for(lambda: remaining_ms(next(name for name in topology.names if name != leader), keys))
             assert all(0 < later < earlier + 2_000 for earlier, later in zip(before, after, strict=True))
+    finally:
+        new.down()
+
+
+async def becomes_leader(client: AsyncClient, name: str) -> bool:
+    with contextlib.suppress(MembershipRefused):  # the transfer took too long
+        return (await client.transfer_leader(name)).leader == name
+    return False
+
+
+async def compare_digests(client: AsyncClient) -> bool:
+    """Assert that all members have the same digest. Returns False if they have none for the same log index now."""
+    digests = [member.digest for member in (await client.cluster()).members]
+    if None in digests:
+        return False
+    assert all(each == digests[0] for each in digests)
+    return True
+
+
+class MixedLoad:
+    """Sends puts, times to live, events, pushes and writes at level ONE, and checks what was acknowledged."""
+
+    def __init__(self, topology: Topology) -> None:
+        self._topology = topology
+        self._ledger = Ledger()
+        self._stop = asyncio.Event()
+        self._events: list[str] = []
+        self._written_at_one: list[str] = []
+        self._pushed: list[bytes] = []
+        self._tasks = [asyncio.create_task(work) for work in (self._write(), asyncio.to_thread(self._push))]
+
+    async def _write(self) -> None:
+        async with (
+            RecordingClient(self._topology.endpoints, self._ledger, timeout_s=60) as recorded,
+            AsyncClient(self._topology.endpoints, timeout_s=60) as client,
+        ):
+            while not self._stop.is_set():
+                number = len(self._events)
+                await recorded.put(b"plain/%d" % (number % 25), b"%d" % number + os.urandom(8_000))
+                await client.put(f"long/{number}", "v", ttl=3_600)
+                await client.put(f"short/{number}", "v", ttl=1)
+                with contextlib.suppress(KvError, ConnectionLost):  # its node is stopping
+                    await client.put(f"one/{number}", "v", level="one")
+                    self._written_at_one.append(f"one/{number}")
+                self._events.append(await client.publish("events", {"n": str(number)}))
+
+    def _push(self) -> None:
+        nodes = [Redis.from_url(f"redis://{node.redis}", socket_timeout=60) for node in self._topology.nodes]
+        for number, redis in enumerate(itertools.cycle(nodes)):
+            if self._stop.is_set():
+                return
+            try:
+                redis.set(f"cached/{number % 50}", number, px=500)
+                redis.rpush("list", number)
+                self._pushed.append(b"%d" % number)
+            except RedisError as error:  # this node is down, or the cluster elects a leader
+                if "UPGRADEINCOMPLETE" in str(error):
+                    raise
+            time.sleep(0.01)
+
+    async def progress(self) -> None:
+        """Wait until every kind of write was acknowledged some more times. Raises the error that ended the load."""
+        wanted = [(done, len(done) + 15) for done in (self._events, self._written_at_one, self._pushed)]
+
+        def has_progressed() -> bool:
+            for task in self._tasks:
+                if task.done():
+                    task.result()
+            return all(len(done) >= count for done, count in wanted)
+
+        await eventually(has_progressed)
+
+    async def stop(self) -> None:
+        self._stop.set()
+        await asyncio.gather(*self._tasks)
+
+    async def verify(self) -> None:
+        """Assert that every node has every acknowledged write, once, and that short times to live have ended."""
+        endpoints = {node.name: node.http for node in self._topology.nodes}
+        assert (await audit(self._ledger, endpoints)).findings == []
+        async with AsyncClient(self._topology.endpoints, timeout_s=60) as client:
+
+            async def count(prefix: str) -> int:
+                return (await client.range(prefix=prefix)).count
+
+            async def has_expired() -> bool:
+                return not await count("short/") and not await count("cached/")
+
+            await eventually(has_expired)
+            assert await count("long/") == len(self._events)
+            for key in self._written_at_one:
+                assert await client.get_value(key) == b"v"
+            assert (await client.cluster()).alarms == []
+        for node in self._topology.nodes:
+            with Redis.from_url(f"redis://{node.redis}", socket_timeout=60) as redis:
+                assert [event_id.decode() for event_id, _ in redis.xrange("events")] == self._events
+                stored, acknowledged = redis.lrange("list", 0, -1), set(self._pushed)
+                assert [each for each in stored if each in acknowledged] == self._pushed
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("wheels", [RELEASE_0_11], indirect=True)
+@pytest.mark.parametrize("holds", [False, True], ids=["without a hold", "with a hold and back"])
+async def test_the_last_release_is_upgraded_under_load(tmp_path: Path, wheels: tuple[str, str], holds: bool) -> None:
+    old_path, new_path = wheels
+    topology = Topology.create(tmp_path / "cluster", 3, redis=True)
+    topology.directory.mkdir()
+    topology.save()
+    # Snapshots are frequent, so that each version starts from one that the other has written.
+    settings = {"KV_SNAPSHOT_LOG_BYTES": "64KiB", "KV_LOG_KEEP_BYTES": "0"}
+    old, new = (Cluster(topology, env={**settings, "PYTHONPATH": path}) for path in (old_path, new_path))
+    held = Cluster(topology, env={**settings, "PYTHONPATH": new_path, "KV_FEATURE_LEVEL_MAX": str(DEADLINES)})
+
+    async def restart_each_node(version: Cluster, level_after: int) -> None:
+        for name in topology.names:
+            assert await has_level(client, DEADLINES)
+            await asyncio.to_thread(version.restart, name, 60.0)
+            await load.progress()
+            await eventually(partial(becomes_leader, client, name))  # so that each version leads the other
+            await load.progress()
+            await eventually(partial(compare_digests, client))
+        await eventually(lambda: has_level(client, level_after))
+
+    def kv(*arguments: str) -> str:
+        command = [sys.executable, "-m", "kvcli", *arguments, "--endpoints", ",".join(topology.endpoints)]
+        return subprocess.run(command, check=False, capture_output=True, text=True).stdout
+
+    try:
+        old.up()
+        async with AsyncClient(topology.endpoints, timeout_s=60) as client:
+            await client.put("raises the level of 0.11.0", "v", ttl=3_600)
+            load = MixedLoad(topology)
+            try:
+                await load.progress()
+                if holds:
+                    await restart_each_node(held, DEADLINES)
+                    for command in ("status", "doctor"):
+                        assert "feature_level_max=8 on n1, n2, n3 holds" in await asyncio.to_thread(kv, command)
+                    await restart_each_node(old, DEADLINES)
+                    assert (await client.cluster()).feature_level is None, "0.11.0 should be running again"
+                    await restart_each_node(held, DEADLINES)
+                await restart_each_node(new, LEVEL)
+                await load.progress()
+            finally:
+                await load.stop()
+            await load.verify()
+            await eventually(partial(compare_digests, client))
     finally:
         new.down()

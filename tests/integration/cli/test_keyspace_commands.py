@@ -23,7 +23,7 @@ from kvstore.model import commands, steps
 from kvstore.model.dumps import StreamEvent
 from kvstore.model.features import FEATURE_LEVEL, LEVEL
 from kvstore.model.membership import Configuration, Member
-from kvstore.model.settings import CHANGES_MAX
+from kvstore.model.settings import CHANGES_MAX, default_settings
 from kvstore.redis import RedisServer
 from kvstore.redis.client import RedisClient
 from kvstore.storage.disk import OsDisk
@@ -255,7 +255,12 @@ async def test_backup_counts_keys_of_all_types_and_they_can_be_extracted(
 
 @pytest.mark.parametrize(
     ("change", "newer"),
-    [({"format": 99}, True), ({"vectors": 1, "settings": {FEATURE_LEVEL: LEVEL + 1}}, True), ({"vectors": 1}, False)],
+    [
+        ({"format": 99}, True),
+        ({"vectors": 1, "settings": {FEATURE_LEVEL: LEVEL + 1}}, True),
+        ({"settings": default_settings() | {FEATURE_LEVEL: LEVEL + 1}}, True),
+        ({"vectors": 1}, False),
+    ],
 )
 async def test_a_backup_of_a_newer_cluster_is_saved_without_verification(
     kv, store: MemoryStore, tmp_path: Path, change: dict, newer: bool

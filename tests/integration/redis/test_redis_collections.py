@@ -173,7 +173,9 @@ async def test_streams_are_keys_like_any_other(server, redis):
     assert (await redis("GET s")).startswith("-WRONGTYPE")
     assert [await redis(each) for each in ("EXPIRE s 100", "RENAME s t", "TTL t", "XLEN t")] == [1, "OK", 100, 1]
     server.store.now_ms += 100_001
-    server.store.apply(commands.expire_keys(1))
+    machine = server.store.machine
+    as_leader = commands.expire(machine.applied_term, list(machine.leases))  # below deadlines, the key has a lease
+    server.store.apply(as_leader if machine.leases else commands.expire_keys(1))
     assert await redis("EXISTS t") == 0
     assert [await redis(each) for each in ("XADD s 1-1 f v", "DEL s", "XLEN s")] == ["1-1", 1, 0]
     assert [await redis(each) for each in ("XADD s 1-1 f v", "SET s v")] == ["1-1", "OK"]
@@ -362,6 +364,7 @@ async def test_lpos_indices_count_against_the_reply_limit(redis, monkeypatch):
 
 
 @pytest.mark.parametrize("command", ["FLUSHDB", "FLUSHALL"])
+@pytest.mark.parametrize("server", [7], indirect=True)
 async def test_flush_spares_held_locks_and_protected_prefixes(server, redis, command):
     store = server.store
 
@@ -370,6 +373,7 @@ async def test_flush_spares_held_locks_and_protected_prefixes(server, redis, com
 
     put_with_lease(b"cached by 0.10.0", 3_600_000)
     put_with_lease(b"old lock", 10_000)
+    store.at_level(LEVEL)
     for line in (
         "SET page v EX 300",
         "SET __protected__/config/ 1",

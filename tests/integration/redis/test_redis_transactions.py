@@ -7,6 +7,7 @@ import pytest
 from kvstore import limits
 from kvstore.errors import UpgradeIncomplete
 from kvstore.model import commands, steps
+from kvstore.model.features import LEVEL
 from kvstore.model.operations import required_level
 from tests.support.servers.redis_server import RedisFixture, error_text
 
@@ -76,7 +77,7 @@ async def test_watched_key_created_and_deleted_counts_as_changed(node: RedisFixt
     assert await conn.call("EXEC") == [b"OK"]
 
 
-@pytest.mark.parametrize("upgraded", [True, False])
+@pytest.mark.parametrize(("node", "upgraded"), [(LEVEL, True), (6, True), (3, False)], indirect=["node"])
 async def test_watch_detects_a_key_created_and_deleted_while_this_node_lags(node: RedisFixture, upgraded: bool) -> None:
     conn = await node.connect()
     await conn.call("WATCH", "k")
@@ -97,6 +98,7 @@ async def test_watch_detects_a_key_created_and_deleted_while_this_node_lags(node
     assert node.value(b"l") is None
 
 
+@pytest.mark.parametrize("node", [3], indirect=True)
 async def test_watch_works_with_older_members(node: RedisFixture) -> None:
     conn = await node.connect()
     apply = node.store.apply_submitted

@@ -105,8 +105,7 @@ def assert_subset(found: Any, expected: Any, at: str = "") -> None:
 def assert_contents(found: dict[str, Any], stored: dict[str, Any]) -> None:
     """Asserts that `found` includes the contents that the release recorded.
 
-    The default of `leases_max` may have risen, because a leader raises the feature level by itself if it finds long
-    leases.
+    The default of `leases_max` may have risen, because a leader raises the feature level by itself.
     """
     settings = dict(stored["settings"])
     if (settings["leases_max"], found["settings"]["leases_max"]) == (100_000, 1_000_000):

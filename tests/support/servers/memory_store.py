@@ -6,7 +6,7 @@ Writes at level ONE stay pending until `commit_pending` is called, as on a node 
 import asyncio
 import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, Self
 
 from kvstore import write_failures
 from kvstore.errors import (
@@ -19,7 +19,7 @@ from kvstore.errors import (
 )
 from kvstore.model import commands
 from kvstore.model.commands import Command, IdempotencyToken, Op, Origin
-from kvstore.model.features import DEADLINES
+from kvstore.model.features import DEADLINES, FEATURE_LEVEL, LEVEL
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import (
     APPLIED,
@@ -364,6 +364,11 @@ class MemoryStore:
     def apply(self, op: Op) -> OpResult:
         clock = commands.ClockReading(self.now_ms) if self.machine.feature_level >= DEADLINES else None
         return self._apply_entry(Command(commands.KIND_OPS, [op], self._tick(), clock=clock))[0]
+
+    def at_level(self, level: int = LEVEL) -> Self:
+        """Raises the feature level, as a leader would, and returns this store."""
+        self.apply(commands.set_setting(FEATURE_LEVEL, level))
+        return self
 
     def apply_submitted(self, op: Op) -> OpResult:
         """Applies a submitted operation. Tests replace this method to interfere."""

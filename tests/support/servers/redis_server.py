@@ -5,8 +5,7 @@ from typing import Any
 
 from hiredis import Reader, ReplyError
 
-from kvstore.model import commands
-from kvstore.model.features import FEATURE_LEVEL, LEVEL
+from kvstore.model.features import LEVEL
 from kvstore.redis import RedisServer
 from kvstore.redis.error_replies import MEANINGS
 from kvstore.telemetry.metrics import Metrics
@@ -77,8 +76,7 @@ class RedisFixture:
     connection_class = RedisConnection
 
     def __init__(self, level: int = LEVEL, **options: Any) -> None:
-        self.store = MemoryStore()
-        self.store.apply(commands.set_setting(FEATURE_LEVEL, level))
+        self.store = MemoryStore().at_level(level)
         self.metrics = Metrics()
         self.server = RedisServer(self.store, self.metrics, listen=("127.0.0.1", 0), **options)
         self.connections: list[RedisConnection] = []

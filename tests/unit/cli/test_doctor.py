@@ -105,7 +105,7 @@ def finding_codes(report: Report) -> list[str]:
 
 
 def diagnose(*scrapes: Scrape, **settings: int) -> Report:
-    return examine(Evidence(scrapes, settings, 1, NOW_S))
+    return examine(Evidence(scrapes, settings, 3, NOW_S))
 
 
 def unreachable_scrape(endpoint: str = "http://e:1", *, given: bool = True) -> Scrape:
@@ -291,6 +291,29 @@ class TestCluster:
         report = diagnose(*[scrape_of(view(name, "n1", behind, commit_index=50_000)) for name in NAMES])
         assert (report.exit_code, finding_codes(report)) == (Exit.OK, ["lag"])
         assert "n2 is 49,990 entries behind" in report.findings[0].detail
+
+
+class TestFeatureLevel:
+    @staticmethod
+    def findings(in_use, **changes):
+        """The findings of the check, if n2 has `changes` and all members know level 9."""
+        members = [each._replace(feature_level_known=9) for each in THREE_MEMBERS]
+        members[1] = members[1]._replace(**changes)
+        evidence = Evidence([scrape_of(view("n1", "n1", members, feature_level=in_use), metrics(features=9))])
+        return [(each.code, each.detail) for each in CHECKS["features"](evidence).findings]
+
+    def test_a_hold_is_shown(self):
+        detail = "feature_level_max=8 on n2 holds the feature level, which is 8"
+        assert self.findings(8, feature_level_max=8) == [("feature_level_held", detail)]
+
+    def test_a_hold_below_the_level_in_use_is_not_called_a_hold(self):
+        detail = "feature_level_max=8 on n2 has no effect: the feature level is 9 already, and cannot fall"
+        assert self.findings(9, feature_level_max=8) == [("feature_level_hold_too_low", detail)]
+
+    def test_a_member_that_is_down_matters_only_until_the_level_has_risen(self):
+        down = {"reachable": False, "feature_level_known": None}
+        assert [code for code, _ in self.findings(8, **down)] == ["feature_level_waits"]
+        assert self.findings(9, **down) == []
 
 
 class TestNodes:

@@ -4,11 +4,11 @@ from typing import Any
 
 import pytest
 
+from kvstore.errors import UnknownFeatureLevel
 from kvstore.model.auth import USER_ADD
 from kvstore.model.commands import (
     OP_DELETE,
     OP_TXN,
-    UnknownCommand,
     auth,
     checked,
     open_session,
@@ -47,7 +47,7 @@ def test_feature_level_never_falls_and_an_unsupported_one_stops_the_node() -> No
     machine = Machine()
     apply(machine, set_setting(FEATURE_LEVEL, 2), set_setting(FEATURE_LEVEL, 1))
     assert machine.feature_level == 2
-    with pytest.raises(UnknownCommand):
+    with pytest.raises(UnknownFeatureLevel):
         apply(machine, set_setting(FEATURE_LEVEL, LEVEL + 1))
     assert load(machine.snapshot()).feature_level == 2
 
