@@ -11,8 +11,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvjepsen.mutants.events import EVENT_MUTANTS
-from kvjepsen.mutants.levels import LEVEL_MUTANTS
 from kvjepsen.mutants.rules import MUTANTS, TRIGGERS
 from kvjepsen.simulator.checks import History, Violation
 from kvjepsen.simulator.faults import SimNemesis
@@ -26,45 +24,13 @@ from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.invariants import NodeMonitor
 from tests.support.commands import SOURCES, environment
+from tests.tools.mutant_seeds import first_detecting_seed, pinned_seeds
 
 # Enough for the default tier: each mutant has known seeds below, and the long tier runs more.
 SEEDS = [range(25), range(25, 50), pytest.param(range(50, 100), marks=pytest.mark.long)]
 SEEDS_WITH_MEMBERS = [range(start, start + 10) for start in range(20_000, 20_030, 10)]
 
-# Mutant -> seeds of which at least one detects it: the first that does, and some spares in case plan generation
-# changes. Found by `kv chaos simulate --mutant NAME --seeds 1000`, before puts had times to live.
-DETECTING_SEEDS = {
-    "truncate-without-conflict": range(1, 20),
-    "no-fsync": range(3, 20),
-    "counted-before-fsync": range(10),
-    "in-place-rewrite": range(3, 40),
-    "vote-forgotten": range(10),
-    "counted-votes": range(74, 95),
-    "cleared-log": range(1, 20),
-    "late-snapshot": range(1, 30),
-    "losses-unnoticed": range(50, 80),
-    "one-before-fsync": range(10),
-    "never-superseded": range(4, 20),
-    "intents-applied-twice": range(1, 10),
-    "pruned-when-sent": range(30, 70),
-    "no-drain": range(96, 150),
-    "no-overlay": range(33, 50),
-    "clock-not-merged": range(1, 10),
-    "sessions-without-answers": range(38, 60),
-    "keys-without-answers": range(10),
-    "all-at-a-majority": range(10),
-    "quorum-read-here": range(10),
-    "given-and-forgotten": range(159, 250),
-    "events-appended-twice": range(1, 10),
-}
-# The same for the checks of times to live, in plans without streams and queues.
-EXPIRY_DETECTING_SEEDS = {
-    "early-deadlines": range(1, 30),
-    "downtime-for-all-keys": range(1, 300),
-    "clock-from-zero": range(1, 100),
-    "keepalives-unlogged": range(1, 300),
-    "checkpoints-ignored": range(12, 300),
-}
+DETECTING_SEEDS = pinned_seeds()
 # Random search hardly ever finds these: a directed schedule in this folder shows them.
 DIRECTED_MUTANT_NAMES = {"termless-replies", "commit-beyond-match", "no-pre-vote", "delay-is-free"}
 
@@ -129,7 +95,10 @@ def test_all_checks_pass_under_membership_changes(seeds: range) -> None:
     assert problems(list(campaign(seeds, members=True))) == {}
 
 
-# Seeds whose plans found a fault, and still draw the same plan.
+# Seeds whose plans found a fault, and still draw the same plan without the features that came later.
+LATER_FEATURES = {"redis": False, "gray": False, "cache": False}
+simulate_earlier_plan = partial(simulate, **LATER_FEATURES)
+
 REGRESSION_SEEDS = [301630, 305700, 504055, 505552, 506993, 902344, 903919]
 REGRESSION_SEEDS_WITH_COPIES = [20582, 282214348, 282215170, 215443764, 215446403, 215444565, 215444614, 864150300]
 REGRESSION_SEEDS_WITH_MEMBERS = [600087, 600170, 600258, 600386, 600477, 600568, 601004, 601241, 800283, 1401097]
@@ -142,7 +111,7 @@ REGRESSION_SEEDS_WITH_EXPIRY = [907787682964, 907787686023, 886446082297, 556000
 
 def test_regression_seeds_pass() -> None:
     # Times to live, copies of directories, streams, clocks that are set and queues came later than these plans.
-    replay = partial(simulate, timing=False, queues=False, expiry=False, redis=False)
+    replay = partial(simulate_earlier_plan, timing=False, queues=False, expiry=False)
     assert problems([replay(seed, ttls=False, copies=False, events=False) for seed in REGRESSION_SEEDS]) == {}
     assert problems([replay(seed, events=False) for seed in REGRESSION_SEEDS_WITH_COPIES]) == {}
     assert problems([replay(seed) for seed in REGRESSION_SEEDS_WITH_EVENTS]) == {}
@@ -150,11 +119,9 @@ def test_regression_seeds_pass() -> None:
     assert (
         problems([replay(seed, ttls=False, members=True, events=False) for seed in REGRESSION_SEEDS_WITH_MEMBERS]) == {}
     )
-    assert (
-        problems([simulate(seed, members=True, expiry=False, redis=False) for seed in REGRESSION_SEEDS_WITH_EVERYTHING])
-        == {}
-    )
-    assert problems([simulate(seed, members=True, redis=False) for seed in REGRESSION_SEEDS_WITH_EXPIRY]) == {}
+    replay = partial(simulate_earlier_plan, members=True)
+    assert problems([replay(seed, expiry=False) for seed in REGRESSION_SEEDS_WITH_EVERYTHING]) == {}
+    assert problems([replay(seed) for seed in REGRESSION_SEEDS_WITH_EXPIRY]) == {}
 
 
 def test_node_restarts_even_if_stopping_outlasts_the_fault() -> None:
@@ -203,7 +170,7 @@ MAJORITY_DIVERGES_SEED = 747606557614  # n3 runs twice; n2 and the copy hold ent
 
 def test_run_ends_early_if_a_majority_diverges() -> None:
     trace: list[str] = []
-    result = simulate(MAJORITY_DIVERGES_SEED, members=True, trace=trace.append)
+    result = simulate_earlier_plan(MAJORITY_DIVERGES_SEED, members=True, trace=trace.append)
     assert result.problem is None
     assert result.counts["cut_short"] == 1
     assert trace[-1] == "the run ends: n2, n3 have diverged, and no quorum is left"
@@ -211,14 +178,15 @@ def test_run_ends_early_if_a_majority_diverges() -> None:
 
 def test_run_ends_early_if_two_leaders_have_a_quorum() -> None:
     trace: list[str] = []
-    result = simulate(556000004858, members=True, trace=trace.append)  # n2 leads with n1, and n3 with the copy of n2
+    # n2 leads with n1, and n3 with the copy of n2.
+    result = simulate_earlier_plan(556000004858, members=True, trace=trace.append)
     assert result.problem is None
     assert trace[-1] == "the run ends: n2 still has a quorum, although a later term has a leader"
 
 
 def test_responses_are_checked_if_a_majority_diverges() -> None:
     silence_logs()
-    simulation = Run(make_schedule(MAJORITY_DIVERGES_SEED, members=True))
+    simulation = Run(make_schedule(MAJORITY_DIVERGES_SEED, members=True, **LATER_FEATURES))
 
     def acknowledge_write_that_is_not_in_the_log() -> None:
         write = next(each for each in simulation.history.operations if each.kind == "put" and each.level != "one")
@@ -238,30 +206,12 @@ def test_divergence_without_a_disk_copy_is_a_violation() -> None:
 
 @pytest.mark.parametrize("mutant", DETECTING_SEEDS)
 def test_mutant_is_detected_by_its_known_seeds(mutant):
-    events = mutant in EVENT_MUTANTS
-    runs = (
-        simulate(
-            seed, ttls=False, events=events, timing=False, queues=False, expiry=False, redis=False, mutant=mutant
-        ).problem
-        for seed in DETECTING_SEEDS[mutant]
-    )
-    found = next(filter(None, runs), None)
-    assert found is not None
-    # A level mutant must be detected by a client's check, not by a node crashing on the mutant itself.
-    assert mutant not in LEVEL_MUTANTS or not found.startswith("NodeFailed"), found
-
-
-@pytest.mark.parametrize("mutant", EXPIRY_DETECTING_SEEDS)
-def test_early_or_late_expiry_is_detected(mutant):
-    schedules = (
-        make_schedule(seed, events=False, queues=False, redis=False) for seed in EXPIRY_DETECTING_SEEDS[mutant]
-    )
-    found = next(filter(None, (run(schedule, mutant).problem for schedule in schedules if schedule.expiry)), "")
-    assert found.startswith(("Violation: expired early", "Violation: expired late")), found
+    found = first_detecting_seed(mutant, DETECTING_SEEDS[mutant])
+    assert found is not None, f"look for other seeds: python -m tests.tools.mutant_seeds {mutant}"
 
 
 def test_every_mutant_is_found_by_seeds_or_by_a_directed_schedule():
-    assert set(DETECTING_SEEDS) | set(EXPIRY_DETECTING_SEEDS) | DIRECTED_MUTANT_NAMES == set(MUTANTS)
+    assert set(DETECTING_SEEDS) | DIRECTED_MUTANT_NAMES == set(MUTANTS)
 
 
 @pytest.mark.parametrize("trigger", TRIGGERS)
@@ -393,7 +343,7 @@ def test_keyboard_interrupt_is_not_a_node_failure():
 
 def test_run_checks_the_responses_and_ends_early_if_a_member_votes_twice(monkeypatch) -> None:
     trace: list[str] = []
-    result = simulate(561000006490, members=True, trace=trace.append)
+    result = simulate_earlier_plan(561000006490, members=True, trace=trace.append)
     assert result.problem is None
     assert trace[-1] == "the run ends: one vote a term: n2 (start 2) and n2-copy (start 3) lead term 5"
 
@@ -401,4 +351,4 @@ def test_run_checks_the_responses_and_ends_early_if_a_member_votes_twice(monkeyp
         raise Violation("a wrong response")
 
     monkeypatch.setattr(History, "check_acknowledged", reject)
-    assert simulate(561000006490, members=True).problem == "Violation: a wrong response"
+    assert simulate_earlier_plan(561000006490, members=True).problem == "Violation: a wrong response"

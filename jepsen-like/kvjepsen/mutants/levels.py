@@ -52,6 +52,17 @@ def never_superseded() -> Iterator[None]:
 
 
 @contextmanager
+def expiry_supersedes_hints() -> Iterator[None]:
+    """An expiry or eviction counts as a later write, so a pending write at level ONE is lost with the old value."""
+
+    def expire(contents: Contents, revision: int, key: bytes, entry_stamp: RawStamp) -> None:
+        changes.write_tombstone(contents, revision, key, contents.records.get(key), entry_stamp)
+
+    with mock.patch.object(changes, "expire", expire):
+        yield
+
+
+@contextmanager
 def hints_applied_twice() -> Iterator[None]:
     """A retransmitted batch of hints (pending writes at level ONE) is applied again."""
     admit = AppliedHints.admit
@@ -183,6 +194,7 @@ def quorum_read_served_locally() -> Iterator[None]:
 LEVEL_MUTANTS = {
     "one-before-fsync": level_one_acknowledged_before_fsync,
     "never-superseded": never_superseded,
+    "expiry-supersedes": expiry_supersedes_hints,
     "intents-applied-twice": hints_applied_twice,
     "pruned-when-sent": hints_dropped_when_sent,
     "no-drain": no_drain,

@@ -12,7 +12,9 @@ from unittest import mock
 
 from kvjepsen.mutants.events import EVENT_MUTANTS
 from kvjepsen.mutants.expiry import EXPIRY_MUTANTS
+from kvjepsen.mutants.health import HEALTH_MUTANTS
 from kvjepsen.mutants.levels import LEVEL_MUTANTS
+from kvstore.node.feature_level import Announcements
 from kvstore.node.recovery import directory
 from kvstore.raft import rules
 from kvstore.raft.elections import Elections
@@ -229,6 +231,13 @@ def lost_commits_unnoticed() -> Iterator[None]:
         yield
 
 
+@contextmanager
+def hold_ignored() -> Iterator[None]:
+    """The leader raises the feature level to its own, although another member holds a lower one."""
+    with mock.patch.object(Announcements, "lowest", lambda self: self.own.announced_level):
+        yield
+
+
 MUTANTS: Final[dict[str, Mutant]] = {
     "truncate-without-conflict": truncate_without_conflict,
     "commit-beyond-match": commit_beyond_match,
@@ -242,9 +251,11 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "late-snapshot": late_snapshot,
     "no-pre-vote": no_pre_vote,
     "losses-unnoticed": lost_commits_unnoticed,
+    "hold-ignored": hold_ignored,
     **LEVEL_MUTANTS,
     **EVENT_MUTANTS,
     **EXPIRY_MUTANTS,
+    **HEALTH_MUTANTS,
 }
 TRIGGERS: Final[dict[str, Mutant]] = {
     "repeated-votes": repeated_votes,

@@ -88,8 +88,8 @@ class Clients:
         except (KvError, CannotConnect, ConnectionLost, TimeoutError):
             return None
 
-    async def operate(self, operation: Operation, value: bytes, session: _Session | None = None) -> None:
-        """Run one operation and record its outcome."""
+    async def operate(self, operation: Operation, value: bytes, session: _Session | None = None) -> RecordedOperation:
+        """Run one operation, and return its record in the history."""
         cluster, key = self._cluster, operation.key.encode()
         recorded = self._history.invoke(operation.kind, key, value, operation.node, operation.level, cluster.time.now)
         if operation.node not in self._voters():
@@ -102,6 +102,7 @@ class Clients:
                 idempotency_token = session.next()
         await self._send_with_retries(operation, recorded, self._condition(operation, key), idempotency_token)
         self._on_complete(recorded)
+        return recorded
 
     async def _send_with_retries(
         self,

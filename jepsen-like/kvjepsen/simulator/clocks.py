@@ -1,12 +1,11 @@
 """Checks a simulated cluster after its wall clocks have jumped by minutes, hours or years."""
 
 import asyncio
-from contextlib import suppress
 from typing import Final
 
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.plan import Fault
-from kvstore.errors import CannotConnect, ConnectionLost, KvError
+from kvjepsen.simulator.requests import try_write
 from kvstore.model import commands
 from kvstore.model.streams import STREAM_ADD, STREAM_BOUND, pack_fields
 from kvstore.testing import SimCluster
@@ -23,7 +22,6 @@ _SETUP_COMMANDS: Final = (
     _APPEND_COMMAND,
     commands.stream(STREAM_BOUND, _STREAM_KEY, 0, 0, 7_200_000, 1),
 )
-_TIMEOUT_S: Final = 1.0
 _CLOCK_TOLERANCE_MS: Final = 3_000
 
 
@@ -87,9 +85,7 @@ class ClockJumps:
 
     async def _write(self, name: str, op: commands.Op) -> bool:
         """Send the write `op` to node `name`, and return whether it was acknowledged."""
-        with suppress(KvError, CannotConnect, ConnectionLost, TimeoutError):
-            call = self._cluster.call(name, lambda node: node.write(op, timeout_s=_TIMEOUT_S))
-            await asyncio.wait_for(call, 2 * _TIMEOUT_S)
+        if await try_write(self._cluster, name, op):
             return True
         await asyncio.sleep(0.1)
         return False

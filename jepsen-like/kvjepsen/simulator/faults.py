@@ -6,13 +6,25 @@ here too.
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from kvjepsen.simulator.checks import DiskRollback
+from kvjepsen.simulator.checks import DiskRollback, Violation
 from kvjepsen.simulator.clocks import ClockJumps
-from kvjepsen.simulator.plan import SET_CLOCK, SLOW_LINK, SLOW_SYNC, Fault
+from kvjepsen.simulator.plan import (
+    CANNOT_DIAL,
+    CUT_LINK,
+    FALLS_BEHIND,
+    HOLD,
+    HUNG_DISK,
+    ROLES,
+    SET_CLOCK,
+    SLOW_LINK,
+    SLOW_SYNC,
+    STAYS_FULL,
+    Fault,
+)
 from kvstore.errors import CannotConnect, ConnectionLost, KvError
 from kvstore.node.deadlines import Expired
 from kvstore.node.node import Node
@@ -32,7 +44,10 @@ class _DiskCopy(NamedTuple):
 
 
 class SimNemesis:
-    """Injects and heals the faults of a simulated run. `started` has the hosts that should be running."""
+    """Injects and heals the faults of a simulated run.
+
+    `started` has the hosts that should be running, and `gray_nodes` the targets of gray faults.
+    """
 
     def __init__(self, cluster: SimCluster, members: tuple[str, ...]) -> None:
         self.cluster = cluster
@@ -46,13 +61,37 @@ class SimNemesis:
         self.clocks = ClockJumps(cluster)
         self._copies: list[_DiskCopy] = []
         self.rollbacks: list[DiskRollback] = []
+        self.gray_nodes: set[str] = set()
+
+    def schedule(self, faults: Iterable[Fault]) -> None:
+        """Inject each of `faults` at its time. Call it before the nodes start, because they read a hold only then."""
+        for fault in faults:
+            if fault.kind == HOLD:
+                self.inject(fault)
+            else:
+                self.cluster.loop.call_later(fault.at_s, self.inject, fault)
 
     def inject(self, fault: Fault) -> None:
         """Inject `fault` now and schedule its healing."""
+        if fault.is_gray:
+            if not self._is_founded():
+                return
+            fault = fault._replace(nodes=tuple(map(self._node_in_role, fault.nodes)))
+            self.gray_nodes.update(fault.nodes)
         self.total += 1
         self.cluster.note(f"-- {fault.kind} {','.join(fault.nodes)} {fault.amount or ''}")
         _INJECTORS[fault.kind](self, fault)
         self.cluster.loop.call_later(fault.until_s - fault.at_s, self._heal_fault, fault)
+
+    def _is_founded(self) -> bool:
+        """Whether every initial member has a log. Until then an election needs them all."""
+        first = [self.cluster.monitors.get(name) for name in self.cluster.first_names]
+        return all(monitor is not None and monitor.journal.durable_index > 1 for monitor in first)
+
+    def _node_in_role(self, role: str) -> str:
+        """The leader, or one of the nodes after it. While there is no leader, the first node stands in."""
+        names = self.cluster.first_names
+        return names[(names.index(self.cluster.leader() or names[0]) + ROLES.index(role)) % len(names)]
 
     def _heal_fault(self, fault: Fault) -> None:
         self.cluster.note(f"-- end of {fault.kind} {','.join(fault.nodes)}")
@@ -104,6 +143,10 @@ class SimNemesis:
             self.cluster.expected_failures.add(name)
             self.cluster.disks[name].fill(fault.amount)
 
+    def _keep_disk_full(self, fault: Fault) -> None:
+        self._fill_disk(fault)
+        self.cluster.disks[fault.nodes[0]].capacity_bytes = 0
+
     def _heal_disk(self, fault: Fault) -> None:
         for name in fault.nodes:
             disk = self.cluster.disks[name]
@@ -118,6 +161,11 @@ class SimNemesis:
                 self.cluster.network.block(*pair)
             elif count == 0:
                 self.cluster.network.heal(*pair)
+
+    def _change_dialing(self, fault: Fault, change: Callable[[str, str], None]) -> None:
+        source, *targets = fault.nodes
+        for target in targets or self.cluster.names:
+            change(source, target)
 
     def _reset_connections(self, fault: Fault) -> None:
         self.cluster.network.reset(fault.nodes[0], fault.nodes[1])
@@ -137,6 +185,20 @@ class SimNemesis:
     def _jump_clock(self, fault: Fault) -> None:
         for name in fault.nodes:
             self.cluster.jump_clock(name, fault.amount)
+
+    def _hold_level(self, fault: Fault) -> None:
+        self.cluster.feature_levels_max[fault.nodes[0]] = fault.amount
+
+    def _release_level(self, fault: Fault) -> None:
+        """Check that the hold has worked, and restart the node without it."""
+        (name,), cluster = fault.nodes, self.cluster
+        for host in cluster.processes:
+            node = cluster.node(host)
+            if node is not None and node.machine.feature_level > fault.amount:
+                raise Violation(f"the held level has risen: {host} is at {node.machine.feature_level}, {name} holds")
+        del cluster.feature_levels_max[name]
+        cluster.kill(name)
+        self._start_if_healed(name)
 
     # -- data directories that are restored from a copy, or run twice
 
@@ -236,9 +298,8 @@ class SimNemesis:
         """
         configurations = {monitor.journal.configuration for monitor in self.cluster.monitors.values()}
         changing = sum(not task.done() for task in self._admin) > 1 or len(configurations) > 1
-        first = [self.cluster.monitors.get(each) for each in self.cluster.first_names]
-        founded = all(monitor is not None and monitor.journal.durable_index > 1 for monitor in first)
-        if not founded or self.cluster.wiped or changing or any(len(each.voters) < 3 for each in configurations):
+        too_small = any(len(each.voters) < 3 for each in configurations)
+        if not self._is_founded() or self.cluster.wiped or changing or too_small:
             return
         self.cluster.wipe(name)
         self.started.discard(name)
@@ -283,6 +344,8 @@ def _cut_pairs(fault: Fault) -> list[tuple[str, str]]:
         # The first node sees all; of the others, two groups see only themselves and it.
         rest = nodes[1:]
         groups = [rest[: fault.amount], rest[fault.amount :]]
+    elif fault.kind == CUT_LINK:
+        groups = [nodes[:1], nodes[1:]]
     elif fault.kind == "halves":
         groups = [nodes[: fault.amount], nodes[fault.amount :]]
     else:
@@ -317,6 +380,12 @@ _INJECTORS: dict[str, Callable[[SimNemesis, Fault], Any]] = {
     SET_CLOCK: lambda faults, fault: faults.clocks.jump(fault),
     SLOW_SYNC: lambda faults, fault: faults._slow_syncs(fault, 1),
     SLOW_LINK: SimNemesis._limit_links,
+    HUNG_DISK: lambda faults, fault: faults.cluster.hang_disk(fault.nodes[0], fault.until_s - fault.at_s),
+    STAYS_FULL: SimNemesis._keep_disk_full,
+    CANNOT_DIAL: lambda faults, fault: faults._change_dialing(fault, faults.cluster.network.block_dialing),
+    FALLS_BEHIND: lambda faults, fault: faults.cluster.network.fall_behind(fault.nodes[0]),
+    CUT_LINK: lambda faults, fault: faults._change_partition(fault, 1),
+    HOLD: SimNemesis._hold_level,
     "old-copy": SimNemesis._copy_disk,
     "twin": SimNemesis._start_twin,
     **dict.fromkeys(("add", "remove", "replace", "transfer"), SimNemesis._start_membership_change),
@@ -343,6 +412,12 @@ _HEALERS: dict[str, Callable[[SimNemesis, Fault], Any]] = {
     SET_CLOCK: lambda faults, fault: faults.clocks.jump_back(fault),
     SLOW_SYNC: lambda faults, fault: faults._slow_syncs(fault, -1),
     SLOW_LINK: lambda faults, fault: faults.cluster.network.bytes_per_s.clear(),
+    HUNG_DISK: lambda faults, fault: None,
+    STAYS_FULL: SimNemesis._heal_disk,
+    CANNOT_DIAL: lambda faults, fault: faults._change_dialing(fault, faults.cluster.network.heal_dialing),
+    FALLS_BEHIND: lambda faults, fault: faults.cluster.network.catch_up(fault.nodes[0]),
+    CUT_LINK: lambda faults, fault: faults._change_partition(fault, -1),
+    HOLD: SimNemesis._release_level,
     "old-copy": SimNemesis._restore_copy,
     "twin": SimNemesis._stop_twin,
     **dict.fromkeys(("add", "remove", "replace", "transfer"), lambda faults, fault: None),

@@ -6,7 +6,8 @@
 2. An acknowledged write W is either applied, or superseded by another write X. X may supersede W only if the accepting
    node had not yet applied X when it acknowledged W. Several nodes may accept W under one idempotency key, and the
    first copy in the log then decides the outcome. In that case, the rule is checked for the node that had applied the
-   fewest entries.
+   fewest entries. From feature level 9 on, an expiry, an eviction or the end of a lease is no such write X: only the
+   write whose value it has removed is.
 3. A read at level ONE returns a pending write that the same process accepted, unless that write will be superseded.
    Once a write at level ALL is acknowledged, older writes are no longer pending on the nodes that were voters. (Older
    means acknowledged before the write at ALL began.) The read may find the key absent if a later delete was sent to the
@@ -21,6 +22,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 from kvstore.model.commands import KIND_CLOCK, OP_DELETE, OP_PUT, Command
+from kvstore.model.features import EXPIRY_KEEPS_STAMP
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import APPLIED, DUPLICATE, GAP, SUPERSEDED, WRONG_EPOCH, OpResult, Receipt, Record
 from kvstore.state.machine import Machine
@@ -58,6 +60,8 @@ class LevelOneWrites:
         self._stamps: dict[bytes, Stamp] = {}
         self._stepped_at = 0  # the revision of the last step of log time
         self._decided: dict[bytes, int] = {}
+        self._deletes: set[int] = set()  # the revisions of the tombstones that have a stamp of their own
+        self._feature_level, self._last_revision = 1, 0  # after the previous entry
         self.attempts: list[RecordedOperation] = []
 
     def __len__(self) -> int:
@@ -79,6 +83,7 @@ class LevelOneWrites:
     def record_entry(self, command: Command, results: list[OpResult], index: int, machine: Machine) -> None:
         """Record a log entry and the results of applying it."""
         self._check_stamps(command, machine)
+        self._record_deletes(command, results, machine)
         origin = command.origin
         if origin is None:
             return
@@ -88,11 +93,28 @@ class LevelOneWrites:
             receipt = f"{origin.node}.{origin.epoch:x}.{origin.first_sequence + position}"
             if receipt in self._outcomes:
                 self._violation = f"the hint {receipt} was applied twice"
-            winner = machine.inspect(op[1])[0] if result.status == SUPERSEDED else 0
+            winner = self._last_write(op[1], machine) if result.status == SUPERSEDED else 0
             stamp = Stamp(op[-3], op[-2], origin.node, origin.first_sequence + position)
             decided = index if op[-1] is None else self._decided.setdefault(op[-1], index)
             value = op[2] if op[0] == OP_PUT else None
             self._outcomes[receipt] = _LogOutcome(op[1], value, stamp, result, index, winner, decided)
+
+    def _record_deletes(self, command: Command, results: list[OpResult], machine: Machine) -> None:
+        self._deletes.update(
+            result.revision
+            for op, result in zip(command.ops, results, strict=True)
+            if op[0] == OP_DELETE and result.status == APPLIED
+        )
+        if self._feature_level < EXPIRY_KEEPS_STAMP:
+            self._deletes.update(range(self._last_revision + 1, machine.revision + 1))
+        self._feature_level, self._last_revision = machine.feature_level, machine.revision
+
+    def _last_write(self, key: bytes, machine: Machine) -> int:
+        """The revision of the last write of `key` that can supersede a hint."""
+        revision = machine.inspect(key)[0]
+        removed = revision and revision not in self._deletes and machine.get(key) is None
+        expired = machine.get_at(key, revision - 1) if removed else None
+        return revision if expired is None else expired.mod_revision
 
     def _check_stamps(self, command: Command, machine: Machine) -> None:
         if command.kind == KIND_CLOCK:

@@ -4,6 +4,7 @@ import random
 from typing import Any, Final, NamedTuple
 
 from kvjepsen.simulator.redis.plan import draw_workloads
+from kvstore.model.features import DEADLINES, LEVEL
 
 # A plan lists the faults and client operations of one run.
 #
@@ -30,6 +31,11 @@ class Fault(NamedTuple):
     kind: str
     nodes: tuple[str, ...]
     amount: int = 0
+
+    @property
+    def is_gray(self) -> bool:
+        """Whether this is one of GRAY_FAULTS. Its targets are roles, which become nodes when it is injected."""
+        return bool(self.nodes) and self.nodes[0] in ROLES
 
 
 class Operation(NamedTuple):
@@ -61,6 +67,7 @@ class Schedule(NamedTuple):
     - `sessions`: the number of clients that use a session, and so retry writes with an unknown outcome.
     - `expiry`: also check that keys and leases expire on time (`kvjepsen.simulator.expiry`).
     - `redis`: the names of the workloads of Redis clients (`kvjepsen.simulator.redis`).
+    - `cache`: also write at level ONE to keys that expire or are evicted (`kvjepsen.simulator.cache`).
     """
 
     seed: int
@@ -72,6 +79,7 @@ class Schedule(NamedTuple):
     sessions: int = 0
     expiry: bool = False
     redis: tuple[str, ...] = ()
+    cache: bool = False
 
     def lines(self) -> list[str]:
         """The plan as human-readable lines."""
@@ -85,7 +93,8 @@ class Schedule(NamedTuple):
             f"seed {self.seed}: {len(self.nodes)} nodes, {len(self.clients)} clients with {operations} operations"
             + (", tight bounds" if self.tight else "")
             + (", times to live" if self.expiry else "")
-            + (f", Redis clients ({', '.join(self.redis)})" if self.redis else ""),
+            + (f", Redis clients ({', '.join(self.redis)})" if self.redis else "")
+            + (", a cache" if self.cache else ""),
             *faults,
         ]
 
@@ -129,7 +138,41 @@ SLOW_SYNC: Final = "slow-sync"
 # Limits bandwidth so that one append takes about as long as an election timeout.
 SLOW_LINK: Final = "slow-link"
 _CLOCK_OFFSETS_MS: Final = (10_000, 45_000, 660_000, 6 * 3_600_000, 400 * 86_400_000)
+# From its first start, a member holds the feature level at `amount`. It is restarted without the hold at the end.
+HOLD: Final = "hold"
 SPARES: Final = ("n8", "n9")
+
+# Gray faults outlast all others, so that `kvjepsen.simulator.liveness` knows which nodes are healthy.
+HUNG_DISK: Final = "hung-disk"
+STAYS_FULL: Final = "disk-stays-full"  # another program takes whatever space the node frees
+CANNOT_DIAL: Final = "cannot-dial"  # the first node cannot open connections to the second, or else to any node
+FALLS_BEHIND: Final = "falls-behind"
+CUT_LINK: Final = "cut-link"
+LEADER: Final = "leader"
+FOLLOWER: Final = "follower"
+OTHER_FOLLOWER: Final = "other-follower"
+ROLES: Final = (LEADER, FOLLOWER, OTHER_FOLLOWER)
+_Targets = tuple[str, ...]
+# (weight, faults that are injected together). Each leaves a healthy, connected majority.
+GRAY_FAULTS: Final[tuple[tuple[int, dict[str, _Targets]], ...]] = (
+    (3, {STAYS_FULL: (FOLLOWER,)}),
+    (1, {STAYS_FULL: (LEADER,)}),
+    (1, {HUNG_DISK: (FOLLOWER,)}),
+    (1, {HUNG_DISK: (LEADER,)}),
+    (2, {CANNOT_DIAL: (FOLLOWER,)}),
+    (1, {CANNOT_DIAL: (LEADER,)}),
+    (1, {CANNOT_DIAL: (FOLLOWER, LEADER)}),
+    (1, {CANNOT_DIAL: (LEADER, FOLLOWER)}),
+    (1, {"one-way": (FOLLOWER, LEADER)}),
+    (1, {"one-way": (LEADER, FOLLOWER)}),
+    (2, {FALLS_BEHIND: (FOLLOWER,)}),
+    (4, {HUNG_DISK: (LEADER,), CUT_LINK: (LEADER, FOLLOWER)}),
+    (1, {HUNG_DISK: (LEADER,), CANNOT_DIAL: (FOLLOWER, LEADER)}),
+    (1, {STAYS_FULL: (LEADER,), CUT_LINK: (LEADER, FOLLOWER)}),
+    (1, {HUNG_DISK: (FOLLOWER,), CUT_LINK: (LEADER, FOLLOWER)}),
+    (1, {STAYS_FULL: (FOLLOWER,), CANNOT_DIAL: (LEADER, FOLLOWER)}),
+)
+GRAY_S: Final = 9.0  # for how long they outlast the others
 
 
 def make_schedule(
@@ -145,6 +188,8 @@ def make_schedule(
     queues: bool = True,
     expiry: bool = True,
     redis: bool = True,
+    gray: bool = True,
+    cache: bool = True,
 ) -> Schedule:
     """Generate the plan for `seed`. Faults start within `seconds`, and each client sends `operations` requests.
 
@@ -158,6 +203,10 @@ def make_schedule(
     - `expiry`: expiry is checked, and the whole cluster may be down for seconds (a third of those without copies).
     - `redis`: the nodes serve Redis clients too (half of those without copies).
     - `queues`: Redis clients push and pop jobs (a third of those with Redis clients).
+    - `gray`: gray faults (a quarter of those without copies or membership changes); a held feature level (a fifth of
+      those without membership changes); and a leader that loses its followers just after its election (half of those
+      with `expiry` and no downtime).
+    - `cache`: writes at level ONE go to keys that expire or are evicted (a quarter).
     """
     rng = random.Random(f"{seed} schedule")
     nodes = tuple(f"n{number + 1}" for number in range(rng.choice((3, 3, 3, 5))))
@@ -188,13 +237,61 @@ def make_schedule(
     if events:
         clients += _draw_stream_clients(random.Random(f"{seed} events"), nodes, pace_s, operations)
     rng = random.Random(f"{seed} expiry")
-    expiry = expiry and rng.random() < 0.35 and not any(fault.kind in DISK_COPY_FAULTS for fault in faults)
+    has_copies = any(fault.kind in DISK_COPY_FAULTS for fault in faults)
+    expiry = expiry and rng.random() < 0.35 and not has_copies
     if expiry and rng.random() < 0.4:
         at_s = round(rng.uniform(1.0, seconds / 2), 4)
         faults.append(Fault(at_s, round(at_s + rng.uniform(2.5, 4.0), 4), "blackout", nodes))
-    redis = redis and not any(fault.kind in DISK_COPY_FAULTS for fault in faults)
-    workloads = draw_workloads(seed, jobs=queues) if redis else ()
-    return Schedule(seed, tight, nodes, spares, tuple(sorted(faults)), clients, sessions, expiry, redis=workloads)
+    elif expiry and gray:
+        faults += _draw_outage(random.Random(f"{seed} outage"), nodes)
+    holds = _draw_holds(random.Random(f"{seed} hold"), nodes, seconds) if gray and not spares else []
+    if gray and not spares and not has_copies:
+        others_end_s = max(fault.until_s for fault in faults + holds)
+        faults += _draw_gray_faults(random.Random(f"{seed} gray"), nodes, others_end_s)
+    if any(fault.is_gray for fault in faults):
+        # A gray fault can keep the level from rising, and every kind of write has to be served.
+        holds = [hold._replace(amount=max(hold.amount, DEADLINES)) for hold in holds]
+    faults += holds
+    cache = cache and random.Random(f"{seed} cache").random() < 0.25
+    workloads = draw_workloads(seed, jobs=queues) if redis and not has_copies else ()
+    return Schedule(seed, tight, nodes, spares, tuple(sorted(faults)), clients, sessions, expiry, workloads, cache)
+
+
+def _draw_holds(rng: random.Random, nodes: tuple[str, ...], seconds: float) -> list[Fault]:
+    if rng.random() > 0.2:
+        return []
+    level = rng.choice((LEVEL - 1, rng.randrange(1, LEVEL)))
+    holders = rng.sample(nodes, rng.randint(1, len(nodes)))
+    return [Fault(0.0, round(rng.uniform(1.0, seconds), 4), HOLD, (name,), level) for name in holders]
+
+
+def _draw_gray_faults(rng: random.Random, nodes: tuple[str, ...], others_end_s: float) -> list[Fault]:
+    if rng.random() > 0.25:
+        return []
+    faults = list(rng.choices([each for _, each in GRAY_FAULTS], [weight for weight, _ in GRAY_FAULTS])[0].items())
+    if len(nodes) == 5 and rng.random() < 0.6:
+        faults.append((rng.choice((STAYS_FULL, HUNG_DISK, CANNOT_DIAL, FALLS_BEHIND)), (OTHER_FOLLOWER,)))
+    # Half of them begin among the other faults. The rest hit a node that still has its role when the checks begin.
+    at_s = round(rng.choice((rng.uniform(0.4, 1.0) * others_end_s, others_end_s + 0.5)), 4)
+    until_s = round(max(at_s, others_end_s) + GRAY_S, 4)
+    return [Fault(at_s, until_s, kind, roles) for kind, roles in faults]
+
+
+def _draw_outage(rng: random.Random, nodes: tuple[str, ...]) -> list[Fault]:
+    """A new leader loses all followers before it commits a write. Only a bare majority returns at first, so it is
+    elected again.
+    """
+    if rng.random() > 0.5:
+        return []
+    survivor, *others = rng.sample(nodes, len(nodes))
+    at_s = round(rng.uniform(2.0, 6.0), 4)
+    down_s, half = round(at_s + rng.uniform(0.015, 0.04), 4), len(others) // 2
+    back_s = round(down_s + rng.uniform(2.5, 3.5), 4)
+    return [
+        Fault(at_s, down_s, "transfer", (survivor, survivor)),
+        Fault(down_s, back_s, "power", tuple(others[:half])),
+        Fault(down_s, back_s + 1.5, "power", tuple(others[half:])),
+    ]
 
 
 def _draw_disk_copy_faults(rng: random.Random, nodes: tuple[str, ...], seconds: float) -> list[Fault]:

@@ -19,18 +19,21 @@ from typing import Any, ClassVar, Final, NoReturn
 from unittest import mock
 
 from kvjepsen.mutants.rules import MUTANTS, TRIGGERS
+from kvjepsen.simulator.cache import CacheWorkload
 from kvjepsen.simulator.checks import History, RecordedOperation, Violation
 from kvjepsen.simulator.clients import Clients
 from kvjepsen.simulator.clocks import JUMP_ACCEPTED_S
 from kvjepsen.simulator.events import StreamCall
 from kvjepsen.simulator.expiry import CREDIT_DELAY_MS, LONG_LEASE_MS, ExpiryWorkload
 from kvjepsen.simulator.faults import SimNemesis
+from kvjepsen.simulator.liveness import LivenessChecks
 from kvjepsen.simulator.plan import PUT, SET_CLOCK, SLOW_LINK, Operation, Schedule, make_schedule
 from kvjepsen.simulator.redis.linearizable import outlives_run
 from kvjepsen.simulator.redis.run import RedisRun
 from kvjepsen.simulator.shrink import shrink
 from kvstore import limits
 from kvstore.errors import KvError
+from kvstore.model.features import LEVEL
 from kvstore.node.alarms import DIVERGENCE
 from kvstore.raft import membership, rules
 from kvstore.state import snapshot
@@ -119,6 +122,8 @@ class Run:
         self.clients = Clients(self.cluster, self.history, schedule, self._reliable_voters, self._trace_operation)
         self.expiry = ExpiryWorkload(self.cluster, schedule.seed)
         self.redis = RedisRun(self.cluster, schedule.redis)
+        self.liveness = LivenessChecks(self.cluster, schedule, self.faults, self.clients)
+        self._evicted = 0
 
     def _trace_line(self, line: str) -> None:
         self._hash.update(line.encode())
@@ -196,6 +201,8 @@ class Run:
         counts.update(self.redis.counts())
         counts["events"] = self.clients.events.acknowledged
         counts["expired"] = self.expiry.expired
+        counts["evicted"] = self._evicted
+        counts["probes"] = self.liveness.probes
         counts["elections"] = self.cluster.invariants.elections_total
         counts["entries"] = len(self.cluster.invariants.committed)
         counts["faults"] = self.faults.total
@@ -210,14 +217,16 @@ class Run:
 
     def _execute_plan(self) -> None:
         cluster = self.cluster
+        self.faults.schedule(self.schedule.faults)
         cluster.start_all()
-        for fault in self.schedule.faults:
-            cluster.loop.call_later(fault.at_s, self.faults.inject, fault)
         sets_clocks = any(fault.kind == SET_CLOCK for fault in self.schedule.faults)
         preparing = cluster.loop.create_task(self.faults.clocks.prepare()) if sets_clocks else None
         expiring = cluster.loop.create_task(self.expiry.run()) if self.schedule.expiry else None
         self.redis.start()
-        cluster.run(self.clients.run(), timeout_s=600.0)
+        workloads = [self.clients.run(), self.liveness.run()]
+        if self.schedule.cache:
+            workloads.append(CacheWorkload(cluster, self.clients, self.schedule.seed).run())
+        cluster.run(asyncio.gather(*map(cluster.loop.create_task, workloads)), timeout_s=600.0)
         if preparing is not None:
             preparing.cancel()
         last = max((fault.until_s for fault in self.schedule.faults), default=0.0)
@@ -230,6 +239,7 @@ class Run:
             cluster.run(self.redis.wait(), timeout_s=2 * HEAL_S_MAX)
         cluster.run(self._converge(), timeout_s=2 * HEAL_S_MAX)
         machine = self.history.check(cluster.invariants.committed, cluster.wiped, self.faults.rollbacks)
+        self._evicted = machine.deadlines.evicted_total
         self.clients.events.check(machine)
         self.redis.check(cluster.invariants.committed)
         index, digest = max(cluster.digests().values())
@@ -321,6 +331,12 @@ class Run:
             via, lambda node: node.membership.remove(name, 0.8, force=True), self.cluster.time.now + 2.0
         )
 
+    async def _wait_highest_feature_level(self, name: str, until_s: float) -> None:
+        while (node := self.cluster.node(name)) is None or node.machine.feature_level < LEVEL:
+            if self.cluster.time.now > until_s:
+                raise NotRecovered(f"the feature level of {name} does not rise, although no member holds it")
+            await asyncio.sleep(0.05)
+
     async def _converge(self) -> None:
         """Write at level ALL through every voter, then wait until all TTLs have expired and the replicas converge."""
         cluster = self.cluster
@@ -335,11 +351,11 @@ class Run:
                 attempt += 1
                 last = Operation(0.05, PUT, "k0", name, "all", None, 0, 2.0)
                 await asyncio.sleep(last.pause_s)
-                await self.clients.operate(last, f"last.{number}.{attempt}.".encode())
-                if self.history.operations[-1].outcome == "ok":
+                if (await self.clients.operate(last, f"last.{number}.{attempt}.".encode())).outcome == "ok":
                     break
                 if cluster.time.now > until:
                     raise NotRecovered(f"no write at level all through {name} in {HEAL_S_MAX:.0f} s")
+        await self._wait_highest_feature_level(voters[0], until)
         while not cluster.converged(voters) or self._unexpired():
             if cluster.time.now > until:
                 raise NotRecovered(
@@ -366,35 +382,10 @@ def run(schedule: Schedule, mutant: str | None = None, trace: Callable[[str], No
 
 
 def simulate(
-    seed: int,
-    *,
-    members: bool = False,
-    ttls: bool = True,
-    copies: bool = True,
-    events: bool = True,
-    timing: bool = True,
-    queues: bool = True,
-    expiry: bool = True,
-    redis: bool = True,
-    mutant: str | None = None,
-    trace: Callable[[str], None] | None = None,
+    seed: int, *, mutant: str | None = None, trace: Callable[[str], None] | None = None, **features: Any
 ) -> Result:
-    """Generate and run the plan of one seed."""
-    return run(
-        make_schedule(
-            seed,
-            members=members,
-            ttls=ttls,
-            copies=copies,
-            events=events,
-            timing=timing,
-            queues=queues,
-            expiry=expiry,
-            redis=redis,
-        ),
-        mutant,
-        trace,
-    )
+    """Generate and run the plan of one seed. `features` are the flags of `make_schedule`."""
+    return run(make_schedule(seed, **features), mutant, trace)
 
 
 # Many seeds, one after another or in several processes, with a readable trace and a shorter plan for what failed.

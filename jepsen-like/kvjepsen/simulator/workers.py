@@ -204,7 +204,7 @@ def simulate_workers(seed: int, mutant: str | None = None, trace: Callable[[str]
     """
     silence_logs()
     with deferred_gc(), MUTANTS[mutant]() if mutant else nullcontext():
-        run = WorkersRun(make_schedule(seed, members=True, copies=False, expiry=False), trace)
+        run = WorkersRun(make_schedule(seed, members=True, copies=False, expiry=False, gray=False), trace)
         result = run.execute()
     result.counts["worker_requests"] = run.cluster.worker_requests_total
     result.counts["worker_starts"] = run.cluster.worker_starts_total

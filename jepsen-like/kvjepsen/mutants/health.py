@@ -1,0 +1,45 @@
+"""Mutants that misjudge a node's health, or leave a healthy majority without a leader that can commit.
+
+Only gray faults show them (`kvjepsen.simulator.liveness`).
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from unittest import mock
+
+from kvstore.node.health import Health
+from kvstore.raft.node import RaftNode
+
+
+@contextmanager
+def ready_on_contact() -> Iterator[None]:
+    """A follower counts as ready while it hears from a leader, although it applies nothing."""
+    with mock.patch.object(Health, "_is_fresh", lambda self: self._engine.leader is not None):
+        yield
+
+
+@contextmanager
+def never_ready_again() -> Iterator[None]:
+    """A node that was unavailable once says so for ever."""
+    on_progress = Health._on_progress
+
+    def unless_unavailable(self: Health) -> None:
+        if self._serving or not self._has_served:
+            on_progress(self)
+
+    with mock.patch.object(Health, "_on_progress", unless_unavailable):
+        yield
+
+
+@contextmanager
+def no_step_down() -> Iterator[None]:
+    """A leader that cannot commit stays, although another majority could."""
+    with mock.patch.object(RaftNode, "step_down_for", return_value=None):
+        yield
+
+
+HEALTH_MUTANTS = {
+    "ready-on-contact": ready_on_contact,
+    "never-ready-again": never_ready_again,
+    "no-step-down": no_step_down,
+}

@@ -1,0 +1,173 @@
+"""Liveness under gray faults: faults that last, while the members that they hit keep running and stay in contact.
+
+Once all other faults have healed, clients at every node read at level QUORUM, ask whether the node is ready, and write.
+
+1. A node serves or says that it cannot. If it says that it is ready, it has answered a read that was sent within the
+   last `ADMIT_S`. A blocked process answers nothing, so it claims nothing either.
+2. A node does not say so without cause. It is ready once it has answered every read promptly for `ADMIT_S`.
+3. A healthy, connected majority serves. A majority of the nodes acknowledges every kind of write within `SERVE_S`, if
+   the client repeats it. That includes every node that no fault touches.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from itertools import count
+from typing import Final
+
+from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.clients import Clients
+from kvjepsen.simulator.faults import SimNemesis
+from kvjepsen.simulator.plan import GET, PUT, STAYS_FULL, Operation, Schedule
+from kvjepsen.simulator.requests import TIMEOUT_S, try_write
+from kvstore.errors import CannotConnect, ConnectionLost
+from kvstore.model import commands, steps
+from kvstore.model.commands import NO_LEASE, OP_PUT
+from kvstore.model.membership import majority
+from kvstore.model.settings import TOMBSTONES_MAX
+from kvstore.model.streams import STREAM_ADD, pack_fields
+from kvstore.model.transactions import transaction
+from kvstore.testing import SimCluster
+from kvstore.testing.cluster import SIM_SEGMENT_BYTES, SimNode
+
+ADMIT_S: Final = 5.0
+SERVE_S: Final = 6.0
+
+_READ_INTERVAL_S: Final = 0.5
+_PROMPT_S: Final = 0.25
+_WRITE_INTERVAL_S: Final = 0.7
+_RETRY_S: Final = 0.2
+_FILLER_BYTES: Final = SIM_SEGMENT_BYTES // 3
+_FILLER_COUNT: Final = 7  # more than a journal's current segment and its reserve hold
+
+# A plain put is the other kind. It goes through the clients of the run, so that the reads have something to miss.
+_WRITES: Final = {
+    "a put with a time to live": commands.put(b"gray/leased", b"v", ttl_ms=1_000),
+    "a key with a deadline": commands.atomic_batch((), [(steps.PUT, (b"gray/expiring",), b"v", 1_000)]),
+    "a transaction": transaction((), [(OP_PUT, b"gray/transaction", b"v", NO_LEASE)], ()),
+    "an event": commands.stream(STREAM_ADD, b"gray/events", b"", pack_fields([b"v", b"1"]), None, 0),
+    "a collection": commands.atomic_batch((), [(steps.SET_ADD, (b"gray/set",), (b"v",))]),
+    "a setting": commands.set_setting(TOMBSTONES_MAX, 100_000),
+}
+_PLAIN_PUT: Final = "a put"
+
+
+@dataclass(slots=True)
+class _Observations:
+    """What the clients of one node have seen.
+
+    - `current_at_s`: when the newest read that the node has answered was sent.
+    - `prompt_since_s`: since when it has answered every read promptly.
+    - `writing`: the kind of write that waits for its acknowledgement, and since when.
+    """
+
+    current_at_s: float
+    prompt_since_s: float
+    writing: tuple[str, float] | None = None
+
+
+class LivenessChecks:
+    """Probes every node while only gray faults are active. `probes` counts the reads that were sent."""
+
+    def __init__(self, cluster: SimCluster, schedule: Schedule, faults: SimNemesis, clients: Clients) -> None:
+        self._cluster = cluster
+        self._schedule = schedule
+        self._faults = faults
+        self._clients = clients
+        self._values = count()
+        self.probes = 0
+
+    async def run(self) -> None:
+        """Wait until only gray faults are active, and check the rules until they end. Raises Violation."""
+        time, gray = self._cluster.time, [fault for fault in self._schedule.faults if fault.is_gray]
+        if not gray:
+            return
+        start_s = max(fault.at_s if fault.is_gray else fault.until_s for fault in self._schedule.faults)
+        until_s = min(fault.until_s for fault in gray)
+        await asyncio.sleep(start_s - time.now + 0.001)
+        nodes = {name: _Observations(time.now, time.now) for name in self._schedule.nodes}
+        tasks = [asyncio.create_task(self._write_every_kind(name, seen)) for name, seen in nodes.items()]
+        if any(fault.kind == STAYS_FULL for fault in gray):
+            tasks.append(asyncio.create_task(self._use_up_reserves()))
+        while time.now < until_s - _READ_INTERVAL_S:
+            tasks += [asyncio.create_task(self._probe(name, seen)) for name, seen in nodes.items()]
+            await asyncio.sleep(_READ_INTERVAL_S)
+            for task in [task for task in tasks if task.done()]:
+                tasks.remove(task)
+                task.result()
+            self._check_majority_serves(nodes)
+        for task in tasks:
+            task.cancel()
+
+    # -- rules 1 and 2
+
+    async def _probe(self, name: str, seen: _Observations) -> None:
+        """Read at node `name`, and compare what it says about itself with the reads so far."""
+        time = self._cluster.time
+        sent_s = time.now
+        self.probes += 1
+        read = asyncio.create_task(self._read(name, seen))
+        try:
+            await asyncio.wait([read], timeout=_PROMPT_S)
+            if seen.current_at_s < sent_s:
+                seen.prompt_since_s = time.now
+            await self._check_readiness(name, seen)
+            await read
+        finally:
+            read.cancel()
+
+    async def _read(self, name: str, seen: _Observations) -> None:
+        read = await self._clients.operate(Operation(0.0, GET, "k0", name, "quorum", None, 0, ADMIT_S), b"")
+        if read.outcome == "ok":
+            seen.current_at_s = max(seen.current_at_s, read.began_s)
+
+    async def _check_readiness(self, name: str, seen: _Observations) -> None:
+        try:
+            reason = await asyncio.wait_for(self._cluster.request(name, _why_not_ready), _PROMPT_S)
+        except (CannotConnect, ConnectionLost, TimeoutError):
+            return
+        now_s = self._cluster.time.now
+        # The node may have been able to serve until just before the next read was sent.
+        if reason is None and now_s - seen.current_at_s > ADMIT_S + _READ_INTERVAL_S:
+            raise Violation(f"ready without serving: {name} has answered no read since {seen.current_at_s:.3f} s")
+        if reason is not None and now_s - seen.prompt_since_s > ADMIT_S:
+            raise Violation(f"not ready without cause: {name} serves since {seen.prompt_since_s:.3f} s, but {reason}")
+
+    # -- rule 3
+
+    async def _write_every_kind(self, name: str, seen: _Observations) -> None:
+        """Write at node `name`, one kind after another, and repeat each write until it is acknowledged."""
+        writes: list[tuple[str, Callable[[], Awaitable[bool]]]] = [(_PLAIN_PUT, partial(self._put, name))]
+        writes += [(kind, partial(try_write, self._cluster, name, op)) for kind, op in _WRITES.items()]
+        for turn in count(2 * self._schedule.nodes.index(name)):
+            kind, write = writes[turn % len(writes)]
+            seen.writing = kind, self._cluster.time.now
+            while not await write():
+                await asyncio.sleep(_RETRY_S)
+            seen.writing = None
+            await asyncio.sleep(_WRITE_INTERVAL_S)
+
+    def _check_majority_serves(self, nodes: dict[str, _Observations]) -> None:
+        stuck = {
+            name: f"{name} has not acknowledged {seen.writing[0]} since {seen.writing[1]:.3f} s"
+            for name, seen in nodes.items()
+            if seen.writing is not None and self._cluster.time.now - seen.writing[1] > SERVE_S
+        }
+        if len(nodes) - len(stuck) < majority(len(nodes)) or stuck.keys() - self._faults.gray_nodes:
+            raise Violation(f"a healthy majority does not serve: {'; '.join(stuck.values())}")
+
+    async def _use_up_reserves(self) -> None:
+        """Write more than a journal has allocated, because a full disk has no effect until then."""
+        name = next(name for name in self._schedule.nodes if name not in self._faults.gray_nodes)
+        for _ in range(_FILLER_COUNT):
+            while not await try_write(self._cluster, name, commands.put(b"gray/filler", bytes(_FILLER_BYTES))):
+                await asyncio.sleep(_RETRY_S)
+
+    async def _put(self, name: str) -> bool:
+        put = Operation(0.0, PUT, "k0", name, "quorum", None, 0, TIMEOUT_S)
+        return (await self._clients.operate(put, b"gray.%d." % next(self._values))).outcome == "ok"
+
+
+async def _why_not_ready(node: SimNode) -> str | None:
+    return node.ready()
