@@ -12,9 +12,8 @@ from types import SimpleNamespace
 import pytest
 
 from kvjepsen.mutants.rules import MUTANTS, TRIGGERS
-from kvjepsen.simulator.checks import History, Violation
 from kvjepsen.simulator.faults import SimNemesis
-from kvjepsen.simulator.plan import Fault, make_schedule
+from kvjepsen.simulator.plan import CUT_LINK, PUT, Fault, Operation, Schedule, make_schedule
 from kvjepsen.simulator.run import Result, Run, campaign, run, simulate, write_report
 from kvjepsen.simulator.shrink import shrink
 from kvstore.errors import MembersUnreachable
@@ -96,9 +95,7 @@ def test_all_checks_pass_under_membership_changes(seeds: range) -> None:
 
 
 # Seeds whose plans found a fault, and still draw the same plan without the features that came later.
-LATER_FEATURES = {"redis": False, "gray": False, "cache": False}
-simulate_earlier_plan = partial(simulate, **LATER_FEATURES)
-
+simulate_earlier_plan = partial(simulate, redis=False, gray=False, cache=False)
 REGRESSION_SEEDS = [301630, 305700, 504055, 505552, 506993, 902344, 903919]
 REGRESSION_SEEDS_WITH_COPIES = [20582, 282214348, 282215170, 215443764, 215446403, 215444565, 215444614, 864150300]
 REGRESSION_SEEDS_WITH_MEMBERS = [600087, 600170, 600258, 600386, 600477, 600568, 601004, 601241, 800283, 1401097]
@@ -165,12 +162,33 @@ def test_after_a_node_ran_twice_the_disk_with_the_later_vote_is_kept() -> None:
     cluster.close()
 
 
-MAJORITY_DIVERGES_SEED = 747606557614  # n3 runs twice; n2 and the copy hold entries that the original overwrites
+def directed_run(*faults: Fault, trace: list[str]) -> Run:
+    """A run of three nodes in which n1 takes the lead, and then acknowledges a write."""
+    silence_logs()
+    write = Operation(1.5, PUT, "k0", "n1", "quorum", None, 20, 1.0)
+    faults = (Fault(1.0, 1.3, "transfer", ("n1", "n1")), *faults)
+    return Run(Schedule(1, False, ("n1", "n2", "n3"), (), faults, ((write,),)), trace.append)
+
+
+def run_in_which_a_majority_diverges(trace: list[str]) -> Run:
+    simulation = directed_run(Fault(2.0, 2.5, "old-copy", ("n3",)), Fault(4.5, 4.6, "slow", (), 1), trace=trace)
+    cluster = simulation.cluster
+    for name in ("n2", "n3"):
+        cluster.loop.call_later(4.0, lambda name: cluster.node(name).fence.on_diverged("other entries"), name)
+    return simulation
+
+
+# n1 reaches only n2, and n3 only a copy of n2.
+SPLIT_BY_A_TWIN = (
+    *(Fault(2.0, 6.0, CUT_LINK, pair) for pair in (("n1", "n3"), ("n2", "n3"), ("n1", "n2-copy"))),
+    Fault(2.15, 6.0, "twin", ("n2",)),
+)
+RESTART_OF_ALL = Fault(2.0, 2.1, "blackout", ("n1", "n2", "n3"))
 
 
 def test_run_ends_early_if_a_majority_diverges() -> None:
     trace: list[str] = []
-    result = simulate_earlier_plan(MAJORITY_DIVERGES_SEED, members=True, trace=trace.append)
+    result = run_in_which_a_majority_diverges(trace).execute()
     assert result.problem is None
     assert result.counts["cut_short"] == 1
     assert trace[-1] == "the run ends: n2, n3 have diverged, and no quorum is left"
@@ -178,22 +196,29 @@ def test_run_ends_early_if_a_majority_diverges() -> None:
 
 def test_run_ends_early_if_two_leaders_have_a_quorum() -> None:
     trace: list[str] = []
-    # n2 leads with n1, and n3 with the copy of n2.
-    result = simulate_earlier_plan(556000004858, members=True, trace=trace.append)
-    assert result.problem is None
-    assert trace[-1] == "the run ends: n2 still has a quorum, although a later term has a leader"
+    assert directed_run(*SPLIT_BY_A_TWIN, trace=trace).execute().problem is None
+    assert trace[-1] == "the run ends: n1 still has a quorum, although a later term has a leader"
 
 
-def test_responses_are_checked_if_a_majority_diverges() -> None:
-    silence_logs()
-    simulation = Run(make_schedule(MAJORITY_DIVERGES_SEED, members=True, **LATER_FEATURES))
+def test_run_ends_early_if_a_member_votes_twice() -> None:
+    trace: list[str] = []
+    assert directed_run(RESTART_OF_ALL, *SPLIT_BY_A_TWIN, trace=trace).execute().problem is None
+    assert trace[-1].startswith("the run ends: one vote a term: ")
+
+
+@pytest.mark.parametrize("cause", ["divergence", "double vote"])
+def test_responses_are_checked_if_a_run_ends_early(cause) -> None:
+    simulation = (
+        run_in_which_a_majority_diverges([])
+        if cause == "divergence"
+        else directed_run(RESTART_OF_ALL, *SPLIT_BY_A_TWIN, trace=[])
+    )
 
     def acknowledge_write_that_is_not_in_the_log() -> None:
-        write = next(each for each in simulation.history.operations if each.kind == "put" and each.level != "one")
-        write.outcome, write.revision = "ok", 1000
+        simulation.history.operations[0].revision = 1000
 
-    simulation.cluster.loop.call_later(5.0, acknowledge_write_that_is_not_in_the_log)
-    assert str(simulation.execute().problem).startswith("Violation: ")
+    simulation.cluster.loop.call_later(1.9, acknowledge_write_that_is_not_in_the_log)
+    assert str(simulation.execute().problem).startswith("Violation: an acknowledged write was lost")
 
 
 def test_divergence_without_a_disk_copy_is_a_violation() -> None:
@@ -339,16 +364,3 @@ def test_keyboard_interrupt_is_not_a_node_failure():
     with pytest.raises(KeyboardInterrupt):
         cluster.run(begin())
     cluster.close()
-
-
-def test_run_checks_the_responses_and_ends_early_if_a_member_votes_twice(monkeypatch) -> None:
-    trace: list[str] = []
-    result = simulate_earlier_plan(561000006490, members=True, trace=trace.append)
-    assert result.problem is None
-    assert trace[-1] == "the run ends: one vote a term: n2 (start 2) and n2-copy (start 3) lead term 5"
-
-    def reject(history, committed):
-        raise Violation("a wrong response")
-
-    monkeypatch.setattr(History, "check_acknowledged", reject)
-    assert simulate_earlier_plan(561000006490, members=True).problem == "Violation: a wrong response"
