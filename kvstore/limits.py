@@ -229,6 +229,8 @@ REDIS_WRITE_BUFFER_BYTES_MAX: Final = 64 << 10
 REDIS_WRITE_S_MAX: Final = 30.0
 # A connection ends once the client's machine has been silent for so long, although it was probed.
 REDIS_KEEPALIVE_S: Final = 120
+# How often a connection that is not read is checked for its end.
+REDIS_CLOSE_CHECK_S: Final = 1.0
 REDIS_SHUTDOWN_S_MAX: Final = 5.0
 REDIS_DRAIN_S_MAX: Final = 0.5
 # Sentinel: how often a node checks the leader, and how long discovery waits for an election (1 s).

@@ -127,7 +127,7 @@ class Connection(asyncio.Protocol):
         self.session.buffered_bytes = lambda: (self._input.queued_bytes, self._output.unsent_bytes)
         self._access = Access(self.services, self.session, self._transport)
         self._output = Output(self._transport, self.services.loop, self.services.store.budget, self._evict_output)
-        self._input = Input(self._transport, self.session, self.services.store.budget, self._pump)
+        self._input = Input(self._transport, self.session, self.services.store.budget, self._pump, self._on_peer_closed)
         self._queue = self._input.queue
         self._out, self._flush = self._output.replies, self._output.flush
         self._tcp = tcp_state(transport)
@@ -147,10 +147,9 @@ class Connection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """The client sends no more. What it has sent is still answered, up to a command that blocks."""
-        self._eof = True
+        self._on_peer_closed()
         if self.idle and not self._deliveries.sent:
             return False
-        self._interrupt_wait()
         self._input.feed_eof()
         return True
 
@@ -210,6 +209,10 @@ class Connection(asyncio.Protocol):
 
     def _may_block(self) -> bool:
         return not (self._eof or self._ending or self._retiring or self._output.closed)
+
+    def _on_peer_closed(self) -> None:
+        self._eof = True
+        self._interrupt_wait()
 
     def _interrupt_wait(self) -> None:
         if self._wait is not None:

@@ -11,6 +11,7 @@ from typing import Final
 
 from kvstore import limits
 from kvstore.errors import Overloaded
+from kvstore.net.tcp import tcp_state
 from kvstore.redis.command import Session
 from kvstore.redis.error_replies import error_reply
 from kvstore.redis.replies import Error
@@ -40,10 +41,18 @@ def _pieces(data: bytes) -> Iterator[bytes]:
 
 
 class Input:
-    """`on_commands` is called when `queue` may have grown. Its consumer calls `drained` when it is empty and idle."""
+    """`on_commands` is called when `queue` may have grown. Its consumer calls `drained` when it is empty and idle.
+
+    `on_peer_closed` is called if the client closes while reading is paused, which the transport does not notice.
+    """
 
     def __init__(
-        self, transport: asyncio.Transport, session: Session, budget: MemoryBudget, on_commands: Callable[[], None]
+        self,
+        transport: asyncio.Transport,
+        session: Session,
+        budget: MemoryBudget,
+        on_commands: Callable[[], None],
+        on_peer_closed: Callable[[], None],
     ) -> None:
         self.queue: deque[Item | EndOfInput] = deque()
         self.unparsed: deque[bytes] = deque()
@@ -51,6 +60,8 @@ class Input:
         self._session = session
         self._budget = budget
         self._on_commands = on_commands
+        self._on_peer_closed = on_peer_closed
+        self._close_check: asyncio.TimerHandle | None = None
         self._account = budget.account("requests", self._evict)
         self._requests = Requests(self._admit_argument)
         self.queued_bytes = 0
@@ -107,7 +118,9 @@ class Input:
     def on_connection_lost(self) -> None:
         """Close, and release the consumer."""
         self.close()
-        self._on_commands = lambda: None
+        self._on_commands = self._on_peer_closed = lambda: None
+        if self._close_check is not None:
+            self._close_check.cancel()
 
     def _parse_piece(self) -> None:
         if not self.unparsed:  # closed meanwhile
@@ -149,8 +162,22 @@ class Input:
             self._paused = pause
             if pause:
                 self._transport.pause_reading()
+                self._check_for_close_later()
             elif not self._eof:
                 self._transport.resume_reading()
+
+    def _check_for_close_later(self) -> None:
+        if self._close_check is None:
+            self._close_check = asyncio.get_running_loop().call_later(limits.REDIS_CLOSE_CHECK_S, self._check_for_close)
+
+    def _check_for_close(self) -> None:
+        self._close_check = None
+        if not self._paused or self._transport.is_closing():
+            return
+        if tcp_state(self._transport).peer_has_closed():
+            self._on_peer_closed()
+        else:
+            self._check_for_close_later()
 
     def _admit_argument(self, size: int) -> bool | Error:
         """A large argument waits for room in the memory budget, for a bounded time."""

@@ -7,12 +7,12 @@ new event would cost as many log entries as there are consumers.
 import asyncio
 import math
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import Final
 
 from kvstore import limits
-from kvstore.errors import KvError, Overloaded, StreamFull, StreamNotFound
+from kvstore.errors import KvError, NotAVoter, Overloaded, StreamFull, StreamNotFound
 from kvstore.model.commands import OP_CONSUME, Op, consume, plain
 from kvstore.model.primitives import Level
 from kvstore.model.settings import stream_bound
@@ -199,10 +199,12 @@ async def deliver_next_events(
         """The streams that have events for the group, with the bytes to deliver from each."""
         sizes: dict[bytes, int] = {}
         for name in names:
-            size = await store.view(queries.stream(name, waiting, as_consumer=True), level=level, timeout_s=timeout_s)
-            if size is None and level is Level.ONE:
-                # The group may have been created just now.
-                size = await store.view(queries.stream(name, waiting, as_consumer=True), timeout_s=timeout_s)
+            query, size = queries.stream(name, waiting, as_consumer=True), None
+            if level is Level.ONE:
+                with suppress(NotAVoter):  # a new node refuses that level, which the client has not asked for
+                    size = await store.view(query, level=level, timeout_s=timeout_s)
+            if size is None:  # the group may have been created just now
+                size = await store.view(query, timeout_s=timeout_s)
             if size is None:
                 raise _group_not_found(name, group)
             if size:

@@ -5,9 +5,10 @@ import asyncio
 import pytest
 
 from kvstore import limits
-from kvstore.errors import Overloaded
+from kvstore.errors import NotAVoter, Overloaded
 from kvstore.model import commands
 from kvstore.model.features import LEVEL
+from kvstore.model.primitives import Level
 from kvstore.model.streams import STREAM_ADD, pack_fields
 from tests.support.security.pki import Pki
 from tests.support.servers.redis_server import TextRedisFixture
@@ -64,14 +65,19 @@ async def test_a_blocking_command_ends_with_its_connection(server, redis, comman
 
 @needs_linux
 @pytest.mark.parametrize("command", BLOCKING[1::4])
-async def test_a_close_is_noticed_behind_a_full_pipeline(server, redis, command, monkeypatch):
+@pytest.mark.parametrize("noticed", ["by the timer", "on waking"])
+async def test_a_close_is_noticed_behind_a_full_pipeline(server, redis, command, noticed, monkeypatch):
+    monkeypatch.setattr(limits, "REDIS_CLOSE_CHECK_S", 0.01 if noticed == "by the timer" else 600)
     monkeypatch.setattr(limits, "REDIS_PIPELINE_COMMANDS_MAX", 1)
     await redis("XGROUP CREATE s g $ MKSTREAM")
     client = await server.blocked(command)
     client.writer.write(b"PING\r\n" * 3)
     await eventually(lambda: not all(each._transport.is_reading() for each in server.server._connections))
     client.close()
-    await eventually(lambda: any(each._tcp.peer_has_closed() for each in server.server._connections))
+    if noticed == "by the timer":
+        await eventually(lambda: not server.blocked_clients)
+    else:
+        await eventually(lambda: any(each._tcp.peer_has_closed() for each in server.server._connections))
     for each in ("RPUSH q a", "XADD s 1-1 f v"):
         await redis(each)
     await eventually(lambda: len(server.server.sessions()) == 1)
@@ -101,6 +107,20 @@ async def test_commands_behind_an_interrupted_wait_are_not_executed(server, redi
         await client.read()
     await eventually(lambda: not server.handouts)
     assert await redis("EXISTS late other") == 0
+
+
+async def test_a_consumer_is_served_by_a_node_that_refuses_level_one(server, redis):
+    for command in ("XGROUP CREATE s g $ MKSTREAM", "XADD s 1-1 f v"):
+        await redis(command)
+    view = server.store.view
+
+    async def refuse_level_one(query, *, level=Level.QUORUM, timeout_s):
+        if level is Level.ONE:
+            raise NotAVoter("n1 is new", level=level, read=True)
+        return await view(query, level=level, timeout_s=timeout_s)
+
+    server.store.view = refuse_level_one
+    assert await redis("XREADGROUP GROUP g c STREAMS s >") == [["s", [["1-1", ["f", "v"]]]]]
 
 
 async def test_a_refusal_for_one_stream_does_not_hide_the_events_of_another(server, redis):
