@@ -231,7 +231,7 @@ class Feed:
 
     def _send_heartbeat(self) -> None:
         machine = self._node.machine
-        self.link.notify("expiry_clock", machine.applied_term, self._node.clock_ms())
+        self.link.notify("expiry_clock", *self._node.expiry_clock.reading_for_workers())
         self.link.notify("heartbeat", machine.applied_index, machine.digest)
 
     def _alive(self) -> None:

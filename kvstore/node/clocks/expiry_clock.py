@@ -1,16 +1,25 @@
 """A process's estimate of the expiry clock, on which deadlines run (`kvstore.state.deadlines`).
 
-No key expires early as long as the clock never advances faster than real time along the log. Therefore:
+No key expires early as long as the clock never advances faster than real time along the log. None expires late as long
+as each leader continues from where the clock really is. Therefore:
 
 1. An estimate is a reading that this process has received, plus its own monotonic time since. No wall clock is read.
-2. A leader's clock can be behind its predecessor's, never ahead of it. So a reading of a later term replaces the
-   estimate, and within a term the highest one counts.
-3. A new leader continues from its estimate, unless its log ends with a reading of a later term.
-4. Entries can be old when they are applied. Only a reading that the leader sends directly (`ClockMonitor`) proves that
-   the estimate is current. A leader without that proof marks its entries as `resumed` (rule D4).
+2. A leader's clock can be behind its predecessor's, never ahead of it. So there is one estimate for each term, and
+   within a term the highest reading counts. A former leader knows the clock of its own term exactly.
+3. A new leader continues from the best estimate for the term of the last reading in its log, or for a later term of
+   its log. The clocks of other terms may be ahead of that reading.
+4. Entries can be old when they arrive. Only readings that a leader sends directly (`ClockMonitor`) show where the
+   clock is now. An estimate is *current* unless it is far behind the highest of those.
+5. A new leader without a current estimate asks the voters for theirs, before it appends a reading. If none has one, it
+   marks its entries as `resumed`, so that the lost time counts as downtime (rule D4).
+
+`tests/property/models/expiry_clock.pml` is a model of these rules.
 """
 
+import asyncio
+import math
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
 from typing import Final
 
 from kvstore.model import commands
@@ -22,7 +31,25 @@ from kvstore.state.machine import MachineOwner
 # Monotonic clocks run at slightly different rates. An old estimate is discounted by this share of its age when it is
 # compared with a new reading, so that a fast follower does not get ahead of the leader during a long term.
 _CLOCK_RATE_ERROR_MAX: Final = 0.001
+# An estimate that is further behind than a slow message explains is not current.
+_CURRENT_LAG_MS_MAX: Final = 500
+# Terms pile up only while leaders are elected and nothing is applied.
+_TERMS_KEPT_MAX: Final = 16
 _ENABLE_DEADLINES_OPS: Final = [commands.set_setting(FEATURE_LEVEL, level) for level in range(DEADLINES, LEVEL + 1)]
+
+
+@dataclass(slots=True)
+class _Estimate:
+    """A lower bound on a leader's clock, as its offset from this process's monotonic clock."""
+
+    offset_ms: float = -math.inf
+    updated_at_ms: float = 0.0
+
+    def discounted_offset_ms(self, now_ms: float) -> float:
+        return self.offset_ms - (now_ms - self.updated_at_ms) * _CLOCK_RATE_ERROR_MAX
+
+    def update(self, reading_ms: int, now_ms: float) -> None:
+        self.offset_ms, self.updated_at_ms = max(reading_ms - now_ms, self.discounted_offset_ms(now_ms)), now_ms
 
 
 class ExpiryClock:
@@ -34,55 +61,93 @@ class ExpiryClock:
     def __init__(self, monotonic: Callable[[], float], state: MachineOwner) -> None:
         self._monotonic = monotonic
         self._state = state
-        self._term = -1
-        self._offset_ms = 0.0  # the estimate minus the monotonic clock
-        self._observed_at_ms = 0.0
+        self._estimates: dict[int, _Estimate] = {}  # by term
+        self._term = 0  # of the last applied reading, or of the snapshot that holds it
         self._applied = (0, 0)  # term and value of the last applied reading
-        self._is_current = False
+        # The readings that came directly, since the clock was last resumed: their latest term, and their maximum.
+        self._direct_term = 0
+        self._highest = _Estimate()
+        self._resumed_term = 0
         # As the leader.
         self._led_term = 0
         self._led_offset_ms = 0.0
+        self._log_terms: set[int] = set()  # those whose clocks it may continue (rule 3)
         self._resumed = False
         self._is_logged = False  # whether entries carry readings
+        self._settled = asyncio.Event()
+        self._settled.set()
         self.on_state_replaced()
 
     def now_ms(self) -> int:
         """The current value of the expiry clock in milliseconds: exact on the leader, an estimate elsewhere."""
-        return int(self._monotonic() * 1000 + (self._led_offset_ms if self._led_term else self._offset_ms))
+        if self._led_term:
+            return int(self._monotonic() * 1000 + self._led_offset_ms)
+        offset_ms = self._estimates[self._direct_term or self._term].offset_ms
+        if self._term > self._direct_term:
+            # Only entries have come from the latest leader. They may be old, so they do not set the estimate back.
+            offset_ms = max(offset_ms, self._estimates[self._term].offset_ms)
+        return int(self._monotonic() * 1000 + offset_ms)
+
+    def reading_for_workers(self) -> tuple[int, int]:
+        """`now_ms`, preceded by the term whose leader's clock it follows."""
+        return self._led_term or self._direct_term or self._term, self.now_ms()
 
     def on_applied(self) -> None:
-        """Update the estimate from the last applied entry."""
+        """Update the estimates from the last applied entry."""
         deadlines = self._state.machine.deadlines
         reading = deadlines.clock_term, deadlines.clock_ms
         if reading != self._applied:
             self._applied = reading
-            self._update_estimate(*reading)
-            if self._led_term and deadlines.resumed_term == self._led_term:
-                self._is_current = True
+            self._on_applied_reading(*reading)
 
     def on_state_replaced(self) -> None:
-        """Update the estimate after the state was loaded from a snapshot."""
+        """Update the estimates after the state was loaded from a snapshot."""
         machine = self._state.machine
         self._applied = machine.deadlines.clock_term, machine.deadlines.clock_ms
-        self._update_estimate(machine.applied_term, machine.deadlines.clock_ms)
+        self._on_applied_reading(machine.applied_term, machine.deadlines.clock_ms)
+
+    def _on_applied_reading(self, term: int, ms: int) -> None:
+        self._update_estimate(term, ms)
+        self._term = max(self._term, term)
+        resumed_term = self._state.machine.deadlines.resumed_term
+        if resumed_term == self._resumed_term:
+            return
+        # The clock was set back on purpose, so earlier readings no longer show where it should be.
+        self._resumed_term = resumed_term
+        if self._direct_term >= resumed_term > 0:
+            self._highest = replace(self._estimates[self._direct_term])
+        else:
+            self._direct_term, self._highest = 0, _Estimate()
+        if resumed_term == self._led_term > 0:
+            self.on_reading(self._led_term, self.now_ms())
 
     def on_reading(self, term: int, ms: int) -> None:
-        """Record the clock value `ms` that the leader of `term` has sent.
-
-        The value is ignored unless this node's last applied entry is from `term`.
-        """
-        if term == self._state.machine.applied_term:
-            self._update_estimate(term, ms)
-            self._is_current = True
-
-    def _update_estimate(self, term: int, ms: int) -> None:
+        """Record that the clock of the leader of `term` shows `ms` now."""
         if term < self._term:
             return
+        self._direct_term = max(self._direct_term, term)
+        self._update_estimate(term, ms)
+        self._highest.update(ms, self._monotonic() * 1000)
+
+    def _update_estimate(self, term: int, ms: int) -> None:
+        if term not in self._estimates:
+            kept = {self._term, self._direct_term, *self._log_terms, *sorted(self._estimates)[-_TERMS_KEPT_MAX:]}
+            self._estimates = {each: estimate for each, estimate in self._estimates.items() if each in kept}
+            self._estimates[term] = _Estimate()
+        self._estimates[term].update(ms, self._monotonic() * 1000)
+
+    def _is_current(self, offset_ms: float) -> bool:
+        highest_ms = self._highest.discounted_offset_ms(self._monotonic() * 1000)
+        return bool(self._direct_term) and offset_ms >= highest_ms - _CURRENT_LAG_MS_MAX
+
+    def current_estimates(self) -> list[tuple[int, int]]:
+        """(term, clock value) for each current estimate: the answer to a new leader that asks (rule 5)."""
         now_ms = self._monotonic() * 1000
-        offset_ms = ms - now_ms
-        if term == self._term:
-            offset_ms = max(offset_ms, self._offset_ms - (now_ms - self._observed_at_ms) * _CLOCK_RATE_ERROR_MAX)
-        self._term, self._offset_ms, self._observed_at_ms = term, offset_ms, now_ms
+        return [
+            (term, int(now_ms + estimate.offset_ms))
+            for term, estimate in self._estimates.items()
+            if term >= self._term and self._is_current(estimate.offset_ms)
+        ]
 
     # -- on the leader
 
@@ -92,24 +157,63 @@ class ExpiryClock:
         `unapplied` yields the log entries that are not applied yet, newest first.
         """
         self.on_applied()
-        self._led_term, self._led_offset_ms = term, self._offset_ms
-        self._resumed, self._is_logged = not self._is_current, False
+        machine = self._state.machine
+        self._log_terms, self._is_logged = set(), False
         for data, _, entry_term in unapplied:
+            self._log_terms.add(entry_term)
             if data[:1] == REGULAR_ENTRY and (command := commands.decode(data[1:])).kind == KIND_OPS:
                 if command.clock is not None:
                     self._is_logged = True
-                    offset_ms = command.clock.ms - self._monotonic() * 1000
-                    self._led_offset_ms = offset_ms if entry_term > self._term else max(offset_ms, self._offset_ms)
+                    self._update_estimate(entry_term, command.clock.ms)
                 break
+        if not self._is_logged:
+            self._log_terms |= {self._term, machine.applied_term}
+        self._led_term = term
+        self._start_clock()
+        if self._resumed and (self._is_logged or len(machine.deadlines)):
+            self._settled.clear()
+
+    def _start_clock(self) -> None:
+        self._led_offset_ms = self._starting_offset_ms()
+        self._resumed = not self._is_current(self._led_offset_ms)
+        if not self._resumed:
+            self.on_reading(self._led_term, self.now_ms())
+            self.stop_asking()
+
+    def _starting_offset_ms(self) -> float:
+        """The offset from the monotonic clock with which this leader continues (rule 3)."""
+        return max(estimate.offset_ms for term, estimate in self._estimates.items() if term in self._log_terms)
+
+    @property
+    def is_asking(self) -> bool:
+        """Whether this leader waits for the voters' estimates. It must append no reading meanwhile (rule 5)."""
+        return not self._settled.is_set()
+
+    def on_answer(self, term: int, ms: int) -> None:
+        """Take in one of a voter's `current_estimates`."""
+        if self.is_asking and term in self._log_terms:
+            self.on_reading(term, ms)
+            self._start_clock()
+
+    def stop_asking(self) -> None:
+        """Continue from the best estimate so far."""
+        self._settled.set()
+
+    async def settled(self) -> None:
+        """Return once no answer of a voter can move the clock any more."""
+        await self._settled.wait()
 
     def follow(self) -> None:
         """Go back to estimating the expiry clock, because this node is no longer the leader."""
+        record = self._update_estimate if self.has_unrecorded_downtime else self.on_reading
+        record(self._led_term, self.now_ms())
         self._led_term = 0
+        self.stop_asking()
 
     @property
     def has_unrecorded_downtime(self) -> bool:
         """Whether this leader has restarted the clock after a downtime, and has not recorded that in the log yet."""
-        return bool(self._led_term) and not self._is_current
+        return bool(self._led_term) and self._resumed and self._resumed_term != self._led_term
 
     def reading(self, ops: Sequence[Op]) -> ClockReading | None:
         """The clock value to store in the next log entry, whose operations are `ops`.
@@ -126,10 +230,10 @@ class ExpiryClock:
     def reading_for_followers(self) -> tuple[int, int] | None:
         """The (term, clock value) that the leader sends to its followers, or None if it must not send one yet.
 
-        The leader must first apply an entry of its own term. After a downtime, it must also record that downtime in the
-        log, so that a later leader can find it.
+        After a downtime, the leader must first record it in the log, so that a later leader can find it. That is not
+        necessary if it has applied an entry of its own term, and there are no deadlines.
         """
         machine = self._state.machine
-        if machine.applied_term != self._led_term or (self.has_unrecorded_downtime and len(machine.deadlines)):
+        if self.has_unrecorded_downtime and (machine.applied_term != self._led_term or len(machine.deadlines)):
             return None
         return self._led_term, self.now_ms()

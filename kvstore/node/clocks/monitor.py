@@ -7,7 +7,8 @@ time by its clock (`kvstore.node.clocks.log_clock`).
 
 The request carries the leader's applied index and log time, so that a follower can continue log time although no
 entry was written since it started. Versions below feature level 7 send and expect an empty request. From level 8
-on, the request also carries the term and the reading of the expiry clock.
+on, the request also carries the term and the reading of the expiry clock. From level 9 on, a new leader that
+does not know where that clock is sends `ASK_EXPIRY_CLOCK` instead, and the response ends with the voter's estimates.
 """
 
 import asyncio
@@ -19,7 +20,7 @@ import structlog
 
 from kvstore import limits
 from kvstore.errors import BadRequest, KvError
-from kvstore.model.features import CLOCK_STEPS, DEADLINES
+from kvstore.model.features import CLOCK_STEPS, DEADLINES, EXPIRY_CLOCK_QUERY
 from kvstore.model.primitives import HybridClock, Stamp
 from kvstore.node.alarms import CLOCK_DRIFT, Alarm, Alarms
 from kvstore.node.calls import NotSent, PeerGone
@@ -32,6 +33,7 @@ from kvstore.util.clock import Clock
 log = structlog.get_logger()
 
 CALL_CLOCK: Final = "clock"
+ASK_EXPIRY_CLOCK: Final = "expiry_clock"
 CHECK_EVERY_S: Final = 1.0
 RESPONSE_S_MAX: Final = 0.5
 # A longer round trip makes the measured offset too imprecise.
@@ -98,6 +100,7 @@ class ClockMonitor:
         if term is not None:
             self._log_clock.begin()
             self._expiry_clock.lead(term, self._log_clock.unapplied())
+            self._log_clock.holding |= self._expiry_clock.is_asking
             self._task = self._context.loop.create_task(self._compare_clocks())
 
     def _run_periodic_check(self) -> None:
@@ -136,11 +139,15 @@ class ClockMonitor:
         finally:
             if self._task is task:
                 self._task = None
+                self._expiry_clock.stop_asking()
                 self._log_clock.release_writes()
 
     def _release_writes_if_clock_confirmed(self) -> None:
-        """Let the delayed writes proceed if a majority of the voters agrees with this leader's wall clock."""
-        if self._log_clock.holding and self._act_on_offsets():
+        """Let the delayed writes proceed if a majority of the voters agrees with this leader's wall clock.
+
+        They wait on while the leader asks for the expiry clock, which only one voter may know.
+        """
+        if self._log_clock.holding and not self._expiry_clock.is_asking and self._act_on_offsets():
             self._log_clock.release_writes()
 
     def _act_on_offsets(self) -> bool:
@@ -180,8 +187,10 @@ class ClockMonitor:
     async def _measure_offset(self, name: str) -> None:
         peer = self._context.engine.peer(name)
         current = peer is not None and peer.features >= CLOCK_STEPS
-        request = self._log_clock.reading() if current else []
-        if peer is not None and peer.features >= DEADLINES:
+        request: list[Any] = self._log_clock.reading() if current else []
+        if peer is not None and peer.features >= EXPIRY_CLOCK_QUERY and self._expiry_clock.is_asking:
+            request.append(ASK_EXPIRY_CLOCK)
+        elif peer is not None and peer.features >= DEADLINES:
             request += self._expiry_clock.reading_for_followers() or ()
         began_s, began_ms = self._clock.monotonic(), self._clock.wall_ms()
         try:
@@ -191,10 +200,14 @@ class ClockMonitor:
         except (Expired, NotSent, PeerGone, KvError):
             return
         match response:
-            case [int(wall_ms), int(ms), int(counter)]:
+            case [int(wall_ms), int(ms), int(counter), *estimates]:
                 pass
             case _:
                 return
+        for estimate in estimates:
+            match estimate:
+                case [int(term), int(expiry_ms)] if 0 <= expiry_ms <= limits.REVISION_MAX:
+                    self._expiry_clock.on_answer(term, expiry_ms)
         took_ms = (self._clock.monotonic() - began_s) * 1000
         if took_ms > ROUND_TRIP_TO_DRIFT_RATIO_MAX * self._state.machine.clock_drift_ms_max:
             return
@@ -203,9 +216,11 @@ class ClockMonitor:
         self._release_writes_if_clock_confirmed()
 
     async def _serve_clock_call(self, peer: str, body: list[Any]) -> list[Any]:
-        follows = peer == self._context.engine.leader
+        engine = self._context.engine
+        follows = peer == engine.leader
         match body[2:]:
-            case [int(term), int(expiry_ms)] if follows and 0 <= expiry_ms <= limits.REVISION_MAX:
+            # By its term, because a new leader's first reading can arrive before its first append.
+            case [int(term), int(expiry_ms)] if term == engine.status().term and 0 <= expiry_ms <= limits.REVISION_MAX:
                 self._expiry_clock.on_reading(term, expiry_ms)
         match body[:2]:
             case [int(index), int(log_ms)] if 0 <= log_ms <= limits.REVISION_MAX:
@@ -217,4 +232,5 @@ class ClockMonitor:
             case _:
                 raise BadRequest("a clock request carries an applied index and a log time, or nothing")
         highest = self._hybrid.highest()
-        return [self._clock.wall_ms(), highest.ms, highest.counter]
+        estimates = self._expiry_clock.current_estimates() if body[2:] == [ASK_EXPIRY_CLOCK] else []
+        return [self._clock.wall_ms(), highest.ms, highest.counter, *estimates]
