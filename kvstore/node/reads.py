@@ -14,13 +14,14 @@ from kvstore.errors import (
     InternalError,
     KvError,
     NoLeader,
+    NoQuorum,
     Overloaded,
 )
 from kvstore.model.primitives import HybridClock, Level
 from kvstore.model.results import ReadAnswer, Record
 from kvstore.node.all_reads import ReplicaComparison
 from kvstore.node.context import NodeContext
-from kvstore.node.deadlines import NOT_CAUGHT_UP_DETAIL, AppliedWaits, Expired
+from kvstore.node.deadlines import NOT_CAUGHT_UP_DETAIL, AppliedWaits
 from kvstore.node.hinted.hints import HintLog
 from kvstore.node.hinted.local_writes import VoterStatus
 from kvstore.node.queries import Query, State, execute
@@ -31,35 +32,6 @@ log = structlog.get_logger()
 T = TypeVar("T")
 
 _new_tuple: Final = tuple.__new__
-
-
-class BoundedStaleness:
-    """Bounded staleness at level ONE: waits until this node has applied a recent commit index of the leader."""
-
-    def __init__(self, context: NodeContext) -> None:
-        self._context = context
-
-    async def wait(self, staleness_s_max: float, at: float) -> None:
-        """Wait until the applied state is at most `staleness_s_max` old. Raises DeadlineExceeded at loop time `at`."""
-        engine = self._context.engine
-        if engine.staleness_s() <= staleness_s_max:
-            return
-        future: asyncio.Future[None] = self._context.loop.create_future()
-
-        def done() -> None:
-            if not future.done():
-                future.set_result(None)
-
-        engine.when_fresh(staleness_s_max, done)
-        try:
-            await self._context.deadlines.wait(future, at)
-        except Expired:
-            engine.cancel_when_fresh(done)
-            staleness_s = engine.staleness_s()
-            known = "unknown" if staleness_s == float("inf") else f"{staleness_s * 1000:.0f} ms"
-            raise DeadlineExceeded(
-                f"the state of this node did not become fresh enough in time; its staleness is {known}", read=True
-            ) from None
 
 
 class AwaitedFreshness(Pending):
@@ -104,7 +76,6 @@ class Reads:
         self._clock = clock
         self._applied = applied
         self._revisions = revisions
-        self._bounded_staleness = BoundedStaleness(context)
         self._tasks: set[asyncio.Task[None]] = set()
         self._arrived: list[Pending] = []  # the reads at QUORUM of this turn of the event loop
         self.open = 0
@@ -215,8 +186,8 @@ class Reads:
     async def wait_until_fresh(
         self, level: Level, at: float, min_revision: int | None = None, staleness_s_max: float | None = None
     ) -> None:
-        """Returns once the state is as fresh as `level` requires, has reached `min_revision`, and is at most
-        `staleness_s_max` old.
+        """Returns once the state is as fresh as `level` requires, has reached `min_revision`, and has every write
+        that was acknowledged more than `staleness_s_max` before this call.
         """
         if staleness_s_max is None or level is not Level.ONE:
             waiting = AwaitedFreshness(self._context.loop)
@@ -296,5 +267,24 @@ class Reads:
         await self._applied.catch_up(
             self._context.deadlines, self._status.serves_from, self._state.machine.applied_index, at
         )
-        if staleness_s_max is not None:
-            await self._bounded_staleness.wait(staleness_s_max, at)
+        if staleness_s_max is not None and self._context.engine.staleness_s() > staleness_s_max:
+            await self._catch_up_from_stale_state(at)
+
+    async def _catch_up_from_stale_state(self, at: float) -> None:
+        """Like `catch_up`, but waits for a leader until `at`, and then fails with the staleness of this node.
+
+        Waiting for heartbeats would not do: they prove only a staleness of one to three of their intervals.
+        """
+        engine = self._context.engine
+        try:
+            while True:
+                try:
+                    return await self.catch_up(at)
+                except (NoLeader, NoQuorum):
+                    await self._context.leaders.wait_change(at, read=True)
+        except (NoLeader, NoQuorum, DeadlineExceeded):
+            staleness_s = engine.staleness_s()
+            known = "unknown" if staleness_s == float("inf") else f"{staleness_s * 1000:.0f} ms"
+            raise DeadlineExceeded(
+                f"the state of this node did not become fresh enough in time; its staleness is {known}", read=True
+            ) from None

@@ -341,6 +341,24 @@ def test_bounded_staleness_read_is_immediate_on_a_healthy_link(cluster, counting
         assert bounded_reads(cluster, counting_writer, name, 0.3) == (30, 0)
 
 
+@pytest.mark.parametrize("staleness_s", [0.0, 0.01])
+def test_bound_below_the_heartbeat_interval_counts_from_the_arrival(cluster, counting_writer, staleness_s) -> None:
+    cluster.run_for(0.2)
+    for name in NODES:
+        assert bounded_reads(cluster, counting_writer, name, staleness_s, times=5) == (5, 0)
+
+
+def test_bounded_staleness_read_waits_for_a_majority_to_return(cluster) -> None:
+    leader, near, _ = leader_and_followers(cluster)
+    isolate(cluster, near)
+    write(cluster, leader, b"k", b"new")
+    cluster.run_for(2.0)
+    waiting = cluster.call(near, lambda node: node.get(b"k", level=ONE, max_staleness_s=0.0, timeout_s=8.0))
+    cluster.run_for(2.0)
+    cluster.network.heal_all()
+    assert cluster.run(waiting).record.value == b"new"
+
+
 def test_stalled_messages_do_not_count_as_fresh(cluster, counting_writer) -> None:
     leader, near, _ = leader_and_followers(cluster)
     cluster.run_for(1.0)
