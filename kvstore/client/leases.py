@@ -6,7 +6,8 @@
    the lease does not exist, the lease is lost, even if the cluster still has it. A lost lease stays lost.
 3. A stopped or slow process notices the loss late. A write that must not happen after a loss therefore depends on a
    comparison in a transaction (see locks.py), not on `lost`.
-4. A lease is revoked at its end even if the task that ends it is cancelled. A failure to revoke it is logged.
+4. A lease is revoked at its end even if the task that ends it is cancelled. A failure to revoke it is logged. If the
+   revocation finds that the lease is gone already, or the key of its lock, it was lost before its end.
 """
 
 import asyncio
@@ -179,8 +180,10 @@ class AsyncLease:
         """Revokes it; if that fails, it expires by itself, and a warning is logged. Can be called repeatedly."""
         await self._end(f"Lease {self._id} was not revoked")
 
-    async def _end(self, failure: str, *, strict: bool = False) -> None:
-        """Rule 4. `failure` begins the message of one. If `strict`, a missing permission raises Forbidden."""
+    async def _end(self, failure: str, *, strict: bool = False, has_key: bool = False) -> None:
+        """Rule 4. `failure` begins the message of one. If `strict`, a missing permission raises Forbidden. With
+        `has_key`, the lease counts as lost unless a key is still attached to it.
+        """
         keeping, self._keeping = self._keeping, None
         if keeping is None or self._inherited:
             return
@@ -188,16 +191,22 @@ class AsyncLease:
             self._lose(self._expired())
         self._expires_at = math.inf
         keeping.cancel()
-        await self._group.revocations.run(self._revoke(self._id, keeping, failure, strict=strict))
+        await self._group.revocations.run(self._revoke(self._id, keeping, failure, strict=strict, has_key=has_key))
 
-    async def _revoke(self, lease_id: int, keeping: asyncio.Task[None], failure: str, *, strict: bool) -> None:
+    async def _revoke(
+        self, lease_id: int, keeping: asyncio.Task[None], failure: str, *, strict: bool, has_key: bool
+    ) -> None:
         lost, revoked = self.lost, self._revoked
         await asyncio.wait([keeping])
+        if revoked:
+            return
+        loss = ""
         try:
-            if not revoked:
-                await self._client.revoke(lease_id, timeout_s=min(self._timeout_s, self.ttl_seconds))
+            deleted = await self._client.revoke(lease_id, timeout_s=min(self._timeout_s, self.ttl_seconds))
+            if has_key and not deleted:
+                loss = f"the key of lease {lease_id} was deleted while it was held"
         except LeaseNotFound:
-            pass
+            loss = _gone(lease_id)
         except (KvError, LocalError) as error:
             message = f"{failure}, and expires within {self.ttl_seconds:g} s: {error}"
             if isinstance(error, Forbidden):
@@ -206,6 +215,8 @@ class AsyncLease:
                     raise Forbidden(message, request_id=error.request_id) from None
             if not lost:
                 _log.warning("%s", message)
+        if loss and lease_id == self._id:  # after a cancellation, this object may have begun again meanwhile
+            self._lose(loss)
 
     async def _run(self) -> None:
         self._group.size += 1
@@ -225,7 +236,7 @@ class AsyncLease:
                 timeout_s = max(min(third_s, self._expires_at - sent), 0.001)
                 if await self._group.is_gone(self._client, self._id, timeout_s):
                     self._revoked = True
-                    self._lose(f"the cluster has no lease {self._id} any more: it expired or was revoked")
+                    self._lose(_gone(self._id))
                 elif not self.lost:
                     self._expires_at = sent + self.ttl_seconds
             except (KvError, LocalError):
@@ -244,3 +255,7 @@ class AsyncLease:
     def _lose(self, reason: str) -> None:
         self._reason = self._reason or reason
         self._lost.set()
+
+
+def _gone(lease_id: int) -> str:
+    return f"the cluster has no lease {lease_id} any more: it expired or was revoked"

@@ -226,7 +226,7 @@ class AsyncLock:
         self._held = False
         try:
             await self._lease._end(
-                f"The key of {self._subject} '{printable(self.name)}' was not deleted", strict=strict
+                f"The key of {self._subject} '{printable(self.name)}' was not deleted", strict=strict, has_key=True
             )
         finally:
             self._local.release()

@@ -9,8 +9,7 @@ from kvcli.exit_codes import Exit
 from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode, printable
-from kvcli.process.child import WithCommand, child_command, run_while_held
-from kvstore.errors import Forbidden
+from kvcli.process.child import WithCommand, child_command, release_or_warn, run_and_release
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient, Leader
@@ -52,21 +51,15 @@ async def _lead(client: "AsyncClient", name: bytes, value: bytes, ttl: float, co
 
     election = client.elect(name, value, ttl)
     await election.campaign()
+    if command:
+        return await run_and_release(command, election, election.resign, "leadership")
     try:
-        if not command:
-            _show(Leader(value, election.key, election.token), mode)
-            await election.wait_lost()
-            election.check()
-        environment = {
-            "KV_LOCK_TOKEN": str(election.token),
-            "KV_LOCK_KEY": election.key.decode("utf-8", "surrogateescape"),
-        }
-        return await run_while_held(command, environment, election, "leadership")
+        _show(Leader(value, election.key, election.token), mode)
+        await election.wait_lost()
+        election.check()
+        return Exit.UNKNOWN
     finally:
-        try:
-            await election.resign()
-        except Forbidden as error:  # the exit code stays that of the command
-            output.message(error.detail)
+        await release_or_warn(election.resign)
 
 
 async def _listen(client: "AsyncClient", name: bytes, mode: Mode) -> int:

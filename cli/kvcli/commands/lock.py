@@ -11,8 +11,7 @@ from kvcli import output
 from kvcli.exit_codes import Exit
 from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client
-from kvcli.process.child import WithCommand, child_command, run_while_held
-from kvstore.errors import Forbidden
+from kvcli.process.child import WithCommand, child_command, run_and_release
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient
@@ -51,7 +50,8 @@ def lock(name: str, ttl: float, wait_s: float | None) -> int:
     create_revision: a 'kv txn' that compares the two fails once the lock is lost.
 
     If no majority is reachable for most of --ttl, the command gets SIGTERM, then SIGKILL before another client could
-    acquire the lock, and the exit code is 5. The signals come too late if kv itself was paused for longer.
+    acquire the lock, and the exit code is 5. The signals come too late if kv itself was paused for longer. If the
+    release finds that the lock was lost, an exit code of 0 becomes 5.
     """
     command = child_command()
     if not command:
@@ -69,14 +69,7 @@ async def _hold(client: "AsyncClient", name: bytes, ttl: float, wait_s: float | 
         return Exit.REFUSED
     finally:
         reporting.cancel()
-    try:
-        environment = {"KV_LOCK_TOKEN": str(held.token), "KV_LOCK_KEY": held.key.decode("utf-8", "surrogateescape")}
-        return await run_while_held(command, environment, held, "the lock")
-    finally:
-        try:
-            await held.release()
-        except Forbidden as error:  # the exit code stays that of the command
-            output.message(error.detail)
+    return await run_and_release(command, held, held.release, "the lock")
 
 
 async def _report_holder(client: "AsyncClient", name: bytes) -> None:

@@ -7,6 +7,7 @@
 3. With a fifth of the lease left, the group gets SIGTERM, and SIGKILL before another client could acquire the lock.
 4. If this process is killed, the command gets SIGTERM (Linux only).
 5. On a terminal the group runs in the foreground. When it stops, this process stops too, so that `fg` and `bg` work.
+6. If the release finds that the lock was lost, a command that succeeded gets the exit code of a lost lock.
 """
 
 import asyncio
@@ -15,7 +16,7 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final, Protocol
@@ -26,6 +27,7 @@ from kvcli import output
 from kvcli.exit_codes import Exit
 from kvcli.help.pages import Command
 from kvcli.process.terminal import Terminal, in_pipeline, is_group_running, stop_group
+from kvstore.errors import Forbidden
 
 CHILD_GRACE_S_MAX: Final = 10.0
 # The grace period when the lock is lost without warning.
@@ -45,6 +47,15 @@ _WANTS_TERMINAL: Final = (signal.SIGTTIN, signal.SIGTTOU)
 
 class Held(Protocol):
     """A lock or an election of the client library."""
+
+    @property
+    def key(self) -> bytes: ...
+
+    @property
+    def token(self) -> int: ...
+
+    @property
+    def lost(self) -> bool: ...
 
     @property
     def remaining_seconds(self) -> float: ...
@@ -69,6 +80,27 @@ def child_command() -> list[str]:
     """The arguments after `--`, if any."""
     arguments: list[str] = click.get_current_context().meta.get(_META, [])
     return arguments
+
+
+async def run_and_release(command: Sequence[str], held: Held, release: Callable[[], Awaitable[None]], what: str) -> int:
+    """Run `command` while `held` is held, and then release it. Returns the exit code."""
+    environment = {"KV_LOCK_TOKEN": str(held.token), "KV_LOCK_KEY": held.key.decode("utf-8", "surrogateescape")}
+    try:
+        code = await run_while_held(command, environment, held, what)
+    finally:
+        await release_or_warn(release)
+    if held.lost and code != Exit.UNKNOWN:
+        output.message(f"{what} was lost before it was released; {command[0]} may have run without it")
+        return code or Exit.UNKNOWN
+    return code
+
+
+async def release_or_warn(release: Callable[[], Awaitable[None]]) -> None:
+    """Call `release`. A missing permission is only reported, so that the exit code stays that of the command."""
+    try:
+        await release()
+    except Forbidden as error:
+        output.message(error.detail)
 
 
 async def run_while_held(command: Sequence[str], environment: Mapping[str, str], held: Held, what: str) -> int:
