@@ -132,7 +132,7 @@ def odds_row(n: int, p: float) -> dict[str, Any]:
 
 def _needed(level: str, n: int) -> int:
     """How many nodes a level needs alive."""
-    needed = {"one": 1, "quorum": majority(n), "all": n}.get(level)
+    needed = {"one": 1, "quorum": majority(n), "all": n}.get(level.lower())
     if needed is None:
         raise ValueError(f"{level!r} is not one, quorum or all")
     return needed

@@ -166,6 +166,7 @@ class Pairing:
         if timed and line.t_ns < self._last_ns:
             raise ValueError(f"t_ns is {line.t_ns} after {self._last_ns}: time went back")
         self._last_i, self._last_ns = line.i, line.t_ns
+        line.level = line.level and line.level.lower()
         t_ns = line.t_ns if timed else None
         if line.process == NEMESIS:
             self.history.faults.append(Fault(line.i, t_ns, line.f, line.node, line.value))

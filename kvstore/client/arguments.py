@@ -16,8 +16,8 @@ from kvstore.model.primitives import Level
 Duration = float | timedelta
 """Seconds, or a timedelta."""
 
-LevelName = Literal["one", "quorum", "all"] | Level
-"""How many members a request waits for: one node, a majority, or every member."""
+LevelName = Literal["one", "quorum", "all", "ONE", "QUORUM", "ALL"] | Level
+"""How many members a request waits for: one node, a majority, or every member. Any letter case is accepted."""
 
 
 class InvalidArgument(BadRequest, ValueError):
@@ -101,3 +101,8 @@ def _integer(name: str, value: Any, expected: str) -> int:
 
 def _described(value: object) -> str:
     return repr(value[:40]) if isinstance(value, str) else type(value).__name__
+
+
+def level_name(level: Any) -> Any:
+    """`level` in lower case. What is not text is left as it is, for the error that refuses it."""
+    return level.lower() if isinstance(level, str) else level

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from kvstore import limits
-from kvstore.client.arguments import Duration, LevelName, revision_number, seconds
+from kvstore.client.arguments import Duration, LevelName, level_name, revision_number, seconds
 from kvstore.client.data import Data, as_bytes
 from kvstore.client.results import WriteResult, foreign, record_from_json, write_from_json
 from kvstore.client.retry import Attempts, Failover, Pacing, needs_no_name, problem
@@ -83,7 +83,11 @@ class Kind(NamedTuple):
 
 
 def normalized(op: BatchOp) -> BatchOp:
-    """`op` with key and value as bytes, and numbers as numbers. Raises TypeError for any other type."""
+    """`op` with key and value as bytes, numbers as numbers, and its level in lower case. Raises TypeError for any
+    other type.
+    """
+    if isinstance(op, (Put, Delete, Get)):
+        op = _with_level_name(op)
     if isinstance(op, (Put, Delete)) and op.if_revision is not None:
         op = op._replace(if_revision=revision_number("if_revision", op.if_revision))
     if isinstance(op, Put):
@@ -95,6 +99,10 @@ def normalized(op: BatchOp) -> BatchOp:
     if isinstance(op, (Delete, Get)):
         return op._replace(key=as_bytes("key", op.key))
     raise TypeError(f"{op!r} is not an operation of a batch; import Put, Delete and Get from kvstore.client")
+
+
+def _with_level_name(op: BatchOp) -> BatchOp:
+    return op if op.level in _LEVELS else op._replace(level=level_name(op.level))
 
 
 def kind_of(op: BatchOp, *, sessions: bool) -> Kind:
@@ -385,7 +393,7 @@ class AutoBatcher:
         future: asyncio.Future[BatchResult] = loop.create_future()
         if not self._waiting:
             loop.call_soon(self._flush)
-        self._waiting.setdefault(timeout_s, []).append((op, future))
+        self._waiting.setdefault(timeout_s, []).append((_with_level_name(op), future))
         result = await future
         if isinstance(result, (KvError, LocalError)):
             raise result

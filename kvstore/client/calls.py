@@ -11,7 +11,7 @@ from urllib.parse import quote, quote_from_bytes
 from kvstore import limits
 from kvstore.balancing import Balancer
 from kvstore.client import config
-from kvstore.client.arguments import Duration, seconds
+from kvstore.client.arguments import Duration, level_name, seconds
 from kvstore.client.batches import key_problem
 from kvstore.client.data import Data, as_bytes, maybe_bytes
 from kvstore.client.discovery import DiscoveringTransport, Members
@@ -165,7 +165,7 @@ class Calls:
         self, request: Request, level: str, idempotency_key: str | None, timeout_s: Duration | None
     ) -> Reply:
         self._reopen_if_forked()
-        if idempotency_key is None and level == "one":
+        if idempotency_key is None and level_name(level) == "one":
             return await self._write_one(request, self._timeout(timeout_s))
         if idempotency_key is not None:
             headers = {**request.headers, "Idempotency-Key": _checked(idempotency_key)}

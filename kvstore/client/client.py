@@ -18,6 +18,7 @@ from kvstore.client.arguments import (
     InvalidArgument,
     LevelName,
     lease_number,
+    level_name,
     lifetime,
     revision_number,
 )
@@ -401,7 +402,7 @@ class AsyncClient(
         """
         if not callable(decode):
             raise TypeError(f"'decode' must be a function such as json.loads, not {type(decode).__name__}")
-        if level not in ("one", "quorum"):
+        if (level := level_name(level)) not in ("one", "quorum"):
             raise InvalidArgument(f"'level' of a mirror must be one or quorum, not {level!r}", read=True)
         return AsyncMirror(self, as_bytes("prefix", prefix), lambda _, record: decode(record.value), level)
 

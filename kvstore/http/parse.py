@@ -118,7 +118,8 @@ class Levels(Parameter):
 
     def __init__(self, levels: tuple[Level, ...], about: str, why: str = "") -> None:
         names = [level.value for level in levels]
-        super().__init__("level", about, {"type": "string", "enum": names, "default": Level.QUORUM.value})
+        schema = {"type": "string", "enum": names, "default": Level.QUORUM.value}
+        super().__init__("level", f"{about} Any letter case is accepted.", schema)
         self._levels = {level.value.encode(): level for level in levels}
         self._why = why
 
@@ -127,12 +128,12 @@ class Levels(Parameter):
         raw = given.get(self.name)
         if raw is None:
             return Level.QUORUM
-        level = self._levels.get(raw)
+        level = self._levels.get(raw.lower())
         if level is not None:
             return level
-        if self._why and raw in (each.value.encode() for each in Level):
+        if self._why and raw.lower() in (each.value.encode() for each in Level):
             raise BadRequest(self._why)
-        raise BadRequest(f"level must be one of {b', '.join(self._levels).decode()}, in lower case")
+        raise BadRequest(f"level must be one of {b', '.join(self._levels).decode()}")
 
 
 class Query:
@@ -490,7 +491,7 @@ def range_options(query: str) -> RangeOptions:
 
 def level_of(query: str) -> str | None:
     """The level that `query` names, the default if none, or None if it names no level at all. Never raises."""
-    named = [part[6:] for part in query.split("&") if part.startswith("level=")]
+    named = [part[6:].lower() for part in query.split("&") if part.startswith("level=")]
     if not named:
         return Level.QUORUM.value
     return named[0] if len(named) == 1 and named[0] in _LEVEL_NAMES else None

@@ -24,11 +24,21 @@ from kvstore.util.clock import Clock
 
 
 class Level(StrEnum):
-    """How much durability a write waits for, or how fresh a read must be (docs/internals/consistency.md)."""
+    """How much durability a write waits for, or how fresh a read must be (docs/internals/consistency.md).
+
+    A name is recognized in any letter case:
+
+    >>> Level("Quorum")
+    <Level.QUORUM: 'quorum'>
+    """
 
     ONE = "one"
     QUORUM = "quorum"
     ALL = "all"
+
+    @classmethod
+    def _missing_(cls, value: object) -> "Level | None":
+        return next((level for level in cls if isinstance(value, str) and level == value.lower()), None)
 
 
 class Stamp(NamedTuple):

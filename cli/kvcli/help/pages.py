@@ -115,7 +115,10 @@ Group.group_class = Group
 
 
 class Choice(click.Choice[str]):
-    """One of several words."""
+    """One of several words, in any letter case."""
+
+    def __init__(self, choices: Iterable[str]) -> None:
+        super().__init__(choices, case_sensitive=False)
 
     def get_invalid_choice_message(self, value: Any, ctx: click.Context | None) -> str:
         return super().get_invalid_choice_message(value, ctx) + did_you_mean(str(value), self.choices)

@@ -150,7 +150,8 @@ class Session:
 
     def _level(self, values: list[str]) -> None:
         if values:
-            self.level = None if values == ["default"] else _one_of(values, LEVELS)
+            is_default = [value.lower() for value in values] == ["default"]
+            self.level = None if is_default else _one_of(values, LEVELS)
         output.message(f"level {self.level or 'default'}")
 
     def _output(self, values: list[str]) -> None:
@@ -203,10 +204,10 @@ def here_document(line: str) -> tuple[str, str] | None:
 
 
 def _one_of(values: list[str], known: tuple[str, ...]) -> str:
-    if len(values) != 1 or values[0] not in known:
+    if len(values) != 1 or values[0].lower() not in known:
         suggestion = did_you_mean(values[0], known) if len(values) == 1 else ""
         raise ValueError(f"expected one of {', '.join(known)}.{suggestion}")
-    return values[0]
+    return values[0].lower()
 
 
 @contextmanager

@@ -392,7 +392,7 @@ def level(client: Client, arguments: list[bytes]) -> Reply:
     if len(arguments) == 1:
         return [session.write_level.value, session.read_level.value]
     try:
-        chosen = Level(arguments[1].lower().decode("ascii", "replace"))
+        chosen = Level(arguments[1].decode("ascii", "replace"))
     except ValueError:
         raise CommandError("the level must be one, quorum or all") from None
     if len(arguments) > 2:

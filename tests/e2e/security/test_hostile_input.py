@@ -50,7 +50,7 @@ def test_malformed_requests_get_documented_responses_and_the_cluster_survives(cl
         (f"{store}/", "PUT", b"x", (400, "bad_request")),
         (f"{store}/{'k' * 4_097}", "PUT", b"x", (414, "too_large")),
         (f"{store}/k?level=most", "PUT", b"x", (400, "bad_request")),
-        (f"{store}/k?level=QUORUM", "PUT", b"x", (400, "bad_request")),
+        (f"{store}/k?level=MOST", "PUT", b"x", (400, "bad_request")),
         (f"{store}/k?level=one&max_staleness_ms=5", "PUT", b"x", (400, "bad_request")),
         (f"{store}/k?levle=all", "PUT", b"x", (400, "bad_request")),
         (f"{store}/k%zz", "PUT", b"x", (400, "bad_request")),

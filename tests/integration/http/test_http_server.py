@@ -30,7 +30,7 @@ async def test_responses_have_the_expected_shapes(node: HttpFixture) -> None:
     check_golden("cluster", await conn.request("GET", "/v1/cluster", request_id_header))
     check_golden("problem_read_absent", await conn.request("GET", "/v1/kv/caf%C3%A9", request_id_header))
     check_golden("problem_delete_absent", await conn.request("DELETE", "/v1/kv/caf%C3%A9", request_id_header))
-    check_golden("problem_bad_level", await conn.request("PUT", "/v1/kv/a?level=QUORUM", request_id_header, body=b"v"))
+    check_golden("problem_bad_level", await conn.request("PUT", "/v1/kv/a?level=MOST", request_id_header, body=b"v"))
     check_golden("put_one", await conn.request("PUT", "/v1/kv/new?level=one", request_id_header, body=b"soon"))
     check_golden("delete_one", await conn.request("DELETE", "/v1/kv/gone?level=one", request_id_header))
     check_golden(

@@ -88,7 +88,7 @@ def test_defaults_are_quorum_and_the_default_deadline() -> None:
 @pytest.mark.parametrize(
     "query",
     [
-        "level=QUORUM",
+        "level=MOST",
         "level=",
         "level",
         "level=%ff",
@@ -311,7 +311,8 @@ def test_request_ids_are_bounded_and_harmless() -> None:
 def test_level_of_returns_only_a_valid_unambiguous_level() -> None:
     assert parse.level_of("") == "quorum"
     assert parse.level_of("timeout_ms=1&level=all") == "all"
-    assert parse.level_of("level=ALL") is None
+    assert parse.level_of("level=ALL") == "all"
+    assert parse.level_of("level=most") is None
     assert parse.level_of("level=one&level=all") is None
 
 
