@@ -28,6 +28,7 @@ from kvstore.model import commands
 from kvstore.model.features import DEADLINES
 from kvstore.model.results import APPLIED, LeaseAnswer
 from kvstore.node.calls import NotSent, PeerGone
+from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.context import NodeContext
 from kvstore.node.deadlines import Expired
 from kvstore.node.lease_timers import LeaseTimers
@@ -50,14 +51,14 @@ class LeaseKeeper:
         self,
         context: NodeContext,
         proposals: Proposals,
-        clock_ms: Callable[[], int],
+        clock: ExpiryClock,
         catch_up: Callable[[float], Awaitable[None]],
     ) -> None:
         self._context = context
         self._engine: Engine = context.engine
         self._proposals = proposals
         self._state = context.state
-        self._clock_ms = clock_ms
+        self._clock = clock
         self._catch_up = catch_up
         # Used on the leader only.
         self._timers: LeaseTimers | None = None
@@ -228,7 +229,8 @@ class LeaseKeeper:
         while self._timers is None:
             with suppress(KvError):
                 await self._catch_up(self._context.deadline_in(limits.EXPIRY_RETRY_S))
-                self._timers = LeaseTimers(self._context.loop, self._state, self._clock_ms, self._expire)
+                await self._clock.settled()
+                self._timers = LeaseTimers(self._context.loop, self._state, self._clock.now_ms, self._expire)
             if not self._engine.leads:
                 return
         timers = self._timers

@@ -265,7 +265,7 @@ class Node(AppliedState):
 
     def _init_expiry(self, clock: Clock) -> None:
         context = self._context
-        self.leases = leases = LeaseKeeper(context, self._proposals, self.clock_ms, self.reads.catch_up)
+        self.leases = leases = LeaseKeeper(context, self._proposals, self.expiry_clock, self.reads.catch_up)
         self.keep_alive, self.lease, self.remaining_ms = leases.keep_alive, leases.lease, leases.remaining_ms
         self.expiry = KeyExpiry(context, self._proposals, self.expiry_clock)
         self.clock_monitor = ClockMonitor(
