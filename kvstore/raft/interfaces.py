@@ -190,12 +190,6 @@ class Engine(Protocol):
     def staleness_s(self) -> float:
         """An upper bound on the staleness of the applied state, in seconds; infinity if unknown."""
 
-    def when_fresh(self, staleness_s_max: float, done: Callable[[], None]) -> None:
-        """Call `done` when the applied state is at most `staleness_s_max` old."""
-
-    def cancel_when_fresh(self, done: Callable[[], None]) -> None:
-        """Unregister the callback `done` that was passed to `when_fresh`."""
-
     def when_all_have(self, index: int, done: DoneCallback) -> None:
         """Call `done` once every voter has applied the entry `index` and recorded on disk that it is committed."""
 

@@ -45,7 +45,7 @@ from kvstore.raft.journal_sync import JournalSync
 from kvstore.raft.leader import Leadership
 from kvstore.raft.membership import ActiveConfiguration
 from kvstore.raft.proposals import PendingProposals
-from kvstore.raft.staleness import FreshnessWaiters, TokenClock
+from kvstore.raft.staleness import TokenClock
 from kvstore.raft.timer import StepTimer
 from kvstore.raft.tracing import RoleState, end_of_leadership_reason, trace_role_change
 from kvstore.raft.transfer import LeadershipTransfer, best_transfer_target
@@ -116,7 +116,6 @@ class RaftNode:
         self._last_role_state: RoleState = (0, 0, None)
         self.leader_changes_total = self._last_leader_term = 0
         self._reads_before = (0, 0)
-        self._freshness_waiters = FreshnessWaiters()
         self._core = context.core = Core(
             name=name,
             store=journal,
@@ -316,15 +315,6 @@ class RaftNode:
         if self.leadership is not None and self.leadership.send_commit(peer):
             self._schedule_step()
 
-    def when_fresh(self, staleness_s_max: float, done: Callable[[], None]) -> None:
-        """Call `done` once the applied state is at most `staleness_s_max` old. There is no timeout."""
-        self._freshness_waiters.add(staleness_s_max, done)
-        self._schedule_step()
-
-    def cancel_when_fresh(self, done: Callable[[], None]) -> None:
-        """Unregister the callback `done` that was passed to `when_fresh`."""
-        self._freshness_waiters.cancel(done)
-
     def when_all_have(self, index: int, done: DoneCallback) -> None:
         """Call `done` once every voter has applied `index` and recorded its commit on disk, or with an error."""
         if self.leadership is None:
@@ -480,7 +470,7 @@ class RaftNode:
 
         Elections, membership changes, snapshots, transfers, a full disk, level ALL and due timers need a full step.
         """
-        if self._stalled or self._context.full or self._freshness_waiters.waiting or not self._settings.lean_steps:
+        if self._stalled or self._context.full or not self._settings.lean_steps:
             return False
         if self.leadership is None:
             return self._follower.allows_lean_step(self._inbox)
@@ -706,9 +696,6 @@ class RaftNode:
 
     def _complete_waiters(self) -> None:
         self._pending.resolve()
-        if self._freshness_waiters.waiting:
-            for done in self._freshness_waiters.pop_satisfied(self.staleness_s()):
-                done()
         if self.leadership is not None:
             self.leadership.complete_waiters()
         if self._core.applied_index < self._core.commit_index:

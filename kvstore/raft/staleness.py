@@ -14,8 +14,6 @@ follower recognizes and ignores an echo that was meant for its earlier process.
 """
 
 from collections import deque
-from collections.abc import Callable
-from heapq import heapify, heappop, heappush
 from typing import Final
 
 UNKNOWN_MAJORITY_AGE_US: Final = (1 << 62) - 1
@@ -71,36 +69,3 @@ class StalenessTracker:
         while records and records[0][0] <= applied_index:
             self._as_of_s = max(self._as_of_s, records.popleft()[1])
         return self._as_of_s
-
-
-class FreshnessWaiters:
-    """Callbacks that each wait until the staleness of the applied state is within their own bound."""
-
-    def __init__(self) -> None:
-        self.waiting: list[tuple[float, int, Callable[[], None]]] = []  # a heap
-        self._count = 0
-        self._cancelled: set[Callable[[], None]] = set()
-
-    def add(self, staleness_s_max: float, done: Callable[[], None]) -> None:
-        """Register `done`; `pop_satisfied` returns it once the state is at most `staleness_s_max` old."""
-        self._count += 1
-        heappush(self.waiting, (-staleness_s_max, self._count, done))
-
-    def cancel(self, done: Callable[[], None]) -> None:
-        """Cancel the wait of `done`. Cancelled waits are removed from the heap once they make up half of it."""
-        self._cancelled.add(done)
-        if 2 * len(self._cancelled) > len(self.waiting):
-            self.waiting = [waiting for waiting in self.waiting if waiting[2] not in self._cancelled]
-            heapify(self.waiting)
-            self._cancelled.clear()
-
-    def pop_satisfied(self, staleness_s: float) -> list[Callable[[], None]]:
-        """Remove and return the callbacks whose staleness bound is met."""
-        met = []
-        while self.waiting and staleness_s <= -self.waiting[0][0]:
-            done = heappop(self.waiting)[2]
-            if done in self._cancelled:
-                self._cancelled.discard(done)
-            else:
-                met.append(done)
-        return met
