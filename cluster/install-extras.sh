@@ -3,7 +3,8 @@
 # that the speed is compared with), chromium (looks at the web page and the harness's reports), nftables (loses packets),
 # redis-tools (redis-cli and redis-benchmark, for the Redis door), prometheus (promtool and a Prometheus, for the alert
 # rules), haproxy (takes requests for services that are deployed), zsh and fish (completion of the command line in them),
-# etcd-client and nghttp2-client (clients of the etcd door), redis-server (the reference that replies are compared with).
+# etcd-client and nghttp2-client (clients of the etcd door), redis-server (the reference that replies are compared with),
+# spin and gcc (check the formal models).
 # Without root or apt it says so and ends well: what needs them is then reported as skipped.
 # If npm is there, axe-core is put beside the browser tests, too: the version and checksum of
 # tests/browser/package-lock.json, for these tests alone.
@@ -123,6 +124,8 @@ command -v zsh >/dev/null 2>&1 || missing+=(zsh)
 command -v fish >/dev/null 2>&1 || missing+=(fish)
 command -v etcdctl >/dev/null 2>&1 || missing+=(etcd-client)
 command -v nghttp >/dev/null 2>&1 || missing+=(nghttp2-client)
+command -v spin >/dev/null 2>&1 || missing+=(spin)
+command -v gcc >/dev/null 2>&1 || missing+=(gcc libc6-dev)
 
 if [ "${1:-}" = --peers ]; then
     for package in zookeeper nats-server \
@@ -133,7 +136,7 @@ if [ "${1:-}" = --peers ]; then
 fi
 
 if [ ${#missing[@]} -eq 0 ]; then
-    echo "wrk, etcd, chromium, nft, Redis, prometheus, haproxy, zsh, fish, etcdctl and nghttp are here already."
+    echo "wrk, etcd, chromium, nft, Redis, prometheus, haproxy, zsh, fish, etcdctl, nghttp and spin are here already."
 elif install "${missing[@]}"; then
     # Measurements start their own, on free ports; what Debian starts as a service only takes time from them.
     for service in etcd:2379 redis-server:6379 nats-server:4222 prometheus:9090; do
