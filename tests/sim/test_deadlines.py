@@ -1,15 +1,25 @@
 """Key deadlines and long leases keep their remaining time through elections, restarts, stalls and clock jumps."""
 
-import asyncio
-
 import pytest
 
 from kvstore import limits
 from kvstore.model import commands, steps
 from kvstore.model.features import DEADLINES, LEVEL
-from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
 from kvstore.testing import SimCluster
-from tests.support.store.sim_levels import NODES, isolate, leader_and_followers, new_lease, run_until, running
+from tests.support.store.sim_deadlines import call, lease_remaining_s, remaining_s, set_keys
+from tests.support.store.sim_levels import (
+    NODES,
+    heal,
+    isolate,
+    leader_and_followers,
+    new_lease,
+    run_until,
+    running,
+    states,
+    value,
+    values,
+    write_one,
+)
 
 HOUR_MS = 3_600_000
 
@@ -19,29 +29,6 @@ def _short_delays(monkeypatch):
     monkeypatch.setattr(limits, "DOWNTIME_CREDIT_DELAY_MS", 8_000)
     monkeypatch.setattr(limits, "CLOCK_JUMP_ACCEPTED_S", 1.5)
     monkeypatch.setattr(limits, "LONG_LEASE_MS", 2_000)
-
-
-def call(cluster, request, name=None):
-    return cluster.run(cluster.call(name or cluster.leader(), request))
-
-
-def set_keys(cluster, ttl_ms, *keys, name=None):
-    run = [(steps.PUT, (key,), b"v", ttl_ms) for key in keys]
-    call(
-        cluster,
-        lambda node: AtomicBatchWriter(node, asyncio.get_running_loop()).write((), run, auth_revision=0, timeout_s=5),
-        name,
-    )
-    return cluster.time.now + ttl_ms / 1000
-
-
-def remaining_s(cluster, key, name=None):
-    node = running(cluster, name or cluster.leader())
-    return node.machine.remaining_ms(key, node.clock_ms()) / 1000
-
-
-def lease_remaining_s(cluster, lease):
-    return call(cluster, lambda node: node.lease(lease, timeout_s=2.0)).left_ms / 1000
 
 
 def replace_leader(cluster):
@@ -231,3 +218,15 @@ def test_idle_leader_continues_an_eviction(cluster, monkeypatch):
         call(cluster, lambda node, setting=setting: node.write(commands.set_setting(*setting), timeout_s=2.0))
     cluster.run_for(1.0)
     assert [len(running(cluster, name).machine) for name in NODES] == [5] * 3
+
+
+def test_write_at_level_one_outlives_the_expiry_of_the_value_that_it_replaced(cluster):
+    leader, away, _ = leader_and_followers(cluster)
+    set_keys(cluster, 1_000, b"k")
+    cluster.run_for(0.2)
+    isolate(cluster, away)
+    receipt = write_one(cluster, away, b"k", b"new")
+    cluster.run_for(1.5)
+    assert value(cluster, leader, b"k") is None
+    heal(cluster)
+    assert (values(cluster, b"k"), states(cluster, receipt)) == ([b"new"] * 3, ["committed"] * 3)

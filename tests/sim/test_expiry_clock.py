@@ -2,9 +2,7 @@
 
 import pytest
 
-from kvstore.model import commands
-from kvstore.model.features import FEATURE_LEVEL, LEVEL
-from tests.sim.test_deadlines import call, lease_remaining_s, remaining_s, set_keys
+from tests.support.store.sim_deadlines import call, lease_remaining_s, remaining_s, set_keys
 from tests.support.store.sim_levels import (
     NODES,
     isolate,
@@ -22,7 +20,6 @@ OUTAGE_S = 6.0
 @pytest.fixture
 def due(cluster):
     """When the key "k" is due. Every node has received the expiry clock."""
-    call(cluster, lambda node: node.write(commands.set_setting(FEATURE_LEVEL, LEVEL), timeout_s=2.0))
     due = set_keys(cluster, 600_000, b"k")
     cluster.run_for(1.5)
     return due
