@@ -489,7 +489,7 @@ class DataSetWriter:
             write_key_file(keys, 1)
 
     def collections(self) -> None:
-        """Write the data set of one node at feature level 7.
+        """Write the data set of one node with the features of level 7.
 
         Both its snapshot and its later log entries have collections, a large transaction and a jump of log time.
         """

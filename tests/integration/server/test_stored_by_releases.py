@@ -19,6 +19,7 @@ from kvcli.main import run
 from kvcluster.topology import free_ports
 from kvstore.config import load
 from kvstore.encryption.envelope import WrongKey
+from kvstore.model.features import COLLECTIONS
 from kvstore.server import Server
 from kvstore.testing.cluster import silence_logs
 from kvstore.util.clock import SystemClock
@@ -177,12 +178,14 @@ async def test_old_data_directory_keeps_its_contents(
             found = contents(server, recorded["compacted"], recorded["revision"], receipts=recorded["receipts"])
             assert_contents(found, recorded["contents"])
             assert_retries_are_deduplicated(server, recorded)
-        if listen:  # last, because EXPIRE raises the feature level, which turns leases into deadlines
+        if listen:
             assert redis(redis_port, [command for command, _ in recorded["redis"]]) == recorded["redis"]
         written = servers[0]("PUT", "/v1/kv/next", b"value")
         assert written["revision"] == recorded["revision"] + len(recorded["pending"]) + 1
 
-    async with running_nodes(home, **key_settings(stored, tmp_path), **listen) as servers:
+    # A higher level would turn the recorded leases of Redis keys into deadlines, at some point during the comparison.
+    hold = {"feature_level_max": COLLECTIONS} if listen else {}
+    async with running_nodes(home, **key_settings(stored, tmp_path), **listen, **hold) as servers:
         await asyncio.to_thread(compare, servers)
 
 
