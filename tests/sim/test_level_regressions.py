@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from kvstore.errors import Divergence, IdempotencyConflict, KvError, NotAVoter
+from kvstore.errors import DeadlineExceeded, Divergence, IdempotencyConflict, KvError, NotAVoter
+from kvstore.model import commands, steps, transactions
 from kvstore.model.membership import Configuration
 from kvstore.model.primitives import Stamp
 from kvstore.node.hinted.drains import CALL_DRAIN
@@ -228,3 +229,26 @@ def test_a_transfer_through_a_follower_reports_the_new_leader() -> None:
     assert cluster.leader() == successor
     cluster.network.heal_all()
     assert cluster.run(transfer).leader == successor
+
+
+@pytest.mark.parametrize(
+    "op",
+    [
+        commands.atomic_batch([(b"k", 99, 0, b"")], [(steps.PUT, (b"k",), b"v", 0)]),
+        transactions.transaction(
+            [(transactions.TARGET_MOD_REVISION, b"k", transactions.EQUAL, 99)], [(commands.OP_PUT, b"k", b"v", 0)], []
+        ),
+    ],
+    ids=["batch", "transaction"],
+)
+def test_write_whose_condition_failed_is_not_reported_as_committed_at_level_all(op) -> None:
+    """A Redis client would be told that its SETNX "is committed and stays"."""
+    cluster = three_nodes()
+    leader, _, _ = leader_and_followers(cluster)
+
+    async def a_voter_does_not_answer(*_):
+        raise DeadlineExceeded("not on every voter", outcome="committed")
+
+    running(cluster, leader)._writes._wait_until_all_applied = a_voter_does_not_answer
+    written = cluster.run(cluster.call(leader, lambda each: each.write(op, level=ALL, timeout_s=5.0)))
+    assert written.result.version == 0
