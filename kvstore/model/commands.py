@@ -38,6 +38,9 @@ none; 0, the key must be absent; -1, it must exist; n > 0, its mod_revision must
 identifies a retry. It is an opaque idempotency key (bytes; that of a user is made by `user_scoped_key`), or (session,
 sequence, floor), where `floor` is the lowest sequence that the session's owner still waits for.
 
+From feature level 9 on, OP_PUT also takes the condition -2 (ANY_TYPE). It always holds, and the put then replaces a
+collection or stream of that name, as SET does in Redis.
+
 **KIND_HINTS**: writes that one node has acknowledged at level ONE, in its order, with the stamps that it gave them.
 `origin` is (node, epoch, previous epoch, sequence of the first, the leader's wall clock in milliseconds).
 
@@ -118,6 +121,7 @@ FIELDS: Final = {
 
 MUST_BE_ABSENT: Final = 0
 MUST_EXIST: Final = -1
+ANY_TYPE: Final = -2
 
 Op = tuple[Any, ...]
 IdempotencyToken = bytes | tuple[int, int, int]

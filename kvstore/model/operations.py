@@ -11,6 +11,7 @@ from kvstore import limits
 from kvstore.model import features, permissions, steps, streams, transactions
 from kvstore.model.auth import DELETE, READ, USER_PASSWORD, WRITE, is_name, is_well_formed_auth
 from kvstore.model.commands import (
+    ANY_TYPE,
     FIELDS,
     KEEP_LEASE,
     KIND_CLOCK,
@@ -246,10 +247,11 @@ _SETTING_LEVELS: Final = {STREAMS_BYTES_MAX: features.STREAMS, **dict.fromkeys(D
 OPERATIONS: Final[dict[int, Operation]] = {
     OP_PUT: Operation(
         "put",
-        well_formed=_is_put,
+        well_formed=lambda key, value, condition: _is_put(key, value, None if condition == ANY_TYPE else condition),
         permission=lambda op, _: on_key(WRITE, op[1]),
         within_limits=_put_fits,
         idempotent=True,
+        feature_level=lambda op: features.PUTS_OF_ANY_TYPE if op[3] == ANY_TYPE else 1,
     ),
     OP_PUT_LEASED: Operation(
         "put with a lease",
@@ -419,7 +421,7 @@ def is_well_formed(op: Any) -> bool:
         return False
     kind, size = op[0], len(op)
     # Fast path for plain puts, of which there are tens of thousands a second.
-    if kind == OP_PUT and size in (4, 5) and op[3] is None:
+    if kind == OP_PUT and size in (4, 5) and (op[3] is None or op[3] == ANY_TYPE):
         return type(op[1]) is bytes and type(op[2]) is bytes and (size == 4 or _is_idempotency_token(op[4]))
     row = OPERATIONS.get(kind) if type(kind) is int else None
     if row is None:

@@ -16,6 +16,7 @@ Steps only write. Reads are evaluated by the node that received the command, and
 
     action          names            arguments                          value
     PUT             name             value, ttl_ms (0: none, -1: keep)  1
+    REPLACE         name             as PUT; also replaces a stream     1
     DELETE          name                                                1 if it existed
     EXPIRE          name             ttl_ms (0: none), condition        1 if it was set
     RENAME          source, target   only if absent                     1 if it was renamed
@@ -92,6 +93,9 @@ PUBLISH: Final = 20
 RELEASE: Final = 21  # confirm the delivery of popped elements
 RETURN: Final = 22  # put popped elements back
 STRING_INCREMENT: Final = 23
+REPLACE: Final = 24
+
+PUTS: Final = (PUT, REPLACE)
 
 KEEP_TTL: Final = -1
 
@@ -144,7 +148,7 @@ def unpack_results(detail: bytes) -> tuple[StepResult, ...]:
 
 def ttl_ms_of(step: Step) -> int:
     """The time to live that `step` sets; 0 if it sets none."""
-    ttl_ms: int = step[3] if step[0] == PUT else step[2] if step[0] == EXPIRE else 0
+    ttl_ms: int = step[3] if step[0] in PUTS else step[2] if step[0] == EXPIRE else 0
     return max(ttl_ms, 0)
 
 
@@ -152,12 +156,15 @@ def with_ttl_at_least(step: Step, ttl_ms: int) -> Step:
     """`step` with its time to live raised to `ttl_ms`, if it sets a shorter one."""
     if not 0 < ttl_ms_of(step) < ttl_ms:
         return step
-    return (*step[:3], ttl_ms) if step[0] == PUT else (*step[:2], ttl_ms, step[3])
+    return (*step[:3], ttl_ms) if step[0] in PUTS else (*step[:2], ttl_ms, step[3])
 
 
 def feature_level(steps: Sequence[Step]) -> int:
     """The feature level that a batch of these steps needs."""
-    return features.COUNTERS if any(step[0] == STRING_INCREMENT for step in steps) else features.COLLECTIONS
+    actions = {step[0] for step in steps}
+    if REPLACE in actions:
+        return features.PUTS_OF_ANY_TYPE
+    return features.COUNTERS if STRING_INCREMENT in actions else features.COLLECTIONS
 
 
 def frees_room(steps: Sequence[Step]) -> bool:
@@ -255,6 +262,7 @@ _is_count: Final = _one_of(range(1 << 63))
 
 _STEP_SIGNATURES: Final[dict[int, tuple[Any, ...]]] = {
     PUT: (1, _is_bytes, _one_of(range(KEEP_TTL, 1 << 63))),
+    REPLACE: (1, _is_bytes, _one_of(range(KEEP_TTL, 1 << 63))),
     DELETE: (1,),
     EXPIRE: (1, _is_count, _one_of((ALWAYS, IF_PERSISTENT, IF_VOLATILE))),
     RENAME: (2, _is_flag),

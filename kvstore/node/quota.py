@@ -160,7 +160,7 @@ class Quota:
         if name.startswith(self._protected):
             return True
         if op[0] == OP_ATOMIC_BATCH:
-            conditional = part[0] == steps.PUT and part[3] > 0 and any(guard[0] == name for guard in op[1])
+            conditional = part[0] in steps.PUTS and part[3] > 0 and any(guard[0] == name for guard in op[1])
             return part[0] == steps.EXPIRE or (conditional and len(part[2]) <= limits.REDIS_LOCK_VALUE_BYTES_MAX)
         lease = part[4] if part[0] == OP_PUT_LEASED else part[3] if part[0] == OP_PUT and part is not op else 0
         is_leased = lease > 0 or (lease == KEEP_LEASE and has_client_lease(self._state.machine, name))

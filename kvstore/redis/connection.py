@@ -21,7 +21,8 @@ from kvstore import limits
 from kvstore.errors import InternalError, KvError, Overloaded, WrongType
 from kvstore.model import permissions
 from kvstore.model.auth import READ, WRITE
-from kvstore.model.commands import OP_PUT, Op, plain
+from kvstore.model.commands import ANY_TYPE, OP_PUT, Op, plain
+from kvstore.model.features import PUTS_OF_ANY_TYPE
 from kvstore.model.permissions import Need
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult
@@ -407,6 +408,8 @@ class Connection(asyncio.Protocol):
         queue = self._queue
         ops: list[Op] = []
         size = 0
+        replaces = level is not Level.ONE and self.services.store.machine.feature_level >= PUTS_OF_ANY_TYPE
+        condition = ANY_TYPE if replaces else None
         while queue and len(ops) < limits.REDIS_RUN_COMMANDS_MAX:
             item = queue[0]
             # The first one is known to be such a command.
@@ -422,7 +425,7 @@ class Connection(asyncio.Protocol):
             op_size = _OP_OVERHEAD_BYTES + len(key) + len(value)
             if ops and size + op_size > limits.REDIS_RUN_BYTES_MAX:
                 break
-            ops.append(self.services.batcher.checked(level, (OP_PUT, key, value, None)))
+            ops.append(self.services.batcher.checked(level, (OP_PUT, key, value, condition)))
             size += op_size
             queue.popleft()
         self._busy = True
@@ -437,7 +440,7 @@ class Connection(asyncio.Protocol):
         self._reply_to_writes(results)
 
     async def _replace_collections(self, results: Sequence[Result]) -> None:
-        """SET replaces a collection, but a plain put does not, and this node had not applied it yet."""
+        """Below feature level 9: a put has met a collection that this node had not applied yet. SET replaces it."""
         final, changes = list(results), self.services.changes
         for position, op in enumerate(self._batch_ops):
             if type(results[position]) is WrongType:

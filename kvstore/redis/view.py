@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple, TypeVar, cast
 from kvstore import limits
 from kvstore.model import steps
 from kvstore.model.commands import KEEP_LEASE, NO_LEASE
-from kvstore.model.features import COLLECTIONS, COUNTERS
+from kvstore.model.features import COLLECTIONS, COUNTERS, PUTS_OF_ANY_TYPE
 from kvstore.model.permissions import Need
 from kvstore.model.primitives import prefix_end, successor
 from kvstore.model.results import Record
@@ -164,6 +164,7 @@ class View:
         self._put_by_steps: set[bytes] = set()
         self._checked_index = machine.applied_index
         self._merged = MergedSteps()
+        self._put_action = steps.REPLACE if machine.feature_level >= PUTS_OF_ANY_TYPE else steps.PUT
         self.upgraded = machine.feature_level >= COLLECTIONS
         """Whether the cluster is known to accept atomic batches."""
         self.has_counters = machine.feature_level >= COUNTERS
@@ -261,7 +262,7 @@ class View:
         return [
             *self._merged.complete(self.steps),
             *acknowledged,
-            *(_as_step(key, put) for key, put in self.writes.items()),
+            *(self._as_step(key, put) for key, put in self.writes.items()),
         ]
 
     # -- reads
@@ -396,9 +397,9 @@ class View:
         if len(value) > limits.VALUE_BYTES_MAX:
             raise too_large(f"a value may have at most {limits.VALUE_BYTES_MAX:,} bytes")
         if key in self._undrafted or self._machine.kind_of(key) not in (None, STRING):
-            if self.kind(key) == EVENTS:
+            if self.kind(key) == EVENTS and self._put_action == steps.PUT:
                 self.delete(key)
-            self._add(_as_step(key, Put(value, ttl)))
+            self._add(self._as_step(key, Put(value, ttl)))
             return
         if ttl == KEEP_LEASE and key in self.writes:
             before = self.writes[key]
@@ -449,18 +450,25 @@ class View:
         self._pending_bytes += _value_bytes(put) - _value_bytes(self.writes.get(key))
         self.writes[key] = put
 
+    def _as_step(self, key: bytes, put: Put | None) -> Step:
+        if put is None:
+            return (steps.DELETE, (key,))
+        if isinstance(put.ttl, NewTtl):
+            return (self._put_action, (key,), put.value, put.ttl.ttl_ms)
+        return (self._put_action, (key,), put.value, steps.KEEP_TTL if put.ttl == KEEP_LEASE else 0)
+
     def _convert_writes(self, step: Step) -> None:
         """Earlier changes of the step's strings have to precede it."""
         for name in _names_of(step):
             if name in self.writes:
                 self._pending_bytes -= _value_bytes(self.writes[name])
-                self._add(_as_step(name, self.writes.pop(name)))
+                self._add(self._as_step(name, self.writes.pop(name)))
 
     def _add(self, step: Step) -> None:
         self._convert_writes(step)
         for name in _names_of(step):
             self._undrafted.setdefault(name, []).append(len(self.steps))
-        if step[0] in (steps.PUT, steps.RENAME, steps.STRING_INCREMENT):
+        if step[0] in (*steps.PUTS, steps.RENAME, steps.STRING_INCREMENT):
             self._put_by_steps.add(step[1][-1])
         self._has_unknown_ids |= step[0] == steps.STREAM and step[2] == STREAM_ADD and not step[3][0]
         self._entangled |= len(step[1]) > 1
@@ -532,11 +540,3 @@ def _step_bytes(step: Step) -> int:
     parts = chain.from_iterable(field if type(field) is tuple else (field,) for field in step)
     sizes = [len(part) for part in parts if type(part) is bytes]
     return sum(sizes) + _ELEMENT_OVERHEAD_BYTES * len(sizes)
-
-
-def _as_step(key: bytes, put: Put | None) -> Step:
-    if put is None:
-        return (steps.DELETE, (key,))
-    if isinstance(put.ttl, NewTtl):
-        return (steps.PUT, (key,), put.value, put.ttl.ttl_ms)
-    return (steps.PUT, (key,), put.value, steps.KEEP_TTL if put.ttl == KEEP_LEASE else 0)

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from kvstore.model.commands import (
+    ANY_TYPE,
     MUST_BE_ABSENT,
     MUST_EXIST,
     NO_LEASE,
@@ -99,12 +100,12 @@ def apply_operations(contents: Contents, ops: Any, stamp: RawStamp, term: int) -
                 results.append(refused)
                 continue
             kind = op[0]
-        if kind == OP_PUT and op[3] is None:
+        if kind == OP_PUT and (op[3] is None or op[3] == ANY_TYPE):
             # Fast path: most operations are unconditional puts, tens of thousands a second, usually in sessions.
             idempotency_token = op[4] if len(op) == 5 else None
             if idempotency_token is None or type(idempotency_token) is tuple:
                 pack = pack or record_packer(stamp)
-                results.append(_put_unconditional(contents, entry, pack, op[1], op[2], idempotency_token))
+                results.append(_put_unconditional(contents, entry, pack, op[1], op[2], op[3], idempotency_token))
                 continue
         body, idempotency_token = split_token(op)
         if idempotency_token is None:
@@ -120,9 +121,10 @@ def _put_unconditional(
     pack: RecordPacker,
     key: bytes,
     value: bytes,
+    condition: int | None,
     idempotency_token: tuple[int, int, int] | None,
 ) -> OpResult:
-    """Apply an unconditional put. If its session has applied it before, return the stored result instead."""
+    """Apply a put without a condition, or with ANY_TYPE. If its session has applied it before, return that result."""
     digest = 0
     if idempotency_token is not None:
         session, sequence, floor = idempotency_token
@@ -131,6 +133,8 @@ def _put_unconditional(
         if stored is not None:
             return stored
     old = contents.records.get(key)
+    if old is None and condition == ANY_TYPE:
+        steps.delete_non_string(contents, key, entry.stamp[0])
     if old is None and contents.collections.get(key) is not None:
         result = _WRONG_TYPE
     else:
@@ -192,6 +196,8 @@ def _apply_exactly_once(
 def _put(
     contents: Contents, entry: EntryContext, bound: str, key: bytes, value: bytes, condition: int | None
 ) -> OpResult:
+    if condition == ANY_TYPE:
+        return _put_unconditional(contents, entry, record_packer(entry.stamp), key, value, condition, None)
     return _put_leased(contents, entry, bound, key, value, condition, NO_LEASE)
 
 

@@ -276,6 +276,16 @@ class _BatchExecutor:
         )
         return 1
 
+    def replace(self, value: bytes, ttl_ms: int, name: bytes) -> int:
+        if self._kind(name) in (None, STRING):
+            return self.put(value, ttl_ms, name)
+        deadline = self._deadlines.others.get(name)
+        self.put(value, ttl_ms, name)
+        delete_non_string(self._contents, name, self._stamp[0])
+        if ttl_ms == steps.KEEP_TTL:
+            self._strings[name] = _PendingString(value, deadline=deadline)
+        return 1
+
     def string_increment(self, amount: int, only_if_present: int, name: bytes) -> int | None:
         kind = self._kind(name)
         if kind not in (None, STRING):
@@ -578,6 +588,7 @@ def _new_score(old: float | None, given: float, flags: int) -> float | None:
 
 _STEP_HANDLERS: Final[dict[int, Callable[..., Any]]] = {
     steps.PUT: _BatchExecutor.put,
+    steps.REPLACE: _BatchExecutor.replace,
     steps.STRING_INCREMENT: _BatchExecutor.string_increment,
     steps.DELETE: _BatchExecutor.delete,
     steps.EXPIRE: _BatchExecutor.expire,

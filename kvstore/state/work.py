@@ -30,7 +30,7 @@ COMPARED_BYTES_PER_UNIT: Final = 256
 _SHIFTED_ELEMENTS_PER_UNIT: Final = 16
 _UNCOUNTED_MATCHES_MAX: Final = 16
 _EXAMINED_PER_CLAIM: Final = 10
-_UNCOUNTED_STEPS: Final = (steps.PUT, steps.DELETE)  # a batch has tens of thousands of these
+_UNCOUNTED_STEPS: Final = (*steps.PUTS, steps.DELETE)  # a batch has tens of thousands of these
 
 
 class Budget:

@@ -8,10 +8,12 @@ from kvstore import limits
 from kvstore.errors import EventIdLow
 from kvstore.model import commands, steps
 from kvstore.model.commands import OP_CONSUME, Op
+from kvstore.model.features import STREAM_STEPS_CHECK_TYPE
 from kvstore.model.primitives import Level
 from kvstore.model.results import EVENT_ID_LOW, NOT_FOUND, STREAM_NOT_FOUND, WRONG_TYPE, OpResult
 from kvstore.model.streams import (
     FIRST_ID,
+    GROUP_CREATE,
     LAST_ID,
     STREAM_ADD,
     STREAM_DELETE,
@@ -53,6 +55,7 @@ _Reader = Callable[[Stream | None, int], Reply]
 
 _SEQUENCE_MAX: Final = (1 << 64) - 1
 _ID_LOW: Final = "The ID specified in XADD is equal or smaller than the target stream top item"
+_TYPED_ACTIONS: Final = (STREAM_ADD, GROUP_CREATE, STREAM_TRIM, STREAM_DELETE)
 _UNBOUNDED: Final = 1 << 62
 # The cost of decoding an event, which may consist of many short fields.
 _EVENT_ITEMS: Final = 2
@@ -68,15 +71,43 @@ def store_of(client: Client) -> Store:
 
 
 async def change(client: Client, op: Op) -> OpResult:
-    """Apply an operation on a stream, at the client's level. Raises KvError."""
+    """Apply an operation on a stream, at the client's level. Raises KvError.
+
+    The operation itself ignores a string of the same name, which this node may not have applied yet. A step does not.
+    So streams are created by steps, and steps decide whether a count of 0 is right. The operation is cheaper.
+    """
+    machine, (_, action, name, arguments) = client.services.store.machine, op
+    if machine.feature_level < STREAM_STEPS_CHECK_TYPE or action not in _TYPED_ACTIONS:
+        return await _write(client, op)
+    if action == STREAM_ADD and machine.streams.get(name) is not None:
+        result = await _write(client, commands.stream(STREAM_ADD, name, *arguments[:-1], 1))  # only if it exists
+        if result.status != NOT_FOUND:
+            return result
+    batch = await _write(client, commands.atomic_batch((), [(steps.STREAM, (name,), action, arguments)]))
+    ((_, value),) = steps.unpack_results(batch.detail)
+    result = OpResult(*value)
+    if result.status == WRONG_TYPE:
+        raise wrong_type()
+    if (error := refusal(result, client.session.write_level, None)) is not None:
+        raise error
+    return result
+
+
+async def _write(client: Client, op: Op) -> OpResult:
     level = client.session.write_level
     return (await store_of(client).write(op, level=level, timeout_s=limits.REDIS_COMMAND_S_MAX)).result
 
 
 async def read_stream(client: Client, name: bytes, read: Callable[[Stream | None], T]) -> T:
-    """The result of `read` for a stream, as fresh as the client's level requires. Raises KvError."""
+    """The result of `read` for a stream, as fresh as the client's level requires. Raises KvError, CommandError."""
+
+    def checked(stream: Stream | None) -> T:
+        if stream is None and client.services.store.machine.kind_of(name) is not None:
+            raise wrong_type()
+        return read(stream)
+
     level = client.session.read_level
-    return await store_of(client).view(queries.stream(name, read), level=level, timeout_s=limits.REDIS_COMMAND_S_MAX)
+    return await store_of(client).view(queries.stream(name, checked), level=level, timeout_s=limits.REDIS_COMMAND_S_MAX)
 
 
 async def check_are_streams(client: Client, names: Sequence[bytes], level: Level) -> None:

@@ -2,9 +2,10 @@
 
 import pytest
 
-from kvstore.model import commands
+from kvstore.model import commands, steps
 from kvstore.model.features import LEVEL
 from kvstore.model.primitives import Level
+from kvstore.model.streams import STREAM_ADD, pack_fields
 from kvstore.redis import lua
 from tests.support.servers.redis_server import TextRedisFixture
 
@@ -18,9 +19,13 @@ async def server():
         yield server
 
 
-def lag_behind(store, key):
-    """The store applies a put of `key` only before its next quorum read or write."""
-    ensure_fresh, missing = store.ensure_fresh, [commands.put(key, b"v")]
+def lag_behind(store, key, *earlier):
+    """The store applies the steps `earlier` and a put of `key` only before its next quorum read or write."""
+    hold_back(store, commands.atomic_batch((), [*earlier, (steps.PUT, (key,), b"v", 0)]))
+
+
+def hold_back(store, op):
+    ensure_fresh, view, missing = store.ensure_fresh, store.view, [op]
 
     def catch_up():
         while missing:
@@ -31,11 +36,15 @@ def lag_behind(store, key):
             catch_up()
         ensure_fresh(pending, level, at)
 
+    async def query(*arguments, **options):
+        catch_up()
+        return await view(*arguments, **options)
+
     def write(op):
         catch_up()
         return store.apply(op)
 
-    store.ensure_fresh, store.apply_submitted = read, write
+    store.ensure_fresh, store.view, store.apply_submitted = read, query, write
 
 
 def quorum_reads(store):
@@ -83,3 +92,34 @@ async def test_a_transaction_adds_no_event_to_an_acknowledged_string(server, red
 async def test_a_stream_command_sees_an_acknowledged_string(server, redis, command):
     lag_behind(server.store, b"k")
     assert (await redis(command)).startswith("-WRONGTYPE")
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["XADD k * f v", "XLEN k", "XRANGE k - +", "XTRIM k MAXLEN 0", "XDEL k 1-1", "XGROUP CREATE k g $ MKSTREAM"],
+)
+async def test_a_stream_command_sees_that_a_string_has_replaced_the_stream(server, redis, command):
+    await redis("XADD k 1-1 f v")
+    lag_behind(server.store, b"k", (steps.DELETE, (b"k",)))
+    assert (await redis(command)).startswith("-WRONGTYPE")
+    assert server.store.machine.streams.get(b"k") is None
+
+
+@pytest.mark.parametrize("command", ["SET k v", "SET k v EX 100", "MSET k v j v"])
+async def test_set_replaces_an_acknowledged_stream(server, redis, command):
+    hold_back(server.store, commands.stream(STREAM_ADD, b"k", b"", pack_fields([b"f", b"v"]), None, 0))
+    assert await redis(command) == "OK"
+    assert [await redis("DEL k"), await redis("TYPE k")] == [1, "none"]
+
+
+async def test_pipelined_sets_keep_their_order_if_one_replaces_an_acknowledged_list(server, redis):
+    hold_back(server.store, commands.atomic_batch((), [(steps.PUSH, (b"a",), 0, (b"x",), 0)]))
+    redis.writer.write(b"SET a 1\r\nSET b 1\r\n")
+    assert [await redis.read(), await redis.read()] == ["OK", "OK"]
+    assert server.store.records[b"a"].mod_revision < server.store.records[b"b"].mod_revision
+
+
+@pytest.mark.parametrize("command", ["RPUSH k x", "XADD k * f v"])
+async def test_set_with_keepttl_keeps_the_time_to_live_of_another_type(redis, command):
+    await redis.transaction(command, "EXPIRE k 1000")
+    assert [await redis("SET k v KEEPTTL"), await redis("GET k"), await redis("TTL k")] == ["OK", "v", 1000]
