@@ -19,16 +19,15 @@ from kvjepsen.checking.verdict import Verdict
 from kvjepsen.simulator.checks import Entry, Violation
 from kvjepsen.simulator.redis import client
 from kvjepsen.simulator.redis.client import LOST, Connection, Failure
-from kvjepsen.simulator.redis.hosts import RedisHosts
 from kvjepsen.simulator.redis.workload import Workload
 from kvstore import limits
+from kvstore.model.features import COLLECTIONS, PUTS_OF_ANY_TYPE
 
 Pipeline = list[Command]
 
 _BURST_EVERY_S: Final = 0.7
 _REQUESTS_PER_KEY_SET_MAX: Final = 30
 _UNSETTLED_WRITES_MAX: Final = 7
-_FINAL_ATTEMPTS_MAX: Final = 20
 # Some clients give up early, and others wait until the server does.
 _TIMEOUTS_S: Final = (0.5, 2.0, limits.REDIS_COMMAND_S_MAX + 1.0)
 # An element that these pop may return to its key, unless they are part of a transaction.
@@ -59,11 +58,15 @@ class _KeySet:
     A request is a list of pipelines, each of which is sent once the previous one is answered.
     """
 
-    def __init__(self, rng: random.Random, number: int, has_lua: bool) -> None:
+    def __init__(self, rng: random.Random, number: int, feature_level: int, has_lua: bool) -> None:
         self._rng = rng
         self._has_lua = has_lua
         self.database = number % 2  # both databases get the same names
-        types = rng.sample([*BY_TYPE, "string", "string"], rng.choice((1, 1, 2)))
+        # Below this level, a string that replaces another type may differ from Redis (docs/reference/redis.md).
+        self._mixes_types = feature_level >= PUTS_OF_ANY_TYPE
+        known = [*BY_TYPE] if feature_level >= COLLECTIONS else ["counter", "stream"]
+        types = rng.sample([*known, "string", "string"], rng.choice((1, 1, 2)) if self._mixes_types else 1)
+        self._excluded = () if self._mixes_types or types[0] in ("string", "counter") else ("SET",)
         self.source = CommandSource(rng, f"a{number // 2}:", types, list(SCRIPTS if has_lua else IDIOMS))
         self.history: list[Exchange] = []
         self.requests = 0
@@ -81,11 +84,12 @@ class _KeySet:
             self._listing_transaction: 6,
             self._invalidation: 6 * self._has_lua,
             self._scan: 3,
-            self._large_reply: 1,
+            self._large_reply: 1 * self._mixes_types,
         }
+        excluded = (*self._excluded, *(_NOT_AT_LEVEL_ALL if level == "all" else ()))
         while True:
             request = self._rng.choices(list(weights), list(weights.values()))[0]()
-            if level != "all" or not any(command[0] in _NOT_AT_LEVEL_ALL for command in chain(*request)):
+            if not any(command[0] in excluded for command in chain(*request)):
                 return request
 
     def _some(self, most: int) -> Pipeline:
@@ -162,9 +166,8 @@ def _as_in_model(reply: client.Reply) -> Reply:
 class LinearizableWorkload(Workload):
     """Clients that send their requests in simultaneous bursts, so that few requests make many conflicts."""
 
-    def __init__(self, redis: RedisHosts, rng: random.Random) -> None:
-        super().__init__(redis, rng)
-        self._key_sets = [_KeySet(rng, 0, redis.has_lua)]
+    def prepare(self) -> None:
+        self._key_sets: list[_KeySet] = []
         self._clock = count()
         self._selected: dict[Connection, int] = {}
 
@@ -190,13 +193,13 @@ class LinearizableWorkload(Workload):
                 self.leave(connection)
 
     async def _request(self, connection: Connection, level: str, timeout_s: float) -> None:
+        keys = self._key_sets[-1] if self._key_sets else self._new_key_set()
         while True:
-            keys = self._key_sets[-1]
             request = keys.draw_request(level)
             writes = sum(map(keys.count_writes, request))
             if keys.unsettled + writes <= _UNSETTLED_WRITES_MAX and keys.requests < _REQUESTS_PER_KEY_SET_MAX:
                 break
-            self._key_sets.append(_KeySet(self.rng, len(self._key_sets), self.redis.has_lua))
+            keys = self._new_key_set()
         keys.requests += 1
         keys.unsettled += writes
         for pipeline in request:
@@ -207,6 +210,12 @@ class LinearizableWorkload(Workload):
             writes -= keys.count_writes(unknown)
         keys.unsettled -= writes
 
+    def _new_key_set(self) -> _KeySet:
+        nodes = filter(None, map(self.redis.cluster.node, self.nodes))
+        feature_level = min((node.machine.feature_level for node in nodes), default=1)
+        self._key_sets.append(_KeySet(self.rng, len(self._key_sets), feature_level, self.redis.has_lua))
+        return self._key_sets[-1]
+
     async def _send(self, connection: Connection, keys: _KeySet, pipeline: Pipeline, timeout_s: float) -> list[Reply]:
         """Send a pipeline, add it to the history, and return its replies."""
         if not connection.open:
@@ -215,8 +224,12 @@ class LinearizableWorkload(Workload):
         self._selected[connection] = keys.database
         sent = [next(self._clock) for _ in pipeline]
         received = await connection.request(*select, *map(with_lua, pipeline), timeout_s=timeout_s)
-        replies = [_as_in_model(reply) for reply in received[len(select) :]]
-        number = self.redis.connections.index(connection) + 1
+        return self._record(keys, self.redis.connections.index(connection) + 1, pipeline, sent, received[len(select) :])
+
+    def _record(
+        self, keys: _KeySet, number: int, pipeline: Pipeline, sent: list[int], received: list[client.Reply]
+    ) -> list[Reply]:
+        replies = [_as_in_model(reply) for reply in received]
         for command, reply, moment in zip(pipeline, replies, sent, strict=True):
             keys.history.append(Exchange(number, command, reply, moment, next(self._clock)))
         return replies
@@ -230,15 +243,11 @@ class LinearizableWorkload(Workload):
             contents = [(read[0], name, *read[1:]) for read, name in zip(reads, names, strict=True)]
             await self._read_finally(voters, keys, [*contents, *(("TTL", name) for name in names)])
 
-    async def _read_finally(self, voters: Sequence[str], keys: _KeySet, reads: Pipeline) -> list[Reply]:
-        for _ in range(_FINAL_ATTEMPTS_MAX):
-            connection = await self.connect(self.rng.choice(voters))
-            reply = (await self._send(connection, keys, _multi(reads), client.TIMEOUT_S))[-1]
-            connection.close()
-            if isinstance(reply, list):
-                return reply
-            await asyncio.sleep(_BURST_EVERY_S)
-        raise Violation(f"the healed cluster does not answer {reads}: {reply}")
+    async def _read_finally(self, voters: Sequence[str], keys: _KeySet, reads: Pipeline) -> Reply:
+        pipeline = _multi(reads)
+        sent = [next(self._clock) for _ in pipeline]
+        _, *received = await self.insist(voters, ("SELECT", keys.database), *pipeline)
+        return self._record(keys, 0, pipeline, sent, received)[-1]
 
     def check(self, committed: Sequence[Entry]) -> None:
         for keys in self._key_sets:
