@@ -87,6 +87,8 @@ def test_all_checks_pass_under_all_faults(seeds: range) -> None:
     assert sum(result.counts["acknowledged"] for result in results) > 50 * len(seeds)
     assert sum(result.counts["crashes"] for result in results) > len(seeds)
     assert sum(result.counts["elections"] for result in results) > 2 * len(seeds)
+    assert sum(result.counts["probes"] for result in results) > len(seeds)
+    assert sum(result.counts["evicted"] for result in results) > 0
 
 
 @pytest.mark.parametrize("seeds", SEEDS_WITH_MEMBERS, ids=str)

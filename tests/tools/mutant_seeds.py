@@ -7,6 +7,7 @@ begins with a seed that finds its mutant. The rest of the range are spares. With
 import json
 import sys
 from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
@@ -14,7 +15,7 @@ from typing import NamedTuple
 from kvjepsen.mutants.events import EVENT_MUTANTS
 from kvjepsen.mutants.expiry import EXPIRY_MUTANTS
 from kvjepsen.mutants.levels import LEVEL_MUTANTS
-from kvjepsen.simulator.plan import HOLD, Schedule, make_schedule
+from kvjepsen.simulator.plan import HOLD, OUTAGE, Schedule, make_schedule
 from kvjepsen.simulator.run import deferred_gc, run
 
 PINNED = Path(__file__).parents[1] / "golden" / "mutant_seeds.json"
@@ -40,8 +41,8 @@ def _has_gray_faults(plan: Schedule) -> bool:
     return any(fault.is_gray for fault in plan.faults)
 
 
-def _has_hold(plan: Schedule) -> bool:
-    return any(fault.kind == HOLD for fault in plan.faults)
+def _has_fault(kind: str, plan: Schedule) -> bool:
+    return any(fault.kind == kind for fault in plan.faults)
 
 
 # Plans without the features that a mutant does not need are cheaper, and change less often.
@@ -60,7 +61,8 @@ _SEARCHES = {
     "ready-on-contact": Search({}, ("Violation: ready without serving",), _has_gray_faults, 200),
     "never-ready-again": Search({}, ("Violation: not ready without cause",), _has_gray_faults, 200),
     "no-step-down": Search({}, ("Violation: a healthy majority does not serve",), _has_gray_faults, 200),
-    "hold-ignored": Search({}, ("Violation: the held level has risen",), _has_hold, 200),
+    "hold-ignored": Search({}, ("Violation: the held level has risen",), partial(_has_fault, HOLD), 200),
+    "outage-forgotten": Search({}, ("Violation: expired late",), partial(_has_fault, OUTAGE), 200),
 }
 
 

@@ -1,13 +1,15 @@
 """Mutants that disable rules of deadlines and leases, so that keys or leases expire early or late."""
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 from unittest import mock
 
+from kvstore.model import commands
 from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.lease_timers import LeaseTimers
+from kvstore.raft.core import REGULAR_ENTRY
 from kvstore.state import expiry
 from kvstore.state.deadlines import Deadlines
 
@@ -61,6 +63,24 @@ def clock_from_zero() -> Iterator[None]:
         self._led_offset_ms -= self.now_ms()
 
     with mock.patch.object(ExpiryClock, "lead", restarted):
+        yield
+
+
+@contextmanager
+def outage_forgotten() -> Iterator[None]:
+    """A leader that is elected again sets the expiry clock back to its own uncommitted reading, so keys expire late."""
+    lead = ExpiryClock.lead
+
+    def set_back(self: ExpiryClock, term: int, unapplied: Iterable[tuple[bytes, int, int]]) -> None:
+        entries = list(unapplied)
+        lead(self, term, entries)
+        for data, _, entry_term in entries:
+            if data[:1] == REGULAR_ENTRY and (reading := commands.decode(data[1:]).clock) is not None:
+                if entry_term > self._term:
+                    self._led_offset_ms -= self.now_ms() - reading.ms
+                return
+
+    with mock.patch.object(ExpiryClock, "lead", set_back):
         yield
 
 
@@ -126,6 +146,7 @@ EXPIRY_MUTANTS = {
     "early-deadlines": early_deadlines,
     "downtime-for-all-keys": downtime_for_all_keys,
     "clock-from-zero": clock_from_zero,
+    "outage-forgotten": outage_forgotten,
     "keepalives-unlogged": keepalives_unlogged,
     "checkpoints-ignored": checkpoints_ignored,
 }

@@ -2,21 +2,22 @@
 
 1. Never early. No node removes a key or lease before its time to live has passed. That time counts from when the client
    sent the write, or the last keepalive that was acknowledged.
-2. Not late. A key is gone once the cluster has served writes for its time to live, plus `_LATENESS_ALLOWED_S`.
-   The same holds for a long lease, except that each new leader may extend it by `LONG_LEASE_MS`. A short lease, and
-   any time to live from before feature level 8, starts again with each leader.
+2. Not late. A key is gone once the cluster has served writes for `_LATENESS_ALLOWED_S` after the key's deadline. Time
+   without a leader counts towards that deadline.
+3. If a leader has reported since then that no node knew the time (a downtime), only the time in which the cluster
+   served writes is sure to count. The same holds for a long lease, except that each new leader may extend it by
+   `LONG_LEASE_MS`. A short lease, and any time to live from before feature level 8, starts again with each leader.
 
 The cluster counts as serving writes between two consecutive probe writes that the same leader acknowledged promptly.
 """
 
 import asyncio
 import random
-from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 from kvjepsen.simulator.checks import Violation
-from kvstore.errors import CannotConnect, ConnectionLost, KvError
+from kvjepsen.simulator.requests import TIMEOUT_S, try_request
 from kvstore.model import commands, steps
 from kvstore.model.features import DEADLINES
 from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
@@ -30,7 +31,6 @@ CREDIT_DELAY_MS: Final = 1_500
 
 _EXPIRING_ITEM_COUNT: Final = 10
 _TTLS_MS: Final = {"string": (50, 700, 3_000, 6_000), "list": (300, 4_000), "lease": (1_000, 4_000, 6_000)}
-_TIMEOUT_S: Final = 1.0
 _PROBE_INTERVAL_S: Final = 0.1
 _PROBE_GAP_S_MAX: Final = 0.19
 # A refused expiry is tried again after a second.
@@ -45,6 +45,9 @@ class _ExpiringItem:
 
     `index` is a log index at which it existed. `served_s` is the cluster's total serving time when its time to live
     began. It is None if a keepalive with unknown outcome may have renewed the lease.
+
+    Rule 2 applies if `deadline_s` is set, and only while the last downtime is that of `resumed_term`. `served_early_s`
+    is the total serving time at the last probe before the deadline.
     """
 
     name: bytes | int
@@ -53,6 +56,9 @@ class _ExpiringItem:
     guaranteed_until_s: float
     served_s: float | None
     has_deadline: bool
+    deadline_s: float | None = None
+    resumed_term: int = 0
+    served_early_s: float = 0.0
 
     def exists(self, machine: Machine) -> bool:
         return self.name in machine.leases if isinstance(self.name, int) else machine.kind_of(self.name) is not None
@@ -76,7 +82,7 @@ class ExpiryWorkload:
         while not writing.done() or self._unexpired:
             await asyncio.sleep(_PROBE_INTERVAL_S)
             leader = self._cluster.leader()
-            node = None if leader is None else await self._request(leader, _probe)
+            node = None if leader is None else await try_request(self._cluster, leader, _probe)
             if node is None or not node.engine.leads:
                 continue
             now_s = self._cluster.time.now
@@ -97,19 +103,24 @@ class ExpiryWorkload:
         ttl_ms, key = rng.choice(_TTLS_MS[kind]), b"__db1__:expiring/%d" % number
         await asyncio.sleep(rng.uniform(0.5, 6.0))
         began_s = time.now
-        created = await self._request(rng.choice(self._cluster.first_names), lambda n: _create(n, kind, key, ttl_ms))
+        via = rng.choice(self._cluster.first_names)
+        created = await try_request(self._cluster, via, lambda node: _create(node, kind, key, ttl_ms))
         if created is None:
             return
-        (name, has_deadline), ttl_s = created, ttl_ms / 1000
+        (name, has_deadline, resumed_term), ttl_s = created, ttl_ms / 1000
         index = self._cluster.invariants.commit_index
         item = _ExpiringItem(name, ttl_s, index, began_s + ttl_s * _CLOCK_RATE_MIN, self._served_s, has_deadline)
+        if has_deadline and isinstance(name, bytes):
+            item.deadline_s, item.resumed_term = time.now + ttl_s / _CLOCK_RATE_MIN, resumed_term
+            item.served_early_s = self._served_s
         self._unexpired.append(item)
         if isinstance(name, int) and rng.random() < 0.6:
             await asyncio.sleep(max(began_s + rng.uniform(0.5, 0.9) * ttl_s - time.now, 0.0))
             self._check_not_early(item)
             began_s, item.served_s = time.now, None
             via = rng.choice(self._cluster.first_names)
-            if await self._request(via, lambda node: node.keep_alive([name], timeout_s=_TIMEOUT_S)) == [ttl_ms]:
+            renewed = await try_request(self._cluster, via, lambda node: node.keep_alive([name], timeout_s=TIMEOUT_S))
+            if renewed == [ttl_ms]:
                 item.guaranteed_until_s, item.served_s = began_s + ttl_s * _CLOCK_RATE_MIN, self._served_s
         await asyncio.sleep(max(item.guaranteed_until_s - time.now - 1e-4, 0.0))
         self._check_not_early(item)
@@ -129,6 +140,11 @@ class ExpiryWorkload:
             if not item.exists(machine):
                 self._unexpired.remove(item)
                 self.expired += 1
+            elif item.deadline_s is not None and machine.deadlines.resumed_term == item.resumed_term:
+                if self._cluster.time.now < item.deadline_s:
+                    item.served_early_s = self._served_s
+                elif self._served_s > item.served_early_s + _LATENESS_ALLOWED_S:
+                    raise Violation(f"expired late: {item} still exists at {self._cluster.time.now:.2f} s")
             elif (
                 item.served_s is not None
                 and self._served_s > self._due_served_s(item, item.served_s) + _LATENESS_ALLOWED_S
@@ -143,32 +159,28 @@ class ExpiryWorkload:
             return max(began_s + item.ttl_s, self._term_served_from_s + LONG_LEASE_MS / 1000)
         return began_s + item.ttl_s
 
-    async def _request(self, name: str, request: Callable[[SimNode], Coroutine[Any, Any, Any]]) -> Any:
-        """Send a request to node `name`, and return its result; None if it failed or its outcome is unknown."""
-        try:
-            return await asyncio.wait_for(self._cluster.call(name, request), 2 * _TIMEOUT_S)
-        except (KvError, CannotConnect, ConnectionLost, TimeoutError):
-            return None
-
 
 async def _probe(node: SimNode) -> SimNode:
     """Test that the node serves writes, with a write that changes nothing and so succeeds even on a full disk."""
-    await node.write(commands.close_session(0), timeout_s=_TIMEOUT_S)
+    await node.write(commands.close_session(0), timeout_s=TIMEOUT_S)
     return node
 
 
-async def _create(node: SimNode, kind: str, key: bytes, ttl_ms: int) -> tuple[bytes | int, bool]:
+async def _create(node: SimNode, kind: str, key: bytes, ttl_ms: int) -> tuple[bytes | int, bool, int]:
     """Create a key or lease with a time to live.
 
-    Return the key or the lease's id, and whether its remaining time is certain to survive a change of leader.
+    Return the key or the lease's id, whether its remaining time is certain to survive a change of leader, and the term
+    of the last downtime before it.
     """
+    resumed_term = node.machine.deadlines.resumed_term
     if kind == "lease":
         has_deadline = node.machine.feature_level >= DEADLINES and ttl_ms > LONG_LEASE_MS
-        return (await node.write(commands.grant(ttl_ms), timeout_s=_TIMEOUT_S)).result.revision, has_deadline
+        granted = await node.write(commands.grant(ttl_ms), timeout_s=TIMEOUT_S)
+        return granted.result.revision, has_deadline, resumed_term
     writer = AtomicBatchWriter(node, asyncio.get_running_loop())
     has_deadline = node.machine.feature_level >= DEADLINES
     run: list[steps.Step] = [(steps.PUT, (key,), b"v", ttl_ms)]
     if kind == "list":
         run = [(steps.PUSH, (key,), 1, (b"x",), 0), (steps.EXPIRE, (key,), ttl_ms, steps.ALWAYS)]
-    await writer.write((), run, auth_revision=0, timeout_s=_TIMEOUT_S)
-    return key, has_deadline
+    await writer.write((), run, auth_revision=0, timeout_s=TIMEOUT_S)
+    return key, has_deadline, resumed_term

@@ -18,6 +18,7 @@ from kvjepsen.simulator.plan import (
     FALLS_BEHIND,
     HOLD,
     HUNG_DISK,
+    OUTAGE,
     ROLES,
     SET_CLOCK,
     SLOW_LINK,
@@ -25,7 +26,9 @@ from kvjepsen.simulator.plan import (
     STAYS_FULL,
     Fault,
 )
+from kvjepsen.simulator.requests import try_write
 from kvstore.errors import CannotConnect, ConnectionLost, KvError
+from kvstore.model import commands
 from kvstore.node.deadlines import Expired
 from kvstore.node.node import Node
 from kvstore.testing import SimCluster
@@ -33,6 +36,8 @@ from kvstore.testing.cluster import PORT
 from kvstore.testing.disk import SimDisk
 
 DISK_COPY_INTERVAL_S: Final = 0.1
+_TRANSFER_S_MAX: Final = 0.5
+_BARE_MAJORITY_S: Final = 1.5
 
 
 class _DiskCopy(NamedTuple):
@@ -185,6 +190,29 @@ class SimNemesis:
     def _jump_clock(self, fault: Fault) -> None:
         for name in fault.nodes:
             self.cluster.jump_clock(name, fault.amount)
+
+    async def _outage_after_election(self, fault: Fault) -> None:
+        """Move the leadership, cut the power of all other nodes, and send the new leader a write.
+
+        Only a bare majority returns at first, in which that write makes the survivor's log the longest.
+        """
+        cluster, former = self.cluster, self.cluster.leader()
+        if former is None:
+            return
+        successor = next(name for name in fault.nodes if name != former)
+        self._start_membership_change(Fault(fault.at_s, fault.at_s + _TRANSFER_S_MAX, "transfer", (former, successor)))
+        while cluster.leader() != successor:
+            if cluster.time.now > fault.at_s + _TRANSFER_S_MAX:
+                return
+            await asyncio.sleep(0.002)
+        others = [name for name in fault.nodes if name != successor]
+        for place, name in enumerate(others):
+            until_s = fault.until_s - (_BARE_MAJORITY_S if place < len(others) // 2 else 0.001)
+            self.inject(Fault(cluster.time.now, until_s, "power", (name,)))
+        await try_write(cluster, successor, commands.close_session(0))
+
+    def _start_outage(self, fault: Fault) -> None:
+        self._admin.append(self.cluster.loop.create_task(self._outage_after_election(fault)))
 
     def _hold_level(self, fault: Fault) -> None:
         self.cluster.feature_levels_max[fault.nodes[0]] = fault.amount
@@ -386,6 +414,7 @@ _INJECTORS: dict[str, Callable[[SimNemesis, Fault], Any]] = {
     FALLS_BEHIND: lambda faults, fault: faults.cluster.network.fall_behind(fault.nodes[0]),
     CUT_LINK: lambda faults, fault: faults._change_partition(fault, 1),
     HOLD: SimNemesis._hold_level,
+    OUTAGE: SimNemesis._start_outage,
     "old-copy": SimNemesis._copy_disk,
     "twin": SimNemesis._start_twin,
     **dict.fromkeys(("add", "remove", "replace", "transfer"), SimNemesis._start_membership_change),
@@ -418,6 +447,7 @@ _HEALERS: dict[str, Callable[[SimNemesis, Fault], Any]] = {
     FALLS_BEHIND: lambda faults, fault: faults.cluster.network.catch_up(fault.nodes[0]),
     CUT_LINK: lambda faults, fault: faults._change_partition(fault, -1),
     HOLD: SimNemesis._release_level,
+    OUTAGE: lambda faults, fault: None,
     "old-copy": SimNemesis._restore_copy,
     "twin": SimNemesis._stop_twin,
     **dict.fromkeys(("add", "remove", "replace", "transfer"), lambda faults, fault: None),

@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from itertools import count
+from itertools import count, cycle
 from typing import Final
 
 from kvjepsen.simulator.checks import Violation
@@ -36,7 +36,7 @@ SERVE_S: Final = 6.0
 
 _READ_INTERVAL_S: Final = 0.5
 _PROMPT_S: Final = 0.25
-_WRITE_INTERVAL_S: Final = 0.7
+_WRITE_INTERVAL_S: Final = 1.2
 _RETRY_S: Final = 0.2
 _FILLER_BYTES: Final = SIM_SEGMENT_BYTES // 3
 _FILLER_COUNT: Final = 7  # more than a journal's current segment and its reserve hold
@@ -86,6 +86,8 @@ class LivenessChecks:
         start_s = max(fault.at_s if fault.is_gray else fault.until_s for fault in self._schedule.faults)
         until_s = min(fault.until_s for fault in gray)
         await asyncio.sleep(start_s - time.now + 0.001)
+        while any(process.ended for process in self._cluster.processes.values()) and time.now < until_s:
+            await asyncio.sleep(_RETRY_S)  # a graceful shutdown can outlast its fault
         nodes = {name: _Observations(time.now, time.now) for name in self._schedule.nodes}
         tasks = [asyncio.create_task(self._write_every_kind(name, seen)) for name, seen in nodes.items()]
         if any(fault.kind == STAYS_FULL for fault in gray):
@@ -137,16 +139,19 @@ class LivenessChecks:
     # -- rule 3
 
     async def _write_every_kind(self, name: str, seen: _Observations) -> None:
-        """Write at node `name`, one kind after another, and repeat each write until it is acknowledged."""
+        """Write at node `name`, one kind after another, and repeat each write until it is acknowledged.
+
+        The first round has no pauses, so that every kind begins more than SERVE_S before the faults end.
+        """
         writes: list[tuple[str, Callable[[], Awaitable[bool]]]] = [(_PLAIN_PUT, partial(self._put, name))]
         writes += [(kind, partial(try_write, self._cluster, name, op)) for kind, op in _WRITES.items()]
-        for turn in count(2 * self._schedule.nodes.index(name)):
-            kind, write = writes[turn % len(writes)]
+        for turn, (kind, write) in enumerate(cycle(writes), 1):
             seen.writing = kind, self._cluster.time.now
             while not await write():
                 await asyncio.sleep(_RETRY_S)
             seen.writing = None
-            await asyncio.sleep(_WRITE_INTERVAL_S)
+            if turn >= len(writes):
+                await asyncio.sleep(_WRITE_INTERVAL_S)
 
     def _check_majority_serves(self, nodes: dict[str, _Observations]) -> None:
         stuck = {

@@ -140,6 +140,8 @@ SLOW_LINK: Final = "slow-link"
 _CLOCK_OFFSETS_MS: Final = (10_000, 45_000, 660_000, 6 * 3_600_000, 400 * 86_400_000)
 # From its first start, a member holds the feature level at `amount`. It is restarted without the hold at the end.
 HOLD: Final = "hold"
+# A new leader loses all its followers before it commits a write. Seconds later, it is elected again.
+OUTAGE: Final = "outage"
 SPARES: Final = ("n8", "n9")
 
 # Gray faults outlast all others, so that `kvjepsen.simulator.liveness` knows which nodes are healthy.
@@ -278,20 +280,10 @@ def _draw_gray_faults(rng: random.Random, nodes: tuple[str, ...], others_end_s: 
 
 
 def _draw_outage(rng: random.Random, nodes: tuple[str, ...]) -> list[Fault]:
-    """A new leader loses all followers before it commits a write. Only a bare majority returns at first, so it is
-    elected again.
-    """
     if rng.random() > 0.5:
         return []
-    survivor, *others = rng.sample(nodes, len(nodes))
-    at_s = round(rng.uniform(2.0, 6.0), 4)
-    down_s, half = round(at_s + rng.uniform(0.015, 0.04), 4), len(others) // 2
-    back_s = round(down_s + rng.uniform(2.5, 3.5), 4)
-    return [
-        Fault(at_s, down_s, "transfer", (survivor, survivor)),
-        Fault(down_s, back_s, "power", tuple(others[:half])),
-        Fault(down_s, back_s + 1.5, "power", tuple(others[half:])),
-    ]
+    at_s = round(rng.uniform(3.0, 6.5), 4)
+    return [Fault(at_s, round(at_s + rng.uniform(4.0, 5.0), 4), OUTAGE, tuple(rng.sample(nodes, len(nodes))))]
 
 
 def _draw_disk_copy_faults(rng: random.Random, nodes: tuple[str, ...], seconds: float) -> list[Fault]:
