@@ -34,7 +34,7 @@ export function memberCard(member, cluster) {
 function progress(member, cluster) {
   const { snapshot_bytes: size, snapshot_received_bytes: received } = member.catch_up ?? {};
   if (size) return `Receiving a snapshot, ${Math.floor((100 * received) / size)}%`;
-  if (!isUp(member, cluster)) return member.not_ready;
+  if (member.not_ready) return member.not_ready;
   const behind = member.applied_index === null ? null : cluster.commit_index - member.applied_index;
   return [
     behind === null ? "Progress unknown" : behind > 0 ? `${plural(behind, "entry", "entries")} behind` : "Up to date",

@@ -428,6 +428,20 @@ def test_axe_finds_no_serious_violation(browser: Any, cluster: Cluster, kv: Clie
     watched.close()
 
 
+def test_overview_names_a_member_that_cannot_serve(page: MonitoredPage) -> None:
+    def with_a_full_disk(route: Any) -> None:
+        view = route.fetch().json()
+        view["members"][-1] |= {"ready": False, "not_ready": "the disk of n3 is full"}
+        route.fulfill(json=view)
+
+    page.page.route("**/v1/cluster", with_a_full_disk)
+    tab = page.go()
+    tab.get_by_text("n3 cannot serve. If one more node fails, writes stop.").wait_for()
+    card = tab.get_by_role("list", name="Members").get_by_role("listitem").filter(has_text="the disk of n3 is full")
+    card.get_by_text("cannot serve").wait_for()
+    page.page.unroute_all(behavior="ignoreErrors")
+
+
 def test_overview_shows_down_members_and_loss_of_its_own_node(page: MonitoredPage, cluster: Cluster) -> None:
     tab = page.go()
     tab.get_by_text("The cluster can lose 1 node.").wait_for()

@@ -95,8 +95,8 @@ def leader(evidence: Evidence) -> Outcome:
         detail, _, todo = NO_MEMBER.partition(": ")
         findings.append(Finding("no_member", f"{name} runs, and is {detail}", todo))
     fenced = _fenced(views)
-    # Unreachable members are reported by the quorum check.
-    reachable = {name for name, member in members.items() if member.reachable}
+    # The quorum check reports the members that are unreachable, or that know why they cannot serve.
+    reachable = {name for name, member in members.items() if member.reachable and not _remedy_for(member.not_ready)}
     if behind := sorted(view.node for view in views if view.leader not in newest and view.node in reachable - fenced):
         detail = f"{', '.join(behind)} does not follow the leader {', '.join(sorted(newest))}"
         findings.append(
@@ -137,9 +137,13 @@ def _not_ready(evidence: Evidence, view: ClusterView) -> list[Finding]:
     reasons = {member.name: member.not_ready for member in _members(views) if member.not_ready and member.name in names}
     findings = []
     for name, reason in sorted(reasons.items()):
-        todo, code = next((remedy for part, remedy in _NOT_READY_REMEDIES.items() if part in reason), _CHECK_MEMBER)
+        todo, code = _remedy_for(reason) or _CHECK_MEMBER
         findings.append(Finding("not_ready", f"{name} cannot serve: {reason}", todo, code))
     return findings
+
+
+def _remedy_for(reason: str | None) -> tuple[str, Exit] | None:
+    return next((remedy for part, remedy in _NOT_READY_REMEDIES.items() if part in (reason or "")), None)
 
 
 def _fenced(views: Iterable[ClusterView]) -> set[str | None]:

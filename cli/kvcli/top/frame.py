@@ -40,6 +40,7 @@ class Node(NamedTuple):
     watches: int | None
     memory_bytes: int | None
     disk_free_bytes: int | None
+    ready: bool | None = None
 
 
 class Load(NamedTuple):
@@ -159,6 +160,7 @@ def _node(member: MemberView, view: ClusterView, scrape: Scrape | None, before: 
         _whole(now, "kv_watches"),
         _whole(now, "process_resident_memory_bytes"),
         _whole(now, "kv_disk_free_bytes"),
+        member.ready,
     )
 
 

@@ -50,7 +50,7 @@ def _nodes(shown: Frame, width: int) -> "Table":
     rows = [
         (
             node.name,
-            node.role if node.reachable else "down",
+            "down" if not node.reachable else "not ready" if node.ready is False else node.role,
             _count(node.lag),
             f"{node.pending:,}" if node.reachable else "-",
             _rate(node.requests_hz),
@@ -63,7 +63,9 @@ def _nodes(shown: Frame, width: int) -> "Table":
         )
         for node in shown.nodes
     ]
-    styles = [_STYLES.get(node.role, "") if node.reachable else "red" for node in shown.nodes]
+    styles = [
+        _STYLES.get(node.role, "") if node.reachable and node.ready is not False else "red" for node in shown.nodes
+    ]
     return _table(_NODES, rows, styles, width)
 
 
