@@ -42,6 +42,7 @@ from kvstore.testing.network import SimNetwork
 from kvstore.transport.interfaces import Peer
 from kvstore.transport.peers import PeerTransport
 from kvstore.transport.resolver import DirectConnector
+from kvstore.workers.replica import Replica
 
 _T = TypeVar("_T")
 
@@ -125,8 +126,8 @@ class SimProcess:
 class ClientServer(Protocol):
     """The server of a client protocol, in every process of a cluster."""
 
-    def start(self, process: SimProcess, node: SimNode) -> str:
-        """Start it for a node that is booting. Returns its address."""
+    def start(self, process: SimProcess, node: SimNode | Replica) -> str:
+        """Start it for a node that is booting, or for a worker's replica. Returns its address."""
 
     async def stop(self, process: SimProcess) -> None:
         """Shut it down gracefully."""

@@ -129,6 +129,8 @@ class SimClusterWithWorkers(SimCluster):
 
         def serve(_loaded: object) -> None:
             worker.process.node = cast(SimNode, worker.replica)  # see `SimCluster.request`
+            if self.redis is not None:
+                self.redis.start(worker.process, worker.replica)
 
         def replace(closed: "asyncio.Future[str]") -> None:
             self.note(f"the worker of {main.name} is replaced: {closed.result()}")
@@ -150,6 +152,8 @@ class SimClusterWithWorkers(SimCluster):
             if self.workers.get(worker.process.name) is worker:
                 del self.workers[worker.process.name]
             worker.to_main.abort()
+            if self.redis is not None:
+                self.redis.on_exit(worker.process, power_lost=False)
             self._end_process(worker.process)
 
     def _crash(self, process: SimProcess, fate: Fate) -> None:

@@ -34,6 +34,7 @@ _COUNTERS: Final = {
     "unknown": "requests with an unknown outcome",
     "reads": "reads",
     "events": "events published",
+    "redis_replies": "replies to Redis clients",
     "expired": "keys and leases expired",
     "entries": "log entries committed",
     "elections": "elections",
@@ -90,11 +91,12 @@ def simulate(
 ) -> int:
     """Simulate clusters under faults, on virtual time.
 
-    Every guarantee is checked after every step. The same seed gives the same run. Exit code 0 if all guarantees held,
-    otherwise 1. After Ctrl-C the results so far are printed.
+    Every guarantee is checked after every step. Many runs also have Redis clients. The same seed gives the same run.
+    Exit code 0 if all guarantees held, otherwise 1. After Ctrl-C the results so far are printed.
     """
     from kvjepsen.mutants.rules import MUTANTS
     from kvjepsen.simulator.run import Totals, campaign
+    from kvstore.redis import lua
 
     one = None
     if workers:
@@ -120,6 +122,8 @@ def simulate(
         raise click.UsageError(f"Unknown mutant {mutant!r}. Choose from: {', '.join(MUTANTS)}.")
     if members + workers + services + deployments + traffic > 1:
         raise click.UsageError("--members, --workers, --services, --deployments and --traffic cannot be combined.")
+    if not (services or deployments or traffic or lua.is_installed()):
+        output.message("Lua scripts are left out, because lupa is not installed: pip install lupa")
     totals = Totals()
     started = time.monotonic()
     results = campaign(range(seed, seed + seeds), jobs=jobs, members=members, mutant=mutant, run_seed=one)

@@ -492,7 +492,7 @@ class Totals:
 
 _REPORTED_COUNTS: Final = (
     "acknowledged", "reads", "events", "expired", "unknown", "entries", "elections", "faults", "crashes", "delivered",
-    "lost", "cut_short",
+    "lost", "cut_short", "redis_replies",
 )  # fmt: skip
 
 

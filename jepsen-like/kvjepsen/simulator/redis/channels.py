@@ -2,7 +2,8 @@
 
 1. What a subscription receives is a run of the matching messages in the order of the log, without a gap.
 2. The run begins no later than with the first message that was sent after the subscription was confirmed.
-3. After the faults, each subscriber receives a last message, or is disconnected.
+3. Each subscriber receives the acknowledged messages or is disconnected in time, also while a fault lasts, unless its
+   node's process is stalled.
 4. An acknowledged message is in the log once, and a refused one is not.
 """
 
@@ -12,7 +13,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvjepsen.simulator.checks import Entry, Violation
-from kvjepsen.simulator.redis.client import Command, Connection, Failure
+from kvjepsen.simulator.redis.client import Command, Connection, Failure, outcome_of
 from kvjepsen.simulator.redis.replay import replay
 from kvjepsen.simulator.redis.workload import Workload
 from kvstore import limits
@@ -22,7 +23,10 @@ _NEWS: Final = b"e:news"
 _NOTES: Final = b"e:notes"
 _KEYS: Final = b"e:key:"
 _KEYSPACE: Final = b"__keyspace@0__:"
-_LAST_MESSAGE_S_MAX: Final = 10.0
+# A node admits within 5 s that it cannot serve, and then disconnects its subscribers.
+_SILENCE_S_MAX: Final = 6.5
+_POLL_S: Final = 0.05
+_LAST_ATTEMPTS_MAX: Final = 10
 
 
 class _Topic(NamedTuple):
@@ -47,6 +51,7 @@ def _message(source: bytes, number: bytes, padding: bytes) -> Command:
 
 
 class _Sent(NamedTuple):
+    source: bytes
     at_s: float
     outcome: str
 
@@ -73,6 +78,7 @@ class ChannelsWorkload(Workload):
 
     async def run(self) -> None:
         await asyncio.gather(self._publish(), self._listen(), self._listen(), self._listen())
+        await self._await_messages()
 
     async def _publish(self) -> None:
         while self.active:
@@ -85,7 +91,7 @@ class ChannelsWorkload(Workload):
         numbered = enumerate(sources, len(self._sent))
         replies = await connection.request(*(_message(source, b"%d" % number, padding) for number, source in numbered))
         connection.close()
-        self._sent += [_Sent(at_s, each.outcome if isinstance(each, Failure) else "committed") for each in replies]
+        self._sent += [_Sent(source, at_s, outcome_of(reply)) for source, reply in zip(sources, replies, strict=True)]
         return not any(isinstance(each, Failure) for each in replies)
 
     async def _listen(self) -> None:
@@ -107,23 +113,33 @@ class ChannelsWorkload(Workload):
             connection.socket.resume_reading()
 
     async def finish(self, voters: Sequence[str]) -> None:
-        sources = (_NEWS, _NOTES, _KEYS)
-        for _ in range(10):
-            if await self._send(await self.connect(self.rng.choice(voters)), sources):
+        for _ in range(_LAST_ATTEMPTS_MAX):
+            if await self._send(await self.connect(self.rng.choice(voters)), (_NEWS, _NOTES, _KEYS)):
                 break
         else:
             raise Violation("no message can be published after the faults")
-        last = dict(zip(sources, range(len(self._sent) - len(sources), len(self._sent)), strict=True))
-        for subscription in self._subscriptions:
-            await self._await_message(subscription, last[subscription.topic.sources[-1]])
+        await self._await_messages()
 
-    async def _await_message(self, subscription: _Subscription, number: int) -> None:
-        connection = subscription.connection
-        await self.eventually(
-            lambda: not connection.reaches_server or number in subscription.received(),
-            f"a subscriber missed messages silently: {connection.name} at {connection.node}",
-            _LAST_MESSAGE_S_MAX,
-        )
+    async def _await_messages(self) -> None:
+        await asyncio.gather(*map(self._await_messages_of, self._subscriptions))
+
+    async def _await_messages_of(self, subscription: _Subscription) -> None:
+        """Wait until it has the acknowledged messages that were sent after its confirmation, or is disconnected."""
+        connection, silent_s = subscription.connection, 0.0
+        due = {
+            number
+            for number, sent in enumerate(self._sent)
+            if sent.outcome == "committed" and sent.at_s > subscription.confirmed_s
+            if sent.source in subscription.topic.sources
+        }
+        while connection.reaches_server and (missing := due.difference(subscription.received())):
+            if silent_s > _SILENCE_S_MAX:
+                raise Violation(
+                    f"a subscriber missed messages silently: {connection.name} at {connection.node} is still "
+                    f"connected, and lacks {sorted(missing)} after {_SILENCE_S_MAX:g} s"
+                )
+            await asyncio.sleep(_POLL_S)
+            silent_s = 0.0 if self.redis.is_stalled(connection.node) else silent_s + _POLL_S
 
     def check(self, committed: Sequence[Entry]) -> None:
         logged = _logged_messages(committed)

@@ -51,6 +51,11 @@ def _failure(text: str) -> Failure:
     return Failure(code, text, _OUTCOMES.get(code, "not_applied"))
 
 
+def outcome_of(reply: Reply) -> Outcome:
+    """What became of the write that got `reply`."""
+    return reply.outcome if isinstance(reply, Failure) else "committed"
+
+
 def encode(*commands: Command) -> bytes:
     """The bytes of a pipeline."""
     return b"".join([hiredis.pack_command(command) for command in commands])  # type: ignore[arg-type]
@@ -65,6 +70,7 @@ class Connection(asyncio.Protocol):
         self.name = name
         self.node = node
         self.open = False
+        self.replies_total = 0
         self.unread: deque[Reply] = deque()
         """The replies that this client's machine has received, and that `read` has not returned yet."""
         self.expected_errors: Collection[str] | None = None
@@ -150,6 +156,7 @@ class Connection(asyncio.Protocol):
         while (reply := self._reader.gets()) is not False:
             if isinstance(reply, Failure):
                 self._check_error(reply)
+            self.replies_total += 1
             self.unread.append(reply)
         self._wake()
 

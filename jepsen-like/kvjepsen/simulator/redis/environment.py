@@ -59,7 +59,7 @@ def deterministic(cluster: SimCluster) -> Iterator[None]:
         return asyncio.get_running_loop().time()
 
     def wall_ms() -> int:
-        process = cluster.processes.get(cast(SimLoop, asyncio.get_running_loop()).name)
+        process = cluster.processes.get(cast(SimLoop, asyncio.get_running_loop()).name.removesuffix("-worker"))
         return EPOCH_MS if process is None else process.clock.wall_ms()
 
     replacements = {

@@ -17,7 +17,9 @@ from kvstore.telemetry.audit import AuditSink
 from kvstore.telemetry.metrics import Metrics
 from kvstore.testing import SimCluster, SimLoop
 from kvstore.testing.cluster import SimNode, SimProcess
+from kvstore.testing.loop import PAUSED
 from kvstore.testing.sockets import SimSocket
+from kvstore.workers.replica import Replica
 
 PORT: Final = 6379
 CONNECTIONS_PER_ADDRESS_MAX: Final = 3
@@ -32,7 +34,7 @@ class Host:
     """The Redis server of one process. `sockets` has its end of every connection that it has ever had."""
 
     process: SimProcess
-    node: SimNode
+    node: SimNode | Replica
     server: RedisServer
     sockets: list[SimSocket] = field(default_factory=list)
     stopping: bool = False
@@ -66,11 +68,11 @@ class Host:
 
 
 class RedisHosts:
-    """Gives every node of `cluster` a Redis server. Implements `kvstore.testing.cluster.ClientServer`."""
+    """Gives every process of `cluster` a Redis server. Implements `kvstore.testing.cluster.ClientServer`."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self.cluster = cluster
-        self.running: dict[str, Host] = {}
+        self.running: dict[SimLoop, Host] = {}
         self.connections: list[Connection] = []
         self.has_lua = lua.is_installed()
         self.audit: AuditSink | None = None
@@ -83,9 +85,12 @@ class RedisHosts:
         connection = Connection(f"c{number}", node, self.cluster.note)
         self.connections.append(connection)
         await asyncio.sleep(self._rng.uniform(*_HANDSHAKE_S))
-        host = self.running.get(node)
-        if host is None or host.stopping or not host.server.listener.started:
+        hosts = [host for host in self._hosts_of(node) if host.server.listener.started]
+        # A node's main process accepts the connections, and passes some of them to its workers.
+        if node not in self.cluster.processes or not hosts or any(host.stopping for host in hosts):
             return connection
+        # It also counts them by address, which is not simulated, so it keeps those of a shared address.
+        host = hosts[0] if address or len(hosts) == 1 else self._rng.choice(hosts)
         near = SimSocket(self.cluster.loop, self._wire, self._rng, (address or connection.name, number))
         far = SimSocket(host.process.loop, self._wire, self._rng, (node, PORT))
         near.other, far.other = far, near
@@ -96,14 +101,22 @@ class RedisHosts:
 
     def has_waiter(self, node: str, key: bytes) -> bool:
         """Whether a client of `node` is blocked on the queue or the stream `key`."""
-        return node in self.running and self.running[node].has_waiter(key)
+        return any(host.has_waiter(key) for host in self._hosts_of(node))
+
+    def is_stalled(self, node: str) -> bool:
+        """Whether a process of `node` is paused, or blocked by its disk."""
+        loops = (host.process.loop for host in self._hosts_of(node))
+        return any(loop.state == PAUSED or loop.blocked_until > self.cluster.time.now for loop in loops)
+
+    def _hosts_of(self, node: str) -> list[Host]:
+        return [host for host in self.running.values() if host.process.name == node]
 
     async def disconnect_all(self) -> None:
         """Close all connections, and wait until the nodes hold nothing for them. Raises Violation if they still do."""
         for connection in self.connections:
             connection.close()
         until_s = self.cluster.time.now + _CLEAN_UP_S_MAX
-        while leftovers := {name: held for name, host in self.running.items() if (held := host.leftovers())}:
+        while leftovers := {loop.name: held for loop, host in self.running.items() if (held := host.leftovers())}:
             if self.cluster.time.now > until_s:
                 raise Violation(f"clients have left, but their nodes still hold {leftovers}")
             for host in self.running.values():
@@ -113,27 +126,28 @@ class RedisHosts:
 
     # -- ClientServer
 
-    def start(self, process: SimProcess, node: SimNode) -> str:
+    def start(self, process: SimProcess, node: SimNode | Replica) -> str:
         """Start the server of a process, and return its address."""
         address = (process.name, PORT)
         gate = Authenticator(node, clock=process.clock, audit=self.audit)
+        consensus = node.consensus if isinstance(node, Replica) else node.engine
         server = RedisServer(
-            node, Metrics(), listen=address, gate=gate, consensus=node.engine, per_address=CONNECTIONS_PER_ADDRESS_MAX
+            node, Metrics(), listen=address, gate=gate, consensus=consensus, per_address=CONNECTIONS_PER_ADDRESS_MAX
         )
         server.listener.listens_elsewhere(address)
-        self.running[process.name] = Host(process, node, server)
+        self.running[process.loop] = Host(process, node, server)
         process.loop.create_task(server.start()).add_done_callback(lambda task: task.result())
         return f"{process.name}:{PORT}"
 
     async def stop(self, process: SimProcess) -> None:
         """Shut the server of a process down gracefully."""
-        host = self.running[process.name]
+        host = self.running[process.loop]
         host.stopping = True
         await host.server.close()
 
     def on_exit(self, process: SimProcess, *, power_lost: bool) -> None:
         """The kernel closes the sockets of a process, unless it has gone too."""
-        if (host := self.running.pop(process.name, None)) is not None:
+        if (host := self.running.pop(process.loop, None)) is not None:
             for socket in host.sockets:
                 if power_lost:
                     socket.vanish()

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from kvjepsen.simulator.checks import Entry, Violation
-from kvjepsen.simulator.redis.client import Command, Connection, Failure, Reply
+from kvjepsen.simulator.redis.client import Command, Connection, Failure, Reply, outcome_of
 from kvjepsen.simulator.redis.replay import replay
 from kvjepsen.simulator.redis.workload import Workload
 from kvstore.model import steps
@@ -62,7 +62,7 @@ class JobsWorkload(Workload):
             )
             reply = await connection.call(*push)
             connection.close()
-            self._outcomes[job] = reply.outcome if isinstance(reply, Failure) else "committed"
+            self._outcomes[job] = outcome_of(reply)
             self.counts["jobs"] += not isinstance(reply, Failure)
 
     async def _work(self) -> None:
@@ -124,7 +124,10 @@ class JobsWorkload(Workload):
         await self.pause(0.02)
         if isinstance(await producer.call("RPUSH", _LAST, "x"), Failure):
             return
-        await self.eventually(worker.socket.has_unread_data, "a worker was not woken for a job", _WAKE_S_MAX)
+        socket = worker.socket
+        await self.eventually(
+            lambda: socket.has_unread_data() or socket.peer_has_closed(), "a worker was not woken", _WAKE_S_MAX
+        )
         worker.close()
         if await producer.call("BLPOP", _LAST, 5, timeout_s=6.0) is None:
             raise Violation(f"a job was lost: its worker at {worker.node} died without reading it")

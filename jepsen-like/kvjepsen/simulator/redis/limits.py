@@ -1,19 +1,21 @@
 """Clients that run into the server's limits, send odd or malformed input, or do not read their replies.
 
 The limits are lowered for the whole run, so the other workloads meet them too. Every reply must be the right one for
-its command, or an error that a fault or a full server explains.
+its command, or an error that a fault or a full server explains. After the faults, no reply may stay away while the
+connection is open.
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, ClassVar, Final
 
 from kvjepsen.simulator.checks import Violation
-from kvjepsen.simulator.redis.client import Command, Connection, Failure, Reply, encode
+from kvjepsen.simulator.redis.client import LOST, TIMEOUT_S, Command, Connection, Failure, Reply, encode
 from kvjepsen.simulator.redis.hosts import CONNECTIONS_PER_ADDRESS_MAX
 from kvjepsen.simulator.redis.workload import Workload
 
 _KIB: Final = 1 << 10
+_HEALED_TIMEOUT_S: Final = 10.0
 _MEMBERS: Final = [b"%02d" % number for number in range(40)]
 
 
@@ -62,7 +64,10 @@ class LimitsWorkload(Workload):
         "SLICE_SMALL_ITEMS_MAX": 4,
         "TURN_ITEMS_MAX": 64,
         "VALUE_BYTES_MAX": 12 * _KIB,
+        "WATCH_QUEUE_BYTES_MAX": 4 * _KIB,
     }
+
+    _healed = False
 
     async def run(self) -> None:
         await asyncio.gather(self._run_client(), self._run_client())
@@ -81,15 +86,26 @@ class LimitsWorkload(Workload):
         )
         while self.active:
             await self.pause(0.4)
-            connection = await self.connect()
-            if connection.open:
-                await self.rng.choice(scenarios)(connection)
-                self.leave(connection)
+            await self._run_scenario(self.rng.choice(scenarios), self.nodes)
+
+    async def finish(self, voters: Sequence[str]) -> None:
+        """Repeat the scenarios in which the server stops reading or writing, and has to go on by itself."""
+        self._healed = True
+        for scenario in (self._pipeline_without_reading, self._pipeline_and_half_close, self._read_large_values):
+            await self._run_scenario(scenario, voters)
+
+    async def _run_scenario(self, scenario: Callable[[Connection], Awaitable[None]], nodes: Sequence[str]) -> None:
+        connection = await self.connect(self.rng.choice(nodes))
+        if connection.open:
+            await scenario(connection)
+            self.leave(connection)
 
     async def _expect(self, connection: Connection, expected: Sequence[Reply]) -> bool:
         """Read replies. Returns False at a transient error, after which the others are undefined."""
         for wanted in expected:
-            reply = await connection.read()
+            reply = await connection.read(_HEALED_TIMEOUT_S if self._healed else TIMEOUT_S)
+            if reply is LOST and self._healed and connection.open:
+                raise Violation(f"no reply to {connection.name} after the faults, in place of {wanted!r:.200}")
             if isinstance(reply, Failure) and reply.transient:
                 return False
             if (_error(reply.code) if isinstance(reply, Failure) else reply) != wanted:

@@ -53,7 +53,7 @@ class _AuditEntries(AuditSink):
 
 
 class LoginsWorkload(Workload):
-    """The users alice, who loses her role, and bob, who keeps it."""
+    """The users carol, who loses her role, and dave, who keeps it."""
 
     def prepare(self) -> None:
         self.redis.audit = self._audit = _AuditEntries()
@@ -66,6 +66,7 @@ class LoginsWorkload(Workload):
             await self._check_permissions(self.rng.choice(voters))
             await self._check_revocation(self.rng.choice(voters))
             await self._change((auth.AUTH_DISABLE,))
+            await self._await_auth(enabled=False)
         except KvError as error:
             raise Violation(f"users cannot be changed after the faults: {error!r}") from error
 
@@ -83,12 +84,17 @@ class LoginsWorkload(Workload):
             record = passwords.hash_password(_PASSWORD)  # cheap to verify, and the same in every run
         await self._change((auth.ROLE_ADD, "app"))
         await self._change((auth.ROLE_GRANT, "app", auth.ALL_VERBS & ~(auth.ADMIN | auth.LEASE), b"g:", b"g;"))
-        for user in ("alice", "bob"):
+        for user in ("carol", "dave"):
             await self._change((auth.USER_ADD, user, record))
             await self._change((auth.USER_GRANT, user, "app"))
         await self._change((auth.AUTH_ENABLE, bytes(limits.SIGNING_KEY_BYTES), record))
+        await self._await_auth(enabled=True)
+
+    async def _await_auth(self, *, enabled: bool) -> None:
         nodes = [self.redis.cluster.node(name) for name in self._voters]
-        await self.eventually(lambda: all(node and node.auth.enabled for node in nodes), "auth is not enabled")
+        await self.eventually(
+            lambda: all(node and node.auth.enabled == enabled for node in nodes), "a node misses a change of auth"
+        )
 
     async def _log_in(self, node: str, user: str) -> Connection:
         connection = await self.connect(node)
@@ -106,28 +112,28 @@ class LoginsWorkload(Workload):
     async def _check_permissions(self, node: str) -> None:
         stranger = await self.connect(node)
         await self._expect(stranger, self.rng.choice(_ON_OWN_KEYS), "NOAUTH")
-        await self._expect(stranger, [("AUTH", "alice", "a wrong password")], "WRONGPASS")
-        alice, audited = await self._log_in(node, "alice"), self._audit.refusals
+        await self._expect(stranger, [("AUTH", "carol", "a wrong password")], "WRONGPASS")
+        carol, audited = await self._log_in(node, "carol"), self._audit.refusals
         for pipeline in self.rng.sample(_ON_OWN_KEYS, 3):
-            await self._expect(alice, pipeline, None)
+            await self._expect(carol, pipeline, None)
         for command in _FORBIDDEN:
-            await self._expect(alice, [command], "NOPERM")
+            await self._expect(carol, [command], "NOPERM")
         if (count := self._audit.refusals - audited) != len(_FORBIDDEN):
             raise Violation(f"a refusal was not audited: {count} entries for {len(_FORBIDDEN)} commands")
 
     async def _check_revocation(self, node: str) -> None:
         cluster = self.redis.cluster
-        alice, subscriber = await self._log_in(node, "alice"), await self._log_in(node, "alice")
+        carol, subscriber = await self._log_in(node, "carol"), await self._log_in(node, "carol")
         await self._expect(subscriber, [("SUBSCRIBE", self.rng.choice((_OWN, b"__keyspace@0__:" + _OWN)))], None)
         if node != cluster.leader() and len(self._voters) > 2:
             cluster.pause(node)
-        await self._change((auth.USER_REVOKE, "alice", "app"))
+        await self._change((auth.USER_REVOKE, "carol", "app"))
         cluster.loop.call_later(self.rng.uniform(0.0, 0.02), cluster.resume, node)
         pipeline = self.rng.choice(_ON_OWN_KEYS)
-        reply = (await alice.request(*pipeline))[-1]
+        reply = (await carol.request(*pipeline))[-1]
         if not isinstance(reply[0] if reply and isinstance(reply, list) else reply, Failure):  # EXEC may hold the error
             raise Violation(f"a revoked role was honoured: {pipeline} gave {reply!r} at {node}")
-        await self._expect(await self._log_in(node, "bob"), [("SET", _OWN, "y"), ("PUBLISH", _OWN, "y")], None)
+        await self._expect(await self._log_in(node, "dave"), [("SET", _OWN, "y"), ("PUBLISH", _OWN, "y")], None)
         message: Reply = await subscriber.read(0.2)
         if not isinstance(message, Failure):
             raise Violation(f"a revoked role was honoured: a subscriber at {node} received {message}")

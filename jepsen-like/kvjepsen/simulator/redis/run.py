@@ -87,5 +87,6 @@ class RedisRun:
             workload.check(committed)
 
     def counts(self) -> Counter[str]:
-        """The sums of the workloads' counts."""
-        return sum((workload.counts for workload in self.workloads), Counter())
+        """The number of replies, and the sums of the workloads' counts."""
+        replies = Counter(redis_replies=sum(each.replies_total for each in self.hosts.connections))
+        return sum((workload.counts for workload in self.workloads), replies)

@@ -1,0 +1,142 @@
+"""The simulator's Redis clients: a seed gives one trace, and each of their checks detects a faulty server."""
+
+import os
+import subprocess
+import sys
+from unittest import mock
+
+import pytest
+
+from kvjepsen.simulator.plan import Fault, make_schedule
+from kvjepsen.simulator.redis.plan import CHANCES
+from kvjepsen.simulator.run import run
+from kvjepsen.simulator.shrink import shrink
+from kvjepsen.simulator.workers import WorkersRun
+from kvstore.model.steps import PUSH
+from kvstore.node.datatypes.queues import Waiters
+from kvstore.node.health import UnavailableListeners
+from kvstore.redis import server
+from kvstore.redis.access import Access
+from kvstore.redis.channels import Channels
+from kvstore.redis.command import Session
+from kvstore.redis.connection import Connection
+from kvstore.redis.input import Input
+from kvstore.redis.sentinel import Sentinel
+from kvstore.state import steps
+from kvstore.testing.cluster import silence_logs
+from tests.support.commands import SOURCES
+
+APPLY_BATCH, PUT_BACK, DELIVER = steps.apply_batch, steps._BatchExecutor._put_back, Connection.deliver
+
+
+def without_faults(seed, *workloads):
+    """A plan that has nothing but these Redis clients."""
+    return make_schedule(seed, copies=False, expiry=False, gray=False, cache=False)._replace(
+        redis=workloads, faults=(), clients=()
+    )
+
+
+def python(code, **variables):
+    environment = {**os.environ, "PYTHONPATH": SOURCES, **variables}
+    return subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=True)
+
+
+def test_default_plans_have_every_workload():
+    drawn = {name for seed in range(100) for name in make_schedule(seed).redis}
+    assert drawn == set(CHANCES)
+
+
+@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 13), marks=pytest.mark.long)], ids=str)
+def test_a_seed_gives_one_trace_in_every_process(seeds):
+    """The other process has another hash seed, and runs the seeds in the opposite order."""
+    results = [run(make_schedule(seed, copies=False, gray=False)._replace(redis=tuple(CHANCES))) for seed in seeds]
+    code = (
+        "from kvjepsen.simulator.redis.plan import CHANCES\n"
+        "from kvjepsen.simulator.run import make_schedule, run\n"
+        f"for seed in reversed({seeds}):\n"
+        "    print(run(make_schedule(seed, copies=False, gray=False)._replace(redis=tuple(CHANCES))).trace_hash)"
+    )
+    assert python(code, PYTHONHASHSEED="7").stdout.split()[::-1] == [result.trace_hash for result in results]
+    assert [result.problem for result in results] == [None] * len(seeds)
+    for counted in ("jobs", "departures", "messages", "replies_at_limits", "replies_under_auth", "sentinel_replies"):
+        assert sum(result.counts[counted] for result in results) > 0, counted
+
+
+def test_workers_serve_redis_clients_too():
+    silence_logs()
+    simulation = WorkersRun(without_faults(1, "jobs", "channels", "logins"))
+    assert simulation.execute().problem is None
+    assert any(host.sockets for loop, host in simulation.redis.hosts.running.items() if loop.name.endswith("worker"))
+
+
+def test_without_lupa_the_simulator_runs_and_says_what_it_leaves_out():
+    seed = next(seed for seed in range(100) if make_schedule(seed).redis)
+    done = python(
+        "import runpy, sys\n"
+        "sys.modules['lupa'] = None\n"
+        "from kvjepsen.simulator.redis.plan import CHANCES\n"
+        "CHANCES.clear()\n"
+        "CHANCES['linearizable'] = 1.0\n"  # the workload that has scripts
+        f"sys.argv[1:] = ['chaos', 'simulate', '--seeds', '1', '--seed', '{seed}']\n"
+        "runpy.run_module('kvcli', run_name='__main__')"
+    )
+    assert "Lua scripts are left out, because lupa is not installed" in done.stderr
+    assert "replies to Redis clients" in done.stdout
+
+
+def drop_job(executor, name, *handout):
+    if name != b"b:jobs":
+        PUT_BACK(executor, name, *handout)
+
+
+def push_twice(contents, stamp, guards, to_apply):
+    APPLY_BATCH(contents, stamp, guards, [step for step in to_apply if step[0] == PUSH])
+    return APPLY_BATCH(contents, stamp, guards, to_apply)
+
+
+def drop_third_message(connection, message):
+    connection.delivered = getattr(connection, "delivered", 0) + 1
+    if connection.delivered != 3:
+        DELIVER(connection, message)
+
+
+def fail(*_arguments):
+    raise KeyError("a bug")
+
+
+FAULTY_SERVERS = {
+    "returned job is dropped": (
+        "jobs",
+        mock.patch.object(steps._BatchExecutor, "_put_back", drop_job),
+        "a job was lost",
+    ),
+    "job is pushed twice": ("jobs", mock.patch.object(steps, "apply_batch", push_twice), "a job is in two places"),
+    "worker is not woken": ("jobs", mock.patch.object(Waiters, "_wake"), "was not woken"),
+    "message is skipped": ("channels", mock.patch.object(Connection, "deliver", drop_third_message), "silently"),
+    "messages stop": ("channels", mock.patch.object(Channels, "_on_applied"), "missed messages silently"),
+    "subscription remains": ("channels", mock.patch.object(Session, "end_subscriptions"), "'subscriptions'"),
+    "no keepalive": ("sentinel", mock.patch.object(server, "enable_keepalive"), "'connections'"),
+    "wrong master": ("sentinel", mock.patch.object(Sentinel, "master", lambda self: self.myself), "a wrong master"),
+    "pipeline stalls": ("limits", mock.patch.object(Input, "drained"), "no reply"),
+    "no permission check": ("logins", mock.patch.object(Access, "refusal", return_value=None), "under auth"),
+    "command raises": ("groups", mock.patch.object(Connection, "_execute", fail), "redis_command_failed"),
+}
+
+
+@pytest.mark.parametrize("name", FAULTY_SERVERS)
+def test_a_faulty_server_is_detected(name):
+    workload, fault, problem = FAULTY_SERVERS[name]
+    with fault:
+        assert any(problem in str(run(without_faults(seed, workload)).problem) for seed in range(10))
+
+
+def test_a_subscriber_that_stays_connected_to_an_isolated_node_is_detected():
+    isolation = (Fault(2.0, 14.0, "isolate", ("n2",)),)
+    plans = (without_faults(seed, "channels")._replace(faults=isolation) for seed in range(10))
+    with mock.patch.object(UnavailableListeners, "on_check"), mock.patch.object(server.RedisServer, "_on_cut_off"):
+        assert any("is still connected" in str(run(plan).problem) for plan in plans)
+
+
+def test_shrinking_drops_the_workloads_that_do_not_matter():
+    plan = without_faults(0, "sentinel", "jobs", "channels")
+    assert shrink(plan, lambda each: "Violation: a job" if "jobs" in each.redis else None).redis == ("jobs",)
