@@ -45,7 +45,8 @@ def is_exhaustive(report: str) -> bool:
     [
         ("level_one", ()),
         ("expiry_clock", ()),
-        ("expiry_clock", ("TERMS=4", "OUTAGES=1", "RESTARTS=1")),
+        ("expiry_clock", ("OUTAGES=1", "RESTARTS=3")),
+        ("expiry_clock", ("TERMS=4", "OUTAGES=1", "RESTARTS=0")),
     ],
 )
 def test_model_has_no_violation_in_any_state(tmp_path, model, bounds):

@@ -19,7 +19,7 @@ as each leader continues from where the clock really is. Therefore:
 import asyncio
 import math
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final
 
 from kvstore.model import commands
@@ -113,11 +113,7 @@ class ExpiryClock:
         if resumed_term == self._resumed_term:
             return
         # The clock was set back on purpose, so earlier readings no longer show where it should be.
-        self._resumed_term = resumed_term
-        if self._direct_term >= resumed_term > 0:
-            self._highest = replace(self._estimates[self._direct_term])
-        else:
-            self._direct_term, self._highest = 0, _Estimate()
+        self._resumed_term, self._direct_term, self._highest = resumed_term, 0, _Estimate()
         if resumed_term == self._led_term > 0:
             self.on_reading(self._led_term, self.now_ms())
 

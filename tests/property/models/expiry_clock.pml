@@ -37,7 +37,7 @@
 #define OUTAGES 2
 #endif
 #ifndef RESTARTS
-#define RESTARTS 2
+#define RESTARTS 1
 #endif
 
 #define NOBODY NODES
@@ -124,10 +124,7 @@ inline on_applied_reading(n) {
     if
     :: resumed_entries & READING(t) ->
         nodes[n].resumed_term = t;
-        if
-        :: nodes[n].direct_term >= t -> nodes[n].highest = nodes[n].estimates[nodes[n].direct_term]
-        :: else -> nodes[n].direct_term = 0; nodes[n].highest = UNKNOWN
-        fi;
+        nodes[n].direct_term = 0; nodes[n].highest = UNKNOWN;
         if
         :: n == leader && t == last_term -> on_reading(n, t, led_lag)
         :: else
@@ -276,7 +273,7 @@ end:
     /* Appends: the leader's whole log, or only the entries of earlier terms. */
     :: d_step { FOLLOWS(n) && nodes[n].log != L.log -> nodes[n].log = L.log }
     :: d_step { FOLLOWS(n) && (EARLIER_TERMS & ~nodes[n].log) -> nodes[n].log = EARLIER_TERMS }
-    :: d_step { FOLLOWS(n) && (nodes[n].log & NOOP(last_term)) && nodes[n].log != committed -> committed = nodes[n].log }
+    :: d_step { FOLLOWS(n) && (nodes[n].log & NOOP(last_term)) && nodes[n].log > committed -> committed = nodes[n].log }
     :: d_step {
         (MATTERS || n == leader) && (nodes[n].log & committed) != nodes[n].applied ->
         now_ms(n);
@@ -290,10 +287,7 @@ end:
      * A direct reading that arrives late, as at a process that was paused. A process that has no earlier reading to
      * compare it with cannot notice that: the election then costs the time that this one message took.
      */
-    :: d_step {
-        MATTERS && n != leader && sent != UNKNOWN && nodes[n].direct_term && (committed & ~nodes[n].applied & resumed_entries) == 0 ->
-        on_reading(n, last_term, now - sent)
-    }
+    :: d_step { MATTERS && n != leader && sent != UNKNOWN && nodes[n].direct_term -> on_reading(n, last_term, now - sent) }
     :: d_step { MATTERS && restarts < RESTARTS -> restart(n) }
     od
 }
