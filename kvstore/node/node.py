@@ -164,6 +164,7 @@ class Node(AppliedState):
             executor=executor,
             synced=synced,
             trace=self.trace.note,
+            has_waiting_clients=lambda: len(self.unavailable) > 0,
         )
         self._journal = opened.journal
         self._snapshots = opened.snapshots

@@ -1,8 +1,12 @@
 """Decides whether the journal is synced on the event loop or in a background thread.
 
-Entries are synced in the thread, so that a sync that hangs stops neither a leader's heartbeats nor a follower's health
-checks. A follower normally waits for the thread, for up to a heartbeat interval, because one reply after the sync costs
-less than one before and one after it. It does not wait if its disk is slow, or busy with a large snapshot.
+A leader syncs entries in the thread, so that a sync that hangs cannot stop its heartbeats. So does a follower whose
+disk is slow, or busy with a large snapshot.
+
+Any other follower waits for its sync, because one reply after it costs less than one before and one after. It waits for
+the thread, and only for a heartbeat interval, so that it can still tell its clients if the disk hangs. That costs about
+a tenth more CPU time for each append. So while syncs follow each other closely and no client waits for changes, it
+syncs on the event loop. If that hangs, the node is frozen, and requests and probes notice by their own timeouts.
 """
 
 from collections.abc import Callable
@@ -29,12 +33,15 @@ class JournalSync:
         executor: DiskExecutor,
         on_duration: Callable[[float], None],
         synced: Callable[[], None],
+        has_waiting_clients: Callable[[], bool],
     ) -> None:
         self._context = context
         self._clock = clock
         self._executor = executor
         self._on_duration = on_duration
         self._synced = synced
+        self._has_waiting_clients = has_waiting_clients
+        self._ended_s = float("-inf")  # the latest sync
         self._in_step = False  # whether the caller of `sync` is still waiting
 
     def sync(self, lead: Leadership | None, *, commit_too: bool, blocking: bool) -> None:
@@ -70,6 +77,9 @@ class JournalSync:
             return False
         if lead is not None:
             return bool(lead.peers) and not context.held and (not force or context.disk.may_be_slow)
+        is_busy = context.now_s - self._ended_s < context.settings.heartbeat_s
+        if is_busy and not context.disk.may_be_slow and not self._has_waiting_clients():
+            return False
         return all(type(message) is AppendReply for _, _, message in context.held)
 
     def _start_background_sync(self, *, waits: bool) -> None:
@@ -93,6 +103,6 @@ class JournalSync:
             self._synced()
 
     def _record_duration(self, began: float) -> None:
-        ended = self._clock.monotonic()
+        ended = self._ended_s = self._clock.monotonic()
         self._context.disk.observe(began, ended)
         self._on_duration(ended - began)

@@ -79,6 +79,7 @@ class RaftNode:
         executor: DiskExecutor,
         synced: Callable[[float], None],
         trace: Trace = untraced,
+        has_waiting_clients: Callable[[], bool] = lambda: False,
     ) -> None:
         self.name = name
         self._settings = settings
@@ -91,7 +92,7 @@ class RaftNode:
         context.trace = trace
         self._first_election = FirstElection(context, incomplete=settings.bootstrap_incomplete)
         self._elections = Elections(context, self._first_election)
-        self._journal_sync = JournalSync(context, clock, executor, synced, self._on_synced)
+        self._journal_sync = JournalSync(context, clock, executor, synced, self._on_synced, has_waiting_clients)
         self._configuration_tracker = ActiveConfiguration(context, initial, self._members_changed)
         self._pending = PendingProposals()
         self._compaction = LogCompaction(context, host, self._pending, self._configuration_tracker)

@@ -3,6 +3,7 @@
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
 from typing import Final, NamedTuple, Protocol
 
 from kvstore import limits
@@ -78,10 +79,12 @@ class Channels:
         self._account = store.budget.account("messages", self._drop_backlog)
         self._delivering: asyncio.Task[None] | None = None
         store.on_collections_changed(self._on_applied)
-        store.on_unavailable(lambda _reason: self._disconnect_all())
+        self._listening = ExitStack()  # to the node's health, while there are subscribers
 
     def subscribe(self, subscriber: Subscriber, name: bytes, need: Need, *, pattern: bool) -> Callable[[], None]:
         """Subscribe to a channel or a pattern. Returns the function that unsubscribes; repeating it is harmless."""
+        if not (self.by_channel or self.by_pattern):
+            self._listening.enter_context(self._store.on_unavailable(lambda _reason: self._disconnect_all()))
         table = self.by_pattern if pattern else self.by_channel
         table.setdefault(name, {})[subscriber] = _Subscription(need, self._published)
         if pattern and name not in self._globs:
@@ -92,6 +95,8 @@ class Channels:
                 del table[name]
                 if pattern:
                     del self._globs[name]
+                if not (self.by_channel or self.by_pattern):
+                    self._listening.close()
 
         return unsubscribe
 

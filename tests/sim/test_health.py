@@ -95,6 +95,18 @@ def test_stuck_follower_admits_it_within_five_seconds_and_recovers(cluster, faul
     assert (value(cluster, follower, b"k"), notices) == (b"new", [])
 
 
+def test_busy_follower_tells_its_waiting_clients_that_its_disk_hangs(cluster):
+    leader, follower, _ = leader_and_followers(cluster)
+    notices = []
+    running(cluster, follower).on_unavailable(notices.append)
+    for number in range(40):
+        if number == 20:
+            cluster.hang_disk(follower, 10.0)
+        write(cluster, leader, b"k", b"v")
+    cluster.run_for(4.0)
+    assert "does not respond" in notices[0]
+
+
 def test_follower_that_falls_ever_further_behind_turns_unavailable_once(cluster):
     leader, follower, _ = leader_and_followers(cluster)
     cluster.network.fall_behind(follower)
