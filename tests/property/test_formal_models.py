@@ -46,7 +46,6 @@ def is_exhaustive(report: str) -> bool:
         ("level_one", ()),
         ("expiry_clock", ()),
         ("expiry_clock", ("OUTAGES=1", "RESTARTS=3")),
-        ("expiry_clock", ("TERMS=4", "OUTAGES=1", "RESTARTS=0")),
     ],
 )
 def test_model_has_no_violation_in_any_state(tmp_path, model, bounds):

@@ -29,6 +29,7 @@
  *   ALWAYS_CURRENT      a leader that has ever received a reading directly trusts its estimate
  */
 
+/* A fourth term takes more than ten million states. */
 #define NODES 3
 #ifndef TERMS
 #define TERMS 3
