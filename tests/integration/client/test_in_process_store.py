@@ -34,12 +34,15 @@ def test_advancing_the_clock_expires_http_and_redis_keys_in_order(kv_store: InPr
 
 
 def test_advancing_the_clock_expires_a_held_lock(kv_store: InProcessStore, client: Client) -> None:
-    with client.lock("l", ttl=600) as first:
-        kv_store.advance(300)
-        assert client.txn([first.guard]).succeeded
-        kv_store.advance(301)
-        with client.lock("l", wait_s=0):
-            assert not client.txn([first.guard]).succeeded
+    first = client.lock("l", ttl=600)
+    first.acquire()
+    kv_store.advance(300)
+    assert client.txn([first.guard]).succeeded
+    kv_store.advance(301)
+    with client.lock("l", wait_s=0):
+        assert not client.txn([first.guard]).succeeded
+    first.release()
+    assert first.lost
 
 
 @pytest.mark.parametrize(
