@@ -2,6 +2,7 @@
 
 import pytest
 
+from kvjepsen import limits
 from kvjepsen.checking.redis.history import UNKNOWN_OUTCOME, Exchange, check
 from kvjepsen.checking.redis.model import Error
 from kvjepsen.checking.verdict import Verdict
@@ -123,8 +124,9 @@ def test_finding_names_the_reply_that_no_order_explains():
     assert finding.problem.endswith("GET a -> '2'")
 
 
-def test_search_that_gives_up_says_so():
+def test_search_that_gives_up_says_so(monkeypatch):
+    monkeypatch.setattr(limits, "CHECK_REDIS_STATES_MAX", 100)
     pushes = [(f"RPUSH a {number}", UNKNOWN_OUTCOME) for number in range(8)]
-    result = check(history(pushes, ("LLEN a", 9)), states_max=100)
+    result = check(history(pushes, ("LLEN a", 9)))
     assert result.verdict is Verdict.UNKNOWN
     assert "gave up" in result.findings[0].problem

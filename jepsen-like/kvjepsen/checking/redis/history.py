@@ -56,19 +56,19 @@ class Exchange(NamedTuple):
     answered: int
 
 
-def check(history: Sequence[Exchange], *, states_max: int = limits.CHECK_REDIS_STATES_MAX) -> Result:
+def check(history: Sequence[Exchange]) -> Result:
     """Check a history that begins with an empty database, and has the commands of each connection in their order.
 
     The verdict is UNKNOWN, with a finding that says why, if the search gives up.
     """
-    calls = _Calls(history)
-    found = linearize(_Space(calls.calls), _State(), states_max=states_max)
+    calls = _Calls(history).calls
+    found = linearize(_Space(calls), _State(), states_max=limits.CHECK_REDIS_STATES_MAX)
     if found.verdict is Verdict.VALID:
         return Result(verdict=Verdict.VALID)
     if found.verdict is Verdict.UNKNOWN:
-        problem = f"the search for an order of {len(calls.calls)} Redis commands gave up: {found.reason}"
+        problem = f"the search for an order of {len(calls)} Redis commands gave up: {found.reason}"
         return Result(verdict=Verdict.UNKNOWN, findings=(Finding("undecided", problem, ()),))
-    stuck = next(call.source for call in calls.calls if call.ended == found.reached)
+    stuck = next(call.source for call in calls if call.ended == found.reached)
     problem = f"no order of the Redis commands explains {describe(stuck)}"
     return Result(verdict=Verdict.INVALID, broken=1, findings=(Finding("not-linearizable", problem, (stuck.sent,)),))
 
@@ -245,7 +245,10 @@ class _Calls:
             self.calls.append(_Call(exchange, exchange.sent, exchange.answered, [("EXISTS", name)], [count]))
 
     def _add_page(self, pages: list[Exchange], exchange: Exchange) -> None:
-        """`SCAN cursor MATCH pattern ...`, which may list a name twice. A failed page can be requested again."""
+        """`SCAN cursor MATCH pattern ...`, which may list a name twice. A failed page can be requested again.
+
+        The connection must send nothing else between the pages.
+        """
         if exchange.reply in (*_REFUSALS, UNKNOWN_OUTCOME):
             return
         if isinstance(exchange.reply, Error):

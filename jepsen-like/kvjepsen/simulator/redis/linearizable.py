@@ -63,10 +63,10 @@ class _KeySet:
         self._has_lua = has_lua
         self.database = number % 2  # both databases get the same names
         # Below this level, a string that replaces another type may differ from Redis (docs/reference/redis.md).
-        self._mixes_types = feature_level >= PUTS_OF_ANY_TYPE
+        self.mixes_types = feature_level >= PUTS_OF_ANY_TYPE
         known = [*BY_TYPE] if feature_level >= COLLECTIONS else ["counter", "stream"]
-        types = rng.sample([*known, "string", "string"], rng.choice((1, 1, 2)) if self._mixes_types else 1)
-        self._excluded = () if self._mixes_types or types[0] in ("string", "counter") else ("SET",)
+        types = rng.sample([*known, "string", "string"], rng.choice((1, 1, 2)) if self.mixes_types else 1)
+        self._excluded = () if self.mixes_types or types[0] in ("string", "counter") else ("SET",)
         self.source = CommandSource(rng, f"a{number // 2}:", types, list(SCRIPTS if has_lua else IDIOMS))
         self.history: list[Exchange] = []
         self.requests = 0
@@ -84,7 +84,7 @@ class _KeySet:
             self._listing_transaction: 6,
             self._invalidation: 6 * self._has_lua,
             self._scan: 3,
-            self._large_reply: 1 * self._mixes_types,
+            self._large_reply: 1 * self.mixes_types,
         }
         excluded = (*self._excluded, *(_NOT_AT_LEVEL_ALL if level == "all" else ()))
         while True:
@@ -193,7 +193,11 @@ class LinearizableWorkload(Workload):
                 self.leave(connection)
 
     async def _request(self, connection: Connection, level: str, timeout_s: float) -> None:
-        keys = self._key_sets[-1] if self._key_sets else self._new_key_set()
+        # A node that has just restarted may not have applied the cluster's feature level yet.
+        is_behind = self._feature_level([connection.node]) < PUTS_OF_ANY_TYPE
+        if not self._key_sets or (self._key_sets[-1].mixes_types and is_behind):
+            self._new_key_set()
+        keys = self._key_sets[-1]
         while True:
             request = keys.draw_request(level)
             writes = sum(map(keys.count_writes, request))
@@ -211,10 +215,14 @@ class LinearizableWorkload(Workload):
         keys.unsettled -= writes
 
     def _new_key_set(self) -> _KeySet:
-        nodes = filter(None, map(self.redis.cluster.node, self.nodes))
-        feature_level = min((node.machine.feature_level for node in nodes), default=1)
+        feature_level = self._feature_level(self.nodes)
         self._key_sets.append(_KeySet(self.rng, len(self._key_sets), feature_level, self.redis.has_lua))
         return self._key_sets[-1]
+
+    def _feature_level(self, names: Sequence[str]) -> int:
+        """The lowest level that the running nodes among `names` have applied."""
+        nodes = filter(None, map(self.redis.cluster.node, names))
+        return min((node.machine.feature_level for node in nodes), default=1)
 
     async def _send(self, connection: Connection, keys: _KeySet, pipeline: Pipeline, timeout_s: float) -> list[Reply]:
         """Send a pipeline, add it to the history, and return its replies."""

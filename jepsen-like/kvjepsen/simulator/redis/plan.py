@@ -7,6 +7,7 @@ _SHARE_OF_PLANS: Final = 0.55
 
 # Workload -> the chance that a plan with Redis clients has it. `kvjepsen.simulator.redis.run` has their classes.
 CHANCES: Final[dict[str, float]] = {
+    "linearizable": 0.5,
     "sentinel": 0.2,
     "jobs": 0.35,
     "groups": 0.25,
