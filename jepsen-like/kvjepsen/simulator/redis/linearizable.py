@@ -55,7 +55,8 @@ def outlives_run(remaining_ms: int) -> bool:
 class _KeySet:
     """A few keys of one database, their history, and random requests on them.
 
-    A request is a list of pipelines, each of which is sent once the previous one is answered.
+    A request is a list of pipelines, each of which is sent once the previous one is answered. All but the last
+    go to another node, except for WATCH: a follower lags for only a few milliseconds after a write is acknowledged.
     """
 
     def __init__(self, rng: random.Random, number: int, feature_level: int, has_lua: bool) -> None:
@@ -117,10 +118,14 @@ class _KeySet:
         return [watch, _multi(self._some(3))]
 
     def _listing_transaction(self) -> list[Pipeline]:
-        return [_multi([("KEYS", self.source.pattern), self.source.draw(_PLAIN_SETS)])]
+        return [self._change_of_names(), _multi([("KEYS", self.source.pattern), self.source.draw(_PLAIN_SETS)])]
 
     def _invalidation(self) -> list[Pipeline]:
-        return [[self.source.draw(_INVALIDATIONS)]]
+        return [self._change_of_names(), [self.source.draw(_INVALIDATIONS)]]
+
+    def _change_of_names(self) -> Pipeline:
+        deleted, created = self._rng.sample(self.source.keys, 2)
+        return _multi([("DEL", deleted), ("SET", created, "1")])
 
     def _scan(self) -> list[Pipeline]:
         return [[("SCAN", "0", "MATCH", self.source.pattern, "COUNT", self._rng.choice(("1", "2", "10")))]]
@@ -207,7 +212,10 @@ class LinearizableWorkload(Workload):
         keys.requests += 1
         keys.unsettled += writes
         for pipeline in request:
-            replies = await self._send(connection, keys, pipeline, timeout_s)
+            if pipeline is request[-1] or pipeline[0][0] == "WATCH":
+                replies = await self._send(connection, keys, pipeline, timeout_s)
+            else:
+                replies = await self._send_elsewhere(connection.node, keys, pipeline, timeout_s)
             while pipeline[0][0] == "SCAN" and isinstance(replies[0], list) and replies[0][0] != "0":
                 replies = await self._send(connection, keys, [("SCAN", replies[0][0], *pipeline[0][2:])], timeout_s)
             unknown = [command for command, reply in zip(pipeline, replies, strict=True) if reply == UNKNOWN_OUTCOME]
@@ -233,6 +241,15 @@ class LinearizableWorkload(Workload):
         sent = [next(self._clock) for _ in pipeline]
         received = await connection.request(*select, *map(with_lua, pipeline), timeout_s=timeout_s)
         return self._record(keys, self.redis.connections.index(connection) + 1, pipeline, sent, received[len(select) :])
+
+    async def _send_elsewhere(self, node: str, keys: _KeySet, pipeline: Pipeline, timeout_s: float) -> list[Reply]:
+        """`_send` on a new connection to another node than `node`."""
+        other = await self.connect(self.rng.choice([name for name in self.nodes if name != node]))
+        if keys.mixes_types and self._feature_level([other.node]) < PUTS_OF_ANY_TYPE:
+            other.close()
+        replies = await self._send(other, keys, pipeline, timeout_s)
+        other.close()
+        return replies
 
     def _record(
         self, keys: _KeySet, number: int, pipeline: Pipeline, sent: list[int], received: list[client.Reply]
