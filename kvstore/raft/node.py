@@ -272,9 +272,9 @@ class RaftNode:
     def has_contact_within(self, name: str, seconds: float) -> bool:
         """Whether this node leads and has received a message from its follower `name` within `seconds`."""
         progress = None if self.leadership is None else self.leadership.progress.get(name)
-        return (
-            progress is not None and progress.match > 0 and self._clock.monotonic() - progress.last_message_s < seconds
-        )
+        if progress is None or progress.confirmed_s == -math.inf:  # until it replies, the time is that of the election
+            return False
+        return self._clock.monotonic() - progress.last_message_s < seconds
 
     def backlogs(self) -> dict[str, Backlog]:
         """The followers that are catching up, by name; empty unless this node leads."""
