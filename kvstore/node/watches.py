@@ -211,7 +211,8 @@ class Watch:
     def close(self) -> None:
         """Close the watch, and drop its queue. Idempotent."""
         _, delivered = self.queue_length_and_revision
-        self._take_queue()
+        if self._take_queue() and self.ended is not None:  # that end assumed that the queue would be delivered
+            self.ended = WatchEnd("closed", delivered + 1)
         self.end(WatchEnd("closed", delivered + 1))
 
     def _resume(self) -> None:

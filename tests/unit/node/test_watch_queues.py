@@ -62,6 +62,21 @@ async def test_closed_watch_resumes_after_its_last_delivered_revision() -> None:
     assert await watch.changes(deadline_in(60)) == WatchEnd("closed", 4)
 
 
+async def test_watch_that_has_ended_resumes_at_the_changes_that_closing_it_drops() -> None:
+    machine = Machine()
+    watches = watches_of(machine)
+    watch = watches.open(WatchTarget(b"k", False), 1)
+    assert await watch.changes(deadline_in(0.001)) == []
+    for key in (b"other", b"k", b"k"):
+        apply(machine, put(key, b""))
+        watches.on_applied()
+    await eventually(lambda: watches.dispatched == 3)
+    watches.close()  # the node stops
+    watch.close()  # and becomes unavailable before a slow reader has emptied the queue
+    watch.close()
+    assert await watch.changes(deadline_in(60)) == WatchEnd("closed", 2)
+
+
 async def test_range_watch_delivers_nothing_outside_its_range() -> None:
     machine = Machine()
     watches = watches_of(machine)
