@@ -173,8 +173,11 @@ class LeaseCalls(Calls):
 
     async def revoke(self, lease_id: int | HasId, *, timeout_s: Duration | None = None) -> int:
         """Ends a lease now. Returns the number of keys deleted with it. Raises LeaseNotFound."""
-        request = Request("DELETE", f"/v1/leases/{lease_number('lease_id', lease_id)}", "", JSON, None, write=True)
-        return parse_number((await self._write(request, "quorum", None, timeout_s)).body, "deleted", read=False)
+        number = lease_number("lease_id", lease_id)
+        request = Request("DELETE", f"/v1/leases/{number}", "", JSON, None, write=True)
+        reply = await self._write(request, "quorum", None, timeout_s)
+        self._leases.on_revoked(number)
+        return parse_number(reply.body, "deleted", read=False)
 
     async def keep_alive(self, lease_ids: int | Sequence[int], *, timeout_s: Duration | None = None) -> KeptAlive:
         """Renews one lease or several. The result says which were renewed, and which no longer exist."""

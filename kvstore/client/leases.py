@@ -7,7 +7,8 @@
 3. A stopped or slow process notices the loss late. A write that must not happen after a loss therefore depends on a
    comparison in a transaction (see locks.py), not on `lost`.
 4. A lease is revoked at its end even if the task that ends it is cancelled. A failure to revoke it is logged. If the
-   revocation finds that the lease is gone already, or the key of its lock, it was lost before its end.
+   revocation finds that the lease is gone already, or the key of its lock, it was lost before its end. The exception
+   is a lease without a lock that its own client has revoked.
 """
 
 import asyncio
@@ -78,12 +79,17 @@ class LeaseGroup:
 
     def __init__(self) -> None:
         self.revocations = Cleanups()
-        self.size = 0
+        self.kept_alive: dict[int, AsyncLease] = {}
         self._batch: KeepAliveBatch | None = None
+
+    def on_revoked(self, lease_id: int) -> None:
+        """Notes that this client has revoked the lease (rule 4)."""
+        if (lease := self.kept_alive.get(lease_id)) is not None:
+            lease._revoked_by_client = True
 
     async def is_gone(self, client: _Leases, lease_id: int, timeout_s: float) -> bool:
         """Renews the lease, and returns whether it no longer exists."""
-        if self.size == 1:
+        if len(self.kept_alive) == 1:
             return lease_id in (await client.keep_alive([lease_id], timeout_s=timeout_s)).gone
         if self._batch is None or not self._batch.open:
             self._batch = KeepAliveBatch(client)
@@ -108,6 +114,7 @@ class AsyncLease:
         self._lost = asyncio.Event()
         self._reason = ""
         self._revoked = False
+        self._revoked_by_client = False
         self._keeping: asyncio.Task[None] | None = None
         self._pid = os.getpid()
 
@@ -173,8 +180,9 @@ class AsyncLease:
         self._id = await self._client.grant(self.ttl_seconds, timeout_s=self._timeout_s)
         self._expires_at = started + self.ttl_seconds
         self._lost.clear()
-        self._reason, self._revoked, self._pid = "", False, os.getpid()
-        self._keeping = asyncio.create_task(self._run())
+        self._reason, self._pid = "", os.getpid()
+        self._revoked = self._revoked_by_client = False
+        self._keeping = asyncio.create_task(self._run(self._id))
 
     async def end(self) -> None:
         """Revokes it; if that fails, it expires by itself, and a warning is logged. Can be called repeatedly."""
@@ -196,7 +204,7 @@ class AsyncLease:
     async def _revoke(
         self, lease_id: int, keeping: asyncio.Task[None], failure: str, *, strict: bool, has_key: bool
     ) -> None:
-        lost, revoked = self.lost, self._revoked
+        lost, revoked = self.lost, self._revoked or (self._revoked_by_client and not has_key)
         await asyncio.wait([keeping])
         if revoked:
             return
@@ -218,12 +226,12 @@ class AsyncLease:
         if loss and lease_id == self._id:  # after a cancellation, this object may have begun again meanwhile
             self._lose(loss)
 
-    async def _run(self) -> None:
-        self._group.size += 1
+    async def _run(self, lease_id: int) -> None:
+        self._group.kept_alive[lease_id] = self
         try:
             await asyncio.gather(self._keep_alive(), self._expire())
         finally:
-            self._group.size -= 1
+            self._group.kept_alive.pop(lease_id, None)
 
     async def _keep_alive(self) -> None:
         """Rule 1."""

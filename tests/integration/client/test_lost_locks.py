@@ -24,10 +24,10 @@ def client(kv_store: InProcessStore) -> Client:
 
 
 @for_each_holder
-def test_block_raises_if_the_lease_was_revoked(client, holder):
+def test_block_raises_if_the_lease_was_revoked(kv_store, client, holder):
     held = holder(client)
     with pytest.raises(LeaseLost, match="expired or was revoked"), held:
-        client.revoke(*client.leases())
+        kv_store.client(timeout_s=PATIENCE_S).revoke(*client.leases())
     assert held.lost
     with held:
         assert not held.lost
@@ -78,6 +78,14 @@ def test_lease_that_the_block_ends_itself_is_not_lost(client):
     with client.lease(ttl=TTL_S) as lease:
         lease.end()
     assert not lease.lost
+
+
+def test_lease_that_its_own_client_revokes_is_not_lost(kv_store, client):
+    with client.lease(ttl=TTL_S) as lease:
+        client.revoke(lease)
+    assert not lease.lost
+    with pytest.raises(LeaseLost), lease:  # the next block has a new lease
+        kv_store.advance(TTL_S + 1)
 
 
 _DELETE_OWN_KEY = """
