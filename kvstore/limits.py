@@ -235,6 +235,7 @@ REDIS_SHUTDOWN_S_MAX: Final = 5.0
 REDIS_DRAIN_S_MAX: Final = 0.5
 # Sentinel: how often a node checks the leader, and how long discovery waits for an election (1 s).
 SENTINEL_CHECK_S: Final = 0.25
+SENTINEL_CUT_OFF_CHECKS: Final = 8  # a released name; UNAVAILABLE_AFTER_S has replaced it
 SENTINEL_ELECTION_POLL_S: Final = 0.025
 SENTINEL_ELECTION_POLLS_MAX: Final = 40
 # A gap between two checks from which on the process counts as paused, and its clients may have failed over.
