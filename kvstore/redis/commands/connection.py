@@ -435,7 +435,7 @@ async def wait(client: Client, arguments: list[bytes]) -> Reply:
         if count >= wanted or loop.time() >= until:
             return count
         # Others apply when they do: there is no event to wait for, only a question to repeat.
-        await client.block(asyncio.sleep(min(pause_s, max(until - loop.time(), 0))))
+        await client.block(asyncio.sleep(min(pause_s, max(until - loop.time(), 0))), client.session.write_level)
         pause_s = min(2 * pause_s, limits.REDIS_WAIT_POLL_S_MAX)
 
 

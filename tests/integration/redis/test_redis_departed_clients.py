@@ -123,6 +123,16 @@ async def test_a_consumer_is_served_by_a_node_that_refuses_level_one(server, red
     assert await redis("XREADGROUP GROUP g c STREAMS s >") == [["s", [["1-1", ["f", "v"]]]]]
 
 
+async def test_wait_at_level_one_outlasts_an_outage(server, redis):
+    await redis("KV.LEVEL one")
+    await redis("SET k v")
+    redis.write("WAIT 1 0")
+    await eventually(lambda: server.blocked_clients)
+    server.store.not_ready = "no quorum"
+    server.store.commit_pending()
+    assert await redis.read() == 1
+
+
 async def test_a_refusal_for_one_stream_does_not_hide_the_events_of_another(server, redis):
     for name in "st":
         await redis(f"XGROUP CREATE {name} g $ MKSTREAM")
