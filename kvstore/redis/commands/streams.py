@@ -47,6 +47,7 @@ from kvstore.redis.view import Function, View
 from kvstore.service import Store
 from kvstore.state import work
 from kvstore.state.stream import UNKNOWN, Group, Stream, event_of
+from kvstore.util import slices
 from kvstore.util.clock import SystemClock
 
 T = TypeVar("T")
@@ -245,6 +246,8 @@ def _range_reply(
     count = min(count, stream.count(first, last))
     if count * _EVENT_REPLY_BYTES_MIN > bytes_max:  # not worth a copy
         raise above_budget()
+    if count > limits.SLICE_ITEMS_MAX:  # for the copy, which a query does not charge if it fails or nests the events
+        slices.spend(count)
     reply = _events_reply(stream.copy_records(first, last, count, reverse=reverse), budgeted=True)
     if type(reply) is Paged and (reply.size or 0) > bytes_max:
         raise above_budget()
@@ -637,7 +640,12 @@ def _read_row(
         return await read_stream(client, arguments[1], lambda stream: read(stream, bytes_max))
 
     def pure(view: View, arguments: list[bytes]) -> Reply:
-        reply = reader(arguments)(view.stream(arguments[1]), view.context.reply_bytes_max)
+        read, stream = reader(arguments), view.stream(arguments[1])
+        try:
+            reply = read(stream, view.context.reply_bytes_max)
+        except CommandError:  # the range may have been copied to measure it
+            view.charge(0 if stream is None else len(stream))
+            raise
         if isinstance(reply, list | Paged):  # of events
             view.charge(len(reply), work.CHANGE_COST)
         if isinstance(reply, list):

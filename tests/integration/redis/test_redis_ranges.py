@@ -1,5 +1,7 @@
 """Reads without a position to continue from return everything that was asked for, or TOOLARGE."""
 
+import asyncio
+
 import pytest
 
 from kvstore import limits
@@ -7,6 +9,7 @@ from kvstore.model import commands
 from kvstore.model.features import LEVEL
 from kvstore.model.streams import STREAM_ADD, event_id, pack_fields
 from kvstore.redis import lua
+from kvstore.state.stream import Stream
 from tests.support.servers.redis_server import TextRedisFixture
 
 needs_lua = pytest.mark.skipif(not lua.is_installed(), reason="needs lupa")
@@ -65,6 +68,31 @@ async def test_a_range_above_the_memory_budget_is_refused(server, redis, how, bu
     assert (await send(redis, how, "XRANGE s - +")).startswith("-TOOLARGE")
     assert await send(redis, how, "XRANGE s - + COUNT 10") == events(IDS[:10])
     assert server.store.budget.used == 0
+
+
+async def test_refused_ranges_count_as_work_of_their_transaction(server, redis, monkeypatch):
+    monkeypatch.setattr(limits, "ATOMIC_BATCH_WORK_UNITS_MAX", 10_000)
+    server.store.budget.bytes_max = 200_000
+    assert (await redis.transaction(*["XRANGE s - +"] * 20))[:9] == "-TOOLARGE"
+
+
+@pytest.mark.parametrize("command", ["XRANGE s - +", "XINFO STREAM s FULL COUNT 0"])
+async def test_refused_ranges_of_many_clients_are_copied_in_different_turns(server, command, monkeypatch):
+    monkeypatch.setattr(limits, "TURN_ITEMS_MAX", COUNT)
+    server.store.budget.bytes_max = 200_000
+    copy_records, turns, loop = Stream.copy_records, [0], asyncio.get_running_loop()
+
+    def counted(*arguments, **options):
+        if not turns[-1]:
+            loop.call_soon(turns.append, 0)
+        turns[-1] += 1
+        return copy_records(*arguments, **options)
+
+    monkeypatch.setattr(Stream, "copy_records", counted)
+    clients = [await server.connect() for _ in range(8)]
+    replies = await asyncio.gather(*(client(command) for client in clients))
+    assert {reply.split()[0] for reply in replies} == {"-TOOLARGE"}
+    assert max(turns) <= 2
 
 
 async def test_a_range_that_takes_most_of_the_budget_does_not_wait_for_small_clients(server, redis):
