@@ -12,7 +12,12 @@ from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from kvstore.model import steps
 from kvstore.model.commands import NO_LEASE
-from kvstore.model.features import FEATURE_LEVEL, REQUEUE_KEEPS_DEADLINE, STREAM_STEPS_CHECK_TYPE
+from kvstore.model.features import (
+    FEATURE_LEVEL,
+    REQUEUE_KEEPS_DEADLINE,
+    STREAM_STEPS_CHECK_TYPE,
+    STREAM_STEPS_NAME_BOUND,
+)
 from kvstore.model.results import APPLIED, STREAM_FULL, TOO_LARGE, WRONG_TYPE, OpResult, bound_reached
 from kvstore.model.settings import LEASES_MAX
 from kvstore.model.steps import EVENTS, LIST, STRING, Guard, Step, StepResult
@@ -147,15 +152,6 @@ def delete_non_string(contents: Contents, name: bytes, now_ms: int) -> None:
     if contents.streams.get(name) is not None:
         change_stream(contents, now_ms, STREAM_REMOVE, name, ())
         contents.collections.touch(name)
-
-
-def _without_bound_name(result: OpResult) -> OpResult:
-    """`result` without the name of the limit that was reached.
-
-    Sessions store this result in the replicated state, so it must be the same on nodes of older versions, which omit
-    the name.
-    """
-    return result._replace(detail=b"") if result.status == STREAM_FULL else result
 
 
 def end_lease(contents: Contents, lease: int, stamp: RawStamp) -> int:
@@ -545,14 +541,23 @@ class _BatchExecutor:
         only_string = self._contents.streams.get(name) is None and self._kind(name) == STRING
         if only_string and self._has_feature(STREAM_STEPS_CHECK_TYPE):
             return OpResult(WRONG_TYPE, 0, 0)
-        return _without_bound_name(change_stream(self._contents, self._stamp[0], action, name, arguments))
+        return self._step_result(change_stream(self._contents, self._stamp[0], action, name, arguments))
 
     def consume(self, action: int, arguments: tuple[Any, ...], name: bytes) -> OpResult:
         if self._result_bytes_left < 0:
             raise _StepError(steps.RESULT_TOO_LARGE)
         moment = self._contents.stream_context(self._stamp[0])
-        result = _without_bound_name(self._contents.streams.consume(moment, action, name, arguments))
+        result = self._step_result(self._contents.streams.consume(moment, action, name, arguments))
         self._result_bytes_left -= len(result.detail)
+        return result
+
+    def _step_result(self, result: OpResult) -> OpResult:
+        """`result`, but below feature level 9 without the name of a limit that was reached.
+
+        Sessions store it in the replicated state, so it must be the same on older versions, which omit the name.
+        """
+        if result.status == STREAM_FULL and not self._has_feature(STREAM_STEPS_NAME_BOUND):
+            return result._replace(detail=b"")
         return result
 
     def publish(self, message: bytes, channel: bytes) -> int:

@@ -19,11 +19,12 @@ from typing import Any
 import pytest
 from hiredis import ReplyError
 
+from kvstore.model.features import LEVEL
 from kvstore.redis import RedisServer
 from kvstore.redis.commands.streams import COMMANDS
 from kvstore.telemetry.metrics import Metrics
 from tests.support.servers.memory_store import MemoryStore
-from tests.support.servers.redis_server import RedisConnection
+from tests.support.servers.redis_server import RedisConnection, TextRedisFixture
 from tests.support.store.machines import with_settings
 
 GOLDEN = Path(__file__).resolve().parents[2] / "golden/redis_streams.json"
@@ -163,6 +164,15 @@ async def test_events_are_acknowledged_atomically_with_other_transaction_writes(
     await redis.call("MULTI")
     await redis.call("XACK", "s", "g", ids[0])
     assert await redis.call("EXEC") == [0]
+
+
+@pytest.mark.parametrize("words", ["XADD second * f v", "XGROUP CREATE second g $ MKSTREAM"])
+async def test_refused_creation_of_a_stream_names_the_bound(words: str) -> None:
+    async with TextRedisFixture(LEVEL) as server:
+        server.store.machine = with_settings(server.store.machine, streams_max=1)
+        redis = await server.connect()
+        await redis("XADD first * f v")
+        assert "too many streams (streams_max)" in await redis(words)
 
 
 async def test_event_without_room_fails_the_whole_transaction(store: MemoryStore, redis: JsonConnection) -> None:
