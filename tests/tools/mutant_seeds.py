@@ -45,6 +45,10 @@ def _has_fault(kind: str, plan: Schedule) -> bool:
     return any(fault.kind == kind for fault in plan.faults)
 
 
+def _has_redis_workload(name: str, plan: Schedule) -> bool:
+    return name in plan.redis
+
+
 # Plans without the features that a mutant does not need are cheaper, and change less often.
 _PLAIN = dict.fromkeys(("ttls", "events", "timing", "queues", "expiry", "redis", "gray", "cache"), False)
 # These must be found by a client's check, and not by a node that crashes on the mutant itself.
@@ -63,6 +67,15 @@ _SEARCHES = {
     "no-step-down": Search({}, ("Violation: a healthy majority does not serve",), _has_gray_faults, 200),
     "hold-ignored": Search({}, ("Violation: the held level has risen",), partial(_has_fault, HOLD), 200),
     "outage-forgotten": Search({}, ("Violation: expired late",), partial(_has_fault, OUTAGE), 200),
+    **{
+        mutant: Search({}, (f"Violation: {problem}",), partial(_has_redis_workload, workload), 200)
+        for mutant, workload, problem in (
+            ("stale-listing", "linearizable", "no order of the Redis commands"),
+            ("closed-consumer-waits", "departures", "an element went to a client that had left"),
+            ("pop-unacknowledged", "jobs", "a job left that no worker received"),
+            ("requeued-without-deadline", "jobs", "a queue lost its time to live"),
+        )
+    },
 }
 
 

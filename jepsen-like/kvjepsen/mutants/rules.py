@@ -14,6 +14,7 @@ from kvjepsen.mutants.events import EVENT_MUTANTS
 from kvjepsen.mutants.expiry import EXPIRY_MUTANTS
 from kvjepsen.mutants.health import HEALTH_MUTANTS
 from kvjepsen.mutants.levels import LEVEL_MUTANTS
+from kvjepsen.mutants.redis import REDIS_MUTANTS
 from kvstore.node.feature_level import Announcements
 from kvstore.node.recovery import directory
 from kvstore.raft import rules
@@ -255,6 +256,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
     **LEVEL_MUTANTS,
     **EVENT_MUTANTS,
     **EXPIRY_MUTANTS,
+    **REDIS_MUTANTS,
     **HEALTH_MUTANTS,
 }
 TRIGGERS: Final[dict[str, Mutant]] = {

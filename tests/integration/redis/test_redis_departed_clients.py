@@ -207,6 +207,7 @@ async def test_an_acknowledged_pop_is_final_while_a_later_reply_is_not_acknowled
     worker.write("PING")
     await eventually(lambda: len(server.handouts) < 2)
     assert [each.elements for each in server.handouts.values()] == [(b"b",)]
+    accept_incoming_packets(worker.writer)
 
 
 async def test_a_pop_before_quit_is_final(either):

@@ -1,0 +1,67 @@
+"""Mutants of the Redis protocol that the simulator's Redis clients must detect."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+from kvstore.node.datatypes.blocking import uninterrupted
+from kvstore.node.datatypes.streams import deliver_next_events
+from kvstore.redis.commands import groups
+from kvstore.redis.handouts import Deliveries
+from kvstore.redis.view import View
+from kvstore.state.collections import Collections
+
+
+@contextmanager
+def stale_listing() -> Iterator[None]:
+    """KEYS and SCAN in a transaction or script that writes list what the node has applied, which may be behind."""
+    names = View.names
+
+    def unnoticed(self: View, prefix: bytes, after: bytes | None = None) -> Iterator[bytes]:
+        maybe_stale, listed = self.maybe_stale, list(names(self, prefix, after))
+        self.maybe_stale = maybe_stale
+        return iter(listed)
+
+    with mock.patch.object(View, "names", unnoticed):
+        yield
+
+
+@contextmanager
+def closed_consumer_waits() -> Iterator[None]:
+    """XREADGROUP keeps waiting after its client has left, and takes the next event."""
+
+    def deliver(*arguments: Any, **options: Any) -> Any:
+        return deliver_next_events(*arguments, **{**options, "interruptible": uninterrupted})
+
+    with mock.patch.object(groups, "deliver_next_events", deliver):
+        yield
+
+
+@contextmanager
+def pop_unacknowledged() -> Iterator[None]:
+    """A pop becomes final although the client's machine has not acknowledged the reply."""
+    init = Deliveries.__init__
+
+    def without_acknowledgements(self: Deliveries, handouts: Any, loop: Any, output: Any, tcp: Any) -> None:
+        blind: Any = SimpleNamespace(unacknowledged_bytes=lambda: 0, was_reset=tcp.was_reset)
+        init(self, handouts, loop, output, blind)
+
+    with mock.patch.object(Deliveries, "__init__", without_acknowledgements):
+        yield
+
+
+@contextmanager
+def requeued_without_deadline() -> Iterator[None]:
+    """A popped element that is put back recreates its collection without the deadline."""
+    with mock.patch.object(Collections, "leave_deadline_to_handouts"):
+        yield
+
+
+REDIS_MUTANTS = {
+    "stale-listing": stale_listing,
+    "closed-consumer-waits": closed_consumer_waits,
+    "pop-unacknowledged": pop_unacknowledged,
+    "requeued-without-deadline": requeued_without_deadline,
+}
