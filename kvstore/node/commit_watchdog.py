@@ -1,4 +1,4 @@
-"""Notices that the leader commits nothing, and makes it step down if another majority could (rule R16).
+"""Notices that the leader commits nothing in time, and makes it step down if another majority could (rule R16).
 
 Check-quorum does not cover this. A leader whose disk hangs, and which reaches only one of two followers, is in contact
 with a majority and cannot commit. That follower ignores the other's vote requests, because it has a leader.
@@ -9,6 +9,7 @@ reach, that follower takes over. Otherwise an election would gain nothing, and t
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable, Collection
 from typing import Final
 
@@ -25,6 +26,9 @@ CHECK_EVERY_S: Final = 0.25
 STALLED_S_MIN: Final = 2.0
 # A voter that has sent nothing for so long counts as not reached.
 SILENT_S: Final = 2.0
+# How long an entry may wait for its commit on a leader whose own disk hangs.
+HUNG_LEADER_COMMIT_S_MAX: Final = 1.0
+_SAMPLES_MAX: Final = 64
 
 
 class CommitWatchdog:
@@ -50,6 +54,7 @@ class CommitWatchdog:
         self._waiting_at: tuple[int, int] | None = None
         self._waiting_since_s = 0.0
         self._stall_logged = False
+        self._samples: deque[tuple[int, int, float]] = deque()  # term, last index and time of earlier checks
 
     @property
     def stalled_s(self) -> float:
@@ -73,6 +78,21 @@ class CommitWatchdog:
         waiting = self._engine.leads and status.last_index > status.commit_index
         return (status.term, status.commit_index) if waiting else None
 
+    def _oldest_entry_s(self) -> float:
+        """A lower bound on how long the oldest uncommitted entry has been waiting on this leader."""
+        position, samples = self._position(), self._samples
+        while samples and (position is None or samples[0][:2] <= position):
+            samples.popleft()
+        return self._loop.time() - samples[0][2] if samples else 0.0
+
+    def _cannot_commit(self) -> bool:
+        """Whether commits have stopped, or come too late because they depend on a follower that falls behind."""
+        limit_s = self._engine.disk.hung_after_s
+        if self._position() == self._waiting_at and self.stalled_s >= limit_s:
+            return True
+        # On a slow disk an entry waits for two syncs: the running one, and its own.
+        return self._oldest_entry_s() >= (HUNG_LEADER_COMMIT_S_MAX if self._engine.disk_hangs else 2 * limit_s)
+
     def _check(self) -> None:
         self._timer = self._loop.call_later(CHECK_EVERY_S, self._check) if self._engine.leads else None
         position = self._position()
@@ -86,17 +106,19 @@ class CommitWatchdog:
             facts = {"commit": status.commit_index, "last": status.last_index, "match": status.match}
             self._trace("commit_stalled", **facts)
             log.warning("commit_stalled", **facts)
-        if self.stalled_s >= self._engine.disk.hung_after_s and (self._search is None or self._search.done()):
+        if position is not None and len(self._samples) < _SAMPLES_MAX:
+            self._samples.append((position[0], self._engine.status().last_index, self._loop.time()))
+        if self._cannot_commit() and (self._search is None or self._search.done()):
             self._search = self._loop.create_task(self._step_down_if_others_could_commit())
 
     async def _step_down_if_others_could_commit(self) -> None:
-        engine, stalled_at = self._engine, self._waiting_at
+        engine = self._engine
         status, voters = engine.status(), engine.configuration.voters
         for name in sorted(status.match, key=status.match.__getitem__, reverse=True):
             if name not in voters or status.match[name] <= status.commit_index or not engine.is_responsive(name):
                 continue
             writable = await self._writable_from(name)
-            if self._position() != stalled_at:
+            if not self._cannot_commit():
                 return
             if writable is None:  # then only this node's own disk is a sure reason
                 writable = set(voters) - {engine.name} if engine.disk_hangs else ()

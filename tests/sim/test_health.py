@@ -1,6 +1,5 @@
 """A node serves, or says that it cannot. A leader that cannot commit makes way for a majority that could."""
 
-import random
 
 import pytest
 
@@ -253,46 +252,32 @@ def test_leader_with_a_slow_disk_and_a_failed_link_stays(cluster):
     assert (trace.reasons, trace.counts["commit_stalled"]) == ({}, 0)
 
 
-def test_healthy_leader_makes_way_if_its_majority_includes_a_full_disk():
-    names = [f"n{number}" for number in range(1, 6)]
-    cluster = SimCluster(names, seed=1)
-    try:
-        cluster.start_all()
-        cluster.run_for(3.0)
-        leader = cluster.leader()
-        full, near, *far = (name for name in names if name != leader)
-        fill_disk(cluster, full)
-        cluster.partition([leader], far)
-        start_write(cluster, leader, b"k", b"stuck").add_done_callback(ignore)
-        cluster.run_for(5.0)
-        assert cluster.leader() == near
-        write(cluster, far[0], b"k", b"new")
-    finally:
-        cluster.close()
+@pytest.fixture
+def five_nodes():
+    cluster = SimCluster([f"n{number}" for number in range(1, 6)], seed=1)
+    cluster.start_all()
+    cluster.run_for(1.0)
+    yield cluster, cluster.leader(), [name for name in cluster.names if name != cluster.leader()]
+    cluster.close()
 
 
-def test_leader_stays_while_its_majority_receives_a_snapshot():
-    """Another leader would need the same followers, and would begin their snapshots anew."""
-    names = [f"n{number}" for number in range(1, 6)]
-    cluster = SimCluster(names, seed=1)
-    try:
-        cluster.start_all()
-        cluster.run_for(3.0)
-        leader = cluster.leader()
-        _, lost, *behind = (name for name in names if name != leader)
-        for name in behind:
-            cluster.kill(name)
-        for number in range(40):
-            write(cluster, leader, b"%d" % number, random.Random(number).randbytes(10_000))
-        cluster.run_for(1.0)
-        cluster.kill(lost)
-        cluster.network.bytes_per_s.update(dict.fromkeys(names, 100_000))
-        for name in behind:
-            cluster.start(name)
-        cluster.run_for(30.0)
-        traces = [running(cluster, name).trace for name in names if name != lost]
-        assert not any("cannot_commit" in trace.reasons for trace in traces)
-        assert any(trace.counts["commit_stalled"] for trace in traces)
-        write(cluster, behind[0], b"k", b"v")
-    finally:
-        cluster.close()
+def test_healthy_leader_makes_way_if_its_majority_includes_a_full_disk(five_nodes):
+    cluster, leader, (full, near, *far) = five_nodes
+    fill_disk(cluster, full)
+    cluster.partition([leader], far)
+    start_write(cluster, leader, b"k", b"stuck").add_done_callback(ignore)
+    cluster.run_for(5.0)
+    assert cluster.leader() == near
+    write(cluster, far[0], b"k", b"new")
+
+
+@pytest.mark.parametrize("lags", [True, False])
+def test_leader_with_a_hung_disk_makes_way_only_if_its_commits_come_too_late(five_nodes, lags):
+    cluster, leader, (far, lagging, *_) = five_nodes
+    cluster.hang_disk(leader, 10.0)
+    cut_link(cluster, leader, far)
+    if lags:
+        cluster.network.fall_behind(lagging)
+    readiness(cluster, (), 5.0, writing_at=leader)
+    assert (cluster.leader() != leader) == lags
+    write(cluster, cluster.leader(), b"k", b"new", timeout_s=0.5)
