@@ -1,5 +1,6 @@
 """A node serves, or says that it cannot. A leader that cannot commit makes way for a majority that could."""
 
+import random
 
 import pytest
 
@@ -281,3 +282,30 @@ def test_leader_with_a_hung_disk_makes_way_only_if_its_commits_come_too_late(fiv
     readiness(cluster, (), 5.0, writing_at=leader)
     assert (cluster.leader() != leader) == lags
     write(cluster, cluster.leader(), b"k", b"new", timeout_s=0.5)
+
+
+def test_leader_stays_while_its_majority_receives_a_snapshot():
+    """Another leader would need the same followers, and would begin their snapshots anew."""
+    names = [f"n{number}" for number in range(1, 6)]
+    cluster = SimCluster(names, seed=1)
+    try:
+        cluster.start_all()
+        cluster.run_for(3.0)
+        leader = cluster.leader()
+        _, lost, *behind = (name for name in names if name != leader)
+        for name in behind:
+            cluster.kill(name)
+        for number in range(40):
+            write(cluster, leader, b"%d" % number, random.Random(number).randbytes(10_000))
+        cluster.run_for(1.0)
+        cluster.kill(lost)
+        cluster.network.bytes_per_s.update(dict.fromkeys(names, 100_000))
+        for name in behind:
+            cluster.start(name)
+        cluster.run_for(30.0)
+        traces = [running(cluster, name).trace for name in names if name != lost]
+        assert not any("cannot_commit" in trace.reasons for trace in traces)
+        assert any(trace.counts["commit_stalled"] for trace in traces)
+        write(cluster, behind[0], b"k", b"v")
+    finally:
+        cluster.close()
