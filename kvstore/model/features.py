@@ -18,10 +18,12 @@ that they can report which level they lack (`check_known`).
         KIND_CLOCK
     8   the expiry clock in entries, OP_EXPIRE_KEYS, OP_CHECKPOINT: deadlines; eviction of idle sessions;
         the step STRING_INCREMENT; claims of Redis clients
-    9   the tombstone of an expired key takes the stamp of its value (snapshot format 5); a new leader asks the voters
-        for the expiry clock;
-        a popped element that is put back keeps its deadline; a step on a stream fails if its name holds a string,
-        and names the limit that it has reached; the step REPLACE, and the condition ANY_TYPE of OP_PUT
+    9   the tombstone of an expired key takes the stamp of its value (snapshot format 5);
+        a new leader asks the voters for the expiry clock;
+        a popped element that is put back keeps its deadline;
+        a step on a stream fails if its name holds a string, and names the limit that it has reached;
+        a step that adds an event only to an existing stream needs no room if there is none;
+        the step REPLACE, and the condition ANY_TYPE of OP_PUT
 """
 
 from typing import Final
@@ -50,6 +52,7 @@ EXPIRY_KEEPS_STAMP: Final = 9
 REQUEUE_KEEPS_DEADLINE: Final = 9
 STREAM_STEPS_CHECK_TYPE: Final = 9
 STREAM_STEPS_NAME_BOUND: Final = 9
+ABSENT_STREAM_NEEDS_NO_ROOM: Final = 9
 PUTS_OF_ANY_TYPE: Final = 9
 EXPIRY_CLOCK_QUERY: Final = 9
 

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple, TypeVar, cast
 from kvstore.model import steps
 from kvstore.model.commands import NO_LEASE
 from kvstore.model.features import (
+    ABSENT_STREAM_NEEDS_NO_ROOM,
     FEATURE_LEVEL,
     REQUEUE_KEEPS_DEADLINE,
     STREAM_STEPS_CHECK_TYPE,
@@ -104,9 +105,16 @@ def apply_batch(contents: Contents, stamp: RawStamp, guards: Sequence[Guard], to
 def _capacity_refusal(contents: Contents, now_ms: int, to_apply: Sequence[Step]) -> OpResult | None:
     """The result that refuses the whole batch if its new leases or events would exceed a bound, else None."""
     leases, events = 0, []
+    counts_every_add = contents.settings.get(FEATURE_LEVEL, 1) < ABSENT_STREAM_NEEDS_NO_ROOM
+    created: set[bytes] = set()
     for step in to_apply:
         if step[0] == steps.STREAM and step[2] == STREAM_ADD:
-            events.append((STREAM_ADD, step[1][0], step[3]))
+            name, arguments = step[1][0], step[3]
+            must_exist = arguments[-1]
+            if not must_exist:
+                created.add(name)
+            if counts_every_add or name in created or contents.streams.get(name) is not None:
+                events.append((STREAM_ADD, name, arguments))
         leases += not contents.deadlines.running and steps.ttl_ms_of(step) > 0
     if leases and len(contents.leases) + leases > contents.settings[LEASES_MAX]:
         return bound_reached(LEASES_MAX)

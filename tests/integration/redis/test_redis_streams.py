@@ -175,6 +175,17 @@ async def test_refused_creation_of_a_stream_names_the_bound(words: str) -> None:
         assert "too many streams (streams_max)" in await redis(words)
 
 
+async def test_event_for_an_absent_stream_with_nomkstream_needs_no_room() -> None:
+    async with TextRedisFixture(LEVEL) as server:
+        server.store.machine = with_settings(server.store.machine, streams_max=1)
+        redis = await server.connect()
+        await redis("XADD first * f v")
+        assert await redis("XADD second NOMKSTREAM * f v") is None
+        await redis("MULTI")
+        await redis("XADD second NOMKSTREAM * f v")
+        assert await redis("EXEC") == [None]
+
+
 async def test_event_without_room_fails_the_whole_transaction(store: MemoryStore, redis: JsonConnection) -> None:
     store.machine = with_settings(store.machine, streams_bytes_max=1_000)
     await redis.call("MULTI")
