@@ -10,7 +10,6 @@ from kvstore.auth.authenticator import Authenticator
 from kvstore.config import Address
 from kvstore.model.primitives import Level
 from kvstore.net.listener import Listener
-from kvstore.net.tcp import enable_keepalive
 from kvstore.node.store import NodeStore
 from kvstore.redis.command import Services, Session
 from kvstore.redis.commands import COMMANDS
@@ -24,6 +23,7 @@ from kvstore.telemetry.meters import RedisMeter
 from kvstore.telemetry.metrics import Metrics
 from kvstore.telemetry.slow_requests import SlowRequests
 from kvstore.tls.reloader import CertificateReloader
+from kvstore.util.tcp_keepalive import enable_keepalive
 
 
 class RedisServer:

@@ -30,6 +30,7 @@ from kvstore.transport import framing, messages
 from kvstore.transport.interfaces import Peer, TransportEvents
 from kvstore.transport.messages import BadMessage
 from kvstore.transport.peer_tls import PeerTls
+from kvstore.util.tcp_keepalive import enable_keepalive
 
 _LOG_EVERY: Final = 100
 ANOTHER_CLUSTER: Final = (
@@ -512,12 +513,4 @@ def tune(sock: socket.socket) -> None:
     up to two minutes, long after the partition has healed.
     """
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, value in (
-        ("TCP_USER_TIMEOUT", limits.PEER_SILENCE_S_MAX * 1000),
-        ("TCP_KEEPIDLE", limits.PEER_SILENCE_S_MAX),
-        ("TCP_KEEPINTVL", 1),
-        ("TCP_KEEPCNT", limits.PEER_SILENCE_S_MAX),
-    ):
-        if hasattr(socket, option):
-            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
+    enable_keepalive(sock, limits.PEER_SILENCE_S_MAX)
