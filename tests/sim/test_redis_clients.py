@@ -9,6 +9,7 @@ import pytest
 
 from kvjepsen.simulator.plan import Fault, make_schedule
 from kvjepsen.simulator.redis.plan import CHANCES
+from kvjepsen.simulator.redis.run import WORKLOADS
 from kvjepsen.simulator.run import run
 from kvjepsen.simulator.shrink import shrink
 from kvjepsen.simulator.workers import WorkersRun
@@ -43,7 +44,7 @@ def python(code, **variables):
 
 def test_default_plans_have_every_workload():
     drawn = {name for seed in range(100) for name in make_schedule(seed).redis}
-    assert drawn == set(CHANCES)
+    assert drawn == set(CHANCES) == set(WORKLOADS)
 
 
 @pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 13), marks=pytest.mark.long)], ids=str)
