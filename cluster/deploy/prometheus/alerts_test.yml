@@ -420,6 +420,11 @@ tests:
   - name: KvMemberStale fires
     interval: 1m
     input_series:
+      # n2 is not very stale, but it cannot serve.
+      - series: 'kv_staleness_seconds{job="kvstore",instance="n2"}'
+        values: '4x40'
+      - series: 'kv_ready{job="kvstore",instance="n2"}'
+        values: '0x40'
       - series: 'kv_staleness_seconds{job="kvstore",instance="n1"}'
         values: '30x40'
       - series: 'kv_raft_has_leader{job="kvstore",instance="n1"}'
@@ -438,25 +443,12 @@ tests:
                 There is a leader, but this node cannot keep up with it or cannot reach it. Reads at level one from
                 this node return data that old. Check its CPU, its disk, and the network to the leader.
               runbook: docs/runbooks/alerts.md#kvmemberstale
-  - name: KvMemberStale fires for a node that cannot serve
-    interval: 1m
-    input_series:
-      - series: 'kv_staleness_seconds{job="kvstore",instance="n1"}'
-        values: '4x40'
-      - series: 'kv_ready{job="kvstore",instance="n1"}'
-        values: '0x40'
-      - series: 'kv_raft_has_leader{job="kvstore",instance="n1"}'
-        values: '1x40'
-    alert_rule_test:
-      - eval_time: 12m
-        alertname: KvMemberStale
-        exp_alerts:
           - exp_labels:
               severity: warning
-              instance: n1
+              instance: n2
               job: kvstore
             exp_annotations:
-              summary: 'The applied state of n1 is 4s old'
+              summary: 'The applied state of n2 is 4s old'
               description: >-
                 There is a leader, but this node cannot keep up with it or cannot reach it. Reads at level one from
                 this node return data that old. Check its CPU, its disk, and the network to the leader.

@@ -8,6 +8,7 @@ from typing import Any
 from kvstore import limits
 from kvstore.model.commands import grant, revoke
 from kvstore.model.results import APPLIED, OpResult
+from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.lease_timers import LeaseTimers
 from kvstore.node.leases import LeaseKeeper
 from kvstore.node.store import NO_ENTRY
@@ -114,7 +115,7 @@ async def test_keepalive_yields_to_the_expiry_it_waited_for() -> None:
     )
     proposal: asyncio.Future[Any] = loop.create_future()
     proposals: Any = SimpleNamespace(add=lambda _op: proposal)
-    keeper = LeaseKeeper(context, proposals, lambda: 0, caught_up)
+    keeper = LeaseKeeper(context, proposals, ExpiryClock(lambda: 0.0, context.state), caught_up)
     apply(machine, grant(60_000))
     keeper.leadership_changed()
     await asyncio.sleep(0)
