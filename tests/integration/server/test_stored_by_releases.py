@@ -75,7 +75,9 @@ def key_file(release: Path, home: Path, *numbers: str) -> str:
 async def running_nodes(home: Path, **settings: Any) -> AsyncIterator[list[HttpClient]]:
     """Runs the nodes whose directories are in `home` in this process, and yields once all are ready."""
     names = sorted(path.name for path in home.iterdir() if path.is_dir())
-    ports = free_ports(2 * len(names))
+    # The port of `listen_redis` is not bound yet, so it may be drawn again.
+    candidates = free_ports(2 * len(names) + 1)
+    ports = [port for port in candidates if f"127.0.0.1:{port}" != settings.get("listen_redis")][: 2 * len(names)]
     peers = {name: f"127.0.0.1:{port}" for name, port in zip(names, ports, strict=False)}
     async with AsyncExitStack() as running:
         for name, port in zip(names, ports[len(names) :], strict=True):
