@@ -53,11 +53,12 @@ def main() -> int:
         return 0
     if options.long and not record.is_clean:
         print("The work tree has uncommitted changes, so this run is not recorded and cannot be resumed.")
+    run = Run(stages, ROOT, record, long=options.long)
     # Stages have process groups of their own, so they learn of these signals only from this process.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # nohup
-            signal.signal(number, signal.default_int_handler)
-    return Run(stages, ROOT, record, long=options.long).execute()
+            signal.signal(number, run.interrupt)
+    return run.execute()
 
 
 if __name__ == "__main__":

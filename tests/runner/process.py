@@ -7,6 +7,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -47,16 +48,20 @@ class StageProcess:
                 process_group=0,
             )
 
-    def wait(self) -> int:
-        """Copy the output to standard output until the process has ended, and return its exit status."""
+    def wait(self, is_interrupted: Callable[[], bool]) -> int:
+        """Copy the output to standard output until the process has ended, and return its exit status.
+
+        Raises InterruptedError once `is_interrupted` returns True.
+        """
         with self._output.open("rb") as output:
-            while True:
+            while not is_interrupted():
                 status = self._process.poll()
                 shutil.copyfileobj(output, sys.stdout.buffer)
                 sys.stdout.buffer.flush()
                 if status is not None:
                     return status
                 time.sleep(_POLL_S)
+        raise InterruptedError
 
     @property
     def seconds(self) -> int:

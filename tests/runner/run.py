@@ -22,6 +22,7 @@ class Run:
         self._root = root
         self._record = record
         self._long = long
+        self._interrupted = False
         passed = record.current() if long else {}
         self._to_run = [stage for stage in stages if stage.name not in passed]
         self._running: dict[str, StageProcess] = {}
@@ -29,6 +30,10 @@ class Run:
         self._rows = {stage.name: f"{'':7}  {stage.name}: not run" for stage in stages}
         for name in passed.keys() & self._rows.keys():
             self._set_row(name, passed[name].seconds, "passed earlier", passed[name].detail)
+
+    def interrupt(self, *_: object) -> None:
+        """A signal handler that ends the run. It does not raise, which could lose a process that is just starting."""
+        self._interrupted = True
 
     def execute(self) -> int:
         """Return the exit status: 0 if no stage failed, 1 if one did, 130 after an interrupt."""
@@ -40,7 +45,7 @@ class Run:
                     status = 1
                     if not self._long:
                         break
-        except KeyboardInterrupt:
+        except InterruptedError:
             status = 130
         finally:
             for process in self._running.values():
@@ -62,7 +67,7 @@ class Run:
     def _finish(self, stage: Stage) -> bool:
         """Wait for a stage that has started. Returns False if it failed."""
         process = self._running[stage.name]
-        status = process.wait()
+        status = process.wait(lambda: self._interrupted)
         left_behind = process.left_behind()
         del self._running[stage.name]
         seconds, detail = process.seconds, stage.detail

@@ -1,5 +1,6 @@
 """`tests/run.sh` runs every test in some stage, and resumes only from what has passed on the same commit."""
 
+import os
 import signal
 import subprocess
 import sys
@@ -74,8 +75,12 @@ class Project:
     def run(self, *stages, long=True):
         """Return the exit status, and the names of the stages that started."""
         self.log.write_text("", encoding="utf-8")
-        status = Run(stages, self.root, Record(self.root), long=long).execute()
-        return status, self.log.read_text(encoding="utf-8").split()
+        run = Run(stages, self.root, Record(self.root), long=long)
+        previous = signal.signal(signal.SIGUSR1, run.interrupt)
+        try:
+            return run.execute(), self.log.read_text(encoding="utf-8").split()
+        finally:
+            signal.signal(signal.SIGUSR1, previous)
 
 
 @pytest.fixture
@@ -102,12 +107,8 @@ def test_default_run_repeats_every_stage_and_ends_at_the_first_failure(project, 
 
 def test_interrupted_run_resumes_with_the_stage_that_was_running(project):
     first, last = project.stage("a"), project.stage("c")
-    previous = signal.signal(signal.SIGUSR1, signal.default_int_handler)
-    try:
-        interrupts = project.stage("b", "trap 'exit 0' INT; kill -USR1 $PPID; while :; do sleep 0.01; done")
-        assert project.run(first, interrupts, last) == (130, ["a", "b"])
-    finally:
-        signal.signal(signal.SIGUSR1, previous)
+    interrupts = project.stage("b", "kill -USR1 $PPID; exec sleep 600")
+    assert project.run(first, interrupts, last) == (130, ["a", "b"])
     assert project.run(first, project.stage("b"), last) == (0, ["b", "c"])
 
 
@@ -142,8 +143,7 @@ def test_background_stage_runs_at_the_same_time_and_can_fail_the_run(project, tm
 def test_stage_fails_if_it_leaves_a_process_behind(project, tmp_path, monkeypatch, capfd):
     monkeypatch.setattr(process, "EXIT_S_MAX", 0.0)
     try:
-        script = f"cd $TMPDIR; while [ ! -e {tmp_path}/done ]; do sleep 0.01; done &"
-        assert project.run(project.stage("a", script)) == (1, ["a"])
+        assert project.run(project.stage("a", f"cd $TMPDIR; sleep 600 & echo $! > {tmp_path}/pid")) == (1, ["a"])
     finally:
-        (tmp_path / "done").touch()
+        os.kill(int((tmp_path / "pid").read_text(encoding="utf-8")), signal.SIGKILL)
     assert "left behind: " in capfd.readouterr().out
