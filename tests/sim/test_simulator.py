@@ -26,8 +26,8 @@ from tests.support.commands import SOURCES, environment
 from tests.tools.mutant_seeds import first_detecting_seed, pinned_seeds
 
 # Enough for the default tier: each mutant has known seeds below, and the long tier runs more.
-SEEDS = [range(25), range(25, 50), pytest.param(range(50, 100), marks=pytest.mark.long)]
-SEEDS_WITH_MEMBERS = [range(start, start + 10) for start in range(20_000, 20_030, 10)]
+SEEDS = [range(25), pytest.param(range(25, 100), marks=pytest.mark.long)]
+SEEDS_WITH_MEMBERS = [range(20_000, 20_010), pytest.param(range(20_010, 20_030), marks=pytest.mark.long)]
 
 DETECTING_SEEDS = pinned_seeds()
 # Random search hardly ever finds these: a directed schedule in this folder shows them.
