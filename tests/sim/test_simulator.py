@@ -106,6 +106,7 @@ REGRESSION_SEEDS_WITH_EVENTS = [31415953, 488105280, 848638794, 848639175, 84864
 REGRESSION_SEEDS_WITH_MEMBERS_AND_EVENTS = [815722981, 210001386]
 REGRESSION_SEEDS_WITH_EVERYTHING = [134642900793, 743845899997, 537075272036]
 REGRESSION_SEEDS_WITH_EXPIRY = [907787682964, 907787686023, 886446082297, 556000006668]
+REGRESSION_SEEDS_WITH_GRAY_FAULTS = [873207684850, 873207684877]
 
 
 def test_regression_seeds_pass() -> None:
@@ -121,6 +122,7 @@ def test_regression_seeds_pass() -> None:
     replay = partial(simulate_earlier_plan, members=True)
     assert problems([replay(seed, expiry=False) for seed in REGRESSION_SEEDS_WITH_EVERYTHING]) == {}
     assert problems([replay(seed) for seed in REGRESSION_SEEDS_WITH_EXPIRY]) == {}
+    assert problems([simulate(seed, members=True) for seed in REGRESSION_SEEDS_WITH_GRAY_FAULTS]) == {}
 
 
 def test_node_restarts_even_if_stopping_outlasts_the_fault() -> None:

@@ -29,8 +29,11 @@ from kvjepsen.simulator.plan import (
 from kvjepsen.simulator.requests import try_write
 from kvstore.errors import CannotConnect, ConnectionLost, KvError
 from kvstore.model import commands
+from kvstore.model.features import FEATURE_LEVEL, LEVEL
 from kvstore.node.deadlines import Expired
 from kvstore.node.node import Node
+from kvstore.raft.core import CONFIGURATION, REGULAR_ENTRY
+from kvstore.raft.membership import decode_configuration
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import PORT
 from kvstore.testing.disk import SimDisk
@@ -222,11 +225,25 @@ class SimNemesis:
         (name,), cluster = fault.nodes, self.cluster
         for host in cluster.processes:
             node = cluster.node(host)
-            if node is not None and node.machine.feature_level > fault.amount:
+            if node is not None and node.machine.feature_level > fault.amount and self._hold_counted(fault):
                 raise Violation(f"the held level has risen: {host} is at {node.machine.feature_level}, {name} holds")
         del cluster.feature_levels_max[name]
         cluster.kill(name)
         self._start_if_healed(name)
+
+    def _hold_counted(self, fault: Fault) -> bool:
+        """Whether the leader that raised the level above this hold had to know of it.
+
+        The first leader has met every member. A later one waits only for members whose data directory is registered.
+        """
+        (name,) = fault.nodes
+        higher = [commands.set_setting(FEATURE_LEVEL, level) for level in range(fault.amount + 1, LEVEL + 1)]
+        for data, _, term in self.cluster.invariants.committed:
+            if data[:1] == CONFIGURATION and (member := decode_configuration(data).member(name)) and member.identity:
+                break
+            if data[:1] == REGULAR_ENTRY and any(op in higher for op in commands.decode(data[1:]).ops):
+                return term == 1
+        return True
 
     # -- data directories that are restored from a copy, or run twice
 

@@ -3,7 +3,8 @@
 Once all other faults have healed, clients at every node read at level QUORUM, ask whether the node is ready, and write.
 
 1. A node serves or says that it cannot. If it says that it is ready, it has answered a read that was sent within the
-   last `ADMIT_S`. A blocked process answers nothing, so it claims nothing either.
+   last `ADMIT_S`. A blocked process answers nothing, so it claims nothing either. A node that was blocked or not ready,
+   and has applied entries since, gets `ADMIT_S` anew: it may have been able to serve between two reads.
 2. A node does not say so without cause. It is ready once it has answered every read promptly for `ADMIT_S`.
 3. A healthy, connected majority serves. A majority of the nodes acknowledges every kind of write within `SERVE_S`, if
    the client repeats it. That includes every node that no fault touches.
@@ -60,11 +61,13 @@ class _Observations:
     - `current_at_s`: when the newest read that the node has answered was sent.
     - `prompt_since_s`: since when it has answered every read promptly.
     - `writing`: the kind of write that waits for its acknowledgement, and since when.
+    - `unready`: when it was last seen blocked or not ready, and its applied index then.
     """
 
     current_at_s: float
     prompt_since_s: float
     writing: tuple[str, float] | None = None
+    unready: tuple[float, int] | None = None
 
 
 class LivenessChecks:
@@ -128,13 +131,22 @@ class LivenessChecks:
         try:
             reason = await asyncio.wait_for(self._cluster.request(name, _why_not_ready), _PROMPT_S)
         except (CannotConnect, ConnectionLost, TimeoutError):
+            seen.unready = self._cluster.time.now, self._applied_index(name)
             return
-        now_s = self._cluster.time.now
+        now_s, served_at_s = self._cluster.time.now, seen.current_at_s
+        if reason is not None:
+            seen.unready = now_s, self._applied_index(name)
+        elif seen.unready is not None and self._applied_index(name) > seen.unready[1]:
+            served_at_s = max(served_at_s, seen.unready[0])
         # The node may have been able to serve until just before the next read was sent.
-        if reason is None and now_s - seen.current_at_s > ADMIT_S + _READ_INTERVAL_S:
+        if reason is None and now_s - served_at_s > ADMIT_S + _READ_INTERVAL_S:
             raise Violation(f"ready without serving: {name} has answered no read since {seen.current_at_s:.3f} s")
         if reason is not None and now_s - seen.prompt_since_s > ADMIT_S:
             raise Violation(f"not ready without cause: {name} serves since {seen.prompt_since_s:.3f} s, but {reason}")
+
+    def _applied_index(self, name: str) -> int:
+        node = self._cluster.node(name)
+        return 0 if node is None else node.machine.applied_index
 
     # -- rule 3
 
