@@ -72,7 +72,7 @@ from kvstore.model.streams import (
 )
 from kvstore.node import queries
 from kvstore.node.datatypes.streams import claim_idle_events, deliver_next_events
-from kvstore.state.stream import UNKNOWN, Group, Stream, event_of
+from kvstore.state.stream_types import UNKNOWN, Group, Stream, event_of
 from kvstore.util import slices
 from kvstore.util.clock import SystemClock
 from kvstore.util.cloudevents import (

@@ -31,7 +31,7 @@ and gets a revision of its own. They are plain tuples, because tens of thousands
     (OP_CHECKPOINT, term: int, ((lease, remaining_ms), ...), convert: 0 | 1)    see `kvstore.state.expiry`; void
                                                             unless the entry is of that term
 
-From feature level 8 on, the envelope has a seventh member: a `ClockReading` (`kvstore.state.deadlines`).
+From feature level 8 on, the envelope has a seventh member: a `ClockReading` (`kvstore.state.expiry_deadlines`).
 
 `lease`: an id, 0 for none, -1 to keep the one that the key has. A plain put gives the key none. `condition`: None for
 none; 0, the key must be absent; -1, it must exist; n > 0, its mod_revision must be n. The idempotency `token`

@@ -52,7 +52,7 @@ class OpResult(NamedTuple):
     - AUTH_OLD: it was not authorized at the current auth revision, which is in `revision`.
     - AUTH_REFUSED, AUTH_NOT_FOUND: a change of users or roles is impossible; `detail` says why.
     - STREAM_NOT_FOUND (`version` 1: the group is missing), STREAM_FULL, GROUP_EXISTS, EVENT_ID_LOW (a new event's id is
-      not above the last one), EVENT_NOT_PENDING: see `kvstore.state.streams`.
+      not above the last one), EVENT_NOT_PENDING: see `kvstore.state.stream_store`.
     - WRONG_TYPE: the name holds a list, hash, set or sorted set.
 
     For a range delete or a lease revocation, `version` is the number of deleted keys. For a transaction it is 1 if the

@@ -47,7 +47,7 @@ AB5. POP with `hold_ms` keeps the popped elements until their delivery is confir
      of a lease of `hold_ms`. RELEASE forgets the hand-out: the client has received it. RETURN, or the end of the lease,
      puts the elements back where they came from. Deleting the name discards its hand-outs.
 AB6. A batch that would take too much work (`kvstore.state.work`) is refused with TOO_LARGE, and nothing is applied.
-AB7. `ttl_ms` becomes a deadline (`kvstore.state.deadlines`); before feature level 8, a lease.
+AB7. `ttl_ms` becomes a deadline (`kvstore.state.expiry_deadlines`); before feature level 8, a lease.
 """
 
 import math

@@ -11,7 +11,7 @@ listed below. Flags are 0 or 1. Where an action returns a number, it is in the `
 - STREAM_DELETE (ids,) removes the given events, and returns how many it removed.
 - STREAM_REMOVE () removes the whole stream with its groups.
 - STREAM_BOUND (events, bytes, ms, discard) limits the number, total size and age of events; 0 means no limit. With
-  `discard`, even unacknowledged events are dropped to keep within the limits. See rule E4 of `state.streams`.
+  `discard`, even unacknowledged events are dropped to keep within the limits. See rule E4 of `state.stream_store`.
 - GROUP_CREATE (group, id, read, create_stream) creates a group that reads the events after `id`. If `id` is b"", the
   group starts at the end of the stream.
 - GROUP_SET_ID (group, id, read) moves the group's position to `id`.

@@ -21,9 +21,9 @@ from kvstore.errors import (
 from kvstore.node.alarms import DIVERGENCE, Alarm, Alarms, minority_nodes
 from kvstore.node.calls import NotSent, PeerGone
 from kvstore.node.context import NodeContext
-from kvstore.node.deadlines import NOT_CAUGHT_UP_DETAIL, AppliedWaits, Expired
 from kvstore.node.hinted.drains import Drains
 from kvstore.node.read_index import QuorumReads
+from kvstore.node.request_timeouts import NOT_CAUGHT_UP_DETAIL, AppliedWaits, Expired
 
 CALL_INSPECT: Final = "inspect"
 INSPECT_CALL_TIMEOUT_S: Final = 5.0

@@ -5,8 +5,8 @@ from collections.abc import Callable
 
 from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.datatypes.streams import StreamWaits
-from kvstore.node.deadlines import AppliedWaits, Deadlines
 from kvstore.node.health import UnavailableListeners
+from kvstore.node.request_timeouts import AppliedWaits, RequestTimeouts
 from kvstore.node.store import CollectionsListener
 from kvstore.node.watches import Watches
 from kvstore.state.machine import Machine
@@ -22,7 +22,11 @@ class AppliedState:
     """
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, deadlines: Deadlines, machine: Machine, monotonic: Callable[[], float]
+        self,
+        loop: asyncio.AbstractEventLoop,
+        deadlines: RequestTimeouts,
+        machine: Machine,
+        monotonic: Callable[[], float],
     ) -> None:
         self._loop = loop
         self.deadlines = deadlines

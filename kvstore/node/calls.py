@@ -8,7 +8,7 @@ import structlog
 
 from kvstore import limits
 from kvstore.errors import InternalError, KvError, Overloaded, from_problem
-from kvstore.node.deadlines import Deadlines
+from kvstore.node.request_timeouts import RequestTimeouts
 from kvstore.telemetry.slow_requests import SlowRequests
 from kvstore.transport.messages import Call, Return, TracedCall
 from kvstore.util.request_context import REQUEST, RequestContext, context_from_peer
@@ -41,7 +41,7 @@ class Calls:
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        deadlines: Deadlines,
+        deadlines: RequestTimeouts,
         send: Callable[[str, Call | Return], bool],
         first_id: int,
         traces: Callable[[str], bool] = lambda _peer: False,

@@ -4,9 +4,9 @@ import asyncio
 from typing import NamedTuple
 
 from kvstore.node.calls import Calls
-from kvstore.node.deadlines import Deadlines
 from kvstore.node.fence import Fence
 from kvstore.node.leader_tracker import LeaderTracker
+from kvstore.node.request_timeouts import RequestTimeouts
 from kvstore.raft.interfaces import Engine
 from kvstore.state.machine import MachineOwner
 
@@ -15,7 +15,7 @@ class NodeContext(NamedTuple):
     """What all services of a node share."""
 
     loop: asyncio.AbstractEventLoop
-    deadlines: Deadlines
+    deadlines: RequestTimeouts
     engine: Engine
     calls: Calls
     leaders: LeaderTracker

@@ -13,8 +13,8 @@ from kvstore.errors import KvError
 from kvstore.model import commands
 from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.context import NodeContext
-from kvstore.node.deadlines import Expired
 from kvstore.node.proposals import NotProposed, Proposals
+from kvstore.node.request_timeouts import Expired
 
 
 class KeyExpiry:

@@ -12,8 +12,8 @@ from typing import Final
 from kvstore import write_failures
 from kvstore.errors import KvError
 from kvstore.model.membership import majority
-from kvstore.node.deadlines import Deadlines, Expired
 from kvstore.node.fence import Fence
+from kvstore.node.request_timeouts import Expired, RequestTimeouts
 from kvstore.raft.interfaces import Engine
 
 _RETRY_PAUSE_S: Final = 0.05
@@ -28,7 +28,7 @@ class LeaderTracker:
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        deadlines: Deadlines,
+        deadlines: RequestTimeouts,
         engine: Engine,
         fence: Fence,
         patience_s: float,

@@ -30,9 +30,9 @@ from kvstore.model.results import APPLIED, LeaseAnswer
 from kvstore.node.calls import NotSent, PeerGone
 from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.context import NodeContext
-from kvstore.node.deadlines import Expired
 from kvstore.node.lease_timers import LeaseTimers
 from kvstore.node.proposals import NotProposed, Proposals
+from kvstore.node.request_timeouts import Expired
 from kvstore.raft.interfaces import Engine
 from kvstore.util import slices
 
@@ -152,7 +152,7 @@ class LeaseKeeper:
         self, leases: Sequence[int], term: int, at: float, *, renew: bool
     ) -> list[tuple[int, int]]:
         while expiring := [self._expiring[lease] for lease in leases if lease in self._expiring]:
-            # Not `Deadlines`, which would fail the future for the expiry and for other keepalives too.
+            # Not `RequestTimeouts`, which would fail the future for the expiry and for other keepalives too.
             ended, _ = await asyncio.wait(expiring[:1], timeout=at - self._context.loop.time())
             if not ended:
                 raise DeadlineExceeded("the keepalive arrived while the lease was expiring; it may be gone")

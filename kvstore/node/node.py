@@ -29,7 +29,6 @@ from kvstore.node.clocks.resume import resume_clock
 from kvstore.node.commit_watchdog import CommitWatchdog
 from kvstore.node.context import NodeContext
 from kvstore.node.datatypes.streams import check_claim_bound
-from kvstore.node.deadlines import AppliedWaits, Deadlines, Expired
 from kvstore.node.expiry import KeyExpiry
 from kvstore.node.feature_level import Announcements, FeatureLevel
 from kvstore.node.fence import Fence
@@ -58,6 +57,7 @@ from kvstore.node.recovery.disk_recovery import DiskRecovery
 from kvstore.node.recovery.key_rotation import KeyRotation
 from kvstore.node.recovery.snapshot_load import IncrementalSnapshotLoad
 from kvstore.node.recovery.snapshots import Compaction, Offload
+from kvstore.node.request_timeouts import AppliedWaits, Expired, RequestTimeouts
 from kvstore.node.store import Written
 from kvstore.node.watches import Watch, WatchTarget
 from kvstore.node.writes import Writes
@@ -140,7 +140,7 @@ class Node(AppliedState):
         of each hint log sync. On the leader, `committed` gets the time from creating an entry to applying it.
         `feature_level_max` caps the feature level that this node announces.
         """
-        super().__init__(loop, Deadlines(loop), opened.machine, clock.monotonic)
+        super().__init__(loop, RequestTimeouts(loop), opened.machine, clock.monotonic)
         self.name = opened.identity.name
         self.trace = ProtocolTrace(self.name, clock.wall_ms)
         self._wall_ms = clock.wall_ms

@@ -9,7 +9,7 @@ from typing import Any, Final
 from kvstore.model import commands, steps, streams
 from kvstore.model.commands import Op
 from kvstore.state import work
-from kvstore.state.collection import SortedSet, index_range
+from kvstore.state.collection_types import SortedSet, index_range
 from kvstore.state.machine import Machine
 
 _SEARCHING_STEPS: Final = (steps.LIST_REMOVE, steps.LIST_INSERT, steps.LIST_SET)

@@ -22,7 +22,7 @@ from kvstore.state.auth import Auth
 from kvstore.state.machine import Compacted as NotKept
 from kvstore.state.machine import Machine
 from kvstore.state.past import NO_OVERRIDES, Overrides, PastOverrides
-from kvstore.state.stream import Stream
+from kvstore.state.stream_types import Stream
 from kvstore.util import slices
 
 T = TypeVar("T")

@@ -17,7 +17,7 @@ from kvstore.errors import (
 )
 from kvstore.node.calls import NotSent, PeerGone
 from kvstore.node.context import NodeContext
-from kvstore.node.deadlines import Expired
+from kvstore.node.request_timeouts import Expired
 from kvstore.raft.interfaces import ReadCallback
 
 log = structlog.get_logger()

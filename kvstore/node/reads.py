@@ -21,11 +21,11 @@ from kvstore.model.primitives import HybridClock, Level
 from kvstore.model.results import ReadAnswer, Record
 from kvstore.node.all_reads import ReplicaComparison
 from kvstore.node.context import NodeContext
-from kvstore.node.deadlines import NOT_CAUGHT_UP_DETAIL, AppliedWaits
 from kvstore.node.hinted.hints import HintLog
 from kvstore.node.hinted.local_writes import VoterStatus
 from kvstore.node.queries import Query, State, execute
 from kvstore.node.read_index import NODE_FAULT_DETAIL, NOT_CONFIRMED_DETAIL, QuorumReads
+from kvstore.node.request_timeouts import NOT_CAUGHT_UP_DETAIL, AppliedWaits
 from kvstore.node.store import Pending
 
 log = structlog.get_logger()

@@ -76,7 +76,7 @@ class Pending:
     at: float
     """The deadline, in event loop time."""
     deadline_bucket: dict[Any, None] | None
-    """The `Deadlines` bucket that will time it out, or None. It is removed from the bucket when it completes."""
+    """The bucket of `RequestTimeouts` that will time it out, or None. It leaves the bucket when it completes."""
     count: int
     """The number of operations of a write, which equals the number of its results."""
     ended: bool

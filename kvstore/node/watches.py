@@ -27,7 +27,7 @@ from kvstore import limits
 from kvstore.errors import Compacted, Overloaded
 from kvstore.model.primitives import prefix_end, successor
 from kvstore.model.results import Change, Record
-from kvstore.node.deadlines import Deadlines
+from kvstore.node.request_timeouts import RequestTimeouts
 from kvstore.state.changes import RawChange
 from kvstore.state.machine import MachineOwner
 from kvstore.state.records import record_of
@@ -128,7 +128,7 @@ class _WaitingReader:
     """A call of `Watch.changes` that is waiting for events.
 
     Thousands of such calls may become ready at once, so they are resumed a few at a time. The methods `done` and
-    `set_exception` imitate a future, so that `Deadlines` can end the wait.
+    `set_exception` imitate a future, so that `RequestTimeouts` can end the wait.
     """
 
     __slots__ = ("_woken", "future")
@@ -156,7 +156,7 @@ class _WaitingReader:
 class Watch:
     """One watch, created by `Watches.open`. It queues no events until it is first read."""
 
-    def __init__(self, watches: "Watches", deadlines: Deadlines, watched: WatchTarget, start: int) -> None:
+    def __init__(self, watches: "Watches", deadlines: RequestTimeouts, watched: WatchTarget, start: int) -> None:
         self.watched = watched
         self.revision = start - 1
         """All changes up to this revision have been delivered."""
@@ -411,7 +411,7 @@ async def _offer_batch(batch: Batch, watches: list[Watch], eligible: Container[W
 class Watches:
     """All watches of this process. A background task dispatches changes to them, and ends when it has no work."""
 
-    def __init__(self, deadlines: Deadlines, budget: MemoryBudget, state: MachineOwner) -> None:
+    def __init__(self, deadlines: RequestTimeouts, budget: MemoryBudget, state: MachineOwner) -> None:
         self._loop = deadlines.loop
         self.budget = budget
         self._deadlines = deadlines

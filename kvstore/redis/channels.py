@@ -10,10 +10,10 @@ from kvstore import limits
 from kvstore.errors import Overloaded
 from kvstore.model.permissions import Need
 from kvstore.node.store import NodeStore
-from kvstore.redis import claims
-from kvstore.redis.error_replies import LAGGED, CommandError
 from kvstore.redis.patterns import Glob, match_size
-from kvstore.redis.replies import Push, Reply, encode
+from kvstore.redis.transactions import claims
+from kvstore.redis.wire.error_replies import LAGGED, CommandError
+from kvstore.redis.wire.replies import Push, Reply, encode
 from kvstore.util import slices
 
 _DELIVERY_ITEMS: Final = 4

@@ -18,7 +18,7 @@ import hiredis
 from kvstore import limits
 from kvstore.errors import CannotConnect, ConnectionLost, DeadlineExceeded, KvError, LocalError
 from kvstore.redis.commands import find
-from kvstore.redis.error_replies import parse_error
+from kvstore.redis.wire.error_replies import parse_error
 from kvstore.tls.certificates import Tls
 
 Command = tuple[bytes, ...]

@@ -16,15 +16,15 @@ from kvstore.auth.authenticator import Caller
 from kvstore.model.permissions import Need
 from kvstore.model.primitives import Level, database_prefix
 from kvstore.node.datatypes.queues import Handouts, Waiters
-from kvstore.redis.batching import Batcher
 from kvstore.redis.channels import Channels, Message
-from kvstore.redis.error_replies import CommandError, too_large
 from kvstore.redis.lua import Interpreter
 from kvstore.redis.patterns import Glob
-from kvstore.redis.replies import RESP2, Reply
 from kvstore.redis.sentinel import Sentinel
-from kvstore.redis.updates import Changes, Watched
-from kvstore.redis.view import Call, Function
+from kvstore.redis.transactions.batching import Batcher
+from kvstore.redis.transactions.executor import Executor, Watched
+from kvstore.redis.transactions.view import Call, Function
+from kvstore.redis.wire.error_replies import CommandError, too_large
+from kvstore.redis.wire.replies import RESP2, Reply
 from kvstore.service import Service
 from kvstore.telemetry.meters import RedisMeter
 
@@ -88,11 +88,10 @@ class Command(NamedTuple):
     """`arity`: how many arguments there are, the name among them; -n for n at least. `keys`: the first, the last
     (negative from the end) and the step between arguments that are keys; (0, 0, 0) for none. `differs`: what is not as
     in Redis. `subscribed`: whether it may be sent in RESP2 by a subscriber. `at_one`: a write that level ONE
-    takes by itself. `needs`: the permissions that it needs, see kvstore.redis.access; `needs_for`: the same for
-    some arguments, where they decide.
-    `keys_in`: the positions of the keys, where they are not fixed; it
-    raises CommandError for malformed arguments. `blind`: a write that only adds steps, and so conflicts with no other;
-    a function where the arguments decide.
+    takes by itself. `needs`: the permissions that it needs, see `connections.access`; `needs_for`: the same for some
+    arguments, where they decide. `keys_in`: the positions of the keys, where they are not fixed; it raises CommandError
+    for malformed arguments. `blind`: a write that only adds steps, and so conflicts with no other; a function where the
+    arguments decide.
     """
 
     name: str
@@ -317,9 +316,9 @@ class Services:
         self.sentinel = sentinel
         self.gate = layer.authenticator
         self.batcher = Batcher(layer, loop, meter)
-        self.changes = Changes(store, loop, self.batcher)
+        self.executor = Executor(store, loop, self.batcher)
         self.waiters = Waiters(store, loop)
-        self.handouts = Handouts(self.changes.atomic_batches, loop)
+        self.handouts = Handouts(self.executor.atomic_batches, loop)
         self.channels = Channels(store, loop)
         self.lua = Interpreter()
         self.cursors = Cursors()

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from kvstore.redis.commands import find
-from kvstore.redis.error_replies import status_of
+from kvstore.redis.wire.error_replies import status_of
 from kvstore.telemetry.meters import RedisMeter
 from kvstore.telemetry.requests import Requests, outcome_of
 

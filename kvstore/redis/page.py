@@ -2,7 +2,7 @@
 
 from kvstore.redis.commands import COMMANDS
 from kvstore.redis.commands.unsupported import UNSUPPORTED
-from kvstore.redis.error_replies import MEANINGS
+from kvstore.redis.wire.error_replies import MEANINGS
 
 # The targets of "See TOPIC." in the descriptions of commands.
 _TOPICS = {

@@ -14,10 +14,10 @@ from kvstore.node.store import NodeStore
 from kvstore.redis.command import Services, Session
 from kvstore.redis.commands import COMMANDS
 from kvstore.redis.commands.sentinel import publish_switch
-from kvstore.redis.connection import Connection
+from kvstore.redis.connections.connection import Connection
 from kvstore.redis.metrics import requests_of
-from kvstore.redis.replies import RESP2, encode, error
 from kvstore.redis.sentinel import DEFAULT_MASTER_NAMES, Consensus, Sentinel, SingleNode
+from kvstore.redis.wire.replies import RESP2, encode, error
 from kvstore.service import Service
 from kvstore.telemetry.meters import RedisMeter
 from kvstore.telemetry.metrics import Metrics

@@ -13,12 +13,15 @@ files, sockets or node-local settings, and does not depend on hash order.
     keyspace.py       the sorted map of keys
     records.py, digest.py  the stored form of records and tombstones, and their hashes
     leases.py         leases and their attached keys
-    deadlines.py, deadline_index.py, expiry.py  the expiry clock, deadlines of keys and leases, expiry and eviction
+    expiry_deadlines.py, deadline_index.py  the expiry clock, and the deadlines of keys and leases
+    expiry.py         expiry and eviction
     databases.py      which Redis database holds a key, and the size of each database
     sessions.py, idempotency_keys.py, applied_hints.py  deduplication of retries
-    streams.py, stream.py  streams of events and their consumer groups
+    stream_types.py   one stream of events, and its consumer groups
+    stream_store.py   all streams by name, and the operations on them
     steps.py          atomic batches, whose steps change collections, strings and streams
-    collections.py, collection.py  lists, hashes, sets and sorted sets, and popped elements awaiting delivery
+    collection_types.py  one list, hash, set or sorted set
+    collection_store.py  all collections by name, and popped elements awaiting delivery
     auth.py           users, roles and signing keys
     snapshot.py       saving the contents as a sequence of frames, and loading them
 

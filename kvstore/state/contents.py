@@ -18,16 +18,16 @@ from kvstore.state.applied_hints import AppliedHints
 from kvstore.state.auth import Auth
 from kvstore.state.changes import History
 from kvstore.state.clock_steps import ClockSteps
-from kvstore.state.collections import Collections
+from kvstore.state.collection_store import Collections
 from kvstore.state.databases import DatabaseSizes
-from kvstore.state.deadlines import DEADLINE_BYTES, Deadlines
 from kvstore.state.digest import DIGEST_MASK, RawStamp, raw_stamp
+from kvstore.state.expiry_deadlines import DEADLINE_BYTES, Deadlines
 from kvstore.state.idempotency_keys import IdempotencyKeys
 from kvstore.state.keyspace import Keyspace
 from kvstore.state.leases import Leases
 from kvstore.state.records import PackedRecord, RawTombstone
 from kvstore.state.sessions import Sessions
-from kvstore.state.streams import StreamContext, Streams
+from kvstore.state.stream_store import StreamContext, Streams
 
 _DEFAULT_HISTORY_BYTES: Final = default_settings()[HISTORY_BYTES_MAX]
 

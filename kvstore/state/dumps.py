@@ -23,10 +23,10 @@ from kvstore.model.dumps import (
     element_bytes,
 )
 from kvstore.model.streams import FIRST_ID, show_id
-from kvstore.state.collection import Collection, Hash, List, Set, SortedSet
+from kvstore.state.collection_types import Collection, Hash, List, Set, SortedSet
 from kvstore.state.inventory import COLLECTION, STRING, Position, key_info_at, positions
 from kvstore.state.machine import Machine
-from kvstore.state.stream import UNKNOWN, Bounds, Group, Stream
+from kvstore.state.stream_types import UNKNOWN, Bounds, Group, Stream
 
 _SKIPPED_ELEMENT: Final = None
 """The placeholder for a pending event that no longer exists, and so cannot be restored."""

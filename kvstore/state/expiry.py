@@ -1,4 +1,4 @@
-"""The operations on deadlines (`deadlines`): expiry and eviction of keys, and checkpoints of leases."""
+"""The operations on deadlines (`expiry_deadlines`): expiry and eviction of keys, and checkpoints of leases."""
 
 from collections.abc import Iterator, Sequence
 from itertools import chain, islice, takewhile
@@ -8,8 +8,8 @@ from kvstore import limits
 from kvstore.model.primitives import DATABASE_PREFIXES
 from kvstore.state import changes, steps
 from kvstore.state.contents import Contents
-from kvstore.state.deadlines import DEADLINE_BYTES, ExpiringKey
 from kvstore.state.digest import DIGEST_MASK, RawStamp
+from kvstore.state.expiry_deadlines import DEADLINE_BYTES, ExpiringKey
 from kvstore.state.records import metadata, record_of, record_packer, record_stamp, stored_bytes
 
 # Part of the format. Freeing a collection takes time in proportion to its length.

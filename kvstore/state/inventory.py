@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from kvstore.model import steps
 from kvstore.model.dumps import KeyInfo, KeyType, database_of
 from kvstore.model.primitives import database_prefix
-from kvstore.state.deadlines import DEADLINE_BYTES
+from kvstore.state.expiry_deadlines import DEADLINE_BYTES
 from kvstore.state.machine import Machine
 from kvstore.state.records import KEY_OVERHEAD_BYTES
 

@@ -4,7 +4,7 @@ L1. A lease's id comes from a counter and is never reused.
 L2. A key is attached to at most one lease: the lease that its last put named, if any. A delete detaches the key.
 L3. A lease ends when a client revokes it or the current leader expires it. All its keys are then deleted at one
     revision. Only the leader knows when a short lease was last renewed. A long lease also has a checkpoint: a
-    replicated deadline (`deadlines`), which is set when the lease is granted and moved by each renewal.
+    replicated deadline (`expiry_deadlines`), which is set when the lease is granted and moved by each renewal.
 L4. A put with a time to live creates a lease, called the key's *own* lease. Such a lease ends as soon as no key is
     attached to it. An explicitly granted lease can exist without keys.
 L5. The number of leases is limited. So is the number of keys per lease, so that one entry can delete them all.
@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from kvstore import limits
-from kvstore.state.deadlines import Deadlines
+from kvstore.state.expiry_deadlines import Deadlines
 
 LEASE_BYTES: Final = 600
 """The memory that a lease with one key takes, including its checkpoint and the leader's timer."""

@@ -29,10 +29,10 @@ SM11. Retries are recognized by session, idempotency key or hint sequence, and a
       `idempotency_keys` and `applied_hints`. All their times are log time: the milliseconds of the entry's stamp.
 SM12. Replicated settings, users, roles and signing keys are changed without a revision. The feature level only rises.
       `auth` says what else is refused because of users and roles.
-SM13. Streams are stored apart from strings (`streams`). Changing them takes no revision.
-SM14. The same holds for lists, hashes, sets and sorted sets (`collections`). Only an atomic batch (`steps`) can replace
-      a collection by a string: any other put of its name is refused, and a hint is superseded.
-SM15. A key of any type can have a deadline on the expiry clock (`deadlines`). A put removes it, unless it
+SM13. Streams are stored apart from strings (`stream_store`). Changing them takes no revision.
+SM14. The same holds for lists, hashes, sets and sorted sets (`collection_store`). Only an atomic batch (`steps`) can
+      replace a collection by a string: any other put of its name is refused, and a hint is superseded.
+SM15. A key of any type can have a deadline on the expiry clock (`expiry_deadlines`). A put removes it, unless it
       keeps the key's lease. After each entry, a Redis database above its bound may evict such keys (`expiry`).
 """
 
@@ -53,10 +53,10 @@ from kvstore.model.steps import Guard
 from kvstore.state import changes, expiry, steps
 from kvstore.state.auth import Auth
 from kvstore.state.changes import RawChange
-from kvstore.state.collections import Collections
+from kvstore.state.collection_store import Collections
 from kvstore.state.contents import Contents
-from kvstore.state.deadlines import Deadlines
 from kvstore.state.digest import RawStamp, raw_stamp, tombstone_hasher
+from kvstore.state.expiry_deadlines import Deadlines
 from kvstore.state.keyspace import span
 from kvstore.state.leases import Leases
 from kvstore.state.new_cluster import reset_for_new_cluster
@@ -64,7 +64,7 @@ from kvstore.state.operations import apply_hints, apply_operations
 from kvstore.state.past import NO_OVERRIDES, Overrides, PastOverrides, PastRevisions
 from kvstore.state.records import record_of, record_packer, record_stamp
 from kvstore.state.snapshot import SnapshotLoader, snapshot
-from kvstore.state.streams import Streams
+from kvstore.state.stream_store import Streams
 
 
 class OutOfOrder(Exception):

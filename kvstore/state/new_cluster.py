@@ -7,7 +7,7 @@ N2. The id counters skip ahead too, so a lease or session that the old cluster i
 N3. Everything else stays: records, tombstones, stamps, leases, deadlines, sessions, idempotency keys, and the marks
     and results of level ONE writes. Retries get the same results. The receipt of a missing write says "lost": its
     sequence is above the mark, or its epoch is neither kept nor older than those that are. The time since the backup
-    counts as downtime (rule D5 of `deadlines`).
+    counts as downtime (rule D5 of `expiry_deadlines`).
 N4. Users and roles stay, but signing keys do not, so tokens of one cluster are invalid in the other. With
     `without_auth`, auth is disabled in the new cluster; this restores access after root's password is lost.
 """

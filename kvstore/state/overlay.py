@@ -15,7 +15,7 @@ from zlib import crc32
 
 from sortedcontainers import SortedList
 
-from kvstore.state.collection import Collection, Hash, List, Scannable, SortedSet
+from kvstore.state.collection_types import Collection, Hash, List, Scannable, SortedSet
 
 V = TypeVar("V")
 ScoredMember = tuple[float, bytes]

@@ -15,9 +15,9 @@ larger record travels alone). In this order:
     7 leases      [[id, ttl_ms], ...], rising; [id, ttl_ms, 1] for one that is its key's own
     8 history     [[revision, key, prior, record before | None], ...], in the order of the changes
     9 auth        rows of `auth`: users, roles, signing keys. These are secrets
-   10 streams     rows of `streams`: each stream with its events and groups
-   11 collections rows of `collections`: lists, hashes, sets and sorted sets, hand-outs, leases of streams
-   12 deadlines   rows of `deadlines`: of strings, of other keys, of leases, and in format 5 of emptied collections
+   10 streams     rows of `stream_store`: each stream with its events and groups
+   11 collections rows of `collection_store`: lists, hashes, sets and sorted sets, hand-outs, leases of streams
+   12 deadlines   rows of `expiry_deadlines`: of strings, other keys and leases, and in format 5 of emptied collections
 
 A state that never had users or roles has neither auth frames nor the header field `auth`, so that older versions can
 read it; likewise for streams, collections and deadlines. The format is 5 from feature level 9 on. Below that it is 4

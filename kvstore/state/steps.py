@@ -24,11 +24,11 @@ from kvstore.model.settings import LEASES_MAX
 from kvstore.model.steps import EVENTS, LIST, STRING, Guard, Step, StepResult
 from kvstore.model.streams import STREAM_ADD, STREAM_REMOVE
 from kvstore.state import changes, work
-from kvstore.state.collection import TYPES, Collection, Hash, List, Set, SortedSet, index_range
-from kvstore.state.collections import Handout
+from kvstore.state.collection_store import Handout
+from kvstore.state.collection_types import TYPES, Collection, Hash, List, Set, SortedSet, index_range
 from kvstore.state.contents import Contents
-from kvstore.state.deadlines import for_renamed_key, is_pinned
 from kvstore.state.digest import RawStamp
+from kvstore.state.expiry_deadlines import for_renamed_key, is_pinned
 from kvstore.state.records import record_of, record_packer
 
 # Part of the format: these decide what applying a batch does.

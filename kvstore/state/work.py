@@ -13,10 +13,10 @@ from typing import Any, Final
 from kvstore import limits
 from kvstore.model import steps, streams
 from kvstore.model.steps import EVENTS, HASH, LIST, SET, SORTED_SET, Step
-from kvstore.state.collection import Collection, List, SortedSet, index_range
+from kvstore.state.collection_types import Collection, List, SortedSet, index_range
 from kvstore.state.contents import Contents
 from kvstore.state.records import record_of
-from kvstore.state.stream import Stream
+from kvstore.state.stream_types import Stream
 
 COMPARE_COST: Final = 1
 VISIT_COST: Final = 4

@@ -17,7 +17,7 @@ import structlog
 
 from kvstore import limits, write_failures
 from kvstore.errors import DeadlineExceeded, InternalError, KvError, NoLeader, Overloaded, from_problem
-from kvstore.node.deadlines import Deadlines
+from kvstore.node.request_timeouts import RequestTimeouts
 
 log = structlog.get_logger("kvstore.workers")
 
@@ -41,7 +41,7 @@ def error_from_wire(wire: dict[str, Any]) -> KvError:
 
 
 class _Request:
-    """A request that waits for its response; a waiter of `Deadlines`."""
+    """A request that waits for its response; a waiter of `RequestTimeouts`."""
 
     __slots__ = ("bucket", "link", "number", "read", "respond")
 
@@ -69,7 +69,7 @@ class Link(asyncio.Protocol):
     """One end of a link. A message without a handler, or whose handler raises, closes it."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.deadlines = Deadlines(loop)
+        self.deadlines = RequestTimeouts(loop)
         self.requests: dict[int, _Request] = {}
         self.closed: asyncio.Future[str] = loop.create_future()
         """Completes with the reason."""

@@ -13,7 +13,7 @@ from kvstore.model.operations import is_well_formed
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import APPLIED, EXPIRED, FULL, SUPERSEDED, WRONG_TYPE
 from kvstore.model.steps import HASH, LIST, SET, SORTED_SET, unpack_results
-from kvstore.state import collection, collections, snapshot
+from kvstore.state import collection_store, collection_types, snapshot
 from kvstore.state.machine import Machine
 
 NAMES = (b"a", b"b", b"c", b"d")
@@ -110,12 +110,12 @@ def random_op(rng, machine, guards):
 @pytest.mark.parametrize("seed", range(12))
 def test_a_replica_loaded_from_a_snapshot_stays_equal(seed, monkeypatch):
     monkeypatch.setattr(snapshot, "SNAPSHOT_FRAME_RECORDS", 1)
-    monkeypatch.setattr(collections, "_DELETED_NAMES_MAX", 2)
-    monkeypatch.setattr(collections, "_ROW_PARTS_MAX", 2)
-    monkeypatch.setattr(collections, "_SNAPSHOT_CHUNK_NAMES", 1 + seed % 2)
-    monkeypatch.setattr(collection, "_HASHED_PREFIX_BYTES", 1)
+    monkeypatch.setattr(collection_store, "_DELETED_NAMES_MAX", 2)
+    monkeypatch.setattr(collection_store, "_ROW_PARTS_MAX", 2)
+    monkeypatch.setattr(collection_store, "_SNAPSHOT_CHUNK_NAMES", 1 + seed % 2)
+    monkeypatch.setattr(collection_types, "_HASHED_PREFIX_BYTES", 1)
     monkeypatch.setattr(limits, "ATOMIC_BATCH_WORK_UNITS_MAX", 100 + 100 * seed)
-    monkeypatch.setattr(collection, "_SINGLE_DELETES_MAX", seed % 3)
+    monkeypatch.setattr(collection_types, "_SINGLE_DELETES_MAX", seed % 3)
     rng, machine = random.Random(seed), Machine()
     for _ in range(12):
         guards = [machine.guard_of(name) for name in NAMES]

@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from kvstore.state import collection, overlay
-from kvstore.state.collection import Hash, List, SortedSet, index_range
+from kvstore.state import collection_types, overlay
+from kvstore.state.collection_types import Hash, List, SortedSet, index_range
 
 
 def random_member(rng):
@@ -57,7 +57,7 @@ def read_everything(target):
 
 @pytest.mark.parametrize("kind", [List, Hash, SortedSet])
 def test_an_overlay_equals_a_copy_after_each_change(kind, monkeypatch):
-    monkeypatch.setattr(collection, "UNINDEXED_MEMBERS_MAX", 8)
+    monkeypatch.setattr(collection_types, "UNINDEXED_MEMBERS_MAX", 8)
     monkeypatch.setattr(overlay, "_READ_AHEAD", 2)
     for seed in range(15):
         rng, base = random.Random(seed), kind()

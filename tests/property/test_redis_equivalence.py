@@ -7,10 +7,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.model.primitives import Level
-from kvstore.redis.batching import Batcher
 from kvstore.redis.commands import find
-from kvstore.redis.updates import Changes
-from kvstore.redis.view import Call
+from kvstore.redis.transactions.batching import Batcher
+from kvstore.redis.transactions.executor import Executor
+from kvstore.redis.transactions.view import Call
 from kvstore.service import Service
 from kvstore.telemetry.meters import RedisMeter
 from kvstore.telemetry.metrics import Metrics
@@ -67,7 +67,7 @@ class StoreFixture:
         loop = asyncio.get_running_loop()
         self.store = MemoryStore().at_level()
         lane = Batcher(Service("redis", self.store, None), loop, RedisMeter(Metrics()))
-        self.changes = Changes(self.store, loop, lane)
+        self.executor = Executor(self.store, loop, lane)
 
     def content(self) -> dict[bytes, tuple[bytes, int | None]]:
         """The value and the time to live of each key."""
@@ -86,7 +86,7 @@ async def run_sequentially(commands: list[list[bytes]]) -> tuple[StoreFixture, l
     fixture = StoreFixture()
     replies = []
     for command in commands:
-        (reply,) = await fixture.changes.commit([to_call(command)], Level.QUORUM, {})
+        (reply,) = await fixture.executor.commit([to_call(command)], Level.QUORUM, {})
         replies.append(reply)
     return fixture, replies
 
@@ -99,7 +99,7 @@ def test_transaction_matches_sequential_execution(before: list[list[bytes]], com
         together, results = await run_sequentially(before)
         revision = together.store.revision
         calls = [to_call(command) for command in commands]
-        results += await together.changes.several([b"a", b"b", b"c"], calls, Level.QUORUM, {})
+        results += await together.executor.lock_and_commit([b"a", b"b", b"c"], calls, Level.QUORUM, {})
         assert results == replies
         assert together.content() == apart.content()
         assert together.store.revision <= revision + 1
@@ -114,7 +114,7 @@ def test_concurrent_calls_on_one_key_match_sequential_execution(commands: list[l
         apart, replies = await run_sequentially(commands)
         fixture = StoreFixture()
         calls = [to_call(command) for command in commands]
-        results = await asyncio.gather(*(fixture.changes.single(b"a", call, Level.QUORUM) for call in calls))
+        results = await asyncio.gather(*(fixture.executor.commit_in_group(b"a", call, Level.QUORUM) for call in calls))
         assert results == replies
         assert fixture.content() == apart.content()
         assert fixture.store.revision <= 1

@@ -17,11 +17,11 @@ from kvstore.model.steps import PUSH
 from kvstore.node.datatypes.queues import Waiters
 from kvstore.node.health import UnavailableListeners
 from kvstore.redis import server
-from kvstore.redis.access import Access
 from kvstore.redis.channels import Channels
 from kvstore.redis.command import Session
-from kvstore.redis.connection import Connection
-from kvstore.redis.input import Input
+from kvstore.redis.connections.access import Access
+from kvstore.redis.connections.connection import Connection
+from kvstore.redis.connections.input import Input
 from kvstore.redis.sentinel import Sentinel
 from kvstore.state import steps
 from kvstore.testing.cluster import silence_logs

@@ -5,8 +5,8 @@ import pytest
 from kvjepsen import limits
 from kvjepsen.simulator.plan import Fault, make_schedule
 from kvjepsen.simulator.run import run
-from kvstore.redis.updates import Changes
-from kvstore.redis.view import View
+from kvstore.redis.transactions.executor import Executor
+from kvstore.redis.transactions.view import View
 
 
 def problem_of(seed):
@@ -21,7 +21,7 @@ async def without_waiting(*_):
 
 @pytest.mark.parametrize(
     "bug",
-    [(View, "guards", lambda _: ()), (Changes, "fresh", without_waiting)],
+    [(View, "guards", lambda _: ()), (Executor, "wait_until_fresh", without_waiting)],
     ids=["writes without guards", "reads from a stale state"],
 )
 def test_a_wrong_server_is_found(monkeypatch, bug):

@@ -61,6 +61,11 @@ def _percent(modules: list[_Module]) -> float:
     return 100 - 100 * sum(len(each.missed) for each in modules) / sum(len(each.statements) for each in modules)
 
 
+def _is_redis_core(path: Path) -> bool:
+    package, part, *_ = path.relative_to(_STORE).parts
+    return package == "redis" and part not in ("commands", "lua", "client.py")
+
+
 def _report(coverage: Coverage, *, lines: bool) -> float:
     """Print what was not reached. Returns the percentage of the Redis server's core that was."""
     modules = []
@@ -72,7 +77,7 @@ def _report(coverage: Coverage, *, lines: bool) -> float:
             print(f"{_percent([module]):3.0f}% {path.relative_to(_STORE)}  {detail}".rstrip())
     for package in _PACKAGES:
         print(f"{package}/: {_percent([each for each in modules if each.path.is_relative_to(_STORE / package)]):.1f}%")
-    return _percent([each for each in modules if each.path.parent.name == "redis" and each.path.name != "client.py"])
+    return _percent([each for each in modules if _is_redis_core(each.path)])
 
 
 def main() -> int:

@@ -1,4 +1,4 @@
-"""Mutants that disable rules of streams (`kvstore.state.streams`).
+"""Mutants that disable rules of streams (`kvstore.state.stream_store`).
 
 The consumers in a simulated run must detect them.
 """
@@ -12,18 +12,18 @@ from kvfleet.events.webhooks import DeliveryFailed, WebhookSender
 from kvstore.model.commands import OP_STREAM
 from kvstore.model.results import OpResult
 from kvstore.model.streams import CONSUME_NEW
-from kvstore.state import operations, streams
+from kvstore.state import operations, stream_store
 
 
 @contextmanager
 def delivery_counts_as_acknowledged() -> Iterator[None]:
     """A delivered event counts as acknowledged, even if the response never reaches the consumer."""
-    give = streams._CONSUME_ACTIONS[CONSUME_NEW]
+    give = stream_store._CONSUME_ACTIONS[CONSUME_NEW]
 
     def deliver_and_acknowledge(*arguments: Any) -> OpResult:
         return give(*arguments[:-1], 1)
 
-    with mock.patch.dict(streams._CONSUME_ACTIONS, {CONSUME_NEW: deliver_and_acknowledge}):
+    with mock.patch.dict(stream_store._CONSUME_ACTIONS, {CONSUME_NEW: deliver_and_acknowledge}):
         yield
 
 

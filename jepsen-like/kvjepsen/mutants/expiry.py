@@ -11,7 +11,7 @@ from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.lease_timers import LeaseTimers
 from kvstore.raft.core import REGULAR_ENTRY
 from kvstore.state import expiry
-from kvstore.state.deadlines import Deadlines
+from kvstore.state.expiry_deadlines import Deadlines
 
 
 @contextmanager

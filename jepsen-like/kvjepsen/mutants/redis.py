@@ -9,9 +9,9 @@ from unittest import mock
 from kvstore.node.datatypes.blocking import uninterrupted
 from kvstore.node.datatypes.streams import deliver_next_events
 from kvstore.redis.commands import groups
-from kvstore.redis.handouts import Deliveries
-from kvstore.redis.view import View
-from kvstore.state.collections import Collections
+from kvstore.redis.connections.handouts import Deliveries
+from kvstore.redis.transactions.view import View
+from kvstore.state.collection_store import Collections
 
 
 @contextmanager

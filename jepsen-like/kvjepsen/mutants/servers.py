@@ -39,14 +39,14 @@ from kvstore.raft import rules
 from kvstore.raft.interfaces import ReadCallback
 from kvstore.raft.leader import Leadership
 from kvstore.raft.node import RaftNode
-from kvstore.redis import updates
-from kvstore.redis.batching import Batcher
-from kvstore.redis.replies import Reply
-from kvstore.redis.updates import Changes
-from kvstore.redis.view import Call, View
+from kvstore.redis.transactions import before_level_7
+from kvstore.redis.transactions.batching import Batcher
+from kvstore.redis.transactions.executor import Executor
+from kvstore.redis.transactions.view import Call, View
+from kvstore.redis.wire.replies import Reply
 from kvstore.runtime.keepalives import BusyKeepalives
 from kvstore.state import changes, operations, transactions
-from kvstore.state.collection import List
+from kvstore.state.collection_types import List
 from kvstore.state.contents import Contents
 from kvstore.state.records import metadata, record_packer
 from kvstore.storage.disk import OsFile
@@ -60,11 +60,11 @@ from kvstore.util.slices import Budget
 def watch_ignored() -> Iterator[None]:
     """A Redis transaction (EXEC) runs even if a key under WATCH has changed."""
 
-    async def commit(self: Changes, calls: Sequence[Call], level: Level, watched: Mapping[bytes, int]) -> list[Reply]:
+    async def commit(self: Executor, calls: Sequence[Call], level: Level, watched: Mapping[bytes, int]) -> list[Reply]:
         return await original(self, calls, level, {})
 
-    original = Changes.commit
-    with mock.patch.object(Changes, "commit", commit):
+    original = Executor.commit
+    with mock.patch.object(Executor, "commit", commit):
         yield
 
 
@@ -75,8 +75,8 @@ def concurrent_writes_ignored() -> Iterator[None]:
     def operation(writes: Any, compared: Any, *others: Any) -> Any:
         return original(writes, {}, *others)
 
-    original = updates._operation
-    with mock.patch.object(updates, "_operation", operation), mock.patch.object(View, "guards", return_value=()):
+    original = before_level_7._operation
+    with mock.patch.object(before_level_7, "_operation", operation), mock.patch.object(View, "guards", return_value=()):
         yield
 
 
@@ -106,7 +106,7 @@ def redis_get_served_locally() -> Iterator[None]:
     def fresh(self: Batcher, level: Level, done: Any) -> None:
         done(None)
 
-    with mock.patch.object(Batcher, "fresh", fresh):
+    with mock.patch.object(Batcher, "when_fresh", fresh):
         yield
 
 

@@ -26,7 +26,7 @@ from kvstore.model.commands import NO_LEASE, OP_PUT, IdempotencyToken, Op
 from kvstore.model.primitives import Level
 from kvstore.model.streams import STREAM_ADD, pack_fields
 from kvstore.node import queries
-from kvstore.node.deadlines import Expired
+from kvstore.node.request_timeouts import Expired
 from kvstore.testing import InvariantBroken, NodeFailed, NothingLeft, OutOfTime, SimCluster
 from kvstore.testing.cluster import SimNode, silence_logs
 

@@ -41,7 +41,7 @@ from kvstore.node import queries
 from kvstore.node.datatypes.streams import deliver_next_events
 from kvstore.node.node import Node
 from kvstore.state.machine import Machine
-from kvstore.state.stream import Stream
+from kvstore.state.stream_types import Stream
 from kvstore.testing import SimCluster
 
 STREAM: Final = b"events"

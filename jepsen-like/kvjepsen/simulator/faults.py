@@ -30,8 +30,8 @@ from kvjepsen.simulator.requests import try_write
 from kvstore.errors import CannotConnect, ConnectionLost, KvError
 from kvstore.model import commands
 from kvstore.model.features import FEATURE_LEVEL, LEVEL
-from kvstore.node.deadlines import Expired
 from kvstore.node.node import Node
+from kvstore.node.request_timeouts import Expired
 from kvstore.raft.core import CONFIGURATION, REGULAR_ENTRY
 from kvstore.raft.membership import decode_configuration
 from kvstore.testing import SimCluster

@@ -27,7 +27,7 @@ from kvstore.node.calls import NotSent, PeerGone
 from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.clocks.log_clock import LogClock, SteadyClock
 from kvstore.node.context import NodeContext
-from kvstore.node.deadlines import Expired
+from kvstore.node.request_timeouts import Expired
 from kvstore.util.clock import Clock
 
 log = structlog.get_logger()

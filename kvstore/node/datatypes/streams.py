@@ -28,11 +28,11 @@ from kvstore.model.streams import (
 )
 from kvstore.node import queries
 from kvstore.node.datatypes.blocking import Interruptible, uninterrupted
-from kvstore.node.deadlines import Deadlines, Expired
 from kvstore.node.health import fail_wait
+from kvstore.node.request_timeouts import Expired, RequestTimeouts
 from kvstore.node.store import DataStore
 from kvstore.state.machine import Machine, MachineOwner
-from kvstore.state.stream import Stream
+from kvstore.state.stream_types import Stream
 from kvstore.util.clock import SystemClock
 
 _WAKE_NEXT_CONSUMER_S: Final = 1.0
@@ -66,7 +66,7 @@ class StreamWaits:
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        deadlines: Deadlines,
+        deadlines: RequestTimeouts,
         state: MachineOwner,
         on_unavailable: Callable[[Callable[[str], object]], AbstractContextManager[object]],
     ) -> None:

@@ -14,8 +14,8 @@ from kvstore.errors import (
 )
 from kvstore.node.calls import NotSent, PeerGone
 from kvstore.node.context import NodeContext
-from kvstore.node.deadlines import AppliedWaits, Expired
 from kvstore.node.hinted.hints import HintLog
+from kvstore.node.request_timeouts import AppliedWaits, Expired
 
 CALL_DRAIN: Final = "drain"
 DRAIN_ROUND_S_MAX: Final = 1.0

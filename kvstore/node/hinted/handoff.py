@@ -24,9 +24,9 @@ from kvstore.model.commands import Op, Origin
 from kvstore.model.operations import op_bytes
 from kvstore.node.calls import NotSent, PeerGone
 from kvstore.node.context import NodeContext
-from kvstore.node.deadlines import AppliedWaits, Expired
 from kvstore.node.hinted.hints import HintLog
 from kvstore.node.proposals import NotProposed, Proposals
+from kvstore.node.request_timeouts import AppliedWaits, Expired
 
 log = structlog.get_logger()
 

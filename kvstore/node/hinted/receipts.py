@@ -19,8 +19,8 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, IDEMPOTENCY_CONFLICT, SUPERSEDED, OpResult, Receipt
 from kvstore.node.calls import NotSent, PeerGone
 from kvstore.node.context import NodeContext
-from kvstore.node.deadlines import Expired
 from kvstore.node.hinted.hints import Hint, HintLog
+from kvstore.node.request_timeouts import Expired
 from kvstore.util.request_context import current_context
 
 CALL_RECEIPT: Final = "receipt"

@@ -18,9 +18,9 @@ from kvstore.errors import (
 )
 from kvstore.node.calls import NotSent, PeerGone
 from kvstore.node.context import NodeContext
-from kvstore.node.deadlines import Expired
 from kvstore.node.hinted.drains import Drains
 from kvstore.node.hinted.hints import HintLog
+from kvstore.node.request_timeouts import Expired
 
 log = structlog.get_logger()
 

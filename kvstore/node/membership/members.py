@@ -16,9 +16,9 @@ from kvstore.errors import BadRequest, DeadlineExceeded, KvError, MembershipRefu
 from kvstore.model.membership import Configuration, Member, majority
 from kvstore.node.calls import NotSent, PeerGone
 from kvstore.node.context import NodeContext
-from kvstore.node.deadlines import AppliedWaits, Expired
 from kvstore.node.feature_level import FeatureLevel
 from kvstore.node.hinted.retirement import RETIREMENT_TIMEOUT_S, Retirement
+from kvstore.node.request_timeouts import AppliedWaits, Expired
 from kvstore.raft import membership
 from kvstore.util.request_context import current_context
 

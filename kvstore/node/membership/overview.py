@@ -16,8 +16,8 @@ from kvstore.model.results import ClusterView, MemberView
 from kvstore.node.alarms import DIVERGENCE, Alarm, Alarms, minority_nodes
 from kvstore.node.calls import NotSent, PeerGone
 from kvstore.node.context import NodeContext
-from kvstore.node.deadlines import Expired
 from kvstore.node.hinted.hints import HintLog
+from kvstore.node.request_timeouts import Expired
 from kvstore.raft.interfaces import Backlog
 from kvstore.state.machine import Machine
 from kvstore.transport.interfaces import Peer

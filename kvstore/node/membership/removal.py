@@ -11,7 +11,7 @@ from typing import Any, Final
 from kvstore.errors import KvError
 from kvstore.node.calls import NotSent, PeerGone
 from kvstore.node.context import NodeContext
-from kvstore.node.deadlines import Expired
+from kvstore.node.request_timeouts import Expired
 
 CALL_CHECK_MEMBERSHIP: Final = "membership"
 _RESPONSE_S_MAX: Final = 1.0

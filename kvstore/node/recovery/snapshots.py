@@ -15,7 +15,7 @@ import structlog
 from kvstore import limits
 from kvstore.errors import InternalError, StorageFull
 from kvstore.model.membership import Configuration
-from kvstore.node.deadlines import Deadlines
+from kvstore.node.request_timeouts import RequestTimeouts
 from kvstore.state.machine import Machine, MachineOwner
 from kvstore.storage.disk import File
 from kvstore.storage.journal import Journal
@@ -39,7 +39,7 @@ class Compaction:
         self,
         *,
         loop: asyncio.AbstractEventLoop,
-        deadlines: Deadlines,
+        deadlines: RequestTimeouts,
         journal: Journal,
         snapshots: SnapshotStore,
         log_bytes: int,

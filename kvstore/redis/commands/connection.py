@@ -11,9 +11,9 @@ from kvstore.errors import Unauthenticated
 from kvstore.model import permissions
 from kvstore.model.primitives import Level
 from kvstore.redis.command import Client, Command, Session, integer, options, upper
-from kvstore.redis.error_replies import CommandError, syntax_error, too_large, wrong_number
-from kvstore.redis.replies import NO_REPLY, OK, RESP2, RESP3, Reply, Simple, Text
-from kvstore.redis.view import View
+from kvstore.redis.transactions.view import View
+from kvstore.redis.wire.error_replies import CommandError, syntax_error, too_large, wrong_number
+from kvstore.redis.wire.replies import NO_REPLY, OK, RESP2, RESP3, Reply, Simple, Text
 
 # What a client says about itself and its connection.
 
@@ -447,7 +447,7 @@ async def _is_applied(client: Client) -> bool:
         if result.state == "pending":
             return False
         client.session.receipt = None
-    await client.services.changes.fresh(Level.QUORUM, ())
+    await client.services.executor.wait_until_fresh(Level.QUORUM, ())
     return True
 
 

@@ -18,10 +18,10 @@ from kvstore.node.protection import has_client_lease, protected_prefixes
 from kvstore.redis.command import Client, Command, Cursors, integer, options, pattern, upper, value_of
 from kvstore.redis.commands.keys import TYPE_NAMES
 from kvstore.redis.commands.rows import NO_KEYS
-from kvstore.redis.error_replies import CommandError, syntax_error, too_large
 from kvstore.redis.patterns import Glob, match_size
-from kvstore.redis.replies import OK, Error, Reply
-from kvstore.redis.view import View
+from kvstore.redis.transactions.view import View
+from kvstore.redis.wire.error_replies import CommandError, syntax_error, too_large
+from kvstore.redis.wire.replies import OK, Error, Reply
 from kvstore.state import work
 from kvstore.state.machine import Machine
 from kvstore.util import slices
@@ -168,14 +168,14 @@ async def flush(client: Client, arguments: list[bytes]) -> Reply:
     prefix = b"" if everything else client.session.prefix
     need, start, end = permissions.on_prefix(DELETE, prefix), prefix, prefix_end(prefix)
     client.permit(need)
-    await services.changes.fresh(Level.QUORUM, ())
+    await services.executor.wait_until_fresh(Level.QUORUM, ())
     while names := list(islice(services.store.machine.names(start, end), limits.REDIS_FLUSHED_KEYS_MAX)):
         start = successor(names[-1])
         visible = [name for name in dict.fromkeys(names) if everything or _is_visible(name, prefix)]
         doomed = _unprotected(services.store.machine, visible)
         await slices.take(len(names))
         call = client.call(services.commands["DEL"], [b"DEL", *doomed])._replace(function=_delete_entirely)
-        (reply,) = await services.changes.commit([call], client.session.write_level, {})
+        (reply,) = await services.executor.commit([call], client.session.write_level, {})
         if type(reply) is Error:
             return reply
     return OK

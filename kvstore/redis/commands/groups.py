@@ -53,10 +53,10 @@ from kvstore.redis.commands.streams import (
     shown,
     store_of,
 )
-from kvstore.redis.error_replies import CommandError, syntax_error, wrong_number
-from kvstore.redis.replies import NIL_ARRAY, OK, Reply
-from kvstore.redis.view import View
-from kvstore.state.stream import UNKNOWN, Group, PendingEntry, Stream
+from kvstore.redis.transactions.view import View
+from kvstore.redis.wire.error_replies import CommandError, syntax_error, wrong_number
+from kvstore.redis.wire.replies import NIL_ARRAY, OK, Reply
+from kvstore.state.stream_types import UNKNOWN, Group, PendingEntry, Stream
 from kvstore.util.clock import SystemClock
 
 _COUNT_DEFAULT: Final = 100

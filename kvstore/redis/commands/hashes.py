@@ -6,10 +6,10 @@ from typing import Final
 from kvstore.model import steps
 from kvstore.redis.command import integer, upper
 from kvstore.redis.commands.rows import add_decimals, array, listing, number, rows_of, sample, sample_reply, scan
-from kvstore.redis.error_replies import CommandError, syntax_error, wrong_number
-from kvstore.redis.replies import OK, Reply
-from kvstore.redis.view import View
-from kvstore.state.collection import Hash
+from kvstore.redis.transactions.view import View
+from kvstore.redis.wire.error_replies import CommandError, syntax_error, wrong_number
+from kvstore.redis.wire.replies import OK, Reply
+from kvstore.state.collection_types import Hash
 
 
 def _fields(view: View, arguments: list[bytes]) -> dict[bytes, bytes]:

@@ -13,8 +13,8 @@ from kvstore.redis.command import integer
 from kvstore.redis.commands.keys import ttl_of
 from kvstore.redis.commands.strings import increment
 from kvstore.redis.commands.ttl import ttl_ms_of
-from kvstore.redis.replies import OK, Reply
-from kvstore.redis.view import NewTtl, View
+from kvstore.redis.transactions.view import NewTtl, View
+from kvstore.redis.wire.replies import OK, Reply
 
 
 class Idiom(NamedTuple):

@@ -11,7 +11,7 @@ from kvstore.redis.command import Client, upper
 from kvstore.redis.commands.connection import REDIS_VERSION
 from kvstore.redis.commands.databases import count_keys
 from kvstore.redis.commands.sentinel import run_id
-from kvstore.redis.replies import Reply, Text
+from kvstore.redis.wire.replies import Reply, Text
 
 _Section = dict[str, object]
 

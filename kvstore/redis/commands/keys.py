@@ -6,17 +6,17 @@ from functools import partial
 from typing import Final
 
 from kvstore import limits
-from kvstore.errors import KvError, NotFound
-from kvstore.model import commands, steps, transactions
-from kvstore.model.commands import OP_DELETE
+from kvstore.errors import KvError
+from kvstore.model import commands, steps
 from kvstore.model.features import COLLECTIONS
 from kvstore.model.primitives import Level
 from kvstore.redis.command import INTEGER_MAX, INTEGER_MIN, Client, Command, integer, upper
 from kvstore.redis.commands.rows import ALL_KEYS, TWO_KEYS, rows_of
 from kvstore.redis.commands.ttl import invalid_time, ttl_ms_of
-from kvstore.redis.error_replies import CommandError
-from kvstore.redis.replies import OK, Reply, Simple
-from kvstore.redis.view import View
+from kvstore.redis.transactions.before_level_7 import delete_strings
+from kvstore.redis.transactions.view import View
+from kvstore.redis.wire.error_replies import CommandError
+from kvstore.redis.wire.replies import OK, Reply, Simple
 
 TYPE_NAMES: Final = {
     None: b"none",
@@ -58,41 +58,26 @@ async def serve_delete(client: Client, arguments: list[bytes]) -> Reply:
         return await _delete_at_one(client, keys)
     deleted = 0
     if services.store.machine.feature_level < COLLECTIONS and len(keys) <= limits.TXN_OPS_MAX and only_strings():
-        deleted, absent = await _delete_strings(client, keys)
-        if absent:
-            await services.changes.fresh(Level.QUORUM, ())  # this node may not have applied their creation yet
+        deleted, absent = await delete_strings(services.batcher, client.session.write_level, keys)
+        if absent:  # this node may not have applied their creation yet
+            await services.executor.wait_until_fresh(Level.QUORUM, ())
         keys = [key for key in absent if services.store.machine.kind_of(key) not in (None, steps.STRING)]
         if not keys:
             return deleted
     command = services.commands["DEL"]
-    reply = await services.changes.execute(command, keys, client.call(command, [b"DEL", *keys]), client.session)
+    reply = await services.executor.execute(command, keys, client.call(command, [b"DEL", *keys]), client.session)
     return reply + deleted if type(reply) is int else reply
 
 
 async def _delete_at_one(client: Client, keys: list[bytes]) -> int:
     for first in range(0, len(keys), limits.REDIS_RUN_COMMANDS_MAX):
         ops = [commands.delete(key) for key in keys[first : first + limits.REDIS_RUN_COMMANDS_MAX]]
-        for result in await client.services.batcher.written(Level.ONE, ops):
+        for result in await client.services.batcher.write(Level.ONE, ops):
             if isinstance(result, KvError):
                 raise result
             assert isinstance(result, str)
             client.session.receipt = result
     return len(keys)
-
-
-async def _delete_strings(client: Client, keys: list[bytes]) -> tuple[int, list[bytes]]:
-    """(number of deleted strings, the keys that held none)"""
-    batcher, level = client.services.batcher, client.session.write_level
-    if len(keys) == 1:
-        try:
-            await batcher.one(level, batcher.checked(level, commands.delete(keys[0])))
-        except NotFound:
-            return 0, keys
-        deleted: Sequence[int] = (1,)
-    else:
-        op = transactions.transaction((), [(OP_DELETE, key) for key in keys], ())
-        deleted = transactions.unpack_results((await batcher.one(level, batcher.checked(level, op))).detail)[1]
-    return sum(deleted), [key for key, existed in zip(keys, deleted, strict=True) if not existed]
 
 
 def rename(view: View, arguments: list[bytes]) -> Reply:

@@ -21,11 +21,11 @@ from kvstore.redis.commands.rows import (
     rows_of,
     timeout_of,
 )
-from kvstore.redis.error_replies import CommandError, syntax_error, wrong_number
-from kvstore.redis.replies import NIL_ARRAY, OK, Reply
-from kvstore.redis.view import Function, View
+from kvstore.redis.transactions.view import Function, View
+from kvstore.redis.wire.error_replies import CommandError, syntax_error, wrong_number
+from kvstore.redis.wire.replies import NIL_ARRAY, OK, Reply
 from kvstore.state import work
-from kvstore.state.collection import List, index_range
+from kvstore.state.collection_types import List, index_range
 
 _ENDS: Final = ("LEFT", "RIGHT")
 _BLOCK_ELEMENTS: Final = 64  # a deque is indexed block by block

@@ -15,11 +15,11 @@ from kvstore.model.permissions import Need
 from kvstore.model.primitives import Level
 from kvstore.model.results import Change
 from kvstore.redis.command import Client, Command, Session, check_key, name_memory, upper
-from kvstore.redis.error_replies import LAGGED, CommandError, error_reply, too_large
 from kvstore.redis.patterns import Glob, match_size
-from kvstore.redis.replies import NO_REPLY, Error, Push, Reply, error
 from kvstore.redis.sentinel import SWITCH_MASTER
-from kvstore.redis.view import View
+from kvstore.redis.transactions.view import View
+from kvstore.redis.wire.error_replies import LAGGED, CommandError, error_reply, too_large
+from kvstore.redis.wire.replies import NO_REPLY, Error, Push, Reply, error
 from kvstore.service.guards import GuardedWatch
 from kvstore.util import slices
 
@@ -240,7 +240,7 @@ async def _subscribe(client: Client, kind: str, names: list[bytes], parse: Calla
         client.permit(permissions.all_of(need or permissions.any_user, _need_of(topic)))
     if any(need is not None for _, need in requests):
         session.uses_collections = True
-        await services.changes.fresh(Level.QUORUM, ())  # so that no earlier message is delivered
+        await services.executor.wait_until_fresh(Level.QUORUM, ())  # so that no earlier message is delivered
     for name, (topic, need) in zip(names, requests, strict=True):
         await slices.take(_CHANGE_ITEMS)
         if (kind, name) not in session.subscriptions:

@@ -10,9 +10,9 @@ from kvstore import limits
 from kvstore.model import permissions, steps
 from kvstore.model.auth import DELETE, READ, WRITE
 from kvstore.redis.command import Client, check_key
-from kvstore.redis.replies import Reply
-from kvstore.redis.view import View
-from kvstore.state.collection import List
+from kvstore.redis.transactions.view import View
+from kvstore.redis.wire.replies import Reply
+from kvstore.state.collection_types import List
 
 Affixes = tuple[tuple[bytes, bytes], ...]
 """(prefix, suffix) around a job's id, for each of its keys."""
@@ -46,10 +46,10 @@ def recognize(script: bytes) -> Affixes | None:
 
 async def purge(client: Client, arguments: list[bytes], queue: bytes, affixes: Affixes) -> Reply:
     """The number of deleted jobs. After an error, the slices before it stay deleted."""
-    command, changes = client.services.commands["EVAL"], client.services.changes
+    command, executor = client.services.commands["EVAL"], client.services.executor
     call = client.call(command, arguments)._replace(function=partial(_delete_slice, queue, affixes))
     total = 0
-    while type(count := await changes.execute(command, [queue], call, client.session)) is int:
+    while type(count := await executor.execute(command, [queue], call, client.session)) is int:
         total += count
         if count < limits.REDIS_FLUSHED_KEYS_MAX:
             return total

@@ -12,11 +12,11 @@ from kvstore import limits
 from kvstore.errors import Overloaded
 from kvstore.model import steps
 from kvstore.redis.command import Client, Command, Served, integer, options, pattern, upper, value_of
-from kvstore.redis.error_replies import CommandError, syntax_error, too_large
-from kvstore.redis.replies import NIL_ARRAY, Paged, Pairs, Reply, Stepwise
-from kvstore.redis.view import Function, View
+from kvstore.redis.transactions.view import Function, View
+from kvstore.redis.wire.error_replies import CommandError, syntax_error, too_large
+from kvstore.redis.wire.replies import NIL_ARRAY, Paged, Pairs, Reply, Stepwise
 from kvstore.state import work
-from kvstore.state.collection import Scannable
+from kvstore.state.collection_types import Scannable
 
 ONE_KEY: Final = (1, 1, 1)
 TWO_KEYS: Final = (1, 2, 1)
@@ -171,7 +171,7 @@ def blocking(kind: int, *, timeout_at: int = -1, sources: slice = slice(None)) -
             while True:
                 call = client.call(command, arguments)
                 try:
-                    reply = await services.changes.execute(command, keys, call, client.session)
+                    reply = await services.executor.execute(command, keys, call, client.session)
                 except Overloaded:
                     if services.loop.time() >= until:
                         raise

@@ -15,10 +15,10 @@ from kvstore.redis import lua
 from kvstore.redis.command import COLLECTION_GROUPS, Client, Command, check_key, integer, upper
 from kvstore.redis.commands import databases, idioms, queue_purge, streams
 from kvstore.redis.commands.idioms import Idiom
-from kvstore.redis.error_replies import CommandError, too_large, wrong_number
-from kvstore.redis.replies import OK, Error, Paged, Reply
-from kvstore.redis.view import RemainingTtlNeeded, View
-from kvstore.state.collection import Hash, Set
+from kvstore.redis.transactions.view import RemainingTtlNeeded, View
+from kvstore.redis.wire.error_replies import CommandError, too_large, wrong_number
+from kvstore.redis.wire.replies import OK, Error, Paged, Reply
+from kvstore.state.collection_types import Hash, Set
 from kvstore.util import slices
 
 Script = Idiom | bytes
@@ -124,7 +124,7 @@ async def serve_script(client: Client, arguments: list[bytes]) -> Reply:
     keys = command.keys_of(arguments)
     if keys and isinstance(script, bytes) and (affixes := queue_purge.recognize(script)) is not None:
         return await queue_purge.purge(client, arguments, keys[0], affixes)
-    return await client.services.changes.execute(command, keys, client.call(command, arguments), client.session)
+    return await client.services.executor.execute(command, keys, client.call(command, arguments), client.session)
 
 
 async def run_script(client: Client, view: View, script: bytes, keys: list[bytes], argv: list[bytes]) -> Reply:
@@ -161,7 +161,7 @@ class _ScriptCommands:
                     break
                 except RemainingTtlNeeded as needed:
                     view.guards()
-                    await client.services.changes.load_ttl(needed.lease, view.known_ttls)
+                    await client.services.executor.load_ttl(needed.lease, view.known_ttls)
         except CommandError as error:
             return error.reply
         finally:

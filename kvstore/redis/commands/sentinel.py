@@ -7,9 +7,9 @@ from typing import Final, cast
 from kvstore.model.membership import majority
 from kvstore.redis.channels import Message
 from kvstore.redis.command import Client, Command, Services, Session, upper
-from kvstore.redis.error_replies import CommandError, wrong_number
-from kvstore.redis.replies import NIL_ARRAY, Push, Reply, Simple
 from kvstore.redis.sentinel import SWITCH_MASTER, Instance, Sentinel
+from kvstore.redis.wire.error_replies import CommandError, wrong_number
+from kvstore.redis.wire.replies import NIL_ARRAY, Push, Reply, Simple
 
 
 def run_id(member: str) -> str:

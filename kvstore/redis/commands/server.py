@@ -8,9 +8,9 @@ from kvstore import limits
 from kvstore.redis.command import Client, Command, pattern, upper
 from kvstore.redis.commands.connection import REDIS_VERSION
 from kvstore.redis.commands.info import SECTIONS, info
-from kvstore.redis.error_replies import CommandError, syntax_error, too_large, wrong_number
 from kvstore.redis.patterns import Glob
-from kvstore.redis.replies import Reply, Simple, Text
+from kvstore.redis.wire.error_replies import CommandError, syntax_error, too_large, wrong_number
+from kvstore.redis.wire.replies import Reply, Simple, Text
 
 
 def _now() -> Reply:

@@ -24,11 +24,11 @@ from kvstore.redis.commands.rows import (
     sample_reply,
     scan,
 )
-from kvstore.redis.error_replies import syntax_error
-from kvstore.redis.replies import Members, Paged, Reply, Stepwise
-from kvstore.redis.view import Function, View
+from kvstore.redis.transactions.view import Function, View
+from kvstore.redis.wire.error_replies import syntax_error
+from kvstore.redis.wire.replies import Members, Paged, Reply, Stepwise
 from kvstore.state import work
-from kvstore.state.collection import Set
+from kvstore.state.collection_types import Set
 from kvstore.state.scan_index import CRC_END, UNINDEXED_MEMBERS_MAX
 from kvstore.util import slices
 

@@ -24,10 +24,10 @@ from kvstore.redis.commands.rows import (
     scan,
     timeout_of,
 )
-from kvstore.redis.error_replies import CommandError, syntax_error
-from kvstore.redis.replies import NIL_ARRAY, Pairs, Reply, double
-from kvstore.redis.view import Function, View
-from kvstore.state.collection import SortedSet, index_range
+from kvstore.redis.transactions.view import Function, View
+from kvstore.redis.wire.error_replies import CommandError, syntax_error
+from kvstore.redis.wire.replies import NIL_ARRAY, Pairs, Reply, double
+from kvstore.state.collection_types import SortedSet, index_range
 
 _FLAGS: Final = {
     "NX": steps.ONLY_NEW,

@@ -1,4 +1,4 @@
-"""Streams: events, and groups of consumers that share them (`kvstore.state.streams`, whose one model this is)."""
+"""Streams: events, and groups of consumers that share them (`kvstore.state.stream_store`, whose one model this is)."""
 
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
@@ -33,7 +33,8 @@ from kvstore.model.streams import (
 from kvstore.node import queries
 from kvstore.node.refusals import refusal
 from kvstore.redis.command import Client, Command, integer, upper
-from kvstore.redis.error_replies import (
+from kvstore.redis.transactions.view import Function, View
+from kvstore.redis.wire.error_replies import (
     CommandError,
     above_budget,
     error_reply,
@@ -42,11 +43,10 @@ from kvstore.redis.error_replies import (
     wrong_number,
     wrong_type,
 )
-from kvstore.redis.replies import NIL_ARRAY, RESP3, Paged, Reply
-from kvstore.redis.view import Function, View
+from kvstore.redis.wire.replies import NIL_ARRAY, RESP3, Paged, Reply
 from kvstore.service import Store
 from kvstore.state import work
-from kvstore.state.stream import UNKNOWN, Group, Stream, event_of
+from kvstore.state.stream_types import UNKNOWN, Group, Stream, event_of
 from kvstore.util import slices
 from kvstore.util.clock import SystemClock
 
@@ -118,7 +118,7 @@ async def check_are_streams(client: Client, names: Sequence[bytes], level: Level
     """
     store = client.services.store
     if any(store.machine.streams.get(name) is None for name in names):
-        await client.services.changes.fresh(level, ())
+        await client.services.executor.wait_until_fresh(level, ())
         if any(store.machine.streams.get(name) is None and store.machine.kind_of(name) is not None for name in names):
             raise wrong_type()
 

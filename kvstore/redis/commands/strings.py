@@ -9,9 +9,9 @@ from kvstore.redis.command import INTEGER_MAX, INTEGER_MIN, Client, Command, int
 from kvstore.redis.commands.keys import EXPIRY_OPTIONS, ttl_of
 from kvstore.redis.commands.rows import add_decimals, number
 from kvstore.redis.commands.ttl import invalid_time, ttl_ms_of
-from kvstore.redis.error_replies import CommandError, syntax_error, wrong_number
-from kvstore.redis.replies import OK, Reply
-from kvstore.redis.view import NewTtl, Ttl, View
+from kvstore.redis.transactions.view import NewTtl, Ttl, View
+from kvstore.redis.wire.error_replies import CommandError, syntax_error, wrong_number
+from kvstore.redis.wire.replies import OK, Reply
 
 
 def get(view: View, arguments: list[bytes]) -> Reply:
@@ -172,8 +172,8 @@ def mset(view: View, arguments: list[bytes]) -> Reply:
 async def serve_mset(client: Client, arguments: list[bytes]) -> Reply:
     """MSET outside a transaction: it reads nothing, so it need not wait for its keys' turn."""
     _pairs(arguments)
-    changes = client.services.changes
-    (reply,) = await changes.commit(
+    executor = client.services.executor
+    (reply,) = await executor.commit(
         [client.call(client.services.commands["MSET"], arguments)], client.session.write_level, {}
     )
     return reply

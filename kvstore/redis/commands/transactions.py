@@ -10,9 +10,9 @@ from kvstore.model import permissions
 from kvstore.model.auth import READ
 from kvstore.model.primitives import Level
 from kvstore.redis.command import Client, Command, name_memory
-from kvstore.redis.error_replies import CommandError, too_large
-from kvstore.redis.replies import NIL_ARRAY, OK, Reply
-from kvstore.redis.updates import Watched, WatchLost
+from kvstore.redis.transactions.executor import Watched, WatchLost
+from kvstore.redis.wire.error_replies import CommandError, too_large
+from kvstore.redis.wire.replies import NIL_ARRAY, OK, Reply
 from kvstore.util import slices
 
 
@@ -36,7 +36,7 @@ def discard(client: Client, arguments: list[bytes]) -> Reply:
 
 async def exec_(client: Client, arguments: list[bytes]) -> Reply:
     """EXEC"""
-    session, changes = client.session, client.services.changes
+    session, executor = client.session, client.services.executor
     if session.queue is None:
         raise CommandError("EXEC without MULTI")
     queue, aborted, watched = session.queue, session.aborted, session.watched
@@ -46,9 +46,11 @@ async def exec_(client: Client, arguments: list[bytes]) -> Reply:
     calls = await slices.each(lambda queued: client.call(*queued, nested=True), queue)
     try:
         if not any(command.writes for command, _ in queue):
-            return await changes.commit(calls, session.read_level, watched)
-        keys = [key for command, given in queue if changes.conflicts(command, given) for key in command.keys_of(given)]
-        return await changes.several(keys, calls, session.write_level, watched)
+            return await executor.commit(calls, session.read_level, watched)
+        keys = [
+            key for command, given in queue if executor.may_conflict(command, given) for key in command.keys_of(given)
+        ]
+        return await executor.lock_and_commit(keys, calls, session.write_level, watched)
     except WatchLost:
         return NIL_ARRAY
 
@@ -61,7 +63,7 @@ async def watch(client: Client, arguments: list[bytes]) -> Reply:
     keys = [key for key in dict.fromkeys(arguments[1:]) if key not in session.watched]
     if len(session.watched) + len(keys) > limits.REDIS_WATCHED_KEYS_MAX:
         raise too_large(f"{limits.REDIS_WATCHED_KEYS_MAX:,} keys at most are watched")
-    await services.changes.fresh(Level.QUORUM, keys)
+    await services.executor.wait_until_fresh(Level.QUORUM, keys)
     client.permit(permissions.all_of(*(permissions.on_key(READ, key) for key in keys)))
     await slices.take(2 * len(keys))
     machine = services.store.machine

@@ -3,7 +3,7 @@
 import time
 
 from kvstore import limits
-from kvstore.redis.error_replies import CommandError
+from kvstore.redis.wire.error_replies import CommandError
 
 
 def ttl_ms_of(amount: int, unit_ms: int, command: str) -> int:

@@ -16,7 +16,7 @@ import msgspec
 
 from kvstore import limits
 from kvstore.redis.lua import child
-from kvstore.redis.replies import (
+from kvstore.redis.wire.replies import (
     NIL_ARRAY,
     NO_REPLY,
     RESP2,

@@ -19,7 +19,7 @@ from redis.retry import Retry
 from kvcluster.lifecycle import bring_up
 from kvcluster.supervisor import Cluster
 from kvstore import limits
-from kvstore.redis.error_replies import MEANINGS
+from kvstore.redis.wire.error_replies import MEANINGS
 from tests.support.steady import STEADY, wait_for
 
 NO_RETRY = Retry(NoBackoff(), 0)

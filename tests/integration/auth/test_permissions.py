@@ -24,8 +24,8 @@ from kvstore.http import HttpServer
 from kvstore.http.routes import ROUTES
 from kvstore.model.auth import VERBS
 from kvstore.redis import RedisServer
-from kvstore.redis.access import BY_ITSELF
 from kvstore.redis.commands import COMMANDS
+from kvstore.redis.connections.access import BY_ITSELF
 from kvstore.telemetry.metrics import Metrics
 from tests.support.programs.etcd import channel
 from tests.support.security.permission_table import OPEN_ROUTES, OPERATIONS, Etcd, Http, Operation, Redis

@@ -84,7 +84,7 @@ async def test_an_element_is_not_released_by_a_node_that_was_cut_off(server, red
     monkeypatch.setattr(limits, "REDIS_RECEIVED_AFTER_S", 600)
     await redis("RPUSH q a")
     assert await redis("LPOP q") == "a"
-    handouts, writer = server.server._services.handouts, server.server._services.changes.atomic_batches
+    handouts, writer = server.server._services.handouts, server.server._services.executor.atomic_batches
     attempts = []
 
     async def fail_once(*arguments, **options):

@@ -11,7 +11,7 @@ from kvstore.model import commands, steps
 from kvstore.model.features import COUNTERS
 from kvstore.redis import RedisServer
 from kvstore.redis.commands.scripts import _ScriptCommands
-from kvstore.state.collection import Collection
+from kvstore.state.collection_types import Collection
 from kvstore.telemetry.metrics import Metrics
 from tests.support.servers.redis_server import TextRedisConnection, TextRedisFixture
 from tests.support.steady import eventually
@@ -33,7 +33,7 @@ async def remote_client(server, redis, monkeypatch):
     """
     other = RedisServer(server.store, Metrics(), listen=("127.0.0.1", 0), drain_s=0.0)
     await other.start()
-    batches, near = other._services.changes.atomic_batches, []
+    batches, near = other._services.executor.atomic_batches, []
     write = batches.write
 
     async def delayed_write(*arguments, **options):
@@ -46,7 +46,7 @@ async def remote_client(server, redis, monkeypatch):
     connection = TextRedisConnection(*await asyncio.open_connection(*other.address))
     connection.near = near
     yield connection
-    await eventually(lambda: not other._services.changes._claims._tasks)
+    await eventually(lambda: not other._services.executor._claims._tasks)
     await asyncio.gather(*near)
     connection.close()
     await other.close()
@@ -68,7 +68,7 @@ async def test_repeatedly_conflicting_command_claims_its_key_and_others_resume_a
     subscriber = await server.connect()
     await subscriber("PSUBSCRIBE *claims*")
     assert int(await remote_client("INCRBYFLOAT n 1000")) > 1_000
-    await eventually(lambda: not server.server._services.changes._claims)
+    await eventually(lambda: not server.server._services.executor._claims)
     await asyncio.gather(*remote_client.near)
     assert await redis("GET n") == str(1_000 + len(remote_client.near))
     assert await subscriber("PING") == ["pong", ""]
@@ -76,7 +76,7 @@ async def test_repeatedly_conflicting_command_claims_its_key_and_others_resume_a
 
 async def test_dead_nodes_claim_on_a_key_expires(server, redis, monkeypatch):
     monkeypatch.setattr(limits, "REDIS_CLAIM_S", 0.05)
-    claims = server.server._services.changes._claims
+    claims = server.server._services.executor._claims
     await claims._publish(1, [b"n"])
     assert (await redis("INCR n"), len(claims)) == (1, 0)
 

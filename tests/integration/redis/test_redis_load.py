@@ -10,9 +10,9 @@ from kvstore import limits
 from kvstore.errors import Overloaded
 from kvstore.model import commands, steps
 from kvstore.model.features import COLLECTIONS
-from kvstore.redis import large_replies, replies
 from kvstore.redis.commands import sets
-from kvstore.redis.view import View
+from kvstore.redis.transactions.view import View
+from kvstore.redis.wire import large_replies, replies
 from tests.support.servers.redis_server import TextRedisFixture
 from tests.support.steady import eventually
 from tests.support.turns import TurnMeter

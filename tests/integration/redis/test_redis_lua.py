@@ -203,9 +203,9 @@ async def test_the_changes_of_a_script_are_bounded_while_it_runs(server, redis, 
     await redis("SADD", "source", "x" * 10_000)
     monkeypatch.setattr(limits, "REDIS_COMMAND_BYTES_MAX", 20_000)
     monkeypatch.setattr(limits, "REDIS_PENDING_BYTES_MAX", 40_000)
-    changes, views = server.server._services.changes, []
-    new_view = changes.view
-    monkeypatch.setattr(changes, "view", lambda *given: views.append(new_view(*given)) or views[-1])
+    executor, views = server.server._services.executor, []
+    new_view = executor.new_view
+    monkeypatch.setattr(executor, "new_view", lambda *given: views.append(new_view(*given)) or views[-1])
     script = "local big = ('x'):rep(10000) for i = 1, 20 do redis.pcall(%s) end"
     assert (await redis("EVAL", script % call, 0)).startswith("-TOOLARGE")
     assert max(len(view.all_steps()) for view in views) <= 10

@@ -9,7 +9,7 @@ from kvstore.model import commands
 from kvstore.model.features import LEVEL
 from kvstore.model.streams import STREAM_ADD, event_id, pack_fields
 from kvstore.redis import lua
-from kvstore.state.stream import Stream
+from kvstore.state.stream_types import Stream
 from tests.support.servers.redis_server import TextRedisFixture
 
 needs_lua = pytest.mark.skipif(not lua.is_installed(), reason="needs lupa")

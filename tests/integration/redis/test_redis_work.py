@@ -10,7 +10,7 @@ from kvstore.model.features import LEVEL
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import APPLIED, TOO_LARGE
 from kvstore.state import work
-from kvstore.state.collection import List
+from kvstore.state.collection_types import List
 from kvstore.state.machine import Machine
 from tests.support.servers.redis_server import TextRedisFixture
 

@@ -4,7 +4,7 @@
  * It describes
  *   kvstore/node/clocks/expiry_clock.py   ExpiryClock: the inlines have the names of its methods
  *   kvstore/node/clocks/monitor.py        ClockMonitor, which sends readings and asks the voters
- *   kvstore/state/deadlines.py            Deadlines.advance: `resumed_term`
+ *   kvstore/state/expiry_deadlines.py     Deadlines.advance: `resumed_term`
  *
  * Real time is `now`. It advances only by outages, each much longer than a message normally takes. A clock is
  * represented by its lag behind real time, which stays the same while it runs. So a lower lag is a higher clock, and a

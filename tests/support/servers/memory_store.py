@@ -35,11 +35,11 @@ from kvstore.model.results import (
 )
 from kvstore.node import queries
 from kvstore.node.awaited_writes import write_one
-from kvstore.node.deadlines import Deadlines
 from kvstore.node.health import UnavailableListeners
 from kvstore.node.hinted.overlay import Overlay, OverlayEntry
 from kvstore.node.hinted.receipts import parse_receipt_id
 from kvstore.node.queries import Query, State
+from kvstore.node.request_timeouts import RequestTimeouts
 from kvstore.node.store import Entry, Pending, Result, Written
 from kvstore.node.watches import Watch, Watches, WatchTarget
 from kvstore.state.auth import Auth
@@ -266,7 +266,7 @@ class MemoryStore:
         await self._record_call("watch", key, prefix, start, timeout_s)
         if self.watches is None:
             loop = asyncio.get_running_loop()
-            self.watches = Watches(Deadlines(loop), self.budget, self)
+            self.watches = Watches(RequestTimeouts(loop), self.budget, self)
         return self.watches.open(WatchTarget(key, prefix, within), self.revision + 1 if start is None else start)
 
     async def backup(self, *, level: Level, timeout_s: float) -> "MemoryBackup":

@@ -7,7 +7,7 @@ from hiredis import Reader, ReplyError
 
 from kvstore.model.features import LEVEL
 from kvstore.redis import RedisServer
-from kvstore.redis.error_replies import MEANINGS
+from kvstore.redis.wire.error_replies import MEANINGS
 from kvstore.telemetry.metrics import Metrics
 from tests.support.servers.memory_store import MemoryStore
 from tests.support.steady import PATIENCE_S, eventually

@@ -8,8 +8,8 @@ import pytest
 
 from kvstore.errors import InternalError
 from kvstore.model.membership import Configuration
-from kvstore.node.deadlines import Deadlines
 from kvstore.node.recovery.snapshots import Compaction
+from kvstore.node.request_timeouts import RequestTimeouts
 from kvstore.state.machine import Machine
 
 
@@ -38,7 +38,7 @@ async def test_snapshot_waiter_gets_the_error_and_starts_no_second_snapshot() ->
     journal: Any = SimpleNamespace(entries=[(b"", 1, 0)], bytes_since=lambda _: 0)
     compaction = Compaction(
         loop=loop,
-        deadlines=Deadlines(loop, bucket_s=0.001),
+        deadlines=RequestTimeouts(loop, bucket_s=0.001),
         journal=journal,
         snapshots=snapshots,  # type: ignore[arg-type]
         log_bytes=1,

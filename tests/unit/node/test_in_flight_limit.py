@@ -7,13 +7,13 @@ from typing import cast
 import pytest
 
 from kvstore.node.context import NodeContext
-from kvstore.node.deadlines import Deadlines, Expired
 from kvstore.node.in_flight_limit import InFlightLimit
+from kvstore.node.request_timeouts import Expired, RequestTimeouts
 
 
 def new_limit(bytes_max: int) -> tuple[InFlightLimit, asyncio.AbstractEventLoop]:
     loop = asyncio.get_running_loop()
-    context = SimpleNamespace(loop=loop, deadlines=Deadlines(loop, bucket_s=0.001))
+    context = SimpleNamespace(loop=loop, deadlines=RequestTimeouts(loop, bucket_s=0.001))
     return InFlightLimit(cast(NodeContext, context), bytes_max), loop
 
 

@@ -12,11 +12,11 @@ from kvstore.model.primitives import Level
 from kvstore.node.alarms import Alarms
 from kvstore.node.calls import Calls
 from kvstore.node.context import NodeContext
-from kvstore.node.deadlines import AppliedWaits, Deadlines
 from kvstore.node.fence import Fence
 from kvstore.node.leader_tracker import LeaderTracker
 from kvstore.node.read_index import QuorumReads
 from kvstore.node.reads import AwaitedFreshness, Reads
+from kvstore.node.request_timeouts import AppliedWaits, RequestTimeouts
 from kvstore.raft.interfaces import Engine
 from kvstore.state.machine import Machine
 from tests.support.steady import deadline_in
@@ -43,7 +43,7 @@ async def reads() -> Reads:
     """The read service of a follower whose calls to the leader fail."""
     loop = asyncio.get_running_loop()
     deadlines, engine, fence = (
-        Deadlines(loop, bucket_s=0.001),
+        RequestTimeouts(loop, bucket_s=0.001),
         cast(Engine, _FakeFollower()),
         Fence("n1", loop, Alarms()),
     )

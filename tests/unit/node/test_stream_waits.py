@@ -9,7 +9,7 @@ import pytest
 from kvstore.model.commands import Op, stream
 from kvstore.model.streams import FIRST_ID, GROUP_CREATE, GROUP_DESTROY, STREAM_ADD, STREAM_REMOVE, pack_fields
 from kvstore.node.datatypes.streams import StreamWaits
-from kvstore.node.deadlines import Deadlines
+from kvstore.node.request_timeouts import RequestTimeouts
 from kvstore.state.machine import Machine
 from tests.support.store.machines import apply
 
@@ -19,7 +19,7 @@ STREAM = b"orders"
 async def start_waiters(count: int) -> tuple[Machine, StreamWaits, list[asyncio.Future[bool]]]:
     """Starts `count` waiting consumers of a group that has already received every event."""
     loop, machine = asyncio.get_running_loop(), Machine()
-    waits = StreamWaits(loop, Deadlines(loop, 0.001), SimpleNamespace(machine=machine), nullcontext)
+    waits = StreamWaits(loop, RequestTimeouts(loop, 0.001), SimpleNamespace(machine=machine), nullcontext)
     apply(machine, stream(GROUP_CREATE, STREAM, b"g", FIRST_ID, -1, 1))
     waits.on_applied()
     waiters = [asyncio.ensure_future(waits.wait({STREAM: FIRST_ID}, group=b"g", timeout_s=30)) for _ in range(count)]

@@ -9,7 +9,7 @@ import pytest
 from kvstore import limits
 from kvstore.model.commands import OP_PUT, compact, delete, put
 from kvstore.model.transactions import transaction
-from kvstore.node.deadlines import Deadlines
+from kvstore.node.request_timeouts import RequestTimeouts
 from kvstore.node.watches import WatchEnd, Watches, WatchTarget
 from kvstore.state.machine import Machine
 from kvstore.util.memory_budget import MemoryBudget
@@ -24,7 +24,7 @@ class WatchedStore:
     def __init__(self):
         loop = asyncio.get_running_loop()
         self.machine = Machine()
-        self.watches = Watches(Deadlines(loop), MemoryBudget(loop.time), self)
+        self.watches = Watches(RequestTimeouts(loop), MemoryBudget(loop.time), self)
 
     def apply(self, *ops):
         apply(self.machine, *ops)

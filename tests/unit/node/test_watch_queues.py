@@ -4,7 +4,7 @@ import asyncio
 from types import SimpleNamespace
 
 from kvstore.model.commands import delete, put
-from kvstore.node.deadlines import Deadlines
+from kvstore.node.request_timeouts import RequestTimeouts
 from kvstore.node.watches import WatchEnd, Watches, WatchTarget
 from kvstore.state.machine import Machine
 from kvstore.util.memory_budget import MemoryBudget
@@ -14,7 +14,7 @@ from tests.support.store.machines import apply
 
 def watches_of(machine: Machine) -> Watches:
     loop = asyncio.get_running_loop()
-    return Watches(Deadlines(loop, bucket_s=0.001), MemoryBudget(loop.time), SimpleNamespace(machine=machine))
+    return Watches(RequestTimeouts(loop, bucket_s=0.001), MemoryBudget(loop.time), SimpleNamespace(machine=machine))
 
 
 async def test_progress_request_during_catch_up_reports_the_revision_reached() -> None:

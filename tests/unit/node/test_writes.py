@@ -27,12 +27,12 @@ from kvstore.node.alarms import Alarms
 from kvstore.node.awaited_writes import submit_future
 from kvstore.node.calls import Calls
 from kvstore.node.context import NodeContext
-from kvstore.node.deadlines import Deadlines, Expired
 from kvstore.node.feature_level import Announcements, FeatureLevel
 from kvstore.node.fence import Fence
 from kvstore.node.hinted.drains import Drains
 from kvstore.node.leader_tracker import LeaderTracker
 from kvstore.node.proposals import Proposals
+from kvstore.node.request_timeouts import Expired, RequestTimeouts
 from kvstore.node.writes import Writes
 from kvstore.raft.interfaces import Engine
 from kvstore.state.machine import Machine
@@ -58,7 +58,7 @@ class _StalledEngine:
 def stalled_writes() -> tuple[Writes, Proposals]:
     """The write service and proposal queue of a leader that never proposes anything."""
     loop = asyncio.get_running_loop()
-    deadlines = Deadlines(loop, bucket_s=0.001)
+    deadlines = RequestTimeouts(loop, bucket_s=0.001)
     engine = cast(Engine, _StalledEngine())
     calls = Calls(loop, deadlines, lambda _peer, _message: False, first_id=1)
     fence = Fence("n1", loop, Alarms())

@@ -14,7 +14,7 @@ from kvstore.model.commands import OP_DELETE, Op
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, NOT_FOUND, OpResult
 from kvstore.node.store import Entry, Pending
-from kvstore.redis.batching import Batcher
+from kvstore.redis.transactions.batching import Batcher
 from kvstore.telemetry.meters import RedisMeter
 from kvstore.telemetry.metrics import Metrics
 from kvstore.telemetry.slow_requests import SlowRequests
@@ -57,7 +57,7 @@ def puts(*keys: bytes) -> list[Op]:
 async def test_each_write_gets_its_own_result() -> None:
     _, batcher = new_batcher()
     ops = [*puts(b"a", b"refused", b"c"), commands.delete(b"absent")]
-    first, refused, third, absent = await batcher.written(Level.QUORUM, ops)
+    first, refused, third, absent = await batcher.write(Level.QUORUM, ops)
     assert [first, third] == [OpResult(APPLIED, 0, 1), OpResult(APPLIED, 2, 1)]
     assert isinstance(refused, NoQuorum)
     assert isinstance(absent, NotFound)
@@ -66,8 +66,8 @@ async def test_each_write_gets_its_own_result() -> None:
 async def test_callbacks_never_run_synchronously() -> None:
     _, batcher = new_batcher()
     results: list[object] = []
-    batcher.fresh(Level.ONE, results.append)
-    batcher.write(Level.ONE, puts(b"a"), results.append)
+    batcher.when_fresh(Level.ONE, results.append)
+    batcher.submit(Level.ONE, puts(b"a"), results.append)
     assert results == []
     await asyncio.sleep(0)
     assert results == [None, [OpResult(APPLIED, 0, 1)]]
@@ -77,11 +77,11 @@ async def test_internal_error_gives_unknown_outcome_only_for_writes() -> None:
     node, batcher = new_batcher()
     node.fails = RuntimeError("a fault")
     with capture_logs():
-        (result,) = await batcher.written(Level.QUORUM, puts(b"a"))
+        (result,) = await batcher.write(Level.QUORUM, puts(b"a"))
         assert isinstance(result, KvError)
         assert result.outcome == "unknown"
         with pytest.raises(KvError) as raised:
-            await batcher.freshened(Level.QUORUM)
+            await batcher.wait_until_fresh(Level.QUORUM)
         assert raised.value.outcome is None
 
 
@@ -92,7 +92,7 @@ async def test_failing_callback_does_not_block_other_connections() -> None:
         raise RuntimeError("a fault")
 
     with capture_logs() as logged:
-        batcher.fresh(Level.QUORUM, failing_callback)
-        batcher.write(Level.QUORUM, puts(b"a"), failing_callback)
-        await asyncio.gather(batcher.freshened(Level.QUORUM), batcher.written(Level.QUORUM, puts(b"b")))
+        batcher.when_fresh(Level.QUORUM, failing_callback)
+        batcher.submit(Level.QUORUM, puts(b"a"), failing_callback)
+        await asyncio.gather(batcher.wait_until_fresh(Level.QUORUM), batcher.write(Level.QUORUM, puts(b"b")))
     assert [each["event"] for each in logged] == ["redis_answer_failed"] * 2

@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore.errors import DeadlineExceeded, InternalError, KvError, NoQuorum, Outcome
-from kvstore.redis.error_replies import MEANINGS, PREFIXES, error_reply, parse_error
+from kvstore.redis.wire.error_replies import MEANINGS, PREFIXES, error_reply, parse_error
 
 
 @pytest.mark.parametrize("outcome", ["not_applied", "unknown", "committed"])

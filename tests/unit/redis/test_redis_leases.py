@@ -7,7 +7,7 @@ import pytest
 from kvstore.errors import KvError, NoLeader
 from kvstore.model import commands
 from kvstore.model.results import OpResult
-from kvstore.redis.key_leases import KeyLeases
+from kvstore.redis.transactions.before_level_7 import KeyLeases
 
 
 class FakeBatcher:
@@ -16,13 +16,13 @@ class FakeBatcher:
     def __init__(self, grants_max=100):
         self.granted, self.grants_max, self.revoked = 0, grants_max, []
 
-    def checked(self, level, op):
+    def with_auth_revision(self, level, op):
         return op
 
-    async def freshened(self, level):
+    async def wait_until_fresh(self, level):
         pass
 
-    async def written(self, level, ops):
+    async def write(self, level, ops):
         return [self._execute(op) for op in ops]
 
     def _execute(self, op):

@@ -4,9 +4,10 @@ import pytest
 
 from kvstore import limits
 from kvstore.errors import KvError, Unavailable, _leaves
-from kvstore.redis import error_replies, page
+from kvstore.redis import page
 from kvstore.redis.commands import COMMANDS, find
 from kvstore.redis.commands.unsupported import UNSUPPORTED
+from kvstore.redis.wire import error_replies
 from tests.support.commands import ROOT
 
 REFERENCE = ROOT / "docs/reference"

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.redis.patterns import Glob
-from kvstore.redis.replies import NIL_ARRAY, OK, RESP2, RESP3, Error, Push, Simple, encode, error
+from kvstore.redis.wire.replies import NIL_ARRAY, OK, RESP2, RESP3, Error, Push, Simple, encode, error
 
 
 @pytest.mark.parametrize(

@@ -8,9 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore import limits
-from kvstore.redis import requests
-from kvstore.redis.replies import error
-from kvstore.redis.requests import ProtocolError, Refused, Requests
+from kvstore.redis.wire import requests
+from kvstore.redis.wire.replies import error
+from kvstore.redis.wire.requests import ProtocolError, Refused, Requests
 
 
 def always_has_room(size: int) -> bool:

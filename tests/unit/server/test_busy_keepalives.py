@@ -20,7 +20,7 @@ def fake_call_stack(*modules):
 
 
 APPLYING_FRAME = fake_call_stack(
-    "kvstore.server", "kvstore.raft.node", "kvstore.state.collection", "sortedcontainers.sortedlist"
+    "kvstore.server", "kvstore.raft.node", "kvstore.state.collection_types", "sortedcontainers.sortedlist"
 )
 
 
@@ -68,7 +68,10 @@ def test_endless_loop_iteration_eventually_stops_sending_keepalives(node):
 
 
 def test_no_keepalive_is_sent_in_the_middle_of_another_message(node):
-    node.work(1, fake_call_stack("kvstore.redis.connection", "kvstore.transport.peers", "kvstore.tls.stream", "ssl"))
+    node.work(
+        1,
+        fake_call_stack("kvstore.redis.connections.connection", "kvstore.transport.peers", "kvstore.tls.stream", "ssl"),
+    )
     assert node.sent == 0
     node.work(1 / 64)
     assert node.sent == 1

@@ -5,8 +5,8 @@ from unittest import mock
 
 import pytest
 
-from kvstore.state import collection, scan_index
-from kvstore.state.collection import Hash, SortedSet
+from kvstore.state import collection_types, scan_index
+from kvstore.state.collection_types import Hash, SortedSet
 from kvstore.state.ranking import Ranking
 
 ITEM_COUNT = 1_500
@@ -50,7 +50,7 @@ def test_range_removal_matches_single_removals_and_hashes_only_the_smaller_part(
     bulk, singly = filled_collection(SortedSet), filled_collection(SortedSet)
     for _, member in singly.slice(ranks):
         singly.discard_all([member])
-    with mock.patch.object(collection, "_new_hash", side_effect=collection._new_hash) as hashed:
+    with mock.patch.object(collection_types, "_new_hash", side_effect=collection_types._new_hash) as hashed:
         bulk.delete_range(ranks)
     assert observable_state(bulk) == observable_state(singly)
     assert hashed.call_count == min(len(ranks), ITEM_COUNT - len(ranks))

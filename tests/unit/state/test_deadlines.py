@@ -13,7 +13,7 @@ from kvstore.model.primitives import Stamp
 from kvstore.model.streams import STREAM_ADD, STREAM_REMOVE, pack_fields
 from kvstore.state import deadline_index
 from kvstore.state.deadline_index import DeadlineIndex
-from kvstore.state.deadlines import DEADLINE_BYTES
+from kvstore.state.expiry_deadlines import DEADLINE_BYTES
 from kvstore.state.leases import LEASE_BYTES
 from kvstore.state.machine import Machine
 from kvstore.state.snapshot import CorruptSnapshot

@@ -9,7 +9,7 @@ from zlib import crc32
 import pytest
 
 from kvstore.state import scan_index
-from kvstore.state.collection import Hash, SortedSet
+from kvstore.state.collection_types import Hash, SortedSet
 from kvstore.state.scan_index import ScanIndex
 
 

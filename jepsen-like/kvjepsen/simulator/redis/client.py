@@ -11,7 +11,7 @@ import hiredis
 
 from kvjepsen.simulator.checks import Violation
 from kvstore.errors import Outcome
-from kvstore.redis.error_replies import LEVEL_NOT_MET, UNKNOWN_OUTCOME
+from kvstore.redis.wire.error_replies import LEVEL_NOT_MET, UNKNOWN_OUTCOME
 from kvstore.testing.sockets import SimSocket
 
 Word = bytes | str | int | float

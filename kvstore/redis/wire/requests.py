@@ -20,8 +20,8 @@ from typing import Any, Final
 import hiredis
 
 from kvstore import limits
-from kvstore.redis.error_replies import too_large
-from kvstore.redis.replies import Error, error
+from kvstore.redis.wire.error_replies import too_large
+from kvstore.redis.wire.replies import Error, error
 
 Command = list[bytes]
 

@@ -28,14 +28,18 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult
 from kvstore.net.tcp import tcp_state
 from kvstore.node.store import Result
-from kvstore.redis.access import Access, need_of
 from kvstore.redis.channels import Message
 from kvstore.redis.command import COLLECTION_GROUPS, Command, Services, Session, check_key
 from kvstore.redis.commands import BY_NAME, find
 from kvstore.redis.commands.scripts import run_script
 from kvstore.redis.commands.streams import check_are_streams
 from kvstore.redis.commands.unsupported import UNSUPPORTED
-from kvstore.redis.error_replies import (
+from kvstore.redis.connections.access import Access, need_of
+from kvstore.redis.connections.handouts import Deliveries
+from kvstore.redis.connections.input import EndOfInput, Input
+from kvstore.redis.connections.output import Output
+from kvstore.redis.transactions.view import Call, Context, View
+from kvstore.redis.wire.error_replies import (
     LAGGED,
     MEANINGS,
     UNKNOWN_OUTCOME,
@@ -47,11 +51,8 @@ from kvstore.redis.error_replies import (
     wrong_number,
     wrong_type,
 )
-from kvstore.redis.handouts import Deliveries
-from kvstore.redis.input import EndOfInput, Input
-from kvstore.redis.large_replies import LargeReply, estimate_bytes
-from kvstore.redis.output import Output
-from kvstore.redis.replies import (
+from kvstore.redis.wire.large_replies import LargeReply, estimate_bytes
+from kvstore.redis.wire.replies import (
     NIL_BYTES,
     NO_REPLY,
     OK_BYTES,
@@ -64,8 +65,7 @@ from kvstore.redis.replies import (
     encode_small,
     error,
 )
-from kvstore.redis.requests import ProtocolError, Refused, memory_of
-from kvstore.redis.view import Call, Context, View
+from kvstore.redis.wire.requests import ProtocolError, Refused, memory_of
 from kvstore.util import slices
 
 T = TypeVar("T")
@@ -350,7 +350,7 @@ class Connection(asyncio.Protocol):
             queue.popleft()
         self._busy = True
         self._batch_auth_revision = self.services.batcher.auth_revision
-        self.services.batcher.fresh(level, self._read_done)
+        self.services.batcher.when_fresh(level, self._read_done)
 
     def _read_done(self, failed: KvError | None) -> None:
         keys = self._batch_keys
@@ -425,12 +425,12 @@ class Connection(asyncio.Protocol):
             op_size = _OP_OVERHEAD_BYTES + len(key) + len(value)
             if ops and size + op_size > limits.REDIS_RUN_BYTES_MAX:
                 break
-            ops.append(self.services.batcher.checked(level, (OP_PUT, key, value, condition)))
+            ops.append(self.services.batcher.with_auth_revision(level, (OP_PUT, key, value, condition)))
             size += op_size
             queue.popleft()
         self._busy = True
         self._batch_ops = ops
-        self.services.batcher.write(level, ops, self._write_done)
+        self.services.batcher.submit(level, ops, self._write_done)
 
     def _write_done(self, results: Sequence[Result]) -> None:
         for result in results:
@@ -441,12 +441,12 @@ class Connection(asyncio.Protocol):
 
     async def _replace_collections(self, results: Sequence[Result]) -> None:
         """Below feature level 9: a put has met a collection that this node had not applied yet. SET replaces it."""
-        final, changes = list(results), self.services.changes
+        final, executor = list(results), self.services.executor
         for position, op in enumerate(self._batch_ops):
             if type(results[position]) is WrongType:
                 _, key, value, _ = plain(op)
                 try:
-                    reply = await changes.execute(_SET, [], self.call(_SET, [b"SET", key, value]), self.session)
+                    reply = await executor.execute(_SET, [], self.call(_SET, [b"SET", key, value]), self.session)
                 except CommandError as exc:
                     reply = exc.reply
                 except KvError as failure:
@@ -675,7 +675,7 @@ class Connection(asyncio.Protocol):
         if command.served is not None:
             return await command.served(self, arguments)
         call = self.call(command, arguments)
-        return await self.services.changes.execute(command, command.keys_of(arguments), call, self.session)
+        return await self.services.executor.execute(command, command.keys_of(arguments), call, self.session)
 
     def _count(self, name: str, reply: Reply) -> None:
         outcome = "ok"

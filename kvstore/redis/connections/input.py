@@ -13,9 +13,9 @@ from kvstore import limits
 from kvstore.errors import Overloaded
 from kvstore.net.tcp import tcp_state
 from kvstore.redis.command import Session
-from kvstore.redis.error_replies import error_reply
-from kvstore.redis.replies import Error
-from kvstore.redis.requests import Item, ProtocolError, Requests, memory_of
+from kvstore.redis.wire.error_replies import error_reply
+from kvstore.redis.wire.replies import Error
+from kvstore.redis.wire.requests import Item, ProtocolError, Requests, memory_of
 from kvstore.util import slices
 from kvstore.util.memory_budget import MemoryBudget
 

@@ -1,6 +1,6 @@
 """One timer for all deadlines, in virtual time."""
 
-from kvstore.node.deadlines import Deadlines, Expired
+from kvstore.node.request_timeouts import Expired, RequestTimeouts
 from kvstore.testing.loop import SimLoop, VirtualTime
 
 
@@ -8,7 +8,7 @@ def failure_times(*deadlines_s: float) -> list[float]:
     """The times at which waiters with these deadlines fail. All begin to wait at 10 s."""
     time = VirtualTime()
     loop = SimLoop(time, offset_s=10.0)
-    deadlines, failed_s = Deadlines(loop), {}
+    deadlines, failed_s = RequestTimeouts(loop), {}
 
     def on_done(future) -> None:
         assert isinstance(future.exception(), Expired)
@@ -34,7 +34,7 @@ def test_already_overdue_waiter_fails_after_one_timer_interval() -> None:
 
 
 def test_a_distant_deadline_wakes_the_loop_once_a_second(monkeypatch) -> None:
-    sweeps, sweep = [], Deadlines._sweep
-    monkeypatch.setattr(Deadlines, "_sweep", lambda deadlines: sweeps.append(sweep(deadlines)))
+    sweeps, sweep = [], RequestTimeouts._sweep
+    monkeypatch.setattr(RequestTimeouts, "_sweep", lambda deadlines: sweeps.append(sweep(deadlines)))
     failure_times(70.0)
     assert len(sweeps) <= 61

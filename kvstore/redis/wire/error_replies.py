@@ -48,7 +48,7 @@ from kvstore.errors import (
     WrongType,
 )
 from kvstore.model import steps
-from kvstore.redis.replies import Error, error
+from kvstore.redis.wire.replies import Error, error
 from kvstore.state.steps import ELEMENTS_MAX, RENAMED_EVENTS_MAX, RESULTS_BYTES_MAX
 
 UNKNOWN_OUTCOME: Final = "UNKNOWNOUTCOME"

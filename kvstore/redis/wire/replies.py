@@ -3,14 +3,14 @@
 A reply is made of plain values: bytes and str (bulk strings), int, float, None, list, dict; and of these types:
 
     Simple      a status, such as OK
-    Error       an error; its first word says which (kvstore.redis.error_replies)
+    Error       an error; its first word says which (kvstore.redis.wire.error_replies)
     Text        text for people to read
     Push        a message to a subscriber; in RESP2 it is an array
     Members     a set; in RESP2 it is an array
     Pairs       pairs, such as members with scores; in RESP2 one flat array
     NIL_ARRAY   a null array, which RESP2 encodes differently from None
 
-Paged and Stepwise stand for large replies that are built while they are encoded (kvstore.redis.large_replies).
+Paged and Stepwise stand for large replies that are built while they are encoded (kvstore.redis.wire.large_replies).
 """
 
 import sys

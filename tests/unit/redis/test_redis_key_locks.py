@@ -5,12 +5,12 @@ import asyncio
 import pytest
 
 from kvstore import limits
-from kvstore.redis.error_replies import CommandError
-from kvstore.redis.key_locks import KeyQueue
+from kvstore.redis.transactions.key_locks import KeyLocks
+from kvstore.redis.wire.error_replies import CommandError
 
 
 async def test_waiters_acquire_in_fifo_order() -> None:
-    queue, order = KeyQueue(asyncio.get_running_loop()), []
+    queue, order = KeyLocks(asyncio.get_running_loop()), []
 
     async def change(name: str, *keys: bytes) -> None:
         async with queue.hold(keys):
@@ -24,7 +24,7 @@ async def test_waiters_acquire_in_fifo_order() -> None:
 
 
 async def test_overlapping_keys_in_any_order_do_not_deadlock() -> None:
-    queue, count = KeyQueue(asyncio.get_running_loop()), 0
+    queue, count = KeyLocks(asyncio.get_running_loop()), 0
 
     async def change(number: int) -> None:
         nonlocal count
@@ -40,7 +40,7 @@ async def test_overlapping_keys_in_any_order_do_not_deadlock() -> None:
 
 async def test_timed_out_waiter_gets_a_contended_error_and_holds_no_lock(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "REDIS_COMMAND_S_MAX", 0.05)
-    queue = KeyQueue(asyncio.get_running_loop())
+    queue = KeyLocks(asyncio.get_running_loop())
     async with queue.hold([b"b"]):
         with pytest.raises(CommandError) as raised:
             async with queue.hold([b"a", b"b"]):
@@ -52,7 +52,7 @@ async def test_timed_out_waiter_gets_a_contended_error_and_holds_no_lock(monkeyp
 
 
 async def test_cancelled_waiter_passes_the_lock_on() -> None:
-    queue = KeyQueue(asyncio.get_running_loop())
+    queue = KeyLocks(asyncio.get_running_loop())
     entered: list[int] = []
 
     async def change(number: int) -> None:

@@ -5,8 +5,8 @@ from itertools import chain, islice
 from typing import Final
 
 from kvstore import limits
-from kvstore.redis.error_replies import CommandError, above_budget, reply_too_large
-from kvstore.redis.replies import AGGREGATES, RESP2, Paged, Pairs, Reply, Stepwise, encode, encode_small, header
+from kvstore.redis.wire.error_replies import CommandError, above_budget, reply_too_large
+from kvstore.redis.wire.replies import AGGREGATES, RESP2, Paged, Pairs, Reply, Stepwise, encode, encode_small, header
 from kvstore.util import slices
 from kvstore.util.memory_budget import Account
 

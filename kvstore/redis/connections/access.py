@@ -9,8 +9,8 @@ from kvstore.model import permissions
 from kvstore.model.auth import VERBS, WRITE
 from kvstore.model.permissions import Need
 from kvstore.redis.command import Command, Services, Session
-from kvstore.redis.error_replies import CommandError, error_reply
-from kvstore.redis.replies import Error, Reply, error
+from kvstore.redis.wire.error_replies import CommandError, error_reply
+from kvstore.redis.wire.replies import Error, Reply, error
 
 # The permissions that a command needs while auth is enabled (`Command.needs`).
 #

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from kvstore import limits
 from kvstore.net.tcp import TcpState
 from kvstore.node.datatypes.queues import Handouts
-from kvstore.redis.output import Output
+from kvstore.redis.connections.output import Output
 
 
 class _SentReply(NamedTuple):

@@ -1,15 +1,15 @@
 """Commands whose writes depend on what they read, written with conditions.
 
 1. The commands are computed on this node's applied state. It may be behind; the conditions will detect that.
-2. If they change something, all of it is written in one atomic batch, or in a transaction before the upgrade, that
-   holds only if every key that they read is unchanged. Otherwise they are computed again on a fresh state, a bounded
-   number of times. A write whose outcome is unknown is never computed again.
+2. If they change something, all of it is written in one atomic batch that holds only if every key that they read is
+   unchanged. Otherwise they are computed again on a fresh state, a bounded number of times. A write whose outcome is
+   unknown is never computed again. (Older clusters get a transaction in its place: `before_level_7`.)
 3. If they change nothing, the reply must be of a state as fresh as the level requires: it is computed once more on
    such a state. So are commands that read what no condition covers, such as the names that match a pattern.
 
 So one round through the log is enough if no other node changes the key. Calls of this node's clients on one key wait
-for each other, and those that wait together are computed one on top of the other and written once (`single`). Calls
-that keep losing to those of other nodes claim their keys (`kvstore.redis.claims`).
+for each other, and those that wait together are computed one on top of the other and written once
+(`commit_in_group`). Calls that keep losing to those of other nodes claim their keys (`claims`).
 """
 
 import asyncio
@@ -19,7 +19,6 @@ from functools import partial
 from types import CoroutineType
 from typing import Final, NamedTuple, Protocol, TypeVar
 
-import msgspec
 import structlog
 
 from kvstore import limits
@@ -34,26 +33,22 @@ from kvstore.errors import (
     UpgradeIncomplete,
     WrongType,
 )
-from kvstore.model import commands, transactions
-from kvstore.model.commands import NO_LEASE, OP_DELETE, OP_PUT, Op
+from kvstore.model import commands
 from kvstore.model.features import COLLECTIONS, COUNTERS
-from kvstore.model.operations import op_bytes, within_limits
+from kvstore.model.operations import within_limits
 from kvstore.model.primitives import Level
-from kvstore.model.results import APPLIED, OpResult
-from kvstore.model.steps import NO_ERROR, STREAM, Guard, StepResult
-from kvstore.model.streams import GROUP_ACK, is_allowed_in_transaction
-from kvstore.model.transactions import EQUAL, LESS, TARGET_CHANGE, TARGET_MOD_REVISION
+from kvstore.model.steps import Guard, StepResult
 from kvstore.node import queries
 from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
 from kvstore.node.store import NodeStore
-from kvstore.redis.batching import Batcher
-from kvstore.redis.claims import Claims
-from kvstore.redis.error_replies import CommandError, TooMuchWork, error_reply, too_large
-from kvstore.redis.key_leases import KeyLeases
-from kvstore.redis.key_locks import KeyQueue
 from kvstore.redis.lua import ScriptAborted
-from kvstore.redis.replies import Reply
-from kvstore.redis.view import Call, Deferred, NewTtl, Outdated, Put, RemainingTtlNeeded, View
+from kvstore.redis.transactions.batching import Batcher, check_size
+from kvstore.redis.transactions.before_level_7 import TransactionWriter, needs_atomic_batch
+from kvstore.redis.transactions.claims import Claims
+from kvstore.redis.transactions.key_locks import KeyLocks
+from kvstore.redis.transactions.view import Call, Deferred, Outdated, RemainingTtlNeeded, View
+from kvstore.redis.wire.error_replies import CommandError, TooMuchWork, error_reply, too_large
+from kvstore.redis.wire.replies import Reply
 from kvstore.util import slices
 
 T = TypeVar("T")
@@ -77,7 +72,7 @@ class Levels(Protocol):
     write_level: Level
 
 
-class Kind(Protocol):
+class CommandTraits(Protocol):
     """The part of a command's row that this module needs."""
 
     @property
@@ -107,41 +102,41 @@ class _Attempts:
         """Whether this node has applied every write that was acknowledged before the calls arrived."""
 
 
-class Changes:
+class Executor:
     """Executes the commands of all connections."""
 
     def __init__(self, store: NodeStore, loop: asyncio.AbstractEventLoop, batcher: Batcher) -> None:
         self._store = store
         self._loop = loop
         self._batcher = batcher
-        self._leases = KeyLeases(loop, batcher, lambda lease: bool(store.machine.leases.count(lease)))
+        self._transaction_writer = TransactionWriter(store, loop, batcher)
         self.atomic_batches = AtomicBatchWriter(store, loop)
         self._claims = Claims(store, loop, self.atomic_batches)
-        self.turns = KeyQueue(loop)
+        self.key_locks = KeyLocks(loop)
         self._waiting: dict[tuple[bytes, Level], deque[tuple[Call, asyncio.Future[Reply]]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def execute(self, command: Kind, keys: Sequence[bytes], call: Call, levels: Levels) -> Reply:
+    async def execute(self, command: CommandTraits, keys: Sequence[bytes], call: Call, levels: Levels) -> Reply:
         """The reply of one command on `keys`. Raises KvError, CommandError."""
         if not command.writes:
             return await self.read(call, levels.read_level, keys)
-        queued = keys if self.conflicts(command, call.arguments) else ()
+        queued = keys if self.may_conflict(command, call.arguments) else ()
         if len(queued) == 1:
-            return await self.single(keys[0], call, levels.write_level)
-        (reply,) = await self.several(queued, [call], levels.write_level, {})
+            return await self.commit_in_group(keys[0], call, levels.write_level)
+        (reply,) = await self.lock_and_commit(queued, [call], levels.write_level, {})
         return reply
 
-    def conflicts(self, command: Kind, arguments: Sequence[bytes]) -> bool:
-        """Whether the command may read, so that it should wait for its keys' turn."""
+    def may_conflict(self, command: CommandTraits, arguments: Sequence[bytes]) -> bool:
+        """Whether the command may read, so that it should wait for its keys' locks."""
         blind = command.blind(arguments) if callable(command.blind) else command.blind
         return not blind or self._store.machine.feature_level < COLLECTIONS
 
     # -- reads
 
-    async def fresh(self, level: Level, keys: Sequence[bytes]) -> None:
+    async def wait_until_fresh(self, level: Level, keys: Sequence[bytes]) -> None:
         """Wait until what this node has applied of `keys` is as fresh as `level` requires. Raises KvError."""
         if level is not Level.ALL or not keys:  # without a key, the voters have nothing to compare
-            await self._batcher.freshened(Level.ONE if level is Level.ONE else Level.QUORUM)
+            await self._batcher.wait_until_fresh(Level.ONE if level is Level.ONE else Level.QUORUM)
             return
         at = self._loop.time() + limits.REDIS_COMMAND_S_MAX
         left = iter(dict.fromkeys(keys))
@@ -154,11 +149,11 @@ class Changes:
 
     async def read(self, call: Call, level: Level, keys: Sequence[bytes]) -> Reply:
         """The reply of a call that only reads `keys`. Raises KvError, CommandError."""
-        await self.fresh(level, keys)
+        await self.wait_until_fresh(level, keys)
 
         async def compute(known_ttls: dict[int, int]) -> Reply:
             await slices.take(_CALL_ITEMS)
-            view = self.view(level, known_ttls)
+            view = self.new_view(level, known_ttls)
             reply = view.run(call)
             _spend(view)
             return reply
@@ -181,10 +176,10 @@ class Changes:
         try:
             known_ttls[lease] = (await self._store.lease(lease, timeout_s=limits.REDIS_COMMAND_S_MAX)).left_ms
         except LeaseNotFound:  # the key has expired, or has another lease by now
-            await self._batcher.freshened(Level.QUORUM)
+            await self._batcher.wait_until_fresh(Level.QUORUM)
             known_ttls[lease] = 0
 
-    def view(self, level: Level, remaining_ms: dict[int, int]) -> View:
+    def new_view(self, level: Level, remaining_ms: dict[int, int]) -> View:
         """A view of the applied state."""
         store = self._store
         pending_keys = store.pending_keys if level is Level.ONE else None
@@ -194,30 +189,32 @@ class Changes:
 
     # -- writes
 
-    async def single(self, key: bytes, call: Call, level: Level) -> Reply:
-        """The reply of a call that reads and writes `key` only."""
+    async def commit_in_group(self, key: bytes, call: Call, level: Level) -> Reply:
+        """The reply of a call that reads and writes `key` only. It shares a commit with those that wait for `key`."""
         future: asyncio.Future[Reply] = self._loop.create_future()
         queue = self._waiting.get((key, level))
         if queue is None:
             queue = self._waiting[key, level] = deque()
-            task = self._loop.create_task(self._in_turn(key, level, queue))
+            task = self._loop.create_task(self._commit_groups(key, level, queue))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         queue.append((call, future))
         return await future
 
-    async def _in_turn(self, key: bytes, level: Level, queue: "deque[tuple[Call, asyncio.Future[Reply]]]") -> None:
+    async def _commit_groups(
+        self, key: bytes, level: Level, queue: "deque[tuple[Call, asyncio.Future[Reply]]]"
+    ) -> None:
         rounds = 0
         while queue:
             began_s = self._loop.time()
             together: list[tuple[Call, asyncio.Future[Reply]]] = []
             replies: list[Reply]
             try:
-                async with self.turns.hold((key,)):
+                async with self.key_locks.hold((key,)):
                     together = [queue.popleft() for _ in range(min(len(queue), limits.REDIS_COMBINED_CALLS_MAX))]
                     replies = await self._commit_combined([call for call, _ in together], level)
             except Exception as failed:
-                if not together:  # its turn did not come
+                if not together:  # it did not get the lock
                     together = [queue.popleft() for _ in range(len(queue))]
                 replies = [_failed(failed)] * len(together)
             for (_, future), reply in zip(together, replies, strict=True):
@@ -246,20 +243,20 @@ class Changes:
             await asyncio.sleep(0)
         return replies
 
-    async def several(
+    async def lock_and_commit(
         self, keys: Sequence[bytes], calls: Sequence[Call], level: Level, watched: Mapping[bytes, Watched]
     ) -> list[Reply]:
-        """The replies of calls that read and write `keys`, all at one revision, in the turn of all of them. Raises
+        """The replies of calls that read and write `keys`, all at one revision, with their locks held. Raises
         KvError, CommandError, WatchLost.
         """
         if not keys:
             return await self.commit(calls, level, watched)
-        async with self.turns.hold(keys):
+        async with self.key_locks.hold(keys):
             await slices.pause(len(keys))
             return await self.commit(calls, level, watched)
 
     async def commit(self, calls: Sequence[Call], level: Level, watched: Mapping[bytes, Watched]) -> list[Reply]:
-        """Like `several`, without waiting for the keys' locks."""
+        """Like `lock_and_commit`, without waiting for the keys' locks."""
         if watched and level is Level.ONE:
             level = Level.QUORUM
         attempts, claim = _Attempts(calls, level, watched), None
@@ -290,7 +287,7 @@ class Changes:
         raise contended()
 
     async def _catch_up(self, attempts: _Attempts) -> None:
-        await self._batcher.freshened(Level.QUORUM)
+        await self._batcher.wait_until_fresh(Level.QUORUM)
         attempts.caught_up = True
 
     async def _attempt(self, attempts: _Attempts, claim: int | None, until: float) -> list[Reply]:
@@ -303,7 +300,7 @@ class Changes:
             await self._catch_up(attempts)
             view, replies = await self._with_ttls(compute, known_ttls)
         if not view.changes:
-            await self.fresh(level, list(view.reads))
+            await self.wait_until_fresh(level, list(view.reads))
             view, replies = await self._with_ttls(compute, known_ttls)
             if not view.changes and self._is_current(view):
                 return replies
@@ -311,10 +308,10 @@ class Changes:
         if not view.changes or (self._claims and await self._waits_for_claims(view, claim, until) and guards):
             raise Outdated(guards)
         try:
-            if _needs_atomic_batch(view):
+            if needs_atomic_batch(view):
                 results = await self.write_atomic_batch(view, level, at)
             else:
-                results = await self._write_transaction(view, level, at, attempts.since)
+                results = await self._transaction_writer.write(view, level, at, attempts.since)
             if results is not None:
                 await slices.pause(len(results))
                 return [each.resolve(results) if type(each) is Deferred else each for each in replies]
@@ -323,7 +320,7 @@ class Changes:
         except AuthChanged:
             await self._batcher.auth_changed(at)
         except UpgradeIncomplete:
-            if not attempts.since or _needs_atomic_batch(view):
+            if not attempts.since or needs_atomic_batch(view):
                 raise
             attempts.since = {}  # an older member cannot compare that: the check at this node has to do
         raise Outdated(guards)
@@ -345,7 +342,7 @@ class Changes:
     ) -> tuple[View, list[Reply]]:
         """A view with the changes of `calls`, and their replies. Scripts that were stopped are noted in `aborted`."""
         await slices.take(min(_CALL_ITEMS * len(calls), limits.SLICE_ITEMS_MAX))
-        view, machine = self.view(level, known_ttls), self._store.machine
+        view, machine = self.new_view(level, known_ttls), self._store.machine
         for key, (revision, guard) in watched.items():
             if machine.changed_at(key) > revision or not machine.holds(guard):
                 raise WatchLost
@@ -381,7 +378,7 @@ class Changes:
         items = len(view.writes) + len(view.steps) + view.cost()[0]  # what was read may be written, as by SPOP
         await slices.pause(items)
         steps = view.all_steps()
-        op = _within_size(commands.atomic_batch(guards, steps))
+        op = check_size(commands.atomic_batch(guards, steps))
         await slices.pause(items)
         if not within_limits(op):
             raise too_large(
@@ -398,26 +395,6 @@ class Changes:
         finally:
             self._batcher.meter.waited("write", level.value, self._loop.time() - began_s)
 
-    async def _write_transaction(
-        self, view: View, level: Level, auth_revision: int, since: Mapping[bytes, int]
-    ) -> Sequence[StepResult] | None:
-        """The same as a transaction, which older members understand. The only steps are new events."""
-        leases = await self._leases.grant(view.new_ttls_ms)
-        try:
-            op = _operation(view.writes, view.reads, leases, since, _stream_operations(view))
-            result = await self._batcher.one(level, op if level is Level.ONE else commands.checked(op, auth_revision))
-        except (CommandError, KvError) as error:
-            if isinstance(error, CommandError) or error.outcome == "not_applied":
-                self._leases.discard(leases.values())
-            raise
-        succeeded, answers = (True, ()) if op[0] == OP_PUT else transactions.unpack_results(result.detail)
-        if not succeeded:
-            self._leases.discard(leases.values())
-            return None
-        self._leases.attached(leases)
-        event_ids = answers[len(view.writes) :][: len(view.steps)]
-        return [(NO_ERROR, OpResult(APPLIED, result.revision, 0, event_id)) for event_id in event_ids]
-
 
 def _spend(view: View) -> None:
     """Charge this turn for the reads of `view`. _CALL_ITEMS has paid for small ones."""
@@ -429,61 +406,6 @@ def _spend(view: View) -> None:
 def contended() -> CommandError:
     """The error of a command that has lost too many conflicts."""
     return CommandError("other clients kept changing the same keys; nothing was applied", "CONTENDED")
-
-
-def _needs_atomic_batch(view: View) -> bool:
-    """Below the feature level of atomic batches, a transaction is used wherever one will do."""
-    if view.upgraded:
-        return True
-    if len(view.writes) + len(view.reads) + len(view.steps) + len(view.acknowledged) > limits.TXN_OPS_MAX:
-        return True
-    return max(view.new_ttls_ms.values(), default=0) > limits.LEASE_TTL_MS_MAX or not all(
-        step[0] == STREAM and step[2] != GROUP_ACK and is_allowed_in_transaction(step[2], step[1][0], step[3])
-        for step in view.steps
-    )
-
-
-def _operation(
-    writes: Mapping[bytes, Put | None],
-    compared: Mapping[bytes, int],
-    leases: Mapping[bytes, int],
-    watched: Mapping[bytes, int],
-    others: Sequence[transactions.Step] = (),
-) -> Op:
-    """`compared`: the mod_revision of each key that was read. An absent one that is `watched` must not have been there
-    since that revision either.
-    """
-    steps: list[transactions.Step] = []
-    for key, put in writes.items():
-        if put is None:
-            steps.append((OP_DELETE, key))
-        else:
-            lease = leases[key] if isinstance(put.ttl, NewTtl) else put.ttl
-            steps.append((OP_PUT, key, put.value, lease))
-    steps += others
-    if not compared and len(steps) == 1 and steps[0][0] == OP_PUT and steps[0][3] == NO_LEASE:
-        return commands.put(steps[0][1], steps[0][2])
-    comparisons = [
-        (TARGET_CHANGE, key, LESS, watched[key] + 1)
-        if not revision and key in watched
-        else (TARGET_MOD_REVISION, key, EQUAL, revision)
-        for key, revision in compared.items()
-    ]
-    return _within_size(transactions.transaction(comparisons, steps, ()))
-
-
-def _within_size(op: Op) -> Op:
-    """`op_bytes` overestimates short elements, so just above the bound the encoding decides."""
-    size, bound = op_bytes(op), limits.REDIS_COMMAND_BYTES_MAX
-    if size > bound and (size > bound + bound // 4 or len(msgspec.msgpack.encode(op)) > bound):
-        raise too_large(f"a transaction may have at most {limits.REDIS_COMMAND_BYTES_MAX:,} bytes")
-    return op
-
-
-def _stream_operations(view: View) -> list[transactions.Step]:
-    """New events, then acknowledgements."""
-    stream_steps = (step for step in view.all_steps() if step[0] == STREAM)
-    return [commands.stream(action, name, *arguments) for _, (name,), action, arguments in stream_steps]
 
 
 def _failed(failed: Exception) -> Reply:

@@ -9,15 +9,18 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import msgspec
 import structlog
 
 from kvstore import limits
 from kvstore.errors import InternalError, KvError
 from kvstore.model.commands import Op, checked
+from kvstore.model.operations import op_bytes
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult
 from kvstore.node.refusals import refusal
 from kvstore.node.store import Entry, Pending, Result
+from kvstore.redis.wire.error_replies import too_large
 from kvstore.service import Service
 from kvstore.telemetry.meters import RedisMeter
 
@@ -94,14 +97,14 @@ class Batcher:
                 self._gate.store.auth.revision + 1, timeout_s=limits.REDIS_COMMAND_S_MAX
             )
 
-    def checked(self, level: Level, op: Op) -> Op:
+    def with_auth_revision(self, level: Level, op: Op) -> Op:
         """`op` tagged with the current auth revision, for an operation that was authorized in this loop iteration or is
         the node's own. At level ONE, only the accepting node's check applies.
         """
         gate = self._gate
         return checked(op, gate.store.auth.revision) if gate.enabled and level is not Level.ONE else op
 
-    def fresh(self, level: Level, done: Fresh) -> None:
+    def when_fresh(self, level: Level, done: Fresh) -> None:
         """Calls `done(None)` once the state is as fresh as `level`, ONE or QUORUM, requires, else with the error."""
         waiting = _Waiting(self, "read", done)
         waiting.level = level
@@ -112,7 +115,7 @@ class Batcher:
             waiting.on_error(InternalError("the server failed; see its log", read=True))
         waiting.submitting = False
 
-    def write(self, level: Level, ops: Sequence[Op], done: Done) -> None:
+    def submit(self, level: Level, ops: Sequence[Op], done: Done) -> None:
         """Submit `ops` and call `done` with the outcome of each. They must fit into one part (`limits.BATCH_PART_*`),
         unless there is only one.
         """
@@ -125,23 +128,32 @@ class Batcher:
             waiting.complete([InternalError("the server failed; see its log")] * len(ops))
         waiting.submitting = False
 
-    async def freshened(self, level: Level) -> None:
-        """The awaitable form of `fresh`. Raises KvError."""
+    async def wait_until_fresh(self, level: Level) -> None:
+        """The awaitable form of `when_fresh`. Raises KvError."""
         future: asyncio.Future[KvError | None] = self.loop.create_future()
-        self.fresh(level, future.set_result)
+        self.when_fresh(level, future.set_result)
         if (failed := await future) is not None:
             raise failed
 
-    async def written(self, level: Level, ops: Sequence[Op]) -> Sequence[Result]:
-        """The awaitable form of `write`. A failed operation is returned, not raised."""
+    async def write(self, level: Level, ops: Sequence[Op]) -> Sequence[Result]:
+        """The awaitable form of `submit`. A failed operation is returned, not raised."""
         future: asyncio.Future[Sequence[Result]] = self.loop.create_future()
-        self.write(level, ops, future.set_result)
+        self.submit(level, ops, future.set_result)
         return await future
 
-    async def one(self, level: Level, op: Op) -> OpResult:
+    async def write_one(self, level: Level, op: Op) -> OpResult:
         """One write at QUORUM or ALL. Raises KvError."""
-        (result,) = await self.written(level, (op,))
+        (result,) = await self.write(level, (op,))
         if isinstance(result, KvError):
             raise result
         assert isinstance(result, OpResult)
         return result
+
+
+def check_size(op: Op) -> Op:
+    """Return `op` if it is within the bound on a transaction. Raises CommandError."""
+    # `op_bytes` overestimates short elements, so just above the bound the encoding decides.
+    size, bound = op_bytes(op), limits.REDIS_COMMAND_BYTES_MAX
+    if size > bound and (size > bound + bound // 4 or len(msgspec.msgpack.encode(op)) > bound):
+        raise too_large(f"a transaction may have at most {limits.REDIS_COMMAND_BYTES_MAX:,} bytes")
+    return op

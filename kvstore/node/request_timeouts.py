@@ -1,4 +1,4 @@
-"""Deadlines of waiting requests, and waits for an applied index.
+"""Timeouts of waiting requests, and waits for an applied index.
 
 One timer serves all deadlines, because a timer for each request would cost more than the request. Waiters are grouped
 into time buckets. When a bucket is due, the waiters still in it time out. A waiter is a future or a `Pending`.
@@ -19,7 +19,7 @@ class Expired(Exception):
     """The deadline passed before the future was done."""
 
 
-class Deadlines:
+class RequestTimeouts:
     """Fails futures at their deadline, at most `bucket_s` late."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, bucket_s: float = 0.05) -> None:
@@ -106,7 +106,7 @@ class AppliedWaits:
         self._count += 1
         heapq.heappush(self.waiting, (position, self._count, future))
 
-    async def wait(self, deadlines: Deadlines, position: int, at: float) -> None:
+    async def wait(self, deadlines: RequestTimeouts, position: int, at: float) -> None:
         """Wait until the applied index or revision reaches `position`. Raises Expired at loop time `at`."""
         future: asyncio.Future[None] = deadlines.loop.create_future()
         self.add(position, future)
@@ -116,7 +116,7 @@ class AppliedWaits:
             self.forget()
             raise
 
-    async def catch_up(self, deadlines: Deadlines, wanted: int, present: int, at: float) -> None:
+    async def catch_up(self, deadlines: RequestTimeouts, wanted: int, present: int, at: float) -> None:
         """Wait until the applied index or revision has advanced from `present` to `wanted`. Raises DeadlineExceeded."""
         if wanted > present:
             try:

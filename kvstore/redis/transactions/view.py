@@ -3,7 +3,7 @@
 A command is a function on a View. It can change keys in two ways:
 
 - It reads and then puts or deletes a string. What it has read becomes a condition of the write, which is computed again
-  if the condition fails (`kvstore.redis.updates`).
+  if the condition fails (`kvstore.redis.transactions.executor`).
 - It adds a step (`kvstore.model.steps`), which is evaluated when the log is applied and so never conflicts. Its reply
   is `Deferred` until then.
 
@@ -26,14 +26,21 @@ from kvstore.model.primitives import prefix_end, successor
 from kvstore.model.results import Record
 from kvstore.model.steps import EVENTS, STRING, Guard, Step, StepResult
 from kvstore.model.streams import GROUP_ACK, STREAM_ADD, EventId
-from kvstore.redis.error_replies import CommandError, TooMuchWork, reply_too_large, step_error, too_large, wrong_type
-from kvstore.redis.merged_steps import MergedSteps, is_mergeable
-from kvstore.redis.replies import Reply
+from kvstore.redis.transactions.merged_steps import MergedSteps, is_mergeable
+from kvstore.redis.wire.error_replies import (
+    CommandError,
+    TooMuchWork,
+    reply_too_large,
+    step_error,
+    too_large,
+    wrong_type,
+)
+from kvstore.redis.wire.replies import Reply
 from kvstore.state import work
-from kvstore.state.collection import Collection
+from kvstore.state.collection_types import Collection
 from kvstore.state.draft import Draft
 from kvstore.state.machine import Machine
-from kvstore.state.stream import Stream
+from kvstore.state.stream_types import Stream
 
 C = TypeVar("C", bound=Collection)
 

@@ -1,4 +1,4 @@
-"""One stream: its events, oldest first, and its groups of consumers (rules E1 to E4 of `streams`)."""
+"""One stream: its events, oldest first, and its groups of consumers (rules E1 to E4 of `stream_store`)."""
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator

@@ -10,10 +10,10 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 
 from kvstore import limits
-from kvstore.redis.error_replies import CommandError
+from kvstore.redis.wire.error_replies import CommandError
 
 
-class KeyQueue:
+class KeyLocks:
     """A queue for each key that is being changed. Bounded by the connections: one command each."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:

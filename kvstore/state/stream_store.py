@@ -66,7 +66,7 @@ from kvstore.model.streams import (
 )
 from kvstore.state.databases import DatabaseSizes
 from kvstore.state.digest import DIGEST_MASK
-from kvstore.state.stream import EVENT_BYTES, UNKNOWN, Bounds, Consumer, Group, PendingEntry, Stream
+from kvstore.state.stream_types import EVENT_BYTES, UNKNOWN, Bounds, Consumer, Group, PendingEntry, Stream
 
 _AGE_CHECK_MS: Final = 1_000
 

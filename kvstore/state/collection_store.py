@@ -22,10 +22,10 @@ import msgpack
 
 from kvstore.model.packing import pack
 from kvstore.model.steps import LIST, SORTED_SET
-from kvstore.state.collection import TYPES, Collection
+from kvstore.state.collection_types import TYPES, Collection
 from kvstore.state.databases import DatabaseSizes
-from kvstore.state.deadlines import Deadlines
 from kvstore.state.digest import DIGEST_MASK
+from kvstore.state.expiry_deadlines import Deadlines
 from kvstore.state.keyspace import FrozenIteration, Keyspace
 from kvstore.state.leases import Leases
 
@@ -253,7 +253,7 @@ class Collections:
         self._add_to_totals(handout.name, _digest(lease, *handout), handout.size)
 
     def leave_deadline_to_handouts(self, name: bytes) -> None:
-        """The collection `name` is about to disappear. Keep its deadline if it has hand-outs (D7 of `deadlines`)."""
+        """The collection `name` is about to disappear. Keep its deadline if it has hand-outs (rule D7)."""
         if name in self._handouts_of:
             deadline = self._deadlines.get(name)
             if deadline is None:

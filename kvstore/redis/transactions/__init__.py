@@ -1,0 +1,10 @@
+"""Optimistic transactions: every command on keys, MULTI block and script is computed here and written as one operation.
+
+view.py             the keys as commands see and change them, before anything is written
+executor.py         computes commands on a view, writes its changes with guards, and repeats after a conflict
+key_locks.py        orders the clients of this node that change the same key
+claims.py           orders the nodes whose clients keep conflicting on a key
+merged_steps.py     merges the steps of a script's loop
+batching.py         submits reads and writes to the node
+before_level_7.py   the write path of clusters that have no atomic batches yet
+"""

@@ -1,0 +1,174 @@
+"""The write path of a cluster below feature level 7, which has neither atomic batches nor deadlines.
+
+The changes of a view are written as a transaction that compares the revisions of the keys that were read.
+
+A key with a time to live gets a lease, which is granted before the transaction that puts the key. A lease whose key has
+left it ends in its own time. So that a key which is written again and again does not pile them up, its previous lease
+is revoked.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+
+from kvstore import limits
+from kvstore.errors import KvError, NotFound
+from kvstore.model import commands, transactions
+from kvstore.model.commands import NO_LEASE, OP_DELETE, OP_PUT, Op
+from kvstore.model.primitives import Level
+from kvstore.model.results import APPLIED, OpResult
+from kvstore.model.steps import NO_ERROR, STREAM, StepResult
+from kvstore.model.streams import GROUP_ACK, is_allowed_in_transaction
+from kvstore.model.transactions import EQUAL, LESS, TARGET_CHANGE, TARGET_MOD_REVISION
+from kvstore.node.store import NodeStore
+from kvstore.redis.transactions.batching import Batcher, check_size
+from kvstore.redis.transactions.view import NewTtl, Put, View
+from kvstore.redis.wire.error_replies import CommandError
+
+
+def needs_atomic_batch(view: View) -> bool:
+    """Below the feature level of atomic batches, a transaction is used wherever one will do."""
+    if view.upgraded:
+        return True
+    if len(view.writes) + len(view.reads) + len(view.steps) + len(view.acknowledged) > limits.TXN_OPS_MAX:
+        return True
+    return max(view.new_ttls_ms.values(), default=0) > limits.LEASE_TTL_MS_MAX or not all(
+        step[0] == STREAM and step[2] != GROUP_ACK and is_allowed_in_transaction(step[2], step[1][0], step[3])
+        for step in view.steps
+    )
+
+
+class TransactionWriter:
+    """Writes the changes of views as transactions."""
+
+    def __init__(self, store: NodeStore, loop: asyncio.AbstractEventLoop, batcher: Batcher) -> None:
+        self._batcher = batcher
+        self._leases = KeyLeases(loop, batcher, lambda lease: bool(store.machine.leases.count(lease)))
+
+    async def write(
+        self, view: View, level: Level, auth_revision: int, since: Mapping[bytes, int]
+    ) -> Sequence[StepResult] | None:
+        """Like `Executor.write_atomic_batch`. The only steps are new events. `since`: the revision of each WATCH."""
+        leases = await self._leases.grant(view.new_ttls_ms)
+        try:
+            op = _operation(view.writes, view.reads, leases, since, _stream_operations(view))
+            result = await self._batcher.write_one(
+                level, op if level is Level.ONE else commands.checked(op, auth_revision)
+            )
+        except (CommandError, KvError) as error:
+            if isinstance(error, CommandError) or error.outcome == "not_applied":
+                self._leases.discard(leases.values())
+            raise
+        succeeded, answers = (True, ()) if op[0] == OP_PUT else transactions.unpack_results(result.detail)
+        if not succeeded:
+            self._leases.discard(leases.values())
+            return None
+        self._leases.attached(leases)
+        event_ids = answers[len(view.writes) :][: len(view.steps)]
+        return [(NO_ERROR, OpResult(APPLIED, result.revision, 0, event_id)) for event_id in event_ids]
+
+
+def _operation(
+    writes: Mapping[bytes, Put | None],
+    compared: Mapping[bytes, int],
+    leases: Mapping[bytes, int],
+    watched: Mapping[bytes, int],
+    others: Sequence[transactions.Step] = (),
+) -> Op:
+    """`compared`: the mod_revision of each key that was read. An absent one that is `watched` must not have been there
+    since that revision either.
+    """
+    steps: list[transactions.Step] = []
+    for key, put in writes.items():
+        if put is None:
+            steps.append((OP_DELETE, key))
+        else:
+            lease = leases[key] if isinstance(put.ttl, NewTtl) else put.ttl
+            steps.append((OP_PUT, key, put.value, lease))
+    steps += others
+    if not compared and len(steps) == 1 and steps[0][0] == OP_PUT and steps[0][3] == NO_LEASE:
+        return commands.put(steps[0][1], steps[0][2])
+    comparisons = [
+        (TARGET_CHANGE, key, LESS, watched[key] + 1)
+        if not revision and key in watched
+        else (TARGET_MOD_REVISION, key, EQUAL, revision)
+        for key, revision in compared.items()
+    ]
+    return check_size(transactions.transaction(comparisons, steps, ()))
+
+
+def _stream_operations(view: View) -> list[transactions.Step]:
+    """New events, then acknowledgements."""
+    stream_steps = (step for step in view.all_steps() if step[0] == STREAM)
+    return [commands.stream(action, name, *arguments) for _, (name,), action, arguments in stream_steps]
+
+
+async def delete_strings(batcher: Batcher, level: Level, keys: list[bytes]) -> tuple[int, list[bytes]]:
+    """Delete strings without reading them. Returns how many existed, and the keys that held none. Raises KvError."""
+    if len(keys) == 1:
+        try:
+            await batcher.write_one(level, batcher.with_auth_revision(level, commands.delete(keys[0])))
+        except NotFound:
+            return 0, keys
+        deleted: Sequence[int] = (1,)
+    else:
+        op = transactions.transaction((), [(OP_DELETE, key) for key in keys], ())
+        deleted = transactions.unpack_results(
+            (await batcher.write_one(level, batcher.with_auth_revision(level, op))).detail
+        )[1]
+    return sum(deleted), [key for key, existed in zip(keys, deleted, strict=True) if not existed]
+
+
+class KeyLeases:
+    """The leases that this node has granted to keys; it remembers a bounded number of them."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, batcher: Batcher, has_keys: Callable[[int], bool]) -> None:
+        self._loop = loop
+        self._batcher = batcher
+        self._has_keys = has_keys
+        self._of_key: dict[bytes, int] = {}
+        self._unneeded: list[int] = []
+        self._revoking: asyncio.Task[None] | None = None
+
+    async def grant(self, ttls_ms: Mapping[bytes, int]) -> dict[bytes, int]:
+        """A new lease for each key. Raises KvError."""
+        if not ttls_ms:
+            return {}
+        grants = (commands.grant(max(ttl_ms, limits.LEASE_TTL_MS_MIN)) for ttl_ms in ttls_ms.values())
+        results = await self._batcher.write(
+            Level.QUORUM, [self._batcher.with_auth_revision(Level.QUORUM, op) for op in grants]
+        )
+        leases = {key: each.revision for key, each in zip(ttls_ms, results, strict=True) if isinstance(each, OpResult)}
+        for result in results:
+            if isinstance(result, KvError):
+                self.discard(leases.values())
+                result.outcome = "not_applied"  # of the put, whatever became of the grant
+                raise result
+        return leases
+
+    def attached(self, leases: Mapping[bytes, int]) -> None:
+        """The keys were put with these leases."""
+        self.discard([self._of_key.pop(key) for key in leases if key in self._of_key])
+        self._of_key.update(leases)
+        while len(self._of_key) > limits.REDIS_LEASES_KEPT_MAX:
+            del self._of_key[next(iter(self._of_key))]
+
+    def discard(self, leases: Iterable[int]) -> None:
+        """Revoke these leases in the background, unless they have keys. No put with them may be in flight."""
+        if len(self._unneeded) < limits.REDIS_LEASES_KEPT_MAX:
+            self._unneeded += leases
+        if self._unneeded and self._revoking is None:
+            self._revoking = self._loop.create_task(self._revoke())
+
+    async def _revoke(self) -> None:
+        try:
+            while self._unneeded:
+                some = self._unneeded[: limits.REDIS_RUN_COMMANDS_MAX]
+                del self._unneeded[: len(some)]
+                with suppress(KvError):
+                    await self._batcher.wait_until_fresh(Level.QUORUM)
+                    revokes = (commands.revoke(lease) for lease in some if not self._has_keys(lease))
+                    if ops := [self._batcher.with_auth_revision(Level.QUORUM, op) for op in revokes]:
+                        await self._batcher.write(Level.QUORUM, ops)
+        finally:
+            self._revoking = None
