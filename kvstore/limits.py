@@ -352,6 +352,9 @@ AUDIT_WAITING_MAX: Final = 8_192
 AUDIT_FILE_BYTES_MAX: Final = 64 << 20
 AUDIT_FILES_MAX: Final = 8
 AUDIT_KEY_BYTES_MAX: Final = 256
+# The keys that an entry lists, and those of a script that are remembered so that each is counted once.
+AUDIT_KEYS_MAX: Final = 16
+AUDIT_SCRIPT_KEYS_MAX: Final = 10_000
 
 # One entry of the log, and the operations that wait to be put into one.
 ENTRY_BYTES_MAX: Final = 4 << 20

@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from kvstore import limits
-from kvstore.auth.authenticator import Caller
 from kvstore.model.permissions import Need
 from kvstore.model.primitives import Level, database_prefix
 from kvstore.node.datatypes.queues import Handouts, Waiters
@@ -25,7 +24,7 @@ from kvstore.redis.transactions.executor import Executor, Watched
 from kvstore.redis.transactions.view import Call, Function
 from kvstore.redis.wire.error_replies import CommandError, too_large
 from kvstore.redis.wire.replies import RESP2, Reply
-from kvstore.service import Service
+from kvstore.service import Login, Service
 from kvstore.telemetry.meters import RedisMeter
 
 T = TypeVar("T")
@@ -138,6 +137,17 @@ class Command(NamedTuple):
         """The arguments that are keys. Raises CommandError."""
         return [arguments[position] for position in self.key_positions(arguments)]
 
+    def keys_and_channels(self, arguments: Sequence[bytes]) -> list[bytes]:
+        """What the audit log lists. `arguments` may be malformed."""
+        if self.name in ("PUBLISH", "SUBSCRIBE", "PSUBSCRIBE"):
+            return list(arguments[1:2] if self.writes else arguments[1:])
+        if self.keys_in is not None and not self.fits(len(arguments)):
+            return []
+        try:
+            return self.keys_of(arguments)
+        except CommandError:
+            return []
+
 
 class Peers(Protocol):
     """The connections of the server."""
@@ -169,8 +179,9 @@ class Subscription(Protocol):
 class Session:
     """State of one connection. `plain`: the next command is executed as usual, neither queued nor refused."""
 
-    def __init__(self, address: str, local_address: str = "") -> None:
+    def __init__(self, login: Login, address: str, local_address: str) -> None:
         self.id = next(_IDS)
+        self.login = login
         self.address = address
         self.local_address = local_address
         self.since_s = self.active_s = time.monotonic()
@@ -204,8 +215,6 @@ class Session:
         """Whether it has used collections or channels; see `Connection._send`."""
         self.command_uses_collections = False
         """The same for the current command, transaction or script."""
-        self.caller: Caller | None = None
-        """The authenticated user."""
 
     @property
     def listens_only(self) -> bool:
@@ -248,7 +257,7 @@ class Session:
         self.end_subscriptions()
         self.end_transaction()
         self.name = b""
-        self.caller = None
+        self.login.set_caller(None)
         self.select(0)
         self.protocol = RESP2
         self.read_level = self.write_level = Level.QUORUM
@@ -300,22 +309,22 @@ class Services:
 
     def __init__(
         self,
-        layer: Service,
+        service: Service,
         loop: asyncio.AbstractEventLoop,
         meter: RedisMeter,
         commands: Mapping[str, Command],
         peers: Peers,
         sentinel: Sentinel,
     ) -> None:
-        self.layer = layer
-        self.store = store = layer.node
+        self.service = service
+        self.store = store = service.node
         self.loop = loop
         self.meter = meter
         self.commands = commands
         self.peers = peers
         self.sentinel = sentinel
-        self.gate = layer.authenticator
-        self.batcher = Batcher(layer, loop, meter)
+        self.authenticator = service.authenticator
+        self.batcher = Batcher(service, loop, meter)
         self.executor = Executor(store, loop, self.batcher)
         self.waiters = Waiters(store, loop)
         self.handouts = Handouts(self.executor.atomic_batches, loop)

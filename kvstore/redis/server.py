@@ -52,7 +52,7 @@ class RedisServer:
         self.sentinel = Sentinel(consensus or SingleNode(store.name), store.ready, master_names)
         self._advertised = advertised or partial(Address, listen[0])
         self._closing = False
-        self._layer = Service("redis", store, gate, slow)
+        self._service = Service("redis", store, gate, slow)
         self._meter = RedisMeter(metrics)
         metrics.requests.add_protocol("redis", lambda: requests_of(self._meter))
         self._shutdown_s = shutdown_s
@@ -74,7 +74,7 @@ class RedisServer:
         """Start listening. Raises OSError if the address cannot be bound."""
         loop = asyncio.get_running_loop()
         table = {command.name: command for command in COMMANDS}
-        services = self._services = Services(self._layer, loop, self._meter, table, self, self.sentinel)
+        services = self._services = Services(self._service, loop, self._meter, table, self, self.sentinel)
         await self.listener.start(lambda: _Admitted(services, self.listener, self._connections))
         services.port = self.address[1]
         self.sentinel.address = self._advertised(services.port)

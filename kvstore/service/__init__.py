@@ -3,6 +3,7 @@
     service.py          authenticates a request, finds its `Store`, writes the audit log and the slow log
     store.py            the node as one caller may use it: `write(op)`, `view(query)`, watches, members
     authorization.py    the permission check, and the retry of a write when users or roles change under it
+    login.py            the caller of a connection that authenticates once: its checks and its audit entries
     batch.py            many independent reads and writes in one call
 
 A request is checked against the users and roles that this node has applied. A write carries the auth revision of that
@@ -12,7 +13,8 @@ is the check that decides. A read is checked again before its result is returned
 May import `auth`, `node` and the layers below them.
 """
 
+from kvstore.service.login import Login
 from kvstore.service.service import Service
 from kvstore.service.store import Store
 
-__all__ = ["Service", "Store"]
+__all__ = ["Login", "Service", "Store"]

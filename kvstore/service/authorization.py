@@ -52,7 +52,7 @@ class Authorizer:
         self._valid_until_s = 0.0
         """When the caller's credentials are verified again, by the monotonic clock, which is cheaper to read."""
 
-    def check(self, need: Need) -> int:
+    def check(self, need: Need, count_refusal: bool = True) -> int:
         """Returns the auth revision at which the caller has `need`, 0 while auth is disabled. Raises Forbidden,
         Unauthenticated, and AuthChanged without a caller.
         """
@@ -74,7 +74,7 @@ class Authorizer:
                 self._valid_until_s = now_s + valid_s
             need(self._rights)
         except KvError:
-            authenticator.denied_total += 1
+            authenticator.denied_total += count_refusal
             raise
         return auth.revision
 

@@ -56,6 +56,16 @@ class Service:
             store = self._stores[caller] = Store(self.node, self.authenticator, caller)
         return store
 
+    @property
+    def auth_revision(self) -> int:
+        """The revision of the users and roles that a check sees now; 0 while auth is disabled."""
+        return self.node.auth.revision if self.authenticator.enabled else 0
+
+    async def wait_for_auth_change(self, seen: int, *, timeout_s: float) -> None:
+        """Waits until `auth_revision` is no longer `seen`, so that a check is worth repeating. Raises KvError."""
+        if self.auth_revision == seen:
+            await self.node.wait_for_auth_revision(self.node.auth.revision + 1, timeout_s=timeout_s)
+
     def audits(self, kind: str | None, *, refused: bool) -> bool:
         """Whether the audit log takes a request of this kind. `refused`: for lack of credentials or permission."""
         log = self.authenticator.audit

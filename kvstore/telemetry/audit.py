@@ -13,15 +13,13 @@ import queue
 import threading
 from collections.abc import Sequence
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Any
 
 import structlog
 
 from kvstore import limits
 
 log = structlog.get_logger("kvstore.audit")
-
-_KEYS_MAX: Final = 16
 
 
 class AuditSink:
@@ -58,8 +56,8 @@ class AuditLog(AuditSink):
     def note(self, *, keys: Sequence[bytes] = (), **entry: Any) -> None:
         record = {"time": datetime.now(UTC).isoformat(timespec="milliseconds"), "node": self._node, **entry}
         if keys:
-            record["keys"] = [_shown(key) for key in keys[:_KEYS_MAX]]
-            if len(keys) > _KEYS_MAX:
+            record["keys"] = [_shown(key) for key in keys[: limits.AUDIT_KEYS_MAX]]
+            if len(keys) > limits.AUDIT_KEYS_MAX:
                 record["keys_total"] = len(keys)
         try:
             self._waiting.put_nowait(record)

@@ -68,36 +68,38 @@ async def _authenticate(client: Client, user: bytes | None, secret: bytes) -> No
 
     Raises CommandError (WRONGPASS), or Overloaded for too many tries.
     """
-    gate = client.services.gate
+    authenticator = client.services.authenticator
     try:
-        client.session.caller = await _caller(client, _DEFAULT_USER if user is None else user.decode(), secret.decode())
+        caller = await _caller(client, _DEFAULT_USER if user is None else user.decode(), secret.decode())
     except (Unauthenticated, UnicodeDecodeError):
-        if not gate.enabled and _DEFAULT_USER not in gate.store.auth.users:
+        if not authenticator.enabled and _DEFAULT_USER not in authenticator.store.auth.users:
             if user is None:
                 raise CommandError(_NO_PASSWORD) from None
             if user == _DEFAULT_USER.encode():
                 return  # as in Redis, whose default user then takes any password
-        gate.denied_total += 1
+        authenticator.denied_total += 1
         raise CommandError(_WRONG, "WRONGPASS") from None
+    client.session.login.set_caller(caller)
 
 
 async def _caller(client: Client, user: str, secret: str) -> Caller:
     """A token may stand in place of a password: its own user's, or that of `default`, which is the name that clients
     send when they have none. Raises Unauthenticated.
     """
-    gate = client.services.gate
+    authenticator = client.services.authenticator
     if user == _DEFAULT_USER or secret.startswith(tokens.PREFIX):
         try:
-            caller = gate.authenticate_token(secret)
+            caller = authenticator.authenticate_token(secret)
         except Unauthenticated:
-            if user != _DEFAULT_USER or user not in gate.store.auth.users:
+            if user != _DEFAULT_USER or user not in authenticator.store.auth.users:
                 raise
         else:
             if user not in (_DEFAULT_USER, caller.user):
                 raise Unauthenticated("the token belongs to another user")
             return caller
-    address = client.session.address.rpartition(":")[0]
-    return await gate.authenticate_password(user, secret, address, limits.REDIS_COMMAND_S_MAX)
+    return await authenticator.authenticate_password(
+        user, secret, client.session.login.address, limits.REDIS_COMMAND_S_MAX
+    )
 
 
 def select(client: Client, arguments: list[bytes]) -> Reply:
@@ -240,7 +242,7 @@ def line(session: Session) -> str:
         "omem": unsent,
         "tot-mem": received + unsent + session.queued_bytes,
         "cmd": session.last_command or "NULL",
-        "user": _DEFAULT_USER if session.caller is None else session.caller.user,
+        "user": _DEFAULT_USER if session.login.caller is None else session.login.caller.user,
         "resp": session.protocol,
         "lib-name": session.library.get("lib-name", ""),
         "lib-ver": session.library.get("lib-ver", ""),

@@ -4,6 +4,7 @@ Databases share the store's keyspace (`database_prefix`). Database 0 is everythi
 """
 
 from collections.abc import Iterator
+from functools import partial
 from heapq import merge
 from itertools import islice
 from typing import Final, NamedTuple
@@ -175,6 +176,8 @@ async def flush(client: Client, arguments: list[bytes]) -> Reply:
         doomed = _unprotected(services.store.machine, visible)
         await slices.take(len(names))
         call = client.call(services.commands["DEL"], [b"DEL", *doomed])._replace(function=_delete_entirely)
+        if call.check is not None:  # the refusal of DEL would name a key that the client never knew
+            call = call._replace(check=partial(client.permit, need))
         (reply,) = await services.executor.commit([call], client.session.write_level, {})
         if type(reply) is Error:
             return reply

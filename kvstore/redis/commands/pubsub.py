@@ -249,7 +249,7 @@ async def _subscribe(client: Client, kind: str, names: list[bytes], parse: Calla
                 timeout_s = limits.REDIS_COMMAND_S_MAX
                 watch = await services.store.watch(topic.key, prefix=topic.prefix, start=None, timeout_s=timeout_s)
                 # The listener starts in a later turn of the loop: after the confirmation.
-                guarded = GuardedWatch(watch, services.gate, partial(client.permit, _need_of(topic)))
+                guarded = GuardedWatch(watch, services.authenticator, partial(client.permit, _need_of(topic)))
                 subscription.listener = Listener(client, guarded, topic.messages)
             if need is not None:
                 subscription.unsubscribe = services.channels.subscribe(client, name, need, pattern=kind == _PATTERN)

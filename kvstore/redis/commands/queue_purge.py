@@ -57,12 +57,14 @@ async def purge(client: Client, arguments: list[bytes], queue: bytes, affixes: A
 
 
 def _delete_slice(queue: bytes, affixes: Affixes, view: View, _arguments: list[bytes]) -> Reply:
-    database, permit = view.context.prefix, view.context.permit
+    database, permit, audited = view.context.prefix, view.context.permit, view.context.script_keys
     permit(permissions.all_of(permissions.on_key(READ, queue), permissions.on_key(WRITE, queue)))
     source = view.collection(queue, List)
     jobs = source.slice(range(min(len(source), limits.REDIS_FLUSHED_KEYS_MAX)))
     keys = [check_key(database + prefix + job + suffix) for job in jobs for prefix, suffix in affixes]
     permit(permissions.all_of(*(permissions.on_key(DELETE, key) for key in keys)))
+    if audited is not None:
+        audited.add([queue, *keys], writes=True)
     if jobs:
         view.defer([(steps.LIST_TRIM, (queue,), len(jobs), -1), *((steps.DELETE, (key,)) for key in keys)])
     return len(jobs)

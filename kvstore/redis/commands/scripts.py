@@ -15,8 +15,8 @@ from kvstore.redis import lua
 from kvstore.redis.command import COLLECTION_GROUPS, Client, Command, check_key, integer, upper
 from kvstore.redis.commands import databases, idioms, queue_purge, streams
 from kvstore.redis.commands.idioms import Idiom
-from kvstore.redis.transactions.view import RemainingTtlNeeded, View
-from kvstore.redis.wire.error_replies import CommandError, too_large, wrong_number
+from kvstore.redis.transactions.view import Function, RemainingTtlNeeded, View
+from kvstore.redis.wire.error_replies import CommandError, is_refusal, too_large, wrong_number
 from kvstore.redis.wire.replies import OK, Error, Paged, Reply
 from kvstore.state.collection_types import Hash, Set
 from kvstore.util import slices
@@ -141,6 +141,9 @@ class _ScriptCommands:
         self._view = view
         self._read_only = b"no-writes" in _flags(script)
         self._repeated: Counter[bytes] = Counter()
+        self._keys = view.context.script_keys
+        if self._keys is not None:
+            self._keys.clear()
 
     async def execute(self, words: list[bytes]) -> Reply:
         client, view = self._client, self._view
@@ -152,9 +155,8 @@ class _ScriptCommands:
                 words[position] = check_key(client.session.prefix + words[position])
             call = client.call(command, words, nested=True)
             if command.name in _STREAM_CHANGES:
-                view.stream(words[1])  # raises if the draft cannot predict the result
-            if command.name == "XADD":
-                call = call._replace(function=streams.xadd_in_script)
+                change = streams.xadd_in_script if command.name == "XADD" else call.function
+                call = call._replace(function=partial(_change_stream, change))
             while True:
                 try:
                     reply = view.resolve(view.run(call))
@@ -166,6 +168,11 @@ class _ScriptCommands:
             return error.reply
         finally:
             view.guards()
+        if self._keys is not None:
+            if is_refusal(reply):
+                self._keys.add_refused(command.keys_and_channels(words))
+            else:
+                self._keys.add(command.keys_and_channels(words), writes=command.writes)
         return await _decoded_events(reply) if type(reply) is Paged else reply
 
     def lookup(self, words: list[bytes]) -> lua.Lookup | None:
@@ -182,6 +189,11 @@ class _ScriptCommands:
             return (dict(source.fields), None) if source.size <= limits.LUA_LOOKUP_BYTES_MAX else None
         fits = sum(map(len, source.fields)) <= limits.LUA_LOOKUP_BYTES_MAX
         return (dict.fromkeys(source.fields, 1), 0) if fits else None
+
+
+def _change_stream(change: Function, view: View, words: list[bytes]) -> Reply:
+    view.stream(words[1])  # raises if the draft cannot predict the result
+    return change(view, words)
 
 
 async def _decoded_events(events: Paged) -> Reply:

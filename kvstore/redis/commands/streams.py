@@ -68,7 +68,7 @@ _EVENT_REPLY_BYTES_MIN: Final = 48
 
 def store_of(client: Client) -> Store:
     """The store as the client may use it."""
-    return client.services.layer.store(client.session.caller)
+    return client.session.login.store
 
 
 async def change(client: Client, op: Op) -> OpResult:

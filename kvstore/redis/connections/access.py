@@ -1,16 +1,17 @@
-"""The permissions that Redis commands need, and their entries in the audit log."""
+"""Redis commands in the terms of `kvstore.service`: the permissions that each needs, and its entry in the audit log."""
 
-import asyncio
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
-from kvstore.errors import Forbidden, KvError, Unauthenticated
+from kvstore.errors import KvError, Unauthenticated
 from kvstore.model import permissions
 from kvstore.model.auth import VERBS, WRITE
 from kvstore.model.permissions import Need
-from kvstore.redis.command import Command, Services, Session
-from kvstore.redis.wire.error_replies import CommandError, error_reply
+from kvstore.redis.command import Command, Session
+from kvstore.redis.transactions.script_keys import ScriptKeys
+from kvstore.redis.wire.error_replies import CommandError, code_of, error_reply, is_refusal
 from kvstore.redis.wire.replies import Error, Reply, error
+from kvstore.service import Service
 
 # The permissions that a command needs while auth is enabled (`Command.needs`).
 #
@@ -40,73 +41,81 @@ def need_of(command: Command, arguments: Sequence[bytes]) -> Need:
         return permissions.any_user
     verbs = [VERBS[word] for word in needs.split()]
     if not verbs:
-        return _never
+        return permissions.never
     return permissions.all_of(
         *(permissions.on_key(verb, key) for key in command.keys_of(list(arguments)) for verb in verbs)
     )
 
 
-def _never(_: object) -> None:
-    raise Forbidden("this command is not allowed while auth is enabled")
-
-
-# What a command needs, and what kind of thing it is to the audit log then.
-_KINDS: Final = {"keys": "read", "channels": "watch", "database": "delete"} | {
-    word: word for word in ("read", "write", "delete")
+# The kind of a command in the audit log, by the last word of its `needs`. Consumers need `watch`; as over HTTP, their
+# changes of a group are writes.
+_KINDS: Final = {
+    "read": "read",
+    "keys": "read",
+    "channels": "watch",
+    "write": "write",
+    "watch": "write",
+    "delete": "delete",
+    "database": "delete",
 }
 _NOAUTH: Final = error("NOAUTH", "Authentication required.")
 
 
 class Access:
-    """Authorizes and audits the commands of one connection."""
+    """Has the commands of one connection authorized and audited by its `Login`."""
 
-    __slots__ = ("_services", "_session", "_transport")
+    __slots__ = ("_login", "_scripts", "_service", "_session")
 
-    def __init__(self, services: Services, session: Session, transport: asyncio.Transport) -> None:
-        self._services = services
+    def __init__(self, service: Service, session: Session) -> None:
+        self._service = service
         self._session = session
-        self._transport = transport
+        self._login = session.login
+        # The scripts of the current command or transaction, by the identity of their list of arguments.
+        self._scripts: dict[int, ScriptKeys] = {}
 
     def permit(self, need: Need) -> None:
         """Raises CommandError unless the client has the permission."""
-        refused = self.refusal(need)
-        if refused is not None:
-            raise CommandError(refused.partition(b" ")[2].decode(), refused.partition(b" ")[0].decode())
+        try:
+            self._login.check(need)
+        except KvError as refused:
+            prefix, _, message = self._refusal(refused).partition(b" ")
+            raise CommandError(message.decode(), prefix.decode()) from None
 
-    def refusal(self, need: Need) -> Error | None:
-        """The error reply if the client lacks the permission."""
-        gate, caller = self._services.gate, self._session.caller
-        if not gate.enabled:
-            return None
-        try:
-            if caller is None:
-                caller = self._session.caller = gate.caller(None, self._transport.get_extra_info("peercert"))
-        except Unauthenticated:
-            return _NOAUTH
-        except KvError as closed:
-            return error_reply(closed, read=True)
-        try:
-            self._services.layer.store(caller).check(need)
-        except Unauthenticated as expired:
-            return error("NOAUTH", expired.detail)
-        except KvError as forbidden:
-            return error_reply(forbidden, read=True)
-        return None
+    def _refusal(self, refused: KvError) -> Error:
+        if not isinstance(refused, Unauthenticated):
+            return error_reply(refused, read=True)
+        return _NOAUTH if self._login.caller is None else error("NOAUTH", refused.detail)
+
+    def script_keys(self, arguments: list[bytes]) -> ScriptKeys | None:
+        """Where the script with these arguments records its keys until `audit`; None without an audit log."""
+        return self._scripts.setdefault(id(arguments), ScriptKeys()) if self._service.audited else None
 
     def audit(self, command: Command | None, arguments: list[bytes], reply: Reply) -> None:
         """Write the command and its outcome to the audit log, if there is one."""
-        layer = self._services.layer
-        if not layer.audited or command is None:
+        if not self._service.audited or command is None:
             return
-        code = reply.split(b" ", 1)[0].decode("ascii", "replace") if type(reply) is Error else None
-        kind = _KINDS.get(command.needs.split()[-1] if command.needs else "")
-        if not layer.audits(kind, refused=code in ("NOAUTH", "NOPERM", "WRONGPASS")):
+        kind, script = _KINDS.get(command.needs.rpartition(" ")[2]), self._scripts.pop(id(arguments), None)
+        if not self._service.audits(kind, refused=is_refusal(reply) or (script is not None and script.refused > 0)):
             return
-        try:
-            keys = command.keys_of(arguments)
-        except CommandError:  # it was refused for that
-            keys = []
-        session = self._session
-        level = (session.write_level if command.writes else session.read_level).value
-        address = session.address.rpartition(":")[0]
-        layer.audit(session.caller, address, kind, command.name, keys, level=level, code=code, connection=session.id)
+        session, keys = self._session, command.keys_and_channels(arguments)
+        details: dict[str, Any] = {
+            "level": (session.write_level if command.writes else session.read_level).value,
+            "code": code_of(reply) if type(reply) is Error else None,
+            "connection": session.id,
+            "database": None if command.name == "FLUSHALL" else session.database,
+        }
+        if script is not None:
+            keys, total = script.listed(keys)
+            if total > len(keys):
+                details["keys_total"] = total
+            if script.refused:
+                details["refused"] = script.refused
+        self._login.audit(kind, command.name, keys, **details)
+
+    def audit_transaction(self, queued: Sequence[tuple[Command, list[bytes]]], reply: Reply) -> None:
+        """Audit each command of a transaction. If EXEC has failed, all get its error: their outcome may be unknown."""
+        if self._service.audited:
+            replies = reply if type(reply) is list else [reply] * len(queued) if type(reply) is Error else []
+            for (command, arguments), each in zip(queued, replies, strict=False):
+                self.audit(command, arguments, each)
+            self._scripts.clear()  # of a transaction that WATCH has aborted

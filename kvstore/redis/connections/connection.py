@@ -41,9 +41,9 @@ from kvstore.redis.connections.output import Output
 from kvstore.redis.transactions.view import Call, Context, View
 from kvstore.redis.wire.error_replies import (
     LAGGED,
-    MEANINGS,
     UNKNOWN_OUTCOME,
     CommandError,
+    code_of,
     error_reply,
     parse_error,
     prefix_of,
@@ -57,7 +57,6 @@ from kvstore.redis.wire.replies import (
     NO_REPLY,
     OK_BYTES,
     QUEUED,
-    RESP2,
     Error,
     Reply,
     bulk,
@@ -66,6 +65,7 @@ from kvstore.redis.wire.replies import (
     error,
 )
 from kvstore.redis.wire.requests import ProtocolError, Refused, memory_of
+from kvstore.service import Login
 from kvstore.util import slices
 
 T = TypeVar("T")
@@ -88,7 +88,7 @@ _log = structlog.get_logger("kvstore.redis")
 
 _GET: Final = BY_NAME[b"GET"]
 _SET: Final = BY_NAME[b"SET"]
-_WRONG_TYPE: Final = encode(wrong_type().reply, RESP2)
+_WRONG_TYPE: Final = wrong_type().reply
 _GOT: Final = ("GET", "ok")
 _WAS_SET: Final = ("SET", "ok")
 _STRAY: Final = "other"
@@ -124,9 +124,11 @@ class Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         ends = map(self._transport.get_extra_info, ("peername", "sockname"))
-        self.session = Session(*(f"{end[0]}:{end[1]}" if isinstance(end, tuple) else "" for end in ends))
+        address, local_address = (f"{end[0]}:{end[1]}" if isinstance(end, tuple) else "" for end in ends)
+        login = Login(self.services.service, address.rpartition(":")[0], transport.get_extra_info("peercert"))
+        self.session = Session(login, address, local_address)
         self.session.buffered_bytes = lambda: (self._input.queued_bytes, self._output.unsent_bytes)
-        self._access = Access(self.services, self.session, self._transport)
+        self._access = Access(self.services.service, self.session)
         self._output = Output(self._transport, self.services.loop, self.services.store.budget, self._evict_output)
         self._input = Input(self._transport, self.session, self.services.store.budget, self._pump, self._on_peer_closed)
         self._queue = self._input.queue
@@ -286,10 +288,15 @@ class Connection(asyncio.Protocol):
                 continue
             command = BY_NAME.get(item[0]) or find(item[0])
             if session.plain:
-                if command is _GET and len(item) == 2 and session.read_level is not Level.ALL and self._may(READ, item):
+                if (
+                    command is _GET
+                    and len(item) == 2
+                    and session.read_level is not Level.ALL
+                    and self._can_batch(READ, item)
+                ):
                     self._read_batch(session.read_level)
                     break
-                if command is _SET and len(item) == 3 and self._may(WRITE, item):
+                if command is _SET and len(item) == 3 and self._can_batch(WRITE, item):
                     self._write_batch(session.write_level)
                     break
             queue.popleft()
@@ -343,26 +350,27 @@ class Connection(asyncio.Protocol):
             item = queue[0]
             # The first one is known to be such a command.
             if keys and (
-                type(item) is not list or len(item) != 2 or item[0] not in (b"GET", b"get") or not self._may(READ, item)
+                type(item) is not list
+                or len(item) != 2
+                or item[0] not in (b"GET", b"get")
+                or not self._can_batch(READ, item)
             ):
                 break
             keys.append(self.session.prefix + cast(list[bytes], item)[1])
             queue.popleft()
         self._busy = True
-        self._batch_auth_revision = self.services.batcher.auth_revision
+        self._batch_auth_revision = self.services.service.auth_revision
         self.services.batcher.when_fresh(level, self._read_done)
 
     def _read_done(self, failed: KvError | None) -> None:
         keys = self._batch_keys
         meter = self.services.meter
         if failed is not None:
-            for _ in keys:
+            for key in keys:
                 self._send(error_reply(failed))
+                self._access.audit(_GET, [b"GET", key], error_reply(failed))
             meter.done(("GET", prefix_of(failed)), len(keys))
         else:
-            if self.services.layer.audited:
-                for key in keys:
-                    self._access.audit(_GET, [b"GET", key], None)
             meter.done(_GOT, len(keys))
             if len(keys) <= _UNSLICED_READS_MAX:
                 self._begin_read_replies()
@@ -383,18 +391,30 @@ class Connection(asyncio.Protocol):
         """
         keys, out, protocol = self._batch_keys, self._out, self.session.protocol
         read, level = self.services.store.record_now, self.session.read_level
-        again = self.services.batcher.auth_revision != self._batch_auth_revision
+        again = self.services.service.auth_revision != self._batch_auth_revision
+        audited = self.services.service.audited
         for position, key in enumerate(keys):
-            if again and (refused := self._access.refusal(permissions.on_key(READ, key))) is not None:
-                out.append(encode(refused, protocol))
+            failure = self._read_refusal(key) if again else None
+            if failure is not None:
+                out.append(encode(failure, protocol))
             elif (record := read(key, level)) is None:
-                out.append(_WRONG_TYPE if self._holds_other_type(key) else NIL_BYTES[protocol])
+                failure = _WRONG_TYPE if self._holds_other_type(key) else None
+                out.append(NIL_BYTES[protocol] if failure is None else encode(failure, protocol))
             elif (room := room - len(record.value)) >= 0:
                 out.append(bulk(record.value))
             else:
                 del keys[:position]
                 return len(record.value)
+            if audited:
+                self._access.audit(_GET, [b"GET", key], failure)
         return 0
+
+    def _read_refusal(self, key: bytes) -> Error | None:
+        try:
+            self.permit(permissions.on_key(READ, key))
+        except CommandError as refused:
+            return refused.reply
+        return None
 
     async def _reply_to_large_reads(self, size: int) -> None:
         """The rest of the batch, as fast as the client reads. Each part comes from a state that is no older."""
@@ -417,7 +437,7 @@ class Connection(asyncio.Protocol):
                 type(item) is not list
                 or len(item) != 3
                 or item[0] not in (b"SET", b"set")
-                or not self._may(WRITE, item)
+                or not self._can_batch(WRITE, item)
             ):
                 break
             _, key, value = cast(list[bytes], item)
@@ -468,7 +488,7 @@ class Connection(asyncio.Protocol):
             else:
                 self.session.receipt = result
                 out.append(OK_BYTES)
-        if self.services.layer.audited:
+        if self.services.service.audited:
             for op, result in zip(self._batch_ops, results, strict=True):
                 reply = error_reply(result) if isinstance(result, KvError) else None
                 self._access.audit(_SET, [b"SET", plain(op)[1]], reply)
@@ -492,7 +512,7 @@ class Connection(asyncio.Protocol):
         prefix.
         """
         session = self.session
-        if self.services.gate.enabled and (command is None or command.needs != "open"):
+        if self.services.authenticator.enabled and (command is None or command.needs != "open"):
             self.permit(permissions.any_user)
         if command is None:
             raise _unknown(arguments)
@@ -510,7 +530,7 @@ class Connection(asyncio.Protocol):
             )
         for position in command.key_positions(arguments):
             arguments[position] = check_key(session.prefix + arguments[position])
-        if self.services.gate.enabled and command.needs != "open":
+        if self.services.authenticator.enabled and command.needs != "open":
             self.permit(need_of(command, arguments))
         queued = session.queue is not None and command.name not in CONTROL
         if session.write_level is Level.ONE and command.writes and (queued or not command.at_one):
@@ -528,10 +548,11 @@ class Connection(asyncio.Protocol):
 
     def call(self, command: Command, arguments: list[bytes], *, nested: bool = False) -> Call:
         assert command.pure is not None
-        check = partial(self.permit, need_of(command, arguments)) if self.services.gate.enabled else None
+        check = partial(self.permit, need_of(command, arguments)) if self.services.authenticator.enabled else None
         on_handout = None if nested else self._deliveries.popped.append
         subscribers, bytes_max = self.services.channels.count, self.services.store.budget.admitted_bytes_max
-        context = Context(self.session.prefix, subscribers, on_handout, self.permit, self._run_script, bytes_max)
+        keys = self._access.script_keys(arguments) if command.group == "scripting" else None
+        context = Context(self.session.prefix, subscribers, on_handout, self.permit, self._run_script, bytes_max, keys)
         return Call(command.pure, arguments, check, context)
 
     def _run_script(self, view: View, *script: Any) -> Coroutine[Any, Any, Reply]:
@@ -540,12 +561,14 @@ class Connection(asyncio.Protocol):
     def permit(self, need: Need) -> None:
         self._access.permit(need)
 
-    def _may(self, verb: int, item: list[bytes]) -> bool:
+    def _can_batch(self, verb: int, item: list[bytes]) -> bool:
         """Whether a GET or SET takes the fast path. Otherwise the general path reports what is wrong."""
         key = self.session.prefix + item[1]
-        if not 0 < len(key) <= limits.KEY_BYTES_MAX or (verb == WRITE and self._holds_other_type(key)):
+        if not 0 < len(key) <= limits.KEY_BYTES_MAX:
             return False
-        return not self.services.gate.enabled or self._access.refusal(permissions.on_key(verb, key)) is None
+        if self.services.authenticator.enabled and not self.session.login.allows(permissions.on_key(verb, key)):
+            return False
+        return verb != WRITE or not self._holds_other_type(key)
 
     def _holds_other_type(self, key: bytes) -> bool:
         machine = self.services.store.machine
@@ -648,17 +671,17 @@ class Connection(asyncio.Protocol):
                 return exc.reply, []
 
     async def _reply_to(self, command: Command, arguments: list[bytes]) -> Reply:
+        queued = None
         try:
-            if self.services.gate.enabled and command.needs != "open":  # it may be another turn of the loop by now
+            if (
+                self.services.authenticator.enabled and command.needs != "open"
+            ):  # it may be another turn of the loop by now
                 self.permit(need_of(command, arguments))
-            seen = self.services.batcher.auth_revision
+            seen = self.services.service.auth_revision
             queued = self.session.queue if command.name == "EXEC" else None
             reply = await self._execute(command, arguments)
-            if queued is not None:
-                for each, answer in zip(queued, reply if type(reply) is list else (), strict=False):
-                    self._access.audit(*each, answer)
             reads = command.only_reads if queued is None else not any(each.writes for each, _ in queued)
-            if reads and command.needs != "open" and self.services.batcher.auth_revision != seen:
+            if reads and command.needs != "open" and self.services.service.auth_revision != seen:
                 self.permit(need_of(command, arguments))
         except CommandError as exc:
             reply = exc.reply
@@ -666,6 +689,8 @@ class Connection(asyncio.Protocol):
             reply = error_reply(exc, read=command.only_reads)
         except Exception as exc:
             reply = _fault(command, exc)
+        if queued is not None:
+            self._access.audit_transaction(queued, reply)
         return reply
 
     async def _execute(self, command: Command, arguments: list[bytes]) -> Reply:
@@ -678,11 +703,7 @@ class Connection(asyncio.Protocol):
         return await self.services.executor.execute(command, command.keys_of(arguments), call, self.session)
 
     def _count(self, name: str, reply: Reply) -> None:
-        outcome = "ok"
-        if type(reply) is Error:
-            outcome = reply.split(b" ", 1)[0].decode("ascii", "replace")
-            outcome = outcome if outcome in MEANINGS else "ERR"  # a script can make up any prefix
-        self.services.meter.done((name, outcome))
+        self.services.meter.done((name, code_of(reply) if type(reply) is Error else "ok"))
 
 
 def _fault(command: Command, fault: Exception) -> Error:

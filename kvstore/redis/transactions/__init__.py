@@ -5,6 +5,7 @@ executor.py         computes commands on a view, writes its changes with guards,
 key_locks.py        orders the clients of this node that change the same key
 claims.py           orders the nodes whose clients keep conflicting on a key
 merged_steps.py     merges the steps of a script's loop
+script_keys.py      the keys that a script has used, for the audit log
 batching.py         submits reads and writes to the node
 before_level_7.py   the write path of clusters that have no atomic batches yet
 """

@@ -67,8 +67,8 @@ class _Waiting(Pending):
         level = self.level._value_  # `value` is a call
         took_s = self.batcher.loop.time() - self.began_s
         self.batcher.meter.waited(self.kind, level, took_s)
-        if took_s > self.batcher.layer.slow.threshold_s:
-            self.batcher.layer.log_slow(took_s, method=self.kind, at_level=level)
+        if took_s > self.batcher.service.slow.threshold_s:
+            self.batcher.service.log_slow(took_s, method=self.kind, at_level=level)
         try:
             self.callback(outcome)
         except Exception as error:  # one connection's fault must not keep the others waiting
@@ -78,31 +78,19 @@ class _Waiting(Pending):
 class Batcher:
     """Submits the reads and writes of all connections to the node. Each connection has at most one batch pending."""
 
-    def __init__(self, layer: Service, loop: asyncio.AbstractEventLoop, meter: RedisMeter) -> None:
-        self.layer = layer
-        self._store = layer.node
-        self._gate = layer.authenticator
+    def __init__(self, service: Service, loop: asyncio.AbstractEventLoop, meter: RedisMeter) -> None:
+        self.service = service
+        self._store = service.node
+        self._authenticator = service.authenticator
         self.loop = loop
         self.meter = meter
-
-    @property
-    def auth_revision(self) -> int:
-        """The current auth revision; 0 while auth is disabled."""
-        return self._gate.store.auth.revision if self._gate.enabled else 0
-
-    async def auth_changed(self, seen: int) -> None:
-        """Waits until this node has applied another auth revision than `seen`. Raises KvError."""
-        if self.auth_revision == seen:
-            await self._gate.store.wait_for_auth_revision(
-                self._gate.store.auth.revision + 1, timeout_s=limits.REDIS_COMMAND_S_MAX
-            )
 
     def with_auth_revision(self, level: Level, op: Op) -> Op:
         """`op` tagged with the current auth revision, for an operation that was authorized in this loop iteration or is
         the node's own. At level ONE, only the accepting node's check applies.
         """
-        gate = self._gate
-        return checked(op, gate.store.auth.revision) if gate.enabled and level is not Level.ONE else op
+        tagged = self._authenticator.enabled and level is not Level.ONE
+        return checked(op, self._store.auth.revision) if tagged else op
 
     def when_fresh(self, level: Level, done: Fresh) -> None:
         """Calls `done(None)` once the state is as fresh as `level`, ONE or QUORUM, requires, else with the error."""

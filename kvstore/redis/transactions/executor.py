@@ -109,6 +109,7 @@ class Executor:
         self._store = store
         self._loop = loop
         self._batcher = batcher
+        self._service = batcher.service
         self._transaction_writer = TransactionWriter(store, loop, batcher)
         self.atomic_batches = AtomicBatchWriter(store, loop)
         self._claims = Claims(store, loop, self.atomic_batches)
@@ -294,7 +295,7 @@ class Executor:
         """Compute the calls and write their changes. Raises Outdated if that has to be repeated."""
         level, known_ttls = attempts.level, attempts.known_ttls
         compute = partial(self._compute, attempts.calls, level, attempts.watched, attempts.aborted)
-        at = self._batcher.auth_revision if all(call.check is not None for call in attempts.calls) else 0
+        at = self._service.auth_revision if all(call.check is not None for call in attempts.calls) else 0
         view, replies = await self._with_ttls(compute, known_ttls)
         if view.changes and view.maybe_stale and not attempts.caught_up:
             await self._catch_up(attempts)
@@ -318,7 +319,7 @@ class Executor:
         except (EventNotPending, WrongType):
             pass  # another client was faster: compute it again
         except AuthChanged:
-            await self._batcher.auth_changed(at)
+            await self._service.wait_for_auth_change(at, timeout_s=limits.REDIS_COMMAND_S_MAX)
         except UpgradeIncomplete:
             if not attempts.since or needs_atomic_batch(view):
                 raise

@@ -27,6 +27,7 @@ from kvstore.model.results import Record
 from kvstore.model.steps import EVENTS, STRING, Guard, Step, StepResult
 from kvstore.model.streams import GROUP_ACK, STREAM_ADD, EventId
 from kvstore.redis.transactions.merged_steps import MergedSteps, is_mergeable
+from kvstore.redis.transactions.script_keys import ScriptKeys
 from kvstore.redis.wire.error_replies import (
     CommandError,
     TooMuchWork,
@@ -71,7 +72,8 @@ class Context(NamedTuple):
     `prefix`: that of the selected database, which the key arguments already have. `subscribers`: counts those of a
     channel. `on_handout`: receives the hand-outs of pops; without it, popped elements are gone at once.
     `permit`: raises CommandError unless the client has a permission. `run_script`: takes a view, the script, KEYS and
-    ARGV. `reply_bytes_max`: the bound on a range of events, which the memory budget sets.
+    ARGV. `reply_bytes_max`: the bound on a range of events, which the memory budget sets. `script_keys`: where a script
+    records its keys, if there is an audit log.
     """
 
     prefix: bytes = b""
@@ -80,6 +82,7 @@ class Context(NamedTuple):
     permit: Callable[[Need], None] = lambda _need: None
     run_script: Callable[["View", bytes, list[bytes], list[bytes]], Coroutine[Any, Any, Reply]] | None = None
     reply_bytes_max: int = limits.REDIS_REPLY_BYTES_MAX
+    script_keys: ScriptKeys | None = None
 
 
 Function = Callable[["View", list[bytes]], Reply]

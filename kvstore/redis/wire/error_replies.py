@@ -48,7 +48,7 @@ from kvstore.errors import (
     WrongType,
 )
 from kvstore.model import steps
-from kvstore.redis.wire.replies import Error, error
+from kvstore.redis.wire.replies import Error, Reply, error
 from kvstore.state.steps import ELEMENTS_MAX, RENAMED_EVENTS_MAX, RESULTS_BYTES_MAX
 
 UNKNOWN_OUTCOME: Final = "UNKNOWNOUTCOME"
@@ -192,6 +192,17 @@ class TooMuchWork(CommandError):
             "in smaller transactions",
             "TOOLARGE",
         )
+
+
+def code_of(reply: Error) -> str:
+    """The first word of an error, for metrics and the audit log. ERR for one that a script has made up."""
+    word = reply.split(b" ", 1)[0].decode("ascii", "replace")
+    return word if word in MEANINGS else "ERR"
+
+
+def is_refusal(reply: Reply) -> bool:
+    """Whether `reply` is an error for lack of credentials or of a permission."""
+    return type(reply) is Error and reply.startswith((b"NOAUTH ", b"NOPERM ", b"WRONGPASS "))
 
 
 def wrong_type() -> CommandError:

@@ -8,22 +8,26 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-import hiredis
 import pytest
 
 from kvstore import limits
 from kvstore.auth import Authenticator
 from kvstore.config.settings import AUDIT_DEFAULT, AUDIT_KINDS
+from kvstore.errors import DeadlineExceeded
 from kvstore.http import HttpServer
 from kvstore.http.audit import kind_of
 from kvstore.http.routes import ROUTES
-from kvstore.model.auth import AUTH_ENABLE
-from kvstore.redis import RedisServer
+from kvstore.model.auth import AUTH_ENABLE, USER_REVOKE
+from kvstore.redis import RedisServer, lua
 from kvstore.telemetry.audit import AuditLog
 from kvstore.telemetry.metrics import Metrics
 from tests.support.pages import blocks
 from tests.support.servers.accounts import ROOT_PASSWORD, ROOT_PASSWORD_RECORD, SIGNING_KEY
 from tests.support.servers.http_server import AuthHttpFixture, json_body
+from tests.support.servers.redis_server import RedisConnection
+from tests.support.steady import eventually
+
+needs_lua = pytest.mark.skipif(not lua.is_installed(), reason="needs lupa")
 
 
 class AuditFixture(AuthHttpFixture):
@@ -37,6 +41,16 @@ class AuditFixture(AuthHttpFixture):
         options: dict[str, Any] = {"listen": ("127.0.0.1", 0), "shutdown_s": 2.0, "gate": self.gate}
         self.server = HttpServer(self.store, Metrics(), **options)
         self.redis = RedisServer(self.store, Metrics(), drain_s=0.1, **options)
+
+    async def connect_redis(self, user: str | None = None) -> RedisConnection:
+        conn = RedisConnection(*await asyncio.open_connection(*self.redis.address))
+        self.connections.append(conn)
+        if user is not None:
+            await conn.call("AUTH", self.token(user))
+        return conn
+
+    async def logged(self, *fields: str) -> list[tuple[Any, ...]]:
+        return [tuple(map(entry.get, fields)) for entry in await self.entries()]
 
     async def entries(self) -> list[dict[str, Any]]:
         """All entries, read once the queue is empty."""
@@ -107,7 +121,7 @@ async def test_batches_transactions_ranges_logins_and_unknown_callers_are_logged
 
 
 async def test_redis_commands_are_logged(node: AuditFixture) -> None:
-    reader, writer = await asyncio.open_connection(*node.redis.address)
+    conn = await node.connect_redis()
     requests = [
         ("GET", "a/1"),
         ("AUTH", node.token("r-write")),
@@ -117,12 +131,8 @@ async def test_redis_commands_are_logged(node: AuditFixture) -> None:
         ("SET", "a/2", "MARKER"),
         ("EXEC",),
     ]
-    replies = hiredis.Reader()
     for words in requests:
-        writer.write(hiredis.pack_command(words))
-        while replies.gets() is False:
-            replies.feed(await asyncio.wait_for(reader.read(4_096), 5))
-    writer.close()
+        await conn.call(*words)
     logged = [(each["what"], each["user"], each["code"], each.get("keys")) for each in await node.entries()]
     assert logged == [
         ("GET", None, "NOAUTH", ["a/1"]),
@@ -131,6 +141,92 @@ async def test_redis_commands_are_logged(node: AuditFixture) -> None:
         ("SET", "r-write", None, ["a/2"]),
     ]
     assert "MARKER" not in node.path.read_text()
+
+
+async def test_redis_entries_name_the_database(node: AuditFixture) -> None:
+    conn = await node.connect_redis("root")
+    for words in ("FLUSHDB", "SELECT 7", "FLUSHDB", "KEYS *", "FLUSHALL"):
+        await conn.call(*words.split())
+    assert await node.logged("what", "database") == [("FLUSHDB", 0), ("FLUSHDB", 7), ("KEYS", 7), ("FLUSHALL", None)]
+
+
+async def test_channels_and_changes_of_consumer_groups_are_logged(node: AuditFixture) -> None:
+    conn = await node.connect_redis("root")
+    for words in ("XGROUP CREATE s g $ MKSTREAM", "XGROUP DESTROY s g", "PUBLISH c MARKER", "SUBSCRIBE c"):
+        await conn.call(*words.split())
+    await conn.call("PING")
+    assert await node.logged("what", "kind", "keys") == [
+        ("XGROUP", "write", ["s"]),
+        ("XGROUP", "write", ["s"]),
+        ("PUBLISH", "write", ["c"]),
+        ("SUBSCRIBE", "watch", ["c"]),
+    ]
+
+
+async def test_malformed_redis_commands_are_answered_and_logged(node: AuditFixture) -> None:
+    conn = await node.connect_redis("root")
+    for words in ("EVAL", "EVAL x", "PUBLISH", "XREAD"):
+        assert "wrong number of arguments" in str(await conn.call(*words.split()))
+    assert await node.logged("code", "keys") == [("ERR", None)] * 4
+
+
+async def test_transaction_of_unknown_outcome_is_logged(node: AuditFixture) -> None:
+    conn = await node.connect_redis("root")
+    for words in ("MULTI", "SET a/1 x", "SET a/2 x"):
+        await conn.call(*words.split())
+    node.store.fail = DeadlineExceeded("no answer")
+    code = str(await conn.call("EXEC")).split()[0]
+    assert await node.logged("what", "code", "keys") == [("SET", code, ["a/1"]), ("SET", code, ["a/2"])]
+
+
+async def test_get_that_is_withheld_after_a_revocation_is_logged_as_refused(node: AuditFixture) -> None:
+    conn = await node.connect_redis("r-read")
+    node.store.gate, calls = asyncio.Event(), len(node.store.calls)
+    reply = asyncio.create_task(conn.call("GET", "a/1"))
+    await eventually(lambda: len(node.store.calls) > calls)
+    node.change(USER_REVOKE, "r-read", "read")
+    node.store.gate.set()
+    await reply
+    assert await node.logged("what", "code") == [("GET", "NOPERM")]
+
+
+@needs_lua
+async def test_keys_that_a_script_builds_are_logged_with_written_ones_first(node: AuditFixture) -> None:
+    conn = await node.connect_redis("root")
+    script = "for n = 1, ARGV[2] do redis.call('GET', 'r' .. n) end return redis.call('DEL', 'invoice:' .. ARGV[1])"
+    await conn.call("SELECT", "3")
+    await conn.call("EVAL", script, "1", "declared", "1", "30")
+    await conn.call("MULTI")
+    await conn.call("EVAL", script, "0", "2", "1")
+    await conn.call("EVAL", script, "0", "3", "0")
+    await conn.call("EXEC")
+    (many, total), *queued = await node.logged("keys", "keys_total")
+    assert (many[:3], len(many), total) == (["__db3__:invoice:1", "__db3__:declared", "__db3__:r1"], 16, 32)
+    assert queued == [(["__db3__:invoice:2", "__db3__:r1"], None), (["__db3__:invoice:3"], None)]
+
+
+@needs_lua
+@pytest.mark.parametrize("node", [("refused",)], indirect=True)
+async def test_refusal_that_a_script_catches_is_logged(node: AuditFixture) -> None:
+    conn = await node.connect_redis("r-read")
+    await conn.call("EVAL", "redis.pcall('GET', 'a/1') return 1", "0")
+    await conn.call("EVAL", "redis.pcall('GET', 'b/1') return redis.error_reply('MARKER x')", "0")
+    assert await node.logged("code", "refused", "keys") == [("ERR", 1, ["b/1"])]
+
+
+@needs_lua
+async def test_jobs_of_an_emptied_rq_queue_are_logged(node: AuditFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "AUDIT_SCRIPT_KEYS_MAX", 20)
+    monkeypatch.setattr(limits, "REDIS_FLUSHED_KEYS_MAX", 8)
+    script = """local prefix = "job:" local q = KEYS[1] local count = 0 while true do
+        local job_id = redis.call("lpop", q) if job_id == false then break end
+        redis.call("del", prefix..job_id) redis.call("del", prefix..job_id..":dependents")
+        count = count + 1 end return count"""
+    conn = await node.connect_redis("root")
+    await conn.call("RPUSH", "q", *map(str, range(30)))
+    assert await conn.call("EVAL", script, "1", "q") == 30
+    keys, total = (await node.logged("keys", "keys_total"))[-1]
+    assert (keys[:3], total) == (["q", "job:0", "job:0:dependents"], 61)
 
 
 @pytest.mark.parametrize("node", [AUDIT_DEFAULT, ()], indirect=True, ids=["default", "nothing"])

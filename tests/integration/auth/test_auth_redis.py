@@ -12,6 +12,7 @@ from kvstore.model.auth import AUTH_DISABLE, AUTH_ENABLE, KEY_ADD, ROLE_GRANT, U
 from kvstore.model.primitives import prefix_end
 from kvstore.redis import RedisServer
 from kvstore.telemetry.metrics import Metrics
+from tests.support.security.permission_table import OPERATIONS, Redis
 from tests.support.servers.accounts import ROOT_PASSWORD, Accounts
 from tests.support.servers.redis_server import RedisConnection
 from tests.support.steady import eventually
@@ -243,3 +244,47 @@ async def test_each_command_of_a_script_needs_its_permission(node: AuthRedisFixt
     assert await conn.call("EVAL", "return redis.call('get', 'a/1')", "0") == "1"
     for call in ("'get', 'b/1'", "'keys', '*'", "'rpush', 'a/q', 1", "'publish', 'a/c', 1"):
         assert (await conn.call("EVAL", f"return redis.call({call})", "0")).startswith("NOPERM"), call
+
+
+@pytest.mark.parametrize("how", ["alone", "in a transaction", "in a script"])
+async def test_refusal_is_the_same_whatever_the_keys_hold(node: AuthRedisFixture, how: str) -> None:
+    """Neither the replies nor the public count of refused requests may tell whether a foreign key exists."""
+    if how == "in a script":
+        pytest.importorskip("lupa")
+    on_keys = [request for each in OPERATIONS if each.prefix == "a/" for request in each.requests]
+    requests = [request.words for request in on_keys if isinstance(request, Redis)]
+    keys = sorted({word for words in requests for word in words if word.startswith("a/")})
+    root, nobody = await node.connect("root"), await node.connect("nobody")
+
+    async def refusal(words: tuple[str, ...]) -> tuple[Any, int]:
+        before = node.gate.denied_total
+        if how == "in a script":
+            reply = await nobody.call("EVAL", "return redis.pcall(unpack(ARGV))", "0", *words)
+        elif how == "in a transaction":
+            reply = [await nobody.call(*each) for each in (["MULTI"], words, ["EXEC"])][1]
+        else:
+            reply = await nobody.call(*words)
+        return reply, node.gate.denied_total - before
+
+    await root.call("FLUSHALL")
+    absent = {words: await refusal(words) for words in requests}
+    counts = [count for reply, count in absent.values() if reply.startswith("NOPERM")]
+    assert len(counts) > 80
+    assert set(counts) == {2 if how == "in a script" else 1}  # a script that changes nothing runs again, when caught up
+    for name, *arguments in (["SET", "x"], ["RPUSH", "x"], ["XADD", "*", "f", "v"]):
+        await root.call("FLUSHALL")
+        for key in keys:
+            await root.call(name, key, *arguments)
+        assert {words: await refusal(words) for words in requests} == absent, name
+
+
+async def test_flush_that_loses_its_permission_names_no_key(node: AuthRedisFixture) -> None:
+    node.add_user("cleaner", "cleaning", ["delete"], b"")
+    conn = await node.connect("cleaner")
+    node.store.gate, calls = asyncio.Event(), len(node.store.calls)
+    reply = asyncio.create_task(conn.call("FLUSHDB"))
+    await eventually(lambda: len(node.store.calls) > calls)
+    node.change(USER_REVOKE, "cleaner", "cleaning")
+    node.store.gate.set()
+    assert (await reply).startswith("NOPERM")
+    assert "a/1" not in await reply
