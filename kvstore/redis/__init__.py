@@ -1,7 +1,23 @@
-"""The Redis protocol: RESP2 and RESP3 to the same services and errors as HTTP (docs/guides/redis.md).
+"""The Redis protocol, RESP2 and RESP3 (docs/guides/redis.md). docs/internals/architecture.md follows a command.
 
-Nothing outside this package knows the protocol; nothing inside knows how a node keeps its promises
-(`kvstore.node.store` is all it needs of it).
+From the top down; each part imports only those below it:
+
+    server.py       listens, and ends cleanly
+    client.py       a client for benchmarks, imports and the harness
+    page.py         the reference page of the commands
+    metrics.py      the commands in the terms of `kv_requests_total`
+    connections/    executes a client's commands in order, and has them authorized and audited
+    commands/       the table of commands, and their functions
+    command.py      the type of a row of that table, and the session and services that a command may use
+    channels.py     delivers published messages
+    sentinel.py     tells Sentinel clients which node to use
+    transactions/   computes commands on this node's state, and writes their changes with guards
+    lua/            the process that runs scripts
+    patterns.py     patterns of keys and channels
+    wire/           parses commands and encodes replies
+
+Most commands read the node's applied state directly, not through a `kvstore.service.Store`. So each is first authorized
+by its connection's `kvstore.service.Login`, and its write carries the auth revision of that check.
 
 May import `service` and the layers below it, but no other client protocol.
 """

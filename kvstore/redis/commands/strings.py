@@ -170,7 +170,7 @@ def mset(view: View, arguments: list[bytes]) -> Reply:
 
 
 async def serve_mset(client: Client, arguments: list[bytes]) -> Reply:
-    """MSET outside a transaction: it reads nothing, so it need not wait for its keys' turn."""
+    """MSET outside a transaction: it reads nothing, so it need not wait for its keys' locks."""
     _pairs(arguments)
     executor = client.services.executor
     (reply,) = await executor.commit(
