@@ -57,7 +57,7 @@ def test_kvstore_names_the_failing_entry_and_command(monkeypatch: pytest.MonkeyP
     apply = Machine.apply
 
     def fail(machine: Machine, index: int, term: int, command: commands.Command) -> Any:
-        if command.ops[0][1] == b"poison":
+        if command.ops[0].key == b"poison":
             raise ValueError("this cannot be applied")
         return apply(machine, index, term, command)
 

@@ -30,7 +30,7 @@ from kvstore.etcd.services import Services, status_for_exception
 from kvstore.etcd.transactions import check_put
 from kvstore.model import commands, permissions
 from kvstore.model.auth import READ
-from kvstore.model.commands import MUST_BE_ABSENT, Op
+from kvstore.model.commands import MUST_BE_ABSENT
 from kvstore.model.primitives import Level
 from kvstore.model.results import PRECONDITION_FAILED, OpResult, ReadAnswer
 from kvstore.net.http2.headers import Headers
@@ -238,8 +238,8 @@ class _Txn(_Put):
         op = _conditional_write(TxnRequest.FromString(bytes(body[_PREFIX_BYTES:]))) if _whole(body) else None
         if op is None:
             return False
-        self.deletes = op[0] == commands.OP_DELETE
-        key, condition = op[1], op[2 if self.deletes else 3]
+        self.deletes = isinstance(op, commands.Delete)
+        key, condition = op.key, op.condition or 0
         record = self.services.node.machine.get(key)
         if record is not None and record.mod_revision > condition:
             return False  # the condition is expected to fail
@@ -263,7 +263,7 @@ class _Txn(_Put):
         return super().response(revision) + response.SerializeToString()
 
 
-def _put(request: PutRequest, condition: int | None) -> Op | None:
+def _put(request: PutRequest, condition: int | None) -> commands.AnyPut | None:
     """The operation for a plain put of ordinary size. Raises EtcdError, KvError."""
     value = request.value
     if request.prev_kv or request.ignore_value or request.ignore_lease or len(value) > limits.VALUE_BYTES_MAX:
@@ -273,7 +273,7 @@ def _put(request: PutRequest, condition: int | None) -> Op | None:
     return commands.put(request.key, value, condition, lease=lease)
 
 
-def _conditional_write(request: TxnRequest) -> Op | None:
+def _conditional_write(request: TxnRequest) -> commands.AnyPut | commands.Delete | None:
     """The operation for "if the key's mod_revision is N, put or delete it, or else perhaps read it". Raises EtcdError,
     KvError.
     """

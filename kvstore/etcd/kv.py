@@ -32,11 +32,11 @@ from kvstore.etcd.proto.rpc_pb2 import (
 from kvstore.etcd.records import Span, key_value, lease_of, span
 from kvstore.etcd.service import Call, Parts, Service, retry_without_leader
 from kvstore.etcd.transactions import Plan, check_put
-from kvstore.model import commands
-from kvstore.model.commands import KEEP_LEASE, MUST_EXIST, NO_LEASE, OP_PUT
+from kvstore.model import commands, txn_steps
+from kvstore.model.commands import KEEP_LEASE, MUST_EXIST, NO_LEASE
 from kvstore.model.primitives import Level
 from kvstore.model.results import RangeAnswer, Record
-from kvstore.model.transactions import EQUAL, TARGET_EXISTS, TARGET_MOD_REVISION, Comparison, large_transaction
+from kvstore.model.transactions import EQUAL, TARGET_EXISTS, TARGET_MOD_REVISION, large_transaction
 from kvstore.node import queries
 from kvstore.node.awaited_writes import transact
 from kvstore.service import Store
@@ -129,7 +129,7 @@ class KeyValues(Service):
         """Puts `value` under the request's key. Returns the revision, or None if `condition` does not hold."""
         store, key, lease = self.store(call), request.key, _lease(request)
         if len(value) > limits.VALUE_BYTES_MAX:
-            op = large_transaction(_comparisons(key, condition), [(OP_PUT, key, value, lease)], [])
+            op = large_transaction(_comparisons(key, condition), [txn_steps.Put(key, value, lease)], [])
             done = await transact(store, op, timeout_s=call.left_s)
             return done.revision if done.succeeded else None
         try:
@@ -278,11 +278,15 @@ def _held_bytes(found: list[KeyValue]) -> int:
     return sum(_MESSAGE_BYTES + len(kv.key) + len(kv.value) for kv in found)
 
 
-def _comparisons(key: bytes, condition: int | None) -> list[Comparison]:
+def _comparisons(key: bytes, condition: int | None) -> list[txn_steps.Comparison]:
     """The condition of a put, for a transaction."""
     if condition is None:
         return []
-    return [(TARGET_EXISTS, key, EQUAL, 1) if condition == MUST_EXIST else (TARGET_MOD_REVISION, key, EQUAL, condition)]
+    return [
+        txn_steps.Comparison(TARGET_EXISTS, key, EQUAL, 1)
+        if condition == MUST_EXIST
+        else txn_steps.Comparison(TARGET_MOD_REVISION, key, EQUAL, condition)
+    ]
 
 
 def _lease(request: PutRequest) -> int:

@@ -38,10 +38,12 @@ from kvstore.etcd.proto.rpc_pb2 import (
 )
 from kvstore.etcd.records import LEASES_FROM, Span, inside, key_value, lease_of, span
 from kvstore.model import transactions as of_store
-from kvstore.model.commands import NO_LEASE, OP_DELETE, OP_DELETE_RANGE, OP_LARGE_TXN, OP_PUT, OP_TXN, Op
+from kvstore.model import txn_steps
+from kvstore.model.commands import NO_LEASE, LargeTxn, Op, Txn
 from kvstore.model.primitives import successor
 from kvstore.model.results import TxnAnswer
-from kvstore.model.transactions import STEP_GET, STEP_RANGE, BadTransaction, Comparison, Step
+from kvstore.model.transactions import BadTransaction
+from kvstore.model.txn_steps import Comparison, Step
 from kvstore.util import slices
 
 # Comparisons.
@@ -76,17 +78,17 @@ def _comparison(compare: Compare) -> Iterator[Comparison]:
     relation = _RELATIONS[compare.result]
     if compare.target == Compare.VALUE:
         _check_value(compare.value)
-        yield of_store.TARGET_VALUE, start, relation, compare.value
+        yield Comparison(of_store.TARGET_VALUE, start, relation, compare.value)
         return
     target, member, more = _NUMBERS[compare.target]
     to = getattr(compare, member)
     if to == 0 or to > more:
-        yield target, start, relation, to and to - more
+        yield Comparison(target, start, relation, to and to - more)
     elif to > 0 and relation in (of_store.LESS, of_store.GREATER):
         # It lies between "none" and the first that there can be.
-        yield target, start, of_store.EQUAL if relation == of_store.LESS else of_store.GREATER, 0
+        yield Comparison(target, start, of_store.EQUAL if relation == of_store.LESS else of_store.GREATER, 0)
     elif relation in (of_store.EQUAL, of_store.LESS):
-        yield of_store.TARGET_VERSION, start, of_store.LESS, 0  # never
+        yield Comparison(of_store.TARGET_VERSION, start, of_store.LESS, 0)  # never
 
 
 # Lists of requests.
@@ -145,7 +147,7 @@ class _Branch:
         if request.prev_kv:
             self.reads.append(_read(span(request.key, b"")))
         lease = lease_of(request.lease) if request.lease else NO_LEASE
-        self.writes.append((OP_PUT, request.key, request.value, lease))
+        self.writes.append(txn_steps.Put(request.key, request.value, lease))
         self.changed.append((request.key, successor(request.key)))
         return partial(_put_response, request)
 
@@ -158,7 +160,7 @@ class _Branch:
         for earlier in self._deleted:
             left = [part for each in left for part in _subtract(each, earlier)]
         for start, end in left:
-            self.writes.append((OP_DELETE, start) if _is_key(start, end) else (OP_DELETE_RANGE, start, end))
+            self.writes.append(txn_steps.Delete(start) if _is_key(start, end) else txn_steps.DeleteRange(start, end))
         self._deleted.append(own)
         self.changed.append(own)
         return partial(_delete_response, request, own, len(left))
@@ -174,9 +176,9 @@ class _Branch:
         writes = not reads or bool(then.writes or otherwise.writes)
         # In two halves, which take the same list: nothing has changed when they compare.
         if reads:
-            self.reads.append((OP_TXN, compared, tuple(then.reads), tuple(otherwise.reads)))
+            self.reads.append(txn_steps.Nested(compared, tuple(then.reads), tuple(otherwise.reads)))
         if writes:
-            self.writes.append((OP_TXN, compared, tuple(then.writes), tuple(otherwise.writes)))
+            self.writes.append(txn_steps.Nested(compared, tuple(then.writes), tuple(otherwise.writes)))
         self.changed += (*then.changed, *otherwise.changed)
         return partial(_txn_response, then, otherwise, reads, writes)
 
@@ -202,7 +204,7 @@ def _is_key(start: bytes, end: bytes | None) -> bool:
 
 def _read(of: Span, limit: int = 0, *, descending: bool = False) -> Step:
     """A step that reads a range, `limit` records of it unless that is 0."""
-    return (STEP_GET, of[0]) if _is_key(*of) else (STEP_RANGE, *of, limit, int(descending))
+    return txn_steps.Get(of[0]) if _is_key(*of) else txn_steps.Range(*of, limit, int(descending))
 
 
 async def _records(of: Span, answer: Any) -> tuple[int, list[KeyValue], bool]:
@@ -339,9 +341,10 @@ class Plan:
 
     def enlarged(self) -> Op | None:
         """The transaction with a higher bound on what it reads; None if that would change nothing."""
-        if self.transaction[0] == OP_LARGE_TXN or not (self._then.reads or self._otherwise.reads):
+        op = self.transaction
+        if isinstance(op, LargeTxn) or not (self._then.reads or self._otherwise.reads):
             return None
-        return of_store.large_transaction(*self.transaction[1:])
+        return of_store.large_transaction(op.comparisons, op.then, op.otherwise)
 
     async def response(self, done: TxnAnswer, header: ResponseHeader) -> TxnResponse:
         """The response to a transaction that the store has carried out."""
@@ -352,7 +355,7 @@ class Plan:
         return TxnResponse(header=header, succeeded=done.succeeded, responses=responses)
 
 
-def _operation(compared: Sequence[Comparison], then: Sequence[Step], otherwise: Sequence[Step]) -> Op:
+def _operation(compared: Sequence[Comparison], then: Sequence[Step], otherwise: Sequence[Step]) -> Txn | LargeTxn:
     """A large transaction only if it has to be one: members of earlier releases cannot apply those."""
     with suppress(BadTransaction):
         of_store.check(compared, then, otherwise)
@@ -366,9 +369,13 @@ def _operation(compared: Sequence[Comparison], then: Sequence[Step], otherwise: 
     return of_store.large_transaction(compared, then, otherwise)
 
 
-def _count(compared: Sequence[Any], then: Sequence[Step], otherwise: Sequence[Step]) -> int:
+def _count(compared: Sequence[Comparison], then: Sequence[Step], otherwise: Sequence[Step]) -> int:
     """How many comparisons and steps there are, on both levels."""
-    inner = sum(_count(*step[1:]) for step in (*then, *otherwise) if step[0] == OP_TXN)
+    inner = sum(
+        _count(step.comparisons, step.then, step.otherwise)
+        for step in (*then, *otherwise)
+        if isinstance(step, txn_steps.Nested)
+    )
     return len(compared) + len(then) + len(otherwise) + inner
 
 

@@ -1,6 +1,6 @@
 """Handlers of transactions, range deletes and the history."""
 
-from typing import Annotated, Any, ClassVar, Final, Literal
+from typing import Annotated, Any, ClassVar, Final, Literal, assert_never
 
 import msgspec
 from msgspec import UNSET, Meta
@@ -41,12 +41,12 @@ from kvstore.http.request import (
     structured_offer,
 )
 from kvstore.http.streams import AcknowledgeBody, event_id_of, fields_of
-from kvstore.model import commands, transactions
-from kvstore.model.commands import KEEP_LEASE, OP_DELETE, OP_DELETE_RANGE, OP_PUT, OP_STREAM, OP_TXN
+from kvstore.model import commands, transactions, txn_steps
+from kvstore.model.commands import KEEP_LEASE
 from kvstore.model.primitives import Level, Stamp, prefix_end
 from kvstore.model.results import Record
 from kvstore.model.streams import GROUP_ACK, STREAM_ADD, show_id
-from kvstore.model.transactions import STEP_GET, STEP_RANGE, Comparison, Step
+from kvstore.model.txn_steps import Comparison, Step
 from kvstore.node import awaited_writes, queries
 from kvstore.util.memory_budget import MemoryBudget
 
@@ -297,12 +297,19 @@ def _changed(steps: tuple[Step, ...]) -> list[bytes]:
     """The keys that steps change, and the first one of each range."""
     changed: list[bytes] = []
     for step in steps:
-        if step[0] == OP_TXN:
-            changed += _changed((*step[2], *step[3]))
-        elif step[0] in (OP_PUT, OP_DELETE, OP_DELETE_RANGE):
-            changed.append(step[1])
-        elif step[0] == OP_STREAM:
-            changed.append(step[2])
+        match step:
+            case txn_steps.Nested():
+                changed += _changed((*step.then, *step.otherwise))
+            case txn_steps.Put() | txn_steps.Delete():
+                changed.append(step.key)
+            case txn_steps.DeleteRange():
+                changed.append(step.start)
+            case txn_steps.ChangeStream():
+                changed.append(step.stream)
+            case txn_steps.Get() | txn_steps.Range():
+                pass
+            case _:
+                assert_never(step)
     return changed
 
 
@@ -330,31 +337,31 @@ def _comparison(body: CompareBody) -> Comparison:
         to = int(to is UNSET or to)
     elif not isinstance(to, int) or isinstance(to, bool):
         raise BadRequest(f"{body.target} must be compared to a whole number")
-    return _TARGETS[body.target], key, _RELATIONS[body.relation], to
+    return Comparison(_TARGETS[body.target], key, _RELATIONS[body.relation], to)
 
 
 def _step(body: _Step) -> Step:
     if isinstance(body, InnerTxnStep):
-        return (OP_TXN, *_lists(body))
+        return txn_steps.Nested(*_lists(body))
     if isinstance(body, DeleteRangeStep):
-        return (OP_DELETE_RANGE, *body.span())
+        return txn_steps.DeleteRange(*body.span())
     if isinstance(body, RangeStep):
-        return (STEP_RANGE, *body.span(), body.limit, int(body.reverse))
+        return txn_steps.Range(*body.span(), body.limit, int(body.reverse))
     if isinstance(body, AppendStep):
         packed = fields_of(body.fields, body.fields_base64)
-        return commands.stream(STREAM_ADD, body.stream.encode(), b"", packed, None, 0)
+        return txn_steps.ChangeStream(STREAM_ADD, body.stream.encode(), (b"", packed, None, 0))
     if isinstance(body, AcknowledgeStep):
         ids = tuple(map(event_id_of, body.ids))
-        return commands.stream(GROUP_ACK, body.stream.encode(), body.group.encode(), ids)
+        return txn_steps.ChangeStream(GROUP_ACK, body.stream.encode(), (body.group.encode(), ids))
     key = plain_bytes("key", body.key, body.key_base64)
     if isinstance(body, GetStep):
-        return (STEP_GET, key)
+        return txn_steps.Get(key)
     if isinstance(body, DeleteStep):
-        return (OP_DELETE, key)
+        return txn_steps.Delete(key)
     if body.lease and body.keep_lease:
         raise BadRequest("give lease (a lease id) or keep_lease, not both")
     value = plain_bytes("value", body.value, body.value_base64)
-    return (OP_PUT, key, value, KEEP_LEASE if body.keep_lease else body.lease)
+    return txn_steps.Put(key, value, KEEP_LEASE if body.keep_lease else body.lease)
 
 
 # -- from the model to the response body
@@ -367,27 +374,26 @@ async def _results(
 
 
 async def _result(budget: MemoryBudget, answer: Any, step: Step, offer: str) -> dict[str, Any]:
-    kind = step[0]
-    if kind == OP_PUT:
+    if isinstance(step, txn_steps.Put):
         return {"op": "put", "version": answer}
-    if kind == OP_DELETE:
+    if isinstance(step, txn_steps.Delete):
         return {"op": "delete", "deleted": answer}
-    if kind == OP_DELETE_RANGE:
+    if isinstance(step, txn_steps.DeleteRange):
         return {"op": "delete_range", "deleted": answer}
-    if kind == STEP_GET:
-        return {"op": "get", "record": None if answer is None else _record(step[1], answer)}
-    if kind == OP_STREAM:
+    if isinstance(step, txn_steps.Get):
+        return {"op": "get", "record": None if answer is None else _record(step.key, answer)}
+    if isinstance(step, txn_steps.ChangeStream):
         return (
             {"op": "append", "id": show_id(answer)}
-            if step[1] == STREAM_ADD
+            if step.action == STREAM_ADD
             else {"op": "acknowledge", "events": answer}
         )
-    if kind == STEP_RANGE:
+    if isinstance(step, txn_steps.Range):
         count, rows, more = answer
         records = await encode_elements(budget, lambda row: _record(row[0], row[1:]), rows, offer)
         return {"op": "range", "count": count, "more": more, "records": records}
     succeeded, inner = answer
-    results = await _results(budget, inner, step[2] if succeeded else step[3], offer)
+    results = await _results(budget, inner, step.then if succeeded else step.otherwise, offer)
     return {"op": "txn", "succeeded": succeeded, "results": results}
 
 

@@ -4,32 +4,7 @@ One log entry carries one envelope `[v, kind, ops, stamp, session, origin]` in m
 build does not know must stop the node: skipping it would let replicas differ. There are three kinds.
 
 **KIND_OPS**: the operations that arrived in one turn of the leader's loop, in the order of arrival; each is independent
-and gets a revision of its own. They are plain tuples, because tens of thousands a second pass through here:
-
-    (OP_PUT, key: bytes, value: bytes, condition: int | None [, token])
-    (OP_DELETE, key: bytes, condition: int | None [, token])
-    (OP_OPEN_SESSION,)                  its result's revision is the new session's number
-    (OP_CLOSE_SESSION, session: int)
-    (OP_PUT_LEASED, key: bytes, value: bytes, condition, lease: int [, token])
-    (OP_TXN, comparisons, then, otherwise [, token])        see `kvstore.model.transactions`
-    (OP_DELETE_RANGE, start: bytes, end: bytes | None [, token])
-    (OP_GRANT, ttl_ms: int [, token])                       its result's revision is the new lease's id
-    (OP_REVOKE, lease: int [, token])
-    (OP_EXPIRE, term: int, leases: tuple of int)            ignored unless the entry has that term
-    (OP_COMPACT, revision: int)                             forget the history up to it
-    (OP_SET, name: str, value: int)                         a replicated setting, or the feature level; see `features`
-    (OP_AUTH, action: int, arguments: tuple)                users, roles, keys; see `model.auth`. Holds secrets
-    (OP_CHECKED, auth revision, operation)                  an operation that was authorized at that auth revision;
-                                                            refused if the auth revision has changed since
-    (OP_PUT_TTL, key: bytes, value: bytes, condition, ttl_ms: int [, token])    attaches the key to a new lease
-    (OP_OPEN_SESSION_OF, user: str)                         a session that only this user may use
-    (OP_STREAM, action: int, stream: bytes, arguments: tuple [, token])         see `kvstore.model.streams`
-    (OP_CONSUME, action: int, stream: bytes, arguments: tuple)                  likewise
-    (OP_ATOMIC_BATCH, guards, steps [, token])                       see `kvstore.model.steps`
-    (OP_LARGE_TXN, comparisons, then, otherwise)            a transaction with higher bounds
-    (OP_EXPIRE_KEYS, count: int)                            delete at most so many keys whose deadline has passed
-    (OP_CHECKPOINT, term: int, ((lease, remaining_ms), ...), convert: 0 | 1)    see `kvstore.state.expiry`; void
-                                                            unless the entry is of that term
+and gets a revision of its own. Each is one of the types of `Op`.
 
 From feature level 8 on, the envelope has a seventh member: a `ClockReading` (`kvstore.state.expiry_deadlines`).
 
@@ -43,9 +18,7 @@ collection or stream of that name, as SET does in Redis.
 
 **KIND_HINTS**: writes that one node has acknowledged at level ONE, in its order, with the stamps that it gave them.
 `origin` is (node, epoch, previous epoch, sequence of the first, the leader's wall clock in milliseconds).
-
-    (OP_PUT, key, value, ms, counter, idempotency_key: bytes | None)
-    (OP_DELETE, key, ms, counter, idempotency_key: bytes | None)
+Each write is a `HintedWrite`.
 
 **KIND_CLOCK**: log time steps to the envelope's stamp (`kvstore.state.clock_steps`). It has no operations.
 
@@ -54,19 +27,26 @@ The envelope's `session` stays None: many clients share an envelope, so each ope
 
 from collections.abc import Sequence
 from hashlib import blake2b
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, NamedTuple, final, get_args
 
 import msgpack
+import msgspec
+from msgspec import Meta
+from msgspec.structs import astuple
 
 from kvstore.limits import AUTH_NAME_CHARS_MAX, IDEMPOTENCY_KEY_BYTES_MAX
-from kvstore.model.packing import pack
+from kvstore.model import txn_steps
+from kvstore.model.fields import Count, CountOrMinusOne, Fields, Flag, Positive, Tagged, TrailingToken, Unsigned
+from kvstore.model.fields import IdempotencyToken as IdempotencyToken
 from kvstore.model.primitives import Stamp
+from kvstore.model.txn_steps import Comparison
 
 ENVELOPE_VERSION: Final = 1
 KIND_OPS: Final = 0
 KIND_HINTS: Final = 1
 KIND_CLOCK: Final = 2
 
+# The tags of operations.
 OP_PUT: Final = 0
 OP_DELETE: Final = 1
 OP_OPEN_SESSION: Final = 2
@@ -93,39 +73,264 @@ OP_LARGE_TXN: Final = 30
 NO_LEASE: Final = 0
 KEEP_LEASE: Final = -1
 
-# The tuple length of each kind of operation, without its idempotency token. See also `kvstore.model.operations`.
-FIELDS: Final = {
-    OP_PUT: 4,
-    OP_DELETE: 3,
-    OP_OPEN_SESSION: 1,
-    OP_CLOSE_SESSION: 2,
-    OP_PUT_LEASED: 5,
-    OP_TXN: 4,
-    OP_DELETE_RANGE: 3,
-    OP_GRANT: 2,
-    OP_REVOKE: 2,
-    OP_EXPIRE: 3,
-    OP_COMPACT: 2,
-    OP_SET: 3,
-    OP_AUTH: 3,
-    OP_CHECKED: 3,
-    OP_PUT_TTL: 5,
-    OP_OPEN_SESSION_OF: 2,
-    OP_STREAM: 4,
-    OP_CONSUME: 4,
-    OP_ATOMIC_BATCH: 3,
-    OP_EXPIRE_KEYS: 2,
-    OP_CHECKPOINT: 4,
-    OP_LARGE_TXN: 4,
-}
-
 MUST_BE_ABSENT: Final = 0
 MUST_EXIST: Final = -1
 ANY_TYPE: Final = -2
 
-Op = tuple[Any, ...]
-IdempotencyToken = bytes | tuple[int, int, int]
-"""Identifies the retries of a write: an opaque idempotency key, or (session, sequence, floor)."""
+_Condition = Annotated[int, Meta(ge=MUST_EXIST)]
+
+
+class _WithToken(Tagged, frozen=True):
+    """An operation whose last field is an optional idempotency token. Encode it through `to_wire`."""
+
+
+class _WithoutToken(Tagged, frozen=True):
+    """An operation that takes no idempotency token."""
+
+    token: ClassVar[None] = None
+
+
+@final
+class Put(_WithToken, frozen=True, tag=OP_PUT):
+    """Puts a key, which then has no lease."""
+
+    key: bytes
+    value: bytes
+    condition: Annotated[int, Meta(ge=ANY_TYPE)] | None
+    token: TrailingToken = None
+
+
+@final
+class PutLeased(_WithToken, frozen=True, tag=OP_PUT_LEASED):
+    """Puts a key and attaches it to `lease`, which is not NO_LEASE."""
+
+    key: bytes
+    value: bytes
+    condition: _Condition | None
+    lease: CountOrMinusOne
+    token: TrailingToken = None
+
+
+@final
+class PutTtl(_WithToken, frozen=True, tag=OP_PUT_TTL):
+    """Puts a key and attaches it to a new lease."""
+
+    key: bytes
+    value: bytes
+    condition: _Condition | None
+    ttl_ms: Positive
+    token: TrailingToken = None
+
+
+@final
+class Delete(_WithToken, frozen=True, tag=OP_DELETE):
+    """Deletes a key."""
+
+    key: bytes
+    condition: _Condition | None
+    token: TrailingToken = None
+
+
+@final
+class DeleteRange(_WithToken, frozen=True, tag=OP_DELETE_RANGE):
+    """Deletes the keys from `start` up to `end` (exclusive; None: no upper bound) at one revision."""
+
+    start: bytes
+    end: bytes | None
+    token: TrailingToken = None
+
+
+@final
+class Txn(_WithToken, frozen=True, tag=OP_TXN):
+    """A transaction (`kvstore.model.transactions`)."""
+
+    comparisons: tuple[Comparison, ...]
+    then: tuple[txn_steps.Step, ...]
+    otherwise: tuple[txn_steps.Step, ...]
+    token: TrailingToken = None
+
+
+@final
+class LargeTxn(_WithoutToken, frozen=True, tag=OP_LARGE_TXN):
+    """A transaction with higher bounds."""
+
+    comparisons: tuple[Comparison, ...]
+    then: tuple[txn_steps.Step, ...]
+    otherwise: tuple[txn_steps.Step, ...]
+
+
+@final
+class Compact(_WithoutToken, frozen=True, tag=OP_COMPACT):
+    """Forgets the history up to `revision`."""
+
+    revision: Unsigned
+
+
+@final
+class Grant(_WithToken, frozen=True, tag=OP_GRANT):
+    """Grants a lease. The result's revision is its id."""
+
+    ttl_ms: Positive
+    token: TrailingToken = None
+
+
+@final
+class Revoke(_WithToken, frozen=True, tag=OP_REVOKE):
+    """Ends a lease and deletes its keys."""
+
+    lease: Unsigned
+    token: TrailingToken = None
+
+
+@final
+class ExpireLeases(_WithoutToken, frozen=True, tag=OP_EXPIRE):
+    """Ends leases that were not renewed. It is ignored unless its entry is of `term`."""
+
+    term: Unsigned
+    leases: tuple[Unsigned, ...]
+
+
+@final
+class Checkpoint(_WithoutToken, frozen=True, tag=OP_CHECKPOINT):
+    """Stores (lease, remaining milliseconds) pairs (`kvstore.state.expiry`), if its entry is of `term`."""
+
+    term: Unsigned
+    leases: tuple[tuple[Count, Count], ...]
+    convert: Flag
+
+
+@final
+class ExpireKeys(_WithoutToken, frozen=True, tag=OP_EXPIRE_KEYS):
+    """Deletes at most `count` keys whose deadline has passed."""
+
+    count: Count
+
+
+@final
+class OpenSession(_WithoutToken, frozen=True, tag=OP_OPEN_SESSION):
+    """Opens a session. The result's revision is its number."""
+
+
+@final
+class OpenSessionOf(_WithoutToken, frozen=True, tag=OP_OPEN_SESSION_OF):
+    """Opens a session that only `user` may use."""
+
+    user: str
+
+
+@final
+class CloseSession(_WithoutToken, frozen=True, tag=OP_CLOSE_SESSION):
+    """Closes a session and drops its stored results."""
+
+    session: Unsigned
+
+
+@final
+class SetSetting(_WithoutToken, frozen=True, tag=OP_SET):
+    """Changes a replicated setting, or raises the feature level (`kvstore.model.features`)."""
+
+    name: str
+    value: int
+
+
+@final
+class ChangeAuth(_WithoutToken, frozen=True, tag=OP_AUTH):
+    """Changes users, roles or signing keys (`kvstore.model.auth`). It holds secrets."""
+
+    action: int
+    arguments: tuple[Any, ...]
+
+
+@final
+class ChangeStream(_WithToken, frozen=True, tag=OP_STREAM):
+    """Changes a stream or its consumer groups (`kvstore.model.streams`)."""
+
+    action: int
+    stream: bytes
+    arguments: tuple[Any, ...]
+    token: TrailingToken = None
+
+
+@final
+class Consume(_WithoutToken, frozen=True, tag=OP_CONSUME):
+    """A consumer reads or claims events (`kvstore.model.streams`)."""
+
+    action: int
+    stream: bytes
+    arguments: tuple[Any, ...]
+
+
+@final
+class AtomicBatch(_WithToken, frozen=True, tag=OP_ATOMIC_BATCH):
+    """Applies `steps` together if all `guards` hold (`kvstore.model.steps`)."""
+
+    guards: tuple[Any, ...]
+    steps: tuple[Any, ...]
+    token: TrailingToken = None
+
+
+AnyPut = Put | PutLeased | PutTtl
+PlainOp = (
+    Put
+    | PutLeased
+    | PutTtl
+    | Delete
+    | DeleteRange
+    | Txn
+    | LargeTxn
+    | Compact
+    | Grant
+    | Revoke
+    | ExpireLeases
+    | Checkpoint
+    | ExpireKeys
+    | OpenSession
+    | OpenSessionOf
+    | CloseSession
+    | SetSetting
+    | ChangeAuth
+    | ChangeStream
+    | Consume
+    | AtomicBatch
+)
+
+
+@final
+class Checked(_WithoutToken, frozen=True, tag=OP_CHECKED):
+    """An operation that was authorized at `auth_revision`. It is refused if users or roles have changed since."""
+
+    auth_revision: Positive
+    op: PlainOp
+
+
+Op = PlainOp | Checked
+
+PUT_AND_DELETE: Final = frozenset({Put, Delete})
+"""The kinds that change one key and need no lease. Hot paths treat them more cheaply."""
+
+
+@final
+class HintedPut(Tagged, frozen=True, tag=OP_PUT):
+    """A put that a node has acknowledged at level ONE, with the time of the stamp that it gave it."""
+
+    key: bytes
+    value: bytes
+    ms: Count
+    counter: Count
+    idempotency_key: bytes | None
+
+
+@final
+class HintedDelete(Tagged, frozen=True, tag=OP_DELETE):
+    """A delete that a node has acknowledged at level ONE."""
+
+    key: bytes
+    ms: Count
+    counter: Count
+    idempotency_key: bytes | None
+
+
+HintedWrite = HintedPut | HintedDelete
 
 
 class UnknownCommand(Exception):
@@ -158,14 +363,32 @@ class ClockReading(NamedTuple):
 
 
 class Command(NamedTuple):
-    """The decoded contents of a log entry. `session` is reserved. `origin` is set only for a batch of hints."""
+    """The decoded contents of a log entry. Only a batch of hints has `origin` and `hints`, and it has no `ops`."""
 
     kind: int
     ops: Sequence[Op]
     stamp: Stamp
-    session: Any = None
     origin: Origin | None = None
     clock: ClockReading | None = None
+    hints: Sequence[HintedWrite] = ()
+
+
+if TYPE_CHECKING:
+    _TrailingClock = ClockReading | None
+else:
+    _TrailingClock = ClockReading  # absent, but never nil; like `TrailingToken`
+
+
+class Envelope(Fields, frozen=True):
+    """A log entry as it is stored, with its operations or hints still encoded. `session` is reserved."""
+
+    version: int
+    kind: int
+    body: msgspec.Raw
+    stamp: Stamp
+    session: None
+    origin: Origin | None
+    clock: _TrailingClock = None
 
 
 def put(
@@ -175,55 +398,51 @@ def put(
     idempotency_token: IdempotencyToken | None = None,
     lease: int = NO_LEASE,
     ttl_ms: int = 0,
-) -> Op:
+) -> AnyPut:
     """Build an operation that puts `value` under `key`.
 
     The key is attached to `lease` or, with `ttl_ms`, to a new lease.
     """
     if ttl_ms:
-        return with_token((OP_PUT_TTL, key, value, condition, ttl_ms), idempotency_token)
+        return PutTtl(key, value, condition, ttl_ms, idempotency_token)
     if lease != NO_LEASE:
-        return with_token((OP_PUT_LEASED, key, value, condition, lease), idempotency_token)
-    return (
-        (OP_PUT, key, value, condition)
-        if idempotency_token is None
-        else (OP_PUT, key, value, condition, idempotency_token)
-    )
+        return PutLeased(key, value, condition, lease, idempotency_token)
+    return Put(key, value, condition, idempotency_token)
 
 
-def delete(key: bytes, condition: int | None = None, idempotency_token: IdempotencyToken | None = None) -> Op:
+def delete(key: bytes, condition: int | None = None, idempotency_token: IdempotencyToken | None = None) -> Delete:
     """Build an operation that deletes `key`."""
-    return with_token((OP_DELETE, key, condition), idempotency_token)
+    return Delete(key, condition, idempotency_token)
 
 
 def delete_range(start: bytes, end: bytes | None, idempotency_token: IdempotencyToken | None = None) -> Op:
     """Build an operation that deletes all keys in [start, end) at one revision. None as `end` means no upper bound."""
-    return with_token((OP_DELETE_RANGE, start, end), idempotency_token)
+    return DeleteRange(start, end, idempotency_token)
 
 
 def open_session(user: str = "") -> Op:
     """Build an operation that opens a session, restricted to `user` if one is given."""
-    return (OP_OPEN_SESSION_OF, user) if user else (OP_OPEN_SESSION,)
+    return OpenSessionOf(user) if user else OpenSession()
 
 
 def close_session(session: int) -> Op:
     """Build an operation that closes a session and drops its stored results."""
-    return (OP_CLOSE_SESSION, session)
+    return CloseSession(session)
 
 
 def grant(ttl_ms: int, idempotency_token: IdempotencyToken | None = None) -> Op:
     """Build an operation that grants a new lease."""
-    return with_token((OP_GRANT, ttl_ms), idempotency_token)
+    return Grant(ttl_ms, idempotency_token)
 
 
 def revoke(lease: int, idempotency_token: IdempotencyToken | None = None) -> Op:
     """Build an operation that revokes a lease and deletes the keys attached to it."""
-    return with_token((OP_REVOKE, lease), idempotency_token)
+    return Revoke(lease, idempotency_token)
 
 
 def expire(term: int, leases: Sequence[int]) -> Op:
     """Build an operation that expires `leases`, which the leader of `term` has not seen renewed in time."""
-    return (OP_EXPIRE, term, tuple(leases))
+    return ExpireLeases(term, tuple(leases))
 
 
 def expire_keys(count: int) -> Op:
@@ -231,7 +450,7 @@ def expire_keys(count: int) -> Op:
 
     With 0, it only records the expiry clock in the log.
     """
-    return (OP_EXPIRE_KEYS, count)
+    return ExpireKeys(count)
 
 
 def checkpoint(term: int, leases: Sequence[tuple[int, int]], *, convert: bool = False) -> Op:
@@ -240,37 +459,41 @@ def checkpoint(term: int, leases: Sequence[tuple[int, int]], *, convert: bool = 
     `leases` has (lease id, milliseconds) pairs. With `convert`, a lease that only implements the time to live of a
     Redis key is replaced by a deadline on that key.
     """
-    return (OP_CHECKPOINT, term, tuple(leases), int(convert))
+    return Checkpoint(term, tuple(leases), int(convert))
 
 
 def compact(revision: int) -> Op:
     """Build an operation that compacts the history up to `revision`."""
-    return (OP_COMPACT, revision)
+    return Compact(revision)
 
 
 def set_setting(name: str, value: int) -> Op:
     """Build an operation that changes a replicated setting (`kvstore.model.settings`) or raises the feature level."""
-    return (OP_SET, name, value)
+    return SetSetting(name, value)
 
 
 def auth(action: int, *arguments: Any) -> Op:
     """Build an operation that changes users, roles or signing keys (`kvstore.model.auth`)."""
-    return (OP_AUTH, action, arguments)
+    return ChangeAuth(action, arguments)
 
 
-def stream(action: int, name: bytes, *arguments: Any, idempotency_token: IdempotencyToken | None = None) -> Op:
+def stream(
+    action: int, name: bytes, *arguments: Any, idempotency_token: IdempotencyToken | None = None
+) -> ChangeStream:
     """Build an operation that changes a stream or its consumer groups (`kvstore.model.streams`)."""
-    return with_token((OP_STREAM, action, name, arguments), idempotency_token)
+    return ChangeStream(action, name, arguments, idempotency_token)
 
 
-def consume(action: int, name: bytes, *arguments: Any) -> Op:
+def consume(action: int, name: bytes, *arguments: Any) -> Consume:
     """Build an operation by which a group's consumer reads or claims events (`kvstore.model.streams`)."""
-    return (OP_CONSUME, action, name, arguments)
+    return Consume(action, name, arguments)
 
 
-def atomic_batch(guards: Sequence[Any], steps: Sequence[Any], idempotency_token: IdempotencyToken | None = None) -> Op:
+def atomic_batch(
+    guards: Sequence[Any], steps: Sequence[Any], idempotency_token: IdempotencyToken | None = None
+) -> AtomicBatch:
     """Build an operation that applies `steps` together if all `guards` hold (`kvstore.model.steps`)."""
-    return with_token((OP_ATOMIC_BATCH, tuple(guards), tuple(steps)), idempotency_token)
+    return AtomicBatch(tuple(guards), tuple(steps), idempotency_token)
 
 
 def checked(op: Op, auth_revision: int) -> Op:
@@ -278,38 +501,42 @@ def checked(op: Op, auth_revision: int) -> Op:
 
     If `auth_revision` is 0, `op` is returned unchanged.
     """
-    return (OP_CHECKED, auth_revision, op) if auth_revision and op[0] != OP_CHECKED else op
+    return Checked(auth_revision, op) if auth_revision and type(op) is not Checked else op
 
 
-def plain(op: Op) -> Op:
-    """`op` without the OP_CHECKED wrapper that `checked` adds."""
-    inner: Op = op[2] if op[0] == OP_CHECKED else op
-    return inner
+def plain(op: Op) -> PlainOp:
+    """`op` without the wrapper that `checked` adds."""
+    return op.op if type(op) is Checked else op
 
 
-def redact_op(op: Any) -> str:
+def redact_op(op: Op | HintedWrite) -> str:
     """`op` as text for a message, without passwords or signing keys."""
-    inner = op[2] if type(op) is tuple and len(op) == 3 and op[0] == OP_CHECKED else op
-    if type(inner) is tuple and inner and inner[0] == OP_AUTH:
-        return f"({OP_AUTH}, {inner[1] if len(inner) > 1 and type(inner[1]) is int else '?'}, ...)"
-    return str(inner)[:200]
+    inner = op.op if type(op) is Checked else op
+    return f"ChangeAuth(action={inner.action}, ...)" if type(inner) is ChangeAuth else str(inner)[:200]
 
 
 def redact_command(data: bytes) -> str:
-    """An encoded envelope as text for a message, without passwords or signing keys."""
+    """An encoded envelope, which may be malformed, as text for a message, without passwords or signing keys."""
     try:
-        ops = decode(data).ops
-        secret = any(redact_op(op).startswith(f"({OP_AUTH},") for op in ops)
-    except (UnknownCommand, TypeError):
+        ops = msgspec.msgpack.decode(data)[2]
+        secret = any(map(_holds_secrets, ops))
+    except (msgspec.DecodeError, ValueError, TypeError, LookupError, RecursionError):
         secret = False
-    if secret:
-        return f"{len(data)} bytes that hold secrets"
-    return repr(data[:200])
+    return f"{len(data)} bytes that hold secrets" if secret else repr(data[:200])
+
+
+def _holds_secrets(wire: object) -> bool:
+    match wire:
+        case [tag, _, inner] if tag == OP_CHECKED:
+            return _holds_secrets(inner)
+        case [tag, *_]:
+            return bool(tag == OP_AUTH)
+    return False
 
 
 def with_token(op: Op, idempotency_token: IdempotencyToken | None) -> Op:
-    """`op` with `idempotency_token` appended, unless that is None."""
-    return op if idempotency_token is None else (*op, idempotency_token)
+    """`op`, which is of a kind that takes an idempotency token, with this one."""
+    return msgspec.structs.replace(op, token=idempotency_token)
 
 
 def user_scoped_key(user: str, key: bytes) -> bytes:
@@ -329,17 +556,9 @@ def is_idempotency_key(key: Any) -> bool:
     return len(key) <= IDEMPOTENCY_KEY_BYTES_MAX or len(unscoped_key(key)) <= IDEMPOTENCY_KEY_BYTES_MAX
 
 
-def split_token(op: Op) -> tuple[Op, IdempotencyToken | None]:
-    """Split an operation into its body and its idempotency token, which may be None."""
-    fields = FIELDS[op[0]]
-    return (op, None) if len(op) == fields else (op[:fields], op[fields])
-
-
 def has_token(op: Op) -> bool:
     """Whether `op` has an idempotency token, so that it is applied once however often it is proposed."""
-    if op[0] == OP_CHECKED:
-        op = op[2]
-    return len(op) > FIELDS[op[0]]
+    return (op.op if type(op) is Checked else op).token is not None
 
 
 def request_digest(kind: int, key: bytes, value: bytes, condition: int | None) -> int:
@@ -348,47 +567,107 @@ def request_digest(kind: int, key: bytes, value: bytes, condition: int | None) -
     return int.from_bytes(blake2b(request, digest_size=8).digest(), "little")
 
 
-def op_digest(op: Op) -> int:
-    """A 64-bit hash of an operation of any kind, like `request_digest`. `op` must not include its idempotency token."""
-    kind = op[0]
-    if kind == OP_PUT:
-        return request_digest(OP_PUT, op[1], op[2], op[3])
-    if kind == OP_DELETE:
-        return request_digest(OP_DELETE, op[1], b"", op[2])
-    return int.from_bytes(blake2b(pack(op), digest_size=8).digest(), "little")
+def op_digest(op: PlainOp) -> int:
+    """A 64-bit hash of an operation of any kind, like `request_digest`. It does not cover the idempotency token."""
+    if type(op) is Put:
+        return request_digest(OP_PUT, op.key, op.value, op.condition)
+    if type(op) is Delete:
+        return request_digest(OP_DELETE, op.key, b"", op.condition)
+    return int.from_bytes(blake2b(_pack(without_token(op)), digest_size=8).digest(), "little")
 
 
-def encode(ops: list[Op], stamp: Stamp, clock: ClockReading | None = None) -> bytes:
+def hint_digest(hint: HintedWrite) -> int:
+    """The `op_digest` of the same write at another level."""
+    if type(hint) is HintedPut:
+        return request_digest(OP_PUT, hint.key, hint.value, None)
+    return request_digest(OP_DELETE, hint.key, b"", None)
+
+
+# -- the codec
+
+_TAGS: Final = {kind: kind.__struct_config__.tag for kind in get_args(Op)}
+_KINDS_WITH_TOKEN: Final = frozenset(kind for kind in _TAGS if issubclass(kind, _WithToken))
+_DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
+
+_pack: Final = msgspec.msgpack.Encoder().encode
+_decode_envelope: Final = msgspec.msgpack.Decoder(Envelope).decode
+_decode_hints: Final = msgspec.msgpack.Decoder(tuple[HintedWrite, ...]).decode
+
+
+def _decode_ops(data: bytes | msgspec.Raw) -> tuple[Op, ...]:
+    # The arguments of steps and of stream actions must be tuples.
+    return msgspec.convert(msgpack.unpackb(data, use_list=False), tuple[Op, ...], builtin_types=(bytes,))
+
+
+def without_token(op: PlainOp) -> tuple[object, ...]:
+    """The tag and the fields of `op`, except its idempotency token."""
+    kind, fields = type(op), astuple(op)
+    return (_TAGS[kind], *(fields[:-1] if kind in _KINDS_WITH_TOKEN else fields))
+
+
+def to_wire(op: Op) -> object:
+    """`op` as msgspec must be given it, for the log or a peer: an absent token is left out, not encoded as nil."""
+    if op.token is not None:
+        return op
+    if type(op) is Put:
+        return OP_PUT, op.key, op.value, op.condition
+    if type(op) is Checked:
+        return OP_CHECKED, op.auth_revision, to_wire(op.op)
+    return without_token(op)
+
+
+def ops_from_wire(wire: object) -> tuple[Op, ...]:
+    """The operations in a list that was decoded without types. Raises UnknownCommand."""
+    try:
+        return _decode_ops(_pack(wire))
+    except _DECODE_ERRORS as error:
+        raise UnknownCommand(f"malformed or unknown operation: {error}") from error
+
+
+def hints_from_wire(wire: object) -> tuple[HintedWrite, ...]:
+    """The hints in a list that was decoded without types. Raises UnknownCommand."""
+    try:
+        return _decode_hints(_pack(wire))
+    except _DECODE_ERRORS as error:
+        raise UnknownCommand(f"malformed hint: {error}") from error
+
+
+def encode(ops: Sequence[Op], stamp: Stamp, clock: ClockReading | None = None) -> bytes:
     """Encode independent operations as the command of one log entry."""
-    envelope = (ENVELOPE_VERSION, KIND_OPS, ops, tuple(stamp), None, None)
-    return pack(envelope if clock is None else (*envelope, clock))
+    envelope = (ENVELOPE_VERSION, KIND_OPS, [*map(to_wire, ops)], stamp, None, None)
+    return _pack(envelope if clock is None else (*envelope, clock))
 
 
-def encode_hints(ops: list[Op], stamp: Stamp, origin: Origin) -> bytes:
+def encode_hints(hints: Sequence[HintedWrite], stamp: Stamp, origin: Origin) -> bytes:
     """Encode a batch of hints (writes acknowledged at level ONE) as the command of one log entry."""
-    packed: bytes = msgpack.packb((ENVELOPE_VERSION, KIND_HINTS, ops, tuple(stamp), None, tuple(origin)))
-    return packed
+    return _pack((ENVELOPE_VERSION, KIND_HINTS, hints, stamp, None, origin))
 
 
 def encode_clock_step(stamp: Stamp) -> bytes:
     """Encode the command of a log entry that sets log time to `stamp`."""
-    packed: bytes = msgpack.packb((ENVELOPE_VERSION, KIND_CLOCK, (), tuple(stamp), None, None))
-    return packed
+    return _pack((ENVELOPE_VERSION, KIND_CLOCK, (), stamp, None, None))
+
+
+def decode_envelope(data: bytes) -> Envelope:
+    """Decode a log entry, but not its operations. Raises UnknownCommand for an unknown version or kind, or bad data.
+
+    Use it for entries that are not applied yet: they may hold operations of a feature level that this build lacks.
+    """
+    try:
+        envelope = _decode_envelope(data)
+    except _DECODE_ERRORS as error:
+        raise UnknownCommand(f"not a command envelope: {error}") from error
+    if envelope.version != ENVELOPE_VERSION or envelope.kind not in (KIND_OPS, KIND_HINTS, KIND_CLOCK):
+        raise UnknownCommand(f"command version {envelope.version!r}, kind {envelope.kind!r} is not known to this build")
+    return envelope
 
 
 def decode(data: bytes) -> Command:
-    """Decode the command of a log entry. Raises UnknownCommand if it is malformed, or of an unknown version or kind."""
+    """Decode the command of a log entry. Raises UnknownCommand if any part of it is malformed or unknown."""
+    envelope = decode_envelope(data)
+    is_hints = envelope.kind == KIND_HINTS
     try:
-        version, kind, ops, stamp, session, origin, *more = msgpack.unpackb(data, use_list=False, strict_map_key=True)
-        stamp = Stamp(*stamp)
-        if origin is not None:
-            origin = Origin(*origin)
-        clock = None
-        if more:
-            (reading,) = more
-            clock = ClockReading(*reading)
-    except (ValueError, TypeError, msgpack.UnpackException) as error:
-        raise UnknownCommand(f"not a command envelope: {error}") from error
-    if version != ENVELOPE_VERSION or kind not in (KIND_OPS, KIND_HINTS, KIND_CLOCK):
-        raise UnknownCommand(f"command version {version!r}, kind {kind!r} is not known to this build")
-    return Command(kind, ops, stamp, session, origin, clock)
+        ops, hints = ((), _decode_hints(envelope.body)) if is_hints else (_decode_ops(envelope.body), ())
+    except _DECODE_ERRORS as error:
+        raise UnknownCommand(f"malformed or unknown operation: {error}") from error
+    return Command(envelope.kind, ops, envelope.stamp, envelope.origin, envelope.clock, hints)

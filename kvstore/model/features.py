@@ -29,7 +29,7 @@ that they can report which level they lack (`check_known`).
 from typing import Final
 
 from kvstore.errors import UnknownFeatureLevel
-from kvstore.model.commands import IdempotencyToken
+from kvstore.model.fields import IdempotencyToken
 
 LEVEL: Final = 9
 """The highest feature level that this build knows."""

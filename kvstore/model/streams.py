@@ -47,6 +47,9 @@ from kvstore.limits import (
     GROUP_NAME_BYTES_MAX,
     KEY_BYTES_MAX,
 )
+from kvstore.model import permissions
+from kvstore.model.auth import DELETE, WRITE
+from kvstore.model.permissions import Need, all_of, on_key
 
 STREAM_ADD: Final = 0
 STREAM_TRIM: Final = 1
@@ -207,6 +210,15 @@ def unpack_delivered(detail: bytes) -> Delivered:
         gone,
         times,
     )
+
+
+def permission(action: int, name: bytes, arguments: tuple[Any, ...]) -> Need:
+    """The permission for a stream operation. The stream's name counts as a key; trimming also needs `delete`."""
+    if action >= GROUP_CREATE:
+        return permissions.consumer(name)
+    if action != STREAM_ADD:
+        return on_key(DELETE, name)
+    return on_key(WRITE, name) if arguments[2] is None else all_of(on_key(WRITE, name), on_key(DELETE, name))
 
 
 # Validation: first the shapes, which are part of the log format, then the bounds on requests.

@@ -1,14 +1,6 @@
 """Transactions: comparisons select one of two lists of steps, and that list is applied at one revision.
 
-    comparison  (target, key, relation, to)       to: an integer; bytes for TARGET_VALUE; 0 or 1 for TARGET_EXISTS
-                                                  TARGET_CHANGE: at which revision the key changed last
-    step        (OP_PUT, key, value, lease)       lease as in `kvstore.model.commands`
-                (OP_DELETE, key)
-                (OP_DELETE_RANGE, start, end)
-                (STEP_GET, key)
-                (STEP_RANGE, start, end, limit, reverse)
-                (OP_TXN, comparisons, then, otherwise)    in the outer transaction only
-                (OP_STREAM, action, stream, arguments)    a new event, or an acknowledgement (`kvstore.model.streams`)
+`kvstore.model.txn_steps` has the fields of comparisons and steps.
 
 T1. Every comparison and every read is evaluated on the state before the transaction, whatever its position. An absent
     key has version, revisions and lease 0; every comparison of its value is false. Its last change is the revision of
@@ -33,29 +25,19 @@ Its results, as `OpResult.detail`: `[succeeded, [answer, ...]]`, one for each st
     acknowledged  how many events
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import chain, pairwise
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, assert_never
 
 import msgpack
 
 from kvstore.limits import KEY_BYTES_MAX, LARGE_TXN_OPS_MAX, LARGE_VALUE_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
-from kvstore.model.commands import (
-    KEEP_LEASE,
-    OP_DELETE,
-    OP_DELETE_RANGE,
-    OP_LARGE_TXN,
-    OP_PUT,
-    OP_STREAM,
-    OP_TXN,
-    IdempotencyToken,
-    Op,
-)
+from kvstore.model import features, permissions, streams
+from kvstore.model.auth import DELETE, READ
+from kvstore.model.commands import KEEP_LEASE, IdempotencyToken, LargeTxn, Txn
+from kvstore.model.permissions import Need, all_of, on_key, on_range
 from kvstore.model.primitives import successor
-from kvstore.model.streams import is_allowed_in_transaction, within_bounds
-
-STEP_GET: Final = 20
-STEP_RANGE: Final = 21
+from kvstore.model.txn_steps import ChangeStream, Comparison, Delete, DeleteRange, Get, Nested, Put, Range, Step
 
 TARGET_VALUE: Final = 0
 TARGET_VERSION: Final = 1
@@ -63,15 +45,14 @@ TARGET_CREATE_REVISION: Final = 2
 TARGET_MOD_REVISION: Final = 3
 TARGET_LEASE: Final = 4
 TARGET_EXISTS: Final = 5
-TARGET_CHANGE: Final = 6
+TARGET_CHANGE: Final = 6  # the revision at which the key changed last
 
 EQUAL: Final = 0
 NOT_EQUAL: Final = 1
 LESS: Final = 2
 GREATER: Final = 3
 
-Comparison = tuple[int, bytes, int, Any]
-Step = tuple[Any, ...]
+Transaction = Txn | LargeTxn | Nested
 
 
 class BadTransaction(ValueError):
@@ -97,15 +78,14 @@ def transaction(
     then: Sequence[Step],
     otherwise: Sequence[Step],
     idempotency_token: IdempotencyToken | None = None,
-) -> Op:
+) -> Txn:
     """Build an OP_TXN operation."""
-    op = (OP_TXN, tuple(comparisons), tuple(then), tuple(otherwise))
-    return op if idempotency_token is None else (*op, idempotency_token)
+    return Txn(tuple(comparisons), tuple(then), tuple(otherwise), idempotency_token)
 
 
-def large_transaction(comparisons: Sequence[Comparison], then: Sequence[Step], otherwise: Sequence[Step]) -> Op:
+def large_transaction(comparisons: Sequence[Comparison], then: Sequence[Step], otherwise: Sequence[Step]) -> LargeTxn:
     """Build an OP_LARGE_TXN operation, which has higher bounds (T5)."""
-    return OP_LARGE_TXN, tuple(comparisons), tuple(then), tuple(otherwise)
+    return LargeTxn(tuple(comparisons), tuple(then), tuple(otherwise))
 
 
 def pack_results(chosen: list[Any]) -> bytes:
@@ -120,7 +100,83 @@ def unpack_results(detail: bytes) -> tuple[bool, tuple[Any, ...]]:
     return succeeded, answers
 
 
-def check(comparisons: Any, then: Any, otherwise: Any, *, large: bool = False) -> None:
+def innermost_steps(transaction: Transaction) -> Iterator[Put | Delete | DeleteRange | ChangeStream | Get | Range]:
+    """The steps of both branches, with those of an inner transaction in its place."""
+    for step in (*transaction.then, *transaction.otherwise):
+        if isinstance(step, Nested):
+            yield from innermost_steps(step)
+        else:
+            yield step
+
+
+def permission(transaction: Transaction) -> Need:
+    """The permission for everything that a transaction compares, reads and changes, in both branches."""
+    compared = (on_key(READ, comparison.key) for comparison in transaction.comparisons)
+    return all_of(*compared, *map(_step_permission, (*transaction.then, *transaction.otherwise)))
+
+
+def _step_permission(step: Step) -> Need:
+    match step:
+        case Put():
+            return permissions.put(step.key, step.lease)
+        case Delete() | Get():
+            return on_key(READ if isinstance(step, Get) else DELETE, step.key)
+        case DeleteRange() | Range():
+            return on_range(READ if isinstance(step, Range) else DELETE, step.start, step.end)
+        case ChangeStream():
+            return streams.permission(step.action, step.stream, step.arguments)
+        case Nested():
+            return permission(step)
+    assert_never(step)
+
+
+def feature_level(transaction: Transaction) -> int:
+    """The feature level that the comparisons and steps of a transaction need."""
+    own = features.KEY_TTL if any(each.target == TARGET_CHANGE for each in transaction.comparisons) else 1
+    return max([own, *map(_step_level, (*transaction.then, *transaction.otherwise))])
+
+
+def _step_level(step: Step) -> int:
+    match step:
+        case Put() | Delete() | DeleteRange() | Get() | Range():
+            return 1
+        case ChangeStream():
+            return features.STREAMS
+        case Nested():
+            return feature_level(step)
+    assert_never(step)
+
+
+def frees_room(transaction: Transaction) -> bool:
+    """Whether both branches only read and delete."""
+    return all(map(_step_frees_room, (*transaction.then, *transaction.otherwise)))
+
+
+def _step_frees_room(step: Step) -> bool:
+    match step:
+        case Put():
+            return False
+        case Delete() | DeleteRange() | Get() | Range():
+            return True
+        case ChangeStream():
+            return step.action in streams.FREEING_ACTIONS
+        case Nested():
+            return frees_room(step)
+    assert_never(step)
+
+
+def is_valid(op: Txn | LargeTxn) -> bool:
+    """Whether `check` accepts the transaction."""
+    try:
+        check(op.comparisons, op.then, op.otherwise, large=isinstance(op, LargeTxn))
+    except BadTransaction:
+        return False
+    return True
+
+
+def check(
+    comparisons: Sequence[Comparison], then: Sequence[Step], otherwise: Sequence[Step], *, large: bool = False
+) -> None:
     """Validate a transaction.
 
     Raises BadTransaction if it is malformed, exceeds the size limits (T5), or has steps that conflict on a key (T2).
@@ -130,57 +186,61 @@ def check(comparisons: Any, then: Any, otherwise: Any, *, large: bool = False) -
     if count > ops_max:
         raise BadTransaction(f"{count} operations and comparisons; a transaction takes at most {ops_max}")
     for branch in (then, otherwise):
-        if len(branch) > 1 or (branch and branch[0][0] == OP_TXN):  # a single step overlaps nothing
+        if len(branch) > 1 or (branch and isinstance(branch[0], Nested)):  # a single step overlaps nothing
             _spans(branch)
 
 
-def _check_lists(comparisons: Any, then: Any, otherwise: Any, value_bytes_max: int, *, nested: bool) -> int:
+def _check_lists(
+    comparisons: Sequence[Comparison],
+    then: Sequence[Step],
+    otherwise: Sequence[Step],
+    value_bytes_max: int,
+    *,
+    nested: bool,
+) -> int:
     """Validate each comparison and each step separately, and return how many there are."""
-    if not type(comparisons) is type(then) is type(otherwise) is tuple:
-        raise BadTransaction("comparisons and operations must be lists")
     count = len(comparisons) + len(then) + len(otherwise)
     for comparison in comparisons:
         _check_comparison(comparison, value_bytes_max)
-    for step in then + otherwise:
-        if type(step) is tuple and len(step) == 4 and step[0] == OP_TXN:
+    for step in (*then, *otherwise):
+        if isinstance(step, Nested):
             if nested:
                 raise BadTransaction("transactions can be nested only one level deep")
-            count += _check_lists(step[1], step[2], step[3], value_bytes_max, nested=True)
+            count += _check_lists(step.comparisons, step.then, step.otherwise, value_bytes_max, nested=True)
         else:
             _check_step(step, value_bytes_max)
     return count
 
 
-def _check_comparison(comparison: Any, value_bytes_max: int) -> None:
-    match comparison:
-        case (int(target), bytes(key), int(relation), to) if 0 < len(key) <= KEY_BYTES_MAX and relation in range(4):
-            if target == TARGET_VALUE and type(to) is bytes and len(to) <= value_bytes_max:
-                return
-            if target == TARGET_EXISTS and type(to) is int and to in (0, 1) and relation in (EQUAL, NOT_EQUAL):
-                return
-            number = TARGET_VERSION <= target <= TARGET_LEASE or target == TARGET_CHANGE
-            if number and type(to) is int and 0 <= to < 1 << 63:
-                return
-    raise BadTransaction("a comparison is malformed")
+def _check_comparison(comparison: Comparison, value_bytes_max: int) -> None:
+    target, relation, to = comparison.target, comparison.relation, comparison.to
+    if isinstance(to, bytes):
+        fits = target == TARGET_VALUE and len(to) <= value_bytes_max
+    elif target == TARGET_EXISTS:
+        fits = to in (0, 1) and relation in (EQUAL, NOT_EQUAL)
+    else:
+        fits = (TARGET_VERSION <= target <= TARGET_LEASE or target == TARGET_CHANGE) and 0 <= to < 1 << 63
+    if not (fits and 0 < len(comparison.key) <= KEY_BYTES_MAX and EQUAL <= relation <= GREATER):
+        raise BadTransaction("a comparison is malformed")
 
 
-def _check_step(step: Any, value_bytes_max: int) -> None:
-    if type(step) is tuple and len(step) == 4 and step[0] == OP_STREAM:
-        if not is_allowed_in_transaction(*step[1:]) or not within_bounds(*step[1:], consumes=False):
-            raise BadTransaction("a stream operation is malformed, out of bounds, or not allowed in a transaction")
-        return
+def _check_step(step: Put | Delete | DeleteRange | ChangeStream | Get | Range, value_bytes_max: int) -> None:
     match step:
-        case (kind, bytes(key), bytes(value), int(lease)) if kind == OP_PUT:
-            fits = len(value) <= value_bytes_max and KEEP_LEASE <= lease < 1 << 63
-            keys: tuple[bytes, ...] = (key,)
-        case (kind, bytes(key)) if kind in (OP_DELETE, STEP_GET):
-            fits, keys = True, (key,)
-        case (kind, bytes(start), (None | bytes()) as end) if kind == OP_DELETE_RANGE:
-            fits, keys = len(start) <= KEY_BYTES_MAX, () if end is None else (end,)
-        case (kind, bytes(start), (None | bytes()) as end, int(limit), (0 | 1)) if kind == STEP_RANGE:
-            fits, keys = len(start) <= KEY_BYTES_MAX and 0 <= limit < 1 << 31, () if end is None else (end,)
+        case Put():
+            fits = len(step.value) <= value_bytes_max and KEEP_LEASE <= step.lease < 1 << 63
+            keys: tuple[bytes, ...] = (step.key,)
+        case Delete() | Get():
+            fits, keys = True, (step.key,)
+        case DeleteRange() | Range():
+            fits = len(step.start) <= KEY_BYTES_MAX and (isinstance(step, DeleteRange) or 0 <= step.limit < 1 << 31)
+            keys = () if step.end is None else (step.end,)
+        case ChangeStream():
+            change = step.action, step.stream, step.arguments
+            if not streams.is_allowed_in_transaction(*change) or not streams.within_bounds(*change, consumes=False):
+                raise BadTransaction("a stream operation is malformed, out of bounds, or not allowed in a transaction")
+            return
         case _:
-            raise BadTransaction("an operation is malformed or unknown")
+            assert_never(step)
     if not fits or not all(0 < len(each) <= KEY_BYTES_MAX for each in keys):
         raise BadTransaction("an operation is out of bounds")
 
@@ -190,16 +250,18 @@ def _spans(steps: Sequence[Step]) -> list[_Span]:
     spans: list[_Span] = []
     together: list[list[_Span]] = []
     for step in steps:
-        kind = step[0]
-        if kind == OP_TXN:
-            # Only one of its lists is executed, so they may overlap each other, but no other step.
-            added = [*_spans(step[2]), *_spans(step[3])]
-        elif kind == OP_STREAM:
-            added = []  # streams are not keys
-        elif kind in (OP_DELETE_RANGE, STEP_RANGE):
-            added = [_Span(step[1], step[2], kind == OP_DELETE_RANGE)]
-        else:
-            added = [_Span(step[1], successor(step[1]), kind != STEP_GET)]
+        match step:
+            case Put() | Delete() | Get():
+                added = [_Span(step.key, successor(step.key), not isinstance(step, Get))]
+            case DeleteRange() | Range():
+                added = [_Span(step.start, step.end, isinstance(step, DeleteRange))]
+            case ChangeStream():
+                added = []  # streams are not keys
+            case Nested():
+                # Only one of its lists is executed, so they may overlap each other, but no other step.
+                added = [*_spans(step.then), *_spans(step.otherwise)]
+            case _:
+                assert_never(step)
         spans += added
         together.append(added)
     ordered = sorted(spans, key=_span_start)

@@ -9,7 +9,7 @@ from kvstore.errors import (
     BadRequest,
     KvError,
 )
-from kvstore.model.commands import Op
+from kvstore.model.commands import AnyPut, Delete, Op
 from kvstore.model.operations import OPERATIONS
 from kvstore.model.primitives import Level
 from kvstore.model.results import (
@@ -58,7 +58,7 @@ async def write_one(writer: Writer, op: Op, level: Level, timeout_s: float) -> W
     """Submit one operation and wait for its result; implements `DataStore.write`. Raises KvError."""
     if level is Level.ONE:
         raise BadRequest(
-            f"a {OPERATIONS[op[0]].name} must be ordered by the log, so it cannot use level one; use quorum"
+            f"a {OPERATIONS[type(op)].name} must be ordered by the log, so it cannot use level one; use quorum"
         )
     (result,), entry = await submit_future(writer, (op,), level, asyncio.get_running_loop().time() + timeout_s)
     assert not isinstance(result, str)
@@ -69,14 +69,14 @@ async def write_one(writer: Writer, op: Op, level: Level, timeout_s: float) -> W
     return Written(result, entry.required, entry.acked)
 
 
-def write_answer(op: Op, level: Level, result: Result, entry: Entry) -> WriteAnswer | KvError:
+def write_answer(op: AnyPut | Delete, level: Level, result: Result, entry: Entry) -> WriteAnswer | KvError:
     """The result of a put or a delete, as a client sees it."""
     if isinstance(result, KvError):
         return result
     if isinstance(result, str):
-        return WriteAnswer(op[1], None, None, level, 1, 1, "pending", result)
+        return WriteAnswer(op.key, None, None, level, 1, 1, "pending", result)
     return refusal(result, level, entry.leader, of=op) or WriteAnswer(
-        op[1], result.revision, result.version, level, entry.required, entry.acked, "committed", None
+        op.key, result.revision, result.version, level, entry.required, entry.acked, "committed", None
     )
 
 

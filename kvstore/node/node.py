@@ -46,7 +46,6 @@ from kvstore.node.membership.members import Membership
 from kvstore.node.membership.overview import DIGEST_EVERY_ENTRIES, Overview
 from kvstore.node.membership.priority import PriorityHandover
 from kvstore.node.membership.removal import RemovalCheck
-from kvstore.node.op_work import estimate_changes
 from kvstore.node.proposals import Proposals
 from kvstore.node.quota import Quota
 from kvstore.node.read_index import QuorumReads
@@ -232,7 +231,7 @@ class Node(AppliedState):
             self.clock.monotonic,
             committed,
             self.expiry_clock.reading,
-            lambda op: estimate_changes(op, self.machine),
+            lambda op: self.machine.estimate_changes(op),
         )
         self._feature_level = FeatureLevel(self._context, self.announcements, self._proposals)
         self.forwarder: Forwarder = Forwarder(self._context, self._proposals, self._hints, self._applied_waits)

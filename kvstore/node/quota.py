@@ -15,39 +15,21 @@ Q4. When the consumers' reserve is used up, pops are refused. The writes that re
 """
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from kvstore import limits, write_failures
 from kvstore.errors import KvError
-from kvstore.model import commands, steps
-from kvstore.model.commands import (
-    KEEP_LEASE,
-    OP_ATOMIC_BATCH,
-    OP_AUTH,
-    OP_CONSUME,
-    OP_GRANT,
-    OP_LARGE_TXN,
-    OP_OPEN_SESSION,
-    OP_OPEN_SESSION_OF,
-    OP_PUT,
-    OP_PUT_LEASED,
-    OP_STREAM,
-    OP_TXN,
-    Op,
-)
-from kvstore.model.operations import frees_room, op_bytes
+from kvstore.model import commands, steps, streams, transactions, txn_steps
+from kvstore.model.commands import KEEP_LEASE, AtomicBatch, Op, PlainOp
+from kvstore.model.operations import OPERATIONS, frees_room, op_bytes
 from kvstore.model.settings import database_bytes_max
-from kvstore.model.transactions import STEP_GET, STEP_RANGE
 from kvstore.node.alarms import DATA_FULL, DATA_NEARLY_FULL, Alarm, Alarms
 from kvstore.node.protection import has_client_lease, protected_prefixes
 from kvstore.state.databases import database_of
 from kvstore.state.machine import MachineOwner
 from kvstore.state.records import KEY_OVERHEAD_BYTES
 
-# These have replicated bounds of their own, and recovery needs them: to log in, to revoke the permissions of a runaway
-# client, to drain a stream.
-_ALWAYS_ADMITTED_OPS: Final = frozenset({OP_OPEN_SESSION, OP_OPEN_SESSION_OF, OP_GRANT, OP_AUTH, OP_CONSUME})
 _POP_STEPS: Final = frozenset({steps.POP, steps.MOVE})
 _BOOKKEEPING_STEPS: Final = frozenset({steps.HASH_SET, steps.HASH_INCREMENT, steps.SET_ADD, steps.SCORE, steps.EXPIRE})
 
@@ -119,20 +101,24 @@ class Quota:
     def refusal(self, op: Op) -> KvError | None:
         """The error with which to refuse `op` because a storage limit is reached; None if `op` may proceed."""
         op = commands.plain(op)
-        pops = op[0] == OP_ATOMIC_BATCH and any(step[0] in _POP_STEPS for step in op[2])
-        if op[0] in _ALWAYS_ADMITTED_OPS or (frees_room(op) and not pops):
+        pops = isinstance(op, AtomicBatch) and any(step[0] in _POP_STEPS for step in op.steps)
+        if OPERATIONS[type(op)].ignores_quota or (frees_room(op) and not pops):
             return None
-        additions = list(_parts_that_add_or_pop(op))
+        is_bookkeeping = is_consuming = False
+        if isinstance(op, AtomicBatch):
+            added = [step for step in op.steps if _adds_or_pops(step)]
+            additions = [(step[1][-1], _is_redis_lock(step, op.guards)) for step in added]
+            is_bookkeeping = not pops and all(map(self._is_job_bookkeeping, added))
+            is_consuming = pops and all(step[0] in _POP_STEPS | _BOOKKEEPING_STEPS for step in added)
+        else:
+            additions = list(self._additions(op))
         databases = {database_of(name) for name, _ in additions}
         scopes = [scope for scope in self._reserves if scope == _WHOLE_STORE_SCOPE or scope in databases]
         if not scopes or not additions:
             return None
-        is_bookkeeping = (
-            op[0] == OP_ATOMIC_BATCH and not pops and all(self._is_job_bookkeeping(*each) for each in additions)
-        )
-        if is_bookkeeping or (pops and all(step[0] in _POP_STEPS | _BOOKKEEPING_STEPS for _, step in additions)):
+        if is_bookkeeping or is_consuming:
             purpose = _PURPOSE_CONSUMERS
-        elif all(self._is_lock_or_protected(op, *each) for each in additions):
+        elif all(is_lock or name.startswith(self._protected) for name, is_lock in additions):
             purpose = _PURPOSE_LOCKS
         else:
             return self._limit_error(scopes[0])
@@ -143,28 +129,32 @@ class Quota:
             self._reserves[scope].admitted[purpose] += op_bytes(op) + KEY_OVERHEAD_BYTES * len(additions)
         return None
 
-    def _is_job_bookkeeping(self, name: bytes, step: steps.Step) -> bool:
+    def _is_job_bookkeeping(self, step: steps.Step) -> bool:
         """Whether `step` looks like a job library recording a job that it has just popped (rule Q3).
 
-        Such a step changes a key `name` that is not a queue, while the delivery of a popped element in the same
+        Such a step changes a key that is not a queue, while the delivery of a popped element in the same
         database is still unconfirmed.
         """
-        queues = self._state.machine.collections.handed_out
+        name, queues = step[1][-1], self._state.machine.collections.handed_out
         return step[0] in _BOOKKEEPING_STEPS and name not in queues and database_of(name) in map(database_of, queues)
 
-    def _is_lock_or_protected(self, op: Op, name: bytes, part: Op) -> bool:
-        """Whether `part` (`op` or one of its steps) writes a lock or a protected key (Q2).
+    def _additions(self, op: PlainOp) -> Iterator[tuple[bytes, bool]]:
+        """Yield (key name, whether it is a lock) for each write of `op` that may add data (Q2).
 
-        A Redis lock is a small conditional put with a time to live.
+        `op` is not an atomic batch, and neither frees room nor ignores the quota.
         """
-        if name.startswith(self._protected):
-            return True
-        if op[0] == OP_ATOMIC_BATCH:
-            conditional = part[0] in steps.PUTS and part[3] > 0 and any(guard[0] == name for guard in op[1])
-            return part[0] == steps.EXPIRE or (conditional and len(part[2]) <= limits.REDIS_LOCK_VALUE_BYTES_MAX)
-        lease = part[4] if part[0] == OP_PUT_LEASED else part[3] if part[0] == OP_PUT and part is not op else 0
-        is_leased = lease > 0 or (lease == KEEP_LEASE and has_client_lease(self._state.machine, name))
-        return is_leased and len(part[2]) <= limits.LOCK_VALUE_BYTES_MAX
+        is_transaction = isinstance(op, commands.Txn | commands.LargeTxn)
+        for part in transactions.innermost_steps(op) if isinstance(op, commands.Txn | commands.LargeTxn) else (op,):
+            if isinstance(part, commands.PutLeased | txn_steps.Put):
+                kept = part.lease == KEEP_LEASE and has_client_lease(self._state.machine, part.key)
+                yield part.key, (part.lease > 0 or kept) and len(part.value) <= limits.LOCK_VALUE_BYTES_MAX
+            elif isinstance(part, commands.Put | commands.PutTtl):
+                yield part.key, False
+            elif isinstance(part, commands.ChangeStream | txn_steps.ChangeStream):
+                if part.action not in streams.FREEING_ACTIONS:
+                    yield part.stream, False
+            else:
+                assert is_transaction, f"the quota does not know what {type(part).__name__} adds"
 
     def _limit_error(self, scope: int, more: str = "") -> KvError:
         if scope == _WHOLE_STORE_SCOPE:
@@ -191,21 +181,14 @@ class Quota:
                 self._alarms.clear(code, self._node)
 
 
-def _parts_that_add_or_pop(op: Op) -> Iterator[tuple[bytes, Op]]:
-    """Yield (key name, part) for each part of `op` that may add data or pop an element.
+def _adds_or_pops(step: steps.Step) -> bool:
+    return step[0] in _POP_STEPS or not (step[0] in (steps.PUBLISH, steps.CONSUME) or steps.frees_room((step,)))
 
-    The parts of a batch or transaction are its steps. Any other operation is its own single part.
-    """
-    if op[0] == OP_ATOMIC_BATCH:
-        for step in op[2]:
-            if step[0] in _POP_STEPS or not (step[0] in (steps.PUBLISH, steps.CONSUME) or steps.frees_room((step,))):
-                yield step[1][-1], step
-    elif op[0] in (OP_TXN, OP_LARGE_TXN):
-        for step in (*op[2], *op[3]):
-            if step[0] not in (STEP_GET, STEP_RANGE) and not frees_room(step):
-                yield from _parts_that_add_or_pop(step)
-    else:
-        yield op[2 if op[0] == OP_STREAM else 1], op
+
+def _is_redis_lock(step: steps.Step, guards: Sequence[steps.Guard]) -> bool:
+    """Whether `step` takes or extends a Redis lock: a small conditional put with a time to live (Q2)."""
+    conditional = step[0] in steps.PUTS and step[3] > 0 and any(guard[0] == step[1][0] for guard in guards)
+    return step[0] == steps.EXPIRE or (conditional and len(step[2]) <= limits.REDIS_LOCK_VALUE_BYTES_MAX)
 
 
 def _format_mib(size: int) -> str:

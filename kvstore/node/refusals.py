@@ -24,7 +24,7 @@ from kvstore.errors import (
     WrongType,
 )
 from kvstore.model import commands, settings
-from kvstore.model.commands import OP_DELETE, Op
+from kvstore.model.commands import Op
 from kvstore.model.primitives import Level
 from kvstore.model.results import (
     AUTH_NOT_FOUND,
@@ -57,10 +57,12 @@ def refusal(result: OpResult, level: Level, leader: str | None, *, of: Op | None
     operation is a delete.
     """
     explain = _ERRORS_BY_STATUS.get(result.status)
-    if result.status == NOT_FOUND and of is not None and commands.plain(of)[0] == OP_DELETE:
+    if result.status == NOT_FOUND and of is not None and isinstance(commands.plain(of), commands.Delete):
         return NotFound("the key is absent", level=level, leader=leader)
-    if result.status == COMPACTED and of is not None and (revision := commands.plain(of)[1]) > result.revision:
-        return Compacted(f"revision {revision} has not been reached yet", level=level, leader=leader)
+    if result.status == COMPACTED and of is not None:
+        op = commands.plain(of)
+        if isinstance(op, commands.Compact) and op.revision > result.revision:
+            return Compacted(f"revision {op.revision} has not been reached yet", level=level, leader=leader)
     if explain is None:
         return None
     error = explain(result)

@@ -1,5 +1,6 @@
 """The calls in which a follower forwards writes to the leader: their names, bodies, responses and errors."""
 
+from contextlib import suppress
 from typing import Any, Final
 
 from kvstore import limits, write_failures
@@ -8,7 +9,7 @@ from kvstore.errors import (
     KvError,
     from_problem,
 )
-from kvstore.model.commands import Op
+from kvstore.model.commands import Op, UnknownCommand, ops_from_wire
 from kvstore.model.operations import LEADER_ONLY_KINDS, is_well_formed, within_limits
 from kvstore.model.primitives import Level
 from kvstore.model.results import (
@@ -67,25 +68,20 @@ def parse_writes_call(body: list[Any]) -> tuple[list[Op], Level, int]:
     """The operations, level and timeout in milliseconds of forwarded writes. Raises BadRequest."""
     match body:
         case [[*items], str(name), int(timeout_ms)] if 0 < len(items) <= limits.BATCH_PART_OPS_MAX:
-            ops = [parse_forwarded_op(item) for item in items if isinstance(item, list)]
+            ops = _parse_forwarded_ops(items)
         case _:
             raise BadRequest("forwarded writes are malformed")
-    if len(ops) != len(items) or name not in (Level.QUORUM, Level.ALL) or not 0 < timeout_ms <= limits.TIMEOUT_MS_MAX:
-        raise BadRequest("forwarded writes have an invalid operation, level or timeout")
+    if name not in (Level.QUORUM, Level.ALL) or not 0 < timeout_ms <= limits.TIMEOUT_MS_MAX:
+        raise BadRequest("forwarded writes have an invalid level or timeout")
     return ops, Level(name), timeout_ms
 
 
-def parse_forwarded_op(fields: list[Any]) -> Op:
-    """An operation that a peer forwarded. Raises BadRequest for anything malformed."""
-    op: Op = _as_tuples(fields)
-    if not is_well_formed(op) or op[0] in LEADER_ONLY_KINDS or not within_limits(op):
-        raise BadRequest("a forwarded write is malformed or out of bounds")
-    return op
-
-
-def _as_tuples(part: Any) -> Any:
-    """Convert nested lists to tuples: operations consist of tuples, but are decoded as lists."""
-    return tuple(map(_as_tuples, part)) if isinstance(part, list) else part
+def _parse_forwarded_ops(items: list[Any]) -> list[Op]:
+    with suppress(UnknownCommand):
+        ops = ops_from_wire(items)
+        if all(is_well_formed(op) and type(op) not in LEADER_ONLY_KINDS and within_limits(op) for op in ops):
+            return list(ops)
+    raise BadRequest("a forwarded write is malformed or out of bounds")
 
 
 def leader_lost_error(leader: str) -> KvError:

@@ -14,7 +14,7 @@ from kvstore.auth import Authenticator, Caller
 from kvstore.errors import AuthChanged, KvError, UpgradeIncomplete
 from kvstore.model import permissions
 from kvstore.model.auth import Rights
-from kvstore.model.commands import FIELDS, OP_CHECKED, OP_OPEN_SESSION, Op, open_session, plain, user_scoped_key
+from kvstore.model.commands import Checked, Op, OpenSession, open_session, plain, user_scoped_key, with_token
 from kvstore.model.operations import OPERATIONS
 from kvstore.model.permissions import Need
 from kvstore.model.primitives import Level
@@ -82,20 +82,20 @@ class Authorizer:
         """`op` as it goes into the log, with the auth revision of its check. `scoped`: its idempotency key, or the
         session that it opens, becomes the caller's own. Raises like `check`, and NotCaughtUp.
         """
-        row = OPERATIONS.get(op[0])
-        if row is not None and row.permission_reads_state and not caught_up:
+        row = OPERATIONS[type(op)]
+        if row.permission_reads_state and not caught_up:
             raise NotCaughtUp
-        revision = self.check(permissions.never if row is None else row.permission(op, self))
+        revision = self.check(row.permission(op, self))
         if not revision:
             return op
-        if len(op) > FIELDS[op[0]]:
-            if type(op[-1]) is tuple:
-                self.check_session(op[-1][0], caught_up=caught_up)
-            elif scoped:
-                op = (*op[:-1], user_scoped_key(self.user, op[-1]))
-        elif op[0] == OP_OPEN_SESSION and scoped:
+        if isinstance(op.token, tuple):
+            session, _, _ = op.token
+            self.check_session(session, caught_up=caught_up)
+        elif op.token is not None and scoped:
+            op = with_token(op, user_scoped_key(self.user, op.token))
+        elif type(op) is OpenSession and scoped:
             op = open_session(self.user)
-        return OP_CHECKED, revision, op
+        return Checked(revision, plain(op))
 
     def check_session(self, session: int, *, caught_up: bool) -> None:
         """Raises Forbidden for the session of another user, and NotCaughtUp."""

@@ -15,7 +15,7 @@ from kvstore import limits
 from kvstore.errors import KvError, NotFound, TooLarge
 from kvstore.model import permissions
 from kvstore.model.auth import READ
-from kvstore.model.commands import Op, split_token
+from kvstore.model.commands import AnyPut, Delete
 from kvstore.model.operations import op_bytes
 from kvstore.model.primitives import Level
 from kvstore.model.results import Record, WriteAnswer
@@ -35,7 +35,7 @@ class BatchItem(NamedTuple):
 
     key: bytes
     level: Level
-    op: Op | None = None
+    op: AnyPut | Delete | None = None
 
 
 BatchResult = WriteAnswer | Record | KvError
@@ -47,7 +47,7 @@ async def execute_batch(store: Store, items: Sequence[BatchItem], *, timeout_s: 
     groups: dict[tuple[Level, bool], list[int]] = {}
     for position, item in enumerate(items):
         groups.setdefault((item.level, item.op is None), []).append(position)
-    tokens = [split_token(item.op)[1] for item in items if item.op is not None] if store.caller is not None else []
+    tokens = [item.op.token for item in items if item.op is not None] if store.caller is not None else []
     for session in {idempotency_token[0] for idempotency_token in tokens if isinstance(idempotency_token, tuple)}:
         await store.check_session(session, timeout_s=batch.left_s)
     await slices.pause(len(items))

@@ -43,7 +43,7 @@ from operator import countOf
 from types import MappingProxyType
 from typing import Any, Protocol
 
-from kvstore.model.commands import KIND_CLOCK, Command
+from kvstore.model.commands import KIND_CLOCK, Command, Op
 from kvstore.model.features import FEATURE_LEVEL
 from kvstore.model.operations import check_command
 from kvstore.model.primitives import Stamp
@@ -60,7 +60,7 @@ from kvstore.state.expiry_deadlines import Deadlines
 from kvstore.state.keyspace import span
 from kvstore.state.leases import Leases
 from kvstore.state.new_cluster import reset_for_new_cluster
-from kvstore.state.operations import apply_hints, apply_operations
+from kvstore.state.operations import apply_hints, apply_operations, estimate_changes
 from kvstore.state.past import NO_OVERRIDES, Overrides, PastOverrides, PastRevisions
 from kvstore.state.records import record_of, record_packer, record_stamp
 from kvstore.state.snapshot import SnapshotLoader, snapshot
@@ -261,7 +261,7 @@ class Machine:
         if command.clock is not None:
             contents.advance_expiry_clock(command.clock, term)
         if command.origin is not None:
-            results = apply_hints(contents, command.origin, command.ops, stamp)
+            results = apply_hints(contents, command.origin, command.hints, stamp)
         else:
             results = apply_operations(contents, command.ops, stamp, term)
         if contents.database_bounds():
@@ -270,6 +270,14 @@ class Machine:
         contents.index = index
         contents.term = term
         return results
+
+    def estimate_changes(self, op: Op) -> int:
+        """A cheap estimate of how many keys or elements `op` would change; at least 1.
+
+        An entry is applied without interruption, so expensive operations must not share one. The estimate only decides
+        how the leader groups operations, never a result.
+        """
+        return estimate_changes(self._contents, op)
 
     def skip(self, index: int, term: int) -> None:
         """Advance past an entry that changes nothing here, such as a no-op or a configuration. Raises OutOfOrder."""

@@ -1,41 +1,27 @@
-"""The effect of each operation, including writes that a node has already acknowledged at level ONE."""
+"""The cost and the effect of each operation, including writes that a node has already acknowledged at level ONE."""
 
-from collections.abc import Callable
-from typing import Any, Final, NamedTuple
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
+from kvstore.model import commands
 from kvstore.model.commands import (
     ANY_TYPE,
     MUST_BE_ABSENT,
     MUST_EXIST,
     NO_LEASE,
-    OP_ATOMIC_BATCH,
-    OP_AUTH,
-    OP_CHECKED,
-    OP_CHECKPOINT,
-    OP_CLOSE_SESSION,
-    OP_COMPACT,
-    OP_CONSUME,
-    OP_DELETE,
-    OP_DELETE_RANGE,
-    OP_EXPIRE,
-    OP_EXPIRE_KEYS,
-    OP_GRANT,
-    OP_LARGE_TXN,
-    OP_OPEN_SESSION,
-    OP_OPEN_SESSION_OF,
     OP_PUT,
-    OP_PUT_LEASED,
-    OP_PUT_TTL,
-    OP_REVOKE,
-    OP_SET,
-    OP_STREAM,
-    OP_TXN,
+    Checked,
+    HintedPut,
+    HintedWrite,
     IdempotencyToken,
     Op,
     Origin,
+    PlainOp,
+    Put,
+    hint_digest,
     op_digest,
     request_digest,
-    split_token,
 )
 from kvstore.model.features import FEATURE_LEVEL
 from kvstore.model.operations import AUTH_EXEMPT_KINDS
@@ -68,11 +54,10 @@ from kvstore.model.settings import (
     SESSIONS_MAX,
     raise_feature_level,
 )
-from kvstore.state import changes, expiry, steps
+from kvstore.state import changes, expiry, steps, transactions, work
 from kvstore.state.contents import Contents
 from kvstore.state.digest import DIGEST_MASK, RawStamp
 from kvstore.state.records import PackedRecord, RecordPacker, metadata, record_packer
-from kvstore.state.transactions import transact
 
 _new_tuple: Final = tuple.__new__
 _WRONG_TYPE: Final = OpResult(WRONG_TYPE, 0, 0)
@@ -87,31 +72,28 @@ class EntryContext(NamedTuple):
     term: int
 
 
-def apply_operations(contents: Contents, ops: Any, stamp: RawStamp, term: int) -> list[OpResult]:
+def apply_operations(contents: Contents, ops: Sequence[Op], stamp: RawStamp, term: int) -> list[OpResult]:
     """Apply the operations of a log entry, and return one result for each."""
     entry = EntryContext(stamp, term)
     auth = contents.auth
     results, pack = [], None
     for op in ops:
-        kind = op[0]
-        if auth.enabled or kind == OP_CHECKED:
+        if auth.enabled or type(op) is Checked:
             op, refused = _check_auth_revision(contents, entry, op)
             if refused is not None:
                 results.append(refused)
                 continue
-            kind = op[0]
-        if kind == OP_PUT and (op[3] is None or op[3] == ANY_TYPE):
+        token = op.token
+        if type(op) is Put and (op.condition is None or op.condition == ANY_TYPE):  # noqa: SIM102
             # Fast path: most operations are unconditional puts, tens of thousands a second, usually in sessions.
-            idempotency_token = op[4] if len(op) == 5 else None
-            if idempotency_token is None or type(idempotency_token) is tuple:
+            if token is None or type(token) is tuple:
                 pack = pack or record_packer(stamp)
-                results.append(_put_unconditional(contents, entry, pack, op[1], op[2], op[3], idempotency_token))
+                results.append(_put_unconditional(contents, entry, pack, op.key, op.value, op.condition, token))
                 continue
-        body, idempotency_token = split_token(op)
-        if idempotency_token is None:
-            results.append(_EFFECTS[kind](contents, entry, ANSWER_BYTES_MAX, *body[1:]))
+        if token is None:
+            results.append(EFFECTS[type(op)].apply(contents, entry, ANSWER_BYTES_MAX, op))
         else:
-            results.append(_apply_exactly_once(contents, entry, body, idempotency_token))
+            results.append(_apply_exactly_once(contents, entry, op, token))
     return results
 
 
@@ -146,17 +128,17 @@ def _put_unconditional(
     return result
 
 
-def _check_auth_revision(contents: Contents, entry: EntryContext, op: Op) -> tuple[Op, OpResult | None]:
+def _check_auth_revision(contents: Contents, entry: EntryContext, op: Op) -> tuple[PlainOp, OpResult | None]:
     """Unwrap `op`, and check that it was authorized at the current auth revision (AU2 to AU4).
 
     Returns the unwrapped operation and a result. The result is None if the operation must be applied. Otherwise it is
     AUTH_OLD, or the stored result of a retry.
     """
-    at, op = (op[1], op[2]) if op[0] == OP_CHECKED else (0, op)
-    if at == contents.auth.revision or op[0] in AUTH_EXEMPT_KINDS or op[:2] == (OP_SET, FEATURE_LEVEL):
+    at, op = (op.auth_revision, op.op) if type(op) is Checked else (0, op)
+    raises_level = type(op) is commands.SetSetting and op.name == FEATURE_LEVEL
+    if at == contents.auth.revision or type(op) in AUTH_EXEMPT_KINDS or raises_level:
         return op, None
-    body, idempotency_token = split_token(op)
-    stored = None if idempotency_token is None else _stored_result(contents, entry, op_digest(body), idempotency_token)
+    stored = None if op.token is None else _stored_result(contents, entry, op_digest(op), op.token)
     return op, stored or OpResult(AUTH_OLD, contents.auth.revision, 0)
 
 
@@ -169,7 +151,7 @@ def _stored_result(
 
 
 def _apply_exactly_once(
-    contents: Contents, entry: EntryContext, op: Op, idempotency_token: IdempotencyToken
+    contents: Contents, entry: EntryContext, op: PlainOp, idempotency_token: IdempotencyToken
 ) -> OpResult:
     """Apply `op` and store its result, or return the stored result if it is a retry."""
     digest = op_digest(op)
@@ -177,33 +159,28 @@ def _apply_exactly_once(
     stored = _stored_result(contents, entry, digest, idempotency_token)
     if stored is not None:
         return stored
-    result = _EFFECTS[op[0]](contents, entry, KEPT_ANSWER_BYTES_MAX, *op[1:])
+    result = EFFECTS[type(op)].apply(contents, entry, KEPT_ANSWER_BYTES_MAX, op)
     if result.status in (FULL, STREAM_FULL):
         return result  # nothing was done: there may be room when it is sent again
     # An atomic batch is applied even if its results are too large to store. A retry is then answered with EXPIRED.
-    too_large = op[0] == OP_ATOMIC_BATCH and len(result.detail) > contents.settings[KEPT_ANSWER_BYTES_MAX]
+    too_large = type(op) is commands.AtomicBatch and len(result.detail) > contents.settings[KEPT_ANSWER_BYTES_MAX]
     stored = OpResult(EXPIRED, 0, 0) if too_large else result
     if isinstance(idempotency_token, bytes):
         contents.idempotency_keys.store_result(idempotency_token, digest, stored, now_ms)
     else:
-        contents.sessions.store_result(idempotency_token[0], idempotency_token[1], digest, stored)
+        session, sequence, _ = idempotency_token
+        contents.sessions.store_result(session, sequence, digest, stored)
     return result
 
 
-# -- one function for each kind: (contents, entry, name of the bound on its answer, fields)
+# -- one function for each kind: (contents, entry, name of the bound on its answer, operation)
 
 
-def _put(
-    contents: Contents, entry: EntryContext, bound: str, key: bytes, value: bytes, condition: int | None
-) -> OpResult:
+def _put(contents: Contents, entry: EntryContext, _: str, op: Put | commands.PutLeased) -> OpResult:
+    key, value, condition = op.key, op.value, op.condition
     if condition == ANY_TYPE:
         return _put_unconditional(contents, entry, record_packer(entry.stamp), key, value, condition, None)
-    return _put_leased(contents, entry, bound, key, value, condition, NO_LEASE)
-
-
-def _put_leased(
-    contents: Contents, entry: EntryContext, _: str, key: bytes, value: bytes, condition: int | None, lease: int
-) -> OpResult:
+    lease = NO_LEASE if type(op) is Put else op.lease
     old = contents.records.get(key)
     if condition is not None and not _condition_holds(condition, old):
         return _precondition_failed(old)
@@ -220,157 +197,193 @@ def _put_leased(
     return OpResult(APPLIED, revision, version)
 
 
-def _put_ttl(
-    contents: Contents, entry: EntryContext, _: str, key: bytes, value: bytes, condition: int | None, ttl_ms: int
-) -> OpResult:
-    old = contents.records.get(key)
-    if condition is not None and not _condition_holds(condition, old):
+def _put_ttl(contents: Contents, entry: EntryContext, _: str, op: commands.PutTtl) -> OpResult:
+    old = contents.records.get(op.key)
+    if op.condition is not None and not _condition_holds(op.condition, old):
         return _precondition_failed(old)
-    if contents.collections.get(key) is not None:
+    if contents.collections.get(op.key) is not None:
         return _WRONG_TYPE
     freed = old is not None and contents.leases.ends_with_next_detach(metadata(old)[3])
     if len(contents.leases) - freed >= contents.settings[LEASES_MAX]:
         return bound_reached(LEASES_MAX)
-    lease, revision = contents.leases.grant(ttl_ms, own=True), contents.revision + 1
-    version = changes.write(contents, revision, key, value, old, record_packer(entry.stamp), lease)
+    lease, revision = contents.leases.grant(op.ttl_ms, own=True), contents.revision + 1
+    version = changes.write(contents, revision, op.key, op.value, old, record_packer(entry.stamp), lease)
     return OpResult(APPLIED, revision, version)
 
 
-def _delete(contents: Contents, entry: EntryContext, _: str, key: bytes, condition: int | None) -> OpResult:
-    old = contents.records.get(key)
-    if condition is not None and not _condition_holds(condition, old):
+def _delete(contents: Contents, entry: EntryContext, _: str, op: commands.Delete) -> OpResult:
+    old = contents.records.get(op.key)
+    if op.condition is not None and not _condition_holds(op.condition, old):
         return _precondition_failed(old)
     if old is None:
         return OpResult(NOT_FOUND, contents.revision, 0)
-    changes.write_tombstone(contents, contents.revision + 1, key, old, entry.stamp)
+    changes.write_tombstone(contents, contents.revision + 1, op.key, old, entry.stamp)
     return OpResult(APPLIED, contents.revision, 0)
 
 
-def _delete_range(contents: Contents, entry: EntryContext, _: str, start: bytes, end: bytes | None) -> OpResult:
-    count = contents.records.count(start, end)
+def _delete_range(contents: Contents, entry: EntryContext, _: str, op: commands.DeleteRange) -> OpResult:
+    count = contents.records.count(op.start, op.end)
     if count > contents.settings[CHANGES_MAX]:
         return OpResult(TOO_LARGE, 0, count)
     revision = contents.revision + 1
-    for key in list(contents.records.keys(start, end)):
+    for key in list(contents.records.keys(op.start, op.end)):
         changes.write_tombstone(contents, revision, key, contents.records.get(key), entry.stamp)
     return OpResult(APPLIED, contents.revision, count)
 
 
-def _transact(contents: Contents, entry: EntryContext, answer_bytes: str, *lists: Any) -> OpResult:
-    return transact(contents, lists, entry.stamp, record_packer(entry.stamp), contents.settings[answer_bytes])
+def _transact(contents: Contents, entry: EntryContext, answer_bytes: str, op: commands.Txn) -> OpResult:
+    return transactions.transact(contents, op, entry.stamp, record_packer(entry.stamp), contents.settings[answer_bytes])
 
 
-def _transact_large(contents: Contents, entry: EntryContext, _: str, *lists: Any) -> OpResult:
-    return transact(contents, lists, entry.stamp, record_packer(entry.stamp), LARGE_ANSWER_BYTES_MAX)
+def _transact_large(contents: Contents, entry: EntryContext, _: str, op: commands.LargeTxn) -> OpResult:
+    return transactions.transact(contents, op, entry.stamp, record_packer(entry.stamp), LARGE_ANSWER_BYTES_MAX)
 
 
-def _change_stream(
-    contents: Contents, entry: EntryContext, _: str, action: int, name: bytes, arguments: tuple[Any, ...]
-) -> OpResult:
-    return steps.change_stream(contents, entry.stamp[0], action, name, arguments)
+def _change_stream(contents: Contents, entry: EntryContext, _: str, op: commands.ChangeStream) -> OpResult:
+    return steps.change_stream(contents, entry.stamp[0], op.action, op.stream, op.arguments)
 
 
-def _atomic_batch(contents: Contents, entry: EntryContext, _: str, *guards_and_steps: Any) -> OpResult:
-    return steps.apply_batch(contents, entry.stamp, *guards_and_steps)
+def _atomic_batch(contents: Contents, entry: EntryContext, _: str, op: commands.AtomicBatch) -> OpResult:
+    return steps.apply_batch(contents, entry.stamp, op.guards, op.steps)
 
 
-def _consume_events(
-    contents: Contents, entry: EntryContext, _: str, action: int, name: bytes, arguments: tuple[Any, ...]
-) -> OpResult:
-    return contents.streams.consume(contents.stream_context(entry.stamp[0]), action, name, arguments)
+def _consume_events(contents: Contents, entry: EntryContext, _: str, op: commands.Consume) -> OpResult:
+    return contents.streams.consume(contents.stream_context(entry.stamp[0]), op.action, op.stream, op.arguments)
 
 
-def _grant_lease(contents: Contents, _entry: EntryContext, _: str, ttl_ms: int) -> OpResult:
+def _grant_lease(contents: Contents, _entry: EntryContext, _: str, op: commands.Grant) -> OpResult:
     if len(contents.leases) >= contents.settings[LEASES_MAX]:
         return bound_reached(LEASES_MAX)
-    return OpResult(APPLIED, contents.leases.grant(ttl_ms), 0)
+    return OpResult(APPLIED, contents.leases.grant(op.ttl_ms), 0)
 
 
-def _revoke_lease(contents: Contents, entry: EntryContext, _: str, lease: int) -> OpResult:
-    if lease not in contents.leases:
+def _revoke_lease(contents: Contents, entry: EntryContext, _: str, op: commands.Revoke) -> OpResult:
+    if op.lease not in contents.leases:
         return OpResult(LEASE_NOT_FOUND, 0, 0)
-    ended = steps.end_lease(contents, lease, entry.stamp)
+    ended = steps.end_lease(contents, op.lease, entry.stamp)
     return OpResult(APPLIED, contents.revision, ended)
 
 
-def _expire_leases(contents: Contents, entry: EntryContext, _: str, term: int, leases: tuple[int, ...]) -> OpResult:
-    if term != entry.term:
+def _expire_leases(contents: Contents, entry: EntryContext, _: str, op: commands.ExpireLeases) -> OpResult:
+    if op.term != entry.term:
         return OpResult(STALE_TERM, 0, 0)
-    ended = [steps.end_lease(contents, lease, entry.stamp) for lease in leases if lease in contents.leases]
+    ended = [steps.end_lease(contents, lease, entry.stamp) for lease in op.leases if lease in contents.leases]
     return OpResult(APPLIED, contents.revision, len(ended))
 
 
-def _checkpoint_leases(
-    contents: Contents, entry: EntryContext, _: str, term: int, leases: tuple[tuple[int, int], ...], convert: int
-) -> OpResult:
-    if term != entry.term:
+def _checkpoint_leases(contents: Contents, entry: EntryContext, _: str, op: commands.Checkpoint) -> OpResult:
+    if op.term != entry.term:
         return OpResult(STALE_TERM, 0, 0)
-    expiry.checkpoint(contents, leases, convert=bool(convert))
+    expiry.checkpoint(contents, op.leases, convert=bool(op.convert))
     return OpResult(APPLIED, contents.revision, 0)
 
 
-def _expire_keys(contents: Contents, entry: EntryContext, _: str, count: int) -> OpResult:
-    expired = expiry.expire_keys(contents, count, entry.stamp)
+def _expire_keys(contents: Contents, entry: EntryContext, _: str, op: commands.ExpireKeys) -> OpResult:
+    expired = expiry.expire_keys(contents, op.count, entry.stamp)
     return OpResult(APPLIED, contents.revision, expired)
 
 
-def _compact(contents: Contents, _entry: EntryContext, _: str, revision: int) -> OpResult:
+def _compact(contents: Contents, _entry: EntryContext, _: str, op: commands.Compact) -> OpResult:
     compacted = contents.history.compacted
-    if not compacted < revision <= contents.revision:
+    if not compacted < op.revision <= contents.revision:
         return OpResult(COMPACTED, compacted, 0)
-    contents.history.compact(revision)
-    return OpResult(APPLIED, revision, 0)
+    contents.history.compact(op.revision)
+    return OpResult(APPLIED, op.revision, 0)
 
 
-def _change_setting(contents: Contents, _entry: EntryContext, _: str, name: str, value: int) -> OpResult:
-    if name == FEATURE_LEVEL:
-        raise_feature_level(contents.settings, value)
+def _change_setting(contents: Contents, _entry: EntryContext, _: str, op: commands.SetSetting) -> OpResult:
+    if op.name == FEATURE_LEVEL:
+        raise_feature_level(contents.settings, op.value)
     else:
-        contents.change_setting(name, value)
+        contents.change_setting(op.name, op.value)
     contents.expires_ms = 0
     return OpResult(APPLIED, contents.revision, 0)
 
 
-def _change_auth(contents: Contents, _entry: EntryContext, _: str, action: int, arguments: tuple[Any, ...]) -> OpResult:
+def _change_auth(contents: Contents, _entry: EntryContext, _: str, op: commands.ChangeAuth) -> OpResult:
     before = contents.auth.digest
-    result = contents.auth.apply(action, arguments, contents.settings)
+    result = contents.auth.apply(op.action, op.arguments, contents.settings)
     contents.digest = (contents.digest - before + contents.auth.digest) & DIGEST_MASK
     return result
 
 
-def _open_session(contents: Contents, entry: EntryContext, _: str, user: str = "") -> OpResult:
+def _open_session(
+    contents: Contents, entry: EntryContext, _: str, op: commands.OpenSession | commands.OpenSessionOf
+) -> OpResult:
+    user = op.user if type(op) is commands.OpenSessionOf else ""
     number = contents.sessions.open(entry.stamp[0], contents.settings, user)
     return bound_reached(SESSIONS_MAX) if number is None else OpResult(APPLIED, number, 0)
 
 
-def _close_session(contents: Contents, _entry: EntryContext, _: str, session: int) -> OpResult:
-    closed = contents.sessions.close(session)
+def _close_session(contents: Contents, _entry: EntryContext, _: str, op: commands.CloseSession) -> OpResult:
+    closed = contents.sessions.close(op.session)
     return OpResult(APPLIED if closed else NOT_FOUND, contents.revision, 0)
 
 
-_EFFECTS: Final[dict[int, Callable[..., OpResult]]] = {
-    OP_PUT: _put,
-    OP_DELETE: _delete,
-    OP_OPEN_SESSION: _open_session,
-    OP_CLOSE_SESSION: _close_session,
-    OP_PUT_LEASED: _put_leased,
-    OP_TXN: _transact,
-    OP_LARGE_TXN: _transact_large,
-    OP_DELETE_RANGE: _delete_range,
-    OP_GRANT: _grant_lease,
-    OP_REVOKE: _revoke_lease,
-    OP_EXPIRE: _expire_leases,
-    OP_CHECKPOINT: _checkpoint_leases,
-    OP_EXPIRE_KEYS: _expire_keys,
-    OP_COMPACT: _compact,
-    OP_SET: _change_setting,
-    OP_AUTH: _change_auth,
-    OP_PUT_TTL: _put_ttl,
-    OP_OPEN_SESSION_OF: _open_session,
-    OP_STREAM: _change_stream,
-    OP_CONSUME: _consume_events,
-    OP_ATOMIC_BATCH: _atomic_batch,
-}
+T = TypeVar("T", bound=PlainOp)
+
+
+@dataclass(frozen=True, slots=True)
+class Effect(Generic[T]):
+    """What one kind of operation does to the state, and about how many keys or elements that changes."""
+
+    kind: type[T]
+    apply: Callable[[Contents, EntryContext, str, T], OpResult]
+    changes: Callable[[Contents, T], int]
+
+
+def _one(_contents: Contents, _op: PlainOp) -> int:
+    return 1
+
+
+# Not annotated, so that the type checker infers the kind of each row and checks its functions against it.
+_ROWS: Final = (
+    Effect(commands.Put, _put, changes=_one),
+    Effect(commands.PutLeased, _put, changes=_one),
+    Effect(commands.PutTtl, _put_ttl, changes=_one),
+    Effect(commands.Delete, _delete, changes=_one),
+    Effect(
+        commands.DeleteRange, _delete_range, changes=lambda contents, op: 1 + contents.records.count(op.start, op.end)
+    ),
+    Effect(commands.Txn, _transact, changes=transactions.estimate_changes),
+    Effect(commands.LargeTxn, _transact_large, changes=transactions.estimate_changes),
+    Effect(commands.Compact, _compact, changes=_one),
+    Effect(commands.Grant, _grant_lease, changes=_one),
+    Effect(commands.Revoke, _revoke_lease, changes=lambda contents, op: 1 + contents.leases.count(op.lease)),
+    Effect(
+        commands.ExpireLeases,
+        _expire_leases,
+        changes=lambda contents, op: sum(1 + contents.leases.count(lease) for lease in op.leases) or 1,
+    ),
+    # Each lease replaces a deadline, and then a timer.
+    Effect(commands.Checkpoint, _checkpoint_leases, changes=lambda _, op: 1 + 2 * len(op.leases)),
+    Effect(
+        commands.ExpireKeys, _expire_keys, changes=lambda contents, op: 1 + min(op.count, contents.deadlines.key_count)
+    ),
+    Effect(commands.OpenSession, _open_session, changes=_one),
+    Effect(commands.OpenSessionOf, _open_session, changes=_one),
+    Effect(commands.CloseSession, _close_session, changes=_one),
+    Effect(commands.SetSetting, _change_setting, changes=_one),
+    Effect(commands.ChangeAuth, _change_auth, changes=_one),
+    Effect(
+        commands.ChangeStream,
+        _change_stream,
+        changes=lambda contents, op: 1 + work.stream_changes(contents, op.action, op.stream, op.arguments),
+    ),
+    Effect(commands.Consume, _consume_events, changes=_one),
+    Effect(
+        commands.AtomicBatch,
+        _atomic_batch,
+        changes=lambda contents, op: 1 + sum([work.step_changes(contents, step) for step in op.steps]),
+    ),
+)
+EFFECTS: Final[dict[type[PlainOp], Effect[Any]]] = {row.kind: row for row in _ROWS}
+
+
+def estimate_changes(contents: Contents, op: Op) -> int:
+    """See `Machine.estimate_changes`."""
+    op = commands.plain(op)
+    return EFFECTS[type(op)].changes(contents, op)
 
 
 def _condition_holds(condition: int, old: PackedRecord | None) -> bool:
@@ -392,31 +405,32 @@ _SUPERSEDED: Final = OpResult(SUPERSEDED, 0, 0)
 _DUPLICATE: Final = OpResult(DUPLICATE, 0, 0)
 
 
-def apply_hints(contents: Contents, origin: Origin, ops: Any, entry_stamp: RawStamp) -> list[OpResult]:
+def apply_hints(
+    contents: Contents, origin: Origin, hints: Sequence[HintedWrite], entry_stamp: RawStamp
+) -> list[OpResult]:
     """Apply the hints (writes already acknowledged at level ONE) of a log entry, and return one result for each."""
     known = contents.origins.admit(origin, contents.settings)
     if isinstance(known, OpResult):
-        return [known] * len(ops)
-    results = [_DUPLICATE] * min(known, len(ops))
+        return [known] * len(hints)
+    results = [_DUPLICATE] * min(known, len(hints))
     # Not counted from the entry's own stamp: batch after batch would push log time ahead of every clock.
     bound = max((origin.wall_ms + contents.settings[CLOCK_DRIFT_MS_MAX], 0), entry_stamp[:2])
-    for place in range(len(results), len(ops)):
-        op = ops[place]
+    for place in range(len(results), len(hints)):
+        hint = hints[place]
         # Hints that are capped to the same time are ordered by their sequence.
-        ms, counter = min((op[-3], op[-2]), bound)
+        ms, counter = min((hint.ms, hint.counter), bound)
         stamp = (ms, counter, origin.node, origin.first_sequence + place)
-        result = _apply_hint(contents, op, stamp, entry_stamp[0])
+        result = _apply_hint(contents, hint, stamp, entry_stamp[0])
         contents.origins.record(origin.node, result, contents.settings)
         results.append(result)
     return results
 
 
-def _apply_hint(contents: Contents, op: Op, stamp: RawStamp, now_ms: int) -> OpResult:
-    kind, key, idempotency_token = op[0], op[1], op[-1]
-    value = op[2] if kind == OP_PUT else b""
+def _apply_hint(contents: Contents, hint: HintedWrite, stamp: RawStamp, now_ms: int) -> OpResult:
+    key, idempotency_token = hint.key, hint.idempotency_key
     digest = 0
     if idempotency_token is not None:
-        digest = request_digest(kind, key, value, None)
+        digest = hint_digest(hint)
         stored = contents.idempotency_keys.look_up_result(idempotency_token, digest, contents.settings, bounded=False)
         if stored is not None:
             return stored
@@ -424,8 +438,8 @@ def _apply_hint(contents: Contents, op: Op, stamp: RawStamp, now_ms: int) -> OpR
     revision = contents.revision + 1
     if stamp < changes.stamp_of(contents, key, old) or contents.collections.get(key) is not None:
         result = _SUPERSEDED
-    elif kind == OP_PUT:
-        version = changes.write(contents, revision, key, value, old, record_packer(stamp))
+    elif type(hint) is HintedPut:
+        version = changes.write(contents, revision, key, hint.value, old, record_packer(stamp))
         result = OpResult(APPLIED, revision, version)
     else:
         changes.write_tombstone(contents, revision, key, old, stamp)

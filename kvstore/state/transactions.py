@@ -5,9 +5,8 @@ the changes are made, in the order of their keys, at one revision (rule H4 of `c
 """
 
 from collections.abc import Iterator, Sequence
-from typing import Any, Final
+from typing import Any, Final, assert_never
 
-from kvstore.model.commands import OP_DELETE, OP_DELETE_RANGE, OP_PUT, OP_STREAM, OP_TXN
 from kvstore.model.results import APPLIED, LEASE_NOT_FOUND, TOO_LARGE, WRONG_TYPE, OpResult
 from kvstore.model.settings import CHANGES_MAX, LEASE_KEYS_MAX
 from kvstore.model.transactions import (
@@ -15,8 +14,6 @@ from kvstore.model.transactions import (
     GREATER,
     LESS,
     NOT_EQUAL,
-    STEP_GET,
-    STEP_RANGE,
     TARGET_CHANGE,
     TARGET_CREATE_REVISION,
     TARGET_EXISTS,
@@ -24,11 +21,11 @@ from kvstore.model.transactions import (
     TARGET_MOD_REVISION,
     TARGET_VALUE,
     TARGET_VERSION,
-    Comparison,
-    Step,
+    Transaction,
     pack_results,
 )
-from kvstore.state import changes
+from kvstore.model.txn_steps import ChangeStream, Comparison, Delete, DeleteRange, Get, Nested, Put, Range, Step
+from kvstore.state import changes, work
 from kvstore.state.contents import Contents
 from kvstore.state.digest import RawStamp
 from kvstore.state.records import PackedRecord, RecordPacker, metadata, record_of, value_bytes
@@ -56,42 +53,44 @@ class _Plan:
         self._read_bytes_max = read_bytes_max
         self._changes_left = contents.settings[CHANGES_MAX]
         self._attached: dict[int, int] = {}
-        self.puts: dict[bytes, Step] = {}
+        self.puts: dict[bytes, Put] = {}
         self.deletes: set[bytes] = set()
         self.streams: list[tuple[int, bytes, tuple[Any, ...]]] = []
 
-    def choose(self, comparisons: Sequence[Comparison], then: Sequence[Step], otherwise: Sequence[Step]) -> list[Any]:
+    def choose(self, transaction: Transaction) -> list[Any]:
         """Evaluate the comparisons, plan the chosen branch, and return `[succeeded, results of its steps]`.
 
         The result of a put is the key's new version, which is not known yet. The key stands in for it as a placeholder.
         """
-        succeeded = all(_holds(self._contents, each) for each in comparisons)
-        return [succeeded, [self._step(step) for step in (then if succeeded else otherwise)]]
+        succeeded = all(_holds(self._contents, each) for each in transaction.comparisons)
+        return [succeeded, [self._step(step) for step in (transaction.then if succeeded else transaction.otherwise)]]
 
     def _step(self, step: Step) -> Any:
-        kind = step[0]
         self._reserve_bytes(_RESULT_OVERHEAD_BYTES)
-        if kind == OP_PUT:
-            self._put(step)
-            return step[1]
-        if kind == OP_DELETE:
-            return self._delete([step[1]] if self._contents.records.get(step[1]) is not None else [])
-        if kind == OP_DELETE_RANGE:
-            self._count_changes(self._contents.records.count(step[1], step[2]))
-            return self._delete(list(self._contents.records.keys(step[1], step[2])), counted=True)
-        if kind == STEP_GET:
-            return self._read(self._contents.records.get(step[1]), 0)
-        if kind == STEP_RANGE:
-            return self._range(*step[1:])
-        if kind == OP_STREAM:
-            self._check_type(step[2])
-            self.streams.append((step[1], step[2], step[3]))
-            return None
-        assert kind == OP_TXN
-        return self.choose(*step[1:])
+        records = self._contents.records
+        match step:
+            case Put():
+                self._put(step)
+                return step.key
+            case Delete():
+                return self._delete([step.key] if records.get(step.key) is not None else [])
+            case DeleteRange():
+                self._count_changes(records.count(step.start, step.end))
+                return self._delete(list(records.keys(step.start, step.end)), counted=True)
+            case Get():
+                return self._read(records.get(step.key), 0)
+            case Range():
+                return self._range(step.start, step.end, step.limit, bool(step.reverse))
+            case ChangeStream():
+                self._check_type(step.stream)
+                self.streams.append((step.action, step.stream, step.arguments))
+                return None
+            case Nested():
+                return self.choose(step)
+        assert_never(step)
 
-    def _put(self, step: Step) -> None:
-        _, key, _, lease = step
+    def _put(self, step: Put) -> None:
+        key, lease = step.key, step.lease
         self._check_type(key)
         self._count_changes(1)
         if lease > 0:
@@ -138,16 +137,32 @@ class _Plan:
             raise _Refused(TOO_LARGE, self._contents.settings[CHANGES_MAX])
 
 
-ComparisonsAndBranches = tuple[Sequence[Comparison], Sequence[Step], Sequence[Step]]
+def estimate_changes(contents: Contents, transaction: Transaction) -> int:
+    """How many keys or events the larger branch of a transaction may change, plus 1."""
+    branches = transaction.then, transaction.otherwise
+    return 1 + max(sum(_step_changes(contents, step) for step in branch) for branch in branches)
+
+
+def _step_changes(contents: Contents, step: Step) -> int:
+    match step:
+        case Put() | Delete() | Get() | Range():
+            return 1
+        case DeleteRange():
+            return 1 + contents.records.count(step.start, step.end)
+        case ChangeStream():
+            return 1 + work.stream_changes(contents, step.action, step.stream, step.arguments)
+        case Nested():
+            return estimate_changes(contents, step)
+    assert_never(step)
 
 
 def transact(
-    contents: Contents, lists: ComparisonsAndBranches, stamp: RawStamp, pack: RecordPacker, read_bytes_max: int
+    contents: Contents, transaction: Transaction, stamp: RawStamp, pack: RecordPacker, read_bytes_max: int
 ) -> OpResult:
     """Apply a transaction. Its results may take at most `read_bytes_max` bytes."""
     plan = _Plan(contents, read_bytes_max)
     try:
-        chosen = plan.choose(*lists)
+        chosen = plan.choose(transaction)
     except _Refused as error:
         return error.result
     if plan.streams:
@@ -155,28 +170,31 @@ def transact(
         if refusal is not None:
             return refusal
     revision = contents.revision + 1
-    for key, (*_, lease) in plan.puts.items():
-        if lease > 0:
+    for key, put in plan.puts.items():
+        if put.lease > 0:
             # Attach first, so that a key's own lease does not end while it moves to another key.
-            contents.leases.attach(lease, key)
+            contents.leases.attach(put.lease, key)
     versions: dict[bytes, int] = {}
     for key in sorted({*plan.puts, *plan.deletes}):
         old = contents.records.get(key)
         if key in plan.puts:
-            _, _, value, lease = plan.puts[key]
-            versions[key] = changes.write(contents, revision, key, value, old, pack, lease)
+            put = plan.puts[key]
+            versions[key] = changes.write(contents, revision, key, put.value, old, pack, put.lease)
         else:
             changes.write_tombstone(contents, revision, key, old, stamp)
     moment = contents.stream_context(stamp[0])
     results = [contents.streams.change(moment, *step) for step in plan.streams]
     answers = iter([result.detail or result.version for result in results])
     return OpResult(
-        APPLIED, contents.revision, int(chosen[0]), pack_results(_complete_results(chosen, lists, versions, answers))
+        APPLIED,
+        contents.revision,
+        int(chosen[0]),
+        pack_results(_complete_results(chosen, transaction, versions, answers)),
     )
 
 
 def _complete_results(
-    chosen: list[Any], lists: ComparisonsAndBranches, versions: dict[bytes, int], streams: Iterator[Any]
+    chosen: list[Any], transaction: Transaction, versions: dict[bytes, int], streams: Iterator[Any]
 ) -> list[Any]:
     """Complete the planned results in `chosen`.
 
@@ -184,7 +202,7 @@ def _complete_results(
     steps.
     """
     succeeded, answers = chosen
-    steps = lists[1] if succeeded else lists[2]
+    steps = transaction.then if succeeded else transaction.otherwise
     return [succeeded, list(_fill_in_results(answers, steps, versions, streams))]
 
 
@@ -192,11 +210,11 @@ def _fill_in_results(
     answers: list[Any], steps: Sequence[Step], versions: dict[bytes, int], streams: Iterator[Any]
 ) -> Iterator[Any]:
     for answer, step in zip(answers, steps, strict=True):
-        if step[0] == OP_PUT:
+        if isinstance(step, Put):
             yield versions[answer]
-        elif step[0] == OP_TXN:
-            yield _complete_results(answer, step[1:], versions, streams)
-        elif step[0] == OP_STREAM:
+        elif isinstance(step, Nested):
+            yield _complete_results(answer, step, versions, streams)
+        elif isinstance(step, ChangeStream):
             yield next(streams)
         else:
             yield answer
@@ -204,7 +222,7 @@ def _fill_in_results(
 
 def _holds(contents: Contents, comparison: Comparison) -> bool:
     """Evaluate a comparison on the state before the transaction (T1)."""
-    target, key, relation, to = comparison
+    target, key, relation, to = comparison.target, comparison.key, comparison.relation, comparison.to
     record = contents.records.get(key)
     if target == TARGET_EXISTS:
         return ((record is not None) == bool(to)) == (relation == EQUAL)

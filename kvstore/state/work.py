@@ -250,3 +250,35 @@ def _consume_work(target: _SizeBounds, action: int, arguments: tuple[Any, ...]) 
         )
     examined = target.length * VISIT_COST if action == streams.CONSUME_OWN else 0
     return examined + min(count, target.length) * _SORTED_CHANGE_COST
+
+
+def _count_elements(arguments: Sequence[Any]) -> int:
+    return sum(len(argument) for argument in arguments if type(argument) is tuple)
+
+
+def step_changes(contents: Contents, step: Step) -> int:
+    """How many keys or elements `step` may change."""
+    action, names, *arguments = step
+    if action == steps.STREAM:
+        return 1 + stream_changes(contents, arguments[0], names[0], arguments[1])
+    if action == steps.POP:
+        return 1 + min(int(arguments[2]), max(len(contents.collections.get(name) or ()) for name in names))
+    collection = contents.collections.get(names[0]) if names else None
+    if collection is not None:
+        if action in (steps.LIST_REMOVE, steps.LIST_INSERT, steps.LIST_SET):
+            return 1 + len(collection) // CHANGE_COST
+        if action == steps.REMOVE_SCORES and isinstance(collection, SortedSet):
+            return 1 + len(collection.ranks(*arguments))
+        if action in (steps.LIST_TRIM, steps.REMOVE_RANKS):
+            length = len(collection)
+            selected = len(index_range(arguments[0], arguments[1], length))
+            return 1 + (length - selected if action == steps.LIST_TRIM else selected)
+    return max(1, _count_elements(arguments))
+
+
+def stream_changes(contents: Contents, action: int, name: bytes, arguments: Sequence[Any]) -> int:
+    """How many events a change of a stream may remove or acknowledge."""
+    if action not in (streams.STREAM_ADD, streams.STREAM_TRIM):
+        return _count_elements(arguments)
+    trim, stream = arguments[2 if action == streams.STREAM_ADD else 0], contents.streams.get(name)
+    return 0 if trim is None or stream is None else stream.count_to_trim(trim)

@@ -56,7 +56,9 @@ SIM_SETTINGS: Final = RaftSettings(snapshot_log_bytes=6_000, log_keep_bytes=2_00
 SIM_SEGMENT_BYTES: Final = 12 << 10
 
 
-async def write_key(store: DataStore, op: commands.Op, level: Level, timeout_s: float) -> WriteAnswer:
+async def write_key(
+    store: DataStore, op: commands.AnyPut | commands.Delete, level: Level, timeout_s: float
+) -> WriteAnswer:
     """Submits a put or a delete at any level. Raises KvError."""
     (result,), entry = await submit_future(store, (op,), level, asyncio.get_running_loop().time() + timeout_s)
     response = write_answer(op, level, result, entry)

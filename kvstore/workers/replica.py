@@ -17,7 +17,7 @@ import structlog
 from kvstore import limits
 from kvstore.errors import KvError
 from kvstore.model import commands
-from kvstore.model.commands import OP_CHECKED, OP_DELETE, Op
+from kvstore.model.commands import PUT_AND_DELETE, Op
 from kvstore.model.membership import Configuration
 from kvstore.model.operations import op_bytes
 from kvstore.model.primitives import ZERO_STAMP, Level, Stamp
@@ -196,7 +196,7 @@ class Replica(AppliedState):
         size, plain, idempotent = 0, True, True
         for op in ops:
             size += op_bytes(op)
-            plain = plain and (op[2] if op[0] == OP_CHECKED else op)[0] <= OP_DELETE
+            plain = plain and type(commands.plain(op)) in PUT_AND_DELETE
             idempotent = idempotent and commands.has_token(op)
         pending.ops, pending.level, pending.at, pending.count, pending.size = ops, level, at, len(ops), size
         # The node refuses a group as a whole for one operation that is not a plain put or delete, retries it after a
@@ -221,7 +221,8 @@ class Replica(AppliedState):
                 self._send_reads(group, level)
 
     def _send_writes(self, group: list[Pending], level: Level, auth_revision: int) -> None:
-        ops = [op for pending in group for op in pending.ops]
+        wire = [commands.to_wire(op) for pending in group for op in pending.ops]
+        ops = msgspec.to_builtins(wire, builtin_types=(bytes,))
         at, context = group[-1].at, group[0].context() if len(group) == 1 else None
         arguments = ops, level, at - self._loop.time(), auth_revision, context
         self.link.request("write", arguments, partial(self._written, group), at=at + limits.WORKER_GRACE_S, read=False)

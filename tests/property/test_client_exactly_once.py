@@ -116,7 +116,7 @@ class FaultyTransport:
         result = self._apply(op)
         if fault == "twice":
             again = self._apply(op)
-            assert again == result or op[0] in (commands.OP_OPEN_SESSION, commands.OP_CLOSE_SESSION)
+            assert again == result or isinstance(op, commands.OpenSession | commands.CloseSession)
         if fault == "lost after":
             raise Broken("reset")
         if fault == "refused after":
@@ -191,7 +191,7 @@ class FaultyTransport:
         result = self.machine.apply(self.machine.applied_index + 1, 1, command)[0]
         if self.machine.revision > before:
             # A put is known by its value, a delete by its key: there is one of each.
-            self.executed[op[2] if op[0] == commands.OP_PUT else op[1]].append(self.machine.revision)
+            self.executed[op.value if isinstance(op, commands.Put) else op.key].append(self.machine.revision)
         return result
 
     def _reload_from_snapshot(self) -> None:
@@ -250,10 +250,10 @@ _REFUSALS: Final[dict[int, Callable[[], KvError]]] = {
 
 
 def _reply(op: Op, result: OpResult) -> Reply:
-    if op[0] == commands.OP_OPEN_SESSION:
+    if isinstance(op, commands.OpenSession):
         return Reply(201, JSON_HEADERS, b'{"session":%d}' % result.revision)
-    if op[0] == commands.OP_CLOSE_SESSION:
-        return Reply(200, JSON_HEADERS, b'{"session":%d}' % op[1])
+    if isinstance(op, commands.CloseSession):
+        return Reply(200, JSON_HEADERS, b'{"session":%d}' % op.session)
     if result.status in _REFUSALS:
         return _problem(_REFUSALS[result.status]())
     assert result.status == APPLIED

@@ -3,18 +3,17 @@
 import math
 import random
 
-import msgpack
 import pytest
 
 from kvstore import limits
-from kvstore.model import commands, steps, streams, transactions
+from kvstore.model import commands, steps, streams, transactions, txn_steps
 from kvstore.model.commands import KIND_OPS, Command
-from kvstore.model.operations import is_well_formed
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import APPLIED, EXPIRED, FULL, SUPERSEDED, WRONG_TYPE
 from kvstore.model.steps import HASH, LIST, SET, SORTED_SET, unpack_results
 from kvstore.state import collection_store, collection_types, snapshot
 from kvstore.state.machine import Machine
+from tests.support.store import wire
 
 NAMES = (b"a", b"b", b"c", b"d")
 ELEMENTS = (b"", b"1", b"-7", b"x", b"y", b"9223372036854775807")
@@ -101,8 +100,8 @@ def random_op(rng, machine, guards):
             commands.expire(1, list(machine.leases)[:3]),
             commands.stream(streams.STREAM_REMOVE, name),
             add,
-            transactions.transaction((), [(commands.OP_PUT, name, b"v", lease)], ()),
-            transactions.transaction((), [add], ()),
+            transactions.transaction((), [txn_steps.Put(name, b"v", lease)], ()),
+            transactions.transaction((), [txn_steps.ChangeStream(add.action, name, add.arguments)], ()),
         ]
     )
 
@@ -145,9 +144,9 @@ def test_every_valid_batch_applies_without_an_exception():
     for _ in range(4_000):
         step = list(random_step(rng, machine))
         step[rng.randrange(len(step))] = rng.choice(strange)
-        op = msgpack.unpackb(msgpack.packb(commands.atomic_batch((), [step])), use_list=False)
-        if is_well_formed(op):
-            apply(machine, op)
+        op = (commands.OP_ATOMIC_BATCH, (), [step])
+        if wire.is_accepted(op):
+            apply(machine, wire.typed(op))
         else:
             refused += 1
     assert 2_000 < refused < 4_000
@@ -203,8 +202,10 @@ def test_batch_guard_detects_a_collection_that_was_created_and_deleted(machine_w
 def test_only_an_atomic_batch_replaces_a_collection_by_a_string(machine_with_queue):
     puts = [commands.put(b"q", b"v"), commands.put(b"q", b"v", 0), commands.put(b"q", b"v", ttl_ms=5_000)]
     assert {result.status for result in apply(machine_with_queue, *puts)} == {WRONG_TYPE}
-    hint = (commands.OP_PUT, b"q", b"v", 99, 0, None)
-    entry = Command(commands.KIND_HINTS, [hint], Stamp(99, 0, "n1", 0), origin=commands.Origin("n2", 7, 0, 1, 99))
+    hint = commands.HintedPut(b"q", b"v", 99, 0, None)
+    entry = Command(
+        commands.KIND_HINTS, (), Stamp(99, 0, "n1", 0), hints=[hint], origin=commands.Origin("n2", 7, 0, 1, 99)
+    )
     assert machine_with_queue.apply(machine_with_queue.applied_index + 1, 1, entry)[0].status == SUPERSEDED
     apply_batch(machine_with_queue, (steps.PUT, (b"q",), b"v", 0))
     assert (machine_with_queue.get(b"q").value, len(machine_with_queue.collections)) == (b"v", 0)

@@ -16,6 +16,7 @@ from kvstore import limits
 from kvstore.model import commands, steps, streams
 from kvstore.model.streams import event_id
 from tests.support.servers.memory_store import MemoryStore
+from tests.support.store import wire
 from tests.support.store.keyspace import apply, contents, new_store, serving
 
 DAY_MS = 86_400_000
@@ -58,9 +59,12 @@ def stream(draw):
         st.tuples(st.just(streams.STREAM_BOUND), st.tuples(st.integers(0, 9), zero, zero, st.integers(0, 1))),
     )
     return [
-        *((commands.OP_STREAM, action, name, arguments) for action, arguments in changes),
-        *((commands.OP_CONSUME, streams.CONSUME_NEW, name, arguments) for arguments in reads),
-        *((commands.OP_STREAM, action, name, arguments) for action, arguments in draw(st.lists(later, max_size=3))),
+        *(wire.typed((commands.OP_STREAM, action, name, arguments)) for action, arguments in changes),
+        *(wire.typed((commands.OP_CONSUME, streams.CONSUME_NEW, name, arguments)) for arguments in reads),
+        *(
+            wire.typed((commands.OP_STREAM, action, name, arguments))
+            for action, arguments in draw(st.lists(later, max_size=3))
+        ),
     ]
 
 

@@ -8,7 +8,7 @@ other, written while entries are still applied, and the entries after that snaps
 
 import copy
 from collections.abc import Generator
-from typing import Any
+from typing import Any, NamedTuple
 from unittest import mock
 
 import pytest
@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
 from kvstore.model import commands
-from kvstore.model.commands import Command, Op, Origin, close_session, delete, open_session, put
+from kvstore.model.commands import Origin, close_session, delete, open_session, put
 from kvstore.model.primitives import ZERO_STAMP, Stamp
 from kvstore.model.results import (
     APPLIED,
@@ -38,6 +38,7 @@ from kvstore.state import sessions as sessions_module
 from kvstore.state import snapshot as snapshot_module
 from kvstore.state.digest import raw_stamp, tombstone_hasher
 from kvstore.state.records import record_packer
+from tests.support.store import wire
 from tests.support.store.machines import contents_of, load, small_machine
 
 SMALL_LIMITS = {
@@ -62,6 +63,18 @@ FORGING_NODE = "n4"
 Request = tuple[int, bytes, bytes, int | None]
 
 
+WireOp = tuple[Any, ...]
+
+
+class Entry(NamedTuple):
+    """A log entry as the model reads it: without the product's types."""
+
+    kind: int
+    ops: Any
+    stamp: Stamp
+    origin: Origin | None = None
+
+
 class Model:
     """The documented rules, implemented plainly. Every list is ordered by age or by last use."""
 
@@ -79,7 +92,7 @@ class Model:
 
     # Entries
 
-    def apply(self, command: Command) -> list[OpResult]:
+    def apply(self, command: Entry) -> list[OpResult]:
         self.index += 1
         last, wanted = self.last_stamp, command.stamp
         self.last_stamp = wanted if wanted > last else Stamp(last.ms, last.counter + 1, wanted.node, 0)
@@ -94,7 +107,7 @@ class Model:
 
     # Clients
 
-    def _apply_client_op(self, op: Op, entry: Stamp) -> OpResult:
+    def _apply_client_op(self, op: WireOp, entry: Stamp) -> OpResult:
         if op[0] == commands.OP_OPEN_SESSION:
             if len(self.sessions) == SMALL_LIMITS["sessions_max"]:
                 unused = [each for each in self.sessions if each["floor"] == 1 and not each["answers"]]
@@ -172,7 +185,7 @@ class Model:
 
     # Level ONE writes
 
-    def _apply_hints(self, origin: Origin, ops: list[Op], entry: Stamp) -> list[OpResult]:
+    def _apply_hints(self, origin: Origin, ops: list[WireOp], entry: Stamp) -> list[OpResult]:
         known = self.origin(origin.node)
         current = known["epoch"] if known else 0
         if origin.epoch != current:
@@ -205,7 +218,7 @@ class Model:
             results.append(result)
         return results
 
-    def _hint(self, op: Op, node: str, sequence: int, entry: Stamp, wall_ms: int) -> OpResult:
+    def _hint(self, op: WireOp, node: str, sequence: int, entry: Stamp, wall_ms: int) -> OpResult:
         kind, key, ms, counter, idempotency_token = op[0], op[1], op[-3], op[-2], op[-1]
         request: Request = (kind, key, op[2] if kind == commands.OP_PUT else b"", None)
         for each in self.keys:
@@ -274,7 +287,7 @@ class Model:
         return total % 2**64
 
 
-def split_request_and_token(op: Op) -> tuple[Request, Any]:
+def split_request_and_token(op: WireOp) -> tuple[Request, Any]:
     """Split a client's put or delete into the request and its idempotency token."""
     if op[0] == commands.OP_PUT:
         return (op[0], op[1], op[2], op[3]), op[4] if len(op) == 5 else None
@@ -357,9 +370,9 @@ class IdempotencyMachine(RuleBasedStateMachine):
         self.now_ms = 1_000
         self.entries: list[bytes | None] = []
         self.results: list[list[OpResult]] = []
-        self.sent: list[Op] = []
+        self.sent: list[WireOp] = []
         self.epochs: dict[str, list[tuple[int, int]]] = {node: [] for node in NODES}
-        self.hints: dict[tuple[str, int], list[Op]] = {}
+        self.hints: dict[tuple[str, int], list[WireOp]] = {}
         self.epochs_made = 0
         self.draining: Generator[bytes, None, None] | None = None
         self.drained: list[bytes] = []
@@ -375,7 +388,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
     @rule(drawn=CLIENT_OPS, wait=CLOCK_STEPS_MS, leader=st.sampled_from(NODES))
     def apply_client_operations(self, drawn: list[tuple[Any, ...]], wait: int, leader: str) -> None:
         ops = [self._op(each) for each in drawn]
-        self._apply(Command(commands.KIND_OPS, ops, self._stamp(wait, leader)))
+        self._apply(Entry(commands.KIND_OPS, wire.as_tuples(ops), self._stamp(wait, leader)))
 
     @rule(
         node=st.sampled_from(NODES),
@@ -413,7 +426,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
         stamp = self._stamp(wait, "n1")
         origin = Origin(node, number, named, first, max(0, stamp.ms + behind))
         ops = log[first - 1 : first - 1 + count]
-        self._apply(Command(commands.KIND_HINTS, ops, stamp, None, origin))
+        self._apply(Entry(commands.KIND_HINTS, ops, stamp, origin))
 
     @rule(node=st.sampled_from(NODES), follows=st.sampled_from(["applied"] * 4 + ["own", "zero"]))
     def restart(self, node: str, follows: str) -> None:
@@ -435,14 +448,14 @@ class IdempotencyMachine(RuleBasedStateMachine):
         number = epochs[place % len(epochs)]
         ops = self.hints[FORGING_NODE, number][:2]
         origin = Origin(FORGING_NODE, number, current, 1)
-        self._apply(Command(commands.KIND_HINTS, ops, self._stamp(wait, "n2"), None, origin))
+        self._apply(Entry(commands.KIND_HINTS, ops, self._stamp(wait, "n2"), origin))
 
     @rule(node=st.sampled_from(NODES), wait=CLOCK_STEPS_MS)
     def empty_batch(self, node: str, wait: int) -> None:
         """A node starts a new epoch and forwards no writes in it."""
         self._begin_epoch(node, self.model.hint_progress(node)[0])
         origin = Origin(node, *self.epochs[node][-1], 1)
-        self._apply(Command(commands.KIND_HINTS, [], self._stamp(wait, "n3"), None, origin))
+        self._apply(Entry(commands.KIND_HINTS, [], self._stamp(wait, "n3"), origin))
 
     @rule()
     def skip(self) -> None:
@@ -537,7 +550,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
         self.now_ms = max(0, self.now_ms + wait)
         return Stamp(self.now_ms, 0, leader, 0)
 
-    def _op(self, drawn: tuple[Any, ...]) -> Op:
+    def _op(self, drawn: tuple[Any, ...]) -> WireOp:
         kind = drawn[0]
         if kind == "open":
             return open_session()
@@ -562,7 +575,9 @@ class IdempotencyMachine(RuleBasedStateMachine):
             self.sent.append(op)
         return op
 
-    def _hint(self, key: bytes, value: bytes | None, offset: int, counter: int, idempotency_token: bytes | None) -> Op:
+    def _hint(
+        self, key: bytes, value: bytes | None, offset: int, counter: int, idempotency_token: bytes | None
+    ) -> WireOp:
         ms = max(0, self.now_ms + offset)
         return (
             (1, key, ms, counter, idempotency_token)
@@ -574,12 +589,12 @@ class IdempotencyMachine(RuleBasedStateMachine):
         self.epochs_made += 1
         self.epochs[node].append((100 + self.epochs_made, previous))
 
-    def _apply(self, command: Command) -> None:
+    def _apply(self, command: Entry) -> None:
         before = (self.machine.revision, self.machine.digest)
         forgotten = {each["node"] for each in self.model.origins}
-        data = self._encode(command)
+        data = wire.entry(command.kind, command.ops, command.stamp, None, command.origin)
         expected = self.model.apply(command)
-        assert self.machine.apply(self.machine.applied_index + 1, 1, command) == expected
+        assert self.machine.apply(self.machine.applied_index + 1, 1, commands.decode(data)) == expected
         assert self.replica.apply(self.replica.applied_index + 1, 1, commands.decode(data)) == expected
         self.entries.append(data)
         self.results.append(expected)
@@ -588,12 +603,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
         self.executed = {name: done for name, done in self.executed.items() if name[0] not in forgotten}
         self._check_exactly_once(command, expected, *before)
 
-    def _encode(self, command: Command) -> bytes:
-        if command.origin is None:
-            return commands.encode(list(command.ops), command.stamp)
-        return commands.encode_hints(list(command.ops), command.stamp, command.origin)
-
-    def _check_exactly_once(self, command: Command, results: list[OpResult], revision: int, digest: int) -> None:
+    def _check_exactly_once(self, command: Entry, results: list[OpResult], revision: int, digest: int) -> None:
         """Check, without the model, that each revision comes from one request, and that no request creates two
         revisions.
         """
@@ -617,7 +627,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
         if last == revision:
             assert self.machine.digest == digest
 
-    def _request_id(self, command: Command, op: Op, place: int) -> tuple[Any, ...] | None:
+    def _request_id(self, command: Entry, op: WireOp, place: int) -> tuple[Any, ...] | None:
         if command.origin is not None:
             if command.origin.node == FORGING_NODE:
                 return None

@@ -10,7 +10,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from kvstore.model.commands import OP_PUT, Command, Op, delete, put
+from kvstore.model.commands import Command, Op, Put, delete, put
 from kvstore.model.primitives import ZERO_STAMP, Stamp
 from kvstore.model.results import APPLIED, NOT_FOUND, PRECONDITION_FAILED, OpResult, Record
 from kvstore.state import snapshot as snapshot_module
@@ -49,7 +49,7 @@ class Model:
         return [self._apply_one(op) for op in ops]
 
     def _apply_one(self, op: Op) -> OpResult:
-        key, condition, old = op[1], op[-1], self.records.get(op[1])
+        key, condition, old = op.key, op.condition, self.records.get(op.key)
         holds = (
             condition is None
             or (condition == 0 and old is None)
@@ -58,10 +58,10 @@ class Model:
         )
         if not holds:
             return OpResult(PRECONDITION_FAILED, old.mod_revision if old else 0, old.version if old else 0)
-        if op[0] == OP_PUT:
+        if isinstance(op, Put):
             self.revision += 1
             created, version = (old.create_revision, old.version + 1) if old else (self.revision, 1)
-            self.records[key] = Record(op[2], created, self.revision, version, 0, self.last_stamp)
+            self.records[key] = Record(op.value, created, self.revision, version, 0, self.last_stamp)
             self.tombstones.pop(key, None)
             return OpResult(APPLIED, self.revision, version)
         if old is None:

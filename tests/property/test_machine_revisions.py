@@ -12,6 +12,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
+from kvstore.model import txn_steps
 from kvstore.model.commands import (
     OP_DELETE,
     OP_DELETE_RANGE,
@@ -37,9 +38,10 @@ from kvstore.model.results import (
     TOO_LARGE,
     OpResult,
 )
-from kvstore.model.transactions import STEP_GET, STEP_RANGE, BadTransaction, check, transaction
+from kvstore.model.transactions import transaction
 from kvstore.state.machine import Compacted, Machine
 from kvstore.state.records import record_of
+from tests.support.store import wire
 from tests.support.store.machines import apply, contents_of, load, small_machine
 
 SMALL_LIMITS = {
@@ -56,6 +58,8 @@ BOUNDS = st.sampled_from([b"", b"a", b"ab", b"b", b"c"])
 RANGE_ENDS = st.none() | st.sampled_from([b"a\x00", b"b", b"c", b"\xff"])
 VALUES = st.sampled_from([b"", b"1", b"2", b"x" * 150])
 LEASES = st.sampled_from([0, 0, -1, 1, 2, 3, 4, 5, 6])
+
+STEP_GET, STEP_RANGE = 20, 21  # the model reads transactions as the log holds them
 
 COMPARISONS = st.one_of(
     st.tuples(st.just(0), KEYS, st.integers(0, 3), VALUES),
@@ -77,11 +81,7 @@ def transaction_parts(steps: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
 
 
 def is_valid_transaction(parts: Any) -> bool:
-    try:
-        check(*parts)
-    except BadTransaction:
-        return False
-    return True
+    return wire.is_accepted((OP_TXN, *parts))
 
 
 NESTED_TRANSACTIONS = transaction_parts(STEPS).map(lambda parts: (OP_TXN, *parts))
@@ -309,7 +309,7 @@ class MachineAgainstStates(RuleBasedStateMachine):
     @rule(keys=st.lists(KEYS, min_size=2, max_size=5, unique=True), value=VALUES)
     def put_many(self, keys: list[bytes], value: bytes) -> None:
         """Put several keys, not in key order."""
-        steps = tuple((OP_PUT, key, value, 0) for key in keys)
+        steps = tuple(txn_steps.Put(key, value, 0) for key in keys)
         assert self.apply(transaction((), steps, ())).status == APPLIED
         self.model.change(dict.fromkeys(keys, (value, 0)), set())
 
@@ -355,7 +355,7 @@ class MachineAgainstStates(RuleBasedStateMachine):
     @rule(parts=TRANSACTIONS)
     def transact(self, parts: Any) -> None:
         before = self.machine.digest
-        result = self.apply(transaction(*parts))
+        result = self.apply(wire.typed((OP_TXN, *parts)))
         expected, answers = self.model.transact(parts)
         if expected is None:
             assert result.status in answers
@@ -458,7 +458,7 @@ def test_implicit_lease_ends_with_its_last_key_but_granted_one_stays() -> None:
     apply(machine, grant(5), put(b"k", b"v", lease=1), put(b"k", b"v", ttl_ms=7))
     assert (list(machine.leases), machine.leases.keys(2)) == ([1, 2], [b"k"])
     # It changes its key in one transaction, and is the other one's from then on.
-    apply(machine, transaction((), ((OP_PUT, b"k", b"v", 0), (OP_PUT, b"z", b"v", 2)), ()))
+    apply(machine, transaction((), (txn_steps.Put(b"k", b"v", 0), txn_steps.Put(b"z", b"v", 2)), ()))
     assert machine.leases.keys(2) == [b"z"]
     machine = load(machine.snapshot())
     apply(machine, put(b"z", b"v"))

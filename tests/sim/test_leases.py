@@ -4,8 +4,7 @@ import pytest
 
 from kvstore import limits
 from kvstore.errors import DeadlineExceeded, KvError, LeaseNotFound
-from kvstore.model import commands
-from kvstore.model.commands import OP_PUT
+from kvstore.model import commands, txn_steps
 from kvstore.model.primitives import Level
 from kvstore.model.results import WriteAnswer
 from kvstore.model.transactions import transaction
@@ -177,7 +176,7 @@ def test_many_leases_end_in_entries_of_bounded_size(cluster: SimCluster) -> None
     async def many(node: Node) -> None:
         for number in range(40):
             lease = await new_lease(node, 3_000, timeout_s=5.0)
-            steps = tuple((OP_PUT, b"%d/%d" % (number, key), b"", lease) for key in range(50))
+            steps = tuple(txn_steps.Put(b"%d/%d" % (number, key), b"", lease) for key in range(50))
             await node.write(transaction((), steps, ()), level=Level.QUORUM, timeout_s=5.0)
 
     leader = cluster.leader()

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kvstore.errors import DeadlineExceeded, Divergence, IdempotencyConflict, KvError, NotAVoter
-from kvstore.model import commands, steps, transactions
+from kvstore.model import commands, steps, transactions, txn_steps
 from kvstore.model.membership import Configuration
 from kvstore.model.primitives import Stamp
 from kvstore.node.hinted.drains import CALL_DRAIN
@@ -236,7 +236,9 @@ def test_a_transfer_through_a_follower_reports_the_new_leader() -> None:
     [
         commands.atomic_batch([(b"k", 99, 0, b"")], [(steps.PUT, (b"k",), b"v", 0)]),
         transactions.transaction(
-            [(transactions.TARGET_MOD_REVISION, b"k", transactions.EQUAL, 99)], [(commands.OP_PUT, b"k", b"v", 0)], []
+            [txn_steps.Comparison(transactions.TARGET_MOD_REVISION, b"k", transactions.EQUAL, 99)],
+            [txn_steps.Put(b"k", b"v", 0)],
+            [],
         ),
     ],
     ids=["batch", "transaction"],

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from kvstore.errors import KvError, StorageFull
-from kvstore.model import commands, transactions
+from kvstore.model import commands, transactions, txn_steps
 from kvstore.node import awaited_writes
 from kvstore.raft.context import RaftSettings
 from kvstore.service.batch import BatchItem
@@ -91,9 +91,9 @@ def test_operations_adding_no_data_work_at_the_quota(cluster):
         return cluster.run(cluster.call(follower, lambda n: awaited_writes.transact(n, op, level=QUORUM, timeout_s=2)))
 
     assert cluster.run(cluster.call(follower, lambda node: node.open_session(timeout_s=2)))
-    assert transact((commands.OP_DELETE, b"a")).succeeded
+    assert transact(txn_steps.Delete(b"a")).succeeded
     with pytest.raises(StorageFull):
-        transact((commands.OP_DELETE, b"b"), (commands.OP_TXN, (), (), ((commands.OP_PUT, b"c", b"1", 0),)))
+        transact(txn_steps.Delete(b"b"), txn_steps.Nested((), (), (txn_steps.Put(b"c", b"1", 0),)))
     ops = [put_item(b"c", b"1"), BatchItem(b"b", QUORUM, commands.delete(b"b"))]
     put, deleted = cluster.run(cluster.call(follower, lambda node: batch_of(node, ops, timeout_s=2)))
     assert "'data_bytes_max'" in put.detail

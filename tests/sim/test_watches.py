@@ -7,8 +7,7 @@ import pytest
 
 from kvstore import limits
 from kvstore.errors import Compacted, KvError, Overloaded
-from kvstore.model import commands
-from kvstore.model.commands import OP_PUT
+from kvstore.model import commands, txn_steps
 from kvstore.model.primitives import Level
 from kvstore.model.results import Change
 from kvstore.model.transactions import transaction
@@ -67,7 +66,7 @@ def test_watch_on_any_node_delivers_every_change_in_order(cluster: SimCluster) -
     first = put(cluster, b"a/1", b"x")
     put(cluster, b"b", b"not theirs")
     put(cluster, b"a/2", b"y")
-    steps = tuple((OP_PUT, key, b"t", 0) for key in (b"a/3", b"c", b"a/1"))
+    steps = tuple(txn_steps.Put(key, b"t", 0) for key in (b"a/3", b"c", b"a/1"))
     cluster.run(
         cluster.call("n1", lambda node: node.write(transaction((), steps, ()), level=Level.QUORUM, timeout_s=5.0))
     )

@@ -9,7 +9,7 @@ from typing import Any
 from unittest import mock
 
 from kvfleet.events.webhooks import DeliveryFailed, WebhookSender
-from kvstore.model.commands import OP_STREAM
+from kvstore.model.commands import ChangeStream
 from kvstore.model.results import OpResult
 from kvstore.model.streams import CONSUME_NEW
 from kvstore.state import operations, stream_store
@@ -33,8 +33,8 @@ def events_appended_twice() -> Iterator[None]:
     once = operations._apply_exactly_once
 
     def apply_without_deduplication(contents: Any, entry: Any, op: Any, name: Any) -> OpResult:
-        if op[0] == OP_STREAM:
-            return operations._EFFECTS[OP_STREAM](contents, entry, "", *op[1:])
+        if isinstance(op, ChangeStream):
+            return operations.EFFECTS[ChangeStream].apply(contents, entry, "", op)
         return once(contents, entry, op, name)
 
     with mock.patch.object(operations, "_apply_exactly_once", apply_without_deduplication):

@@ -75,7 +75,7 @@ def outage_forgotten() -> Iterator[None]:
         entries = list(unapplied)
         lead(self, term, entries)
         for data, _, entry_term in entries:
-            if data[:1] == REGULAR_ENTRY and (reading := commands.decode(data[1:]).clock) is not None:
+            if data[:1] == REGULAR_ENTRY and (reading := commands.decode_envelope(data[1:]).clock) is not None:
                 if entry_term > self._term:
                     self._led_offset_ms -= self.now_ms() - reading.ms
                 return

@@ -4,6 +4,7 @@ import sys
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
 from unittest import mock
@@ -27,7 +28,7 @@ from kvjepsen.mutants.workers import worker_keeps_role, worker_reads_early
 from kvjepsen.workloads import HTTP, REDIS
 from kvstore import limits
 from kvstore.http import kv
-from kvstore.model.commands import OP_PUT
+from kvstore.model.commands import Put
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED
 from kvstore.model.transactions import TARGET_CREATE_REVISION
@@ -202,17 +203,15 @@ def commit_without_followers() -> Iterator[None]:
 def dirty_read() -> Iterator[None]:
     """A write whose condition fails is rejected, but still applied."""
 
-    def put(
-        contents: Contents, entry: operations.EntryContext, bound: str, key: bytes, value: bytes, *others: Any
-    ) -> Any:
-        result = original(contents, entry, bound, key, value, *others)
+    def put(contents: Contents, entry: operations.EntryContext, bound: str, op: Put) -> Any:
+        result = original.apply(contents, entry, bound, op)
         if result.status != APPLIED:
-            old = contents.records.get(key)
-            changes.write(contents, contents.revision + 1, key, value, old, record_packer(entry.stamp))
+            old = contents.records.get(op.key)
+            changes.write(contents, contents.revision + 1, op.key, op.value, old, record_packer(entry.stamp))
         return result
 
-    original = operations._EFFECTS[OP_PUT]
-    with mock.patch.dict(operations._EFFECTS, {OP_PUT: put}):
+    original = operations.EFFECTS[Put]
+    with mock.patch.dict(operations.EFFECTS, {Put: replace(original, apply=put)}):
         yield
 
 

@@ -21,8 +21,8 @@ from kvjepsen.odds.trials import Health, NoResponse, assess_health, remaining_tr
 from kvjepsen.odds.write import ATTEMPT_ERRORS, Attempt, failed_attempt
 from kvjepsen.simulator.run import deferred_gc, end_with_parent
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, LocalError
-from kvstore.model import commands, permissions, steps, transactions
-from kvstore.model.commands import NO_LEASE, OP_PUT, IdempotencyToken, Op
+from kvstore.model import commands, permissions, steps, transactions, txn_steps
+from kvstore.model.commands import NO_LEASE, IdempotencyToken, Op
 from kvstore.model.primitives import Level
 from kvstore.model.streams import STREAM_ADD, pack_fields
 from kvstore.node import queries
@@ -55,8 +55,8 @@ async def _serve(kind: str, request: Request, node: SimNode) -> bytes | None:
             granted = await node.write(commands.grant(TTL_S * 1_000), timeout_s=request.left_s)
             op = commands.put(key, value, lease=granted.result.revision)
         case "transaction":
-            absent = (transactions.TARGET_EXISTS, key, transactions.EQUAL, 0)
-            op = transactions.transaction([absent], [(OP_PUT, key, value, NO_LEASE)], [])
+            absent = txn_steps.Comparison(transactions.TARGET_EXISTS, key, transactions.EQUAL, 0)
+            op = transactions.transaction([absent], [txn_steps.Put(key, value, NO_LEASE)], [])
         case "event":
             op = commands.stream(STREAM_ADD, key, b"", pack_fields([b"value", value]), None, 0)
         case "collection":

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 from kvjepsen.simulator.level_one import LevelOneWrites
 from kvstore import limits
 from kvstore.model import commands
-from kvstore.model.commands import KIND_CLOCK, OP_DELETE, OP_PUT, OP_PUT_TTL
+from kvstore.model.commands import KIND_CLOCK
 from kvstore.model.results import APPLIED, Receipt, Record
 from kvstore.state.machine import Machine
 
@@ -268,10 +268,13 @@ class History:
             before = machine.revision
             results = machine.apply(index, term, decoded)
             self.level_one.record_entry(decoded, results, index, machine)
-            for op, result in zip(decoded.ops, results, strict=True):
-                writes = op[0] in (OP_PUT, OP_DELETE, OP_PUT_TTL)
-                if result.status == APPLIED and writes and before < result.revision <= machine.revision:
-                    written.setdefault(result.revision, (op[1], None if op[0] == OP_DELETE else op[2]))
+            for op, result in zip((*decoded.ops, *decoded.hints), results, strict=True):
+                if result.status != APPLIED or not before < result.revision <= machine.revision:
+                    continue
+                if isinstance(op, commands.Put | commands.PutTtl | commands.HintedPut):
+                    written.setdefault(result.revision, (op.key, op.value))
+                elif isinstance(op, commands.Delete | commands.HintedDelete):
+                    written.setdefault(result.revision, (op.key, None))
             if machine.revision > before:
                 _raise_first(violations)
                 violations = self._compare(machine, _keys_shown(reads.pop(machine.revision, [])))

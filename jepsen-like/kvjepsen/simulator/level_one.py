@@ -21,7 +21,7 @@
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
-from kvstore.model.commands import KIND_CLOCK, OP_DELETE, OP_PUT, Command
+from kvstore.model.commands import KIND_CLOCK, Command, Delete, HintedDelete, HintedPut, Put
 from kvstore.model.features import EXPIRY_KEEPS_STAMP
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import APPLIED, DUPLICATE, GAP, SUPERSEDED, WRONG_EPOCH, OpResult, Receipt, Record
@@ -87,23 +87,23 @@ class LevelOneWrites:
         origin = command.origin
         if origin is None:
             return
-        for position, (op, result) in enumerate(zip(command.ops, results, strict=True)):
+        for position, (op, result) in enumerate(zip(command.hints, results, strict=True)):
             if result.status in (DUPLICATE, GAP, WRONG_EPOCH):
                 continue
             receipt = f"{origin.node}.{origin.epoch:x}.{origin.first_sequence + position}"
             if receipt in self._outcomes:
                 self._violation = f"the hint {receipt} was applied twice"
-            winner = self._last_write(op[1], machine) if result.status == SUPERSEDED else 0
-            stamp = Stamp(op[-3], op[-2], origin.node, origin.first_sequence + position)
-            decided = index if op[-1] is None else self._decided.setdefault(op[-1], index)
-            value = op[2] if op[0] == OP_PUT else None
-            self._outcomes[receipt] = _LogOutcome(op[1], value, stamp, result, index, winner, decided)
+            winner = self._last_write(op.key, machine) if result.status == SUPERSEDED else 0
+            stamp = Stamp(op.ms, op.counter, origin.node, origin.first_sequence + position)
+            decided = index if op.idempotency_key is None else self._decided.setdefault(op.idempotency_key, index)
+            value = op.value if isinstance(op, HintedPut) else None
+            self._outcomes[receipt] = _LogOutcome(op.key, value, stamp, result, index, winner, decided)
 
     def _record_deletes(self, command: Command, results: list[OpResult], machine: Machine) -> None:
         self._deletes.update(
             result.revision
-            for op, result in zip(command.ops, results, strict=True)
-            if op[0] == OP_DELETE and result.status == APPLIED
+            for op, result in zip((*command.ops, *command.hints), results, strict=True)
+            if isinstance(op, Delete | HintedDelete) and result.status == APPLIED
         )
         if self._feature_level < EXPIRY_KEEPS_STAMP:
             self._deletes.update(range(self._last_revision + 1, machine.revision + 1))
@@ -120,10 +120,10 @@ class LevelOneWrites:
         if command.kind == KIND_CLOCK:
             self._stamps.clear()
             self._stepped_at = machine.revision
-        for op in command.ops:
-            if op[0] > OP_DELETE:
+        for op in (*command.ops, *command.hints):
+            if not isinstance(op, Put | Delete | HintedPut | HintedDelete):
                 continue
-            key, record = op[1], machine.get(op[1])
+            key, record = op.key, machine.get(op.key)
             before = self._stamps.pop(key, None)
             if record is not None and record.mod_revision > self._stepped_at:
                 self._stamps[key] = record.stamp

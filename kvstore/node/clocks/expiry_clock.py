@@ -157,7 +157,7 @@ class ExpiryClock:
         self._log_terms, self._is_logged = set(), False
         for data, _, entry_term in unapplied:
             self._log_terms.add(entry_term)
-            if data[:1] == REGULAR_ENTRY and (command := commands.decode(data[1:])).kind == KIND_OPS:
+            if data[:1] == REGULAR_ENTRY and (command := commands.decode_envelope(data[1:])).kind == KIND_OPS:
                 if command.clock is not None:
                     self._is_logged = True
                     self._update_estimate(entry_term, command.clock.ms)

@@ -156,7 +156,7 @@ class LogClock:
         last, self._inherited_index = next(stamped, (None, 0))
         founding = last is None and not machine.last_stamp_time[0]
         if last is not None:
-            self.set(commands.decode(last[1:]).stamp.ms)
+            self.set(commands.decode_envelope(last[1:]).stamp.ms)
         elif founding:
             self.set(self._wall.wall_ms())
         self.holding = founding or abs(self._wall_clock_lead_ms()) > self._wall.drift_ms_max()

@@ -19,9 +19,10 @@ def resume_clock(clock: HybridClock, opened: DataDirectory) -> None:
     for command, _, _ in opened.journal.entries[max(first, 0) :]:
         if command[:1] != REGULAR_ENTRY:
             continue
-        entry = commands.decode(command[1:])
+        entry = commands.decode_envelope(command[1:])
         last = max(entry.stamp[:2], (last[0], last[1] + 1))
         if entry.origin is not None:
             bound = max((entry.origin.wall_ms + machine.clock_drift_ms_max, 0), last)
-            last = max([last, *(min((op[-3], op[-2]), bound) for op in entry.ops)])
+            hints = commands.decode(command[1:]).hints
+            last = max([last, *(min((hint.ms, hint.counter), bound) for hint in hints)])
     clock.resume(*last)

@@ -13,7 +13,7 @@ from typing import Final
 
 from kvstore import limits
 from kvstore.errors import KvError, NotAVoter, Overloaded, StreamFull, StreamNotFound
-from kvstore.model.commands import OP_CONSUME, Op, consume, plain
+from kvstore.model.commands import Consume, Op, consume, plain
 from kvstore.model.primitives import Level
 from kvstore.model.settings import stream_bound
 from kvstore.model.streams import (
@@ -44,10 +44,10 @@ def check_claim_bound(machine: Machine, op: Op) -> StreamFull | None:
     The check uses this node's applied state, so several concurrent claims may together exceed the limit.
     """
     op = plain(op)
-    if op[0] != OP_CONSUME or op[1] != CONSUME_CLAIM:
+    if type(op) is not Consume or op.action != CONSUME_CLAIM:
         return None
-    group_name, _, _, ids, how, _ = op[3]
-    stream = machine.streams.get(op[2])
+    group_name, _, _, ids, how, _ = op.arguments
+    stream = machine.streams.get(op.stream)
     group = None if stream is None else stream.groups.get(group_name)
     if stream is None or group is None or not ClaimOptions(*how).force:
         return None

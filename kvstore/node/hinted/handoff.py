@@ -9,6 +9,7 @@ after a lost request or response it is simply sent again; sequence numbers ident
 """
 
 import asyncio
+from collections.abc import Sequence
 from typing import Any, Final
 
 import structlog
@@ -20,8 +21,8 @@ from kvstore.errors import (
     NoLeader,
 )
 from kvstore.model import operations
-from kvstore.model.commands import Op, Origin
-from kvstore.model.operations import op_bytes
+from kvstore.model.commands import HintedPut, HintedWrite, Origin, UnknownCommand, hints_from_wire
+from kvstore.model.operations import hint_bytes
 from kvstore.node.calls import NotSent, PeerGone
 from kvstore.node.context import NodeContext
 from kvstore.node.hinted.hints import HintLog
@@ -80,7 +81,7 @@ class Forwarder:
         finally:
             self._task = None
 
-    async def _send(self, epoch: int, sequence: int, ops: list[Op]) -> int:
+    async def _send(self, epoch: int, sequence: int, ops: Sequence[HintedWrite]) -> int:
         """Send a batch of hints to the leader, and return the batch's log index once the leader has applied it.
 
         Errors of the remote call, or of the local proposal if this node leads, are passed on.
@@ -94,13 +95,13 @@ class Forwarder:
             return await self._propose(ops, Origin(self._context.engine.name, epoch, previous, sequence), at)
         if leader is None or leader == self._context.engine.name:
             raise NoLeader("no leader is known")
-        body = [epoch, previous, sequence, [list(op) for op in ops]]
+        body = [epoch, previous, sequence, ops]
         match await self._context.calls.call(leader, CALL_HINTS, body, at, while_leading=True):
             case [int(index)]:
                 return index
         raise NoLeader(f"{leader} sent a response in an unknown format")
 
-    async def _propose(self, ops: list[Op], origin: Origin, at: float) -> int:
+    async def _propose(self, ops: Sequence[HintedWrite], origin: Origin, at: float) -> int:
         index: int
         _, index = await self._context.deadlines.wait(self._proposals.add_hints(ops, origin), at)
         return index
@@ -126,21 +127,24 @@ class Forwarder:
             self._task.cancel()
 
 
-def parse_hints_call(peer: str, body: list[Any]) -> tuple[list[Op], Origin]:
+def parse_hints_call(peer: str, body: list[Any]) -> tuple[Sequence[HintedWrite], Origin]:
     """The operations and origin of a batch that `peer` forwarded. Raises BadRequest if it is malformed."""
     match body:
         case [int(epoch), int(previous), int(first), [*rows]] if (
             epoch > 0 and previous >= 0 and first > 0 and 0 < len(rows) <= limits.ENTRY_OPS_MAX
         ):
-            ops = [tuple(row) if isinstance(row, list) else () for row in rows]
+            try:
+                ops = hints_from_wire(rows)
+            except UnknownCommand:
+                raise BadRequest("a forwarded batch holds a malformed write") from None
         case _:
             raise BadRequest("a forwarded batch is malformed")
     for op in ops:
         if not operations.is_well_formed_hint(op):
             raise BadRequest("a forwarded batch holds a malformed write")
-        value = op[2] if len(op) == 6 else b""
-        if not 0 < len(op[1]) <= limits.KEY_BYTES_MAX or len(value) > limits.VALUE_BYTES_MAX:
+        value = op.value if isinstance(op, HintedPut) else b""
+        if not 0 < len(op.key) <= limits.KEY_BYTES_MAX or len(value) > limits.VALUE_BYTES_MAX:
             raise BadRequest("a forwarded batch holds a write that is out of bounds")
-    if sum(map(op_bytes, ops)) > limits.HINTS_BATCH_BYTES_MAX + limits.VALUE_BYTES_MAX + limits.HTTP_LINE_BYTES_MAX:
+    if sum(map(hint_bytes, ops)) > limits.HINTS_BATCH_BYTES_MAX + limits.VALUE_BYTES_MAX + limits.HTTP_LINE_BYTES_MAX:
         raise BadRequest("a forwarded batch is too large")
     return ops, Origin(peer, epoch, previous, first)

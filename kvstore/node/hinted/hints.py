@@ -32,13 +32,14 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 import msgpack
+import msgspec
 import structlog
 
 from kvstore import limits
 from kvstore.errors import CorruptData, IdempotencyConflict, Overloaded, StorageFull
 from kvstore.model import operations
-from kvstore.model.commands import OP_PUT, Op, request_digest
-from kvstore.model.operations import op_bytes
+from kvstore.model.commands import HintedDelete, HintedPut, HintedWrite, UnknownCommand, hints_from_wire
+from kvstore.model.operations import hint_bytes
 from kvstore.model.primitives import HybridClock, Stamp
 from kvstore.node.hinted.overlay import Overlay, OverlayEntry
 from kvstore.node.quota import Quota
@@ -65,14 +66,13 @@ class Hint(NamedTuple):
     position: int
     epoch: int
     sequence: int
-    op: Op
+    op: HintedWrite
     stamp: Stamp
 
     @property
     def idempotency_key(self) -> bytes | None:
         """The write's idempotency key, or None."""
-        idempotency_key: bytes | None = self.op[-1]
-        return idempotency_key
+        return self.op.idempotency_key
 
 
 class HintLog:
@@ -139,7 +139,7 @@ class HintLog:
         A hint that was moved to a new epoch has several records with the same operation. Only the last one is pending.
         """
         highest = 0
-        hints: dict[Op, Hint] = {}  # in the order of their last records
+        hints: dict[HintedWrite, Hint] = {}  # in the order of their last records
         for command, position, _ in self._journal.entries[1:]:
             epoch, sequence, op, ms, counter = _read_record(command, position)
             if op is None:
@@ -174,56 +174,58 @@ class HintLog:
         """The position of the newest pending write; `drained_position` if none is pending."""
         return self._pending[-1].position if self._pending else self.drained_position
 
-    def append_write(
-        self, kind: int, key: bytes, value: bytes, idempotency_key: bytes | None
-    ) -> "asyncio.Future[Hint]":
+    def append_write(self, key: bytes, value: bytes | None, idempotency_key: bytes | None) -> "asyncio.Future[Hint]":
         """Append a write to the hint log, and return a future that yields its `Hint` once it is durable.
+
+        `value` is None for a delete.
 
         Overloaded, StorageFull or IdempotencyConflict may be raised at once or through the future. In either case
         nothing is stored.
         """
         if idempotency_key is not None and (known := self._by_idempotency_key.get(idempotency_key)) is not None:
             done: asyncio.Future[Hint] = self._loop.create_future()
-            done.set_result(self._check_retry_matches(known, kind, key, value))
+            done.set_result(self._check_retry_matches(known, key, value))
             return done
         if idempotency_key is not None and self._state.machine.hint_idempotency_keys_full:
             full = Overloaded("too many idempotency keys of writes at level one are remembered", retry_after_s=5.0)
             full.names_full = True
             raise full
-        return self._append(kind, key, value, idempotency_key)
+        return self._append(key, value, idempotency_key)
 
-    def _check_retry_matches(self, known: Hint, kind: int, key: bytes, value: bytes) -> Hint:
-        op = known.op
-        before = request_digest(op[0], op[1], op[2] if op[0] == OP_PUT else b"", None)
-        if before != request_digest(kind, key, value, None):
+    def _check_retry_matches(self, known: Hint, key: bytes, value: bytes | None) -> Hint:
+        if (known.op.key, _value_of(known.op)) != (key, value):
             raise IdempotencyConflict("this idempotency key was already used for a different request")
         return known
 
-    def _append(self, kind: int, key: bytes, value: bytes, idempotency_key: bytes | None) -> "asyncio.Future[Hint]":
-        size = limits.HINT_OVERHEAD_BYTES + len(key) + len(value)
+    def _append(self, key: bytes, value: bytes | None, idempotency_key: bytes | None) -> "asyncio.Future[Hint]":
+        size = limits.HINT_OVERHEAD_BYTES + len(key) + len(value or b"")
         if len(self) >= limits.HINTS_PENDING_MAX:
             raise Overloaded(f"{len(self)} writes at level one wait for a leader already")
         if self._bytes + size > limits.HINTS_PENDING_BYTES_MAX:
             raise Overloaded(f"{self._bytes:,} bytes of writes at level one wait for a leader already")
         if not self._journal.has_room(size):
             raise StorageFull("this node has no room on disk for another write at level one")
-        if kind == OP_PUT and self._quota is not None and (full := self._quota.level_one_put_refusal(key, self._bytes)):
+        if (
+            value is not None
+            and self._quota is not None
+            and (full := self._quota.level_one_put_refusal(key, self._bytes))
+        ):
             raise full
         sequence = self._sequence + 1
         stamp = self._clock.next(sequence)
-        if kind == OP_PUT:
-            op: Op = (kind, key, value, stamp.ms, stamp.counter, idempotency_key)
+        if value is not None:
+            op: HintedWrite = HintedPut(key, value, stamp.ms, stamp.counter, idempotency_key)
         else:
-            op = (kind, key, stamp.ms, stamp.counter, idempotency_key)
+            op = HintedDelete(key, stamp.ms, stamp.counter, idempotency_key)
         hint = Hint(self._journal.entries[-1][1] + 1, self.epoch, sequence, op, stamp)
-        self._journal.append(msgpack.packb((self.epoch, sequence, op)), hint.position, self._term)
+        self._journal.append(msgspec.msgpack.encode((self.epoch, sequence, op)), hint.position, self._term)
         self._sequence = sequence
         future: asyncio.Future[Hint] = self._loop.create_future()
         if not self._unsynced:
             self._loop.call_soon(self._flush)
         self._unsynced.append((hint, future))
         self.due = True
-        self._bytes += op_bytes(op)
+        self._bytes += hint_bytes(op)
         return future
 
     def _flush(self) -> None:
@@ -273,7 +275,7 @@ class HintLog:
 
     def _acknowledge(self, durable: list[tuple[Hint, "asyncio.Future[Hint]"]]) -> None:
         for hint, future in durable:
-            self._bytes -= op_bytes(hint.op)
+            self._bytes -= hint_bytes(hint.op)
             self._add_pending(hint)
             if not future.done():
                 future.set_result(hint)
@@ -284,20 +286,18 @@ class HintLog:
         self._journal.truncate(unsynced[0][0].position)
         self._sequence = unsynced[0][0].sequence - 1
         for hint, future in unsynced:
-            self._bytes -= op_bytes(hint.op)
+            self._bytes -= hint_bytes(hint.op)
             if not future.done():
                 future.set_exception(StorageFull(full.detail))
 
     def _add_pending(self, hint: Hint) -> None:
         self._pending.append(hint)
         self.due = True
-        self._bytes += op_bytes(hint.op)
+        self._bytes += hint_bytes(hint.op)
         first, _ = self._spans.get(hint.epoch, (hint.sequence, 0))
         self._spans[hint.epoch] = (first, hint.sequence)
         op, idempotency_key = hint.op, hint.idempotency_key
-        self.overlay.add(
-            op[1], OverlayEntry(hint.position, hint.stamp, op[2] if op[0] == OP_PUT else None, idempotency_key)
-        )
+        self.overlay.add(op.key, OverlayEntry(hint.position, hint.stamp, _value_of(op), idempotency_key))
         if idempotency_key is not None:
             self._by_idempotency_key[idempotency_key] = hint
 
@@ -308,7 +308,7 @@ class HintLog:
         taken: list[Hint] = []
         size = 0
         for hint in islice(self._pending, limits.ENTRY_OPS_MAX):
-            size += op_bytes(hint.op)
+            size += hint_bytes(hint.op)
             if taken and (hint.epoch != taken[0].epoch or size > limits.HINTS_BATCH_BYTES_MAX):
                 break
             taken.append(hint)
@@ -357,9 +357,9 @@ class HintLog:
     def _drop_hint(self, hint: Hint) -> None:
         """Remove an applied or renumbered hint from the overlay and from the in-memory indexes."""
         self.drained_position = hint.position
-        self._bytes -= op_bytes(hint.op)
-        self._dropped_bytes += op_bytes(hint.op)
-        self.overlay.remove(hint.op[1], hint.position)
+        self._bytes -= hint_bytes(hint.op)
+        self._dropped_bytes += hint_bytes(hint.op)
+        self.overlay.remove(hint.op.key, hint.position)
         if hint.idempotency_key is not None and self._by_idempotency_key.get(hint.idempotency_key) is hint:
             del self._by_idempotency_key[hint.idempotency_key]
         last = self._spans[hint.epoch][1]
@@ -446,10 +446,10 @@ class HintLog:
             self._sequence += 1
             position = self._journal.entries[-1][1] + 1
             moved = Hint(position, self.epoch, self._sequence, hint.op, hint.stamp._replace(sequence=self._sequence))
-            self._journal.append(msgpack.packb((self.epoch, self._sequence, hint.op)), position, self._term)
+            self._journal.append(msgspec.msgpack.encode((self.epoch, self._sequence, hint.op)), position, self._term)
             self._moved[hint.epoch, hint.sequence] = (self.epoch, self._sequence)
             self._unsynced.append((moved, self._loop.create_future()))
-            self._bytes += op_bytes(moved.op)
+            self._bytes += hint_bytes(moved.op)
         self._sync(reserve=True)
         while self._pending and self._pending[0].epoch != self.epoch:
             self._drop_hint(self._pending.popleft())
@@ -485,10 +485,14 @@ def count_unapplied_hints(journal: Journal, machine: Machine, node: str) -> int:
     return len({record[2] for record in records if record[2] is not None and record[:2] > (epoch, mark)})
 
 
-def _read_record(command: bytes, position: int) -> tuple[int, int, Op | None, int, int]:
+def _value_of(op: HintedWrite) -> bytes | None:
+    return op.value if isinstance(op, HintedPut) else None
+
+
+def _read_record(command: bytes, position: int) -> tuple[int, int, HintedWrite | None, int, int]:
     try:
         return _decode_record(command)
-    except (ValueError, TypeError, msgpack.UnpackException) as error:
+    except (ValueError, TypeError, msgpack.UnpackException, UnknownCommand) as error:
         raise CorruptData(
             os.path.join(DIRECTORY, f"record {position}"),
             0,
@@ -497,11 +501,11 @@ def _read_record(command: bytes, position: int) -> tuple[int, int, Op | None, in
         ) from error
 
 
-def _decode_record(command: bytes) -> tuple[int, int, Op | None, int, int]:
+def _decode_record(command: bytes) -> tuple[int, int, HintedWrite | None, int, int]:
     """Decode a record of the hint log into (epoch, sequence number, operation, clock milliseconds, clock counter).
 
     For a record that holds no write, the operation is None and the second field is the `retired` flag. Raises
-    ValueError, TypeError or msgpack.UnpackException if the record is malformed.
+    ValueError, TypeError, UnknownCommand or msgpack.UnpackException if the record is malformed.
     """
     record = msgpack.unpackb(command, use_list=False)
     if len(record) == 4:
@@ -510,10 +514,11 @@ def _decode_record(command: bytes) -> tuple[int, int, Op | None, int, int]:
         if reserved != 0 or retired not in (0, 1):
             raise ValueError(f"{str(record)[:200]}")
     else:
-        epoch, sequence, op = record
+        epoch, sequence, wire = record
+        (op,) = hints_from_wire([wire])
         if not (operations.is_well_formed_hint(op) and min(epoch, sequence) > 0):
             raise ValueError(f"{str(record)[:200]}")
-        clock = op[-3:-1]
+        clock = op.ms, op.counter
     numbers = (epoch, sequence, *clock)
     if any(type(number) is not int or number < 0 for number in numbers):
         raise ValueError(f"{str(record)[:200]}")

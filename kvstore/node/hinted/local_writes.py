@@ -144,10 +144,11 @@ class LocalWrites:
 
     def _accept(self, op: Op) -> "asyncio.Future[Hint]":
         level = Level.ONE
-        body, idempotency_token = commands.split_token(commands.plain(op))
-        if body[0] not in (commands.OP_PUT, commands.OP_DELETE):
+        op = commands.plain(op)
+        idempotency_token = op.token
+        if not isinstance(op, (commands.Put, commands.Delete)):
             raise BadRequest("a write at level one takes no lease: its node may not know whether the lease exists")
-        if body[-1] is not None:
+        if op.condition is not None:
             raise BadRequest("a write at level one takes no condition: its node may not know the present value")
         if idempotency_token is not None and not isinstance(idempotency_token, bytes):
             raise BadRequest("a write at level one takes an idempotency key, but no session")
@@ -159,7 +160,7 @@ class LocalWrites:
             raise NotAVoter(f"{self._name} is not a voter, or is about to be removed: ask another node", level=level)
         try:
             return self._hints.append_write(
-                body[0], body[1], body[2] if body[0] == commands.OP_PUT else b"", idempotency_token
+                op.key, op.value if isinstance(op, commands.Put) else None, idempotency_token
             )
         except KvError as error:
             error.level = level

@@ -7,7 +7,7 @@ from typing import Any, Final, NoReturn
 from kvstore import limits
 from kvstore.errors import GroupExists, StreamNotFound
 from kvstore.model import commands
-from kvstore.model.commands import Op
+from kvstore.model.commands import ChangeStream, Consume, Op
 from kvstore.model.results import STREAM_NOT_FOUND, OpResult
 from kvstore.model.streams import (
     CONSUME_CLAIM,
@@ -61,7 +61,7 @@ from kvstore.util.clock import SystemClock
 
 _COUNT_DEFAULT: Final = 100
 
-_Claim = tuple[Op, Callable[[Delivered], Reply]]
+_Claim = tuple[Consume, Callable[[Delivered], Reply]]
 """An operation that claims events, and the function that makes its reply."""
 
 
@@ -146,7 +146,7 @@ async def _no_group(client: Client, options: ReadOptions) -> NoReturn:
 # Groups.
 
 
-def _xack(arguments: list[bytes]) -> Op:
+def _xack(arguments: list[bytes]) -> ChangeStream:
     """XACK key group id..."""
     return commands.stream(GROUP_ACK, arguments[1], arguments[2], ids_of(arguments[3:]))
 
@@ -359,7 +359,7 @@ def _claim_row(name: str, parse: Callable[[list[bytes]], _Claim], summary: str, 
 
     def pure(view: View, arguments: list[bytes]) -> Reply:
         op, shape = parse(arguments)
-        if op[1] == CONSUME_CLAIM and ClaimOptions(*op[3][4]).force:
+        if op.action == CONSUME_CLAIM and ClaimOptions(*op.arguments[4]).force:
             raise CommandError("XCLAIM with FORCE is not supported in a transaction")
 
         def reply(result: OpResult) -> Reply:

@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from kvstore import limits
 from kvstore.errors import EventIdLow
 from kvstore.model import commands, steps
-from kvstore.model.commands import OP_CONSUME, Op
+from kvstore.model.commands import ChangeStream, Consume, Op
 from kvstore.model.features import STREAM_STEPS_CHECK_TYPE
 from kvstore.model.primitives import Level
 from kvstore.model.results import EVENT_ID_LOW, NOT_FOUND, STREAM_NOT_FOUND, WRONG_TYPE, OpResult
@@ -71,13 +71,13 @@ def store_of(client: Client) -> Store:
     return client.session.login.store
 
 
-async def change(client: Client, op: Op) -> OpResult:
+async def change(client: Client, op: ChangeStream) -> OpResult:
     """Apply an operation on a stream, at the client's level. Raises KvError.
 
     The operation itself ignores a string of the same name, which this node may not have applied yet. A step does not.
     So streams are created by steps, and steps decide whether a count of 0 is right. The operation is cheaper.
     """
-    machine, (_, action, name, arguments) = client.services.store.machine, op
+    machine, action, name, arguments = client.services.store.machine, op.action, op.stream, op.arguments
     if machine.feature_level < STREAM_STEPS_CHECK_TYPE or action not in _TYPED_ACTIONS:
         return await _write(client, op)
     if action == STREAM_ADD and machine.streams.get(name) is not None:
@@ -123,9 +123,9 @@ async def check_are_streams(client: Client, names: Sequence[bytes], level: Level
             raise wrong_type()
 
 
-def as_step(view: View, op: Op, shape: Callable[[OpResult], Reply]) -> Reply:
+def as_step(view: View, op: ChangeStream | Consume, shape: Callable[[OpResult], Reply]) -> Reply:
     """An operation on a stream as part of a transaction. The reply is what `shape` makes of its result."""
-    kind, action, name, arguments = op
+    action, name, arguments = op.action, op.stream, op.arguments
     if view.holds_string_only(name):
         raise wrong_type()
 
@@ -136,7 +136,7 @@ def as_step(view: View, op: Op, shape: Callable[[OpResult], Reply]) -> Reply:
         error = None if result.status in (EVENT_ID_LOW, STREAM_NOT_FOUND) else refusal(result, Level.QUORUM, None)
         return shape(result) if error is None else error_reply(error)
 
-    return view.step(steps.CONSUME if kind == OP_CONSUME else steps.STREAM, name, action, arguments, shape=reply)
+    return view.step(steps.CONSUME if isinstance(op, Consume) else steps.STREAM, name, action, arguments, shape=reply)
 
 
 def shown(name: bytes) -> str:
@@ -324,7 +324,7 @@ def _xadd_needs(arguments: Sequence[bytes]) -> str:
     return "write delete" if upper(option) in ("MAXLEN", "MINID") else "write"
 
 
-def _xtrim(arguments: list[bytes]) -> Op:
+def _xtrim(arguments: list[bytes]) -> ChangeStream:
     """XTRIM key MAXLEN | MINID [= | ~] threshold [LIMIT count]"""
     trim, _, _ = _trim(arguments, 2, alone=True)
     if trim is None:
@@ -332,7 +332,7 @@ def _xtrim(arguments: list[bytes]) -> Op:
     return commands.stream(STREAM_TRIM, arguments[1], trim)
 
 
-def _xdel(arguments: list[bytes]) -> Op:
+def _xdel(arguments: list[bytes]) -> ChangeStream:
     """XDEL key id..."""
     return commands.stream(STREAM_DELETE, arguments[1], ids_of(arguments[2:]))
 
@@ -619,7 +619,7 @@ def row(
 
 
 def counting_row(
-    name: str, arity: int, make: Callable[[list[bytes]], Op], summary: str, needs: str, **more: Any
+    name: str, arity: int, make: Callable[[list[bytes]], ChangeStream], summary: str, needs: str, **more: Any
 ) -> Command:
     """The row of a command that is one operation, and replies with the number of events that it affects."""
 

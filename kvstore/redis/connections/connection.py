@@ -21,7 +21,7 @@ from kvstore import limits
 from kvstore.errors import InternalError, KvError, Overloaded, WrongType
 from kvstore.model import permissions
 from kvstore.model.auth import READ, WRITE
-from kvstore.model.commands import ANY_TYPE, OP_PUT, Op, plain
+from kvstore.model.commands import ANY_TYPE, Op, Put, plain
 from kvstore.model.features import PUTS_OF_ANY_TYPE
 from kvstore.model.permissions import Need
 from kvstore.model.primitives import Level
@@ -445,7 +445,7 @@ class Connection(asyncio.Protocol):
             op_size = _OP_OVERHEAD_BYTES + len(key) + len(value)
             if ops and size + op_size > limits.REDIS_RUN_BYTES_MAX:
                 break
-            ops.append(self.services.batcher.with_auth_revision(level, (OP_PUT, key, value, condition)))
+            ops.append(self.services.batcher.with_auth_revision(level, Put(key, value, condition)))
             size += op_size
             queue.popleft()
         self._busy = True
@@ -464,9 +464,11 @@ class Connection(asyncio.Protocol):
         final, executor = list(results), self.services.executor
         for position, op in enumerate(self._batch_ops):
             if type(results[position]) is WrongType:
-                _, key, value, _ = plain(op)
+                put = _put_of(op)
                 try:
-                    reply = await executor.execute(_SET, [], self.call(_SET, [b"SET", key, value]), self.session)
+                    reply = await executor.execute(
+                        _SET, [], self.call(_SET, [b"SET", put.key, put.value]), self.session
+                    )
                 except CommandError as exc:
                     reply = exc.reply
                 except KvError as failure:
@@ -491,7 +493,7 @@ class Connection(asyncio.Protocol):
         if self.services.service.audited:
             for op, result in zip(self._batch_ops, results, strict=True):
                 reply = error_reply(result) if isinstance(result, KvError) else None
-                self._access.audit(_SET, [b"SET", plain(op)[1]], reply)
+                self._access.audit(_SET, [b"SET", _put_of(op).key], reply)
         if failed < len(results):
             meter.done(_WAS_SET, len(results) - failed)
         self._resume()
@@ -709,3 +711,10 @@ class Connection(asyncio.Protocol):
 def _fault(command: Command, fault: Exception) -> Error:
     _log.error("redis_command_failed", command=command.name, exc_info=fault)
     return error_reply(InternalError("the server failed; see its log", read=command.only_reads))
+
+
+def _put_of(op: Op) -> Put:
+    """The put in an operation that a plain SET was turned into."""
+    put = plain(op)
+    assert type(put) is Put
+    return put

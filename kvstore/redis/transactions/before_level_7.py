@@ -13,8 +13,8 @@ from contextlib import suppress
 
 from kvstore import limits
 from kvstore.errors import KvError, NotFound
-from kvstore.model import commands, transactions
-from kvstore.model.commands import NO_LEASE, OP_DELETE, OP_PUT, Op
+from kvstore.model import commands, transactions, txn_steps
+from kvstore.model.commands import NO_LEASE, Op
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult
 from kvstore.model.steps import NO_ERROR, STREAM, StepResult
@@ -59,7 +59,7 @@ class TransactionWriter:
             if isinstance(error, CommandError) or error.outcome == "not_applied":
                 self._leases.discard(leases.values())
             raise
-        succeeded, answers = (True, ()) if op[0] == OP_PUT else transactions.unpack_results(result.detail)
+        succeeded, answers = (True, ()) if isinstance(op, commands.Put) else transactions.unpack_results(result.detail)
         if not succeeded:
             self._leases.discard(leases.values())
             return None
@@ -73,34 +73,34 @@ def _operation(
     compared: Mapping[bytes, int],
     leases: Mapping[bytes, int],
     watched: Mapping[bytes, int],
-    others: Sequence[transactions.Step] = (),
+    others: Sequence[txn_steps.Step] = (),
 ) -> Op:
     """`compared`: the mod_revision of each key that was read. An absent one that is `watched` must not have been there
     since that revision either.
     """
-    steps: list[transactions.Step] = []
+    steps: list[txn_steps.Step] = []
     for key, put in writes.items():
         if put is None:
-            steps.append((OP_DELETE, key))
+            steps.append(txn_steps.Delete(key))
         else:
             lease = leases[key] if isinstance(put.ttl, NewTtl) else put.ttl
-            steps.append((OP_PUT, key, put.value, lease))
+            steps.append(txn_steps.Put(key, put.value, lease))
     steps += others
-    if not compared and len(steps) == 1 and steps[0][0] == OP_PUT and steps[0][3] == NO_LEASE:
-        return commands.put(steps[0][1], steps[0][2])
+    if not compared and len(steps) == 1 and isinstance(steps[0], txn_steps.Put) and steps[0].lease == NO_LEASE:
+        return commands.put(steps[0].key, steps[0].value)
     comparisons = [
-        (TARGET_CHANGE, key, LESS, watched[key] + 1)
+        txn_steps.Comparison(TARGET_CHANGE, key, LESS, watched[key] + 1)
         if not revision and key in watched
-        else (TARGET_MOD_REVISION, key, EQUAL, revision)
+        else txn_steps.Comparison(TARGET_MOD_REVISION, key, EQUAL, revision)
         for key, revision in compared.items()
     ]
     return check_size(transactions.transaction(comparisons, steps, ()))
 
 
-def _stream_operations(view: View) -> list[transactions.Step]:
+def _stream_operations(view: View) -> list[txn_steps.Step]:
     """New events, then acknowledgements."""
     stream_steps = (step for step in view.all_steps() if step[0] == STREAM)
-    return [commands.stream(action, name, *arguments) for _, (name,), action, arguments in stream_steps]
+    return [txn_steps.ChangeStream(action, name, arguments) for _, (name,), action, arguments in stream_steps]
 
 
 async def delete_strings(batcher: Batcher, level: Level, keys: list[bytes]) -> tuple[int, list[bytes]]:
@@ -112,7 +112,7 @@ async def delete_strings(batcher: Batcher, level: Level, keys: list[bytes]) -> t
             return 0, keys
         deleted: Sequence[int] = (1,)
     else:
-        op = transactions.transaction((), [(OP_DELETE, key) for key in keys], ())
+        op = transactions.transaction((), [txn_steps.Delete(key) for key in keys], ())
         deleted = transactions.unpack_results(
             (await batcher.write_one(level, batcher.with_auth_revision(level, op))).detail
         )[1]

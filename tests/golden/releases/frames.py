@@ -8,6 +8,8 @@ lists of [kind, fields, payload in hex]; bytes in fields are written as {"hex": 
 import json
 from typing import Any, get_args
 
+import msgspec
+
 from kvstore.model import auth, features, steps, streams
 from kvstore.model import commands as log
 from kvstore.model.primitives import Stamp
@@ -89,8 +91,7 @@ OPERATIONS = (
     log.delete_range(b"", None, (41, 9, 6)),
     log.open_session(),
     log.close_session(41),
-    TXN,
-    (*TXN, b"order 68"),
+    *log.ops_from_wire([TXN, (*TXN, b"order 68")]),
     log.grant(60_000),
     log.grant(60_000, b"order 69"),
     log.revoke(2),
@@ -133,7 +134,7 @@ OPERATIONS = (
     log.consume(streams.CONSUME_IDLE, b"s", b"g", b"c", 5_000, streams.FIRST_ID, 10, 1, 1 << 20),
     log.atomic_batch([(b"k", 5, 7, b"")], STEPS),
     log.atomic_batch([], STEPS[:1], (41, 10, 6)),
-    (log.OP_LARGE_TXN, *TXN[1:]),
+    *log.ops_from_wire([(log.OP_LARGE_TXN, *TXN[1:])]),
 )
 HAS_DEADLINES = features.LEVEL >= 8
 if HAS_DEADLINES:
@@ -142,9 +143,9 @@ if features.LEVEL >= 8:
     OPERATIONS += (log.atomic_batch([], [(steps.STRING_INCREMENT, (b"k",), -2, 1)]),)
 
 HINTS = [
-    (log.OP_PUT, b"k", b"v", STAMP.ms, 0, None),
-    (log.OP_PUT, b"k", b"w", STAMP.ms, 1, b"order 70"),
-    (log.OP_DELETE, b"k", STAMP.ms, 2, None),
+    log.HintedPut(b"k", b"v", STAMP.ms, 0, None),
+    log.HintedPut(b"k", b"w", STAMP.ms, 1, b"order 70"),
+    log.HintedDelete(b"k", STAMP.ms, 2, None),
 ]
 
 
@@ -166,7 +167,9 @@ def message_fields(message: Any) -> dict[str, Any]:
 
 def envelope_fields(data: bytes) -> dict[str, Any]:
     """Return the fields of a log entry, by name."""
-    fields = log.decode(data)._asdict().items()
+    kind, ops, stamp, origin, clock, hints = log.decode(data)
+    parts = msgspec.to_builtins([*map(log.to_wire, ops), *hints], builtin_types=(bytes,))
+    fields = {"kind": kind, "ops": parts, "stamp": stamp, "session": None, "origin": origin, "clock": clock}.items()
     return {name: to_json(value) for name, value in fields if (name, value) != ("clock", None)}
 
 
@@ -183,7 +186,7 @@ def main() -> None:
     """Print one sample per line. Fails if a kind of message or operation has no sample above."""
     assert {*map(type, GREETINGS)} == {*get_args(framing.Greeting)}
     assert {*map(type, MESSAGES)} == {*get_args(messages.Message)}
-    assert {op[0] for op in OPERATIONS} == log.FIELDS.keys()
+    assert {*map(type, OPERATIONS)} == {*get_args(log.Op)}
     greetings = [(each, framing.encode_greeting(each)) for each in GREETINGS]
     encoded = [(each, framing.encode_message(each)) for each in MESSAGES]
     entries = [*(log.encode([each], STAMP) for each in OPERATIONS), log.encode(list(OPERATIONS), STAMP)]

@@ -139,7 +139,7 @@ async def test_a_refusal_for_one_stream_does_not_hide_the_events_of_another(serv
         await redis(f"XADD {name} 1-1 f v")
 
     def refuse_second(op):
-        if commands.plain(op)[2] == b"t":
+        if commands.plain(op).stream == b"t":
             raise Overloaded("busy")
         return server.store.apply(op)
 

@@ -49,7 +49,6 @@ from kvstore.util.memory_budget import MemoryBudget
 
 EPOCH = 0xE1
 WALL_MS = 1_700_000_000_000
-_PUTS = (commands.OP_PUT, commands.OP_PUT_LEASED, commands.OP_PUT_TTL)
 
 
 class MemoryBackup:
@@ -84,7 +83,7 @@ class MemoryStore:
     def __init__(self) -> None:
         self.machine = Machine()
         self.budget = MemoryBudget(time.monotonic)
-        self.pending: list[Op] = []
+        self.pending: list[commands.HintedWrite] = []
         self.committed_count = 0
         self.counter = 0
         self.now_ms = 0
@@ -139,7 +138,7 @@ class MemoryStore:
         if pending:
             origin = Origin(self.name, EPOCH, 0, self.committed_count + 1)
             self.committed_count += len(pending)
-            self._apply_entry(Command(commands.KIND_HINTS, pending, self._tick(), origin=origin))
+            self._apply_entry(Command(commands.KIND_HINTS, (), self._tick(), origin, hints=pending))
 
     def advance_log_time(self, ms: int) -> None:
         """Advance log time by this much, with the next entry."""
@@ -160,13 +159,14 @@ class MemoryStore:
         self._start(run())
 
     async def _execute(self, op: Op, level: Level, timeout_s: float) -> Result:
-        body, idempotency_token = commands.split_token(commands.plain(op))
+        body = commands.plain(op)
+        idempotency_token = body.token
         try:
-            if body[0] in _PUTS:
-                await self._record_call("put", body[1], level, body[3], idempotency_token, timeout_s)
-            elif body[0] == commands.OP_DELETE:
-                await self._record_call("delete", body[1], level, body[2], idempotency_token, timeout_s)
-            elif body[0] in (commands.OP_OPEN_SESSION, commands.OP_OPEN_SESSION_OF):
+            if isinstance(body, commands.AnyPut):
+                await self._record_call("put", body.key, level, body.condition, idempotency_token, timeout_s)
+            elif isinstance(body, commands.Delete):
+                await self._record_call("delete", body.key, level, body.condition, idempotency_token, timeout_s)
+            elif isinstance(body, commands.OpenSession | commands.OpenSessionOf):
                 await self._record_call("open_session", timeout_s)
             else:
                 await self._record_call("write", op, level, timeout_s)
@@ -363,7 +363,7 @@ class MemoryStore:
 
     def apply(self, op: Op) -> OpResult:
         clock = commands.ClockReading(self.now_ms) if self.machine.feature_level >= DEADLINES else None
-        return self._apply_entry(Command(commands.KIND_OPS, [op], self._tick(), clock=clock))[0]
+        return self._apply_entry(commands.decode(commands.encode([op], self._tick(), clock)))[0]
 
     def at_level(self, level: int = LEVEL) -> Self:
         """Raises the feature level, as a leader would, and returns this store."""
@@ -384,24 +384,28 @@ class MemoryStore:
         if level is Level.ONE and self.pending:
             overlay = Overlay()
             for position, op in enumerate(self.pending):
-                value = op[2] if op[0] == commands.OP_PUT else None
-                overlay.add(op[1], OverlayEntry(position, Stamp(op[-3], op[-2], self.name, 0), value))
+                value = op.value if isinstance(op, commands.HintedPut) else None
+                overlay.add(op.key, OverlayEntry(position, Stamp(op.ms, op.counter, self.name, 0), value))
         return State(self.machine, overlay, self.name, self.stamp(), self.now_ms)
 
     def _hint(self, body: Op, idempotency_token: IdempotencyToken | None) -> str:
         """Takes a write at level ONE, and returns its receipt."""
         if (
-            body[0] not in (commands.OP_PUT, commands.OP_DELETE)
-            or body[-1] is not None
+            type(body) not in commands.PUT_AND_DELETE
+            or body.condition is not None
             or isinstance(idempotency_token, tuple)
         ):
             raise BadRequest("a write at level one takes no condition and no session")
         stamp, position = self._tick(), len(self.pending)
         for number, known in enumerate(self.pending):
-            if idempotency_token is not None and known[-1] == idempotency_token:
-                if known[:-3] != body[:-1]:
+            if idempotency_token is not None and known.idempotency_key == idempotency_token:
+                if commands.hint_digest(known) != commands.op_digest(body):
                     raise IdempotencyConflict("this idempotency key was already used for a different request")
                 position = number
         if position == len(self.pending):
-            self.pending.append((*body[:-1], stamp.ms, stamp.counter, idempotency_token))
+            rest = stamp.ms, stamp.counter, idempotency_token
+            is_put = isinstance(body, commands.Put)
+            self.pending.append(
+                commands.HintedPut(body.key, body.value, *rest) if is_put else commands.HintedDelete(body.key, *rest)
+            )
         return f"{self.name}.{EPOCH:x}.{self.committed_count + position + 1}"

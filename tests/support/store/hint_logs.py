@@ -5,7 +5,7 @@ import random
 from collections.abc import Callable
 from typing import Any, cast
 
-from kvstore.model.commands import OP_DELETE, OP_PUT, Op
+from kvstore.model.commands import HintedPut, HintedWrite
 from kvstore.model.primitives import HybridClock
 from kvstore.model.results import APPLIED, OpResult
 from kvstore.node.hinted.hints import Hint, HintLog
@@ -126,8 +126,7 @@ class HintLogFixture:
         The result is known after the next loop iteration, or at once for a repeated write. Raises an error if the write
         is refused.
         """
-        kind = OP_DELETE if value is None else OP_PUT
-        return self.log.append_write(kind, key, value or b"", idempotency_key)
+        return self.log.append_write(key, value, idempotency_key)
 
     def add(self, key: bytes, value: bytes | None = b"v", idempotency_key: bytes | None = None) -> Hint:
         """Submit a write, run one loop iteration, and return the acknowledged hint."""
@@ -157,6 +156,6 @@ class HintLogFixture:
         self.log.close()
 
 
-def key_and_value(op: Op) -> tuple[bytes, bytes | None]:
+def key_and_value(op: HintedWrite) -> tuple[bytes, bytes | None]:
     """The key and value that a hint writes. The value is None for a delete."""
-    return op[1], op[2] if op[0] == OP_PUT else None
+    return op.key, op.value if isinstance(op, HintedPut) else None

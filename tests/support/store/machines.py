@@ -6,20 +6,21 @@ from typing import Any
 import msgpack
 
 from kvstore.model.commands import (
-    KIND_HINTS,
     KIND_OPS,
     ClockReading,
-    Command,
+    HintedDelete,
+    HintedPut,
+    HintedWrite,
     Op,
     Origin,
     decode,
-    encode,
     encode_hints,
 )
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import OpResult
 from kvstore.model.settings import default_settings
 from kvstore.state.machine import Machine
+from tests.support.store import wire
 
 _SECTIONS = (
     "header records tombstones sessions idempotency_keys origins runs leases history auth streams collections deadlines"
@@ -73,28 +74,23 @@ def apply(machine: Machine, *ops: Op, at: int = 0, node: str = "n1", clock_ms: i
     """Apply `ops` as the next entry, at log time `at` or just after the previous entry if that is later. `clock_ms` is
     the entry's reading of the expiry clock.
     """
-    data = encode(list(ops), Stamp(at, 0, node, 0), None if clock_ms is None else ClockReading(clock_ms))
+    clock = () if clock_ms is None else (ClockReading(clock_ms),)
+    data = wire.entry(KIND_OPS, ops, Stamp(at, 0, node, 0), None, None, *clock)
     return machine.apply(machine.applied_index + 1, machine.applied_term or 1, decode(data))
 
 
-def apply_hints(machine: Machine, origin: Origin, *ops: Op, at: int = 0) -> list[OpResult]:
+def apply_hints(machine: Machine, origin: Origin, *ops: HintedWrite, at: int = 0) -> list[OpResult]:
     """Apply one node's level ONE writes as the next entry. The leader's wall clock defaults to log time."""
     origin = origin._replace(wall_ms=origin.wall_ms or max(at, machine.last_stamp.ms))
     data = encode_hints(list(ops), Stamp(at, 0, "n1", 0), origin)
     return machine.apply(machine.applied_index + 1, machine.applied_term or 1, decode(data))
 
 
-def hint_put(key: bytes, value: bytes, ms: int, counter: int = 0, idempotency_key: bytes | None = None) -> Op:
+def hint_put(key: bytes, value: bytes, ms: int, counter: int = 0, idempotency_key: bytes | None = None) -> HintedWrite:
     """A level ONE put with the stamp that its node gave it."""
-    return (0, key, value, ms, counter, idempotency_key)
+    return HintedPut(key, value, ms, counter, idempotency_key)
 
 
-def hint_delete(key: bytes, ms: int, counter: int = 0, idempotency_key: bytes | None = None) -> Op:
+def hint_delete(key: bytes, ms: int, counter: int = 0, idempotency_key: bytes | None = None) -> HintedWrite:
     """A level ONE delete with the stamp that its node gave it."""
-    return (1, key, ms, counter, idempotency_key)
-
-
-def command(*ops: Any, stamp: Any = None, origin: Any = None, session: Any = None) -> Command:
-    """Build a command without the codec, so that it can be malformed."""
-    stamp = Stamp(5, 0, "n1", 0) if stamp is None else stamp
-    return Command(KIND_OPS if origin is None else KIND_HINTS, list(ops), stamp, session, origin)
+    return HintedDelete(key, ms, counter, idempotency_key)

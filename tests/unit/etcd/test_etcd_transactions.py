@@ -19,7 +19,7 @@ from kvstore.etcd.proto.rpc_pb2 import (
 )
 from kvstore.etcd.records import LEASES_FROM
 from kvstore.etcd.transactions import Plan
-from kvstore.model import commands
+from kvstore.model import commands, txn_steps
 from kvstore.model.commands import Command, Op
 from kvstore.model.operations import is_well_formed, required_level
 from kvstore.model.primitives import Level, Stamp
@@ -213,7 +213,7 @@ def test_only_transactions_beyond_old_limits_need_level_7() -> None:
     puts = [put(b"%d" % number) for number in range(127)]
     assert (level(put(b"a", bytes(1 << 20))), level(*puts, put(b"a"))) == (1, 1)
     assert (level(put(b"a", bytes((1 << 20) + 1))), level(*puts, put(b"a", prev_kv=True))) == (7, 7)
-    assert not is_well_formed(transaction((), [(commands.OP_PUT, b"a", bytes((1 << 20) + 1), 0)], ()))
+    assert not is_well_formed(transaction((), [txn_steps.Put(b"a", bytes((1 << 20) + 1), 0)], ()))
 
 
 def test_value_limit_applies_to_puts_and_comparisons() -> None:

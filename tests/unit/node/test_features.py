@@ -5,10 +5,9 @@ from typing import Any
 import pytest
 
 from kvstore.errors import UnknownFeatureLevel
+from kvstore.model import txn_steps
 from kvstore.model.auth import USER_ADD
 from kvstore.model.commands import (
-    OP_DELETE,
-    OP_TXN,
     auth,
     checked,
     open_session,
@@ -22,16 +21,20 @@ from kvstore.model.settings import CLUSTER_SETTING_BOUNDS, default_settings, wit
 from kvstore.model.transactions import EQUAL, LESS, TARGET_CHANGE, TARGET_MOD_REVISION, transaction
 from kvstore.state.machine import Machine
 from kvstore.transport import framing
+from tests.support.store import wire
 from tests.support.store.machines import apply, load
 
 OLD_HELLO = ["hello", 1, "cluster", "n2", "identity", 3, "http://x", "x:1", True]
 
 
 def test_comparison_in_any_position_may_require_a_feature_level() -> None:
-    old, new = (TARGET_MOD_REVISION, b"k", EQUAL, 0), (TARGET_CHANGE, b"k", LESS, 1)
-    assert required_level(transaction([old], [(OP_DELETE, b"k")], ())) == 1
+    old, new = (
+        txn_steps.Comparison(TARGET_MOD_REVISION, b"k", EQUAL, 0),
+        txn_steps.Comparison(TARGET_CHANGE, b"k", LESS, 1),
+    )
+    assert required_level(transaction([old], [txn_steps.Delete(b"k")], ())) == 1
     assert required_level(transaction([old, new], (), ())) == 4
-    assert required_level(transaction([old], (), [(OP_TXN, (new,), (), ())])) == 4
+    assert required_level(transaction([old], (), [txn_steps.Nested((new,), (), ())])) == 4
     assert required_level(checked(transaction([new], (), ()), 7)) == 4
 
 
@@ -65,7 +68,7 @@ def test_changeable_settings_exist_and_have_defaults_within_bounds() -> None:
     "op", [(11, "clock_drift_ms_max", 5), (11, "nonsense", 5), (11, b"leases_max", 5), (11, "leases_max", 0)]
 )
 def test_no_other_setting_can_be_changed(op: Any) -> None:
-    assert not is_well_formed(op)
+    assert not wire.is_accepted(op)
     assert not within_limits(set_setting(FEATURE_LEVEL, 2))  # only the leader itself may propose it, never a peer
 
 

@@ -8,7 +8,7 @@ import pytest
 from kvstore import limits
 from kvstore.errors import CorruptData, IdempotencyConflict, Overloaded, StorageFull
 from kvstore.model.commands import OP_PUT
-from kvstore.model.operations import op_bytes
+from kvstore.model.operations import hint_bytes
 from kvstore.model.primitives import Stamp
 from kvstore.node.hinted.hints import count_unapplied_hints
 from kvstore.storage.journal import Journal, JournalFailed
@@ -214,7 +214,7 @@ def test_handoff_batch_is_ordered_bounded_and_from_a_single_epoch(monkeypatch) -
     assert node.log.batch() == older[2:]
     node.settle(older[3].epoch, older[3].sequence)
     assert node.log.batch() == newer
-    monkeypatch.setattr(limits, "HINTS_BATCH_BYTES_MAX", 2 * op_bytes(newer[0].op))
+    monkeypatch.setattr(limits, "HINTS_BATCH_BYTES_MAX", 2 * hint_bytes(newer[0].op))
     assert node.log.batch() == newer[:2]
     monkeypatch.setattr(limits, "HINTS_BATCH_BYTES_MAX", 1)
     assert node.log.batch() == newer[:1], "never none, or it would never go on"

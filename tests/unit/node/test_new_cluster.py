@@ -6,7 +6,7 @@ import os
 import random
 from pathlib import Path
 
-import msgpack
+import msgspec
 import pytest
 
 from kvcli import main
@@ -284,8 +284,8 @@ def write_old_member(directory: Path) -> None:
     journal.set_commit(4)
     journal.append(REGULAR_ENTRY + encode([put(b"b", b"perhaps")], Stamp(1_002, 0, "n1", 0)), 5, 3)
     journal.sync(force_commit=True)
-    found.hints.append(msgpack.packb((5, 1, hint_put(b"one", b"applied", 1_001))), 2, 1)
-    found.hints.append(msgpack.packb((5, 2, hint_put(b"two", b"pending", 1_003))), 3, 1)
+    found.hints.append(msgspec.msgpack.encode((5, 1, hint_put(b"one", b"applied", 1_001))), 2, 1)
+    found.hints.append(msgspec.msgpack.encode((5, 2, hint_put(b"two", b"pending", 1_003))), 3, 1)
     found.hints.sync()
     found.hints.close()
     journal.close()

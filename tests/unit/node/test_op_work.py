@@ -6,11 +6,9 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore import limits
-from kvstore.model import commands, steps, transactions
-from kvstore.model.commands import OP_DELETE_RANGE
+from kvstore.model import commands, steps, transactions, txn_steps
 from kvstore.model.primitives import ZERO_STAMP
 from kvstore.model.streams import STREAM_ADD, STREAM_TRIM, TRIM_EVENTS, pack_fields
-from kvstore.node.op_work import estimate_changes
 from kvstore.node.proposals import Proposals
 from kvstore.state.machine import Machine
 from tests.support.store.machines import apply
@@ -47,15 +45,13 @@ def machine():
         (batch_op(steps.REMOVE_SCORES, b"ranked", 0.0, 0, 6.0, 0), 3),
         (commands.stream(STREAM_TRIM, b"stream", (TRIM_EVENTS, 0, 0)), 3),
         (commands.checked(commands.delete_range(b"m", b"n"), 1), 3),
-        (transactions.transaction((), (), [(OP_DELETE_RANGE, b"m", b"n")]), 3),
+        (transactions.transaction((), (), [txn_steps.DeleteRange(b"m", b"n")]), 3),
     ],
 )
 async def test_operations_share_a_log_entry_only_if_they_are_cheap(machine, monkeypatch, op, entries):
     monkeypatch.setattr(limits, "ENTRY_OPS_MAX", 50)
     engine, loop = SimpleNamespace(notify_proposals=lambda: None), asyncio.get_running_loop()
-    proposals = Proposals(
-        loop, engine, lambda: ZERO_STAMP, lambda: 0, estimate_changes=lambda op: estimate_changes(op, machine)
-    )
+    proposals = Proposals(loop, engine, lambda: ZERO_STAMP, lambda: 0, estimate_changes=machine.estimate_changes)
     for _ in range(3):
         proposals.add(op)
     assert len(proposals.take(full=False)) == entries

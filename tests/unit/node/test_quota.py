@@ -6,8 +6,8 @@ Locks, protected keys and job consumers each have a reserve.
 import pytest
 
 from kvstore import limits
-from kvstore.model import commands, steps
-from kvstore.model.commands import KEEP_LEASE, OP_PUT
+from kvstore.model import commands, steps, txn_steps
+from kvstore.model.commands import KEEP_LEASE
 from kvstore.model.transactions import transaction
 from kvstore.node.alarms import Alarms
 from kvstore.node.quota import Quota
@@ -60,7 +60,7 @@ def store(monkeypatch):
     [
         commands.put(b"lock", b"holder", lease=1),
         commands.put(b"held", b"holder", lease=KEEP_LEASE),
-        transaction((), [(OP_PUT, b"lock", b"", 1)], ()),
+        transaction((), [txn_steps.Put(b"lock", b"", 1)], ()),
         commands.checked(commands.put(b"config/x", bytes(9_000)), 1),
         commands.put(b"fleet/x", b""),
         batch_op((steps.PUT, (b"mutex",), b"token", 5_000), guards=[(b"mutex", 0, 99, b"")]),
@@ -81,7 +81,7 @@ def test_exempt_operations_are_admitted_at_the_limit(store, op):
         commands.put(b"k", b"", ttl_ms=5_000),
         commands.put(b"k", b"", lease=KEEP_LEASE),
         commands.put(b"k", bytes(5_000), lease=1),
-        transaction((), [(OP_PUT, b"lock", b"", 1)], [(OP_PUT, b"k", b"", 0)]),
+        transaction((), [txn_steps.Put(b"lock", b"", 1)], [txn_steps.Put(b"k", b"", 0)]),
         batch_op((steps.PUT, (CACHE_KEY,), b"v", 5_000)),
         batch_op((steps.PUSH, (QUEUE,), 1, (b"job",), 0)),
         batch_op((steps.SCORE, (QUEUE,), (b"job", 1.0), 0)),

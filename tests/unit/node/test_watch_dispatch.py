@@ -7,7 +7,8 @@ from unittest import mock
 import pytest
 
 from kvstore import limits
-from kvstore.model.commands import OP_PUT, compact, delete, put
+from kvstore.model import txn_steps
+from kvstore.model.commands import compact, delete, put
 from kvstore.model.transactions import transaction
 from kvstore.node.request_timeouts import RequestTimeouts
 from kvstore.node.watches import WatchEnd, Watches, WatchTarget
@@ -171,7 +172,7 @@ async def test_every_change_arrives_once_and_before_later_progress_reports(seed,
 
     readers, watches, written = [], [], False
     for _ in range(150):
-        multi_put = transaction((), tuple((OP_PUT, key, b"", 0) for key in rng.sample(keys, 3)), ())
+        multi_put = transaction((), tuple(txn_steps.Put(key, b"", 0) for key in rng.sample(keys, 3)), ())
         store.apply(rng.choice((put(rng.choice(keys), b""), delete(rng.choice(keys)), multi_put)))
         if rng.random() < 0.1:
             watched, start = rng.choice(list(targets)), rng.randint(1, store.machine.revision + 3)

@@ -38,6 +38,7 @@ from kvstore.raft.interfaces import Engine
 from kvstore.state.machine import Machine
 from kvstore.transport.interfaces import Peer
 from tests.support.steady import deadline_in
+from tests.support.store import wire
 
 
 class _StalledEngine:
@@ -142,11 +143,11 @@ async def test_batches_are_bounded_together_with_all_other_writes() -> None:
     [
         [],
         [[], "quorum", 1],
-        [[list(commands.put(b"k", b"v"))], "one", 1],
-        [[list(commands.put(b"k", b"v"))], "quorum", 0],
-        [[list(commands.put(b"k", b"v")), 7], "quorum", 1],
-        [[list(commands.put(b"", b"v"))], "quorum", 1],
-        [[list(commands.put(b"k", b"v"))] * (limits.BATCH_PART_OPS_MAX + 1), "quorum", 1],
+        [[list(wire.as_tuples(commands.put(b"k", b"v")))], "one", 1],
+        [[list(wire.as_tuples(commands.put(b"k", b"v")))], "quorum", 0],
+        [[list(wire.as_tuples(commands.put(b"k", b"v"))), 7], "quorum", 1],
+        [[list(wire.as_tuples(commands.put(b"", b"v")))], "quorum", 1],
+        [[list(wire.as_tuples(commands.put(b"k", b"v")))] * (limits.BATCH_PART_OPS_MAX + 1), "quorum", 1],
         [[[9, b"k"]], "quorum", 1],
     ],
 )
@@ -169,7 +170,7 @@ async def test_unparsable_leader_reply_gives_unknown_outcome(response: list[Any]
 async def test_leader_admits_forwarded_writes_only_up_to_its_bound() -> None:
     writes, _ = stalled_writes()
     size = limits.VALUE_BYTES_MAX
-    body = [list(commands.put(b"key", bytes(size))), "quorum", 1]
+    body = [list(wire.as_tuples(commands.put(b"key", bytes(size)))), "quorum", 1]
     room = limits.PROPOSALS_PENDING_BYTES_MAX // size
     results = await asyncio.gather(
         *(writes._serve_single_write_call("n2", body) for _ in range(2 * room)), return_exceptions=True
@@ -209,7 +210,7 @@ async def test_batch_refuses_only_operations_that_an_old_member_does_not_support
     new, plain = await submit_and_wait(writes, ops, deadline_in(5))
     assert isinstance(new, UpgradeIncomplete)
     assert plain == OpResult(0, 1, 1)
-    assert sent == [[commands.OP_PUT, b"b", b"v", None]]
+    assert sent == [(commands.OP_PUT, b"b", b"v", None)]
 
 
 async def test_node_failure_gives_waiting_writers_an_unknown_outcome() -> None:

@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 
 from kvstore.errors import KvError, NoQuorum, NotFound
 from kvstore.model import commands
-from kvstore.model.commands import OP_DELETE, Op
+from kvstore.model.commands import Delete, Op
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, NOT_FOUND, OpResult
 from kvstore.node.store import Entry, Pending
@@ -38,7 +38,9 @@ class FakeNode:
         if self.fails is not None:
             raise self.fails
         results = [
-            NoQuorum("no") if op[1] == b"refused" else OpResult(NOT_FOUND if op[0] == OP_DELETE else APPLIED, index, 1)
+            NoQuorum("no")
+            if op.key == b"refused"
+            else OpResult(NOT_FOUND if isinstance(op, Delete) else APPLIED, index, 1)
             for index, op in enumerate(ops)
         ]
         pending.on_result([OpResult(APPLIED, 7, 7), *results], 1, Entry(1, 2, 2))

@@ -26,8 +26,8 @@ class FakeBatcher:
         return [self._execute(op) for op in ops]
 
     def _execute(self, op):
-        if op[0] == commands.OP_REVOKE:
-            self.revoked.append(op[1])
+        if isinstance(op, commands.Revoke):
+            self.revoked.append(op.lease)
         elif self.granted == self.grants_max:
             return NoLeader("no leader", outcome="unknown")
         else:

@@ -29,6 +29,7 @@ from kvstore.model.operations import frees_room, is_well_formed, op_bytes, requi
 from kvstore.model.results import APPLIED, AUTH_NOT_FOUND, AUTH_OLD, AUTH_REFUSED, OpResult
 from kvstore.state.machine import Machine
 from kvstore.state.snapshot import CorruptSnapshot
+from tests.support.store import wire
 from tests.support.store.machines import apply, contents_of, header_of, load, with_header, with_settings
 
 PASSWORD_RECORD = b"\x01record of a password"
@@ -120,7 +121,7 @@ def test_retry_gets_original_result_after_auth_changes() -> None:
         )
         assert apply(machine, fresh)[0].status == AUTH_OLD
         seen = machine.auth.revision
-        assert apply(machine, checked(fresh[2], seen))[0].status == APPLIED  # a refusal is not remembered
+        assert apply(machine, checked(fresh.op, seen))[0].status == APPLIED  # a refusal is not remembered
 
 
 @pytest.mark.parametrize(
@@ -284,7 +285,7 @@ def test_restored_cluster_keeps_users_drops_signing_keys_and_may_disable_auth() 
     ],
 )
 def test_malformed_auth_operations_are_rejected(op: Any) -> None:
-    assert not is_well_formed(op)
+    assert not wire.is_accepted(op)
     with pytest.raises(UnknownCommand):
         apply(Machine(), op)
 
@@ -295,7 +296,7 @@ def test_wrapping_an_operation_with_its_auth_revision_preserves_its_properties()
     assert commands.has_token(op)
     assert frees_room(checked(commands.delete(b"k"), 7))
     assert not frees_room(op)
-    assert op_bytes(op) > op_bytes(op[2])
+    assert op_bytes(op) > op_bytes(op.op)
     assert not within_limits(checked(put(b"k" * 5_000, b"v"), 7))
     assert required_level(op) == required_level(commands.auth(AUTH_DISABLE)) == 3
     assert checked(op, 8) is op

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from kvstore.model import commands
 from kvstore.model.commands import Command, UnknownCommand
-from kvstore.model.operations import frees_room, op_bytes
+from kvstore.model.operations import frees_room, hint_bytes, op_bytes
 from kvstore.model.primitives import Stamp
 
 STAMP = Stamp(1_700_000_000_000, 3, "n1", 0)
@@ -24,9 +24,10 @@ OPS = (
     | st.builds(commands.close_session, NUMBERS)
 )
 HINT_IDEMPOTENCY_KEYS = st.none() | st.binary(min_size=1, max_size=256)
-HINTS = st.tuples(
-    st.just(0), st.binary(max_size=20), st.binary(max_size=200), NUMBERS, NUMBERS, HINT_IDEMPOTENCY_KEYS
-) | st.tuples(st.just(1), st.binary(max_size=20), NUMBERS, NUMBERS, HINT_IDEMPOTENCY_KEYS)
+TIMES = st.integers(0, 2**63 - 1)
+HINTS = st.builds(
+    commands.HintedPut, st.binary(max_size=20), st.binary(max_size=200), TIMES, TIMES, HINT_IDEMPOTENCY_KEYS
+) | st.builds(commands.HintedDelete, st.binary(max_size=20), TIMES, TIMES, HINT_IDEMPOTENCY_KEYS)
 ORIGIN = commands.Origin("n2", 2**64 - 1, 0, 1)
 STAMPS = st.builds(
     Stamp, st.integers(0, 2**63), st.integers(0, 2**31), st.text(max_size=8).filter(str.isprintable), st.integers(0, 9)
@@ -47,11 +48,10 @@ def test_command_round_trips(ops: list[commands.Op], stamp: Stamp) -> None:
 
 
 @given(ops=st.lists(HINTS, max_size=20), stamp=STAMPS, first=NUMBERS)
-def test_hints_round_trip(ops: list[commands.Op], stamp: Stamp, first: int) -> None:
+def test_hints_round_trip(ops: list[commands.HintedWrite], stamp: Stamp, first: int) -> None:
     origin = ORIGIN._replace(first_sequence=first)
     command = commands.decode(commands.encode_hints(ops, stamp, origin))
-    assert list(command.ops) == ops
-    assert command == Command(commands.KIND_HINTS, command.ops, stamp, None, origin)
+    assert command == Command(commands.KIND_HINTS, (), stamp, origin, hints=tuple(ops))
     assert type(command.origin) is commands.Origin
 
 
@@ -91,12 +91,12 @@ def test_only_removing_operations_free_room(op: commands.Op, frees: bool) -> Non
 def test_keys_and_values_may_be_any_bytes() -> None:
     every_byte = bytes(range(256))
     command = commands.decode(commands.encode([commands.put(every_byte, every_byte[::-1])], STAMP))
-    assert command.ops[0] == (commands.OP_PUT, every_byte, every_byte[::-1], None)
+    assert command.ops[0] == commands.Put(every_byte, every_byte[::-1], None)
 
 
 @pytest.mark.parametrize(("version", "kind"), [(0, 0), (2, 0), (1, 3), (1, -1), (None, 0), ("1", 0), (1, b"")])
 def test_an_unknown_version_or_kind_is_refused(version: Any, kind: Any) -> None:
-    with pytest.raises(UnknownCommand, match="not known to this build"):
+    with pytest.raises(UnknownCommand, match="not known to this build|not a command envelope"):
         commands.decode(pack_fields(version, kind, [], tuple(STAMP), None, None))
 
 
@@ -142,6 +142,6 @@ def test_op_bytes_is_an_upper_bound_on_the_encoded_size_of_operations(ops: list[
 
 
 @given(ops=st.lists(HINTS, min_size=1, max_size=20))
-def test_op_bytes_is_an_upper_bound_on_the_encoded_size_of_hints(ops: list[commands.Op]) -> None:
+def test_op_bytes_is_an_upper_bound_on_the_encoded_size_of_hints(ops: list[commands.HintedWrite]) -> None:
     envelope = len(commands.encode_hints([], STAMP, ORIGIN)) + 4
-    assert len(commands.encode_hints(ops, STAMP, ORIGIN)) <= envelope + sum(op_bytes(op) for op in ops)
+    assert len(commands.encode_hints(ops, STAMP, ORIGIN)) <= envelope + sum(hint_bytes(op) for op in ops)

@@ -17,6 +17,7 @@ from kvstore.state.expiry_deadlines import DEADLINE_BYTES
 from kvstore.state.leases import LEASE_BYTES
 from kvstore.state.machine import Machine
 from kvstore.state.snapshot import CorruptSnapshot
+from tests.support.store import wire
 from tests.support.store.machines import apply, apply_hints, header_of, hint_put, load
 
 HOUR_MS = 3_600_000
@@ -177,7 +178,7 @@ def test_snapshot_with_wrong_deadlines_is_corrupt(rows):
 @pytest.mark.parametrize("reading", [ClockReading("1"), ClockReading(1, 1)])
 def test_malformed_clock_reading_is_an_unknown_command(reading):
     with pytest.raises(UnknownCommand):
-        Machine().apply(2, 1, Command(KIND_OPS, [], Stamp(1, 0, "n1", 0), clock=reading))
+        Machine().apply(2, 1, commands.decode(wire.entry(KIND_OPS, [], Stamp(1, 0, "n1", 0), None, None, reading)))
 
 
 # -- downtime

@@ -1,18 +1,30 @@
 """Applying level ONE writes (hints): the newer stamp wins, whatever the order of arrival."""
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 
 from kvstore.limits import NAME_CHARS_MAX
-from kvstore.model.commands import Command, Op, Origin, UnknownCommand, close_session, delete, open_session, put
+from kvstore.model.commands import (
+    KIND_HINTS,
+    KIND_OPS,
+    Command,
+    Op,
+    Origin,
+    UnknownCommand,
+    close_session,
+    decode,
+    delete,
+    open_session,
+    put,
+)
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import APPLIED, DUPLICATE, NOT_FOUND, SUPERSEDED, OpResult, Record
 from kvstore.state.machine import Machine
+from tests.support.store import wire
 from tests.support.store.machines import (
     apply,
     apply_hints,
-    command,
     contents_of,
     hint_delete,
     hint_put,
@@ -256,6 +268,20 @@ def test_per_key_digests_sum_to_the_machines_digest() -> None:
     assert sum(digest for _, digest in seen.values()) % 2**64 == machine.digest
 
 
+class RawEntry(NamedTuple):
+    """The parts of a log entry, which may be malformed."""
+
+    kind: int
+    ops: Any
+    stamp: Any
+    session: Any
+    origin: Any
+
+
+def command(*ops: Any, stamp: Any = None, origin: Any = None, session: Any = None) -> RawEntry:
+    return RawEntry(KIND_OPS if origin is None else KIND_HINTS, ops, stamp or Stamp(5, 0, "n1", 0), session, origin)
+
+
 VALID_ORIGIN = Origin("n2", 7, 0, 1)
 
 
@@ -271,7 +297,6 @@ VALID_ORIGIN = Origin("n2", 7, 0, 1)
         command(open_session(), origin=VALID_ORIGIN),
         command(close_session(1), origin=VALID_ORIGIN),
         command(put(b"k", b"v"), origin=VALID_ORIGIN),
-        command([0, b"k", b"v", 1, 0, None], origin=VALID_ORIGIN),
         command((0, "k", b"v", 1, 0, None), origin=VALID_ORIGIN),
         command((0, b"k", None, 1, 0, None), origin=VALID_ORIGIN),
         command((0, b"k", b"v", -1, 0, None), origin=VALID_ORIGIN),
@@ -311,16 +336,15 @@ VALID_ORIGIN = Origin("n2", 7, 0, 1)
         command(put(b"k", b"v", None, (1, -1, 1))),
         command(put(b"k", b"v", None, (1, 1, "1"))),  # type: ignore[arg-type]
         command(put(b"k", b"v", None, (True, 1, 1))),
-        command(put(b"k", b"v", None, [1, 1, 1])),  # type: ignore[arg-type]
         command(put(b"k", b"v", None, b"")),
         command(put(b"k", b"v", None, b"x" * 257)),
         command(put(b"k", b"v", None, "once")),  # type: ignore[arg-type]
         command((0, b"k", b"v", None, None)),
         command((1, b"k", None, None)),
-        command((*delete(b"k", None, b"once"), b"once")),
+        command((1, b"k", None, b"once", b"once")),
     ],
 )
-def test_malformed_command_changes_nothing_even_after_valid_operations(broken: Command) -> None:
+def test_malformed_command_changes_nothing_even_after_valid_operations(broken: RawEntry) -> None:
     machine = Machine()
     apply(
         machine,
@@ -336,7 +360,7 @@ def test_malformed_command_changes_nothing_even_after_valid_operations(broken: C
     )
     for ops in (broken.ops, [good, *broken.ops]):
         with pytest.raises(UnknownCommand):
-            machine.apply(machine.applied_index + 1, 1, broken._replace(ops=ops))
+            machine.apply(machine.applied_index + 1, 1, decode(wire.entry(*broken._replace(ops=ops))))
     assert list(machine.snapshot()) == before
 
 
@@ -346,7 +370,7 @@ def test_the_longest_name_and_the_highest_stamp_are_applied_and_restored() -> No
     highest = 2**63 - 1
     machine.apply(2, 1, Command(0, [put(b"a", b"")], Stamp(highest, highest, node, highest)))
     origin = Origin(node, 2**64 - 1, 0, 1)
-    machine.apply(3, 1, command(hint_put(b"b", b"", highest, highest), origin=origin))
+    machine.apply(3, 1, decode(wire.entry(*command(hint_put(b"b", b"", highest, highest), origin=origin))))
     apply(machine, put(b"c", b""), delete(b"nothing"))
     assert machine.hint_progress(node) == (2**64 - 1, 1)
     assert len(contents_of(machine.snapshot())["origins"]) == 1

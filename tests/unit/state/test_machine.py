@@ -8,11 +8,23 @@ from typing import Any
 
 import pytest
 
-from kvstore.model.commands import OP_DELETE, OP_PUT, Command, Op, UnknownCommand, compact, delete, grant, put
+from kvstore.model import txn_steps
+from kvstore.model.commands import (
+    Command,
+    Delete,
+    Op,
+    UnknownCommand,
+    compact,
+    decode,
+    delete,
+    grant,
+    put,
+)
 from kvstore.model.primitives import ZERO_STAMP, Stamp
 from kvstore.model.results import APPLIED, NOT_FOUND, PRECONDITION_FAILED, OpResult, Record
 from kvstore.model.transactions import LESS, TARGET_CHANGE, transaction, unpack_results
 from kvstore.state.machine import Compacted, Machine, OutOfOrder
+from tests.support.store import wire
 from tests.support.store.machines import load, small_machine
 
 PAGE_BYTES = 1 << 20
@@ -23,7 +35,7 @@ def stamp(ms: int, node: str = "n1") -> Stamp:
 
 
 def apply(machine: Machine, *ops: Op, at: int = 0) -> list[OpResult]:
-    return machine.apply(machine.applied_index + 1, 1, Command(0, list(ops), stamp(at)))
+    return machine.apply(machine.applied_index + 1, 1, decode(wire.entry(0, ops, stamp(at))))
 
 
 def machine_after(*ops: Op) -> Machine:
@@ -95,7 +107,7 @@ def test_transaction_can_compare_last_change_revision() -> None:
     machine = machine_after(put(b"k", b"a"), put(b"gone", b"b"), delete(b"gone"))
 
     def holds(key: bytes, since: int) -> bool:
-        (result,) = apply(machine, transaction([(TARGET_CHANGE, key, LESS, since + 1)], (), ()))
+        (result,) = apply(machine, transaction([txn_steps.Comparison(TARGET_CHANGE, key, LESS, since + 1)], (), ()))
         return unpack_results(result.detail)[0]
 
     assert [holds(b"k", since) for since in (0, 1)] == [False, True]
@@ -135,7 +147,7 @@ def test_conditions_compare_presence_and_mod_revision(present: bool, condition: 
         if not holds:
             assert result == (OpResult(PRECONDITION_FAILED, 2, 2) if present else OpResult(PRECONDITION_FAILED, 0, 0))
             assert (machine.revision, machine.digest) == (2, digest)
-        elif op[0] == delete(b"")[0] and not present:
+        elif isinstance(op, Delete) and not present:
             assert result == OpResult(NOT_FOUND, 2, 0)
         else:
             assert result.status == APPLIED
@@ -184,7 +196,6 @@ def test_stamps_rise_when_the_clock_of_a_new_leader_is_behind() -> None:
         (0, b"k", b"v", "0"),
         (1, None, None),
         (1, b"k", 1.0),
-        [0, b"k", b"v", None],
         "put",
         7,
     ],
@@ -200,20 +211,20 @@ def test_malformed_operation_rejects_its_whole_envelope(op: Any) -> None:
 @pytest.mark.parametrize(
     "command",
     [
-        Command(1, [], stamp(1)),
-        Command(0, [], stamp(1), session=("s", 1)),
-        Command(0, [], stamp(1), origin="n2"),
-        Command(0, 7, stamp(1)),  # type: ignore[arg-type]
-        Command(0, [], Stamp("1", 0, "n1", 0)),  # type: ignore[arg-type]
-        Command(0, [], Stamp(-1, 0, "n1", 0)),
-        Command(0, [], Stamp(1, 0, b"n1", 0)),  # type: ignore[arg-type]
+        wire.entry(1, [], stamp(1)),
+        wire.entry(0, [], stamp(1), session=("s", 1)),
+        wire.entry(0, [], stamp(1), origin="n2"),
+        wire.entry(0, 7, stamp(1)),
+        wire.entry(0, [], Stamp("1", 0, "n1", 0)),
+        wire.entry(0, [], Stamp(-1, 0, "n1", 0)),
+        wire.entry(0, [], Stamp(1, 0, b"n1", 0)),
     ],
 )
-def test_an_envelope_that_this_build_cannot_apply_changes_nothing(command: Command) -> None:
+def test_an_envelope_that_this_build_cannot_apply_changes_nothing(command: bytes) -> None:
     machine = machine_after(put(b"k", b"v"))
     before = b"".join(machine.snapshot())
     with pytest.raises(UnknownCommand):
-        machine.apply(3, 1, command)
+        machine.apply(3, 1, decode(command))
     assert b"".join(machine.snapshot()) == before
 
 
@@ -350,7 +361,7 @@ def test_processes_with_different_hash_seeds_reach_the_same_bytes() -> None:
 def test_snapshot_matches_when_a_revision_drops_its_own_tombstones() -> None:
     machine = small_machine(tombstones_max=1)
     apply(machine, *(put(key, b"v") for key in (b"a", b"b", b"c")))
-    steps = ((OP_DELETE, b"a"), (OP_DELETE, b"b"), (OP_PUT, b"d", b"w", 0))
+    steps = (txn_steps.Delete(b"a"), txn_steps.Delete(b"b"), txn_steps.Put(b"d", b"w", 0))
     apply(machine, transaction((), steps, ()))
     assert (machine.compacted, machine.changes(4, 10)) == (4, [])
     assert load(machine.snapshot()).digest == machine.digest
@@ -375,7 +386,9 @@ def test_revision_at_maps_time_to_revision() -> None:
 
 
 def test_deletions_of_compacted_revision_are_known_from_tombstones() -> None:
-    steps = transaction((), [(OP_DELETE, b"a"), (OP_DELETE, b"b"), (OP_DELETE, b"c"), (OP_PUT, b"d", b"", 0)], ())
+    steps = transaction(
+        (), [txn_steps.Delete(b"a"), txn_steps.Delete(b"b"), txn_steps.Delete(b"c"), txn_steps.Put(b"d", b"", 0)], ()
+    )
     machine = machine_after(put(b"a", b""), put(b"b", b""), put(b"c", b""), delete(b"c"), put(b"c", b""), steps)
     revision = machine.revision
     apply(machine, put(b"b", b"again"))
@@ -394,7 +407,7 @@ def test_deletions_are_unknown_once_a_tombstone_may_be_dropped() -> None:
     machine = small_machine(tombstones_max=2)
     for key in (b"a", b"b", b"c", b"d"):
         apply(machine, put(key, b""))
-    apply(machine, transaction((), [(OP_DELETE, key) for key in (b"a", b"b", b"c")], ()))
+    apply(machine, transaction((), [txn_steps.Delete(key) for key in (b"a", b"b", b"c")], ()))
     assert machine.compacted == machine.revision
     assert machine.deleted_at_compaction(b"", None) is None
     apply(machine, delete(b"d"))

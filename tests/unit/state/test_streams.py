@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from kvstore.errors import StreamFull
-from kvstore.model.commands import Op, consume, delete, put, stream, user_scoped_key, with_token
+from kvstore.model.commands import OP_TXN, Op, consume, delete, put, stream, user_scoped_key, with_token
 from kvstore.model.features import STREAMS
 from kvstore.model.operations import is_well_formed, required_level, within_limits
 from kvstore.model.results import (
@@ -43,9 +43,10 @@ from kvstore.model.streams import (
     show_id,
     unpack_delivered,
 )
-from kvstore.model.transactions import EQUAL, TARGET_EXISTS, BadTransaction, check, transaction, unpack_results
+from kvstore.model.transactions import EQUAL, TARGET_EXISTS, unpack_results
 from kvstore.node.datatypes.streams import check_claim_bound
 from kvstore.state.machine import Machine
+from tests.support.store import wire
 from tests.support.store.machines import apply, contents_of, load, with_settings
 
 STREAM = b"orders"
@@ -225,7 +226,7 @@ def test_event_is_atomic_with_its_transaction() -> None:
     machine = Machine()
     absent = (TARGET_EXISTS, b"k", EQUAL, 0)
     body = stream(STREAM_ADD, STREAM, b"", pack_fields([b"f", b"v"]), None, 0)
-    op = transaction([absent], [(0, b"k", b"v", 0), body], ())
+    op = wire.typed((OP_TXN, [absent], [(0, b"k", b"v", 0), body], ()))
     assert required_level(op) == STREAMS
     first, second = apply_op(machine, op, 5), apply_op(machine, op, 6)
     assert unpack_results(first.detail) == (True, (1, parse_id("5")))
@@ -237,7 +238,9 @@ def test_event_is_atomic_with_its_transaction() -> None:
 def test_late_acknowledgement_aborts_its_transaction() -> None:
     machine = machine_with_group(b"a")
     consume_new(machine)
-    done = transaction((), [(0, b"k", b"done", 0), stream(GROUP_ACK, STREAM, b"g", (parse_id("1"),)), add_op()], ())
+    done = wire.typed(
+        (OP_TXN, (), [(0, b"k", b"done", 0), stream(GROUP_ACK, STREAM, b"g", (parse_id("1"),)), add_op()], ())
+    )
     result = apply_op(machine, done)
     assert (result.status, unpack_results(result.detail)[1][:2]) == (APPLIED, (1, 1))
     assert apply_op(machine, done).status == EVENT_NOT_PENDING
@@ -246,7 +249,7 @@ def test_late_acknowledgement_aborts_its_transaction() -> None:
 
 def test_a_full_stream_refuses_the_whole_transaction() -> None:
     machine = machine_with_group(b"a", events=2)
-    both = transaction((), [(0, b"k", b"v", 0), add_op(), add_op()], ())
+    both = wire.typed((OP_TXN, (), [(0, b"k", b"v", 0), add_op(), add_op()], ()))
     assert apply_op(machine, both).status == STREAM_FULL
     assert (machine.revision, machine.get(b"k")) == (0, None)
 
@@ -263,8 +266,8 @@ def test_a_full_stream_refuses_the_whole_transaction() -> None:
     ],
 )
 def test_transaction_steps_may_only_append_or_acknowledge(step: Any) -> None:
-    with pytest.raises(BadTransaction):
-        check((), (step,), ())
+    assert wire.is_accepted((OP_TXN, (), (add_op(),), ()))
+    assert not wire.is_accepted((OP_TXN, (), (step,), ()))
 
 
 def test_refused_append_can_be_retried_and_applies_once() -> None:
@@ -294,7 +297,7 @@ def test_missing_stream_or_group_and_duplicate_group_are_reported() -> None:
         (16, STREAM_ADD, STREAM, (b"", "text", None, 0)),
         (16, STREAM_ADD, STREAM, (b"", b"", (9, 1, 0), 0)),
         (16, STREAM_ADD, STREAM, (b"", b"", None)),
-        (16, STREAM_DELETE, STREAM, ([b"x" * 16],)),
+        (16, STREAM_DELETE, STREAM, ([b"x" * 15],)),
         (16, -1, STREAM, ()),
         (16, STREAM_REMOVE, "text", ()),
         (17, CONSUME_NEW, STREAM, (b"g", b"c", -1, 0, 0)),
@@ -303,7 +306,7 @@ def test_missing_stream_or_group_and_duplicate_group_are_reported() -> None:
     ],
 )
 def test_malformed_stream_operations_are_rejected(op: Any) -> None:
-    assert not is_well_formed(op)
+    assert not wire.is_accepted(op)
 
 
 def random_op(rng: random.Random) -> Op:

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from kvjepsen.simulator.checks import REGULAR_ENTRY_TAG, Entry
 from kvstore.model import commands
-from kvstore.model.commands import OP_ATOMIC_BATCH
+from kvstore.model.commands import AtomicBatch
 from kvstore.model.steps import Step
 from kvstore.state.machine import Machine
 
@@ -25,5 +25,5 @@ def replay(machine: Machine, committed: Iterable[Entry]) -> Iterator[AppliedEntr
             continue
         command = commands.decode(data[1:])
         machine.apply(index, term, command)
-        batches = (op[2] for op in map(commands.plain, command.ops) if op[0] == OP_ATOMIC_BATCH)
+        batches = (op.steps for op in map(commands.plain, command.ops) if isinstance(op, AtomicBatch))
         yield AppliedEntry(index, [step for batch in batches for step in batch])

@@ -1,0 +1,72 @@
+"""The comparisons and steps of a transaction. `kvstore.model.transactions` has their rules and results.
+
+A step that writes has the same tag as the operation with the same effect.
+"""
+
+from typing import Any
+
+from kvstore.model.fields import Fields, Flag, Tagged
+
+
+class Comparison(Fields, frozen=True):
+    """Compares the `target` of a key with `to`: bytes for TARGET_VALUE, 0 or 1 for TARGET_EXISTS, else a number."""
+
+    target: int
+    key: bytes
+    relation: int
+    to: int | bytes
+
+
+class Put(Tagged, frozen=True, tag=0):
+    """Puts a key. `lease` is as in `kvstore.model.commands`."""
+
+    key: bytes
+    value: bytes
+    lease: int
+
+
+class Delete(Tagged, frozen=True, tag=1):
+    """Deletes a key."""
+
+    key: bytes
+
+
+class Nested(Tagged, frozen=True, tag=5):
+    """An inner transaction. It cannot hold another."""
+
+    comparisons: tuple[Comparison, ...]
+    then: "tuple[Step, ...]"
+    otherwise: "tuple[Step, ...]"
+
+
+class DeleteRange(Tagged, frozen=True, tag=6):
+    """Deletes the keys from `start` up to `end` (exclusive; None: no upper bound)."""
+
+    start: bytes
+    end: bytes | None
+
+
+class ChangeStream(Tagged, frozen=True, tag=16):
+    """Appends an event, or acknowledges events (`kvstore.model.streams`)."""
+
+    action: int
+    stream: bytes
+    arguments: tuple[Any, ...]
+
+
+class Get(Tagged, frozen=True, tag=20):
+    """Reads a key."""
+
+    key: bytes
+
+
+class Range(Tagged, frozen=True, tag=21):
+    """Reads at most `limit` keys of a range; 0 means no limit."""
+
+    start: bytes
+    end: bytes | None
+    limit: int
+    reverse: Flag | bool
+
+
+Step = Put | Delete | Nested | DeleteRange | ChangeStream | Get | Range
