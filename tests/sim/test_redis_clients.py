@@ -19,10 +19,10 @@ from kvstore.node.health import UnavailableListeners
 from kvstore.redis import server
 from kvstore.redis.channels import Channels
 from kvstore.redis.command import Session
-from kvstore.redis.connections.access import Access
 from kvstore.redis.connections.connection import Connection
 from kvstore.redis.connections.input import Input
 from kvstore.redis.sentinel import Sentinel
+from kvstore.service import Login
 from kvstore.state import steps
 from kvstore.testing.cluster import silence_logs
 from tests.support.commands import SOURCES
@@ -119,7 +119,7 @@ FAULTY_SERVERS = {
     "no keepalive": ("sentinel", mock.patch.object(server, "enable_keepalive"), "'connections'"),
     "wrong master": ("sentinel", mock.patch.object(Sentinel, "master", lambda self: self.myself), "a wrong master"),
     "pipeline stalls": ("limits", mock.patch.object(Input, "drained"), "no reply"),
-    "no permission check": ("logins", mock.patch.object(Access, "refusal", return_value=None), "under auth"),
+    "no permission check": ("logins", mock.patch.object(Login, "check"), "under auth"),
     "command raises": ("groups", mock.patch.object(Connection, "_execute", fail), "redis_command_failed"),
 }
 
