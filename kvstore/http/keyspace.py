@@ -259,7 +259,7 @@ async def delete_keys(services: Services, request: Request, raw_key: str, query:
     names, left = await _view(services, read, limits.DELETE_PART_KEYS_MAX, Level.QUORUM, at)
     deleted = 0
     if names:
-        op = commands.atomic_batch((), [(steps.DELETE, (name,)) for name in names])
+        op = commands.atomic_batch((), [steps.Delete((name,)) for name in names])
         written = await services.store.write(op, level=level, timeout_s=_left_s(at))
         deleted = sum(existed for _, existed in steps.unpack_results(written.result.detail))
     return _answer(services, request, KeysDeletedBody(deleted, left), level)

@@ -39,6 +39,7 @@ from kvstore.model import txn_steps
 from kvstore.model.fields import Count, CountOrMinusOne, Fields, Flag, Positive, Tagged, TrailingToken, Unsigned
 from kvstore.model.fields import IdempotencyToken as IdempotencyToken
 from kvstore.model.primitives import Stamp
+from kvstore.model.steps import Guard, Step
 from kvstore.model.txn_steps import Comparison
 
 ENVELOPE_VERSION: Final = 1
@@ -264,8 +265,8 @@ class Consume(_WithoutToken, frozen=True, tag=OP_CONSUME):
 class AtomicBatch(_WithToken, frozen=True, tag=OP_ATOMIC_BATCH):
     """Applies `steps` together if all `guards` hold (`kvstore.model.steps`)."""
 
-    guards: tuple[Any, ...]
-    steps: tuple[Any, ...]
+    guards: tuple[Guard, ...]
+    steps: tuple[Step, ...]
     token: TrailingToken = None
 
 
@@ -490,7 +491,7 @@ def consume(action: int, name: bytes, *arguments: Any) -> Consume:
 
 
 def atomic_batch(
-    guards: Sequence[Any], steps: Sequence[Any], idempotency_token: IdempotencyToken | None = None
+    guards: Sequence[Guard], steps: Sequence[Step], idempotency_token: IdempotencyToken | None = None
 ) -> AtomicBatch:
     """Build an operation that applies `steps` together if all `guards` hold (`kvstore.model.steps`)."""
     return AtomicBatch(tuple(guards), tuple(steps), idempotency_token)
@@ -595,7 +596,7 @@ _decode_hints: Final = msgspec.msgpack.Decoder(tuple[HintedWrite, ...]).decode
 
 
 def _decode_ops(data: bytes | msgspec.Raw) -> tuple[Op, ...]:
-    # The arguments of steps and of stream actions must be tuples.
+    # The arguments of stream actions must be tuples.
     return msgspec.convert(msgpack.unpackb(data, use_list=False), tuple[Op, ...], builtin_types=(bytes,))
 
 

@@ -17,13 +17,13 @@ that they can report which level they lack (`check_known`).
     7   OP_ATOMIC_BATCH: lists, hashes, sets and sorted sets; higher bounds on leases and streams; OP_LARGE_TXN;
         KIND_CLOCK
     8   the expiry clock in entries, OP_EXPIRE_KEYS, OP_CHECKPOINT: deadlines; eviction of idle sessions;
-        the step STRING_INCREMENT; claims of Redis clients
+        the step `StringIncrement`; claims of Redis clients
     9   the tombstone of an expired key takes the stamp of its value (snapshot format 5);
         a new leader asks the voters for the expiry clock;
         a popped element that is put back keeps its deadline;
         a step on a stream fails if its name holds a string, and names the limit that it has reached;
         a step that adds an event only to an existing stream needs no room if there is none;
-        the step REPLACE, and the condition ANY_TYPE of OP_PUT
+        the step `Replace`, and the condition ANY_TYPE of OP_PUT
 """
 
 from typing import Final

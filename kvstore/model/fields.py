@@ -14,6 +14,7 @@ INT64_MAX: Final = (1 << 63) - 1
 Flag = Annotated[int, Meta(ge=0, le=1)]
 """0 or 1. It must not be a bool, which msgpack encodes differently."""
 Unsigned = Annotated[int, Meta(ge=0)]
+Int64 = Annotated[int, Meta(ge=-INT64_MAX - 1, le=INT64_MAX)]
 Count = Annotated[int, Meta(ge=0, le=INT64_MAX)]
 Positive = Annotated[int, Meta(ge=1, le=INT64_MAX)]
 CountOrMinusOne = Annotated[int, Meta(ge=-1, le=INT64_MAX)]

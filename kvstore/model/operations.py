@@ -10,7 +10,7 @@ from typing import Any, Final, Generic, TypeVar
 from msgspec.structs import astuple
 
 from kvstore import limits
-from kvstore.model import commands, features, permissions, steps, streams, transactions
+from kvstore.model import commands, features, permissions, step_properties, streams, transactions
 from kvstore.model.auth import DELETE, USER_PASSWORD, WRITE, is_name, is_well_formed_auth
 from kvstore.model.commands import (
     ANY_TYPE,
@@ -114,21 +114,6 @@ def _put_fits(op: commands.AnyPut) -> bool:
 
 
 # -- permissions and feature levels that depend on the content
-
-
-def _step_permission(step: steps.Step) -> Need:
-    """The permission for one step of an atomic batch that restores or deletes keys.
-
-    Batches from the Redis server are not checked here: it authorizes each command before it builds the batch.
-    """
-    action, names, *arguments = step
-    if action == steps.STREAM:
-        return streams.permission(arguments[0], names[0], arguments[1])
-    if action == steps.CONSUME:
-        return permissions.consumer(names[0])
-    if action in (steps.PUT, steps.EXPIRE, steps.PUSH, steps.HASH_SET, steps.SET_ADD, steps.SCORE):
-        return on_key(WRITE, names[0])
-    return on_key(DELETE, names[0]) if action == steps.DELETE else permissions.never
 
 
 def _auth_permission(op: commands.ChangeAuth, subject: Subject) -> Need:
@@ -387,14 +372,14 @@ _ROWS: Final = (
     Operation(
         commands.AtomicBatch,
         name="atomic batch",
-        well_formed=lambda op: steps.is_well_formed(op.guards, op.steps),
-        permission=lambda op, _: all_of(*map(_step_permission, op.steps)),
+        well_formed=step_properties.is_well_formed,
+        permission=lambda op, _: step_properties.permission(op),
         permission_reads_state=False,
-        within_limits=lambda op: steps.within_limits(op.guards, op.steps),
-        frees_room=lambda op: steps.frees_room(op.steps),
+        within_limits=step_properties.within_limits,
+        frees_room=step_properties.frees_room,
         ignores_quota=False,
-        feature_level=lambda op: steps.feature_level(op.steps),
-        result_bytes=lambda op: steps.result_bytes(op.steps),
+        feature_level=step_properties.feature_level,
+        result_bytes=step_properties.result_bytes,
     ),
     Operation(
         commands.Checked,

@@ -35,28 +35,28 @@ def restore_steps(part: KeyPart) -> list[Step]:
     """
     names = (part.key,)
     if part.type == "string":
-        return [(steps.PUT, names, part.elements[0], part.ttl_ms or 0)]
+        return [steps.Put(names, part.elements[0], part.ttl_ms or 0)]
     # Twice, because a string can share its name with a stream.
-    result: list[Step] = [] if part.part else [(steps.DELETE, names)] * 2
+    result: list[Step] = [] if part.part else [steps.Delete(names)] * 2
     result += _write_steps(part)
     if part.ttl_ms:
-        result.append((steps.EXPIRE, names, part.ttl_ms, steps.ALWAYS))
+        result.append(steps.Expire(names, part.ttl_ms, steps.ALWAYS))
     return result
 
 
 def _write_steps(part: KeyPart) -> Iterator[Step]:
     names, elements = (part.key,), part.elements
     if part.type == "list":
-        yield steps.PUSH, names, 0, tuple(elements), 0
+        yield steps.Push(names, 0, tuple(elements), 0)
     elif part.type == "set":
-        yield steps.SET_ADD, names, tuple(elements)
+        yield steps.SetAdd(names, tuple(elements))
     elif part.type == "hash":
-        yield steps.HASH_SET, names, tuple(chain.from_iterable(elements)), 0
+        yield steps.HashSet(names, tuple(chain.from_iterable(elements)), 0)
     elif part.type == "zset":
-        yield steps.SCORE, names, tuple(chain.from_iterable(elements)), 0
+        yield steps.Score(names, tuple(chain.from_iterable(elements)), 0)
     else:
         if not part.part:
-            yield steps.STREAM, names, streams.STREAM_BOUND, (0, 0, 0, 0)  # creates it, even without events
+            yield steps.ChangeStream(names, streams.STREAM_BOUND, (0, 0, 0, 0))  # creates it, even without events
         for element in elements:
             yield from _stream_write_steps(names, element)
 
@@ -64,21 +64,21 @@ def _write_steps(part: KeyPart) -> Iterator[Step]:
 def _stream_write_steps(names: tuple[bytes], element: Any) -> Iterator[Step]:
     if isinstance(element, StreamEvent):
         packed = pack_fields(chain.from_iterable(element.fields))
-        yield steps.STREAM, names, streams.STREAM_ADD, (parse_id(element.id), packed, None, 0)
+        yield steps.ChangeStream(names, streams.STREAM_ADD, (parse_id(element.id), packed, None, 0))
     elif isinstance(element, StreamLastId):
         last_id = parse_id(element.last_id)
-        yield steps.STREAM, names, streams.STREAM_ADD, (last_id, pack_fields(()), None, 0)
-        yield steps.STREAM, names, streams.STREAM_DELETE, ((last_id,),)
+        yield steps.ChangeStream(names, streams.STREAM_ADD, (last_id, pack_fields(()), None, 0))
+        yield steps.ChangeStream(names, streams.STREAM_DELETE, ((last_id,),))
     elif isinstance(element, StreamGroup):
-        yield steps.STREAM, names, streams.GROUP_CREATE, (element.group, parse_id(element.after), element.read, 0)
+        yield steps.ChangeStream(names, streams.GROUP_CREATE, (element.group, parse_id(element.after), element.read, 0))
     elif isinstance(element, StreamConsumer):
-        yield steps.STREAM, names, streams.CONSUMER_CREATE, tuple(element)
+        yield steps.ChangeStream(names, streams.CONSUMER_CREATE, tuple(element))
     elif isinstance(element, StreamPending):
         given = ClaimOptions(delivered_ms=element.delivered_ms, times=element.deliveries, force=1, ids_only=1)
         claim = (element.group, element.consumer, 0, (parse_id(element.pending),), tuple(given), 0)
-        yield steps.CONSUME, names, streams.CONSUME_CLAIM, claim
+        yield steps.Consume(names, streams.CONSUME_CLAIM, claim)
     else:
-        yield steps.STREAM, names, streams.STREAM_BOUND, element.bounds
+        yield steps.ChangeStream(names, streams.STREAM_BOUND, element.bounds)
 
 
 def first_error_message(applied: Sequence[Step], results: Sequence[StepResult]) -> str | None:
@@ -86,6 +86,6 @@ def first_error_message(applied: Sequence[Step], results: Sequence[StepResult]) 
     for step, (error, value) in zip(applied, results, strict=True):
         if error:
             return _STEP_ERRORS.get(error, f"a write failed with error {error}")
-        if step[0] in (steps.STREAM, steps.CONSUME) and value[0] != APPLIED:
+        if isinstance(step, steps.ChangeStream | steps.Consume) and value[0] != APPLIED:
             return _STREAM_ERRORS.get(value[0], f"a write failed with status {value[0]}")
     return None

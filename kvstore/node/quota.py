@@ -24,14 +24,12 @@ from kvstore.model import commands, steps, streams, transactions, txn_steps
 from kvstore.model.commands import KEEP_LEASE, AtomicBatch, Op, PlainOp
 from kvstore.model.operations import OPERATIONS, frees_room, op_bytes
 from kvstore.model.settings import database_bytes_max
+from kvstore.model.step_properties import STEPS, QuotaRole
 from kvstore.node.alarms import DATA_FULL, DATA_NEARLY_FULL, Alarm, Alarms
 from kvstore.node.protection import has_client_lease, protected_prefixes
 from kvstore.state.databases import database_of
 from kvstore.state.machine import MachineOwner
 from kvstore.state.records import KEY_OVERHEAD_BYTES
-
-_POP_STEPS: Final = frozenset({steps.POP, steps.MOVE})
-_BOOKKEEPING_STEPS: Final = frozenset({steps.HASH_SET, steps.HASH_INCREMENT, steps.SET_ADD, steps.SCORE, steps.EXPIRE})
 
 _WHOLE_STORE_SCOPE: Final = 0
 """The scope of the bound on the whole store; other scopes are database numbers."""
@@ -101,15 +99,15 @@ class Quota:
     def refusal(self, op: Op) -> KvError | None:
         """The error with which to refuse `op` because a storage limit is reached; None if `op` may proceed."""
         op = commands.plain(op)
-        pops = isinstance(op, AtomicBatch) and any(step[0] in _POP_STEPS for step in op.steps)
+        pops = isinstance(op, AtomicBatch) and any(_role(step) is QuotaRole.POP for step in op.steps)
         if OPERATIONS[type(op)].ignores_quota or (frees_room(op) and not pops):
             return None
         is_bookkeeping = is_consuming = False
         if isinstance(op, AtomicBatch):
             added = [step for step in op.steps if _adds_or_pops(step)]
-            additions = [(step[1][-1], _is_redis_lock(step, op.guards)) for step in added]
+            additions = [(_target(step), _is_redis_lock(step, op.guards)) for step in added]
             is_bookkeeping = not pops and all(map(self._is_job_bookkeeping, added))
-            is_consuming = pops and all(step[0] in _POP_STEPS | _BOOKKEEPING_STEPS for step in added)
+            is_consuming = pops and all(_role(step) in (QuotaRole.POP, QuotaRole.BOOKKEEPING) for step in added)
         else:
             additions = list(self._additions(op))
         databases = {database_of(name) for name, _ in additions}
@@ -135,8 +133,12 @@ class Quota:
         Such a step changes a key that is not a queue, while the delivery of a popped element in the same
         database is still unconfirmed.
         """
-        name, queues = step[1][-1], self._state.machine.collections.handed_out
-        return step[0] in _BOOKKEEPING_STEPS and name not in queues and database_of(name) in map(database_of, queues)
+        name, queues = _target(step), self._state.machine.collections.handed_out
+        return (
+            _role(step) is QuotaRole.BOOKKEEPING
+            and name not in queues
+            and database_of(name) in map(database_of, queues)
+        )
 
     def _additions(self, op: PlainOp) -> Iterator[tuple[bytes, bool]]:
         """Yield (key name, whether it is a lock) for each write of `op` that may add data (Q2).
@@ -181,14 +183,25 @@ class Quota:
                 self._alarms.clear(code, self._node)
 
 
+def _role(step: steps.Step) -> QuotaRole:
+    return STEPS[type(step)].quota_role
+
+
+def _target(step: steps.Step) -> bytes:
+    """The name that `step` writes to: its last one."""
+    return [*step.names].pop()
+
+
 def _adds_or_pops(step: steps.Step) -> bool:
-    return step[0] in _POP_STEPS or not (step[0] in (steps.PUBLISH, steps.CONSUME) or steps.frees_room((step,)))
+    return _role(step) is QuotaRole.POP or not (_role(step) is QuotaRole.EXEMPT or STEPS[type(step)].frees_room(step))
 
 
 def _is_redis_lock(step: steps.Step, guards: Sequence[steps.Guard]) -> bool:
     """Whether `step` takes or extends a Redis lock: a small conditional put with a time to live (Q2)."""
-    conditional = step[0] in steps.PUTS and step[3] > 0 and any(guard[0] == step[1][0] for guard in guards)
-    return step[0] == steps.EXPIRE or (conditional and len(step[2]) <= limits.REDIS_LOCK_VALUE_BYTES_MAX)
+    if isinstance(step, steps.Put | steps.Replace):
+        conditional = step.ttl_ms > 0 and any(guard.name == step.name for guard in guards)
+        return conditional and len(step.value) <= limits.REDIS_LOCK_VALUE_BYTES_MAX
+    return isinstance(step, steps.Expire)
 
 
 def _format_mib(size: int) -> str:

@@ -64,7 +64,7 @@ class Draft:
 
     def work(self, step: Step) -> int:
         """The estimated cost of applying `step`. The keys that it names must be loaded."""
-        return work.Estimator(self._contents).work(step)
+        return steps.estimate_work(work.Estimator(self._contents), step)
 
     def apply(self, step: Step) -> StepResult:
         """Apply `step` to the draft. The keys that it names must be loaded."""

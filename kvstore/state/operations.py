@@ -374,7 +374,7 @@ _ROWS: Final = (
     Effect(
         commands.AtomicBatch,
         _atomic_batch,
-        changes=lambda contents, op: 1 + sum([work.step_changes(contents, step) for step in op.steps]),
+        changes=steps.estimate_changes,
     ),
 )
 EFFECTS: Final[dict[type[PlainOp], Effect[Any]]] = {row.kind: row for row in _ROWS}

@@ -7,11 +7,12 @@ the end, in the order of their keys, at one revision (rule H4 of `changes`).
 import math
 import re
 from collections.abc import Callable, Container, Sequence
+from dataclasses import dataclass
 from itertools import islice
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
 
 from kvstore.model import steps
-from kvstore.model.commands import NO_LEASE
+from kvstore.model.commands import NO_LEASE, AtomicBatch
 from kvstore.model.features import (
     ABSENT_STREAM_NEEDS_NO_ROOM,
     FEATURE_LEVEL,
@@ -30,6 +31,7 @@ from kvstore.state.contents import Contents
 from kvstore.state.digest import RawStamp
 from kvstore.state.expiry_deadlines import for_renamed_key, is_pinned
 from kvstore.state.records import record_of, record_packer
+from kvstore.state.work import Estimator
 
 # Part of the format: these decide what applying a batch does.
 ELEMENTS_MAX: Final = 1_000_000
@@ -79,27 +81,53 @@ def guard_of(contents: Contents, name: bytes) -> Guard:
     """A guard for an atomic batch: a precondition that holds until the key `name` changes."""
     stream = contents.streams.get(name)
     mark = b"" if stream is None else b"%b%d" % (stream.last_id, len(stream))
-    return name, changes.changed_at(contents, name, contents.records.get(name)), contents.collections.version, mark
+    return Guard(
+        name, changes.changed_at(contents, name, contents.records.get(name)), contents.collections.version, mark
+    )
 
 
 def holds(contents: Contents, guard: Guard) -> bool:
     """Whether the key of `guard` is unchanged since the guard was made."""
-    name, revision, version, mark = guard
-    _, revision_now, _, mark_now = guard_of(contents, name)
-    return (revision, mark) == (revision_now, mark_now) and contents.collections.changed_at(name) <= version
+    now = guard_of(contents, guard.name)
+    unchanged = guard.revision == now.revision and guard.mark == now.mark
+    return unchanged and contents.collections.changed_at(guard.name) <= guard.version
 
 
 def apply_batch(contents: Contents, stamp: RawStamp, guards: Sequence[Guard], to_apply: Sequence[Step]) -> OpResult:
     """Apply OP_ATOMIC_BATCH: all steps in order if every guard holds, otherwise none."""
     if not all(holds(contents, guard) for guard in guards):
         return OpResult(APPLIED, contents.revision, 0)
-    if work.exceeds_budget(contents, to_apply):
+    if _exceeds_budget(contents, to_apply):
         return OpResult(TOO_LARGE, 0, len(to_apply))
     refusal = _capacity_refusal(contents, stamp[0], to_apply)
     if refusal is not None:
         return refusal
-    results = _apply(_BatchExecutor(contents, stamp, {guard[0] for guard in guards}), to_apply)
+    results = _apply(_BatchExecutor(contents, stamp, {guard.name for guard in guards}), to_apply)
     return OpResult(APPLIED, contents.revision, 1, steps.pack_results(results))
+
+
+def estimate_changes(contents: Contents, batch: AtomicBatch) -> int:
+    """About how many keys or elements the batch changes, plus 1."""
+    return 1 + sum([STEP_EFFECTS[type(step)].changes(contents, step) for step in batch.steps])
+
+
+def estimate_work(estimator: Estimator, step: Step) -> int:
+    """The estimated work of the next step of a batch, excluding the cost of decoding it."""
+    return STEP_EFFECTS[type(step)].work(estimator, step)
+
+
+def _exceeds_budget(contents: Contents, to_apply: Sequence[Step]) -> bool:
+    """Whether the steps are too much work for one atomic batch (AB6)."""
+    if len(to_apply) < 2:
+        return False
+    budget, estimator = work.Budget(), Estimator(contents)
+    for step in to_apply:
+        cost = STEP_EFFECTS[type(step)].work
+        if cost is not _free:  # a batch has tens of thousands of puts and deletes
+            budget.spend(cost(estimator, step))
+            if budget.exceeded:
+                return True
+    return False
 
 
 def _capacity_refusal(contents: Contents, now_ms: int, to_apply: Sequence[Step]) -> OpResult | None:
@@ -108,8 +136,8 @@ def _capacity_refusal(contents: Contents, now_ms: int, to_apply: Sequence[Step])
     counts_every_add = contents.settings.get(FEATURE_LEVEL, 1) < ABSENT_STREAM_NEEDS_NO_ROOM
     created: set[bytes] = set()
     for step in to_apply:
-        if step[0] == steps.STREAM and step[2] == STREAM_ADD:
-            name, arguments = step[1][0], step[3]
+        if type(step) is steps.ChangeStream and step.action == STREAM_ADD:
+            name, arguments = step.name, step.arguments
             must_exist = arguments[-1]
             if not must_exist:
                 created.add(name)
@@ -133,9 +161,9 @@ def step_applier(contents: Contents, stamp: RawStamp) -> Callable[[Step], StepRe
 
 def _apply(state: "_BatchExecutor", to_apply: Sequence[Step]) -> list[StepResult]:
     results: list[StepResult] = []
-    for action, names, *arguments in to_apply:
+    for step in to_apply:
         try:
-            results.append((steps.NO_ERROR, _STEP_HANDLERS[action](state, *arguments, *names)))
+            results.append((steps.NO_ERROR, STEP_EFFECTS[type(step)].apply(state, step)))
         except _StepError as error:
             results.append((error.code, None))
     state.write_strings()
@@ -173,7 +201,7 @@ def end_lease(contents: Contents, lease: int, stamp: RawStamp) -> int:
     if name is None:
         return keys
     if lease in contents.collections.handouts:
-        _BatchExecutor(contents, stamp).return_handouts((lease,))
+        _BatchExecutor(contents, stamp).return_handouts(steps.Return((), (lease,)))
         return keys
     delete_non_string(contents, name, stamp[0])
     return keys + 1
@@ -182,7 +210,7 @@ def end_lease(contents: Contents, lease: int, stamp: RawStamp) -> int:
 class _BatchExecutor:
     """Applies the steps of one atomic batch.
 
-    There is one method for each kind of step. It takes the step's arguments, followed by the names of its keys.
+    There is one method for each kind of step.
     """
 
     def __init__(self, contents: Contents, stamp: RawStamp, guarded: Container[bytes] = ()) -> None:
@@ -269,39 +297,43 @@ class _BatchExecutor:
 
     # -- names of any type
 
-    def put(self, value: bytes, ttl_ms: int, name: bytes) -> int:
+    def put(self, step: steps.Put | steps.Replace) -> int:
+        (name,) = step.names
         pinned = name in self._guarded and (self._kind(name) is None or is_pinned(self._deadlines.strings.get(name)))
         self._collections.delete(name)
-        old = self._string(name) if ttl_ms == steps.KEEP_TTL else None
+        old = self._string(name) if step.ttl_ms == steps.KEEP_TTL else None
         self._strings[name] = (
-            self._string_with_ttl(name, value, max(ttl_ms, 0), pinned=pinned)
+            self._string_with_ttl(name, step.value, max(step.ttl_ms, 0), pinned=pinned)
             if old is None
-            else old._replace(value=value)
+            else old._replace(value=step.value)
         )
         return 1
 
-    def replace(self, value: bytes, ttl_ms: int, name: bytes) -> int:
+    def replace(self, step: steps.Replace) -> int:
+        (name,) = step.names
         if self._kind(name) in (None, STRING):
-            return self.put(value, ttl_ms, name)
+            return self.put(step)
         deadline = self._deadlines.others.get(name)
-        self.put(value, ttl_ms, name)
+        self.put(step)
         delete_non_string(self._contents, name, self._stamp[0])
-        if ttl_ms == steps.KEEP_TTL:
-            self._strings[name] = _PendingString(value, deadline=deadline)
+        if step.ttl_ms == steps.KEEP_TTL:
+            self._strings[name] = _PendingString(step.value, deadline=deadline)
         return 1
 
-    def string_increment(self, amount: int, only_if_present: int, name: bytes) -> int | None:
+    def string_increment(self, step: steps.StringIncrement) -> int | None:
+        (name,) = step.names
         kind = self._kind(name)
         if kind not in (None, STRING):
             raise _StepError(steps.WRONG_KIND)
-        if kind is None and only_if_present:
+        if kind is None and step.only_if_present:
             return None
         old = self._string(name) or _PendingString(b"0")
-        value = _parse_and_increment(old.value, amount, steps.NOT_A_COUNTER)
+        value = _parse_and_increment(old.value, step.amount, steps.NOT_A_COUNTER)
         self._strings[name] = old._replace(value=b"%d" % value)
         return value
 
-    def delete(self, name: bytes) -> int:
+    def delete(self, step: steps.Delete) -> int:
+        (name,) = step.names
         kind = self._kind(name)
         if kind == STRING:
             self._strings[name] = None
@@ -309,33 +341,37 @@ class _BatchExecutor:
             delete_non_string(self._contents, name, self._stamp[0])
         return int(kind is not None)
 
-    def expire(self, ttl_ms: int, condition: int, name: bytes) -> int:
+    def expire(self, step: steps.Expire) -> int:
+        (name,) = step.names
         if self._kind(name) is None:
             return 0
         string = self._string(name)
         volatile = self._collections.has_ttl(name) if string is None else string != _PendingString(string.value)
-        if condition == (steps.IF_PERSISTENT if volatile else steps.IF_VOLATILE):
+        if step.condition == (steps.IF_PERSISTENT if volatile else steps.IF_VOLATILE):
             return 0
         if string is not None:
-            self._strings[name] = self._string_with_ttl(name, string.value, ttl_ms, pinned=is_pinned(string.deadline))
-        elif not ttl_ms:
+            self._strings[name] = self._string_with_ttl(
+                name, string.value, step.ttl_ms, pinned=is_pinned(string.deadline)
+            )
+        elif not step.ttl_ms:
             self._collections.expire(name)
         elif self._deadlines.running:
-            self._collections.expire(name, deadline=self._deadlines.after(ttl_ms, name))
+            self._collections.expire(name, deadline=self._deadlines.after(step.ttl_ms, name))
         else:
-            self._collections.expire(name, self._contents.leases.grant(ttl_ms))
+            self._collections.expire(name, self._contents.leases.grant(step.ttl_ms))
         return 1
 
-    def rename(self, only_if_absent: int, source: bytes, target: bytes) -> int:
+    def rename(self, step: steps.Rename) -> int:
+        source, target = step.names
         kind, collections = self._kind(source), self._collections
         if kind is None:
             raise _StepError(steps.NO_SUCH_KEY)
-        if source == target or (only_if_absent and self._kind(target) is not None):
+        if source == target or (step.only_if_absent and self._kind(target) is not None):
             return 0
         if kind == EVENTS and self._contents.streams.rename_cost(source) > RENAMED_EVENTS_MAX:
             raise _StepError(steps.RESULT_TOO_LARGE)
         string = self._string(source)
-        self.delete(target)
+        self.delete(steps.Delete((target,)))
         if string is not None:
             self._strings[target], self._strings[source] = (
                 string._replace(deadline=for_renamed_key(string.deadline, target)),
@@ -358,25 +394,26 @@ class _BatchExecutor:
 
     # -- lists
 
-    def push(self, left: int, elements: tuple[bytes, ...], only_if_present: int, name: bytes) -> int:
+    def push(self, step: steps.Push) -> int:
+        (name,) = step.names
         target = self._get_or_create(name, List)
-        if not elements or (only_if_present and not len(target)):
+        if not step.elements or (step.only_if_present and not len(target)):
             return len(target)
-        _check_capacity(target, len(elements))
-        target.push(elements, left=bool(left))
+        _check_capacity(target, len(step.elements))
+        target.push(step.elements, left=bool(step.left))
         self._store(name, target, filled=True)
         return len(target)
 
-    def pop(self, kind: int, left: int, count: int, hold_ms: int, *names: bytes) -> tuple[Any, ...] | None:
-        for name in names:
-            source = self._existing_collection(name, TYPES[kind])
+    def pop(self, step: steps.Pop) -> tuple[Any, ...] | None:
+        for name in step.names:
+            source = self._existing_collection(name, TYPES[step.kind])
             if source is not None:
-                elements = self._pop(source, min(count, len(source)), left=bool(left))
+                elements = self._pop(source, min(step.count, len(source)), left=bool(step.left))
                 lease = NO_LEASE
-                if elements and hold_ms:
+                if elements and step.hold_ms:
                     # Not bounded by `leases_max`: a full table of leases must not keep queues from draining.
-                    lease = self._contents.leases.grant(hold_ms)
-                    self._collections.add_handout(lease, Handout(name, kind, left, elements))
+                    lease = self._contents.leases.grant(step.hold_ms)
+                    self._collections.add_handout(lease, Handout(name, step.kind, step.left, elements))
                 if elements:
                     self._store(name, source)
                 return name, elements, lease
@@ -394,12 +431,12 @@ class _BatchExecutor:
         source.delete_range(positions)
         return flat
 
-    def release_handouts(self, leases: tuple[int, ...]) -> int:
-        return sum(self._collections.take_handout(lease) is not None for lease in leases)
+    def release_handouts(self, step: steps.Release) -> int:
+        return sum(self._collections.take_handout(lease) is not None for lease in step.handouts)
 
-    def return_handouts(self, leases: tuple[int, ...]) -> int:
+    def return_handouts(self, step: steps.Return) -> int:
         # In reverse, so that the element popped first is next again.
-        return sum([self._return_handout(lease) for lease in sorted(leases, reverse=True)])
+        return sum([self._return_handout(lease) for lease in sorted(step.handouts, reverse=True)])
 
     def _return_handout(self, lease: int) -> bool:
         """Put popped elements back, unless their name holds another type by now, or their collection has expired."""
@@ -427,54 +464,61 @@ class _BatchExecutor:
         ranking.put_all({member: score for member, score in returned if member not in ranking.scores})
         self._store(name, ranking, filled=True)
 
-    def move(self, from_left: int, to_left: int, source_name: bytes, target_name: bytes) -> bytes | None:
+    def move(self, step: steps.Move) -> bytes | None:
+        source_name, target_name = step.names
         source = self._existing_collection(source_name, List)
         if source is None:
             return None
         target = self._get_or_create(target_name, List)
         _check_capacity(target, target is not source)
-        (element,) = self._pop(source, 1, left=bool(from_left))
-        target.push((element,), left=bool(to_left))
+        (element,) = self._pop(source, 1, left=bool(step.from_left))
+        target.push((element,), left=bool(step.to_left))
         self._store(source_name, source)
         self._store(target_name, target, filled=True)
         return cast(bytes, element)
 
-    def list_remove(self, count: int, element: bytes, name: bytes) -> int:
+    def list_remove(self, step: steps.ListRemove) -> int:
+        (name,) = step.names
         target = self._get_or_create(name, List)
-        positions = sorted(islice(target.positions(element, reverse=count < 0), min(abs(count), len(target)) or None))
+        positions = sorted(
+            islice(target.positions(step.element, reverse=step.count < 0), min(abs(step.count), len(target)) or None)
+        )
         if positions:
             target.delete_all(positions)
             self._store(name, target)
         return len(positions)
 
-    def list_set(self, index: int, element: bytes, name: bytes) -> int:
+    def list_set(self, step: steps.ListSet) -> int:
+        (name,) = step.names
         target = self._existing_collection(name, List)
         if target is None:
             raise _StepError(steps.NO_SUCH_KEY)
-        if not -len(target) <= index < len(target):
+        if not -len(target) <= step.index < len(target):
             raise _StepError(steps.OUT_OF_RANGE)
-        position = index % len(target)
+        position = step.index % len(target)
         target.delete(position)
-        target.insert(position, element)
+        target.insert(position, step.element)
         self._store(name, target)
         return 1
 
-    def list_insert(self, before: int, pivot: bytes, element: bytes, name: bytes) -> int:
+    def list_insert(self, step: steps.ListInsert) -> int:
+        (name,) = step.names
         target = self._existing_collection(name, List)
         if target is None:
             return 0
-        position = next(target.positions(pivot, reverse=False), None)
+        position = next(target.positions(step.pivot, reverse=False), None)
         if position is None:
             return -1
         _check_capacity(target, 1)
-        target.insert(position + (not before), element)
+        target.insert(position + (not step.before), step.element)
         self._store(name, target, filled=True)
         return len(target)
 
-    def list_trim(self, start: int, stop: int, name: bytes) -> int:
+    def list_trim(self, step: steps.ListTrim) -> int:
+        (name,) = step.names
         target = self._get_or_create(name, List)
         length = len(target)
-        kept = index_range(start, stop, length)
+        kept = index_range(step.start, step.stop, length)
         if len(kept) < length:
             target.trim(kept)
             self._store(name, target)
@@ -482,11 +526,13 @@ class _BatchExecutor:
 
     # -- hashes, sets and sorted sets
 
-    def hash_set(self, flat: tuple[bytes, ...], only_new: int, name: bytes) -> int:
-        return self._put_fields(name, Hash, dict(zip(flat[::2], flat[1::2], strict=True)), only_new)
+    def hash_set(self, step: steps.HashSet) -> int:
+        return self._put_fields(
+            step.name, Hash, dict(zip(step.elements[::2], step.elements[1::2], strict=True)), step.only_new
+        )
 
-    def set_add(self, members: tuple[bytes, ...], name: bytes) -> int:
-        return self._put_fields(name, Set, dict.fromkeys(members, b""), 1)
+    def set_add(self, step: steps.SetAdd) -> int:
+        return self._put_fields(step.name, Set, dict.fromkeys(step.elements, b""), 1)
 
     def _put_fields(self, name: bytes, cls: type[Hash], fields: dict[bytes, bytes], only_new: int) -> int:
         target = self._get_or_create(name, cls)
@@ -498,20 +544,22 @@ class _BatchExecutor:
             self._store(name, target)
         return len(new)
 
-    def hash_increment(self, field: bytes, amount: int, name: bytes) -> int:
-        old = self._get_or_create(name, Hash).fields.get(field, b"0")
-        value = _parse_and_increment(old, amount, steps.NOT_AN_INTEGER)
-        self._put_fields(name, Hash, {field: b"%d" % value}, 0)
+    def hash_increment(self, step: steps.HashIncrement) -> int:
+        (name,) = step.names
+        old = self._get_or_create(name, Hash).fields.get(step.field, b"0")
+        value = _parse_and_increment(old, step.amount, steps.NOT_AN_INTEGER)
+        self._put_fields(name, Hash, {step.field: b"%d" % value}, 0)
         return value
 
-    def score(self, flat: tuple[Any, ...], flags: int, name: bytes) -> tuple[int, int, float | None]:
+    def score(self, step: steps.Score) -> tuple[int, int, float | None]:
+        (name,) = step.names
         target = self._get_or_create(name, SortedSet)
         planned: dict[bytes, float] = {}
         added = updated = 0
         last = None
-        for member, given in zip(flat[::2], flat[1::2], strict=True):
+        for member, given in zip(steps.members_of(step), steps.scores_of(step), strict=True):
             old = planned.get(member, target.scores.get(member))
-            last = _new_score(old, given, flags)
+            last = _new_score(old, given, step.flags)
             if last is not None and last != old:
                 planned[member] = last
                 added, updated = added + (old is None), updated + (old is not None)
@@ -521,21 +569,24 @@ class _BatchExecutor:
             self._store(name, target, filled=True)
         return added, updated, last
 
-    def remove(self, kind: int, members: Sequence[bytes], name: bytes) -> int:
-        target = self._get_or_create(name, TYPES[kind])
+    def remove(self, step: steps.Remove) -> int:
+        (name,) = step.names
+        target = self._get_or_create(name, TYPES[step.kind])
         assert isinstance(target, Hash | SortedSet)
-        removed = target.discard_all(members)
+        removed = target.discard_all(step.elements)
         if removed:
             self._store(name, target)
         return removed
 
-    def remove_ranks(self, start: int, stop: int, name: bytes) -> int:
+    def remove_ranks(self, step: steps.RemoveRanks) -> int:
+        (name,) = step.names
         target = self._get_or_create(name, SortedSet)
-        return self._remove_range(target, index_range(start, stop, len(target)), name)
+        return self._remove_range(target, index_range(step.start, step.stop, len(target)), name)
 
-    def remove_scores(self, low: float, low_open: int, high: float, high_open: int, name: bytes) -> int:
+    def remove_scores(self, step: steps.RemoveScores) -> int:
+        (name,) = step.names
         target = self._get_or_create(name, SortedSet)
-        return self._remove_range(target, target.ranks(low, low_open, high, high_open), name)
+        return self._remove_range(target, target.ranks(step.low, step.low_open, step.high, step.high_open), name)
 
     def _remove_range(self, target: SortedSet, ranks: range, name: bytes) -> int:
         if ranks:
@@ -545,17 +596,18 @@ class _BatchExecutor:
 
     # -- streams and channels
 
-    def stream(self, action: int, arguments: tuple[Any, ...], name: bytes) -> OpResult:
+    def stream(self, step: steps.ChangeStream) -> OpResult:
+        (name,) = step.names
         only_string = self._contents.streams.get(name) is None and self._kind(name) == STRING
         if only_string and self._has_feature(STREAM_STEPS_CHECK_TYPE):
             return OpResult(WRONG_TYPE, 0, 0)
-        return self._step_result(change_stream(self._contents, self._stamp[0], action, name, arguments))
+        return self._step_result(change_stream(self._contents, self._stamp[0], step.action, name, step.arguments))
 
-    def consume(self, action: int, arguments: tuple[Any, ...], name: bytes) -> OpResult:
+    def consume(self, step: steps.Consume) -> OpResult:
         if self._result_bytes_left < 0:
             raise _StepError(steps.RESULT_TOO_LARGE)
         moment = self._contents.stream_context(self._stamp[0])
-        result = self._step_result(self._contents.streams.consume(moment, action, name, arguments))
+        result = self._step_result(self._contents.streams.consume(moment, step.action, step.name, step.arguments))
         self._result_bytes_left -= len(result.detail)
         return result
 
@@ -568,8 +620,8 @@ class _BatchExecutor:
             return result._replace(detail=b"")
         return result
 
-    def publish(self, message: bytes, channel: bytes) -> int:
-        self._collections.published.append((channel, message))
+    def publish(self, step: steps.Publish) -> int:
+        self._collections.published.append((step.name, step.message))
         return 0
 
 
@@ -599,30 +651,62 @@ def _new_score(old: float | None, given: float, flags: int) -> float | None:
     return None if excluded else new
 
 
-_STEP_HANDLERS: Final[dict[int, Callable[..., Any]]] = {
-    steps.PUT: _BatchExecutor.put,
-    steps.REPLACE: _BatchExecutor.replace,
-    steps.STRING_INCREMENT: _BatchExecutor.string_increment,
-    steps.DELETE: _BatchExecutor.delete,
-    steps.EXPIRE: _BatchExecutor.expire,
-    steps.RENAME: _BatchExecutor.rename,
-    steps.PUSH: _BatchExecutor.push,
-    steps.POP: _BatchExecutor.pop,
-    steps.MOVE: _BatchExecutor.move,
-    steps.LIST_REMOVE: _BatchExecutor.list_remove,
-    steps.LIST_SET: _BatchExecutor.list_set,
-    steps.LIST_INSERT: _BatchExecutor.list_insert,
-    steps.LIST_TRIM: _BatchExecutor.list_trim,
-    steps.HASH_SET: _BatchExecutor.hash_set,
-    steps.HASH_INCREMENT: _BatchExecutor.hash_increment,
-    steps.SET_ADD: _BatchExecutor.set_add,
-    steps.SCORE: _BatchExecutor.score,
-    steps.REMOVE: _BatchExecutor.remove,
-    steps.REMOVE_RANKS: _BatchExecutor.remove_ranks,
-    steps.REMOVE_SCORES: _BatchExecutor.remove_scores,
-    steps.STREAM: _BatchExecutor.stream,
-    steps.CONSUME: _BatchExecutor.consume,
-    steps.PUBLISH: _BatchExecutor.publish,
-    steps.RELEASE: _BatchExecutor.release_handouts,
-    steps.RETURN: _BatchExecutor.return_handouts,
-}
+S = TypeVar("S", bound=Step)
+
+
+@dataclass(frozen=True, slots=True)
+class StepEffect(Generic[S]):
+    """What one kind of step does to the state, and what that costs (`kvstore.state.work`)."""
+
+    kind: type[S]
+    apply: Callable[[_BatchExecutor, S], object]
+
+    work: Callable[[Estimator, S], int]
+    """Its share of the batch's budget (AB6). Part of the log format."""
+
+    changes: Callable[[Contents, S], int]
+    """About how many keys or elements it changes. It only decides which operations share a log entry."""
+
+
+def _free(_estimator: Estimator, _step: Step) -> int:
+    return 0
+
+
+def _one(_contents: Contents, _step: Step) -> int:
+    return 1
+
+
+# Not annotated, so that the type checker infers the kind of each row and checks its functions against it.
+_ROWS: Final = (
+    StepEffect(steps.Put, _BatchExecutor.put, _free, _one),
+    StepEffect(steps.Replace, _BatchExecutor.replace, _free, _one),
+    StepEffect(steps.Delete, _BatchExecutor.delete, _free, _one),
+    StepEffect(steps.Expire, _BatchExecutor.expire, Estimator.rewrite_string, _one),
+    StepEffect(steps.Rename, _BatchExecutor.rename, Estimator.rename, _one),
+    StepEffect(steps.StringIncrement, _BatchExecutor.string_increment, Estimator.rewrite_string, _one),
+    StepEffect(steps.Push, _BatchExecutor.push, Estimator.push, work.named_elements),
+    StepEffect(steps.Pop, _BatchExecutor.pop, Estimator.pop, work.popped_elements),
+    StepEffect(steps.Move, _BatchExecutor.move, Estimator.move, _one),
+    StepEffect(steps.ListRemove, _BatchExecutor.list_remove, Estimator.list_remove, work.searched_elements),
+    StepEffect(steps.ListSet, _BatchExecutor.list_set, Estimator.list_set, work.searched_elements),
+    StepEffect(steps.ListInsert, _BatchExecutor.list_insert, Estimator.list_insert, work.searched_elements),
+    StepEffect(steps.ListTrim, _BatchExecutor.list_trim, Estimator.list_trim, work.elements_by_position),
+    StepEffect(steps.HashSet, _BatchExecutor.hash_set, Estimator.hash_set, work.named_elements),
+    StepEffect(steps.HashIncrement, _BatchExecutor.hash_increment, Estimator.hash_increment, _one),
+    StepEffect(steps.SetAdd, _BatchExecutor.set_add, Estimator.set_add, work.named_elements),
+    StepEffect(steps.Score, _BatchExecutor.score, Estimator.score, work.named_elements),
+    StepEffect(steps.Remove, _BatchExecutor.remove, Estimator.remove, work.named_elements),
+    StepEffect(steps.RemoveRanks, _BatchExecutor.remove_ranks, Estimator.remove_ranks, work.elements_by_position),
+    StepEffect(steps.RemoveScores, _BatchExecutor.remove_scores, Estimator.remove_scores, work.elements_by_score),
+    StepEffect(
+        steps.ChangeStream,
+        _BatchExecutor.stream,
+        Estimator.stream,
+        lambda contents, step: 1 + work.stream_changes(contents, step.action, step.name, step.arguments),
+    ),
+    StepEffect(steps.Consume, _BatchExecutor.consume, Estimator.consume, _one),
+    StepEffect(steps.Publish, _BatchExecutor.publish, _free, _one),
+    StepEffect(steps.Release, _BatchExecutor.release_handouts, _free, work.settled_handouts),
+    StepEffect(steps.Return, _BatchExecutor.return_handouts, _free, work.settled_handouts),
+)
+STEP_EFFECTS: Final[dict[type[Step], StepEffect[Any]]] = {row.kind: row for row in _ROWS}

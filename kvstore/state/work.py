@@ -5,6 +5,8 @@ the log's format. The unit is the comparison of two short elements.
 
 An element is charged for its removal at most once. Elements that the batch itself writes are charged when they are
 written; removing them again costs no more than that.
+
+The functions at the end estimate how many elements a step changes. They only decide which operations share a log entry.
 """
 
 from collections.abc import Sequence
@@ -12,7 +14,7 @@ from typing import Any, Final
 
 from kvstore import limits
 from kvstore.model import steps, streams
-from kvstore.model.steps import EVENTS, HASH, LIST, SET, SORTED_SET, Step
+from kvstore.model.steps import EVENTS, HASH, LIST, SET, SORTED_SET
 from kvstore.state.collection_types import Collection, List, SortedSet, index_range
 from kvstore.state.contents import Contents
 from kvstore.state.records import record_of
@@ -30,7 +32,6 @@ COMPARED_BYTES_PER_UNIT: Final = 256
 _SHIFTED_ELEMENTS_PER_UNIT: Final = 16
 _UNCOUNTED_MATCHES_MAX: Final = 16
 _EXAMINED_PER_CLAIM: Final = 10
-_UNCOUNTED_STEPS: Final = (*steps.PUTS, steps.DELETE)  # a batch has tens of thousands of these
 
 
 class Budget:
@@ -54,20 +55,6 @@ class Budget:
     def exceeded(self) -> bool:
         """Whether the commands have to be refused."""
         return self._total - self._largest > limits.ATOMIC_BATCH_WORK_UNITS_MAX
-
-
-def exceeds_budget(contents: Contents, to_apply: Sequence[Step]) -> bool:
-    """Whether the steps are too much work for one atomic batch."""
-    if len(to_apply) < 2:
-        return False
-    budget, estimator = Budget(), Estimator(contents)
-    for step in to_apply:
-        if step[0] in _UNCOUNTED_STEPS:
-            continue
-        budget.spend(estimator.work(step))
-        if budget.exceeded:
-            return True
-    return False
 
 
 class _SizeBounds:
@@ -125,43 +112,96 @@ class _SizeBounds:
 
 
 class Estimator:
-    """Estimates the work of the steps of one atomic batch, in order, without applying them to `contents`."""
+    """Estimates the work of the steps of one atomic batch, in order, without applying them to `contents`.
+
+    Each public method returns the work of the next step; `kvstore.state.steps` says which is for which kind.
+    """
 
     def __init__(self, contents: Contents) -> None:
         self._contents = contents
         self._sizes: dict[tuple[int, bytes], _SizeBounds] = {}
 
-    def work(self, step: Step) -> int:
-        """The estimated work of the next step, excluding the cost of decoding it."""
-        action, names, *arguments = step
-        match action:
-            case steps.HASH_SET:
-                return self._write(HASH, names[0], len(arguments[0]) // 2)
-            case steps.HASH_INCREMENT:
-                return self._write(HASH, names[0], 1)
-            case steps.SET_ADD:
-                return self._write(SET, names[0], len(arguments[0]))
-            case steps.SCORE:
-                return self._write(SORTED_SET, names[0], len(arguments[0]) // 2)
-            case steps.REMOVE:
-                return self._size_bounds(arguments[0], names[0]).remove(len(arguments[1]))
-            case steps.POP:
-                return sum(self._pop(self._size_bounds(arguments[0], name), arguments[2]) for name in names)
-            case steps.REMOVE_RANKS | steps.REMOVE_SCORES:
-                return _sorted_set_work(self._size_bounds(SORTED_SET, names[0]), action, arguments)
-            case steps.PUSH | steps.LIST_REMOVE | steps.LIST_SET | steps.LIST_INSERT | steps.LIST_TRIM:
-                return _list_work(self._size_bounds(LIST, names[0]), action, arguments)
-            case steps.MOVE:
-                return self._size_bounds(LIST, names[1]).add(1)
-            case steps.STREAM:
-                return _stream_work(self._size_bounds(EVENTS, names[0]), *arguments)
-            case steps.CONSUME:
-                return _consume_work(self._size_bounds(EVENTS, names[0]), *arguments)
-            case steps.RENAME:
-                return self._rename(*names)
-            case steps.EXPIRE | steps.STRING_INCREMENT:
-                return self._rewrite_string(names[0])
-        return 0
+    def rewrite_string(self, step: steps.Expire | steps.StringIncrement) -> int:
+        """The string is hashed again."""
+        return self._rewrite_string(step.name)
+
+    def rename(self, step: steps.Rename) -> int:
+        """A string or a stream is hashed again under its new name."""
+        return self._rename(*step.names)
+
+    def push(self, step: steps.Push) -> int:
+        """Each element is written."""
+        return self._size_bounds(LIST, step.name).add(len(step.elements))
+
+    def pop(self, step: steps.Pop) -> int:
+        """Any of the names may be the one that is popped."""
+        return sum(self._pop(self._size_bounds(step.kind, name), step.count) for name in step.names)
+
+    def move(self, step: steps.Move) -> int:
+        """One element is written."""
+        _, target = step.names
+        return self._size_bounds(LIST, target).add(1)
+
+    def list_remove(self, step: steps.ListRemove) -> int:
+        """The list is searched; twice if the matches have to be counted."""
+        target = self._size_bounds(LIST, step.name)
+        count, element = abs(step.count) or target.length, step.element
+        if count > _UNCOUNTED_MATCHES_MAX and not target.renamed:
+            count = min(count, target.stored.elements.count(element)) if isinstance(target.stored, List) else 0
+            return 2 * target.search(element) + target.remove(count)
+        return target.search(element) + target.remove(count)
+
+    def list_set(self, step: steps.ListSet) -> int:
+        """One element is written, and the others may be shifted."""
+        return CHANGE_COST + self._size_bounds(LIST, step.name).length // _SHIFTED_ELEMENTS_PER_UNIT
+
+    def list_insert(self, step: steps.ListInsert) -> int:
+        """The list is searched, and one element is written."""
+        target = self._size_bounds(LIST, step.name)
+        return target.search(step.pivot) + target.add(1)
+
+    def list_trim(self, step: steps.ListTrim) -> int:
+        """The elements outside the range are removed."""
+        target = self._size_bounds(LIST, step.name)
+        return target.remove(target.removable - len(index_range(step.start, step.stop, target.removable)))
+
+    def hash_set(self, step: steps.HashSet) -> int:
+        """Each field is written."""
+        return self._write(HASH, step.name, len(step.elements) // 2)
+
+    def hash_increment(self, step: steps.HashIncrement) -> int:
+        """One field is written."""
+        return self._write(HASH, step.name, 1)
+
+    def set_add(self, step: steps.SetAdd) -> int:
+        """Each member is written."""
+        return self._write(SET, step.name, len(step.elements))
+
+    def score(self, step: steps.Score) -> int:
+        """Each member is written."""
+        return self._write(SORTED_SET, step.name, len(step.elements) // 2)
+
+    def remove(self, step: steps.Remove) -> int:
+        """Each member may be removed."""
+        return self._size_bounds(step.kind, step.name).remove(len(step.elements))
+
+    def remove_ranks(self, step: steps.RemoveRanks) -> int:
+        """The members in the range are removed."""
+        target = self._size_bounds(SORTED_SET, step.name)
+        return target.remove(len(index_range(step.start, step.stop, target.removable)))
+
+    def remove_scores(self, step: steps.RemoveScores) -> int:
+        """The stored members in the interval are removed."""
+        target = self._size_bounds(SORTED_SET, step.name)
+        return target.stored_removal_work(_ranks(target.stored, step))
+
+    def stream(self, step: steps.ChangeStream) -> int:
+        """It depends on the action."""
+        return _stream_work(self._size_bounds(EVENTS, step.name), step.action, step.arguments)
+
+    def consume(self, step: steps.Consume) -> int:
+        """It depends on the action."""
+        return _consume_work(self._size_bounds(EVENTS, step.name), step.action, step.arguments)
 
     def _size_bounds(self, kind: int, name: bytes) -> _SizeBounds:
         extent = self._sizes.get((kind, name))
@@ -195,28 +235,10 @@ class Estimator:
         return self._rewrite_string(source) + stream.length * renamed.removal_work
 
 
-def _list_work(target: _SizeBounds, action: int, arguments: list[Any]) -> int:
-    if action == steps.PUSH:
-        return target.add(len(arguments[1]))
-    if action == steps.LIST_SET:
-        return CHANGE_COST + target.length // _SHIFTED_ELEMENTS_PER_UNIT
-    if action == steps.LIST_INSERT:
-        return target.search(arguments[1]) + target.add(1)
-    if action == steps.LIST_TRIM:
-        return target.remove(target.removable - len(index_range(arguments[0], arguments[1], target.removable)))
-    count, element = abs(arguments[0]) or target.length, arguments[1]
-    if count > _UNCOUNTED_MATCHES_MAX and not target.renamed:
-        count = min(count, target.stored.elements.count(element)) if isinstance(target.stored, List) else 0
-        return 2 * target.search(element) + target.remove(count)
-    return target.search(element) + target.remove(count)
-
-
-def _sorted_set_work(target: _SizeBounds, action: int, arguments: list[Any]) -> int:
-    if action == steps.REMOVE_RANKS:
-        return target.remove(len(index_range(arguments[0], arguments[1], target.removable)))
-    return target.stored_removal_work(
-        target.stored.ranks(*arguments) if isinstance(target.stored, SortedSet) else range(0)
-    )
+def _ranks(stored: Collection | Stream | None, step: steps.RemoveScores) -> range:
+    if not isinstance(stored, SortedSet):
+        return range(0)
+    return stored.ranks(step.low, step.low_open, step.high, step.high_open)
 
 
 def _stream_work(target: _SizeBounds, action: int, arguments: tuple[Any, ...]) -> int:
@@ -256,24 +278,36 @@ def _count_elements(arguments: Sequence[Any]) -> int:
     return sum(len(argument) for argument in arguments if type(argument) is tuple)
 
 
-def step_changes(contents: Contents, step: Step) -> int:
-    """How many keys or elements `step` may change."""
-    action, names, *arguments = step
-    if action == steps.STREAM:
-        return 1 + stream_changes(contents, arguments[0], names[0], arguments[1])
-    if action == steps.POP:
-        return 1 + min(int(arguments[2]), max(len(contents.collections.get(name) or ()) for name in names))
-    collection = contents.collections.get(names[0]) if names else None
-    if collection is not None:
-        if action in (steps.LIST_REMOVE, steps.LIST_INSERT, steps.LIST_SET):
-            return 1 + len(collection) // CHANGE_COST
-        if action == steps.REMOVE_SCORES and isinstance(collection, SortedSet):
-            return 1 + len(collection.ranks(*arguments))
-        if action in (steps.LIST_TRIM, steps.REMOVE_RANKS):
-            length = len(collection)
-            selected = len(index_range(arguments[0], arguments[1], length))
-            return 1 + (length - selected if action == steps.LIST_TRIM else selected)
-    return max(1, _count_elements(arguments))
+def named_elements(_: Contents, step: steps.Push | steps.HashSet | steps.SetAdd | steps.Score | steps.Remove) -> int:
+    """The changes of a step that lists its elements."""
+    return len(step.elements) or 1
+
+
+def settled_handouts(_: Contents, step: steps.Release | steps.Return) -> int:
+    """The changes of a step that ends hand-outs."""
+    return len(step.handouts) or 1
+
+
+def popped_elements(contents: Contents, step: steps.Pop) -> int:
+    """The changes of a pop from the longest of its names."""
+    return 1 + min(step.count, max(len(contents.collections.get(name) or ()) for name in step.names))
+
+
+def searched_elements(contents: Contents, step: steps.ListRemove | steps.ListSet | steps.ListInsert) -> int:
+    """A pass over a list, as a number of changes that would take as long."""
+    return 1 + len(contents.collections.get(step.name) or ()) // CHANGE_COST
+
+
+def elements_by_position(contents: Contents, step: steps.ListTrim | steps.RemoveRanks) -> int:
+    """The changes of a step that keeps or removes a range of positions."""
+    length = len(contents.collections.get(step.name) or ())
+    selected = len(index_range(step.start, step.stop, length))
+    return 1 + (length - selected if isinstance(step, steps.ListTrim) else selected)
+
+
+def elements_by_score(contents: Contents, step: steps.RemoveScores) -> int:
+    """The changes of a step that removes an interval of scores."""
+    return 1 + len(_ranks(contents.collections.get(step.name), step))
 
 
 def stream_changes(contents: Contents, action: int, name: bytes, arguments: Sequence[Any]) -> int:

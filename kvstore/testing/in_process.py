@@ -163,7 +163,7 @@ class InProcessStore:
     async def _clear(self) -> None:
         machine = self._node.machine
         while names := list(islice(machine.names(b"", None), limits.REDIS_FLUSHED_KEYS_MAX)):
-            await self._write(commands.atomic_batch((), [(steps.DELETE, (name,)) for name in dict.fromkeys(names)]))
+            await self._write(commands.atomic_batch((), [steps.Delete((name,)) for name in dict.fromkeys(names)]))
         for lease in list(machine.leases):
             with suppress(LeaseNotFound):
                 await self._write(commands.revoke(lease))

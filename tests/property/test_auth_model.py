@@ -248,7 +248,7 @@ def test_arbitrary_json_is_rejected_as_a_key_set(data: bytes) -> None:
 )
 def test_any_certificate_yields_a_user_name_or_none(certificate: Any) -> None:
     named = user_of(certificate)
-    assert named is None or (named and commands.auth(USER_ADD, named, b"")[2][0] == named)
+    assert named is None or (named and commands.auth(USER_ADD, named, b"").arguments[0] == named)
 
 
 def test_a_password_out_of_bounds_is_refused() -> None:

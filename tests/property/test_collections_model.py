@@ -54,32 +54,32 @@ def random_step(rng, machine):
     leases = some([*machine.leases, 0])
     return pick(
         [
-            (steps.PUT, one, element, pick((0, -1, 5_000))),
-            (steps.DELETE, one),
-            (steps.DELETE, one),
-            (steps.EXPIRE, one, pick((0, 5_000, 5_000)), rng.randrange(3)),
-            (steps.RENAME, two, flag),
-            *[(steps.PUSH, one, flag, some(ELEMENTS), pick((0, 0, 1)))] * 3,
-            *[(steps.POP, pick((one, two)), pick((LIST, SORTED_SET)), flag, abs(pick(INTEGERS[:7])), flag * 999)] * 2,
-            (steps.MOVE, two, flag, rng.randrange(2)),
-            (steps.LIST_REMOVE, one, pick(INTEGERS), element),
-            (steps.LIST_SET, one, pick(INTEGERS), element),
-            (steps.LIST_INSERT, one, flag, pick(ELEMENTS), element),
-            (steps.LIST_TRIM, one, pick(INTEGERS), pick(INTEGERS)),
-            (steps.HASH_SET, one, flat(ELEMENTS), flag),
-            (steps.HASH_INCREMENT, one, element, pick(INTEGERS)),
-            (steps.STRING_INCREMENT, one, pick(INTEGERS), flag),
-            (steps.SET_ADD, one, some(ELEMENTS)),
-            *[(steps.SCORE, one, flat(SCORES), pick((0, 16, rng.randrange(32))))] * 2,
-            (steps.REMOVE, one, pick((HASH, SET, SORTED_SET)), some(ELEMENTS)),
-            (steps.REMOVE_RANKS, one, pick(INTEGERS), pick(INTEGERS)),
-            (steps.REMOVE_SCORES, one, pick(SCORES), flag, pick(SCORES), rng.randrange(2)),
-            (steps.STREAM, one, streams.STREAM_ADD, (b"", EVENT, None, 0)),
-            (steps.STREAM, one, streams.GROUP_CREATE, (b"g", streams.FIRST_ID, -1, flag)),
-            (steps.STREAM, one, streams.STREAM_REMOVE, ()),
-            (steps.CONSUME, one, streams.CONSUME_NEW, (b"g", b"c", 2, 1_000, 0)),
-            (steps.PUBLISH, one, element),
-            (pick((steps.RELEASE, steps.RETURN)), (), leases),
+            steps.Put(one, element, pick((0, -1, 5_000))),
+            steps.Delete(one),
+            steps.Delete(one),
+            steps.Expire(one, pick((0, 5_000, 5_000)), rng.randrange(3)),
+            steps.Rename(two, flag),
+            *[steps.Push(one, flag, some(ELEMENTS), pick((0, 0, 1)))] * 3,
+            *[steps.Pop(pick((one, two)), pick((LIST, SORTED_SET)), flag, abs(pick(INTEGERS[:7])), flag * 999)] * 2,
+            steps.Move(two, flag, rng.randrange(2)),
+            steps.ListRemove(one, pick(INTEGERS), element),
+            steps.ListSet(one, pick(INTEGERS), element),
+            steps.ListInsert(one, flag, pick(ELEMENTS), element),
+            steps.ListTrim(one, pick(INTEGERS), pick(INTEGERS)),
+            steps.HashSet(one, flat(ELEMENTS), flag),
+            steps.HashIncrement(one, element, pick(INTEGERS)),
+            steps.StringIncrement(one, pick(INTEGERS), flag),
+            steps.SetAdd(one, some(ELEMENTS)),
+            *[steps.Score(one, flat(SCORES), pick((0, 16, rng.randrange(32))))] * 2,
+            steps.Remove(one, pick((HASH, SET, SORTED_SET)), some(ELEMENTS)),
+            steps.RemoveRanks(one, pick(INTEGERS), pick(INTEGERS)),
+            steps.RemoveScores(one, pick(SCORES), flag, pick(SCORES), rng.randrange(2)),
+            steps.ChangeStream(one, streams.STREAM_ADD, (b"", EVENT, None, 0)),
+            steps.ChangeStream(one, streams.GROUP_CREATE, (b"g", streams.FIRST_ID, -1, flag)),
+            steps.ChangeStream(one, streams.STREAM_REMOVE, ()),
+            steps.Consume(one, streams.CONSUME_NEW, (b"g", b"c", 2, 1_000, 0)),
+            steps.Publish(one, element),
+            pick((steps.Release, steps.Return))((), leases),
         ]
     )
 
@@ -133,7 +133,7 @@ def test_a_replica_loaded_from_a_snapshot_stays_equal(seed, monkeypatch):
             others = machine.get(name) is not None or machine.streams.get(name) is not None
             assert machine.collections.get(name) is None or not others
     apply(machine, commands.expire(1, list(machine.leases)))
-    apply_batch(machine, *[(steps.DELETE, (name,)) for name in NAMES * 2])
+    apply_batch(machine, *[steps.Delete((name,)) for name in NAMES * 2])
     assert (machine.collections.digest, machine.collections.bytes, len(machine.leases)) == (0, 0, 0)
 
 
@@ -142,7 +142,7 @@ def test_every_valid_batch_applies_without_an_exception():
     strange = (None, True, -1, 1 << 63, 0.5, math.nan, "text", b"", (), (b"a",), (b"a", math.nan), ((),), (1,), {})
     refused = 0
     for _ in range(4_000):
-        step = list(random_step(rng, machine))
+        step = list(wire.as_tuples(random_step(rng, machine)))
         step[rng.randrange(len(step))] = rng.choice(strange)
         op = (commands.OP_ATOMIC_BATCH, (), [step])
         if wire.is_accepted(op):
@@ -157,7 +157,7 @@ def test_the_order_of_a_list_counts_in_the_digest():
     digests = set()
     for elements in ((b"a", b"b", b"c"), (b"a", b"c", b"b"), (b"b", b"a", b"c")):
         machine = Machine()
-        apply_batch(machine, (steps.PUSH, (b"q",), 0, elements, 0))
+        apply_batch(machine, steps.Push((b"q",), 0, elements, 0))
         digests.add(machine.digest)
     assert len(digests) == 3
 
@@ -165,12 +165,12 @@ def test_the_order_of_a_list_counts_in_the_digest():
 @pytest.fixture
 def machine_with_queue():
     machine = Machine()
-    apply_batch(machine, (steps.PUSH, (b"q",), 0, (b"a", b"b", b"c"), 0))
+    apply_batch(machine, steps.Push((b"q",), 0, (b"a", b"b", b"c"), 0))
     return machine
 
 
 def pop_with_lease(machine):
-    ((_, _, lease),) = apply_batch(machine, (steps.POP, (b"q",), LIST, 1, 1, 10_000))
+    ((_, _, lease),) = apply_batch(machine, steps.Pop((b"q",), LIST, 1, 1, 10_000))
     return lease
 
 
@@ -181,22 +181,22 @@ def test_leased_element_is_released_or_returns_to_its_end_of_the_list(machine_wi
         pop_with_lease(machine_with_queue),
     )
     assert (machine_with_queue.kind_of(b"q"), machine_with_queue.lease_keys(third)) == (None, [b"q"])
-    assert apply_batch(machine_with_queue, (steps.RELEASE, (), (second, second))) == [1]
+    assert apply_batch(machine_with_queue, steps.Release((), (second, second))) == [1]
     apply(machine_with_queue, commands.expire(1, [second, third]))
-    assert apply_batch(machine_with_queue, (steps.RETURN, (), (first, third))) == [1]
+    assert apply_batch(machine_with_queue, steps.Return((), (first, third))) == [1]
     assert (list(machine_with_queue.collections.get(b"q").flat()), len(machine_with_queue.leases)) == ([b"a", b"c"], 0)
 
 
 def test_deleting_a_queue_discards_its_leased_elements(machine_with_queue):
     lease = pop_with_lease(machine_with_queue)
-    assert apply_batch(machine_with_queue, (steps.DELETE, (b"q",)), (steps.RETURN, (), (lease,))) == [1, 0]
+    assert apply_batch(machine_with_queue, steps.Delete((b"q",)), steps.Return((), (lease,))) == [1, 0]
 
 
 def test_batch_guard_detects_a_collection_that_was_created_and_deleted(machine_with_queue):
     absent, present = machine_with_queue.guard_of(b"other"), machine_with_queue.guard_of(b"q")
-    apply_batch(machine_with_queue, (steps.SET_ADD, (b"other",), (b"m",)), (steps.DELETE, (b"other",)))
-    assert apply_batch(machine_with_queue, (steps.DELETE, (b"q",)), guards=[absent]) is None
-    assert apply_batch(machine_with_queue, (steps.DELETE, (b"q",)), guards=[present]) == [1]
+    apply_batch(machine_with_queue, steps.SetAdd((b"other",), (b"m",)), steps.Delete((b"other",)))
+    assert apply_batch(machine_with_queue, steps.Delete((b"q",)), guards=[absent]) is None
+    assert apply_batch(machine_with_queue, steps.Delete((b"q",)), guards=[present]) == [1]
 
 
 def test_only_an_atomic_batch_replaces_a_collection_by_a_string(machine_with_queue):
@@ -207,20 +207,20 @@ def test_only_an_atomic_batch_replaces_a_collection_by_a_string(machine_with_que
         commands.KIND_HINTS, (), Stamp(99, 0, "n1", 0), hints=[hint], origin=commands.Origin("n2", 7, 0, 1, 99)
     )
     assert machine_with_queue.apply(machine_with_queue.applied_index + 1, 1, entry)[0].status == SUPERSEDED
-    apply_batch(machine_with_queue, (steps.PUT, (b"q",), b"v", 0))
+    apply_batch(machine_with_queue, steps.Put((b"q",), b"v", 0))
     assert (machine_with_queue.get(b"q").value, len(machine_with_queue.collections)) == (b"v", 0)
 
 
 def test_retried_batch_applies_once_even_if_its_results_were_not_kept(machine_with_queue):
-    apply_batch(machine_with_queue, (steps.PUSH, (b"q",), 1, (bytes(100_000),), 0))
-    pop = commands.atomic_batch((), [(steps.POP, (b"q",), LIST, 1, 1, 0)], idempotency_token=b"once")
+    apply_batch(machine_with_queue, steps.Push((b"q",), 1, (bytes(100_000),), 0))
+    pop = commands.atomic_batch((), [steps.Pop((b"q",), LIST, 1, 1, 0)], idempotency_token=b"once")
     assert [result.status for result in apply(machine_with_queue, pop, pop)] == [APPLIED, EXPIRED]
     assert len(machine_with_queue.collections.get(b"q")) == 3
 
 
 def test_at_the_lease_limit_batches_are_refused_but_queues_still_drain(machine_with_queue):
     apply(machine_with_queue, commands.set_setting("leases_max", 1), commands.grant(5_000))
-    op = commands.atomic_batch((), [(steps.DELETE, (b"q",)), (steps.PUT, (b"k",), b"v", 5_000)])
+    op = commands.atomic_batch((), [steps.Delete((b"q",)), steps.Put((b"k",), b"v", 5_000)])
     assert (
         machine_with_queue.apply(
             machine_with_queue.applied_index + 1, 1, Command(KIND_OPS, [op], Stamp(9, 0, "n1", 0))

@@ -38,10 +38,8 @@ def flat_lists(*parts):
     return st.lists(st.tuples(*parts), min_size=1, max_size=9).map(lambda rows: sum(rows, ()))
 
 
-def step(action, *arguments):
-    return st.tuples(st.just(action), st.tuples(names), *arguments).map(
-        lambda each: [commands.atomic_batch((), [each])]
-    )
+def step(kind, *arguments):
+    return st.builds(kind, st.tuples(names), *arguments).map(lambda each: [commands.atomic_batch((), [each])])
 
 
 @st.composite
@@ -69,12 +67,12 @@ def stream(draw):
 
 
 writes = st.one_of(
-    step(steps.PUT, data, st.just(0) | ttls),
-    step(steps.PUSH, st.just(0), flat_lists(data), st.just(0)),
-    step(steps.HASH_SET, flat_lists(data, data), st.just(0)),
-    step(steps.SET_ADD, flat_lists(data)),
-    step(steps.SCORE, flat_lists(data, scores), st.just(0)),
-    step(steps.EXPIRE, ttls, st.just(steps.ALWAYS)),
+    step(steps.Put, data, st.just(0) | ttls),
+    step(steps.Push, st.just(0), flat_lists(data), st.just(0)),
+    step(steps.HashSet, flat_lists(data, data), st.just(0)),
+    step(steps.SetAdd, flat_lists(data)),
+    step(steps.Score, flat_lists(data, scores), st.just(0)),
+    step(steps.Expire, ttls, st.just(steps.ALWAYS)),
     st.builds(
         lambda key, value, ttl_ms: [commands.put(key, value, None, None, 0, ttl_ms)], names, data, st.just(DAY_MS)
     ),

@@ -56,7 +56,7 @@ def test_short_time_to_live_is_kept_to_a_few_milliseconds(cluster):
 
 
 def test_first_ttl_of_a_new_cluster_is_a_deadline(cluster):
-    run = commands.atomic_batch((), [(steps.PUT, (b"k",), b"v", 5_000)])
+    run = commands.atomic_batch((), [steps.Put((b"k",), b"v", 5_000)])
     machine = running(cluster, cluster.leader()).machine
     call(cluster, lambda node: node.write(run, timeout_s=2.0), leader_and_followers(cluster)[1])
     assert (machine.remaining_ms(b"k"), len(machine.leases)) == (5_000, 0)

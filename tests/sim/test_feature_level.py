@@ -15,7 +15,7 @@ from kvstore.testing.cluster import SIM_SETTINGS, silence_logs
 from kvstore.transport.interfaces import Peer
 from tests.support.store.sim_levels import NODES, others, run_until, running
 
-PUSH = commands.atomic_batch((), [(steps.PUSH, (b"list",), 1, (b"x",), 0)])
+PUSH = commands.atomic_batch((), [steps.Push((b"list",), 1, (b"x",), 0)])
 WRITES_OF_LATER_LEVELS = (
     commands.set_setting("history_revisions_max", 500),
     commands.auth(USER_ADD, "ann", b""),

@@ -234,7 +234,7 @@ def test_a_transfer_through_a_follower_reports_the_new_leader() -> None:
 @pytest.mark.parametrize(
     "op",
     [
-        commands.atomic_batch([(b"k", 99, 0, b"")], [(steps.PUT, (b"k",), b"v", 0)]),
+        commands.atomic_batch([(b"k", 99, 0, b"")], [steps.Put((b"k",), b"v", 0)]),
         transactions.transaction(
             [txn_steps.Comparison(transactions.TARGET_MOD_REVISION, b"k", transactions.EQUAL, 99)],
             [txn_steps.Put(b"k", b"v", 0)],

@@ -13,7 +13,7 @@ from kvjepsen.simulator.redis.run import WORKLOADS
 from kvjepsen.simulator.run import run
 from kvjepsen.simulator.shrink import shrink
 from kvjepsen.simulator.workers import WorkersRun
-from kvstore.model.steps import PUSH
+from kvstore.model.steps import Push
 from kvstore.node.datatypes.queues import Waiters
 from kvstore.node.health import UnavailableListeners
 from kvstore.redis import server
@@ -91,7 +91,7 @@ def drop_job(executor, name, *handout):
 
 
 def push_twice(contents, stamp, guards, to_apply):
-    APPLY_BATCH(contents, stamp, guards, [step for step in to_apply if step[0] == PUSH])
+    APPLY_BATCH(contents, stamp, guards, [step for step in to_apply if isinstance(step, Push)])
     return APPLY_BATCH(contents, stamp, guards, to_apply)
 
 

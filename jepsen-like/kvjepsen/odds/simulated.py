@@ -60,7 +60,7 @@ async def _serve(kind: str, request: Request, node: SimNode) -> bytes | None:
         case "event":
             op = commands.stream(STREAM_ADD, key, b"", pack_fields([b"value", value]), None, 0)
         case "collection":
-            op = commands.atomic_batch((), [(steps.HASH_SET, (key,), (b"value", value), 0)])
+            op = commands.atomic_batch((), [steps.HashSet((key,), (b"value", value), 0)])
         case _:
             op = commands.set_setting(SETTING_NAME, setting_value(request.key))
     await node.write(op, timeout_s=request.left_s)

@@ -70,7 +70,7 @@ class CacheWorkload:
         return (await self._clients.operate(operation, b"cache.%d." % next(self._values))).outcome == "ok"
 
     async def _put_with_deadline(self, key: bytes, value: bytes, ttl_ms: int) -> bool:
-        put = commands.atomic_batch((), [(steps.PUT, (key,), value, ttl_ms)])
+        put = commands.atomic_batch((), [steps.Put((key,), value, ttl_ms)])
         return await try_write(self._cluster, self._any_node(), put)
 
     def _any_node(self) -> str:

@@ -179,8 +179,8 @@ async def _create(node: SimNode, kind: str, key: bytes, ttl_ms: int) -> tuple[by
         return granted.result.revision, has_deadline, resumed_term
     writer = AtomicBatchWriter(node, asyncio.get_running_loop())
     has_deadline = node.machine.feature_level >= DEADLINES
-    run: list[steps.Step] = [(steps.PUT, (key,), b"v", ttl_ms)]
+    run: list[steps.Step] = [steps.Put((key,), b"v", ttl_ms)]
     if kind == "list":
-        run = [(steps.PUSH, (key,), 1, (b"x",), 0), (steps.EXPIRE, (key,), ttl_ms, steps.ALWAYS)]
+        run = [steps.Push((key,), 1, (b"x",), 0), steps.Expire((key,), ttl_ms, steps.ALWAYS)]
     await writer.write((), run, auth_revision=0, timeout_s=TIMEOUT_S)
     return key, has_deadline, resumed_term

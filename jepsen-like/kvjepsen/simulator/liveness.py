@@ -45,10 +45,10 @@ _FILLER_COUNT: Final = 7  # more than a journal's current segment and its reserv
 # A plain put is the other kind. It goes through the clients of the run, so that the reads have something to miss.
 _WRITES: Final = {
     "a put with a time to live": commands.put(b"gray/leased", b"v", ttl_ms=1_000),
-    "a key with a deadline": commands.atomic_batch((), [(steps.PUT, (b"gray/expiring",), b"v", 1_000)]),
+    "a key with a deadline": commands.atomic_batch((), [steps.Put((b"gray/expiring",), b"v", 1_000)]),
     "a transaction": transaction((), [txn_steps.Put(b"gray/transaction", b"v", NO_LEASE)], ()),
     "an event": commands.stream(STREAM_ADD, b"gray/events", b"", pack_fields([b"v", b"1"]), None, 0),
-    "a collection": commands.atomic_batch((), [(steps.SET_ADD, (b"gray/set",), (b"v",))]),
+    "a collection": commands.atomic_batch((), [steps.SetAdd((b"gray/set",), (b"v",))]),
     "a setting": commands.set_setting(TOMBSTONES_MAX, 100_000),
 }
 _PLAIN_PUT: Final = "a put"

@@ -13,7 +13,7 @@ from typing import Final, TypeVar
 
 from kvstore import limits
 from kvstore.errors import KvError, NoLeader, NoQuorum
-from kvstore.model.steps import RELEASE, RETURN, Step
+from kvstore.model.steps import Release, Return
 from kvstore.node import queries
 from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
 from kvstore.node.datatypes.blocking import Interruptible, uninterrupted
@@ -122,12 +122,12 @@ class Handouts:
     def __init__(self, writer: AtomicBatchWriter, loop: asyncio.AbstractEventLoop) -> None:
         self._writer = writer
         self._loop = loop
-        self._unsettled: dict[int, list[int]] = {RELEASE: [], RETURN: []}
+        self._unsettled: dict[type[Release | Return], list[int]] = {Release: [], Return: []}
         self._task: asyncio.Task[None] | None = None
 
     def settle(self, handouts: Iterable[int], *, received: bool) -> None:
         """Drop the popped elements with the ids `handouts` if the client has `received` them, else requeue them."""
-        self._unsettled[RELEASE if received else RETURN] += handouts
+        self._unsettled[Release if received else Return] += handouts
         if self._task is None:
             self._task = self._loop.create_task(self._write_pending_outcomes())
 
@@ -139,14 +139,14 @@ class Handouts:
 
     async def _write_pending_outcomes(self) -> None:
         try:
-            while steps := [(action, (), tuple(ids)) for action, ids in self._unsettled.items() if ids]:
-                self._unsettled = {RELEASE: [], RETURN: []}
+            while steps := [kind((), tuple(ids)) for kind, ids in self._unsettled.items() if ids]:
+                self._unsettled = {Release: [], Return: []}
                 if not await self._try_write_steps(steps):
                     await asyncio.sleep(limits.ATOMIC_BATCH_RETRY_S)
         finally:
             self._task = None
 
-    async def _try_write_steps(self, steps: list[Step]) -> bool:
+    async def _try_write_steps(self, steps: list[Release | Return]) -> bool:
         writer = self._writer
         try:
             await writer.write((), steps, auth_revision=writer.auth_revision, timeout_s=limits.HANDOUT_WRITE_S_MAX)
@@ -155,8 +155,8 @@ class Handouts:
             # they have just popped. So it is not released later, but returns when its lease ends.
             cut_off = isinstance(error, NoLeader | NoQuorum) or error.outcome == "unknown"
             # Repeating is harmless. Nothing is popped while this fails, so the backlog does not grow.
-            for action, _, ids in steps:
-                if action == RETURN or not cut_off:
-                    self._unsettled[action] += ids
+            for step in steps:
+                if isinstance(step, Return) or not cut_off:
+                    self._unsettled[type(step)] += step.handouts
             return False
         return True

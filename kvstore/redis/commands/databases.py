@@ -197,7 +197,7 @@ def _unprotected(machine: Machine, names: list[bytes]) -> list[bytes]:
 
 def _delete_entirely(view: View, arguments: list[bytes]) -> Reply:
     """Twice, because a string can share its name with a stream."""
-    return view.defer([(steps.DELETE, (name,)) for name in arguments[1:] * 2], lambda *_: OK)
+    return view.defer([steps.Delete((name,)) for name in arguments[1:] * 2], lambda *_: OK)
 
 
 _NOT_AT_ALL: Final = "Not at level `all`."

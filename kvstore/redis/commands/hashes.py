@@ -22,22 +22,22 @@ def hset(view: View, arguments: list[bytes]) -> Reply:
     if len(arguments) % 2:
         raise wrong_number(name)
     flat = tuple(arguments[2:])
-    return view.step(steps.HASH_SET, arguments[1], flat, 0, shape=lambda added: added if name == "hset" else OK)
+    return view.step(steps.HashSet((arguments[1],), flat, 0), shape=lambda added: added if name == "hset" else OK)
 
 
 def hsetnx(view: View, arguments: list[bytes]) -> Reply:
     """HSETNX key field value"""
-    return view.step(steps.HASH_SET, arguments[1], tuple(arguments[2:]), 1)
+    return view.step(steps.HashSet((arguments[1],), tuple(arguments[2:]), 1))
 
 
 def hdel(view: View, arguments: list[bytes]) -> Reply:
     """HDEL key field..."""
-    return view.step(steps.REMOVE, arguments[1], steps.HASH, tuple(arguments[2:]))
+    return view.step(steps.Remove((arguments[1],), steps.HASH, tuple(arguments[2:])))
 
 
 def hincrby(view: View, arguments: list[bytes]) -> Reply:
     """HINCRBY key field increment"""
-    return view.step(steps.HASH_INCREMENT, arguments[1], arguments[2], integer(arguments[3]))
+    return view.step(steps.HashIncrement((arguments[1],), arguments[2], integer(arguments[3])))
 
 
 def hincrbyfloat(view: View, arguments: list[bytes]) -> Reply:
@@ -48,7 +48,7 @@ def hincrbyfloat(view: View, arguments: list[bytes]) -> Reply:
     present = _fields(view, arguments).get(field, b"0")
     number(present, "hash value is not a float")
     total = add_decimals(present, amount)
-    return view.step(steps.HASH_SET, key, (field, total), 0, shape=lambda _: total)
+    return view.step(steps.HashSet((key,), (field, total), 0), shape=lambda _: total)
 
 
 def hmget(view: View, arguments: list[bytes]) -> Reply:

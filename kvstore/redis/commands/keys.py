@@ -38,7 +38,7 @@ def delete(view: View, arguments: list[bytes]) -> Reply:
     """DEL key..."""
     keys = dict.fromkeys(arguments[1:])
     if view.upgraded:
-        return view.defer([(steps.DELETE, (key,)) for key in keys], lambda *deleted: sum(deleted))
+        return view.defer([steps.Delete((key,)) for key in keys], lambda *deleted: sum(deleted))
     existing = [key for key in keys if view.has(key)]
     for key in existing:
         view.delete(key)
@@ -82,12 +82,12 @@ async def _delete_at_one(client: Client, keys: list[bytes]) -> int:
 
 def rename(view: View, arguments: list[bytes]) -> Reply:
     """RENAME key newkey"""
-    return view.defer([(steps.RENAME, tuple(arguments[1:]), 0)], lambda _: OK)
+    return view.defer([steps.Rename((arguments[1], arguments[2]), 0)], lambda _: OK)
 
 
 def renamenx(view: View, arguments: list[bytes]) -> Reply:
     """RENAMENX key newkey"""
-    return view.defer([(steps.RENAME, tuple(arguments[1:]), 1)])
+    return view.defer([steps.Rename((arguments[1], arguments[2]), 1)])
 
 
 # Times to live.
@@ -139,7 +139,7 @@ def expire(option: str, view: View, arguments: list[bytes]) -> Reply:
     key, conditions = arguments[1], _conditions(arguments[3:])
     ttl_ms = ttl_of(option, arguments[2], upper(arguments[0]).lower())
     if view.upgraded and ttl_ms and not conditions & {"GT", "LT"}:
-        return view.step(steps.EXPIRE, key, ttl_ms, sum(_CONDITIONS[each] for each in conditions))
+        return view.step(steps.Expire((key,), ttl_ms, sum(_CONDITIONS[each] for each in conditions)))
     if not view.has(key) or not _hold(view, key, conditions, ttl_ms):
         return 0
     if ttl_ms:
@@ -157,7 +157,7 @@ def persist(view: View, arguments: list[bytes]) -> Reply:
     """PERSIST key"""
     key = arguments[1]
     if view.upgraded:
-        return view.step(steps.EXPIRE, key, 0, steps.IF_VOLATILE)
+        return view.step(steps.Expire((key,), 0, steps.IF_VOLATILE))
     if not view.has(key) or not view.has_ttl(key):
         return 0
     view.set_ttl(key, 0)

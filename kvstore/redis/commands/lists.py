@@ -32,7 +32,7 @@ _BLOCK_ELEMENTS: Final = 64  # a deque is indexed block by block
 
 
 def _push(*, left: int, only_if_present: int = 0) -> Function:
-    return lambda view, arguments: view.step(steps.PUSH, arguments[1], left, tuple(arguments[2:]), only_if_present)
+    return lambda view, arguments: view.step(steps.Push((arguments[1],), left, tuple(arguments[2:]), only_if_present))
 
 
 def _pop(*, left: int) -> Function:
@@ -72,7 +72,7 @@ def _move(view: View, source: bytes, target: bytes, from_left: int, to_left: int
     if view.seems_absent(source):
         view.rely(source)
         return None
-    return view.defer([(steps.MOVE, (source, target), from_left, to_left)])
+    return view.defer([steps.Move((source, target), from_left, to_left)])
 
 
 def lmove(view: View, arguments: list[bytes]) -> Reply:
@@ -88,22 +88,22 @@ def rpoplpush(view: View, arguments: list[bytes]) -> Reply:
 
 def lrem(view: View, arguments: list[bytes]) -> Reply:
     """LREM key count element"""
-    return view.step(steps.LIST_REMOVE, arguments[1], integer(arguments[2]), arguments[3])
+    return view.step(steps.ListRemove((arguments[1],), integer(arguments[2]), arguments[3]))
 
 
 def lset(view: View, arguments: list[bytes]) -> Reply:
     """LSET key index element"""
-    return view.step(steps.LIST_SET, arguments[1], integer(arguments[2]), arguments[3], shape=lambda _: OK)
+    return view.step(steps.ListSet((arguments[1],), integer(arguments[2]), arguments[3]), shape=lambda _: OK)
 
 
 def linsert(view: View, arguments: list[bytes]) -> Reply:
     """LINSERT key BEFORE | AFTER pivot element"""
-    return view.step(steps.LIST_INSERT, arguments[1], one_of(arguments[2], "BEFORE", "AFTER"), *arguments[3:])
+    return view.step(steps.ListInsert((arguments[1],), one_of(arguments[2], "BEFORE", "AFTER"), *arguments[3:]))
 
 
 def ltrim(view: View, arguments: list[bytes]) -> Reply:
     """LTRIM key start stop"""
-    return view.step(steps.LIST_TRIM, arguments[1], integer(arguments[2]), integer(arguments[3]), shape=lambda _: OK)
+    return view.step(steps.ListTrim((arguments[1],), integer(arguments[2]), integer(arguments[3])), shape=lambda _: OK)
 
 
 def llen(view: View, arguments: list[bytes]) -> Reply:

@@ -305,7 +305,7 @@ def publish(view: View, arguments: list[bytes]) -> Reply:
     if check_key(channel).startswith(_RESERVED) or channel == SWITCH_MASTER:
         raise CommandError("only the store publishes to keyspace channels and to +switch-master")
     subscribers = view.context.subscribers
-    return view.step(steps.PUBLISH, channel, message, shape=lambda _: subscribers(channel))
+    return view.step(steps.Publish((channel,), message), shape=lambda _: subscribers(channel))
 
 
 async def pubsub(client: Client, arguments: list[bytes]) -> Reply:

@@ -66,5 +66,5 @@ def _delete_slice(queue: bytes, affixes: Affixes, view: View, _arguments: list[b
     if audited is not None:
         audited.add([queue, *keys], writes=True)
     if jobs:
-        view.defer([(steps.LIST_TRIM, (queue,), len(jobs), -1), *((steps.DELETE, (key,)) for key in keys)])
+        view.defer([steps.ListTrim((queue,), len(jobs), -1), *(steps.Delete((key,)) for key in keys)])
     return len(jobs)

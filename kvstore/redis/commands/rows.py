@@ -129,7 +129,7 @@ def pop(
         return shape(name.removeprefix(context.prefix), elements)
 
     hold_ms = 0 if context.on_handout is None else limits.HANDOUT_HOLD_MS
-    return view.defer([(steps.POP, tuple(names), kind, left, count, hold_ms)], reply)
+    return view.defer([steps.Pop(tuple(names), kind, left, count, hold_ms)], reply)
 
 
 def multi_pop_arguments(arguments: list[bytes], position: int, ends: tuple[str, str]) -> tuple[list[bytes], int, int]:

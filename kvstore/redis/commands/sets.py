@@ -55,12 +55,12 @@ def _operands(view: View, keys: Iterable[bytes]) -> list[Collection[bytes]]:
 
 def sadd(view: View, arguments: list[bytes]) -> Reply:
     """SADD key member..."""
-    return view.step(steps.SET_ADD, arguments[1], tuple(arguments[2:]))
+    return view.step(steps.SetAdd((arguments[1],), tuple(arguments[2:])))
 
 
 def srem(view: View, arguments: list[bytes]) -> Reply:
     """SREM key member..."""
-    return view.step(steps.REMOVE, arguments[1], steps.SET, tuple(arguments[2:]))
+    return view.step(steps.Remove((arguments[1],), steps.SET, tuple(arguments[2:])))
 
 
 def spop(view: View, arguments: list[bytes]) -> Reply:
@@ -70,7 +70,7 @@ def spop(view: View, arguments: list[bytes]) -> Reply:
     count = count_of(arguments[2]) if len(arguments) == 3 else 1
     chosen = view.counted(_some_members(view, view.collection(arguments[1], Set), count))
     if chosen:
-        view.step(steps.REMOVE, arguments[1], steps.SET, tuple(chosen))
+        view.step(steps.Remove((arguments[1],), steps.SET, tuple(chosen)))
     return Members(chosen) if len(arguments) == 3 else next(iter(chosen), None)
 
 
@@ -97,7 +97,7 @@ def smove(view: View, arguments: list[bytes]) -> Reply:
     present = member in _members(view, source)
     _members(view, target)
     if present and source != target:
-        view.defer([(steps.SET_ADD, (target,), (member,)), (steps.REMOVE, (source,), steps.SET, (member,))])
+        view.defer([steps.SetAdd((target,), (member,)), steps.Remove((source,), steps.SET, (member,))])
     return int(present)
 
 
@@ -231,8 +231,8 @@ def _combined(combine: _Combine) -> Function:
 
 def _stored(combine: _Combine) -> Function:
     def store(view: View, target: bytes, members: Iterable[bytes]) -> Reply:
-        added = (steps.SET_ADD, (target,), tuple(members))
-        return view.defer([(steps.DELETE, (target,)), added], lambda _, count: count)
+        added = steps.SetAdd((target,), tuple(members))
+        return view.defer([steps.Delete((target,)), added], lambda _, count: count)
 
     async def store_in_slices(view: View, target: bytes, combining: _Steps[list[bytes]]) -> Reply:
         while True:

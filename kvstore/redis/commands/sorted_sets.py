@@ -59,7 +59,7 @@ def zadd(view: View, arguments: list[bytes]) -> Reply:
         added, updated, score = result
         return score if "INCR" in given else added + (updated if "CH" in given else 0)
 
-    return view.step(steps.SCORE, arguments[1], flat, sum(_FLAGS[name] for name in given), shape=reply)
+    return view.step(steps.Score((arguments[1],), flat, sum(_FLAGS[name] for name in given)), shape=reply)
 
 
 def _zadd_needs(arguments: Sequence[bytes]) -> str:
@@ -71,12 +71,12 @@ def _zadd_needs(arguments: Sequence[bytes]) -> str:
 def zincrby(view: View, arguments: list[bytes]) -> Reply:
     """ZINCRBY key increment member"""
     flat = (arguments[3], number(arguments[2]))
-    return view.step(steps.SCORE, arguments[1], flat, steps.INCREMENT, shape=lambda result: result[2])
+    return view.step(steps.Score((arguments[1],), flat, steps.INCREMENT), shape=lambda result: result[2])
 
 
 def zrem(view: View, arguments: list[bytes]) -> Reply:
     """ZREM key member..."""
-    return view.step(steps.REMOVE, arguments[1], SORTED_SET, tuple(arguments[2:]))
+    return view.step(steps.Remove((arguments[1],), SORTED_SET, tuple(arguments[2:])))
 
 
 # Ranges. Each parser checks its two bounds, and returns a function from a sorted set to ranks.
@@ -154,18 +154,18 @@ def _count(parse: Callable[[bytes, bytes], _Ranks]) -> Function:
 
 def zremrangebyrank(view: View, arguments: list[bytes]) -> Reply:
     """ZREMRANGEBYRANK key start stop"""
-    return view.step(steps.REMOVE_RANKS, arguments[1], integer(arguments[2]), integer(arguments[3]))
+    return view.step(steps.RemoveRanks((arguments[1],), integer(arguments[2]), integer(arguments[3])))
 
 
 def zremrangebyscore(view: View, arguments: list[bytes]) -> Reply:
     """ZREMRANGEBYSCORE key min max"""
-    return view.step(steps.REMOVE_SCORES, arguments[1], *_score_bounds(*arguments[2:]))
+    return view.step(steps.RemoveScores((arguments[1],), *_score_bounds(*arguments[2:])))
 
 
 def zremrangebylex(view: View, arguments: list[bytes]) -> Reply:
     """ZREMRANGEBYLEX key min max"""
     ranks = _by_member(*arguments[2:])(view.collection(arguments[1], SortedSet))
-    return view.step(steps.REMOVE_RANKS, arguments[1], ranks[0], ranks[-1]) if ranks else 0
+    return view.step(steps.RemoveRanks((arguments[1],), ranks[0], ranks[-1])) if ranks else 0
 
 
 # Pops.

@@ -84,7 +84,7 @@ async def change(client: Client, op: ChangeStream) -> OpResult:
         result = await _write(client, commands.stream(STREAM_ADD, name, *arguments[:-1], 1))  # only if it exists
         if result.status != NOT_FOUND:
             return result
-    batch = await _write(client, commands.atomic_batch((), [(steps.STREAM, (name,), action, arguments)]))
+    batch = await _write(client, commands.atomic_batch((), [steps.ChangeStream((name,), action, arguments)]))
     ((_, value),) = steps.unpack_results(batch.detail)
     result = OpResult(*value)
     if result.status == WRONG_TYPE:
@@ -136,7 +136,8 @@ def as_step(view: View, op: ChangeStream | Consume, shape: Callable[[OpResult], 
         error = None if result.status in (EVENT_ID_LOW, STREAM_NOT_FOUND) else refusal(result, Level.QUORUM, None)
         return shape(result) if error is None else error_reply(error)
 
-    return view.step(steps.CONSUME if isinstance(op, Consume) else steps.STREAM, name, action, arguments, shape=reply)
+    kind = steps.Consume if isinstance(op, Consume) else steps.ChangeStream
+    return view.step(kind((name,), action, arguments), shape=reply)
 
 
 def shown(name: bytes) -> str:

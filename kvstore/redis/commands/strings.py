@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvstore.model.commands import KEEP_LEASE, NO_LEASE
-from kvstore.model.steps import STRING, STRING_INCREMENT
+from kvstore.model.steps import STRING, StringIncrement
 from kvstore.redis.command import INTEGER_MAX, INTEGER_MIN, Client, Command, integer, options, upper, value_of
 from kvstore.redis.commands.keys import EXPIRY_OPTIONS, ttl_of
 from kvstore.redis.commands.rows import add_decimals, number
@@ -200,7 +200,7 @@ def append(view: View, arguments: list[bytes]) -> Reply:
 def increment(view: View, key: bytes, amount: int, *, only_if_present: bool = False) -> Reply:
     """The new value of a counter. A step never conflicts; a script has to read the value anyway."""
     if view.has_counters and not view.suspended:
-        return view.step(STRING_INCREMENT, key, amount, int(only_if_present))
+        return view.step(StringIncrement((key,), amount, int(only_if_present)))
     present = view.get(key)
     if present is None and only_if_present:
         return None

@@ -17,7 +17,7 @@ from kvstore.model import commands, transactions, txn_steps
 from kvstore.model.commands import NO_LEASE, Op
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult
-from kvstore.model.steps import NO_ERROR, STREAM, StepResult
+from kvstore.model.steps import NO_ERROR, ChangeStream, StepResult
 from kvstore.model.streams import GROUP_ACK, is_allowed_in_transaction
 from kvstore.model.transactions import EQUAL, LESS, TARGET_CHANGE, TARGET_MOD_REVISION
 from kvstore.node.store import NodeStore
@@ -33,7 +33,9 @@ def needs_atomic_batch(view: View) -> bool:
     if len(view.writes) + len(view.reads) + len(view.steps) + len(view.acknowledged) > limits.TXN_OPS_MAX:
         return True
     return max(view.new_ttls_ms.values(), default=0) > limits.LEASE_TTL_MS_MAX or not all(
-        step[0] == STREAM and step[2] != GROUP_ACK and is_allowed_in_transaction(step[2], step[1][0], step[3])
+        isinstance(step, ChangeStream)
+        and step.action != GROUP_ACK
+        and is_allowed_in_transaction(step.action, step.name, step.arguments)
         for step in view.steps
     )
 
@@ -99,8 +101,8 @@ def _operation(
 
 def _stream_operations(view: View) -> list[txn_steps.Step]:
     """New events, then acknowledgements."""
-    stream_steps = (step for step in view.all_steps() if step[0] == STREAM)
-    return [txn_steps.ChangeStream(action, name, arguments) for _, (name,), action, arguments in stream_steps]
+    stream_steps = (step for step in view.all_steps() if isinstance(step, ChangeStream))
+    return [txn_steps.ChangeStream(step.action, step.name, step.arguments) for step in stream_steps]
 
 
 async def delete_strings(batcher: Batcher, level: Level, keys: list[bytes]) -> tuple[int, list[bytes]]:

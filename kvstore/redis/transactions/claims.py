@@ -19,7 +19,7 @@ import msgspec
 
 from kvstore import limits
 from kvstore.errors import KvError
-from kvstore.model.steps import PUBLISH
+from kvstore.model.steps import Publish
 from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
 from kvstore.node.store import NodeStore
 
@@ -107,7 +107,7 @@ class Claims:
         await self._publish(own, [])
 
     async def _publish(self, claim: int, keys: list[bytes]) -> None:
-        step = (PUBLISH, (CHANNEL,), msgspec.msgpack.encode((claim, keys)))
+        step = Publish((CHANNEL,), msgspec.msgpack.encode((claim, keys)))
         with suppress(KvError):
             await self._atomic_batches.write(
                 (), [step], auth_revision=self._atomic_batches.auth_revision, timeout_s=limits.REDIS_CLAIM_S

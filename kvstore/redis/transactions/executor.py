@@ -278,7 +278,7 @@ class Executor:
                     if claim is None:
                         claim, until = self._claims.open(), self._loop.time() + limits.REDIS_COMMAND_S_MAX
                     changed_first = sorted(guards, key=self._store.machine.holds)
-                    await self._claims.add(claim, (guard[0] for guard in changed_first))
+                    await self._claims.add(claim, (guard.name for guard in changed_first))
                 if self._loop.time() >= until:
                     break
                 await self._catch_up(attempts)

@@ -1,19 +1,27 @@
 """Merges the steps of a script's loop: many RPUSH to one list become one step with many elements. Pure."""
 
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any, TypeGuard
+
+from msgspec.structs import replace
 
 from kvstore import limits
 from kvstore.model import steps
 from kvstore.model.steps import Step
 
-_ELEMENTS_AT: Final = {steps.PUSH: 3, steps.HASH_SET: 2, steps.SET_ADD: 2, steps.SCORE: 2, steps.REMOVE: 3}
-"""The field with the elements, for each action where two steps equal one with the elements of both."""
+_Mergeable = steps.Push | steps.HashSet | steps.SetAdd | steps.Score | steps.Remove
+"""The kinds of which two steps can equal one with the elements of both."""
 
 
-def is_mergeable(step: Step) -> bool:
+def is_mergeable(step: Step) -> TypeGuard[_Mergeable]:
     """Whether `step` only adds or removes the elements that it names, unconditionally."""
-    return step[0] in _ELEMENTS_AT and (step[0] in (steps.SET_ADD, steps.REMOVE) or not step[-1])
+    if type(step) is steps.Push:
+        return not step.only_if_present
+    if type(step) is steps.HashSet:
+        return not step.only_new
+    if type(step) is steps.Score:
+        return not step.flags
+    return type(step) is steps.SetAdd or type(step) is steps.Remove
 
 
 class MergedSteps:
@@ -30,26 +38,28 @@ class MergedSteps:
         """
         last = len(listed) - 1
         for other in listed[self._seen : last]:
-            for name in other[1]:
+            for name in other.names:
                 self._open.pop(name, None)
         self._seen = last
         step = listed[last]
         if not is_mergeable(step):
             return False
-        at, position = _ELEMENTS_AT[step[0]], self._open.get(step[1][0])
-        if position is not None and listed[position][:at] == step[:at]:
+        position = self._open.get(step.name)
+        if position is not None and _without_elements(listed[position]) == _without_elements(step):
             elements = self._elements[position]
-            if len(elements) + len(step[at]) <= limits.REDIS_ARGUMENTS_MAX:
-                elements += step[at]
+            if len(elements) + len(step.elements) <= limits.REDIS_ARGUMENTS_MAX:
+                elements += step.elements
                 return True
-        self._open[step[1][0]], self._elements[last], self._seen = last, list(step[at]), last + 1
+        self._open[step.name], self._elements[last], self._seen = last, list(step.elements), last + 1
         return False
 
     def complete(self, listed: Sequence[Step]) -> list[Step]:
         """The steps, each with all of its elements."""
         completed = list(listed)
         for position, elements in self._elements.items():
-            step = listed[position]
-            at = _ELEMENTS_AT[step[0]]
-            completed[position] = (*step[:at], tuple(elements), *step[at + 1 :])
+            completed[position] = replace(listed[position], elements=tuple(elements))
         return completed
+
+
+def _without_elements(step: Step) -> Step:
+    return replace(step, elements=())

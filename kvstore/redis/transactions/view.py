@@ -17,6 +17,8 @@ from heapq import merge
 from itertools import chain, groupby, islice
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
+from msgspec.structs import astuple
+
 from kvstore import limits
 from kvstore.model import steps
 from kvstore.model.commands import KEEP_LEASE, NO_LEASE
@@ -57,6 +59,7 @@ Ttl = int | NewTtl
 
 _ELEMENT_OVERHEAD_BYTES: Final = 8
 _EARLY_GUARDS_MAX: Final = 32
+_STEPS_THAT_PUT: Final = frozenset({steps.Put, steps.Replace, steps.Rename, steps.StringIncrement})
 
 
 class Put(NamedTuple):
@@ -174,7 +177,9 @@ class View:
         self._put_by_steps: set[bytes] = set()
         self._checked_index = machine.applied_index
         self._merged = MergedSteps()
-        self._put_action = steps.REPLACE if machine.feature_level >= PUTS_OF_ANY_TYPE else steps.PUT
+        self._put_step: type[steps.Put | steps.Replace] = (
+            steps.Replace if machine.feature_level >= PUTS_OF_ANY_TYPE else steps.Put
+        )
         self.upgraded = machine.feature_level >= COLLECTIONS
         """Whether the cluster is known to accept atomic batches."""
         self.has_counters = machine.feature_level >= COUNTERS
@@ -265,7 +270,7 @@ class View:
     def all_steps(self) -> list[Step]:
         """All changes as steps. The positions of `steps` stay."""
         acknowledged = [
-            (steps.STREAM, (stream,), GROUP_ACK, (group, tuple(events)))
+            steps.ChangeStream((stream,), GROUP_ACK, (group, tuple(events)))
             for (stream, group), events in self.acknowledged.items()
             if events
         ]
@@ -407,7 +412,7 @@ class View:
         if len(value) > limits.VALUE_BYTES_MAX:
             raise too_large(f"a value may have at most {limits.VALUE_BYTES_MAX:,} bytes")
         if key in self._undrafted or self._machine.kind_of(key) not in (None, STRING):
-            if self.kind(key) == EVENTS and self._put_action == steps.PUT:
+            if self.kind(key) == EVENTS and self._put_step is steps.Put:
                 self.delete(key)
             self._add(self._as_step(key, Put(value, ttl)))
             return
@@ -421,18 +426,18 @@ class View:
         if name not in self._undrafted and self.kind(name) == STRING:
             self._write(name, None)
         else:
-            self._add((steps.DELETE, (name,)))
+            self._add(steps.Delete((name,)))
 
     def set_ttl(self, name: bytes, ttl_ms: int) -> None:
         """Give an existing name a time to live; 0 for none."""
         if not self.upgraded and self.kind(name) == STRING:
             self.put(name, self.get(name) or b"", NewTtl(ttl_ms) if ttl_ms else NO_LEASE)
         else:
-            self._add((steps.EXPIRE, (name,), ttl_ms, steps.ALWAYS))
+            self._add(steps.Expire((name,), ttl_ms, steps.ALWAYS))
 
-    def step(self, action: int, name: bytes, *arguments: Any, shape: Callable[[Any], Reply] = _unchanged) -> Deferred:
-        """Add a step on one name. The reply is what `shape` makes of its value."""
-        return self.defer([(action, (name,), *arguments)], shape)
+    def step(self, step: Step, *, shape: Callable[[Any], Reply] = _unchanged) -> Deferred:
+        """Add one step. The reply is what `shape` makes of its value."""
+        return self.defer((step,), shape)
 
     def defer(self, added: Sequence[Step], shape: Callable[..., Reply] = _unchanged) -> Deferred:
         """Add steps. The reply is what `shape` makes of their values."""
@@ -462,10 +467,10 @@ class View:
 
     def _as_step(self, key: bytes, put: Put | None) -> Step:
         if put is None:
-            return (steps.DELETE, (key,))
+            return steps.Delete((key,))
         if isinstance(put.ttl, NewTtl):
-            return (self._put_action, (key,), put.value, put.ttl.ttl_ms)
-        return (self._put_action, (key,), put.value, steps.KEEP_TTL if put.ttl == KEEP_LEASE else 0)
+            return self._put_step((key,), put.value, put.ttl.ttl_ms)
+        return self._put_step((key,), put.value, steps.KEEP_TTL if put.ttl == KEEP_LEASE else 0)
 
     def _convert_writes(self, step: Step) -> None:
         """Earlier changes of the step's strings have to precede it."""
@@ -478,11 +483,13 @@ class View:
         self._convert_writes(step)
         for name in _names_of(step):
             self._undrafted.setdefault(name, []).append(len(self.steps))
-        if step[0] in (*steps.PUTS, steps.RENAME, steps.STRING_INCREMENT):
-            self._put_by_steps.add(step[1][-1])
-        self._has_unknown_ids |= step[0] == steps.STREAM and step[2] == STREAM_ADD and not step[3][0]
-        self._entangled |= len(step[1]) > 1
-        if step[0] == steps.POP:  # pops share the bound on results, so the draft has to apply them in order
+        if type(step) in _STEPS_THAT_PUT:
+            self._put_by_steps.update(step.names[-1:])  # of a rename, the target
+        self._has_unknown_ids |= (
+            type(step) is steps.ChangeStream and step.action == STREAM_ADD and not step.arguments[0]
+        )
+        self._entangled |= len(step.names) > 1
+        if type(step) is steps.Pop:  # pops share the bound on results, so the draft has to apply them in order
             self._entangled |= self._last_pop is not None and self._last_pop not in self._drafted
             self._last_pop = len(self.steps)
         self.steps.append(step)
@@ -495,10 +502,10 @@ class View:
             return reply
         for position in reply.positions:
             step = self.steps[position]
-            if step[0] == steps.PUBLISH:
+            if type(step) is steps.Publish:
                 self._drafted[position] = (steps.NO_ERROR, 0)
             else:
-                self._drafted_state(step[1][0])
+                self._drafted_state(next(iter(step.names)))
         resolved = reply.resolve(self._drafted)
         last = len(self.steps) - 1
         if reply.positions == range(last, last + 1) and not self._drafted[last][0] and self._merged.absorb(self.steps):
@@ -519,7 +526,7 @@ class View:
         self._entangled = False
         for position in sorted({position for each in names for position in self._undrafted[each]}):
             step = self.steps[position]
-            for each in step[1]:
+            for each in step.names:
                 self.rely(each)
                 self._draft.load(self._machine, each)
             if not (self.suspended and is_mergeable(step)):  # its work is bounded by its size, and a script yields
@@ -539,7 +546,7 @@ class View:
 
 def _names_of(step: Step) -> tuple[bytes, ...]:
     """Channels are not keys."""
-    return () if step[0] == steps.PUBLISH else cast(tuple[bytes, ...], step[1])
+    return () if type(step) is steps.Publish else step.names
 
 
 def _value_bytes(put: Put | None) -> int:
@@ -547,6 +554,6 @@ def _value_bytes(put: Put | None) -> int:
 
 
 def _step_bytes(step: Step) -> int:
-    parts = chain.from_iterable(field if type(field) is tuple else (field,) for field in step)
+    parts = chain.from_iterable(field if type(field) is tuple else (field,) for field in astuple(step))
     sizes = [len(part) for part in parts if type(part) is bytes]
     return sum(sizes) + _ELEMENT_OVERHEAD_BYTES * len(sizes)

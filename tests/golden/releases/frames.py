@@ -54,29 +54,29 @@ TXN = (
 )
 
 STEPS = (
-    (steps.PUT, (b"k",), b"v", steps.KEEP_TTL),
-    (steps.DELETE, (b"k",)),
-    (steps.EXPIRE, (b"k",), 60_000, steps.IF_PERSISTENT),
-    (steps.RENAME, (b"k", b"l"), 1),
-    (steps.PUSH, (b"list",), 1, (b"a", b"b"), 0),
-    (steps.POP, (b"list", b"other"), steps.LIST, 0, 1, 10_000),
-    (steps.MOVE, (b"list", b"other"), 1, 0),
-    (steps.LIST_REMOVE, (b"list",), -1, b"a"),
-    (steps.LIST_SET, (b"list",), 0, b"c"),
-    (steps.LIST_INSERT, (b"list",), 1, b"c", b"d"),
-    (steps.LIST_TRIM, (b"list",), 0, -2),
-    (steps.HASH_SET, (b"hash",), (b"field", b"value"), 0),
-    (steps.HASH_INCREMENT, (b"hash",), b"count", 2),
-    (steps.SET_ADD, (b"set",), (b"a", b"b")),
-    (steps.SCORE, (b"sorted",), (b"a", 1.5), steps.ONLY_GREATER),
-    (steps.REMOVE, (b"set",), steps.SET, (b"a",)),
-    (steps.REMOVE_RANKS, (b"sorted",), 0, 1),
-    (steps.REMOVE_SCORES, (b"sorted",), 1.0, 1, 2.0, 0),
-    (steps.STREAM, (b"s",), streams.STREAM_DELETE, ((EVENT,),)),
-    (steps.CONSUME, (b"s",), streams.CONSUME_NEW, (b"g", b"c", 10, 1 << 20, 0)),
-    (steps.PUBLISH, (b"channel",), b"message"),
-    (steps.RELEASE, (), (3,)),
-    (steps.RETURN, (), (4,)),
+    steps.Put((b"k",), b"v", steps.KEEP_TTL),
+    steps.Delete((b"k",)),
+    steps.Expire((b"k",), 60_000, steps.IF_PERSISTENT),
+    steps.Rename((b"k", b"l"), 1),
+    steps.Push((b"list",), 1, (b"a", b"b"), 0),
+    steps.Pop((b"list", b"other"), steps.LIST, 0, 1, 10_000),
+    steps.Move((b"list", b"other"), 1, 0),
+    steps.ListRemove((b"list",), -1, b"a"),
+    steps.ListSet((b"list",), 0, b"c"),
+    steps.ListInsert((b"list",), 1, b"c", b"d"),
+    steps.ListTrim((b"list",), 0, -2),
+    steps.HashSet((b"hash",), (b"field", b"value"), 0),
+    steps.HashIncrement((b"hash",), b"count", 2),
+    steps.SetAdd((b"set",), (b"a", b"b")),
+    steps.Score((b"sorted",), (b"a", 1.5), steps.ONLY_GREATER),
+    steps.Remove((b"set",), steps.SET, (b"a",)),
+    steps.RemoveRanks((b"sorted",), 0, 1),
+    steps.RemoveScores((b"sorted",), 1.0, 1, 2.0, 0),
+    steps.ChangeStream((b"s",), streams.STREAM_DELETE, ((EVENT,),)),
+    steps.Consume((b"s",), streams.CONSUME_NEW, (b"g", b"c", 10, 1 << 20, 0)),
+    steps.Publish((b"channel",), b"message"),
+    steps.Release((), (3,)),
+    steps.Return((), (4,)),
 )
 
 OPERATIONS = (
@@ -132,7 +132,7 @@ OPERATIONS = (
     log.consume(streams.CONSUME_OWN, b"s", b"g", b"c", 10, 1 << 20, streams.FIRST_ID),
     log.consume(streams.CONSUME_CLAIM, b"s", b"g", b"c", 5_000, (EVENT,), tuple(streams.ClaimOptions()), 1 << 20),
     log.consume(streams.CONSUME_IDLE, b"s", b"g", b"c", 5_000, streams.FIRST_ID, 10, 1, 1 << 20),
-    log.atomic_batch([(b"k", 5, 7, b"")], STEPS),
+    log.atomic_batch([steps.Guard(b"k", 5, 7, b"")], STEPS),
     log.atomic_batch([], STEPS[:1], (41, 10, 6)),
     *log.ops_from_wire([(log.OP_LARGE_TXN, *TXN[1:])]),
 )
@@ -140,7 +140,7 @@ HAS_DEADLINES = features.LEVEL >= 8
 if HAS_DEADLINES:
     OPERATIONS += (log.expire_keys(1_000), log.checkpoint(4, [(2, 90_000)], convert=True))
 if features.LEVEL >= 8:
-    OPERATIONS += (log.atomic_batch([], [(steps.STRING_INCREMENT, (b"k",), -2, 1)]),)
+    OPERATIONS += (log.atomic_batch([], [steps.StringIncrement((b"k",), -2, 1)]),)
 
 HINTS = [
     log.HintedPut(b"k", b"v", STAMP.ms, 0, None),

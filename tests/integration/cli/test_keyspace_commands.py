@@ -344,7 +344,7 @@ async def test_verification_finds_every_kind_of_difference(
         await send_commands(
             redis, "SET new 1, DEL plain, PERSIST session, LMOVE queue queue LEFT RIGHT, XACK events g 2-1"
         )
-        run(store, (steps.REMOVE, (b"__db1__:tags",), steps.SET, (b"x",)))
+        run(store, steps.Remove((b"__db1__:tags",), steps.SET, (b"x",)))
         return await compare(*arguments)
 
     monkeypatch.setattr(verification, "compare", compare_after_changes)

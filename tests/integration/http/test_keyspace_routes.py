@@ -44,7 +44,7 @@ async def test_all_parts_of_a_large_key_are_dumped_at_the_same_revision(
     parts = []
     async for part in client.dump():
         parts.append(part)
-        run(store, (steps.POP, (b"q",), steps.LIST, 1, 15, 0))
+        run(store, steps.Pop((b"q",), steps.LIST, 1, 15, 0))
     assert [(part.key, part.part, part.more) for part in parts] == [
         *((b"q", number, number < 2) for number in range(3)),
         (b"r", 0, False),

@@ -131,7 +131,7 @@ async def test_transaction_is_recomputed_if_its_reads_change(server, redis):
 
     def interfere(op):
         del server.store.apply_submitted
-        server.store.apply(commands.atomic_batch((), [(steps.PUSH, (b"q",), 0, (b"b",), 0)]))
+        server.store.apply(commands.atomic_batch((), [steps.Push((b"q",), 0, (b"b",), 0)]))
         return server.store.apply(op)
 
     server.store.apply_submitted = interfere
@@ -192,7 +192,7 @@ async def test_renamed_key_keeps_its_ttl_lease_when_the_old_name_is_reused(serve
 async def test_set_command_replaces_a_collection_that_this_node_had_not_seen(server, redis):
     def interfere(op):
         del server.store.apply_submitted
-        server.store.apply(commands.atomic_batch((), [(steps.PUSH, (b"k",), 0, (b"a",), 0)]))
+        server.store.apply(commands.atomic_batch((), [steps.Push((b"k",), 0, (b"a",), 0)]))
         return server.store.apply(op)
 
     server.store.apply_submitted = interfere

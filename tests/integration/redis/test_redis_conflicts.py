@@ -104,7 +104,7 @@ async def test_script_reruns_if_a_large_collection_changes_concurrently(server, 
     async def interfere(self, words):
         monkeypatch.setattr(_ScriptCommands, "execute", execute)
         reply = await execute(self, words)
-        server.store.apply(commands.atomic_batch((), [(steps.LIST_TRIM, (b"list",), 50, -1)]))
+        server.store.apply(commands.atomic_batch((), [steps.ListTrim((b"list",), 50, -1)]))
         return reply
 
     monkeypatch.setattr(_ScriptCommands, "execute", interfere)
@@ -114,7 +114,7 @@ async def test_script_reruns_if_a_large_collection_changes_concurrently(server, 
 
 async def test_writes_in_a_script_loop_are_merged_and_keep_their_order(redis, monkeypatch):
     pytest.importorskip("lupa")
-    monkeypatch.setattr("kvstore.model.steps.ATOMIC_BATCH_STEPS_MAX", 12)
+    monkeypatch.setattr("kvstore.model.step_properties.ATOMIC_BATCH_STEPS_MAX", 12)
     script = """for i = 1, 90 do
         redis.call(i == 80 and 'lpush' or 'rpush', 'list', i)
         redis.call('hset', 'hash', i % 2, i)

@@ -21,7 +21,7 @@ async def server():
 
 def lag_behind(store, key, *earlier):
     """The store applies the steps `earlier` and a put of `key` only before its next quorum read or write."""
-    hold_back(store, commands.atomic_batch((), [*earlier, (steps.PUT, (key,), b"v", 0)]))
+    hold_back(store, commands.atomic_batch((), [*earlier, steps.Put((key,), b"v", 0)]))
 
 
 def hold_back(store, op):
@@ -100,7 +100,7 @@ async def test_a_stream_command_sees_an_acknowledged_string(server, redis, comma
 )
 async def test_a_stream_command_sees_that_a_string_has_replaced_the_stream(server, redis, command):
     await redis("XADD k 1-1 f v")
-    lag_behind(server.store, b"k", (steps.DELETE, (b"k",)))
+    lag_behind(server.store, b"k", steps.Delete((b"k",)))
     assert (await redis(command)).startswith("-WRONGTYPE")
     assert server.store.machine.streams.get(b"k") is None
 
@@ -113,7 +113,7 @@ async def test_set_replaces_an_acknowledged_stream(server, redis, command):
 
 
 async def test_pipelined_sets_keep_their_order_if_one_replaces_an_acknowledged_list(server, redis):
-    hold_back(server.store, commands.atomic_batch((), [(steps.PUSH, (b"a",), 0, (b"x",), 0)]))
+    hold_back(server.store, commands.atomic_batch((), [steps.Push((b"a",), 0, (b"x",), 0)]))
     redis.writer.write(b"SET a 1\r\nSET b 1\r\n")
     assert [await redis.read(), await redis.read()] == ["OK", "OK"]
     assert server.store.records[b"a"].mod_revision < server.store.records[b"b"].mod_revision

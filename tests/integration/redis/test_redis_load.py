@@ -169,7 +169,7 @@ async def test_stored_union_is_computed_in_slices_and_recomputed_if_a_set_change
             in_turn.extend(part)
             counts.append(len(in_turn))
             if len(counts) == 2:
-                server.store.apply(commands.atomic_batch((), [(steps.SET_ADD, (b"even",), (b"late",))]))
+                server.store.apply(commands.atomic_batch((), [steps.SetAdd((b"even",), (b"late",))]))
             yield part
 
     with mock.patch.object(sets, "_parts", counted_parts):

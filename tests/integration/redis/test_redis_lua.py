@@ -130,7 +130,7 @@ async def test_a_script_is_atomic_in_transactions_and_databases(server, redis):
 
     def interfere(op):
         del server.store.apply_submitted
-        server.store.apply(commands.atomic_batch((), [(steps.PUSH, (b"__db2__:q",), 1, (b"urgent",), 0)]))
+        server.store.apply(commands.atomic_batch((), [steps.Push((b"__db2__:q",), 1, (b"urgent",), 0)]))
         return server.store.apply(op)
 
     await redis("RPUSH q e")

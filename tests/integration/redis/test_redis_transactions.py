@@ -6,7 +6,7 @@ import pytest
 
 from kvstore import limits
 from kvstore.errors import UpgradeIncomplete
-from kvstore.model import commands, steps
+from kvstore.model import commands, step_properties
 from kvstore.model.features import LEVEL
 from kvstore.model.operations import required_level
 from tests.support.servers.redis_server import RedisFixture, error_text
@@ -117,7 +117,7 @@ async def test_watch_works_with_older_members(node: RedisFixture) -> None:
 
 async def test_invalid_transactions_are_refused(node: RedisFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "REDIS_QUEUED_COMMANDS_MAX", 8)
-    monkeypatch.setattr(steps, "ATOMIC_BATCH_STEPS_MAX", 7)
+    monkeypatch.setattr(step_properties, "ATOMIC_BATCH_STEPS_MAX", 7)
     monkeypatch.setattr(limits, "TXN_OPS_MAX", 7)
     conn = await node.connect()
     assert error_text(await conn.call("EXEC")) == "ERR EXEC without MULTI"

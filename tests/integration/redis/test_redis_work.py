@@ -100,7 +100,7 @@ def test_the_state_machine_enforces_the_documented_bound(searches, status):
     machine, queue = Machine(), List()
     queue.elements.extend([b"job"] * 100_000)
     machine.collections.store(b"q", queue)
-    op = commands.atomic_batch((), [(steps.LIST_REMOVE, (b"q",), 1, b"job")] * searches)
+    op = commands.atomic_batch((), [steps.ListRemove((b"q",), 1, b"job")] * searches)
     (result,) = machine.apply(
         machine.applied_index + 1, 1, commands.decode(commands.encode([op], Stamp(1, 0, "n1", 0)))
     )

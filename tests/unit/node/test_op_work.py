@@ -16,8 +16,8 @@ from tests.support.store.machines import apply
 MEMBERS = tuple(b"m%d" % number for number in range(100))
 
 
-def batch_op(action, name, *arguments):
-    return commands.atomic_batch((), [(action, (name,), *arguments)])
+def batch_op(kind, name, *arguments):
+    return commands.atomic_batch((), [kind((name,), *arguments)])
 
 
 @pytest.fixture(scope="module")
@@ -26,7 +26,7 @@ def machine():
     apply(machine, *(commands.put(member, b"") for member in MEMBERS))
     apply(machine, *[commands.stream(STREAM_ADD, b"stream", b"", pack_fields([b"f", b"v"]), None, 0)] * 100)
     scored = tuple(part for member in MEMBERS for part in (member, 1.0))
-    apply(machine, batch_op(steps.PUSH, b"list", 0, MEMBERS, 0), batch_op(steps.SCORE, b"ranked", scored, 0))
+    apply(machine, batch_op(steps.Push, b"list", 0, MEMBERS, 0), batch_op(steps.Score, b"ranked", scored, 0))
     return machine
 
 
@@ -34,15 +34,15 @@ def machine():
     ("op", "entries"),
     [
         (commands.put(b"k", b"v"), 1),
-        (batch_op(steps.LIST_TRIM, b"list", 0, 98), 1),
-        (batch_op(steps.REMOVE_SCORES, b"ranked", 5.0, 0, 6.0, 0), 1),
+        (batch_op(steps.ListTrim, b"list", 0, 98), 1),
+        (batch_op(steps.RemoveScores, b"ranked", 5.0, 0, 6.0, 0), 1),
         (commands.checkpoint(1, [(1, 1)]), 1),
         (commands.checkpoint(1, [(lease, 1) for lease in range(100)]), 3),
         (commands.expire(1, range(100)), 3),
-        (batch_op(steps.SET_ADD, b"set", MEMBERS), 3),
-        (batch_op(steps.LIST_TRIM, b"list", 0, 0), 3),
-        (batch_op(steps.POP, b"list", steps.LIST, 1, 100, 0), 3),
-        (batch_op(steps.REMOVE_SCORES, b"ranked", 0.0, 0, 6.0, 0), 3),
+        (batch_op(steps.SetAdd, b"set", MEMBERS), 3),
+        (batch_op(steps.ListTrim, b"list", 0, 0), 3),
+        (batch_op(steps.Pop, b"list", steps.LIST, 1, 100, 0), 3),
+        (batch_op(steps.RemoveScores, b"ranked", 0.0, 0, 6.0, 0), 3),
         (commands.stream(STREAM_TRIM, b"stream", (TRIM_EVENTS, 0, 0)), 3),
         (commands.checked(commands.delete_range(b"m", b"n"), 1), 3),
         (transactions.transaction((), (), [txn_steps.DeleteRange(b"m", b"n")]), 3),

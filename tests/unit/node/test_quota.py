@@ -15,7 +15,7 @@ from kvstore.state.machine import Machine
 from tests.support.store.machines import apply
 
 QUEUE, CACHE_KEY = b"__db1__:queue", b"__db2__:cached"
-POP = (steps.POP, (QUEUE,), steps.LIST, 0, 1, 10_000)
+POP = steps.Pop((QUEUE,), steps.LIST, 0, 1, 10_000)
 
 
 def batch_op(*to_apply, guards=()):
@@ -23,7 +23,7 @@ def batch_op(*to_apply, guards=()):
 
 
 def record_job(job, size=100, name=b"__db1__:unacked"):
-    return batch_op((steps.SCORE, (name + b"_index",), (job, 1.0), 0), (steps.HASH_SET, (name,), (job, bytes(size)), 0))
+    return batch_op(steps.Score((name + b"_index",), (job, 1.0), 0), steps.HashSet((name,), (job, bytes(size)), 0))
 
 
 class FullStore:
@@ -31,7 +31,7 @@ class FullStore:
 
     def __init__(self):
         self.machine = Machine()
-        jobs = batch_op((steps.PUSH, (QUEUE,), 1, (b"job",) * 10, 0))
+        jobs = batch_op(steps.Push((QUEUE,), 1, (b"job",) * 10, 0))
         setup = (
             commands.grant(5_000),
             commands.put(b"held", b"", lease=1),
@@ -63,11 +63,11 @@ def store(monkeypatch):
         transaction((), [txn_steps.Put(b"lock", b"", 1)], ()),
         commands.checked(commands.put(b"config/x", bytes(9_000)), 1),
         commands.put(b"fleet/x", b""),
-        batch_op((steps.PUT, (b"mutex",), b"token", 5_000), guards=[(b"mutex", 0, 99, b"")]),
-        batch_op((steps.EXPIRE, (CACHE_KEY,), 5_000, steps.ALWAYS)),
-        batch_op((steps.MOVE, (QUEUE, b"__db1__:working"), 0, 1)),
-        batch_op(POP, (steps.SET_ADD, (b"__db1__:acks",), (b"job",))),
-        batch_op((steps.PUBLISH, (b"events",), b"message")),
+        batch_op(steps.Put((b"mutex",), b"token", 5_000), guards=[steps.Guard(b"mutex", 0, 99, b"")]),
+        batch_op(steps.Expire((CACHE_KEY,), 5_000, steps.ALWAYS)),
+        batch_op(steps.Move((QUEUE, b"__db1__:working"), 0, 1)),
+        batch_op(POP, steps.SetAdd((b"__db1__:acks",), (b"job",))),
+        batch_op(steps.Publish((b"events",), b"message")),
     ],
 )
 def test_exempt_operations_are_admitted_at_the_limit(store, op):
@@ -82,9 +82,9 @@ def test_exempt_operations_are_admitted_at_the_limit(store, op):
         commands.put(b"k", b"", lease=KEEP_LEASE),
         commands.put(b"k", bytes(5_000), lease=1),
         transaction((), [txn_steps.Put(b"lock", b"", 1)], [txn_steps.Put(b"k", b"", 0)]),
-        batch_op((steps.PUT, (CACHE_KEY,), b"v", 5_000)),
-        batch_op((steps.PUSH, (QUEUE,), 1, (b"job",), 0)),
-        batch_op((steps.SCORE, (QUEUE,), (b"job", 1.0), 0)),
+        batch_op(steps.Put((CACHE_KEY,), b"v", 5_000)),
+        batch_op(steps.Push((QUEUE,), 1, (b"job",), 0)),
+        batch_op(steps.Score((QUEUE,), (b"job", 1.0), 0)),
         record_job(b"job", name=b"__db2__:hash"),
     ],
 )
@@ -102,7 +102,7 @@ def test_full_store_admits_job_records_after_a_pop_and_pops_within_a_reserve(sto
     assert (taken, "the reserve for consumers is used up" in refused) == (3, True)
     assert store.refusal(record_job(b"late", 3_000)) is None
     assert store.refusal(commands.put(b"lock", b"", lease=1)) is None
-    assert store.refusal(batch_op((steps.DELETE, (b"__db1__:unacked",)))) is None
+    assert store.refusal(batch_op(steps.Delete((b"__db1__:unacked",)))) is None
     assert store.refusal(batch_op(POP)) is None
 
 
@@ -121,7 +121,7 @@ def test_full_database_refuses_only_its_own_writes(store):
     assert store.refusal(commands.set_setting("db2_bytes_max", 10_000)) is None
     assert "'db2_bytes_max'" in store.refusal(commands.put(b"__db2__:more", b""))
     assert "'db2_bytes_max'" in store.quota.level_one_put_refusal(b"__db2__:more", 0).detail
-    assert store.refusal(batch_op((steps.PUSH, (QUEUE,), 1, (b"job",), 0))) is None
+    assert store.refusal(batch_op(steps.Push((QUEUE,), 1, (b"job",), 0))) is None
     assert store.quota.level_one_put_refusal(b"k", 0) is None
     assert store.refusal(commands.delete(CACHE_KEY)) is None
     assert store.refusal(commands.put(b"__db2__:more", b"")) is None

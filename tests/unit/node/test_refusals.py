@@ -48,7 +48,7 @@ def test_refusal_by_an_older_leader_names_the_limits_that_may_be_reached():
 def test_batch_step_result_keeps_the_format_that_older_members_store():
     machine = with_settings(Machine(), streams_max=1)
     apply(machine, commands.stream(STREAM_ADD, b"a", *EVENT_ARGUMENTS))
-    (result,) = apply(machine, commands.atomic_batch((), [(steps.STREAM, (b"b",), STREAM_BOUND, (1, 0, 0, 0))]))
+    (result,) = apply(machine, commands.atomic_batch((), [steps.ChangeStream((b"b",), STREAM_BOUND, (1, 0, 0, 0))]))
     assert steps.unpack_results(result.detail) == ((steps.NO_ERROR, (STREAM_FULL, 0, 0, b"")),)
 
 

@@ -23,9 +23,9 @@ from tests.support.store.machines import apply, apply_hints, header_of, hint_put
 HOUR_MS = 3_600_000
 EVENT = (b"", pack_fields([b"n", b"1"]), None, 0)
 CREATE_STEPS = {
-    "string": (steps.PUT, (b"k",), b"v", 0),
-    "list": (steps.PUSH, (b"k",), 1, (b"x",), 0),
-    "stream": (steps.STREAM, (b"k",), STREAM_ADD, EVENT),
+    "string": steps.Put((b"k",), b"v", 0),
+    "list": steps.Push((b"k",), 1, (b"x",), 0),
+    "stream": steps.ChangeStream((b"k",), STREAM_ADD, EVENT),
 }
 
 
@@ -34,11 +34,11 @@ def batch_op(*to_apply):
 
 
 def put_step(key, ttl_ms):
-    return (steps.PUT, (key,), b"v", ttl_ms)
+    return steps.Put((key,), b"v", ttl_ms)
 
 
 def expire_step(key, ttl_ms, condition=steps.ALWAYS):
-    return (steps.EXPIRE, (key,), ttl_ms, condition)
+    return steps.Expire((key,), ttl_ms, condition)
 
 
 def expire_due(machine, clock_ms, count=1_000):
@@ -56,7 +56,7 @@ def restore_copy(machine):
 def test_key_of_any_type_expires_even_after_rename(kind):
     machine = Machine()
     apply(
-        machine, batch_op(CREATE_STEPS[kind], expire_step(b"k", 300), (steps.RENAME, (b"k", b"new"), 0)), clock_ms=1_000
+        machine, batch_op(CREATE_STEPS[kind], expire_step(b"k", 300), steps.Rename((b"k", b"new"), 0)), clock_ms=1_000
     )
     apply(machine, batch_op(expire_step(b"new", 9_000, steps.IF_PERSISTENT)), clock_ms=1_100)
     machine = restore_copy(machine)
@@ -74,12 +74,12 @@ def test_key_of_any_type_expires_even_after_rename(kind):
         ("string", commands.put(b"k", b"w", ttl_ms=5_000)),
         ("string", commands.delete(b"k")),
         ("string", commands.delete_range(b"", None)),
-        ("string", batch_op((steps.DELETE, (b"k",)), put_step(b"k", steps.KEEP_TTL))),
-        ("list", batch_op((steps.POP, (b"k",), steps.LIST, 0, 1, 0), CREATE_STEPS["list"])),
+        ("string", batch_op(steps.Delete((b"k",)), put_step(b"k", steps.KEEP_TTL))),
+        ("list", batch_op(steps.Pop((b"k",), steps.LIST, 0, 1, 0), CREATE_STEPS["list"])),
         ("list", batch_op(put_step(b"k", steps.KEEP_TTL))),
         ("stream", commands.stream(STREAM_REMOVE, b"k")),
         *((kind, batch_op(expire_step(b"k", 0))) for kind in CREATE_STEPS),
-        *((kind, batch_op(put_step(b"other", 0), (steps.RENAME, (b"other", b"k"), 0))) for kind in CREATE_STEPS),
+        *((kind, batch_op(put_step(b"other", 0), steps.Rename((b"other", b"k"), 0))) for kind in CREATE_STEPS),
     ],
 )
 def test_operation_that_clears_a_ttl_removes_its_deadline(kind, op):

@@ -15,7 +15,7 @@ def write(machine, *to_apply, guarded=()):
 
 
 def put_step(key, ttl_ms=0):
-    return (steps.PUT, (key,), bytes(1_000), ttl_ms)
+    return steps.Put((key,), bytes(1_000), ttl_ms)
 
 
 def bounded_machine(bytes_max, evict=1):
@@ -41,14 +41,14 @@ def test_sizes_of_databases_add_up_and_survive_a_snapshot():
         name, other = (b"__db%d__:%d" % (rng.choice((1, 12)), rng.randrange(4)) for _ in range(2))
         step = rng.choice(
             [
-                (steps.PUT, (name,), bytes(rng.randrange(50)), rng.choice((0, -1, 5_000))),
-                (steps.PUSH, (name,), 1, (b"a", b"bb"), 0),
-                (steps.POP, (name,), steps.LIST, 0, 1, rng.choice((0, 1_000))),
-                (steps.STREAM, (name,), STREAM_ADD, (b"", pack_fields([b"f", b"v"]), None, 0)),
-                (steps.STREAM, (name,), STREAM_TRIM, ((TRIM_EVENTS, 1, 0),)),
-                (steps.EXPIRE, (name,), rng.choice((0, 5_000)), steps.ALWAYS),
-                (steps.RENAME, (name, other), 0),
-                (steps.DELETE, (name,)),
+                steps.Put((name,), bytes(rng.randrange(50)), rng.choice((0, -1, 5_000))),
+                steps.Push((name,), 1, (b"a", b"bb"), 0),
+                steps.Pop((name,), steps.LIST, 0, 1, rng.choice((0, 1_000))),
+                steps.ChangeStream((name,), STREAM_ADD, (b"", pack_fields([b"f", b"v"]), None, 0)),
+                steps.ChangeStream((name,), STREAM_TRIM, ((TRIM_EVENTS, 1, 0),)),
+                steps.Expire((name,), rng.choice((0, 5_000)), steps.ALWAYS),
+                steps.Rename((name, other), 0),
+                steps.Delete((name,)),
             ]
         )
         write(machine, step)
@@ -61,7 +61,7 @@ def test_sizes_of_databases_add_up_and_survive_a_snapshot():
 def test_keys_closest_to_expiry_are_evicted_until_the_database_fits():
     machine = load(bounded_machine(6_000).snapshot())
     write(machine, put_step(b"__db1__:other", 1), put_step(b"__db2__:persistent"), put_step(b"__db2__:a", 3_000))
-    write(machine, (steps.PUSH, (b"__db2__:list",), 1, (bytes(600),), 0), (steps.EXPIRE, (b"__db2__:list",), 1_000, 0))
+    write(machine, steps.Push((b"__db2__:list",), 1, (bytes(600),), 0), steps.Expire((b"__db2__:list",), 1_000, 0))
     write(machine, put_step(b"__db2__:b", 2_000))
     assert not machine.deadlines.evicted_total
     write(machine, put_step(b"__db2__:c", 4_000), put_step(b"__db2__:d", 5_000))
@@ -73,7 +73,7 @@ def test_lock_is_never_evicted_even_after_it_was_extended():
     machine, lock = bounded_machine(1_000), b"__db2__:lock"
     write(machine, put_step(lock, 1), guarded=[lock])
     write(machine, put_step(lock, 2), guarded=[lock])
-    write(machine, (steps.EXPIRE, (lock,), 3, steps.ALWAYS))
+    write(machine, steps.Expire((lock,), 3, steps.ALWAYS))
     machine = load(machine.snapshot())
     write(machine, put_step(b"__db2__:cached", 9_000))
     assert (stored_keys(machine), list(machine.full_databases())) == ([b"lock"], [2])

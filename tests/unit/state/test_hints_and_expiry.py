@@ -13,7 +13,7 @@ from tests.support.store.machines import apply, apply_hints, contents_of, hint_p
 
 KEY = b"__db1__:k"
 WRITTEN_MS, REMOVED_MS = 1_000, 9_000
-WITH_DEADLINE = [commands.atomic_batch((), [(steps.PUT, (KEY,), b"old", 5_000)])]
+WITH_DEADLINE = [commands.atomic_batch((), [steps.Put((KEY,), b"old", 5_000)])]
 WITH_LEASE = [commands.grant(5_000), commands.put(KEY, b"old", lease=1)]
 REMOVALS = {
     "deadline": (WITH_DEADLINE, [commands.expire_keys(10)]),

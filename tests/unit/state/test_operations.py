@@ -9,7 +9,10 @@ from kvstore.errors import Forbidden
 from kvstore.model import commands
 from kvstore.model.auth import Rights
 from kvstore.model.operations import OPERATIONS, is_well_formed, permission
+from kvstore.model.step_properties import STEPS
+from kvstore.model.steps import Step
 from kvstore.state import operations as effects
+from kvstore.state.steps import STEP_EFFECTS
 from tests.support.store import wire
 
 ROOT = SimpleNamespace(user="root")
@@ -19,6 +22,10 @@ def test_every_operation_kind_has_a_layout_a_table_entry_and_a_handler() -> None
     kinds = {*get_args(commands.Op)}
     assert kinds == OPERATIONS.keys() == {*effects.EFFECTS, commands.Checked}
     assert len({kind.__struct_config__.tag for kind in kinds}) == len(kinds)
+
+
+def test_every_kind_of_step_has_its_properties_and_an_effect() -> None:
+    assert {*get_args(Step)} == STEPS.keys() == STEP_EFFECTS.keys()
 
 
 @pytest.mark.parametrize(

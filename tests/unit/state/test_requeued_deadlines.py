@@ -11,8 +11,8 @@ from kvstore.state.machine import Machine
 from tests.support.store.machines import apply, load
 
 HOUR_MS = 3_600_000
-PUSH = (steps.PUSH, (b"q",), 0, (b"a",), 0)
-FILL = {steps.LIST: PUSH, steps.SORTED_SET: (steps.SCORE, (b"q",), (b"a", 1.0), 0)}
+PUSH = steps.Push((b"q",), 0, (b"a",), 0)
+FILL = {steps.LIST: PUSH, steps.SORTED_SET: steps.Score((b"q",), (b"a", 1.0), 0)}
 
 
 def run(machine, *to_apply, clock_ms=0):
@@ -21,16 +21,16 @@ def run(machine, *to_apply, clock_ms=0):
 
 
 def expire(ttl_ms):
-    return (steps.EXPIRE, (b"q",), ttl_ms, steps.ALWAYS)
+    return steps.Expire((b"q",), ttl_ms, steps.ALWAYS)
 
 
 def pop(machine, kind=steps.LIST):
     """Pop one element, and return its hand-out."""
-    return run(machine, (steps.POP, (b"q",), kind, 1, 1, 10_000))[0][2]
+    return run(machine, steps.Pop((b"q",), kind, 1, 1, 10_000))[0][2]
 
 
 def requeue(machine, handout, clock_ms=1_000):
-    return run(machine, (steps.RETURN, (), (handout,)), clock_ms=clock_ms)[0]
+    return run(machine, steps.Return((), (handout,)), clock_ms=clock_ms)[0]
 
 
 def with_queue(*to_apply, level=REQUEUE_KEEPS_DEADLINE):
@@ -78,7 +78,7 @@ def test_an_element_does_not_return_after_the_deadline():
 
 @pytest.mark.parametrize(
     "last",
-    [(steps.LIST_TRIM, (b"q",), 1, 0), (steps.MOVE, (b"q", b"other"), 1, 1), (steps.RENAME, (b"q", b"other"), 0)],
+    [steps.ListTrim((b"q",), 1, 0), steps.Move((b"q", b"other"), 1, 1), steps.Rename((b"q", b"other"), 0)],
 )
 def test_the_deadline_is_the_last_one_that_the_collection_had(last):
     machine = with_queue(PUSH, PUSH, expire(2_000))
@@ -102,7 +102,7 @@ def test_a_new_collection_of_that_name_does_not_inherit_the_deadline(emptied_aga
 def test_the_deadline_is_forgotten_with_the_last_handout(end):
     machine = with_queue(PUSH, expire(5_000))
     handout = pop(machine)
-    run(machine, (steps.RELEASE, (), (handout,)) if end == "release" else (steps.DELETE, (b"q",)))
+    run(machine, steps.Release((), (handout,)) if end == "release" else steps.Delete((b"q",)))
     assert not len(restored(machine).deadlines)
 
 

@@ -139,7 +139,7 @@ class JobsWorkload(Workload):
         popped_at_level: dict[bytes, int] = {}
         for index, batch_steps in replay(machine, committed):
             handouts = machine.collections.handouts
-            leases = (lease for step in batch_steps if step[0] == steps.RELEASE for lease in step[2])
+            leases = (lease for step in batch_steps if isinstance(step, steps.Release) for lease in step.handouts)
             released = {job for lease in leases for job in held.get(lease, ())}
             held = {lease: set(_jobs_in(list(handout.elements))) for lease, handout in handouts.items()}
             before, present = present, _stored_jobs(machine, index)
