@@ -43,23 +43,14 @@ from kvstore.http.request import (
     structured_answer,
     structured_offer,
 )
-from kvstore.model import commands
+from kvstore.model import commands, stream_actions
 from kvstore.model.commands import Op
 from kvstore.model.primitives import Level
 from kvstore.model.results import NOT_FOUND, OpResult
 from kvstore.model.streams import (
-    CONSUME_CLAIM,
     FIRST_ID,
-    GROUP_ACK,
-    GROUP_CREATE,
-    GROUP_DESTROY,
-    GROUP_SET_ID,
     LAST_ID,
-    STREAM_ADD,
-    STREAM_BOUND,
-    STREAM_REMOVE,
     BadEventId,
-    ClaimOptions,
     Delivered,
     Event,
     EventId,
@@ -341,7 +332,7 @@ async def append(services: Services, request: Request, raw_key: str, query: str)
         if wanted == FIRST_ID:
             raise BadRequest("an event's id must be above 0-0")
         packed = fields_of(body.fields, body.fields_base64)
-    op = commands.stream(STREAM_ADD, name, wanted, packed, None, 0, idempotency_token=idempotency_token)
+    op = commands.stream(name, stream_actions.Add(wanted, packed, None, 0), idempotency_token=idempotency_token)
     result = await _change(services, op, timeout_s - took_s, level)
     return structured_answer(services, request, 201, AppendedBody(show_id(result.detail)))
 
@@ -455,7 +446,7 @@ REMOVE: Final = Operation(
 async def remove(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Removes a stream with its events and groups."""
     (level, timeout_s), idempotency_token = parse.transaction_options(query), idempotency_token_of(services, request)
-    op = commands.stream(STREAM_REMOVE, parse.key_of(raw_key), idempotency_token=idempotency_token)
+    op = commands.stream(parse.key_of(raw_key), stream_actions.Remove(), idempotency_token=idempotency_token)
     result = await _change(services, op, timeout_s, level)
     if result.status == NOT_FOUND:
         raise StreamNotFound("there is no such stream")
@@ -476,7 +467,7 @@ async def put_bounds(services: Services, request: Request, raw_key: str, query: 
     name, timeout_s = parse.key_of(raw_key), parse.timeout_option(query)
     body, took_s = await read_body_as(services, request, BoundsBody, timeout_s=timeout_s)
     bounds = body.events, body.bytes, round(body.seconds * 1_000), int(body.discard)
-    await _change(services, commands.stream(STREAM_BOUND, name, *bounds), timeout_s - took_s)
+    await _change(services, commands.stream(name, stream_actions.SetBounds(*bounds)), timeout_s - took_s)
     return structured_answer(services, request, 200, body)
 
 
@@ -500,7 +491,7 @@ async def add_group(services: Services, request: Request, raw_key: str, query: s
     body, took_s = await read_body_as(services, request, NewGroupBody, timeout_s=timeout_s)
     after = b"" if body.after is None else event_id_of(body.after)
     op = commands.stream(
-        GROUP_CREATE, name, body.group.encode(), after, UNKNOWN, 1, idempotency_token=idempotency_token
+        name, stream_actions.CreateGroup(body.group.encode(), after, UNKNOWN, 1), idempotency_token=idempotency_token
     )
     await _change(services, op, timeout_s - took_s)
     return structured_answer(services, request, 201, body)
@@ -521,7 +512,9 @@ async def move_group(services: Services, request: Request, raw_key: str, query: 
     body, took_s = await read_body_as(services, request, NewGroupBody, timeout_s=timeout_s)
     after = b"" if body.after is None else event_id_of(body.after)
     await _change(
-        services, commands.stream(GROUP_SET_ID, name, body.group.encode(), after, UNKNOWN), timeout_s - took_s
+        services,
+        commands.stream(name, stream_actions.SetGroupId(body.group.encode(), after, UNKNOWN)),
+        timeout_s - took_s,
     )
     return structured_answer(services, request, 200, body)
 
@@ -541,7 +534,7 @@ async def delete_group(services: Services, request: Request, raw_key: str, query
     if group is None:
         raise BadRequest("the parameter 'group' is missing")
     timeout_s = parse.timeout_s(given)
-    result = await _change(services, commands.stream(GROUP_DESTROY, name, group), timeout_s)
+    result = await _change(services, commands.stream(name, stream_actions.DestroyGroup(group)), timeout_s)
     return structured_answer(services, request, 200, CountBody(result.version))
 
 
@@ -567,7 +560,9 @@ async def consume(services: Services, request: Request, raw_key: str, query: str
     given: Delivered | None = None
     if body.ids:
         ids, size = tuple(await slices.each(event_id_of, body.ids)), limits.EVENTS_BYTES_AT_ONCE_MAX
-        op = commands.consume(CONSUME_CLAIM, name, group, consumer, 0, ids, tuple(ClaimOptions(force=1)), size)
+        op = commands.consume(
+            name, stream_actions.Claim(group, consumer, 0, ids, stream_actions.DEFAULT_CLAIM._replace(force=1), size)
+        )
         given = unpack_delivered((await _change(services, op, timeout_s)).detail)
     elif body.idle_seconds is not None:
         idle_ms = round(body.idle_seconds * 1_000)
@@ -630,6 +625,6 @@ async def acknowledge(services: Services, request: Request, raw_key: str, query:
         services, request, AcknowledgeBody, timeout_s=timeout_s, bytes_max=limits.LEASES_BODY_BYTES_MAX
     )
     ids = await slices.each(event_id_of, body.ids)
-    op = commands.stream(GROUP_ACK, name, body.group.encode(), tuple(ids), idempotency_token=idempotency_token)
+    op = commands.stream(name, stream_actions.Ack(body.group.encode(), tuple(ids)), idempotency_token=idempotency_token)
     result = await _change(services, op, timeout_s - took_s)
     return structured_answer(services, request, 200, CountBody(result.version))

@@ -41,11 +41,11 @@ from kvstore.http.request import (
     structured_offer,
 )
 from kvstore.http.streams import AcknowledgeBody, event_id_of, fields_of
-from kvstore.model import commands, transactions, txn_steps
+from kvstore.model import commands, stream_actions, transactions, txn_steps
 from kvstore.model.commands import KEEP_LEASE
 from kvstore.model.primitives import Level, Stamp, prefix_end
 from kvstore.model.results import Record
-from kvstore.model.streams import GROUP_ACK, STREAM_ADD, show_id
+from kvstore.model.streams import show_id
 from kvstore.model.txn_steps import Comparison, Step
 from kvstore.node import awaited_writes, queries
 from kvstore.util.memory_budget import MemoryBudget
@@ -349,10 +349,10 @@ def _step(body: _Step) -> Step:
         return txn_steps.Range(*body.span(), body.limit, int(body.reverse))
     if isinstance(body, AppendStep):
         packed = fields_of(body.fields, body.fields_base64)
-        return txn_steps.ChangeStream(STREAM_ADD, body.stream.encode(), (b"", packed, None, 0))
+        return txn_steps.change_stream(body.stream.encode(), stream_actions.Add(b"", packed, None, 0))
     if isinstance(body, AcknowledgeStep):
         ids = tuple(map(event_id_of, body.ids))
-        return txn_steps.ChangeStream(GROUP_ACK, body.stream.encode(), (body.group.encode(), ids))
+        return txn_steps.change_stream(body.stream.encode(), stream_actions.Ack(body.group.encode(), ids))
     key = plain_bytes("key", body.key, body.key_base64)
     if isinstance(body, GetStep):
         return txn_steps.Get(key)
@@ -385,7 +385,7 @@ async def _result(budget: MemoryBudget, answer: Any, step: Step, offer: str) -> 
     if isinstance(step, txn_steps.ChangeStream):
         return (
             {"op": "append", "id": show_id(answer)}
-            if step.action == STREAM_ADD
+            if isinstance(step.action, stream_actions.Add)
             else {"op": "acknowledge", "events": answer}
         )
     if isinstance(step, txn_steps.Range):

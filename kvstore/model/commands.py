@@ -25,17 +25,16 @@ Each write is a `HintedWrite`.
 The envelope's `session` stays None: many clients share an envelope, so each operation carries its own session.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, NamedTuple, final, get_args
 
-import msgpack
 import msgspec
 from msgspec import Meta
 from msgspec.structs import astuple
 
 from kvstore.limits import AUTH_NAME_CHARS_MAX, IDEMPOTENCY_KEY_BYTES_MAX
-from kvstore.model import txn_steps
+from kvstore.model import stream_actions, txn_steps
 from kvstore.model.fields import Count, CountOrMinusOne, Fields, Flag, Positive, Tagged, TrailingToken, Unsigned
 from kvstore.model.fields import IdempotencyToken as IdempotencyToken
 from kvstore.model.primitives import Stamp
@@ -244,21 +243,27 @@ class ChangeAuth(_WithoutToken, frozen=True, tag=OP_AUTH):
 
 @final
 class ChangeStream(_WithToken, frozen=True, tag=OP_STREAM):
-    """Changes a stream or its consumer groups (`kvstore.model.streams`)."""
+    """Changes a stream or its consumer groups (`kvstore.model.stream_actions`)."""
 
-    action: int
+    number: int
     stream: bytes
-    arguments: tuple[Any, ...]
+    action: stream_actions.HeldChange
     token: TrailingToken = None
+
+    def __post_init__(self) -> None:
+        stream_actions.decode_change(self, self.number, self.action)
 
 
 @final
 class Consume(_WithoutToken, frozen=True, tag=OP_CONSUME):
-    """A consumer reads or claims events (`kvstore.model.streams`)."""
+    """A consumer reads or claims events (`kvstore.model.stream_actions`)."""
 
-    action: int
+    number: int
     stream: bytes
-    arguments: tuple[Any, ...]
+    action: stream_actions.HeldRequest
+
+    def __post_init__(self) -> None:
+        stream_actions.decode_request(self, self.number, self.action)
 
 
 @final
@@ -479,15 +484,15 @@ def auth(action: int, *arguments: Any) -> Op:
 
 
 def stream(
-    action: int, name: bytes, *arguments: Any, idempotency_token: IdempotencyToken | None = None
+    name: bytes, action: stream_actions.Change, idempotency_token: IdempotencyToken | None = None
 ) -> ChangeStream:
-    """Build an operation that changes a stream or its consumer groups (`kvstore.model.streams`)."""
-    return ChangeStream(action, name, arguments, idempotency_token)
+    """Build an operation that changes a stream or its consumer groups (`kvstore.model.stream_actions`)."""
+    return ChangeStream(stream_actions.number_of(action), name, action, idempotency_token)
 
 
-def consume(action: int, name: bytes, *arguments: Any) -> Consume:
-    """Build an operation by which a group's consumer reads or claims events (`kvstore.model.streams`)."""
-    return Consume(action, name, arguments)
+def consume(name: bytes, action: stream_actions.Request) -> Consume:
+    """Build an operation by which a group's consumer reads or claims events (`kvstore.model.stream_actions`)."""
+    return Consume(stream_actions.number_of(action), name, action)
 
 
 def atomic_batch(
@@ -593,11 +598,7 @@ _DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError
 _pack: Final = msgspec.msgpack.Encoder().encode
 _decode_envelope: Final = msgspec.msgpack.Decoder(Envelope).decode
 _decode_hints: Final = msgspec.msgpack.Decoder(tuple[HintedWrite, ...]).decode
-
-
-def _decode_ops(data: bytes | msgspec.Raw) -> tuple[Op, ...]:
-    # The arguments of stream actions must be tuples.
-    return msgspec.convert(msgpack.unpackb(data, use_list=False), tuple[Op, ...], builtin_types=(bytes,))
+_decode_ops: Final[Callable[[bytes | msgspec.Raw], tuple[Op, ...]]] = msgspec.msgpack.Decoder(tuple[Op, ...]).decode
 
 
 def without_token(op: PlainOp) -> tuple[object, ...]:

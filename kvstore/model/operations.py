@@ -10,7 +10,7 @@ from typing import Any, Final, Generic, TypeVar
 from msgspec.structs import astuple
 
 from kvstore import limits
-from kvstore.model import commands, features, permissions, step_properties, streams, transactions
+from kvstore.model import commands, features, permissions, step_properties, stream_actions, transactions
 from kvstore.model.auth import DELETE, USER_PASSWORD, WRITE, is_name, is_well_formed_auth
 from kvstore.model.commands import (
     ANY_TYPE,
@@ -348,26 +348,26 @@ _ROWS: Final = (
     Operation(
         commands.ChangeStream,
         name="change of a stream",
-        well_formed=lambda op: streams.is_well_formed_stream(op.action, op.stream, op.arguments),
-        permission=lambda op, _: streams.permission(op.action, op.stream, op.arguments),
+        well_formed=lambda op: stream_actions.is_well_formed(op.action),
+        permission=lambda op, _: stream_actions.permission(op.stream, op.action),
         permission_reads_state=False,
-        within_limits=lambda op: streams.within_bounds(op.action, op.stream, op.arguments, consumes=False),
-        frees_room=lambda op: op.action in streams.FREEING_ACTIONS,
+        within_limits=lambda op: stream_actions.within_limits(op.stream, op.action),
+        frees_room=lambda op: stream_actions.frees_room(op.action),
         ignores_quota=False,
-        feature_level=lambda _: features.STREAMS,
+        feature_level=lambda op: stream_actions.feature_level(op.action),
         result_bytes=_small,
     ),
     Operation(
         commands.Consume,
         name="delivery to a consumer",
-        well_formed=lambda op: streams.is_well_formed_consume(op.action, op.stream, op.arguments),
-        permission=lambda op, _: permissions.consumer(op.stream),
+        well_formed=lambda op: stream_actions.is_well_formed(op.action),
+        permission=lambda op, _: stream_actions.permission(op.stream, op.action),
         permission_reads_state=False,
-        within_limits=lambda op: streams.within_bounds(op.action, op.stream, op.arguments, consumes=True),
+        within_limits=lambda op: stream_actions.within_limits(op.stream, op.action),
         frees_room=_never,
         ignores_quota=True,
-        feature_level=lambda _: features.STREAMS,
-        result_bytes=lambda op: streams.response_bytes_max(op.action, op.arguments),
+        feature_level=lambda op: stream_actions.feature_level(op.action),
+        result_bytes=lambda op: op.action.bytes_max,
     ),
     Operation(
         commands.AtomicBatch,
@@ -455,9 +455,11 @@ def _fields_bytes(fields: Sequence[object]) -> int:
     for field in fields:
         if type(field) is bytes:
             size += len(field)
-        elif type(field) is tuple:
+        elif type(field) is int:
+            continue
+        elif isinstance(field, tuple):
             size += _fields_bytes(field) - _FIELD_OVERHEAD_BYTES
-        elif type(field) is not int and isinstance(field, Fields):
+        elif isinstance(field, Fields):
             # A tag counts as one more field.
             size += _fields_bytes(astuple(field)) - (0 if isinstance(field, Tagged) else _FIELD_OVERHEAD_BYTES)
     return size

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Any, Final
 
-from kvstore.model import steps, streams
+from kvstore.model import steps, stream_actions
 from kvstore.model.dumps import (
     KeyPart,
     StreamConsumer,
@@ -15,7 +15,7 @@ from kvstore.model.dumps import (
 )
 from kvstore.model.results import APPLIED, EVENT_ID_LOW, GROUP_EXISTS, STREAM_FULL, STREAM_NOT_FOUND, WRONG_TYPE
 from kvstore.model.steps import Step, StepResult
-from kvstore.model.streams import ClaimOptions, pack_fields, parse_id
+from kvstore.model.streams import pack_fields, parse_id
 
 _TYPE_MISMATCH_ERROR: Final = "the key holds another type than its earlier parts"
 _STEP_ERRORS: Final = {steps.WRONG_KIND: _TYPE_MISMATCH_ERROR, steps.COLLECTION_FULL: "it has too many elements"}
@@ -56,29 +56,33 @@ def _write_steps(part: KeyPart) -> Iterator[Step]:
         yield steps.Score(names, tuple(chain.from_iterable(elements)), 0)
     else:
         if not part.part:
-            yield steps.ChangeStream(names, streams.STREAM_BOUND, (0, 0, 0, 0))  # creates it, even without events
+            yield steps.change_stream(part.key, stream_actions.SetBounds(0, 0, 0, 0))  # creates it, even if empty
         for element in elements:
-            yield from _stream_write_steps(names, element)
+            yield from _stream_write_steps(part.key, element)
 
 
-def _stream_write_steps(names: tuple[bytes], element: Any) -> Iterator[Step]:
+def _stream_write_steps(name: bytes, element: Any) -> Iterator[Step]:
     if isinstance(element, StreamEvent):
         packed = pack_fields(chain.from_iterable(element.fields))
-        yield steps.ChangeStream(names, streams.STREAM_ADD, (parse_id(element.id), packed, None, 0))
+        yield steps.change_stream(name, stream_actions.Add(parse_id(element.id), packed, None, 0))
     elif isinstance(element, StreamLastId):
         last_id = parse_id(element.last_id)
-        yield steps.ChangeStream(names, streams.STREAM_ADD, (last_id, pack_fields(()), None, 0))
-        yield steps.ChangeStream(names, streams.STREAM_DELETE, ((last_id,),))
+        yield steps.change_stream(name, stream_actions.Add(last_id, pack_fields(()), None, 0))
+        yield steps.change_stream(name, stream_actions.Delete((last_id,)))
     elif isinstance(element, StreamGroup):
-        yield steps.ChangeStream(names, streams.GROUP_CREATE, (element.group, parse_id(element.after), element.read, 0))
+        yield steps.change_stream(
+            name, stream_actions.CreateGroup(element.group, parse_id(element.after), element.read, 0)
+        )
     elif isinstance(element, StreamConsumer):
-        yield steps.ChangeStream(names, streams.CONSUMER_CREATE, tuple(element))
+        yield steps.change_stream(name, stream_actions.CreateConsumer(element.group, element.consumer))
     elif isinstance(element, StreamPending):
-        given = ClaimOptions(delivered_ms=element.delivered_ms, times=element.deliveries, force=1, ids_only=1)
-        claim = (element.group, element.consumer, 0, (parse_id(element.pending),), tuple(given), 0)
-        yield steps.Consume(names, streams.CONSUME_CLAIM, claim)
+        given = stream_actions.DEFAULT_CLAIM._replace(
+            delivered_ms=element.delivered_ms, times=element.deliveries, force=1, ids_only=1
+        )
+        claim = stream_actions.Claim(element.group, element.consumer, 0, (parse_id(element.pending),), given, 0)
+        yield steps.consume(name, claim)
     else:
-        yield steps.ChangeStream(names, streams.STREAM_BOUND, element.bounds)
+        yield steps.change_stream(name, stream_actions.SetBounds(*element.bounds))
 
 
 def first_error_message(applied: Sequence[Step], results: Sequence[StepResult]) -> str | None:

@@ -7,7 +7,7 @@ from enum import Enum, auto
 from typing import Any, Final, Generic, TypeVar
 
 from kvstore.limits import ATOMIC_BATCH_STEPS_MAX, KEY_BYTES_MAX, KEY_TTL_MS_MAX, VALUE_BYTES_MAX
-from kvstore.model import features, permissions, steps, streams
+from kvstore.model import features, permissions, steps, stream_actions
 from kvstore.model.auth import DELETE, WRITE
 from kvstore.model.commands import AtomicBatch
 from kvstore.model.permissions import Need, all_of, on_key
@@ -51,7 +51,9 @@ class StepProperties(Generic[T]):
     """Whether it is accepted while the disk is full."""
 
     quota_role: QuotaRole
-    feature_level: int
+
+    feature_level: Callable[[T], int]
+    """The level that it needs. A batch needs at least COLLECTIONS."""
 
     returns_elements: bool
     """Whether its result can be large."""
@@ -98,7 +100,7 @@ _ROWS: Final = (
         within_limits=_put_fits,
         frees_room=_never,
         quota_role=QuotaRole.WRITE,
-        feature_level=features.COLLECTIONS,
+        feature_level=lambda _: features.COLLECTIONS,
         returns_elements=False,
     ),
     StepProperties(
@@ -108,7 +110,7 @@ _ROWS: Final = (
         within_limits=_put_fits,
         frees_room=_never,
         quota_role=QuotaRole.WRITE,
-        feature_level=features.PUTS_OF_ANY_TYPE,
+        feature_level=lambda _: features.PUTS_OF_ANY_TYPE,
         returns_elements=False,
     ),
     StepProperties(
@@ -118,7 +120,7 @@ _ROWS: Final = (
         within_limits=_always,
         frees_room=_always,
         quota_role=QuotaRole.EXEMPT,
-        feature_level=features.COLLECTIONS,
+        feature_level=lambda _: features.COLLECTIONS,
         returns_elements=False,
     ),
     StepProperties(
@@ -128,7 +130,7 @@ _ROWS: Final = (
         within_limits=lambda step: step.ttl_ms <= KEY_TTL_MS_MAX,
         frees_room=_never,
         quota_role=QuotaRole.BOOKKEEPING,
-        feature_level=features.COLLECTIONS,
+        feature_level=lambda _: features.COLLECTIONS,
         returns_elements=False,
     ),
     StepProperties(
@@ -138,7 +140,7 @@ _ROWS: Final = (
         within_limits=_always,
         frees_room=_never,
         quota_role=QuotaRole.WRITE,
-        feature_level=features.COLLECTIONS,
+        feature_level=lambda _: features.COLLECTIONS,
         returns_elements=False,
     ),
     StepProperties(
@@ -148,7 +150,7 @@ _ROWS: Final = (
         within_limits=_always,
         frees_room=_never,
         quota_role=QuotaRole.WRITE,
-        feature_level=features.COUNTERS,
+        feature_level=lambda _: features.COUNTERS,
         returns_elements=False,
     ),
     StepProperties(
@@ -158,7 +160,7 @@ _ROWS: Final = (
         within_limits=lambda step: _values_fit(step.elements),
         frees_room=_never,
         quota_role=QuotaRole.WRITE,
-        feature_level=features.COLLECTIONS,
+        feature_level=lambda _: features.COLLECTIONS,
         returns_elements=False,
     ),
     StepProperties(
@@ -168,7 +170,7 @@ _ROWS: Final = (
         within_limits=_always,
         frees_room=_always,
         quota_role=QuotaRole.POP,
-        feature_level=features.COLLECTIONS,
+        feature_level=lambda _: features.COLLECTIONS,
         returns_elements=True,
     ),
     StepProperties(
@@ -178,7 +180,7 @@ _ROWS: Final = (
         within_limits=_always,
         frees_room=_never,
         quota_role=QuotaRole.POP,
-        feature_level=features.COLLECTIONS,
+        feature_level=lambda _: features.COLLECTIONS,
         returns_elements=True,
     ),
     StepProperties(
@@ -188,7 +190,7 @@ _ROWS: Final = (
         within_limits=lambda step: len(step.element) <= VALUE_BYTES_MAX,
         frees_room=_always,
         quota_role=QuotaRole.EXEMPT,
-        feature_level=features.COLLECTIONS,
+        feature_level=lambda _: features.COLLECTIONS,
         returns_elements=False,
     ),
     StepProperties(
@@ -198,7 +200,7 @@ _ROWS: Final = (
         within_limits=lambda step: len(step.element) <= VALUE_BYTES_MAX,
         frees_room=_never,
         quota_role=QuotaRole.WRITE,
-        feature_level=features.COLLECTIONS,
+        feature_level=lambda _: features.COLLECTIONS,
         returns_elements=False,
     ),
     StepProperties(
@@ -208,7 +210,7 @@ _ROWS: Final = (
         within_limits=lambda step: _values_fit((step.pivot, step.element)),
         frees_room=_never,
         quota_role=QuotaRole.WRITE,
-        feature_level=features.COLLECTIONS,
+        feature_level=lambda _: features.COLLECTIONS,
         returns_elements=False,
     ),
     StepProperties(
@@ -218,7 +220,7 @@ _ROWS: Final = (
         within_limits=_always,
         frees_room=_always,
         quota_role=QuotaRole.EXEMPT,
-        feature_level=features.COLLECTIONS,
+        feature_level=lambda _: features.COLLECTIONS,
         returns_elements=False,
     ),
     StepProperties(
@@ -228,7 +230,7 @@ _ROWS: Final = (
         within_limits=lambda step: _values_fit(step.elements),
         frees_room=_never,
         quota_role=QuotaRole.BOOKKEEPING,
-        feature_level=features.COLLECTIONS,
+        feature_level=lambda _: features.COLLECTIONS,
         returns_elements=False,
     ),
     StepProperties(
@@ -238,7 +240,7 @@ _ROWS: Final = (
         within_limits=lambda step: len(step.field) <= VALUE_BYTES_MAX,
         frees_room=_never,
         quota_role=QuotaRole.BOOKKEEPING,
-        feature_level=features.COLLECTIONS,
+        feature_level=lambda _: features.COLLECTIONS,
         returns_elements=False,
     ),
     StepProperties(
@@ -248,7 +250,7 @@ _ROWS: Final = (
         within_limits=lambda step: _values_fit(step.elements),
         frees_room=_never,
         quota_role=QuotaRole.BOOKKEEPING,
-        feature_level=features.COLLECTIONS,
+        feature_level=lambda _: features.COLLECTIONS,
         returns_elements=False,
     ),
     StepProperties(
@@ -258,7 +260,7 @@ _ROWS: Final = (
         within_limits=lambda step: _values_fit(members_of(step)),
         frees_room=_never,
         quota_role=QuotaRole.BOOKKEEPING,
-        feature_level=features.COLLECTIONS,
+        feature_level=lambda _: features.COLLECTIONS,
         returns_elements=False,
     ),
     StepProperties(
@@ -268,7 +270,7 @@ _ROWS: Final = (
         within_limits=lambda step: _values_fit(step.elements),
         frees_room=_always,
         quota_role=QuotaRole.EXEMPT,
-        feature_level=features.COLLECTIONS,
+        feature_level=lambda _: features.COLLECTIONS,
         returns_elements=False,
     ),
     StepProperties(
@@ -278,7 +280,7 @@ _ROWS: Final = (
         within_limits=_always,
         frees_room=_always,
         quota_role=QuotaRole.EXEMPT,
-        feature_level=features.COLLECTIONS,
+        feature_level=lambda _: features.COLLECTIONS,
         returns_elements=False,
     ),
     StepProperties(
@@ -288,27 +290,27 @@ _ROWS: Final = (
         within_limits=_always,
         frees_room=_always,
         quota_role=QuotaRole.EXEMPT,
-        feature_level=features.COLLECTIONS,
+        feature_level=lambda _: features.COLLECTIONS,
         returns_elements=False,
     ),
     StepProperties(
         steps.ChangeStream,
-        well_formed=lambda step: streams.is_well_formed_stream(step.action, step.name, step.arguments),
-        permission=lambda step: streams.permission(step.action, step.name, step.arguments),
-        within_limits=lambda step: streams.within_bounds(step.action, step.name, step.arguments, consumes=False),
-        frees_room=lambda step: step.action in streams.FREEING_ACTIONS,
+        well_formed=lambda step: stream_actions.is_well_formed(step.action),
+        permission=lambda step: stream_actions.permission(step.name, step.action),
+        within_limits=lambda step: stream_actions.within_limits(step.name, step.action),
+        frees_room=lambda step: stream_actions.frees_room(step.action),
         quota_role=QuotaRole.WRITE,
-        feature_level=features.COLLECTIONS,
+        feature_level=lambda step: stream_actions.feature_level(step.action),
         returns_elements=False,
     ),
     StepProperties(
         steps.Consume,
-        well_formed=lambda step: streams.is_well_formed_consume(step.action, step.name, step.arguments),
-        permission=lambda step: permissions.consumer(step.name),
-        within_limits=lambda step: streams.within_bounds(step.action, step.name, step.arguments, consumes=True),
+        well_formed=lambda step: stream_actions.is_well_formed(step.action),
+        permission=lambda step: stream_actions.permission(step.name, step.action),
+        within_limits=lambda step: stream_actions.within_limits(step.name, step.action),
         frees_room=_never,
         quota_role=QuotaRole.EXEMPT,
-        feature_level=features.COLLECTIONS,
+        feature_level=lambda step: stream_actions.feature_level(step.action),
         returns_elements=True,
     ),
     StepProperties(
@@ -318,7 +320,7 @@ _ROWS: Final = (
         within_limits=lambda step: len(step.message) <= VALUE_BYTES_MAX,
         frees_room=_never,
         quota_role=QuotaRole.EXEMPT,
-        feature_level=features.COLLECTIONS,
+        feature_level=lambda _: features.COLLECTIONS,
         returns_elements=False,
     ),
     StepProperties(
@@ -328,7 +330,7 @@ _ROWS: Final = (
         within_limits=_always,
         frees_room=_always,
         quota_role=QuotaRole.EXEMPT,
-        feature_level=features.COLLECTIONS,
+        feature_level=lambda _: features.COLLECTIONS,
         returns_elements=False,
     ),
     StepProperties(
@@ -338,7 +340,7 @@ _ROWS: Final = (
         within_limits=_always,
         frees_room=_always,
         quota_role=QuotaRole.EXEMPT,
-        feature_level=features.COLLECTIONS,
+        feature_level=lambda _: features.COLLECTIONS,
         returns_elements=False,
     ),
 )
@@ -383,7 +385,7 @@ def feature_level(batch: AtomicBatch) -> int:
     """The feature level that the batch needs."""
     level = features.COLLECTIONS
     for step in batch.steps:
-        level = max(level, STEPS[type(step)].feature_level)
+        level = max(level, STEPS[type(step)].feature_level(step))
     return level
 
 

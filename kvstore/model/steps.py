@@ -27,6 +27,7 @@ import msgpack
 from msgspec import Meta
 from msgspec.structs import replace
 
+from kvstore.model import stream_actions
 from kvstore.model.fields import Count, CountOrMinusOne, Fields, Flag, Int64, Tagged
 from kvstore.model.packing import pack
 
@@ -261,16 +262,22 @@ class RemoveScores(_OnOneName, frozen=True, tag=17):
 class ChangeStream(_OnOneName, frozen=True, tag=18):
     """Like the operation of this name. Value: its `OpResult`."""
 
-    action: int
-    arguments: tuple[Any, ...]
+    number: int
+    action: stream_actions.HeldChange
+
+    def __post_init__(self) -> None:
+        stream_actions.decode_change(self, self.number, self.action)
 
 
 @final
 class Consume(_OnOneName, frozen=True, tag=19):
     """Like the operation of this name. Value: its `OpResult`."""
 
-    action: int
-    arguments: tuple[Any, ...]
+    number: int
+    action: stream_actions.HeldRequest
+
+    def __post_init__(self) -> None:
+        stream_actions.decode_request(self, self.number, self.action)
 
 
 @final
@@ -336,6 +343,16 @@ def unpack_results(detail: bytes) -> tuple[StepResult, ...]:
     """The inverse of `pack_results`."""
     results: tuple[StepResult, ...] = msgpack.unpackb(detail, use_list=False)
     return results
+
+
+def change_stream(name: bytes, action: stream_actions.Change) -> ChangeStream:
+    """Build a step that changes the stream `name`."""
+    return ChangeStream((name,), stream_actions.number_of(action), action)
+
+
+def consume(name: bytes, action: stream_actions.Request) -> Consume:
+    """Build a step by which a consumer reads or claims events of the stream `name`."""
+    return Consume((name,), stream_actions.number_of(action), action)
 
 
 def members_of(step: Score) -> tuple[bytes, ...]:

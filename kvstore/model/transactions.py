@@ -32,7 +32,7 @@ from typing import Any, Final, NamedTuple, assert_never
 import msgpack
 
 from kvstore.limits import KEY_BYTES_MAX, LARGE_TXN_OPS_MAX, LARGE_VALUE_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
-from kvstore.model import features, permissions, streams
+from kvstore.model import features, permissions, stream_actions
 from kvstore.model.auth import DELETE, READ
 from kvstore.model.commands import KEEP_LEASE, IdempotencyToken, LargeTxn, Txn
 from kvstore.model.permissions import Need, all_of, on_key, on_range
@@ -124,7 +124,7 @@ def _step_permission(step: Step) -> Need:
         case DeleteRange() | Range():
             return on_range(READ if isinstance(step, Range) else DELETE, step.start, step.end)
         case ChangeStream():
-            return streams.permission(step.action, step.stream, step.arguments)
+            return stream_actions.permission(step.stream, step.action)
         case Nested():
             return permission(step)
     assert_never(step)
@@ -141,7 +141,7 @@ def _step_level(step: Step) -> int:
         case Put() | Delete() | DeleteRange() | Get() | Range():
             return 1
         case ChangeStream():
-            return features.STREAMS
+            return stream_actions.feature_level(step.action)
         case Nested():
             return feature_level(step)
     assert_never(step)
@@ -159,7 +159,7 @@ def _step_frees_room(step: Step) -> bool:
         case Delete() | DeleteRange() | Get() | Range():
             return True
         case ChangeStream():
-            return step.action in streams.FREEING_ACTIONS
+            return stream_actions.frees_room(step.action)
         case Nested():
             return frees_room(step)
     assert_never(step)
@@ -235,8 +235,10 @@ def _check_step(step: Put | Delete | DeleteRange | ChangeStream | Get | Range, v
             fits = len(step.start) <= KEY_BYTES_MAX and (isinstance(step, DeleteRange) or 0 <= step.limit < 1 << 31)
             keys = () if step.end is None else (step.end,)
         case ChangeStream():
-            change = step.action, step.stream, step.arguments
-            if not streams.is_allowed_in_transaction(*change) or not streams.within_bounds(*change, consumes=False):
+            action = step.action  # what a transaction allows is also well formed
+            if not (
+                stream_actions.is_allowed_in_transaction(action) and stream_actions.within_limits(step.stream, action)
+            ):
                 raise BadTransaction("a stream operation is malformed, out of bounds, or not allowed in a transaction")
             return
         case _:

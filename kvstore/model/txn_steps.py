@@ -3,8 +3,7 @@
 A step that writes has the same tag as the operation with the same effect.
 """
 
-from typing import Any
-
+from kvstore.model import stream_actions
 from kvstore.model.fields import Fields, Flag, Tagged
 
 
@@ -47,11 +46,14 @@ class DeleteRange(Tagged, frozen=True, tag=6):
 
 
 class ChangeStream(Tagged, frozen=True, tag=16):
-    """Appends an event, or acknowledges events (`kvstore.model.streams`)."""
+    """Appends an event, or acknowledges events (`kvstore.model.stream_actions`)."""
 
-    action: int
+    number: int
     stream: bytes
-    arguments: tuple[Any, ...]
+    action: stream_actions.HeldChange
+
+    def __post_init__(self) -> None:
+        stream_actions.decode_change(self, self.number, self.action)
 
 
 class Get(Tagged, frozen=True, tag=20):
@@ -70,3 +72,8 @@ class Range(Tagged, frozen=True, tag=21):
 
 
 Step = Put | Delete | Nested | DeleteRange | ChangeStream | Get | Range
+
+
+def change_stream(name: bytes, action: stream_actions.Change) -> ChangeStream:
+    """Build a step that changes the stream `name`."""
+    return ChangeStream(stream_actions.number_of(action), name, action)

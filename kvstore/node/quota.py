@@ -20,7 +20,7 @@ from typing import Final
 
 from kvstore import limits, write_failures
 from kvstore.errors import KvError
-from kvstore.model import commands, steps, streams, transactions, txn_steps
+from kvstore.model import commands, steps, stream_actions, transactions, txn_steps
 from kvstore.model.commands import KEEP_LEASE, AtomicBatch, Op, PlainOp
 from kvstore.model.operations import OPERATIONS, frees_room, op_bytes
 from kvstore.model.settings import database_bytes_max
@@ -153,7 +153,7 @@ class Quota:
             elif isinstance(part, commands.Put | commands.PutTtl):
                 yield part.key, False
             elif isinstance(part, commands.ChangeStream | txn_steps.ChangeStream):
-                if part.action not in streams.FREEING_ACTIONS:
+                if not stream_actions.frees_room(part.action):
                     yield part.stream, False
             else:
                 assert is_transaction, f"the quota does not know what {type(part).__name__} adds"

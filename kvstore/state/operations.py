@@ -240,7 +240,7 @@ def _transact_large(contents: Contents, entry: EntryContext, _: str, op: command
 
 
 def _change_stream(contents: Contents, entry: EntryContext, _: str, op: commands.ChangeStream) -> OpResult:
-    return steps.change_stream(contents, entry.stamp[0], op.action, op.stream, op.arguments)
+    return steps.change_stream(contents, entry.stamp[0], op.stream, op.action)
 
 
 def _atomic_batch(contents: Contents, entry: EntryContext, _: str, op: commands.AtomicBatch) -> OpResult:
@@ -248,7 +248,7 @@ def _atomic_batch(contents: Contents, entry: EntryContext, _: str, op: commands.
 
 
 def _consume_events(contents: Contents, entry: EntryContext, _: str, op: commands.Consume) -> OpResult:
-    return contents.streams.consume(contents.stream_context(entry.stamp[0]), op.action, op.stream, op.arguments)
+    return contents.streams.consume(contents.stream_context(entry.stamp[0]), op.stream, op.action)
 
 
 def _grant_lease(contents: Contents, _entry: EntryContext, _: str, op: commands.Grant) -> OpResult:
@@ -368,7 +368,7 @@ _ROWS: Final = (
     Effect(
         commands.ChangeStream,
         _change_stream,
-        changes=lambda contents, op: 1 + work.stream_changes(contents, op.action, op.stream, op.arguments),
+        changes=lambda contents, op: 1 + work.stream_changes(contents, op.stream, op.action),
     ),
     Effect(commands.Consume, _consume_events, changes=_one),
     Effect(

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
 
-from kvstore.model import steps
+from kvstore.model import steps, stream_actions
 from kvstore.model.commands import NO_LEASE, AtomicBatch
 from kvstore.model.features import (
     ABSENT_STREAM_NEEDS_NO_ROOM,
@@ -23,7 +23,6 @@ from kvstore.model.features import (
 from kvstore.model.results import APPLIED, STREAM_FULL, TOO_LARGE, WRONG_TYPE, OpResult, bound_reached
 from kvstore.model.settings import LEASES_MAX
 from kvstore.model.steps import EVENTS, LIST, STRING, Guard, Step, StepResult
-from kvstore.model.streams import STREAM_ADD, STREAM_REMOVE
 from kvstore.state import changes, work
 from kvstore.state.collection_store import Handout
 from kvstore.state.collection_types import TYPES, Collection, Hash, List, Set, SortedSet, index_range
@@ -136,13 +135,12 @@ def _capacity_refusal(contents: Contents, now_ms: int, to_apply: Sequence[Step])
     counts_every_add = contents.settings.get(FEATURE_LEVEL, 1) < ABSENT_STREAM_NEEDS_NO_ROOM
     created: set[bytes] = set()
     for step in to_apply:
-        if type(step) is steps.ChangeStream and step.action == STREAM_ADD:
-            name, arguments = step.name, step.arguments
-            must_exist = arguments[-1]
-            if not must_exist:
+        if type(step) is steps.ChangeStream and type(step.action) is stream_actions.Add:
+            name = step.name
+            if not step.action.must_exist:
                 created.add(name)
             if counts_every_add or name in created or contents.streams.get(name) is not None:
-                events.append((STREAM_ADD, name, arguments))
+                events.append((name, step.action))
         leases += not contents.deadlines.running and steps.ttl_ms_of(step) > 0
     if leases and len(contents.leases) + leases > contents.settings[LEASES_MAX]:
         return bound_reached(LEASES_MAX)
@@ -170,23 +168,23 @@ def _apply(state: "_BatchExecutor", to_apply: Sequence[Step]) -> list[StepResult
     return results
 
 
-def change_stream(contents: Contents, now_ms: int, action: int, name: bytes, arguments: tuple[Any, ...]) -> OpResult:
+def change_stream(contents: Contents, now_ms: int, name: bytes, action: stream_actions.Change) -> OpResult:
     """Apply OP_STREAM, a change of the stream `name`.
 
     Returns WRONG_TYPE if a collection has that name. Removing the stream also removes its time to live.
     """
     if contents.collections.get(name) is not None:
         return OpResult(WRONG_TYPE, 0, 0)
-    if action == STREAM_REMOVE and contents.collections.has_ttl(name):
+    if type(action) is stream_actions.Remove and contents.collections.has_ttl(name):
         contents.collections.expire(name)
-    return contents.streams.change(contents.stream_context(now_ms), action, name, arguments)
+    return contents.streams.change(contents.stream_context(now_ms), name, action)
 
 
 def delete_non_string(contents: Contents, name: bytes, now_ms: int) -> None:
     """Delete a collection or a stream."""
     contents.collections.delete(name)
     if contents.streams.get(name) is not None:
-        change_stream(contents, now_ms, STREAM_REMOVE, name, ())
+        change_stream(contents, now_ms, name, stream_actions.Remove())
         contents.collections.touch(name)
 
 
@@ -601,13 +599,13 @@ class _BatchExecutor:
         only_string = self._contents.streams.get(name) is None and self._kind(name) == STRING
         if only_string and self._has_feature(STREAM_STEPS_CHECK_TYPE):
             return OpResult(WRONG_TYPE, 0, 0)
-        return self._step_result(change_stream(self._contents, self._stamp[0], step.action, name, step.arguments))
+        return self._step_result(change_stream(self._contents, self._stamp[0], name, step.action))
 
     def consume(self, step: steps.Consume) -> OpResult:
         if self._result_bytes_left < 0:
             raise _StepError(steps.RESULT_TOO_LARGE)
         moment = self._contents.stream_context(self._stamp[0])
-        result = self._step_result(self._contents.streams.consume(moment, step.action, step.name, step.arguments))
+        result = self._step_result(self._contents.streams.consume(moment, step.name, step.action))
         self._result_bytes_left -= len(result.detail)
         return result
 
@@ -702,7 +700,7 @@ _ROWS: Final = (
         steps.ChangeStream,
         _BatchExecutor.stream,
         Estimator.stream,
-        lambda contents, step: 1 + work.stream_changes(contents, step.action, step.name, step.arguments),
+        lambda contents, step: 1 + work.stream_changes(contents, step.name, step.action),
     ),
     StepEffect(steps.Consume, _BatchExecutor.consume, Estimator.consume, _one),
     StepEffect(steps.Publish, _BatchExecutor.publish, _free, _one),

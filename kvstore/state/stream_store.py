@@ -17,14 +17,15 @@ E6. There are limits on the total bytes of all streams, on the numbers of stream
 
 from __future__ import annotations  # the attribute `bytes` would hide the type since Python 3.14
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, assert_never
 
 import msgpack
 from sortedcontainers import SortedDict
 
+from kvstore.model import stream_actions as actions
 from kvstore.model.results import (
     APPLIED,
     EVENT_ID_LOW,
@@ -40,25 +41,8 @@ from kvstore.model.results import (
 )
 from kvstore.model.settings import stream_bound
 from kvstore.model.streams import (
-    CONSUME_CLAIM,
-    CONSUME_IDLE,
-    CONSUME_NEW,
-    CONSUME_OWN,
-    CONSUMER_CREATE,
-    CONSUMER_DELETE,
     FIRST_ID,
-    GROUP_ACK,
-    GROUP_CREATE,
-    GROUP_DESTROY,
-    GROUP_SET_ID,
-    STREAM_ADD,
-    STREAM_BOUND,
-    STREAM_DELETE,
-    STREAM_REMOVE,
-    STREAM_TRIM,
-    ClaimOptions,
     EventId,
-    Trim,
     event_id,
     id_after,
     id_parts,
@@ -186,22 +170,53 @@ class Streams:
         """Whether any stream has an age limit for its events."""
         return bool(self._age_bounded)
 
-    def change(self, moment: StreamContext, action: int, name: bytes, arguments: tuple[Any, ...]) -> OpResult:
+    def change(self, moment: StreamContext, name: bytes, action: actions.Change) -> OpResult:
         """Apply OP_STREAM: a change of the stream `name` or of its consumer groups."""
-        return _CHANGE_ACTIONS[action](self, moment, name, *arguments)
+        match action:
+            case actions.Add():
+                return self._add(moment, name, action)
+            case actions.Ack():
+                return self._ack(moment, name, action)
+            case actions.Trim():
+                return self._trim(moment, name, action)
+            case actions.Delete():
+                return self._delete(moment, name, action)
+            case actions.SetBounds():
+                return self._set_bounds(moment, name, action)
+            case actions.CreateGroup():
+                return self._create_group(moment, name, action)
+            case actions.SetGroupId():
+                return self._set_group_id(moment, name, action)
+            case actions.DestroyGroup():
+                return self._destroy_group(moment, name, action)
+            case actions.CreateConsumer():
+                return self._create_consumer(moment, name, action)
+            case actions.DeleteConsumer():
+                return self._delete_consumer(moment, name, action)
+            case actions.Remove():
+                return self._remove(moment, name)
+        assert_never(action)
 
-    def consume(self, moment: StreamContext, action: int, name: bytes, arguments: tuple[Any, ...]) -> OpResult:
+    def consume(self, moment: StreamContext, name: bytes, request: actions.Request) -> OpResult:
         """Apply OP_CONSUME: a consumer reads or claims events of the stream `name`."""
         stream = self._streams.get(name)
-        group = None if stream is None else stream.groups.get(arguments[0])
+        group = None if stream is None else stream.groups.get(request.group)
         if stream is None or group is None:
             return _NO_GROUP
-        if arguments[1] not in group.consumers and _at_bound(group.consumers, moment, "stream_consumers_max"):
+        if request.consumer not in group.consumers and _at_bound(group.consumers, moment, "stream_consumers_max"):
             return _bound_reached("stream_consumers_max")
         self._changed.add(name)
-        if action == CONSUME_NEW:
-            self.appended.add(name)  # wakes the next consumer for any remaining events
-        return _CONSUME_ACTIONS[action](moment, stream, group, *arguments[1:])
+        match request:
+            case actions.ReadNew():
+                self.appended.add(name)  # wakes the next consumer for any remaining events
+                return _consume_new(moment, stream, group, request)
+            case actions.ReadOwn():
+                return _reread_pending(moment, stream, group, request)
+            case actions.Claim():
+                return _claim_events(moment, stream, group, request)
+            case actions.ClaimIdle():
+                return _claim_idle_events(moment, stream, group, request)
+        assert_never(request)
 
     def rename(self, moment: StreamContext, source: bytes, target: bytes) -> None:
         """Move a stream to an unused name. The stream is rebuilt, because its hashes include its name."""
@@ -215,18 +230,19 @@ class Streams:
         """Add an existing stream object under an unused name. Used for dry runs (`kvstore.state.draft`)."""
         self._streams[name] = stream
 
-    def refusal(self, moment: StreamContext, steps: list[tuple[int, bytes, tuple[Any, ...]]]) -> OpResult | None:
+    def refusal(self, moment: StreamContext, steps: Sequence[tuple[bytes, actions.Change]]) -> OpResult | None:
         """The error result if the stream steps of one transaction cannot all be applied; None if they can."""
         added: dict[bytes, list[int]] = {}
-        for action, name, arguments in steps:
-            if action == STREAM_ADD:
-                added.setdefault(name, []).append(len(arguments[1]) + EVENT_BYTES)
+        for name, action in steps:
+            if type(action) is actions.Add:
+                added.setdefault(name, []).append(len(action.event) + EVENT_BYTES)
                 continue
+            assert type(action) is actions.Ack  # a transaction holds nothing else
             stream = self._streams.get(name)
-            group = None if stream is None else stream.groups.get(arguments[0])
+            group = None if stream is None else stream.groups.get(action.group)
             if group is None:
                 return _NO_GROUP
-            if not all(event in group.pending for event in arguments[1]):
+            if not all(event in group.pending for event in action.ids):
                 return OpResult(EVENT_NOT_PENDING, 0, 0)
         new = sum(name not in self._streams for name in added)
         if new and len(self._streams) + new > stream_bound(moment.settings, "streams_max"):
@@ -243,16 +259,14 @@ class Streams:
 
     # -- one function for each action
 
-    def _add(
-        self, moment: StreamContext, name: bytes, wanted: bytes, packed: bytes, trim: Trim | None, must_exist: int
-    ) -> OpResult:
+    def _add(self, moment: StreamContext, name: bytes, action: actions.Add) -> OpResult:
         stream = self._streams.get(name)
-        if stream is None and must_exist:
+        if stream is None and action.must_exist:
             return OpResult(NOT_FOUND, 0, 0)
-        event = _next_id(FIRST_ID if stream is None else stream.last_id, wanted, moment.now_ms)
+        event = _next_id(FIRST_ID if stream is None else stream.last_id, action.id, moment.now_ms)
         if event is None:
             return _ID_TOO_LOW
-        size = len(packed) + EVENT_BYTES
+        size = len(action.event) + EVENT_BYTES
         if stream is not None and 0 < stream.bounds.bytes < size:
             return OpResult(TOO_LARGE, 0, size)
         excess = 0 if stream is None else stream.count_to_drop(1, size)
@@ -265,12 +279,12 @@ class Streams:
             return _bound_reached("streams_max")
         if excess:
             self._drop(name, stream, excess)
-        self._add_bytes(name, stream.append(event, moment.revision, packed))
+        self._add_bytes(name, stream.append(event, moment.revision, action.event))
         stream.added += 1
         self._changed.add(name)
         self.appended.add(name)
-        if trim is not None:
-            self._drop(name, stream, stream.count_to_trim(trim))
+        if action.trim is not None:
+            self._drop(name, stream, stream.count_to_trim(action.trim))
         return OpResult(APPLIED, moment.revision, 0, event)
 
     def _get_or_create(self, moment: StreamContext, name: bytes) -> Stream | None:
@@ -290,16 +304,16 @@ class Streams:
             self._add_bytes(name, -stream.drop(count))
             self._changed.add(name)
 
-    def _trim(self, moment: StreamContext, name: bytes, trim: Trim) -> OpResult:
+    def _trim(self, moment: StreamContext, name: bytes, action: actions.Trim) -> OpResult:
         stream = self._streams.get(name)
-        count = 0 if stream is None else stream.count_to_trim(trim)
+        count = 0 if stream is None else stream.count_to_trim(action.trim)
         if stream is not None:
             self._drop(name, stream, count)
         return OpResult(APPLIED, moment.revision, count)
 
-    def _delete(self, moment: StreamContext, name: bytes, events: tuple[EventId, ...]) -> OpResult:
+    def _delete(self, moment: StreamContext, name: bytes, action: actions.Delete) -> OpResult:
         stream = self._streams.get(name)
-        freed = {} if stream is None else stream.delete(events)
+        freed = {} if stream is None else stream.delete(action.ids)
         if stream is not None and freed:
             self._add_bytes(name, -sum(freed.values()))
             for group in stream.groups.values():
@@ -317,81 +331,77 @@ class Streams:
         self.appended.add(name)  # wakes its blocked readers
         return OpResult(APPLIED, moment.revision, len(stream))
 
-    def _set_bounds(
-        self, moment: StreamContext, name: bytes, events: int, size: int, ms: int, discard: int
-    ) -> OpResult:
+    def _set_bounds(self, moment: StreamContext, name: bytes, action: actions.SetBounds) -> OpResult:
         stream = self._get_or_create(moment, name)
         if stream is None:
             return _bound_reached("streams_max")
-        stream.bounds = Bounds(events, size, ms, discard)
-        (self._age_bounded.add if ms else self._age_bounded.discard)(name)
+        stream.bounds = Bounds(action.events, action.size, action.ms, action.discard)
+        (self._age_bounded.add if action.ms else self._age_bounded.discard)(name)
         self._changed.add(name)
         return OpResult(APPLIED, moment.revision, 0)
 
-    def _create_group(
-        self, moment: StreamContext, name: bytes, group: bytes, start: bytes, read: int, make: int
-    ) -> OpResult:
-        stream = self._get_or_create(moment, name) if make else self._streams.get(name)
+    def _create_group(self, moment: StreamContext, name: bytes, action: actions.CreateGroup) -> OpResult:
+        stream = self._get_or_create(moment, name) if action.create_stream else self._streams.get(name)
         if stream is None:
-            return _bound_reached("streams_max") if make else _NO_STREAM
-        if group in stream.groups:
+            return _bound_reached("streams_max") if action.create_stream else _NO_STREAM
+        if action.group in stream.groups:
             return OpResult(GROUP_EXISTS, 0, 0)
         if _at_bound(stream.groups, moment, "stream_groups_max"):
             return _bound_reached("stream_groups_max")
-        stream.groups[group] = Group(name, group, start or stream.last_id, read)
+        stream.groups[action.group] = Group(name, action.group, action.after or stream.last_id, action.read)
         self._changed.add(name)
         return OpResult(APPLIED, moment.revision, 0)
 
-    def _set_group_id(self, moment: StreamContext, name: bytes, group: bytes, start: bytes, read: int) -> OpResult:
+    def _set_group_id(self, moment: StreamContext, name: bytes, action: actions.SetGroupId) -> OpResult:
         stream = self._streams.get(name)
-        target = None if stream is None else stream.groups.get(group)
+        target = None if stream is None else stream.groups.get(action.group)
         if stream is None or target is None:
             return _NO_STREAM if stream is None else _NO_GROUP
-        target.last_id, target.read = start or stream.last_id, read
+        target.last_id, target.read = action.after or stream.last_id, action.read
         self.appended.add(name)
         self._changed.add(name)
         return OpResult(APPLIED, moment.revision, 0)
 
-    def _destroy_group(self, moment: StreamContext, name: bytes, group: bytes) -> OpResult:
+    def _destroy_group(self, moment: StreamContext, name: bytes, action: actions.DestroyGroup) -> OpResult:
         stream = self._streams.get(name)
         if stream is None:
             return _NO_STREAM
-        removed = stream.groups.pop(group, None)
+        removed = stream.groups.pop(action.group, None)
         self._changed.add(name)
         self.appended.add(name)  # wakes the group's blocked consumers
         return OpResult(APPLIED, moment.revision, int(removed is not None))
 
-    def _ack(self, moment: StreamContext, name: bytes, group: bytes, events: tuple[EventId, ...]) -> OpResult:
+    def _ack(self, moment: StreamContext, name: bytes, action: actions.Ack) -> OpResult:
         stream = self._streams.get(name)
-        target = None if stream is None else stream.groups.get(group)
-        count = 0 if target is None else sum(map(target.unassign, events))
+        target = None if stream is None else stream.groups.get(action.group)
+        count = 0 if target is None else sum(map(target.unassign, action.ids))
         if count:
             self._changed.add(name)
         return OpResult(APPLIED, moment.revision, count)
 
-    def _create_consumer(self, moment: StreamContext, name: bytes, group: bytes, consumer: bytes) -> OpResult:
+    def _create_consumer(self, moment: StreamContext, name: bytes, action: actions.CreateConsumer) -> OpResult:
         stream = self._streams.get(name)
-        target = None if stream is None else stream.groups.get(group)
+        target = None if stream is None else stream.groups.get(action.group)
         if target is None:
             return _NO_STREAM if stream is None else _NO_GROUP
-        if consumer in target.consumers:
+        if action.consumer in target.consumers:
             return OpResult(APPLIED, moment.revision, 0)
         if _at_bound(target.consumers, moment, "stream_consumers_max"):
             return _bound_reached("stream_consumers_max")
-        target.consumer(consumer, moment.now_ms)
+        target.consumer(action.consumer, moment.now_ms)
         self._changed.add(name)
         return OpResult(APPLIED, moment.revision, 1)
 
-    def _delete_consumer(self, moment: StreamContext, name: bytes, group: bytes, consumer: bytes) -> OpResult:
+    def _delete_consumer(self, moment: StreamContext, name: bytes, action: actions.DeleteConsumer) -> OpResult:
         stream = self._streams.get(name)
-        target = None if stream is None else stream.groups.get(group)
+        target = None if stream is None else stream.groups.get(action.group)
         if target is None:
             return _NO_STREAM if stream is None else _NO_GROUP
-        removed = target.consumers.get(consumer)
+        removed = target.consumers.get(action.consumer)
         events = [] if removed is None else list(removed.pending)
         for event in events:
             target.unassign(event)
-        target.consumers.pop(consumer, None)
+        target.consumers.pop(action.consumer, None)
         self._changed.add(name)
         return OpResult(APPLIED, moment.revision, len(events))
 
@@ -566,108 +576,87 @@ def _next_id(last_id: EventId, wanted: bytes, now_ms: int) -> EventId | None:
     return None if wanted and sequence == (1 << 64) - 1 else id_after(last_id)
 
 
-# -- requests of consumers: (moment, stream, group, consumer, ...)
+# -- requests of consumers
 
 
-def _consume_new(
-    moment: StreamContext, stream: Stream, group: Group, consumer: bytes, count: int, bytes_max: int, no_ack: int
-) -> OpResult:
-    member = group.consumer(consumer, moment.now_ms)
+def _consume_new(moment: StreamContext, stream: Stream, group: Group, request: actions.ReadNew) -> OpResult:
+    member = group.consumer(request.consumer, moment.now_ms)
     room = stream_bound(moment.settings, "stream_pending_max") - len(group.pending)
-    if room <= 0 and not no_ack:
+    if room <= 0 and not request.no_ack:
         return _bound_reached("stream_pending_max")
     start = id_after(group.last_id)
-    count = count if no_ack else min(count, room)
-    given = list(stream.packed_events(start, count, bytes_max)) if start is not None else []
+    count = request.count if request.no_ack else min(request.count, room)
+    given = list(stream.packed_events(start, count, request.bytes_max)) if start is not None else []
     for event, _, _ in given:
         if group.read != UNKNOWN and not stream.has_deletions_from(event):
             group.read += 1
         else:
             group.read = stream.events_added_up_to(event)
         group.last_id = event
-        if not no_ack:
-            group.assign(event, consumer, moment.now_ms, 1)
+        if not request.no_ack:
+            group.assign(event, request.consumer, moment.now_ms, 1)
     if given:
         member.active_ms = moment.now_ms
     return OpResult(APPLIED, moment.revision, len(given), pack_delivered(given))
 
 
-def _reread_pending(
-    moment: StreamContext, stream: Stream, group: Group, consumer: bytes, count: int, bytes_max: int, after: EventId
-) -> OpResult:
-    member = group.consumer(consumer, moment.now_ms)
-    delivery = _Delivery(stream, bytes_max)
-    for event in member.after(after, count):
+def _reread_pending(moment: StreamContext, stream: Stream, group: Group, request: actions.ReadOwn) -> OpResult:
+    member = group.consumer(request.consumer, moment.now_ms)
+    delivery = _Delivery(stream, request.bytes_max)
+    for event in member.after(request.after, request.count):
         times = group.pending[event][2]
         if event not in stream:
             delivery.add_id(event, times)
         elif delivery.add(event, times + 1):
-            group.assign(event, consumer, moment.now_ms, times + 1)
+            group.assign(event, request.consumer, moment.now_ms, times + 1)
         else:
             break
     return delivery.result(moment)
 
 
-def _claim_events(
-    moment: StreamContext,
-    stream: Stream,
-    group: Group,
-    consumer: bytes,
-    idle_ms: int,
-    events: tuple[EventId, ...],
-    how: tuple[Any, ...],
-    bytes_max: int,
-) -> OpResult:
-    given = ClaimOptions(*how)
+def _claim_events(moment: StreamContext, stream: Stream, group: Group, request: actions.Claim) -> OpResult:
+    given = request.options
     group.last_id = max(group.last_id, given.last_id)
     delivered_ms = given.delivered_ms if given.delivered_ms >= 0 else moment.now_ms - given.idle_ms
     delivered_ms = min(max(delivered_ms, 0), moment.now_ms)
-    delivery = _Delivery(stream, bytes_max, ids_only=given.ids_only)
-    for event in events:
+    delivery = _Delivery(stream, request.bytes_max, ids_only=given.ids_only)
+    for event in request.ids:
         had: PendingEntry | None = group.pending.get(event)
         if event not in stream:
             group.unassign(event)
             continue
-        if not given.force if had is None else moment.now_ms - had[1] < idle_ms:
+        if not given.force if had is None else moment.now_ms - had[1] < request.idle_ms:
             continue
         times = had[2] if had is not None else 1
         times = given.times if given.times >= 0 else times + (not given.ids_only)
         if not delivery.add(event, times):
             break
-        member = group.consumer(consumer, moment.now_ms)
-        group.assign(event, consumer, delivered_ms, times)
+        member = group.consumer(request.consumer, moment.now_ms)
+        group.assign(event, request.consumer, delivered_ms, times)
         member.active_ms = moment.now_ms
     return delivery.result(moment)
 
 
-def _claim_idle_events(
-    moment: StreamContext,
-    stream: Stream,
-    group: Group,
-    consumer: bytes,
-    idle_ms: int,
-    start: EventId,
-    count: int,
-    ids_only: int,
-    bytes_max: int,
-) -> OpResult:
-    delivery = _Delivery(stream, bytes_max, ids_only=ids_only)
+def _claim_idle_events(moment: StreamContext, stream: Stream, group: Group, request: actions.ClaimIdle) -> OpResult:
+    delivery = _Delivery(stream, request.bytes_max, ids_only=request.ids_only)
     removed: list[EventId] = []
     next_id = FIRST_ID
-    for examined, event in enumerate([*islice(group.pending.irange(start), _SCANNED_PER_CLAIM_MAX * count + 1)]):
+    for examined, event in enumerate(
+        [*islice(group.pending.irange(request.start), _SCANNED_PER_CLAIM_MAX * request.count + 1)]
+    ):
         next_id = event
-        if examined == _SCANNED_PER_CLAIM_MAX * count or len(delivery.events) + len(removed) == count:
+        if examined == _SCANNED_PER_CLAIM_MAX * request.count or len(delivery.events) + len(removed) == request.count:
             break
         _, ms, times = group.pending[event]
         if event not in stream:
             group.unassign(event)
             removed.append(event)
-        elif moment.now_ms - ms >= idle_ms:
-            times += not ids_only
+        elif moment.now_ms - ms >= request.idle_ms:
+            times += not request.ids_only
             if not delivery.add(event, times):
                 break
-            group.consumer(consumer, moment.now_ms).active_ms = moment.now_ms
-            group.assign(event, consumer, moment.now_ms, times)
+            group.consumer(request.consumer, moment.now_ms).active_ms = moment.now_ms
+            group.assign(event, request.consumer, moment.now_ms, times)
     else:
         next_id = FIRST_ID
     return delivery.result(moment, next_id, removed)
@@ -711,24 +700,3 @@ class _Delivery:
         """The operation's result, which holds the collected events."""
         detail = pack_delivered(self.events, next_id, removed or (), self._times)
         return OpResult(APPLIED, moment.revision, len(self.events), detail)
-
-
-_CHANGE_ACTIONS: Final[dict[int, Callable[..., OpResult]]] = {
-    STREAM_ADD: Streams._add,
-    STREAM_TRIM: Streams._trim,
-    STREAM_DELETE: Streams._delete,
-    STREAM_REMOVE: Streams._remove,
-    STREAM_BOUND: Streams._set_bounds,
-    GROUP_CREATE: Streams._create_group,
-    GROUP_SET_ID: Streams._set_group_id,
-    GROUP_DESTROY: Streams._destroy_group,
-    GROUP_ACK: Streams._ack,
-    CONSUMER_CREATE: Streams._create_consumer,
-    CONSUMER_DELETE: Streams._delete_consumer,
-}
-_CONSUME_ACTIONS: Final[dict[int, Callable[..., OpResult]]] = {
-    CONSUME_NEW: _consume_new,
-    CONSUME_OWN: _reread_pending,
-    CONSUME_CLAIM: _claim_events,
-    CONSUME_IDLE: _claim_idle_events,
-}

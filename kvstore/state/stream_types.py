@@ -10,13 +10,12 @@ from typing import Final, NamedTuple
 
 from sortedcontainers import SortedDict
 
+from kvstore.model import stream_actions
 from kvstore.model.streams import (
     FIRST_ID,
     LAST_ID,
-    TRIM_EVENTS,
     Event,
     EventId,
-    Trim,
     event_id,
     id_after,
     unpack_fields,
@@ -318,11 +317,13 @@ class Stream:
             return 0
         return self._position_from(min(oldest, self._lowest_needed_id())) - self._first
 
-    def count_to_trim(self, trim: Trim) -> int:
+    def count_to_trim(self, trim: stream_actions.TrimRule) -> int:
         """The number of oldest events that `trim` removes."""
-        kind, threshold, limit = trim
-        dropped = len(self) - threshold if kind == TRIM_EVENTS else self._position_from(threshold) - self._first
-        return max(min(dropped, limit) if limit else dropped, 0)
+        if type(trim) is stream_actions.KeepNewest:
+            dropped = len(self) - trim.length
+        else:
+            dropped = self._position_from(trim.id) - self._first
+        return max(min(dropped, trim.limit) if trim.limit else dropped, 0)
 
     def record_missed_events(self, count: int) -> None:
         """Call this before dropping the `count` oldest events.

@@ -7,6 +7,7 @@ the changes are made, in the order of their keys, at one revision (rule H4 of `c
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, assert_never
 
+from kvstore.model import stream_actions
 from kvstore.model.results import APPLIED, LEASE_NOT_FOUND, TOO_LARGE, WRONG_TYPE, OpResult
 from kvstore.model.settings import CHANGES_MAX, LEASE_KEYS_MAX
 from kvstore.model.transactions import (
@@ -55,7 +56,7 @@ class _Plan:
         self._attached: dict[int, int] = {}
         self.puts: dict[bytes, Put] = {}
         self.deletes: set[bytes] = set()
-        self.streams: list[tuple[int, bytes, tuple[Any, ...]]] = []
+        self.streams: list[tuple[bytes, stream_actions.Change]] = []
 
     def choose(self, transaction: Transaction) -> list[Any]:
         """Evaluate the comparisons, plan the chosen branch, and return `[succeeded, results of its steps]`.
@@ -83,7 +84,7 @@ class _Plan:
                 return self._range(step.start, step.end, step.limit, bool(step.reverse))
             case ChangeStream():
                 self._check_type(step.stream)
-                self.streams.append((step.action, step.stream, step.arguments))
+                self.streams.append((step.stream, step.action))
                 return None
             case Nested():
                 return self.choose(step)
@@ -150,7 +151,7 @@ def _step_changes(contents: Contents, step: Step) -> int:
         case DeleteRange():
             return 1 + contents.records.count(step.start, step.end)
         case ChangeStream():
-            return 1 + work.stream_changes(contents, step.action, step.stream, step.arguments)
+            return 1 + work.stream_changes(contents, step.stream, step.action)
         case Nested():
             return estimate_changes(contents, step)
     assert_never(step)

@@ -9,11 +9,13 @@ written; removing them again costs no more than that.
 The functions at the end estimate how many elements a step changes. They only decide which operations share a log entry.
 """
 
-from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final, assert_never
+
+from msgspec.structs import replace
 
 from kvstore import limits
-from kvstore.model import steps, streams
+from kvstore.model import steps
+from kvstore.model import stream_actions as actions
 from kvstore.model.steps import EVENTS, HASH, LIST, SET, SORTED_SET
 from kvstore.state.collection_types import Collection, List, SortedSet, index_range
 from kvstore.state.contents import Contents
@@ -197,11 +199,11 @@ class Estimator:
 
     def stream(self, step: steps.ChangeStream) -> int:
         """It depends on the action."""
-        return _stream_work(self._size_bounds(EVENTS, step.name), step.action, step.arguments)
+        return _stream_work(self._size_bounds(EVENTS, step.name), step.action)
 
     def consume(self, step: steps.Consume) -> int:
         """It depends on the action."""
-        return _consume_work(self._size_bounds(EVENTS, step.name), step.action, step.arguments)
+        return _consume_work(self._size_bounds(EVENTS, step.name), step.action)
 
     def _size_bounds(self, kind: int, name: bytes) -> _SizeBounds:
         extent = self._sizes.get((kind, name))
@@ -241,41 +243,45 @@ def _ranks(stored: Collection | Stream | None, step: steps.RemoveScores) -> rang
     return stored.ranks(step.low, step.low_open, step.high, step.high_open)
 
 
-def _stream_work(target: _SizeBounds, action: int, arguments: tuple[Any, ...]) -> int:
-    if action == streams.STREAM_ADD:
-        return target.add(1) + target.removal_work + _trim_work(target, arguments[2])
-    if action == streams.STREAM_TRIM:
-        return _trim_work(target, arguments[0])
-    if action == streams.STREAM_DELETE:
-        return len(arguments[0]) * (target.removal_work + target.length // _SHIFTED_ELEMENTS_PER_UNIT)
-    if action == streams.GROUP_ACK:
-        return len(arguments[1]) * CHANGE_COST
-    return target.length * CHANGE_COST if action == streams.CONSUMER_DELETE else 0
+def _stream_work(target: _SizeBounds, action: actions.Change) -> int:
+    match action:
+        case actions.Add():
+            return target.add(1) + target.removal_work + _trim_work(target, action.trim)
+        case actions.Trim():
+            return _trim_work(target, action.trim)
+        case actions.Delete():
+            return len(action.ids) * (target.removal_work + target.length // _SHIFTED_ELEMENTS_PER_UNIT)
+        case actions.Ack():
+            return len(action.ids) * CHANGE_COST
+        case actions.DeleteConsumer():
+            return target.length * CHANGE_COST
+        case actions.Remove() | actions.SetBounds():
+            return 0
+        case actions.CreateGroup() | actions.SetGroupId() | actions.DestroyGroup() | actions.CreateConsumer():
+            return 0
+    assert_never(action)
 
 
-def _trim_work(target: _SizeBounds, trim: streams.Trim | None) -> int:
+def _trim_work(target: _SizeBounds, trim: actions.TrimRule | None) -> int:
     if trim is None:
         return 0
-    kind, threshold, limit = trim
-    count = target.stored.count_to_trim((kind, threshold, 0)) if isinstance(target.stored, Stream) else 0
-    return target.stored_removal_work(range(min(count, len(target.charged) + limit) if limit else count))
+    count = target.stored.count_to_trim(replace(trim, limit=0)) if isinstance(target.stored, Stream) else 0
+    return target.stored_removal_work(range(min(count, len(target.charged) + trim.limit) if trim.limit else count))
 
 
-def _consume_work(target: _SizeBounds, action: int, arguments: tuple[Any, ...]) -> int:
-    if action == streams.CONSUME_CLAIM:
-        return len(arguments[3]) * _SORTED_CHANGE_COST
-    count: int = arguments[4 if action == streams.CONSUME_IDLE else 2]
-    if action == streams.CONSUME_IDLE:
-        return (
-            min(_EXAMINED_PER_CLAIM * count, target.length) * VISIT_COST
-            + min(count, target.length) * _SORTED_CHANGE_COST
-        )
-    examined = target.length * VISIT_COST if action == streams.CONSUME_OWN else 0
-    return examined + min(count, target.length) * _SORTED_CHANGE_COST
-
-
-def _count_elements(arguments: Sequence[Any]) -> int:
-    return sum(len(argument) for argument in arguments if type(argument) is tuple)
+def _consume_work(target: _SizeBounds, request: actions.Request) -> int:
+    match request:
+        case actions.Claim():
+            return len(request.ids) * _SORTED_CHANGE_COST
+        case actions.ReadNew():
+            examined = 0
+        case actions.ReadOwn():
+            examined = target.length
+        case actions.ClaimIdle():
+            examined = min(_EXAMINED_PER_CLAIM * request.count, target.length)
+        case _:
+            assert_never(request)
+    return examined * VISIT_COST + min(request.count, target.length) * _SORTED_CHANGE_COST
 
 
 def named_elements(_: Contents, step: steps.Push | steps.HashSet | steps.SetAdd | steps.Score | steps.Remove) -> int:
@@ -310,9 +316,16 @@ def elements_by_score(contents: Contents, step: steps.RemoveScores) -> int:
     return 1 + len(_ranks(contents.collections.get(step.name), step))
 
 
-def stream_changes(contents: Contents, action: int, name: bytes, arguments: Sequence[Any]) -> int:
-    """How many events a change of a stream may remove or acknowledge."""
-    if action not in (streams.STREAM_ADD, streams.STREAM_TRIM):
-        return _count_elements(arguments)
-    trim, stream = arguments[2 if action == streams.STREAM_ADD else 0], contents.streams.get(name)
-    return 0 if trim is None or stream is None else stream.count_to_trim(trim)
+def stream_changes(contents: Contents, name: bytes, action: actions.Change) -> int:
+    """How many events a change of the stream `name` may remove or acknowledge."""
+    match action:
+        case actions.Add() | actions.Trim():
+            stream = contents.streams.get(name)
+            return 0 if action.trim is None or stream is None else stream.count_to_trim(action.trim)
+        case actions.Delete() | actions.Ack():
+            return len(action.ids)
+        case actions.Remove() | actions.SetBounds() | actions.CreateConsumer() | actions.DeleteConsumer():
+            return 0
+        case actions.CreateGroup() | actions.SetGroupId() | actions.DestroyGroup():
+            return 0
+    assert_never(action)

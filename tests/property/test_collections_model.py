@@ -6,7 +6,7 @@ import random
 import pytest
 
 from kvstore import limits
-from kvstore.model import commands, steps, streams, transactions, txn_steps
+from kvstore.model import commands, steps, stream_actions, streams, transactions, txn_steps
 from kvstore.model.commands import KIND_OPS, Command
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import APPLIED, EXPIRED, FULL, SUPERSEDED, WRONG_TYPE
@@ -74,10 +74,10 @@ def random_step(rng, machine):
             steps.Remove(one, pick((HASH, SET, SORTED_SET)), some(ELEMENTS)),
             steps.RemoveRanks(one, pick(INTEGERS), pick(INTEGERS)),
             steps.RemoveScores(one, pick(SCORES), flag, pick(SCORES), rng.randrange(2)),
-            steps.ChangeStream(one, streams.STREAM_ADD, (b"", EVENT, None, 0)),
-            steps.ChangeStream(one, streams.GROUP_CREATE, (b"g", streams.FIRST_ID, -1, flag)),
-            steps.ChangeStream(one, streams.STREAM_REMOVE, ()),
-            steps.Consume(one, streams.CONSUME_NEW, (b"g", b"c", 2, 1_000, 0)),
+            steps.change_stream(*one, stream_actions.Add(b"", EVENT, None, 0)),
+            steps.change_stream(*one, stream_actions.CreateGroup(b"g", streams.FIRST_ID, -1, flag)),
+            steps.change_stream(*one, stream_actions.Remove()),
+            steps.consume(*one, stream_actions.ReadNew(b"g", b"c", 2, 1_000, 0)),
             steps.Publish(one, element),
             pick((steps.Release, steps.Return))((), leases),
         ]
@@ -89,7 +89,7 @@ def random_op(rng, machine, guards):
     if rng.random() < 0.8:
         chosen = [random_step(rng, machine) for _ in range(rng.randint(1, 4))]
         return commands.atomic_batch(rng.sample(guards, rng.random() < 0.2), chosen)
-    add = commands.stream(streams.STREAM_ADD, name, b"", EVENT, None, 0)
+    add = commands.stream(name, stream_actions.Add(b"", EVENT, None, 0))
     return rng.choice(
         [
             commands.put(name, b"v"),
@@ -98,10 +98,10 @@ def random_op(rng, machine, guards):
             commands.delete(name),
             commands.revoke(lease),
             commands.expire(1, list(machine.leases)[:3]),
-            commands.stream(streams.STREAM_REMOVE, name),
+            commands.stream(name, stream_actions.Remove()),
             add,
             transactions.transaction((), [txn_steps.Put(name, b"v", lease)], ()),
-            transactions.transaction((), [txn_steps.ChangeStream(add.action, name, add.arguments)], ()),
+            transactions.transaction((), [txn_steps.change_stream(name, add.action)], ()),
         ]
     )
 

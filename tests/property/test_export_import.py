@@ -13,10 +13,9 @@ from kvcli.transfer.data_files import from_file
 from kvcli.transfer.exporter import Exporter
 from kvcli.transfer.importer import Importer
 from kvstore import limits
-from kvstore.model import commands, steps, streams
+from kvstore.model import commands, steps, stream_actions, streams
 from kvstore.model.streams import event_id
 from tests.support.servers.memory_store import MemoryStore
-from tests.support.store import wire
 from tests.support.store.keyspace import apply, contents, new_store, serving
 
 DAY_MS = 86_400_000
@@ -46,23 +45,20 @@ def step(kind, *arguments):
 def stream(draw):
     name, zero = draw(names), st.just(0)
     packed = flat_lists(data, data).map(streams.pack_fields)
-    changes = [(streams.STREAM_ADD, (each, draw(packed), None, 0)) for each in sorted(draw(st.sets(ids, max_size=8)))]
+    changes = [stream_actions.Add(each, draw(packed), None, 0) for each in sorted(draw(st.sets(ids, max_size=8)))]
     cursors = ids | st.just(streams.FIRST_ID)
-    changes += [(streams.GROUP_CREATE, (group, draw(cursors), -1, 1)) for group in sorted(draw(st.sets(groups)))]
-    reads = draw(st.lists(st.tuples(groups, data, st.integers(1, 5), st.just(1 << 20), zero), max_size=3))
+    changes += [stream_actions.CreateGroup(group, draw(cursors), -1, 1) for group in sorted(draw(st.sets(groups)))]
+    read = st.builds(stream_actions.ReadNew, groups, data, st.integers(1, 5), st.just(1 << 20), zero)
     later = st.one_of(
-        st.tuples(st.just(streams.STREAM_DELETE), st.tuples(flat_lists(ids))),
-        st.tuples(st.just(streams.STREAM_TRIM), st.tuples(st.tuples(zero, st.integers(0, 3), zero))),
-        st.tuples(st.just(streams.GROUP_ACK), st.tuples(groups, st.tuples(ids))),
-        st.tuples(st.just(streams.STREAM_BOUND), st.tuples(st.integers(0, 9), zero, zero, st.integers(0, 1))),
+        st.builds(stream_actions.Delete, flat_lists(ids)),
+        st.builds(stream_actions.Trim, st.builds(stream_actions.KeepNewest, st.integers(0, 3), zero)),
+        st.builds(stream_actions.Ack, groups, st.tuples(ids)),
+        st.builds(stream_actions.SetBounds, st.integers(0, 9), zero, zero, st.integers(0, 1)),
     )
     return [
-        *(wire.typed((commands.OP_STREAM, action, name, arguments)) for action, arguments in changes),
-        *(wire.typed((commands.OP_CONSUME, streams.CONSUME_NEW, name, arguments)) for arguments in reads),
-        *(
-            wire.typed((commands.OP_STREAM, action, name, arguments))
-            for action, arguments in draw(st.lists(later, max_size=3))
-        ),
+        *(commands.stream(name, action) for action in changes),
+        *(commands.consume(name, request) for request in draw(st.lists(read, max_size=3))),
+        *(commands.stream(name, action) for action in draw(st.lists(later, max_size=3))),
     ]
 
 

@@ -8,9 +8,9 @@ from contextlib import closing
 import pytest
 
 from kvstore import limits
-from kvstore.model import commands
+from kvstore.model import commands, stream_actions
 from kvstore.model.features import CLOCK_STEPS, LEVEL
-from kvstore.model.streams import STREAM_ADD, STREAM_BOUND, pack_fields
+from kvstore.model.streams import pack_fields
 from kvstore.state.clock_steps import AGE_TRIM_PAUSE_MS
 from kvstore.state.machine import Machine
 from kvstore.testing.loop import EPOCH_MS
@@ -87,8 +87,8 @@ def restart_all(cluster, ms):
 
 
 def create_stream_with_max_age(cluster):
-    execute(cluster, commands.stream(STREAM_ADD, b"orders", b"", pack_fields([b"n", b"1"]), None, 0))
-    execute(cluster, commands.stream(STREAM_BOUND, b"orders", 0, 0, 7_200_000, 1))
+    execute(cluster, commands.stream(b"orders", stream_actions.Add(b"", pack_fields([b"n", b"1"]), None, 0)))
+    execute(cluster, commands.stream(b"orders", stream_actions.SetBounds(0, 0, 7_200_000, 1)))
 
 
 @pytest.mark.parametrize("ms", [SIX_HOURS_MS, -SIX_HOURS_MS])

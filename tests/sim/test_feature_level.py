@@ -5,10 +5,10 @@ from contextlib import ExitStack, closing
 import pytest
 
 from kvstore.errors import UpgradeIncomplete, from_problem
-from kvstore.model import commands, steps
+from kvstore.model import commands, steps, stream_actions
 from kvstore.model.auth import USER_ADD
 from kvstore.model.features import DEADLINES, LEVEL, STREAMS
-from kvstore.model.streams import STREAM_ADD, pack_fields
+from kvstore.model.streams import pack_fields
 from kvstore.node.node import Node
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import SIM_SETTINGS, silence_logs
@@ -21,7 +21,7 @@ WRITES_OF_LATER_LEVELS = (
     commands.auth(USER_ADD, "ann", b""),
     commands.put(b"k", b"v", ttl_ms=10_000),
     commands.open_session("ann"),
-    commands.stream(STREAM_ADD, b"events", b"", pack_fields([b"v", b"1"]), None, 0),
+    commands.stream(b"events", stream_actions.Add(b"", pack_fields([b"v", b"1"]), None, 0)),
     PUSH,
     commands.expire_keys(0),
 )

@@ -8,22 +8,24 @@ from contextlib import contextmanager, suppress
 from typing import Any
 from unittest import mock
 
+from msgspec.structs import replace
+
 from kvfleet.events.webhooks import DeliveryFailed, WebhookSender
+from kvstore.model import stream_actions
 from kvstore.model.commands import ChangeStream
 from kvstore.model.results import OpResult
-from kvstore.model.streams import CONSUME_NEW
 from kvstore.state import operations, stream_store
 
 
 @contextmanager
 def delivery_counts_as_acknowledged() -> Iterator[None]:
     """A delivered event counts as acknowledged, even if the response never reaches the consumer."""
-    give = stream_store._CONSUME_ACTIONS[CONSUME_NEW]
+    give = stream_store._consume_new
 
-    def deliver_and_acknowledge(*arguments: Any) -> OpResult:
-        return give(*arguments[:-1], 1)
+    def deliver_and_acknowledge(moment: Any, stream: Any, group: Any, request: stream_actions.ReadNew) -> OpResult:
+        return give(moment, stream, group, replace(request, no_ack=1))
 
-    with mock.patch.dict(stream_store._CONSUME_ACTIONS, {CONSUME_NEW: deliver_and_acknowledge}):
+    with mock.patch.object(stream_store, "_consume_new", deliver_and_acknowledge):
         yield
 
 

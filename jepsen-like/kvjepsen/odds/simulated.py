@@ -21,10 +21,10 @@ from kvjepsen.odds.trials import Health, NoResponse, assess_health, remaining_tr
 from kvjepsen.odds.write import ATTEMPT_ERRORS, Attempt, failed_attempt
 from kvjepsen.simulator.run import deferred_gc, end_with_parent
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, LocalError
-from kvstore.model import commands, permissions, steps, transactions, txn_steps
+from kvstore.model import commands, permissions, steps, stream_actions, transactions, txn_steps
 from kvstore.model.commands import NO_LEASE, IdempotencyToken, Op
 from kvstore.model.primitives import Level
-from kvstore.model.streams import STREAM_ADD, pack_fields
+from kvstore.model.streams import pack_fields
 from kvstore.node import queries
 from kvstore.node.request_timeouts import Expired
 from kvstore.testing import InvariantBroken, NodeFailed, NothingLeft, OutOfTime, SimCluster
@@ -58,7 +58,7 @@ async def _serve(kind: str, request: Request, node: SimNode) -> bytes | None:
             absent = txn_steps.Comparison(transactions.TARGET_EXISTS, key, transactions.EQUAL, 0)
             op = transactions.transaction([absent], [txn_steps.Put(key, value, NO_LEASE)], [])
         case "event":
-            op = commands.stream(STREAM_ADD, key, b"", pack_fields([b"value", value]), None, 0)
+            op = commands.stream(key, stream_actions.Add(b"", pack_fields([b"value", value]), None, 0))
         case "collection":
             op = commands.atomic_batch((), [steps.HashSet((key,), (b"value", value), 0)])
         case _:

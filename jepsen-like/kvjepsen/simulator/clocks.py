@@ -6,8 +6,8 @@ from typing import Final
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.plan import Fault
 from kvjepsen.simulator.requests import try_write
-from kvstore.model import commands
-from kvstore.model.streams import STREAM_ADD, STREAM_BOUND, pack_fields
+from kvstore.model import commands, stream_actions
+from kvstore.model.streams import pack_fields
 from kvstore.testing import SimCluster
 from kvstore.testing.loop import EPOCH_MS
 
@@ -16,11 +16,11 @@ JUMP_ACCEPTED_S: Final = 1.5
 
 _STREAM_KEY: Final = b"aging"
 _APPEND_COMMAND: Final = commands.stream(
-    STREAM_ADD, _STREAM_KEY, b"", pack_fields([b"v", b"1"]), None, 0, idempotency_token=b"before the jump"
+    _STREAM_KEY, stream_actions.Add(b"", pack_fields([b"v", b"1"]), None, 0), idempotency_token=b"before the jump"
 )
 _SETUP_COMMANDS: Final = (
     _APPEND_COMMAND,
-    commands.stream(STREAM_BOUND, _STREAM_KEY, 0, 0, 7_200_000, 1),
+    commands.stream(_STREAM_KEY, stream_actions.SetBounds(0, 0, 7_200_000, 1)),
 )
 _CLOCK_TOLERANCE_MS: Final = 3_000
 

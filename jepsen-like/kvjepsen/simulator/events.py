@@ -22,15 +22,12 @@ from typing import Any, Final
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.plan import APPEND, CONSUME, Operation
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, StreamNotFound
+from kvstore.model import stream_actions
 from kvstore.model.commands import Op, consume, stream
 from kvstore.model.primitives import Level
 from kvstore.model.results import OpResult
 from kvstore.model.streams import (
-    CONSUME_IDLE,
     FIRST_ID,
-    GROUP_ACK,
-    GROUP_CREATE,
-    STREAM_ADD,
     Event,
     EventId,
     pack_fields,
@@ -103,7 +100,7 @@ class StreamWorkload:
 
     async def _append(self, operation: Operation, call: StreamCall) -> None:
         op = stream(
-            STREAM_ADD, STREAM, b"", pack_fields([b"v", call.value]), None, 0, idempotency_token=call.value[:16]
+            STREAM, stream_actions.Add(b"", pack_fields([b"v", call.value]), None, 0), idempotency_token=call.value[:16]
         )
         level = Level(operation.level)
         unknown = False
@@ -151,7 +148,7 @@ class StreamWorkload:
 
     async def _acknowledge(self, name: str, events: Iterable[Any], timeout_s: float) -> None:
         ids = tuple(each.id if isinstance(each, Event) else each for each in events)
-        op = stream(GROUP_ACK, STREAM, GROUP, ids)
+        op = stream(STREAM, stream_actions.Ack(GROUP, ids))
         await self._send(name, lambda node: _write(node, op, level=Level.QUORUM, timeout_s=timeout_s), timeout_s)
 
     async def _read(self, operation: Operation, call: StreamCall) -> None:
@@ -182,7 +179,7 @@ class StreamWorkload:
             return "unknown", None
 
     async def _create_group(self, name: str) -> None:
-        op = stream(GROUP_CREATE, STREAM, GROUP, FIRST_ID, -1, 1)
+        op = stream(STREAM, stream_actions.CreateGroup(GROUP, FIRST_ID, -1, 1))
         try:
             call = self._cluster.request(name, lambda node: _write(node, op, level=Level.QUORUM, timeout_s=1.0))
             await asyncio.wait_for(call, 1.0 + _GRACE_S)
@@ -207,7 +204,7 @@ class StreamWorkload:
         while True:
             name = voters[turn % len(voters)]
             turn += 1
-            idle = consume(CONSUME_IDLE, STREAM, GROUP, b"last", 0, FIRST_ID, 100, 0, 100_000)
+            idle = consume(STREAM, stream_actions.ClaimIdle(GROUP, b"last", 0, FIRST_ID, 100, 0, 100_000))
             outcome, result = await self._send(name, partial(_write_at_quorum, op=idle), 5.0)
             left = list(unpack_delivered(result.detail).events) if outcome == "ok" else []
             outcome, delivered = await self._send(

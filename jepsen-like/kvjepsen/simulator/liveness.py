@@ -23,11 +23,11 @@ from kvjepsen.simulator.faults import SimNemesis
 from kvjepsen.simulator.plan import GET, PUT, STAYS_FULL, Operation, Schedule
 from kvjepsen.simulator.requests import TIMEOUT_S, try_write
 from kvstore.errors import CannotConnect, ConnectionLost
-from kvstore.model import commands, steps, txn_steps
+from kvstore.model import commands, steps, stream_actions, txn_steps
 from kvstore.model.commands import NO_LEASE
 from kvstore.model.membership import majority
 from kvstore.model.settings import TOMBSTONES_MAX
-from kvstore.model.streams import STREAM_ADD, pack_fields
+from kvstore.model.streams import pack_fields
 from kvstore.model.transactions import transaction
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import SIM_SEGMENT_BYTES, SimNode
@@ -47,7 +47,7 @@ _WRITES: Final = {
     "a put with a time to live": commands.put(b"gray/leased", b"v", ttl_ms=1_000),
     "a key with a deadline": commands.atomic_batch((), [steps.Put((b"gray/expiring",), b"v", 1_000)]),
     "a transaction": transaction((), [txn_steps.Put(b"gray/transaction", b"v", NO_LEASE)], ()),
-    "an event": commands.stream(STREAM_ADD, b"gray/events", b"", pack_fields([b"v", b"1"]), None, 0),
+    "an event": commands.stream(b"gray/events", stream_actions.Add(b"", pack_fields([b"v", b"1"]), None, 0)),
     "a collection": commands.atomic_batch((), [steps.SetAdd((b"gray/set",), (b"v",))]),
     "a setting": commands.set_setting(TOMBSTONES_MAX, 100_000),
 }

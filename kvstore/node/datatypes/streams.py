@@ -13,15 +13,12 @@ from typing import Final
 
 from kvstore import limits
 from kvstore.errors import KvError, NotAVoter, Overloaded, StreamFull, StreamNotFound
+from kvstore.model import stream_actions
 from kvstore.model.commands import Consume, Op, consume, plain
 from kvstore.model.primitives import Level
 from kvstore.model.settings import stream_bound
 from kvstore.model.streams import (
-    CONSUME_CLAIM,
-    CONSUME_IDLE,
-    CONSUME_NEW,
     FIRST_ID,
-    ClaimOptions,
     Delivered,
     EventId,
     unpack_delivered,
@@ -44,14 +41,13 @@ def check_claim_bound(machine: Machine, op: Op) -> StreamFull | None:
     The check uses this node's applied state, so several concurrent claims may together exceed the limit.
     """
     op = plain(op)
-    if type(op) is not Consume or op.action != CONSUME_CLAIM:
+    if type(op) is not Consume or type(op.action) is not stream_actions.Claim:
         return None
-    group_name, _, _, ids, how, _ = op.arguments
     stream = machine.streams.get(op.stream)
-    group = None if stream is None else stream.groups.get(group_name)
-    if stream is None or group is None or not ClaimOptions(*how).force:
+    group = None if stream is None else stream.groups.get(op.action.group)
+    if stream is None or group is None or not op.action.options.force:
         return None
-    new = sum(event not in group.pending and event in stream for event in {*ids})
+    new = sum(event not in group.pending and event in stream for event in {*op.action.ids})
     bound = stream_bound(machine.settings, "stream_pending_max")
     return (
         StreamFull(f"a group has at most {bound:,} events pending")
@@ -220,7 +216,7 @@ async def deliver_next_events(
     async def deliver(sizes: dict[bytes, int]) -> dict[bytes, Delivered]:
         by_stream: dict[bytes, Delivered] = {}
         for name, size in sizes.items():
-            op = consume(CONSUME_NEW, name, group, consumer, count, size, int(no_ack))
+            op = consume(name, stream_actions.ReadNew(group, consumer, count, size, int(no_ack)))
             try:
                 delivered = unpack_delivered((await store.write(op, timeout_s=timeout_s)).result.detail)
             except KvError as error:
@@ -275,7 +271,7 @@ async def claim_idle_events(
     size = limits.EVENTS_BYTES_AT_ONCE_MAX
     first, delivered = FIRST_ID, Delivered(())
     while not delivered.events:
-        op = consume(CONSUME_IDLE, name, group, consumer, idle_ms, first, count, 0, size)
+        op = consume(name, stream_actions.ClaimIdle(group, consumer, idle_ms, first, count, 0, size))
         delivered = unpack_delivered((await store.write(op, timeout_s=timeout_s)).result.detail)
         first = delivered.next_id
         if first == FIRST_ID:

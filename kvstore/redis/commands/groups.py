@@ -6,22 +6,12 @@ from typing import Any, Final, NoReturn
 
 from kvstore import limits
 from kvstore.errors import GroupExists, StreamNotFound
-from kvstore.model import commands
+from kvstore.model import commands, stream_actions
 from kvstore.model.commands import ChangeStream, Consume, Op
 from kvstore.model.results import STREAM_NOT_FOUND, OpResult
 from kvstore.model.streams import (
-    CONSUME_CLAIM,
-    CONSUME_IDLE,
-    CONSUME_OWN,
-    CONSUMER_CREATE,
-    CONSUMER_DELETE,
     FIRST_ID,
-    GROUP_ACK,
-    GROUP_CREATE,
-    GROUP_DESTROY,
-    GROUP_SET_ID,
     LAST_ID,
-    ClaimOptions,
     Delivered,
     EventId,
     show_id,
@@ -108,7 +98,8 @@ async def _read_pending(client: Client, options: ReadOptions, name: bytes, after
     if not has_pending:
         return Delivered(())
     op = commands.consume(
-        CONSUME_OWN, name, options.group, options.consumer, options.most, limits.EVENTS_BYTES_AT_ONCE_MAX, after
+        name,
+        stream_actions.ReadOwn(options.group, options.consumer, options.most, limits.EVENTS_BYTES_AT_ONCE_MAX, after),
     )
     return unpack_delivered((await _consumed(client, op)).detail)
 
@@ -148,7 +139,7 @@ async def _no_group(client: Client, options: ReadOptions) -> NoReturn:
 
 def _xack(arguments: list[bytes]) -> ChangeStream:
     """XACK key group id..."""
-    return commands.stream(GROUP_ACK, arguments[1], arguments[2], ids_of(arguments[3:]))
+    return commands.stream(arguments[1], stream_actions.Ack(arguments[2], ids_of(arguments[3:])))
 
 
 def _queued_xack(view: View, arguments: list[bytes]) -> Reply:
@@ -213,7 +204,7 @@ def _xclaim(arguments: list[bytes]) -> _Claim:
     idle_ms = _parse_idle_ms(least, "XCLAIM")
     events = ids_of([*takewhile(lambda each: each[:1].isdigit(), rest)])
     del rest[: len(events)]
-    given = ClaimOptions()
+    given = stream_actions.DEFAULT_CLAIM
     while rest:
         name = upper(rest.pop(0))
         if name == "FORCE":
@@ -235,7 +226,7 @@ def _xclaim(arguments: list[bytes]) -> _Claim:
         else:
             raise CommandError(f"Unrecognized XCLAIM option '{name}'")
     size = limits.EVENTS_BYTES_AT_ONCE_MAX
-    op = commands.consume(CONSUME_CLAIM, key, group, consumer, idle_ms, events, tuple(given), size)
+    op = commands.consume(key, stream_actions.Claim(group, consumer, idle_ms, events, given, size))
     return op, lambda delivered: _claimed(delivered.events, alone=bool(given.ids_only))
 
 
@@ -273,7 +264,7 @@ def _xautoclaim(arguments: list[bytes]) -> _Claim:
         else:
             raise syntax_error()
     count, size = min(count, limits.EVENTS_AT_ONCE_MAX), limits.EVENTS_BYTES_AT_ONCE_MAX
-    op = commands.consume(CONSUME_IDLE, key, group, consumer, idle_ms, first, count, alone, size)
+    op = commands.consume(key, stream_actions.ClaimIdle(group, consumer, idle_ms, first, count, alone, size))
     return op, lambda delivered: [
         show_id(delivered.next_id),
         _claimed(delivered.events, alone=bool(alone)),
@@ -305,9 +296,9 @@ async def xgroup(client: Client, arguments: list[bytes]) -> Reply:
         if action in ("CREATE", "SETID"):
             return await _set_position(client, action, arguments)
         if action == "DESTROY":
-            return (await change(client, commands.stream(GROUP_DESTROY, key, group))).version
-        kind = CONSUMER_CREATE if action == "CREATECONSUMER" else CONSUMER_DELETE
-        return (await change(client, commands.stream(kind, key, group, arguments[4]))).version
+            return (await change(client, commands.stream(key, stream_actions.DestroyGroup(group)))).version
+        kind = stream_actions.CreateConsumer if action == "CREATECONSUMER" else stream_actions.DeleteConsumer
+        return (await change(client, commands.stream(key, kind(group, arguments[4])))).version
     except GroupExists:
         raise CommandError("Consumer Group name already exists", "BUSYGROUP") from None
     except StreamNotFound:
@@ -339,9 +330,9 @@ async def _set_position(client: Client, action: str, arguments: list[bytes]) -> 
     ends = {b"$": b"", b"-": FIRST_ID, b"+": LAST_ID} if action == "SETID" else {b"$": b""}
     begin = ends[start] if start in ends else id_of(start)
     if action == "CREATE":
-        await change(client, commands.stream(GROUP_CREATE, key, group, begin, read, make))
+        await change(client, commands.stream(key, stream_actions.CreateGroup(group, begin, read, make)))
     else:
-        await change(client, commands.stream(GROUP_SET_ID, key, group, begin, read))
+        await change(client, commands.stream(key, stream_actions.SetGroupId(group, begin, read)))
     return OK
 
 
@@ -359,7 +350,7 @@ def _claim_row(name: str, parse: Callable[[list[bytes]], _Claim], summary: str, 
 
     def pure(view: View, arguments: list[bytes]) -> Reply:
         op, shape = parse(arguments)
-        if op.action == CONSUME_CLAIM and ClaimOptions(*op.arguments[4]).force:
+        if isinstance(op.action, stream_actions.Claim) and op.action.options.force:
             raise CommandError("XCLAIM with FORCE is not supported in a transaction")
 
         def reply(result: OpResult) -> Reply:

@@ -4,26 +4,21 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import Any, Final, NamedTuple, TypeVar
 
+from msgspec.structs import replace
+
 from kvstore import limits
 from kvstore.errors import EventIdLow
-from kvstore.model import commands, steps
+from kvstore.model import commands, steps, stream_actions
 from kvstore.model.commands import ChangeStream, Consume, Op
 from kvstore.model.features import STREAM_STEPS_CHECK_TYPE
 from kvstore.model.primitives import Level
 from kvstore.model.results import EVENT_ID_LOW, NOT_FOUND, STREAM_NOT_FOUND, WRONG_TYPE, OpResult
 from kvstore.model.streams import (
     FIRST_ID,
-    GROUP_CREATE,
     LAST_ID,
-    STREAM_ADD,
-    STREAM_DELETE,
-    STREAM_TRIM,
-    TRIM_BELOW,
-    TRIM_EVENTS,
     BadEventId,
     Event,
     EventId,
-    Trim,
     id_after,
     id_before,
     pack_fields,
@@ -56,7 +51,7 @@ _Reader = Callable[[Stream | None, int], Reply]
 
 _SEQUENCE_MAX: Final = (1 << 64) - 1
 _ID_LOW: Final = "The ID specified in XADD is equal or smaller than the target stream top item"
-_TYPED_ACTIONS: Final = (STREAM_ADD, GROUP_CREATE, STREAM_TRIM, STREAM_DELETE)
+_TYPED_ACTIONS: Final = (stream_actions.Add, stream_actions.CreateGroup, stream_actions.Trim, stream_actions.Delete)
 _UNBOUNDED: Final = 1 << 62
 # The cost of decoding an event, which may consist of many short fields.
 _EVENT_ITEMS: Final = 2
@@ -77,14 +72,14 @@ async def change(client: Client, op: ChangeStream) -> OpResult:
     The operation itself ignores a string of the same name, which this node may not have applied yet. A step does not.
     So streams are created by steps, and steps decide whether a count of 0 is right. The operation is cheaper.
     """
-    machine, action, name, arguments = client.services.store.machine, op.action, op.stream, op.arguments
-    if machine.feature_level < STREAM_STEPS_CHECK_TYPE or action not in _TYPED_ACTIONS:
+    machine, name, action = client.services.store.machine, op.stream, op.action
+    if machine.feature_level < STREAM_STEPS_CHECK_TYPE or type(action) not in _TYPED_ACTIONS:
         return await _write(client, op)
-    if action == STREAM_ADD and machine.streams.get(name) is not None:
-        result = await _write(client, commands.stream(STREAM_ADD, name, *arguments[:-1], 1))  # only if it exists
+    if type(action) is stream_actions.Add and machine.streams.get(name) is not None:
+        result = await _write(client, commands.stream(name, replace(action, must_exist=1)))
         if result.status != NOT_FOUND:
             return result
-    batch = await _write(client, commands.atomic_batch((), [steps.ChangeStream((name,), action, arguments)]))
+    batch = await _write(client, commands.atomic_batch((), [steps.change_stream(name, action)]))
     ((_, value),) = steps.unpack_results(batch.detail)
     result = OpResult(*value)
     if result.status == WRONG_TYPE:
@@ -125,7 +120,7 @@ async def check_are_streams(client: Client, names: Sequence[bytes], level: Level
 
 def as_step(view: View, op: ChangeStream | Consume, shape: Callable[[OpResult], Reply]) -> Reply:
     """An operation on a stream as part of a transaction. The reply is what `shape` makes of its result."""
-    action, name, arguments = op.action, op.stream, op.arguments
+    name = op.stream
     if view.holds_string_only(name):
         raise wrong_type()
 
@@ -136,8 +131,8 @@ def as_step(view: View, op: ChangeStream | Consume, shape: Callable[[OpResult], 
         error = None if result.status in (EVENT_ID_LOW, STREAM_NOT_FOUND) else refusal(result, Level.QUORUM, None)
         return shape(result) if error is None else error_reply(error)
 
-    kind = steps.Consume if isinstance(op, Consume) else steps.ChangeStream
-    return view.step(kind((name,), action, arguments), shape=reply)
+    step = steps.consume(name, op.action) if isinstance(op, Consume) else steps.change_stream(name, op.action)
+    return view.step(step, shape=reply)
 
 
 def shown(name: bytes) -> str:
@@ -176,11 +171,11 @@ def bound(written: bytes, *, end: bool) -> EventId:
     return result
 
 
-def _trim(arguments: Sequence[bytes], first: int, *, alone: bool) -> tuple[Trim | None, int, bool]:
+def _trim(arguments: Sequence[bytes], first: int, *, alone: bool) -> tuple[stream_actions.TrimRule | None, int, bool]:
     """Parse the options of XADD and XTRIM from position `first`: (trim, next position, whether NOMKSTREAM
     was given).
     """
-    trim: Trim | None = None
+    trim: stream_actions.TrimRule | None = None
     place, must_exist, limit, about = first, False, -1, False
     while place < len(arguments):
         name = upper(arguments[place])
@@ -194,12 +189,12 @@ def _trim(arguments: Sequence[bytes], first: int, *, alone: bool) -> tuple[Trim 
             place += about or (arguments[place + 1] == b"=" and more > 1)
             place += 1
             if name == "MINID":
-                trim = (TRIM_BELOW, id_of(arguments[place]), 0)
+                trim = stream_actions.KeepFrom(id_of(arguments[place]), 0)
             else:
                 kept = integer(arguments[place])
                 if kept < 0:
                     raise CommandError("The MAXLEN argument must be >= 0.")
-                trim = (TRIM_EVENTS, kept, 0)
+                trim = stream_actions.KeepNewest(kept, 0)
         elif name == "LIMIT" and more:
             place += 1
             limit = integer(arguments[place])
@@ -214,7 +209,7 @@ def _trim(arguments: Sequence[bytes], first: int, *, alone: bool) -> tuple[Trim 
         raise CommandError("syntax error, LIMIT cannot be used without specifying a trimming strategy")
     if limit >= 0 and not about:
         raise CommandError("syntax error, LIMIT cannot be used without the special ~ option")
-    return trim if trim is None or limit <= 0 else (trim[0], trim[1], limit), place, must_exist
+    return trim if trim is None or limit <= 0 else replace(trim, limit=limit), place, must_exist
 
 
 def _pairs(fields: Sequence[bytes]) -> list[bytes]:
@@ -272,8 +267,8 @@ def count_of(written: bytes) -> int:
 # Events.
 
 
-def _parse_xadd(arguments: Sequence[bytes]) -> tuple[bytes, bytes, Trim | None, int]:
-    """The arguments of STREAM_ADD, from those of XADD. Raises CommandError."""
+def _parse_xadd(arguments: Sequence[bytes]) -> stream_actions.Add:
+    """The action for the arguments of XADD. Raises CommandError."""
     trim, place, must_exist = _trim(arguments, 2, alone=False)
     fields = arguments[place + 1 :]
     if place >= len(arguments) or not fields or len(fields) % 2:
@@ -289,13 +284,13 @@ def _parse_xadd(arguments: Sequence[bytes]) -> tuple[bytes, bytes, Trim | None, 
     packed = pack_fields(fields)
     if len(packed) > limits.EVENT_BYTES_MAX:
         raise too_large(f"an event may have at most {limits.EVENT_BYTES_MAX:,} bytes")
-    return wanted, packed, trim, int(must_exist)
+    return stream_actions.Add(wanted, packed, trim, int(must_exist))
 
 
 async def xadd(client: Client, arguments: list[bytes]) -> Reply:
     """XADD key [NOMKSTREAM] [MAXLEN | MINID [= | ~] threshold [LIMIT count]] * | id field value..."""
     try:
-        result = await change(client, commands.stream(STREAM_ADD, arguments[1], *_parse_xadd(arguments)))
+        result = await change(client, commands.stream(arguments[1], _parse_xadd(arguments)))
     except EventIdLow:
         if await read_stream(client, arguments[1], lambda stream: stream is not None and stream.last_id == LAST_ID):
             raise CommandError("The stream has exhausted the last possible ID, unable to add more items") from None
@@ -305,12 +300,12 @@ async def xadd(client: Client, arguments: list[bytes]) -> Reply:
 
 def xadd_in_script(view: View, arguments: list[bytes]) -> Reply:
     """A script needs the new id at once, so its milliseconds are those of this node's clock."""
-    wanted, *rest = _parse_xadd(arguments)
-    if not wanted:
+    add = _parse_xadd(arguments)
+    if not add.id:
         stream = view.stream(arguments[1])
         now = SystemClock().wall_ms().to_bytes(8, "big")
-        wanted = now if stream is None else max(now, stream.last_id[:8])
-    return as_step(view, commands.stream(STREAM_ADD, arguments[1], wanted, *rest), _new_id)
+        add = replace(add, id=now if stream is None else max(now, stream.last_id[:8]))
+    return as_step(view, commands.stream(arguments[1], add), _new_id)
 
 
 def _new_id(result: OpResult) -> Reply:
@@ -330,12 +325,12 @@ def _xtrim(arguments: list[bytes]) -> ChangeStream:
     trim, _, _ = _trim(arguments, 2, alone=True)
     if trim is None:
         raise syntax_error()
-    return commands.stream(STREAM_TRIM, arguments[1], trim)
+    return commands.stream(arguments[1], stream_actions.Trim(trim))
 
 
 def _xdel(arguments: list[bytes]) -> ChangeStream:
     """XDEL key id..."""
-    return commands.stream(STREAM_DELETE, arguments[1], ids_of(arguments[2:]))
+    return commands.stream(arguments[1], stream_actions.Delete(ids_of(arguments[2:])))
 
 
 def _range_reader(arguments: list[bytes]) -> _Reader:
@@ -665,9 +660,7 @@ COMMANDS: Final = (
         "write",
         differs=_EXACT,
         needs_for=_xadd_needs,
-        pure=lambda view, arguments: as_step(
-            view, commands.stream(STREAM_ADD, arguments[1], *_parse_xadd(arguments)), _new_id
-        ),
+        pure=lambda view, arguments: as_step(view, commands.stream(arguments[1], _parse_xadd(arguments)), _new_id),
     ),
     _read_row("XRANGE", -4, _range_reader, "The events of a range.", _WHOLE_RANGE),
     _read_row("XREVRANGE", -4, _range_reader, "The events of a range, newest first.", _WHOLE_RANGE),

@@ -13,12 +13,11 @@ from contextlib import suppress
 
 from kvstore import limits
 from kvstore.errors import KvError, NotFound
-from kvstore.model import commands, transactions, txn_steps
+from kvstore.model import commands, stream_actions, transactions, txn_steps
 from kvstore.model.commands import NO_LEASE, Op
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult
 from kvstore.model.steps import NO_ERROR, ChangeStream, StepResult
-from kvstore.model.streams import GROUP_ACK, is_allowed_in_transaction
 from kvstore.model.transactions import EQUAL, LESS, TARGET_CHANGE, TARGET_MOD_REVISION
 from kvstore.node.store import NodeStore
 from kvstore.redis.transactions.batching import Batcher, check_size
@@ -34,8 +33,8 @@ def needs_atomic_batch(view: View) -> bool:
         return True
     return max(view.new_ttls_ms.values(), default=0) > limits.LEASE_TTL_MS_MAX or not all(
         isinstance(step, ChangeStream)
-        and step.action != GROUP_ACK
-        and is_allowed_in_transaction(step.action, step.name, step.arguments)
+        and isinstance(step.action, stream_actions.Add)
+        and stream_actions.is_allowed_in_transaction(step.action)
         for step in view.steps
     )
 
@@ -102,7 +101,7 @@ def _operation(
 def _stream_operations(view: View) -> list[txn_steps.Step]:
     """New events, then acknowledgements."""
     stream_steps = (step for step in view.all_steps() if isinstance(step, ChangeStream))
-    return [txn_steps.ChangeStream(step.action, step.name, step.arguments) for step in stream_steps]
+    return [txn_steps.change_stream(step.name, step.action) for step in stream_steps]
 
 
 async def delete_strings(batcher: Batcher, level: Level, keys: list[bytes]) -> tuple[int, list[bytes]]:

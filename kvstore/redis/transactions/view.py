@@ -20,14 +20,14 @@ from typing import Any, Final, NamedTuple, TypeVar, cast
 from msgspec.structs import astuple
 
 from kvstore import limits
-from kvstore.model import steps
+from kvstore.model import steps, stream_actions
 from kvstore.model.commands import KEEP_LEASE, NO_LEASE
 from kvstore.model.features import COLLECTIONS, COUNTERS, PUTS_OF_ANY_TYPE
 from kvstore.model.permissions import Need
 from kvstore.model.primitives import prefix_end, successor
 from kvstore.model.results import Record
 from kvstore.model.steps import EVENTS, STRING, Guard, Step, StepResult
-from kvstore.model.streams import GROUP_ACK, STREAM_ADD, EventId
+from kvstore.model.streams import EventId
 from kvstore.redis.transactions.merged_steps import MergedSteps, is_mergeable
 from kvstore.redis.transactions.script_keys import ScriptKeys
 from kvstore.redis.wire.error_replies import (
@@ -270,7 +270,7 @@ class View:
     def all_steps(self) -> list[Step]:
         """All changes as steps. The positions of `steps` stay."""
         acknowledged = [
-            steps.ChangeStream((stream,), GROUP_ACK, (group, tuple(events)))
+            steps.change_stream(stream, stream_actions.Ack(group, tuple(events)))
             for (stream, group), events in self.acknowledged.items()
             if events
         ]
@@ -486,7 +486,7 @@ class View:
         if type(step) in _STEPS_THAT_PUT:
             self._put_by_steps.update(step.names[-1:])  # of a rename, the target
         self._has_unknown_ids |= (
-            type(step) is steps.ChangeStream and step.action == STREAM_ADD and not step.arguments[0]
+            type(step) is steps.ChangeStream and type(step.action) is stream_actions.Add and not step.action.id
         )
         self._entangled |= len(step.names) > 1
         if type(step) is steps.Pop:  # pops share the bound on results, so the draft has to apply them in order

@@ -10,7 +10,7 @@ from typing import Any, get_args
 
 import msgspec
 
-from kvstore.model import auth, features, steps, streams
+from kvstore.model import auth, features, steps, stream_actions, streams
 from kvstore.model import commands as log
 from kvstore.model.primitives import Stamp
 from kvstore.transport import framing, messages
@@ -72,8 +72,8 @@ STEPS = (
     steps.Remove((b"set",), steps.SET, (b"a",)),
     steps.RemoveRanks((b"sorted",), 0, 1),
     steps.RemoveScores((b"sorted",), 1.0, 1, 2.0, 0),
-    steps.ChangeStream((b"s",), streams.STREAM_DELETE, ((EVENT,),)),
-    steps.Consume((b"s",), streams.CONSUME_NEW, (b"g", b"c", 10, 1 << 20, 0)),
+    steps.change_stream(b"s", stream_actions.Delete((EVENT,))),
+    steps.consume(b"s", stream_actions.ReadNew(b"g", b"c", 10, 1 << 20, 0)),
     steps.Publish((b"channel",), b"message"),
     steps.Release((), (3,)),
     steps.Return((), (4,)),
@@ -115,23 +115,23 @@ OPERATIONS = (
     log.put(b"k", b"v", ttl_ms=60_000),
     log.open_session("alice"),
     log.stream(
-        streams.STREAM_ADD, b"s", b"", streams.pack_fields((b"total", b"19.9")), None, 0, idempotency_token=b"order 71"
+        b"s", stream_actions.Add(b"", streams.pack_fields((b"total", b"19.9")), None, 0), idempotency_token=b"order 71"
     ),
-    log.stream(streams.STREAM_ADD, b"s", EVENT, b"", (streams.TRIM_EVENTS, 100, 0), 1),
-    log.stream(streams.STREAM_TRIM, b"s", (streams.TRIM_BELOW, EVENT, 10)),
-    log.stream(streams.STREAM_DELETE, b"s", (EVENT,)),
-    log.stream(streams.STREAM_REMOVE, b"s"),
-    log.stream(streams.STREAM_BOUND, b"s", 1_000, 1 << 20, 60_000, 0),
-    log.stream(streams.GROUP_CREATE, b"s", b"g", b"", -1, 1),
-    log.stream(streams.GROUP_SET_ID, b"s", b"g", EVENT, 5),
-    log.stream(streams.GROUP_DESTROY, b"s", b"g"),
-    log.stream(streams.GROUP_ACK, b"s", b"g", (EVENT,)),
-    log.stream(streams.CONSUMER_CREATE, b"s", b"g", b"c"),
-    log.stream(streams.CONSUMER_DELETE, b"s", b"g", b"c"),
-    log.consume(streams.CONSUME_NEW, b"s", b"g", b"c", 10, 1 << 20, 0),
-    log.consume(streams.CONSUME_OWN, b"s", b"g", b"c", 10, 1 << 20, streams.FIRST_ID),
-    log.consume(streams.CONSUME_CLAIM, b"s", b"g", b"c", 5_000, (EVENT,), tuple(streams.ClaimOptions()), 1 << 20),
-    log.consume(streams.CONSUME_IDLE, b"s", b"g", b"c", 5_000, streams.FIRST_ID, 10, 1, 1 << 20),
+    log.stream(b"s", stream_actions.Add(EVENT, b"", stream_actions.KeepNewest(100, 0), 1)),
+    log.stream(b"s", stream_actions.Trim(stream_actions.KeepFrom(EVENT, 10))),
+    log.stream(b"s", stream_actions.Delete((EVENT,))),
+    log.stream(b"s", stream_actions.Remove()),
+    log.stream(b"s", stream_actions.SetBounds(1_000, 1 << 20, 60_000, 0)),
+    log.stream(b"s", stream_actions.CreateGroup(b"g", b"", -1, 1)),
+    log.stream(b"s", stream_actions.SetGroupId(b"g", EVENT, 5)),
+    log.stream(b"s", stream_actions.DestroyGroup(b"g")),
+    log.stream(b"s", stream_actions.Ack(b"g", (EVENT,))),
+    log.stream(b"s", stream_actions.CreateConsumer(b"g", b"c")),
+    log.stream(b"s", stream_actions.DeleteConsumer(b"g", b"c")),
+    log.consume(b"s", stream_actions.ReadNew(b"g", b"c", 10, 1 << 20, 0)),
+    log.consume(b"s", stream_actions.ReadOwn(b"g", b"c", 10, 1 << 20, streams.FIRST_ID)),
+    log.consume(b"s", stream_actions.Claim(b"g", b"c", 5_000, (EVENT,), stream_actions.DEFAULT_CLAIM, 1 << 20)),
+    log.consume(b"s", stream_actions.ClaimIdle(b"g", b"c", 5_000, streams.FIRST_ID, 10, 1, 1 << 20)),
     log.atomic_batch([steps.Guard(b"k", 5, 7, b"")], STEPS),
     log.atomic_batch([], STEPS[:1], (41, 10, 6)),
     *log.ops_from_wire([(log.OP_LARGE_TXN, *TXN[1:])]),

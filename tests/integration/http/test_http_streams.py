@@ -9,9 +9,9 @@ import pytest
 
 from kvstore import limits
 from kvstore.errors import NoQuorum
-from kvstore.model import commands
+from kvstore.model import commands, stream_actions
 from kvstore.model.primitives import Level
-from kvstore.model.streams import GROUP_CREATE, STREAM_ADD, pack_fields
+from kvstore.model.streams import pack_fields
 from tests.support.servers.http_server import HttpFixture
 from tests.support.servers.memory_store import MemoryBackup
 from tests.support.steady import eventually
@@ -230,7 +230,7 @@ async def test_stream_of_a_disconnected_client_is_closed(node: HttpFixture, targ
 @pytest.mark.parametrize("header", ["", "Connection: close\r\n"], ids=["plain", "aiohttp"])
 @pytest.mark.parametrize("during", ["wait", "read"])
 async def test_a_consumer_that_disconnects_takes_no_event(node: HttpFixture, header: str, during: str) -> None:
-    node.store.apply(commands.stream(GROUP_CREATE, b"s", b"g", b"", -1, 1))
+    node.store.apply(commands.stream(b"s", stream_actions.CreateGroup(b"g", b"", -1, 1)))
     conn, body = await node.connect(), '{"group": "g", "consumer": "old", "wait_seconds": 60}'
     head = f"POST /v1/streams/s/consume HTTP/1.1\r\nHost: x\r\n{header}Content-Length: {len(body)}\r\n\r\n"
     await conn.send((head + body).encode())
@@ -242,7 +242,7 @@ async def test_a_consumer_that_disconnects_takes_no_event(node: HttpFixture, hea
         await node.store.entered.wait()
     conn.writer.close()
     await eventually(lambda: not waits and not node.server.listener.connections)
-    node.store.apply(commands.stream(STREAM_ADD, b"s", b"", pack_fields([b"f", b"v"]), None, 0))
+    node.store.apply(commands.stream(b"s", stream_actions.Add(b"", pack_fields([b"f", b"v"]), None, 0)))
     node.store.gate.set()
     reply = await node.request("POST", "/v1/streams/s/consume", body=b'{"group": "g", "consumer": "new"}')
     assert len(reply.json["events"]) == 1

@@ -6,10 +6,10 @@ import pytest
 
 from kvstore import limits
 from kvstore.errors import NotAVoter, Overloaded
-from kvstore.model import commands
+from kvstore.model import commands, stream_actions
 from kvstore.model.features import LEVEL
 from kvstore.model.primitives import Level
-from kvstore.model.streams import STREAM_ADD, pack_fields
+from kvstore.model.streams import pack_fields
 from tests.support.security.pki import Pki
 from tests.support.servers.redis_server import TextRedisFixture
 from tests.support.servers.silent_peer import accept_incoming_packets, drop_incoming_packets, needs_linux
@@ -92,7 +92,7 @@ async def test_a_consumer_that_closes_while_its_node_catches_up_takes_nothing(se
     await server.store.entered.wait()
     client.close()
     await eventually(lambda: len(server.server.sessions()) == 1)
-    server.store.apply(commands.stream(STREAM_ADD, b"s", b"", pack_fields([b"f", b"v"]), None, 0))
+    server.store.apply(commands.stream(b"s", stream_actions.Add(b"", pack_fields([b"f", b"v"]), None, 0)))
     server.store.gate.set()
     assert len(await redis("XREADGROUP GROUP g new STREAMS s >")) == 1
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from kvstore.model import commands, steps
+from kvstore.model import commands, steps, stream_actions
 from kvstore.model.features import LEVEL
 from kvstore.model.primitives import Level
-from kvstore.model.streams import STREAM_ADD, pack_fields
+from kvstore.model.streams import pack_fields
 from kvstore.redis import lua
 from tests.support.servers.redis_server import TextRedisFixture
 
@@ -107,7 +107,7 @@ async def test_a_stream_command_sees_that_a_string_has_replaced_the_stream(serve
 
 @pytest.mark.parametrize("command", ["SET k v", "SET k v EX 100", "MSET k v j v"])
 async def test_set_replaces_an_acknowledged_stream(server, redis, command):
-    hold_back(server.store, commands.stream(STREAM_ADD, b"k", b"", pack_fields([b"f", b"v"]), None, 0))
+    hold_back(server.store, commands.stream(b"k", stream_actions.Add(b"", pack_fields([b"f", b"v"]), None, 0)))
     assert await redis(command) == "OK"
     assert [await redis("DEL k"), await redis("TYPE k")] == [1, "none"]
 

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from kvstore import limits
-from kvstore.model import commands
+from kvstore.model import commands, stream_actions
 from kvstore.model.features import LEVEL
-from kvstore.model.streams import STREAM_ADD, event_id, pack_fields
+from kvstore.model.streams import event_id, pack_fields
 from kvstore.redis import lua
 from kvstore.state.stream_types import Stream
 from tests.support.servers.redis_server import TextRedisFixture
@@ -30,7 +30,7 @@ async def server(monkeypatch):
 
 def add_events(server, name, fields):
     for number in range(1, COUNT + 1):
-        server.store.apply(commands.stream(STREAM_ADD, name, event_id(number, 0), pack_fields(fields), None, 0))
+        server.store.apply(commands.stream(name, stream_actions.Add(event_id(number, 0), pack_fields(fields), None, 0)))
 
 
 def events(ids):

@@ -11,8 +11,8 @@ import pytest
 from kvstore import limits
 from kvstore.etcd.proto.rpc_pb2 import RangeRequest, RequestOp, TxnRequest
 from kvstore.http import streams
-from kvstore.model import commands
-from kvstore.model.streams import STREAM_ADD, pack_fields
+from kvstore.model import commands, stream_actions
+from kvstore.model.streams import pack_fields
 from tests.support.programs.etcd import Stub, channel
 from tests.support.servers.etcd_server import EtcdFixture
 from tests.support.turns import TurnMeter
@@ -129,7 +129,7 @@ async def test_concurrent_keyspace_pages_are_built_in_separate_loop_iterations(n
 
 async def test_events_are_decoded_in_slices(node, monkeypatch):
     for key in KEYS:
-        node.store.apply(commands.stream(STREAM_ADD, b"s", b"", pack_fields([b"key", key]), None, 0))
+        node.store.apply(commands.stream(b"s", stream_actions.Add(b"", pack_fields([b"key", key]), None, 0)))
     decoded, most = mock.Mock(side_effect=streams.event_of), 0
     monkeypatch.setattr(streams, "event_of", decoded)
     monkeypatch.setattr(limits, "TURN_ITEMS_MAX", 50)

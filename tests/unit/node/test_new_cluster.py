@@ -11,6 +11,7 @@ import pytest
 
 from kvcli import main
 from kvstore.errors import CorruptData, StorageFull
+from kvstore.model import stream_actions
 from kvstore.model.commands import (
     Origin,
     consume,
@@ -23,13 +24,7 @@ from kvstore.model.commands import (
 )
 from kvstore.model.primitives import Stamp
 from kvstore.model.streams import (
-    CONSUME_IDLE,
-    CONSUME_NEW,
     FIRST_ID,
-    GROUP_ACK,
-    GROUP_CREATE,
-    STREAM_ADD,
-    STREAM_BOUND,
     event_id,
     pack_fields,
     unpack_delivered,
@@ -111,11 +106,15 @@ def test_restored_cluster_keeps_the_state_and_skips_its_counters_ahead(tmp_path:
 
 def test_streams_resume_at_their_positions(tmp_path: Path) -> None:
     machine = Machine()
-    apply(machine, stream(STREAM_BOUND, b"s", 100, 0, 0, 0), stream(GROUP_CREATE, b"s", b"g", FIRST_ID, -1, 1))
-    add = stream(STREAM_ADD, b"s", b"", pack_fields([b"f", b"v"]), None, 0)
+    apply(
+        machine,
+        stream(b"s", stream_actions.SetBounds(100, 0, 0, 0)),
+        stream(b"s", stream_actions.CreateGroup(b"g", FIRST_ID, -1, 1)),
+    )
+    add = stream(b"s", stream_actions.Add(b"", pack_fields([b"f", b"v"]), None, 0))
     apply(machine, add, add, add, at=5)
-    apply(machine, consume(CONSUME_NEW, b"s", b"g", b"a", 2, 1_000, 0), at=6)
-    apply(machine, stream(GROUP_ACK, b"s", b"g", (event_id(5, 0),)))
+    apply(machine, consume(b"s", stream_actions.ReadNew(b"g", b"a", 2, 1_000, 0)), at=6)
+    apply(machine, stream(b"s", stream_actions.Ack(b"g", (event_id(5, 0),))))
     restore_into(write_backup(machine, tmp_path / "snapshots"), tmp_path / "new")
     state = open_restored(tmp_path / "new", "n1").machine
     assert state.digest == machine.digest
@@ -125,8 +124,8 @@ def test_streams_resume_at_their_positions(tmp_path: Path) -> None:
         100,
         {event_id(5, 1): (b"a", 6, 1)},
     )
-    claim = consume(CONSUME_IDLE, b"s", b"g", b"b", 0, FIRST_ID, 10, 0, 1_000)
-    following = consume(CONSUME_NEW, b"s", b"g", b"b", 10, 1_000, 0)
+    claim = consume(b"s", stream_actions.ClaimIdle(b"g", b"b", 0, FIRST_ID, 10, 0, 1_000))
+    following = consume(b"s", stream_actions.ReadNew(b"g", b"b", 10, 1_000, 0))
     added, left, new = apply(state, add, claim, following, at=7)
     assert [event.id for event in unpack_delivered(left.detail).events] == [event_id(5, 1)]
     assert [event.id for event in unpack_delivered(new.detail).events] == [event_id(5, 2), added.detail]

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore import limits
-from kvstore.model import commands, steps, transactions, txn_steps
+from kvstore.model import commands, steps, stream_actions, transactions, txn_steps
 from kvstore.model.primitives import ZERO_STAMP
-from kvstore.model.streams import STREAM_ADD, STREAM_TRIM, TRIM_EVENTS, pack_fields
+from kvstore.model.streams import pack_fields
 from kvstore.node.proposals import Proposals
 from kvstore.state.machine import Machine
 from tests.support.store.machines import apply
@@ -24,7 +24,7 @@ def batch_op(kind, name, *arguments):
 def machine():
     machine = Machine()
     apply(machine, *(commands.put(member, b"") for member in MEMBERS))
-    apply(machine, *[commands.stream(STREAM_ADD, b"stream", b"", pack_fields([b"f", b"v"]), None, 0)] * 100)
+    apply(machine, *[commands.stream(b"stream", stream_actions.Add(b"", pack_fields([b"f", b"v"]), None, 0))] * 100)
     scored = tuple(part for member in MEMBERS for part in (member, 1.0))
     apply(machine, batch_op(steps.Push, b"list", 0, MEMBERS, 0), batch_op(steps.Score, b"ranked", scored, 0))
     return machine
@@ -43,7 +43,7 @@ def machine():
         (batch_op(steps.ListTrim, b"list", 0, 0), 3),
         (batch_op(steps.Pop, b"list", steps.LIST, 1, 100, 0), 3),
         (batch_op(steps.RemoveScores, b"ranked", 0.0, 0, 6.0, 0), 3),
-        (commands.stream(STREAM_TRIM, b"stream", (TRIM_EVENTS, 0, 0)), 3),
+        (commands.stream(b"stream", stream_actions.Trim(stream_actions.KeepNewest(0, 0))), 3),
         (commands.checked(commands.delete_range(b"m", b"n"), 1), 3),
         (transactions.transaction((), (), [txn_steps.DeleteRange(b"m", b"n")]), 3),
     ],

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from kvstore.errors import NoLeader
-from kvstore.model import commands, steps
+from kvstore.model import commands, steps, stream_actions
 from kvstore.model.primitives import Level
 from kvstore.model.results import FULL, STREAM_FULL, OpResult
-from kvstore.model.streams import STREAM_ADD, STREAM_BOUND, pack_fields
+from kvstore.model.streams import pack_fields
 from kvstore.node.refusals import refusal
 from kvstore.state.machine import Machine
 from kvstore.workers.link import Link
@@ -29,8 +29,8 @@ EVENT_ARGUMENTS = (b"", pack_fields([b"f", b"v"]), None, 0)
         (
             "streams_max",
             "streams",
-            commands.stream(STREAM_ADD, b"a", *EVENT_ARGUMENTS),
-            commands.stream(STREAM_ADD, b"b", *EVENT_ARGUMENTS),
+            commands.stream(b"a", stream_actions.Add(*EVENT_ARGUMENTS)),
+            commands.stream(b"b", stream_actions.Add(*EVENT_ARGUMENTS)),
         ),
     ],
 )
@@ -47,8 +47,10 @@ def test_refusal_by_an_older_leader_names_the_limits_that_may_be_reached():
 
 def test_batch_step_result_keeps_the_format_that_older_members_store():
     machine = with_settings(Machine(), streams_max=1)
-    apply(machine, commands.stream(STREAM_ADD, b"a", *EVENT_ARGUMENTS))
-    (result,) = apply(machine, commands.atomic_batch((), [steps.ChangeStream((b"b",), STREAM_BOUND, (1, 0, 0, 0))]))
+    apply(machine, commands.stream(b"a", stream_actions.Add(*EVENT_ARGUMENTS)))
+    (result,) = apply(
+        machine, commands.atomic_batch((), [steps.change_stream(b"b", stream_actions.SetBounds(1, 0, 0, 0))])
+    )
     assert steps.unpack_results(result.detail) == ((steps.NO_ERROR, (STREAM_FULL, 0, 0, b"")),)
 
 

@@ -6,8 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvstore.model import stream_actions
 from kvstore.model.commands import Op, stream
-from kvstore.model.streams import FIRST_ID, GROUP_CREATE, GROUP_DESTROY, STREAM_ADD, STREAM_REMOVE, pack_fields
+from kvstore.model.streams import FIRST_ID, pack_fields
 from kvstore.node.datatypes.streams import StreamWaits
 from kvstore.node.request_timeouts import RequestTimeouts
 from kvstore.state.machine import Machine
@@ -20,7 +21,7 @@ async def start_waiters(count: int) -> tuple[Machine, StreamWaits, list[asyncio.
     """Starts `count` waiting consumers of a group that has already received every event."""
     loop, machine = asyncio.get_running_loop(), Machine()
     waits = StreamWaits(loop, RequestTimeouts(loop, 0.001), SimpleNamespace(machine=machine), nullcontext)
-    apply(machine, stream(GROUP_CREATE, STREAM, b"g", FIRST_ID, -1, 1))
+    apply(machine, stream(STREAM, stream_actions.CreateGroup(b"g", FIRST_ID, -1, 1)))
     waits.on_applied()
     waiters = [asyncio.ensure_future(waits.wait({STREAM: FIRST_ID}, group=b"g", timeout_s=30)) for _ in range(count)]
     await asyncio.sleep(0)
@@ -29,7 +30,7 @@ async def start_waiters(count: int) -> tuple[Machine, StreamWaits, list[asyncio.
 
 async def test_new_event_wakes_one_waiter() -> None:
     machine, waits, waiters = await start_waiters(3)
-    apply(machine, stream(STREAM_ADD, STREAM, b"", pack_fields([b"f", b"v"]), None, 0))
+    apply(machine, stream(STREAM, stream_actions.Add(b"", pack_fields([b"f", b"v"]), None, 0)))
     waits.on_applied()
     await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
     done, left = await asyncio.wait(waiters, timeout=0.05)
@@ -38,7 +39,9 @@ async def test_new_event_wakes_one_waiter() -> None:
     await asyncio.gather(*waiters)
 
 
-@pytest.mark.parametrize("end", [stream(GROUP_DESTROY, STREAM, b"g"), stream(STREAM_REMOVE, STREAM)])
+@pytest.mark.parametrize(
+    "end", [stream(STREAM, stream_actions.DestroyGroup(b"g")), stream(STREAM, stream_actions.Remove())]
+)
 async def test_group_deletion_wakes_all_waiters(end: Op) -> None:
     machine, waits, waiters = await start_waiters(5)
     apply(machine, end)

@@ -7,10 +7,10 @@ import msgpack
 import pytest
 
 from kvstore.limits import DOWNTIME_CREDIT_DELAY_MS
-from kvstore.model import commands, steps
+from kvstore.model import commands, steps, stream_actions
 from kvstore.model.commands import KEEP_LEASE, KIND_OPS, ClockReading, Command, Origin, UnknownCommand
 from kvstore.model.primitives import Stamp
-from kvstore.model.streams import STREAM_ADD, STREAM_REMOVE, pack_fields
+from kvstore.model.streams import pack_fields
 from kvstore.state import deadline_index
 from kvstore.state.deadline_index import DeadlineIndex
 from kvstore.state.expiry_deadlines import DEADLINE_BYTES
@@ -25,7 +25,7 @@ EVENT = (b"", pack_fields([b"n", b"1"]), None, 0)
 CREATE_STEPS = {
     "string": steps.Put((b"k",), b"v", 0),
     "list": steps.Push((b"k",), 1, (b"x",), 0),
-    "stream": steps.ChangeStream((b"k",), STREAM_ADD, EVENT),
+    "stream": steps.change_stream(b"k", stream_actions.Add(*EVENT)),
 }
 
 
@@ -77,7 +77,7 @@ def test_key_of_any_type_expires_even_after_rename(kind):
         ("string", batch_op(steps.Delete((b"k",)), put_step(b"k", steps.KEEP_TTL))),
         ("list", batch_op(steps.Pop((b"k",), steps.LIST, 0, 1, 0), CREATE_STEPS["list"])),
         ("list", batch_op(put_step(b"k", steps.KEEP_TTL))),
-        ("stream", commands.stream(STREAM_REMOVE, b"k")),
+        ("stream", commands.stream(b"k", stream_actions.Remove())),
         *((kind, batch_op(expire_step(b"k", 0))) for kind in CREATE_STEPS),
         *((kind, batch_op(put_step(b"other", 0), steps.Rename((b"other", b"k"), 0))) for kind in CREATE_STEPS),
     ],

@@ -2,8 +2,8 @@
 
 import random
 
-from kvstore.model import commands, steps
-from kvstore.model.streams import STREAM_ADD, STREAM_TRIM, TRIM_EVENTS, pack_fields
+from kvstore.model import commands, steps, stream_actions
+from kvstore.model.streams import pack_fields
 from kvstore.state import expiry
 from kvstore.state.databases import database_of
 from kvstore.state.machine import Machine
@@ -44,8 +44,8 @@ def test_sizes_of_databases_add_up_and_survive_a_snapshot():
                 steps.Put((name,), bytes(rng.randrange(50)), rng.choice((0, -1, 5_000))),
                 steps.Push((name,), 1, (b"a", b"bb"), 0),
                 steps.Pop((name,), steps.LIST, 0, 1, rng.choice((0, 1_000))),
-                steps.ChangeStream((name,), STREAM_ADD, (b"", pack_fields([b"f", b"v"]), None, 0)),
-                steps.ChangeStream((name,), STREAM_TRIM, ((TRIM_EVENTS, 1, 0),)),
+                steps.change_stream(name, stream_actions.Add(b"", pack_fields([b"f", b"v"]), None, 0)),
+                steps.change_stream(name, stream_actions.Trim(stream_actions.KeepNewest(1, 0))),
                 steps.Expire((name,), rng.choice((0, 5_000)), steps.ALWAYS),
                 steps.Rename((name, other), 0),
                 steps.Delete((name,)),

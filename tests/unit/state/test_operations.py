@@ -6,7 +6,7 @@ from typing import get_args
 import pytest
 
 from kvstore.errors import Forbidden
-from kvstore.model import commands
+from kvstore.model import commands, stream_actions
 from kvstore.model.auth import Rights
 from kvstore.model.operations import OPERATIONS, is_well_formed, permission
 from kvstore.model.step_properties import STEPS
@@ -26,6 +26,12 @@ def test_every_operation_kind_has_a_layout_a_table_entry_and_a_handler() -> None
 
 def test_every_kind_of_step_has_its_properties_and_an_effect() -> None:
     assert {*get_args(Step)} == STEPS.keys() == STEP_EFFECTS.keys()
+
+
+def test_every_stream_action_has_its_properties_and_a_number_of_its_own() -> None:
+    assert {*get_args(stream_actions.Action)} == stream_actions.ACTIONS.keys()
+    for kinds in (get_args(stream_actions.Change), get_args(stream_actions.Request)):
+        assert len({stream_actions.ACTIONS[kind].number for kind in kinds}) == len(kinds)
 
 
 @pytest.mark.parametrize(

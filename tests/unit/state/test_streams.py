@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from kvstore.errors import StreamFull
+from kvstore.model import stream_actions
 from kvstore.model.commands import OP_TXN, Op, consume, delete, put, stream, user_scoped_key, with_token
 from kvstore.model.features import STREAMS
 from kvstore.model.operations import is_well_formed, required_level, within_limits
@@ -20,23 +21,8 @@ from kvstore.model.results import (
     OpResult,
 )
 from kvstore.model.streams import (
-    CONSUME_CLAIM,
-    CONSUME_IDLE,
-    CONSUME_NEW,
-    CONSUME_OWN,
-    CONSUMER_DELETE,
     FIRST_ID,
-    GROUP_ACK,
-    GROUP_CREATE,
-    GROUP_DESTROY,
-    STREAM_ADD,
-    STREAM_BOUND,
-    STREAM_DELETE,
-    STREAM_REMOVE,
-    STREAM_TRIM,
-    TRIM_EVENTS,
     BadEventId,
-    ClaimOptions,
     Event,
     pack_fields,
     parse_id,
@@ -53,7 +39,9 @@ STREAM = b"orders"
 
 
 def add_op(value: bytes = b"v", event_id: str = "", name: bytes = STREAM) -> Op:
-    return stream(STREAM_ADD, name, parse_id(event_id) if event_id else b"", pack_fields([b"f", value]), None, 0)
+    return stream(
+        name, stream_actions.Add(parse_id(event_id) if event_id else b"", pack_fields([b"f", value]), None, 0)
+    )
 
 
 def apply_op(machine: Machine, op: Op, at: int = 0) -> OpResult:
@@ -64,7 +52,7 @@ def apply_op(machine: Machine, op: Op, at: int = 0) -> OpResult:
 
 
 def consume_new(machine: Machine, consumer: bytes = b"c", count: int = 10, at: int = 0) -> list[str]:
-    result = apply_op(machine, consume(CONSUME_NEW, STREAM, b"g", consumer, count, 10_000, 0), at)
+    result = apply_op(machine, consume(STREAM, stream_actions.ReadNew(b"g", consumer, count, 10_000, 0)), at)
     assert result.status == APPLIED
     return event_ids(result)
 
@@ -77,8 +65,8 @@ def machine_with_group(*values: bytes, **bounds: int) -> Machine:
     machine = Machine()
     if bounds:
         settings = {"events": 0, "size": 0, "ms": 0, "discard": 0} | bounds
-        apply_op(machine, stream(STREAM_BOUND, STREAM, *settings.values()))
-    assert apply_op(machine, stream(GROUP_CREATE, STREAM, b"g", FIRST_ID, -1, 1)).status == APPLIED
+        apply_op(machine, stream(STREAM, stream_actions.SetBounds(*settings.values())))
+    assert apply_op(machine, stream(STREAM, stream_actions.CreateGroup(b"g", FIRST_ID, -1, 1))).status == APPLIED
     for number, value in enumerate(values):
         assert apply_op(machine, add_op(value, f"{number + 1}")).status == APPLIED
     return machine
@@ -117,22 +105,24 @@ def test_consumers_share_the_events_and_each_is_acknowledged_once() -> None:
     assert consume_new(machine, b"x", 2) == ["1-0", "2-0"]
     assert consume_new(machine, b"y") == ["3-0"]
     assert consume_new(machine, b"y") == []
-    ack = stream(GROUP_ACK, STREAM, b"g", (parse_id("1"), parse_id("3")))
+    ack = stream(STREAM, stream_actions.Ack(b"g", (parse_id("1"), parse_id("3"))))
     assert [apply_op(machine, ack).version, apply_op(machine, ack).version] == [2, 0]
-    assert event_ids(apply_op(machine, consume(CONSUME_OWN, STREAM, b"g", b"x", 10, 1000, FIRST_ID))) == ["2-0"]
+    assert event_ids(apply_op(machine, consume(STREAM, stream_actions.ReadOwn(b"g", b"x", 10, 1000, FIRST_ID)))) == [
+        "2-0"
+    ]
 
 
 def test_idle_pending_events_can_be_claimed() -> None:
     machine = machine_with_group(b"a", b"b")
     consume_new(machine, b"x", at=1_000)
-    idle = consume(CONSUME_IDLE, STREAM, b"g", b"y", 500, FIRST_ID, 10, 0, 1000)
+    idle = consume(STREAM, stream_actions.ClaimIdle(b"g", b"y", 500, FIRST_ID, 10, 0, 1000))
     assert event_ids(apply_op(machine, idle, 1_200)) == []
     assert event_ids(apply_op(machine, idle, 1_500)) == ["1-0", "2-0"]
-    claim = consume(CONSUME_CLAIM, STREAM, b"g", b"z", 0, (parse_id("2"),), tuple(ClaimOptions()), 1000)
+    claim = consume(STREAM, stream_actions.Claim(b"g", b"z", 0, (parse_id("2"),), stream_actions.DEFAULT_CLAIM, 1000))
     assert event_ids(apply_op(machine, claim, 1_500)) == ["2-0"]
     group = machine.streams.get(STREAM).groups[b"g"]  # type: ignore[union-attr]
     assert [(consumer, times) for consumer, _, times in group.pending.values()] == [(b"y", 2), (b"z", 3)]
-    assert apply_op(machine, stream(CONSUMER_DELETE, STREAM, b"g", b"z")).version == 1
+    assert apply_op(machine, stream(STREAM, stream_actions.DeleteConsumer(b"g", b"z"))).version == 1
     assert list(group.pending) == [parse_id("1")]
 
 
@@ -140,8 +130,8 @@ def test_forced_claim_is_bounded_at_admission() -> None:
     machine = with_settings(machine_with_group(b"a", b"b", b"c"), stream_pending_max=2)
 
     def claim(*events: str, force: int = 1) -> list[str]:
-        claim_options = tuple(ClaimOptions(force=force))
-        op = consume(CONSUME_CLAIM, STREAM, b"g", b"c", 0, tuple(map(parse_id, events)), claim_options, 1_000)
+        claim_options = stream_actions.DEFAULT_CLAIM._replace(force=force)
+        op = consume(STREAM, stream_actions.Claim(b"g", b"c", 0, tuple(map(parse_id, events)), claim_options, 1_000))
         if (refused := check_claim_bound(machine, op)) is not None:
             raise refused
         return event_ids(apply_op(machine, op))
@@ -157,7 +147,7 @@ def test_forced_claim_is_bounded_at_admission() -> None:
 
 def test_metrics_cover_all_streams_and_groups() -> None:
     machine = machine_with_group(b"a", b"b", b"c")
-    apply_op(machine, stream(GROUP_CREATE, STREAM, b"done", b"", -1, 0))
+    apply_op(machine, stream(STREAM, stream_actions.CreateGroup(b"done", b"", -1, 0)))
     apply_op(machine, add_op(name=b"other"))
     consume_new(machine, count=1)
     streams = machine.streams
@@ -168,9 +158,9 @@ def test_metrics_cover_all_streams_and_groups() -> None:
 def test_replies_are_bounded_in_bytes_but_never_empty() -> None:
     machine = machine_with_group(*[b"x" * 100] * 5)
     for expected in (["1-0", "2-0"], ["3-0", "4-0"], ["5-0"]):
-        result = apply_op(machine, consume(CONSUME_NEW, STREAM, b"g", b"c", 10, 300, 0))
+        result = apply_op(machine, consume(STREAM, stream_actions.ReadNew(b"g", b"c", 10, 300, 0)))
         assert event_ids(result) == expected
-    (result,) = apply(machine, consume(CONSUME_OWN, STREAM, b"g", b"c", 10, 0, FIRST_ID))
+    (result,) = apply(machine, consume(STREAM, stream_actions.ReadOwn(b"g", b"c", 10, 0, FIRST_ID)))
     assert event_ids(result) == ["1-0"]
 
 
@@ -179,10 +169,10 @@ def test_full_stream_refuses_events_while_a_group_needs_its_oldest_event() -> No
     assert apply_op(machine, add_op(event_id="3")).status == STREAM_FULL
     consume_new(machine, count=1)
     assert apply_op(machine, add_op(event_id="3")).status == STREAM_FULL  # it is pending
-    apply_op(machine, stream(GROUP_ACK, STREAM, b"g", (parse_id("1"),)))
+    apply_op(machine, stream(STREAM, stream_actions.Ack(b"g", (parse_id("1"),))))
     assert apply_op(machine, add_op(event_id="3")).status == APPLIED
     assert apply_op(machine, add_op(event_id="4")).status == STREAM_FULL
-    apply_op(machine, stream(GROUP_DESTROY, STREAM, b"g"))
+    apply_op(machine, stream(STREAM, stream_actions.DestroyGroup(b"g")))
     assert apply_op(machine, add_op(event_id="4")).status == APPLIED
     assert len(machine.streams.get(STREAM)) == 2  # type: ignore[arg-type]
 
@@ -201,23 +191,23 @@ def test_bytes_are_limited_per_stream_and_across_all_streams() -> None:
     assert [apply_op(machine, add_op(b"x" * 900)).status for _ in range(3)] == [APPLIED, STREAM_FULL, STREAM_FULL]
     machine = with_settings(Machine(), streams_bytes_max=2_000)
     assert [apply_op(machine, add_op(b"x" * 900)).status for _ in range(3)] == [APPLIED, APPLIED, STREAM_FULL]
-    assert apply_op(machine, stream(STREAM_TRIM, STREAM, (TRIM_EVENTS, 1, 0))).version == 1
+    assert apply_op(machine, stream(STREAM, stream_actions.Trim(stream_actions.KeepNewest(1, 0)))).version == 1
     assert apply_op(machine, add_op(b"x" * 900)).status == APPLIED
-    assert apply_op(machine, stream(STREAM_REMOVE, STREAM)).version == 2
+    assert apply_op(machine, stream(STREAM, stream_actions.Remove())).version == 2
     assert (len(machine.streams), machine.streams.bytes, machine.streams.digest) == (0, 0, 0)
 
 
 def test_any_write_expires_old_events_by_log_time() -> None:
     machine = Machine()
-    apply_op(machine, stream(STREAM_BOUND, STREAM, 0, 0, 5_000, 0))
+    apply_op(machine, stream(STREAM, stream_actions.SetBounds(0, 0, 5_000, 0)))
     for at in (10_000, 12_000, 14_000):
         apply_op(machine, add_op(), at)
     apply(machine, put(b"k", b"v"), at=15_500)
     assert len(machine.streams.get(STREAM)) == 2  # type: ignore[arg-type]
-    apply_op(machine, stream(GROUP_CREATE, STREAM, b"g", FIRST_ID, -1, 0), 15_600)
+    apply_op(machine, stream(STREAM, stream_actions.CreateGroup(b"g", FIRST_ID, -1, 0)), 15_600)
     apply(machine, put(b"k", b"v"), at=30_000)
     assert consume_new(machine, at=30_000) == ["12000-0", "14000-0"]  # the group needed them
-    apply(machine, stream(GROUP_ACK, STREAM, b"g", (parse_id("12000"),)), put(b"k", b"v"), at=30_001)
+    apply(machine, stream(STREAM, stream_actions.Ack(b"g", (parse_id("12000"),))), put(b"k", b"v"), at=30_001)
     apply(machine, put(b"k", b"v"), at=32_000)
     assert len(machine.streams.get(STREAM)) == 1  # type: ignore[arg-type]
 
@@ -225,7 +215,7 @@ def test_any_write_expires_old_events_by_log_time() -> None:
 def test_event_is_atomic_with_its_transaction() -> None:
     machine = Machine()
     absent = (TARGET_EXISTS, b"k", EQUAL, 0)
-    body = stream(STREAM_ADD, STREAM, b"", pack_fields([b"f", b"v"]), None, 0)
+    body = stream(STREAM, stream_actions.Add(b"", pack_fields([b"f", b"v"]), None, 0))
     op = wire.typed((OP_TXN, [absent], [(0, b"k", b"v", 0), body], ()))
     assert required_level(op) == STREAMS
     first, second = apply_op(machine, op, 5), apply_op(machine, op, 6)
@@ -239,7 +229,7 @@ def test_late_acknowledgement_aborts_its_transaction() -> None:
     machine = machine_with_group(b"a")
     consume_new(machine)
     done = wire.typed(
-        (OP_TXN, (), [(0, b"k", b"done", 0), stream(GROUP_ACK, STREAM, b"g", (parse_id("1"),)), add_op()], ())
+        (OP_TXN, (), [(0, b"k", b"done", 0), stream(STREAM, stream_actions.Ack(b"g", (parse_id("1"),))), add_op()], ())
     )
     result = apply_op(machine, done)
     assert (result.status, unpack_results(result.detail)[1][:2]) == (APPLIED, (1, 1))
@@ -257,12 +247,12 @@ def test_a_full_stream_refuses_the_whole_transaction() -> None:
 @pytest.mark.parametrize(
     "step",
     [
-        stream(STREAM_REMOVE, STREAM),
-        stream(STREAM_ADD, STREAM, parse_id("5"), b"", None, 0),
-        stream(STREAM_ADD, STREAM, b"", b"", None, 1),
-        stream(STREAM_ADD, b"", b"", b"", None, 0),
-        stream(99, STREAM),
-        (16, STREAM_ADD, STREAM),
+        stream(STREAM, stream_actions.Remove()),
+        stream(STREAM, stream_actions.Add(parse_id("5"), b"", None, 0)),
+        stream(STREAM, stream_actions.Add(b"", b"", None, 1)),
+        stream(b"", stream_actions.Add(b"", b"", None, 0)),
+        (16, 99, STREAM, ()),
+        (16, 0, STREAM),
     ],
 )
 def test_transaction_steps_may_only_append_or_acknowledge(step: Any) -> None:
@@ -275,7 +265,7 @@ def test_refused_append_can_be_retried_and_applies_once() -> None:
     idempotent = with_token(add_op(b"b"), user_scoped_key("ann", b"once"))
     assert apply_op(machine, idempotent, 50).status == STREAM_FULL
     consume_new(machine)
-    apply_op(machine, stream(GROUP_ACK, STREAM, b"g", (parse_id("1"),)))
+    apply_op(machine, stream(STREAM, stream_actions.Ack(b"g", (parse_id("1"),))))
     results = [apply_op(machine, idempotent, at) for at in (60, 70)]
     assert results[0] == results[1]
     assert machine.streams.events == 1
@@ -283,26 +273,26 @@ def test_refused_append_can_be_retried_and_applies_once() -> None:
 
 def test_missing_stream_or_group_and_duplicate_group_are_reported() -> None:
     machine = machine_with_group(b"a")
-    assert apply_op(machine, stream(GROUP_CREATE, STREAM, b"g", b"", -1, 0)).status == GROUP_EXISTS
-    gone = apply_op(machine, consume(CONSUME_NEW, STREAM, b"other", b"c", 1, 1, 0))
+    assert apply_op(machine, stream(STREAM, stream_actions.CreateGroup(b"g", b"", -1, 0))).status == GROUP_EXISTS
+    gone = apply_op(machine, consume(STREAM, stream_actions.ReadNew(b"other", b"c", 1, 1, 0)))
     assert (gone.status, gone.version) == (STREAM_NOT_FOUND, 1)
-    absent = apply_op(machine, stream(GROUP_CREATE, b"other", b"g", b"", -1, 0))
+    absent = apply_op(machine, stream(b"other", stream_actions.CreateGroup(b"g", b"", -1, 0)))
     assert (absent.status, absent.version) == (STREAM_NOT_FOUND, 0)
 
 
 @pytest.mark.parametrize(
     "op",
     [
-        (16, STREAM_ADD, STREAM, (b"12", b"", None, 0)),
-        (16, STREAM_ADD, STREAM, (b"", "text", None, 0)),
-        (16, STREAM_ADD, STREAM, (b"", b"", (9, 1, 0), 0)),
-        (16, STREAM_ADD, STREAM, (b"", b"", None)),
-        (16, STREAM_DELETE, STREAM, ([b"x" * 15],)),
+        (16, 0, STREAM, (b"12", b"", None, 0)),
+        (16, 0, STREAM, (b"", "text", None, 0)),
+        (16, 0, STREAM, (b"", b"", (9, 1, 0), 0)),
+        (16, 0, STREAM, (b"", b"", None)),
+        (16, 2, STREAM, ([b"x" * 15],)),
         (16, -1, STREAM, ()),
-        (16, STREAM_REMOVE, "text", ()),
-        (17, CONSUME_NEW, STREAM, (b"g", b"c", -1, 0, 0)),
-        (17, CONSUME_NEW, STREAM, (b"g", b"c", 1, 0, 0), b"once"),
-        (17, CONSUME_CLAIM, STREAM, (b"g", b"c", 0, (), (0, 0), 0)),
+        (16, 3, "text", ()),
+        (17, 0, STREAM, (b"g", b"c", -1, 0, 0)),
+        (17, 0, STREAM, (b"g", b"c", 1, 0, 0), b"once"),
+        (17, 2, STREAM, (b"g", b"c", 0, (), (0, 0), 0)),
     ],
 )
 def test_malformed_stream_operations_are_rejected(op: Any) -> None:
@@ -320,19 +310,28 @@ def random_op(rng: random.Random) -> Op:
         [
             lambda: add_op(bytes(rng.randint(0, 30)), name=name),
             lambda: add_op(b"v", name=name),
-            lambda: stream(GROUP_CREATE, name, rng.choice([b"g", b"h"]), rng.choice([b"", event]), -1, flag),
-            lambda: consume(CONSUME_NEW, name, b"g", who, rng.randint(0, 3), 50, rng.randint(0, 1)),
-            lambda: consume(CONSUME_OWN, name, b"g", who, 2, 50, event),
-            lambda: consume(CONSUME_CLAIM, name, b"g", who, 3, (event,), (1, -1, -1, rng.randint(0, 1), 0, event), 50),
-            lambda: consume(CONSUME_IDLE, name, b"g", who, 3, event, 2, rng.randint(0, 1), 50),
-            lambda: stream(GROUP_ACK, name, b"g", (event, parse_id(str(rng.randint(0, 40))))),
-            lambda: stream(STREAM_DELETE, name, (event,)),
-            lambda: stream(STREAM_TRIM, name, (TRIM_EVENTS, rng.randint(3, 9), rng.randint(0, 2))),
-            lambda: stream(STREAM_BOUND, name, rng.choice([0, 5]), rng.choice([0, 500]), rng.choice([0, 5_000]), flag),
-            lambda: stream(CONSUMER_DELETE, name, b"g", who),
-            lambda: stream(STREAM_REMOVE, name) if rng.random() < 0.2 else delete(b"k"),
+            lambda: stream(
+                name, stream_actions.CreateGroup(rng.choice([b"g", b"h"]), rng.choice([b"", event]), -1, flag)
+            ),
+            lambda: consume(name, stream_actions.ReadNew(b"g", who, rng.randint(0, 3), 50, rng.randint(0, 1))),
+            lambda: consume(name, stream_actions.ReadOwn(b"g", who, 2, 50, event)),
+            lambda: consume(
+                name,
+                stream_actions.Claim(
+                    b"g", who, 3, (event,), stream_actions.ClaimOptions(1, -1, -1, rng.randint(0, 1), 0, event), 50
+                ),
+            ),
+            lambda: consume(name, stream_actions.ClaimIdle(b"g", who, 3, event, 2, rng.randint(0, 1), 50)),
+            lambda: stream(name, stream_actions.Ack(b"g", (event, parse_id(str(rng.randint(0, 40)))))),
+            lambda: stream(name, stream_actions.Delete((event,))),
+            lambda: stream(name, stream_actions.Trim(stream_actions.KeepNewest(rng.randint(3, 9), rng.randint(0, 2)))),
+            lambda: stream(
+                name, stream_actions.SetBounds(rng.choice([0, 5]), rng.choice([0, 500]), rng.choice([0, 5_000]), flag)
+            ),
+            lambda: stream(name, stream_actions.DeleteConsumer(b"g", who)),
+            lambda: stream(name, stream_actions.Remove()) if rng.random() < 0.2 else delete(b"k"),
         ]
-    )()  # fmt: skip
+    )()
 
 
 @pytest.mark.parametrize("seed", range(8))
@@ -354,12 +353,12 @@ def test_restored_streams_behave_like_the_original(seed: int) -> None:
     sizes = [len(machine.streams.get(name) or ()) for name in machine.streams]
     assert machine.streams.events == sum(sizes)
     for name in list(machine.streams):
-        apply_op(machine, stream(STREAM_REMOVE, name))
+        apply_op(machine, stream(name, stream_actions.Remove()))
     assert (machine.streams.bytes, machine.streams.digest) == (0, 0)
 
 
 def test_snapshot_omits_streams_when_there_are_none() -> None:
     machine = machine_with_group(b"a")
     assert "streams" in contents_of(machine.snapshot())["header"]
-    apply_op(machine, stream(STREAM_REMOVE, STREAM))
+    apply_op(machine, stream(STREAM, stream_actions.Remove()))
     assert "streams" not in contents_of(machine.snapshot())["header"]
