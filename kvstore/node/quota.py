@@ -145,7 +145,6 @@ class Quota:
 
         `op` is not an atomic batch, and neither frees room nor ignores the quota.
         """
-        is_transaction = isinstance(op, commands.Txn | commands.LargeTxn)
         for part in transactions.innermost_steps(op) if isinstance(op, commands.Txn | commands.LargeTxn) else (op,):
             if isinstance(part, commands.PutLeased | txn_steps.Put):
                 kept = part.lease == KEEP_LEASE and has_client_lease(self._state.machine, part.key)
@@ -156,7 +155,7 @@ class Quota:
                 if not stream_actions.frees_room(part.action):
                     yield part.stream, False
             else:
-                assert is_transaction, f"the quota does not know what {type(part).__name__} adds"
+                assert part is not op, f"the quota does not know what {type(op).__name__} adds"
 
     def _limit_error(self, scope: int, more: str = "") -> KvError:
         if scope == _WHOLE_STORE_SCOPE:

@@ -183,7 +183,7 @@ class View:
         self.upgraded = machine.feature_level >= COLLECTIONS
         """Whether the cluster is known to accept atomic batches."""
         self.has_counters = machine.feature_level >= COUNTERS
-        """Whether it accepts the step STRING_INCREMENT."""
+        """Whether it accepts the step `StringIncrement`."""
         self.context = Context()
         """That of the current command."""
         self.steps: list[Step] = []

@@ -1,10 +1,13 @@
 """Wire and log compatibility with earlier releases, in both directions."""
 
 import json
+from collections.abc import Iterator
+from hashlib import blake2b
 from pathlib import Path
 from typing import Any
 
 import msgpack
+import msgspec
 import pytest
 
 from kvstore.model import commands, operations
@@ -71,3 +74,38 @@ def test_old_log_entries_decode_and_encode_identically(recorded_release: dict[st
             assert commands.encode(list(command.ops), command.stamp, command.clock) == data
         else:
             assert commands.encode_hints(command.hints, command.stamp, command.origin) == data
+
+
+def test_old_operations_keep_the_digests_that_recognize_their_retries(recorded_release: dict[str, Any]) -> None:
+    for _, _, data in recorded_frames(recorded_release, "envelopes"):
+        for op, stored in zip(commands.decode(data).ops, msgpack.unpackb(data)[2], strict=False):
+            if not isinstance(op, commands.Put | commands.Delete | commands.Checked):
+                body = msgpack.packb(stored if op.token is None else stored[:-1])
+                assert commands.op_digest(op) == int.from_bytes(blake2b(body, digest_size=8).digest(), "little")
+
+
+def mutations(part: Any) -> Iterator[Any]:
+    """`part` with one value replaced, dropped or appended, at any depth."""
+    yield from (None, True, 0, 1, -1, 1.0, 2**64 - 1, "YQ==", b"", [])
+    if isinstance(part, list):
+        yield [*part, None]
+        for at, each in enumerate(part):
+            yield part[:at] + part[at + 1 :]
+            yield from ([*part[:at], other, *part[at + 1 :]] for other in mutations(each))
+
+
+def test_the_decoder_converts_nothing_that_it_accepts() -> None:
+    """Otherwise this version would apply an entry at which an earlier one stops, or compute another digest."""
+    accepted = refused = 0
+    newest = max(RELEASES, key=lambda path: [*map(int, path.parent.name.split("."))])
+    for _, _, data in recorded_frames(json.loads(newest.read_bytes()), "envelopes"):
+        _, kind, ops, *_ = msgpack.unpackb(data)
+        for op in mutations(ops[0]) if kind == commands.KIND_OPS and len(ops) == 1 else ():
+            try:
+                (decoded,) = commands.ops_from_wire([op])
+            except commands.UnknownCommand:
+                refused += 1
+            else:
+                accepted += 1
+                assert msgspec.msgpack.encode(commands.to_wire(decoded)) == msgpack.packb(op)
+    assert min(accepted, refused) > 500
