@@ -554,6 +554,9 @@ def _value_bytes(put: Put | None) -> int:
 
 
 def _step_bytes(step: Step) -> int:
-    parts = chain.from_iterable(field if type(field) is tuple else (field,) for field in astuple(step))
+    fields = astuple(step)
+    if type(step) is steps.ChangeStream or type(step) is steps.Consume:
+        fields += astuple(step.action)
+    parts = chain.from_iterable(field if type(field) is tuple else (field,) for field in fields)
     sizes = [len(part) for part in parts if type(part) is bytes]
     return sum(sizes) + _ELEMENT_OVERHEAD_BYTES * len(sizes)

@@ -198,7 +198,10 @@ async def test_a_script_receives_only_the_elements_that_are_really_popped(redis,
     assert [popped, refused[:9], await redis("LLEN q")] == ["d" * 200, "-TOOLARGE", 1]
 
 
-@pytest.mark.parametrize("call", ["'set', 'k' .. i, big", "'rpush', 'k', big", "'sunionstore', 'k' .. i, 'source'"])
+@pytest.mark.parametrize(
+    "call",
+    ["'set', 'k' .. i, big", "'rpush', 'k', big", "'sunionstore', 'k' .. i, 'source'", "'xadd', 'k', '*', 'f', big"],
+)
 async def test_the_changes_of_a_script_are_bounded_while_it_runs(server, redis, monkeypatch, call):
     await redis("SADD", "source", "x" * 10_000)
     monkeypatch.setattr(limits, "REDIS_COMMAND_BYTES_MAX", 20_000)
