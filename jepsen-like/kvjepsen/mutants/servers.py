@@ -32,6 +32,7 @@ from kvstore.model.commands import Put
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED
 from kvstore.model.transactions import TARGET_CREATE_REVISION
+from kvstore.model.txn_steps import Comparison
 from kvstore.node.datatypes.queues import Handouts
 from kvstore.node.lease_timers import LeaseTimers
 from kvstore.node.read_index import QuorumReads
@@ -278,8 +279,8 @@ def long_work_not_sliced() -> Iterator[None]:
 def guard_ignored() -> Iterator[None]:
     """A transaction ignores comparisons of create_revision, so a former lock holder can still write."""
 
-    def holds(record: Any, comparison: Any) -> bool:
-        return comparison[0] == TARGET_CREATE_REVISION or original(record, comparison)
+    def holds(contents: Contents, comparison: Comparison) -> bool:
+        return comparison.target == TARGET_CREATE_REVISION or original(contents, comparison)
 
     original = transactions._holds
     with mock.patch.object(transactions, "_holds", holds):
