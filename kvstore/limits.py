@@ -506,6 +506,8 @@ DISK_HUNG_S_MIN: Final = 3.0
 DISK_HUNG_S_MAX: Final = 10.0
 # A leader that has stepped down because it could not commit does not campaign for so many election timeouts.
 ABSTAIN_ELECTIONS: Final = 10
+# With more uncommitted bytes than this, a leader blames late replies on its load, and does not step down for them.
+LIGHT_LOAD_BYTES_MAX: Final = 64 << 10
 # Health: how often a node checks its progress. It is unavailable after so many seconds without any, or so many election
 # timeouts if that is longer. Then it ends the requests that wait for changes, at this interval.
 HEALTH_CHECK_S: Final = 0.25

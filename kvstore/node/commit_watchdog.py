@@ -6,6 +6,10 @@ with a majority and cannot commit. That follower ignores the other's vote reques
 The leader cannot tell a failed link from a failed member. So it asks the followers that have the waiting entries which
 voters they reach. If one of them reaches a majority that can store entries, including a voter that the leader does not
 reach, that follower takes over. Otherwise an election would gain nothing, and the leader goes on serving reads.
+
+A leader whose network delivers everything late is in contact too, and commits, but only after its clients have given
+up. Load can have the same effect, and must cause no election. So the leader steps down only if replies stay late under
+light load, and a follower gets prompt answers from a majority, but not from the leader.
 """
 
 import asyncio
@@ -15,6 +19,7 @@ from typing import Final
 
 import structlog
 
+from kvstore.raft.context import RaftSettings
 from kvstore.raft.node import RaftNode
 from kvstore.raft.rules import is_majority
 from kvstore.telemetry.protocol_trace import Trace
@@ -29,21 +34,25 @@ SILENT_S: Final = 2.0
 # How long an entry may wait for its commit on a leader whose own disk hangs.
 HUNG_LEADER_COMMIT_S_MAX: Final = 1.0
 _SAMPLES_MAX: Final = 64
+# For how many checks in a row replies must be later than an election timeout, and how late an answer may be then.
+LATE_CHECKS_MIN: Final = 3
+LATE_ANSWER_S_MAX: Final = 10.0
 
 
 class CommitWatchdog:
     """Watches the commit index while this node leads.
 
-    `writable_from(name)` returns the members that `name` reaches and that can store entries; None if it is too old to
-    say.
+    `writable_from(name, delay_s)` returns the members that `name` reaches and that can store entries; None if it is too
+    old to say. Its answer may be late by `delay_s`.
     """
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
         engine: RaftNode,
+        settings: RaftSettings,
         trace: Trace,
-        writable_from: Callable[[str], Awaitable[Collection[str] | None]],
+        writable_from: Callable[[str, float], Awaitable[Collection[str] | None]],
     ) -> None:
         self._loop = loop
         self._engine = engine
@@ -51,10 +60,14 @@ class CommitWatchdog:
         self._writable_from = writable_from
         self._timer: asyncio.TimerHandle | None = None
         self._search: asyncio.Task[None] | None = None
+        self._inquiries: dict[asyncio.Task[None], None] = {}
         self._waiting_at: tuple[int, int] | None = None
         self._waiting_since_s = 0.0
         self._stall_logged = False
         self._samples: deque[tuple[int, int, float]] = deque()  # term, last index and time of earlier checks
+        self._late_after_s = settings.election_s_max
+        self._checked_s = 0.0
+        self._late_checks = 0  # in a row
 
     @property
     def stalled_s(self) -> float:
@@ -68,7 +81,7 @@ class CommitWatchdog:
 
     def close(self) -> None:
         """Stop the checks."""
-        for running in (self._timer, self._search):
+        for running in (self._timer, self._search, *self._inquiries):
             if running is not None:
                 running.cancel()
 
@@ -93,6 +106,13 @@ class CommitWatchdog:
         # On a slow disk an entry waits for two syncs: the running one, and its own.
         return self._oldest_entry_s() >= (HUNG_LEADER_COMMIT_S_MAX if self._engine.disk_hangs else 2 * limit_s)
 
+    def _are_replies_late(self) -> bool:
+        """Whether a majority replies late, and neither load nor a long turn of this node's loop explains that."""
+        lead, now_s = self._engine.leadership, self._loop.time()
+        if lead is None or now_s - self._checked_s > 2 * CHECK_EVERY_S:
+            return False
+        return lead.has_late_replies(self._late_after_s)
+
     def _check(self) -> None:
         self._timer = self._loop.call_later(CHECK_EVERY_S, self._check) if self._engine.leads else None
         position = self._position()
@@ -108,8 +128,25 @@ class CommitWatchdog:
             log.warning("commit_stalled", **facts)
         if position is not None and len(self._samples) < _SAMPLES_MAX:
             self._samples.append((position[0], self._engine.status().last_index, self._loop.time()))
+        self._late_checks = self._late_checks + 1 if self._are_replies_late() else 0
+        self._checked_s = self._loop.time()
+        if self._late_checks and self._late_checks % LATE_CHECKS_MIN == 0:
+            # Earlier answers may still be on their way, but they can be out of date when they arrive.
+            for name in self._engine.configuration.voters:
+                if name != self._engine.name:
+                    inquiry = self._loop.create_task(self._step_down_if_others_are_prompt(name))
+                    self._inquiries[inquiry] = None
+                    inquiry.add_done_callback(self._inquiries.pop)
         if self._cannot_commit() and (self._search is None or self._search.done()):
             self._search = self._loop.create_task(self._step_down_if_others_could_commit())
+
+    async def _step_down_if_others_are_prompt(self, follower: str) -> None:
+        engine, term = self._engine, self._engine.term
+        prompt = await self._writable_from(follower, LATE_ANSWER_S_MAX) or ()
+        if self._late_checks < LATE_CHECKS_MIN or not self._are_replies_late() or engine.term != term:
+            return
+        if follower in prompt and engine.name not in prompt and is_majority(prompt, engine.configuration.voters):
+            self._step_down_for(follower)
 
     async def _step_down_if_others_could_commit(self) -> None:
         engine = self._engine
@@ -117,13 +154,16 @@ class CommitWatchdog:
         for name in sorted(status.match, key=status.match.__getitem__, reverse=True):
             if name not in voters or status.match[name] <= status.commit_index or not engine.is_responsive(name):
                 continue
-            writable = await self._writable_from(name)
+            writable = await self._writable_from(name, 0.0)
             if not self._cannot_commit():
                 return
             if writable is None:  # then only this node's own disk is a sure reason
                 writable = set(voters) - {engine.name} if engine.disk_hangs else ()
             cut_off = (each for each in voters if each != engine.name and not engine.has_contact_within(each, SILENT_S))
             if name in writable and is_majority(writable, voters) and any(each in writable for each in cut_off):
-                log.warning("steps_down", reason="it cannot commit, and another majority could", successor=name)
-                engine.step_down_for(name)
+                self._step_down_for(name)
                 return
+
+    def _step_down_for(self, successor: str) -> None:
+        log.warning("steps_down", reason="it cannot commit in time, and another majority could", successor=successor)
+        self._engine.step_down_for(successor)

@@ -20,6 +20,7 @@ from kvstore.raft.staleness import UNKNOWN_MAJORITY_AGE_US
 from kvstore.raft.thrifty import ThriftyReplication
 from kvstore.transport.messages import (
     COMMIT_NOTICES,
+    KEEPALIVE,
     NO_MESSAGE,
     Append,
     AppendReply,
@@ -77,6 +78,7 @@ class Leadership:
         self.send_commit_at = _NEVER  # deadline for sending the commit index without entries
         self._majority_age_us = UNKNOWN_MAJORITY_AGE_US
         self._frees_room = False
+        self._keepalive_received_s = -_NEVER
         self.cannot_commit = False  # why this leadership ends (R16)
 
     def end(self) -> None:
@@ -173,6 +175,18 @@ class Leadership:
         """
         progress = self.progress.get(peer)
         return progress is not None and progress.confirmed_s > since_s
+
+    def has_late_replies(self, late_s: float) -> bool:
+        """Whether a majority has answered no message of the last `late_s`, although the load is light.
+
+        It is not light if much is uncommitted, or if keepalives show bulk data or a busy follower (R15).
+        """
+        context = self._context
+        since_s = context.now_s - late_s
+        confirmed_s = self._majority_contact_time_s(map(_get_confirmed_s, self._voters))
+        if max(confirmed_s, self._keepalive_received_s) >= since_s:
+            return False
+        return context.journal.bytes_since(context.core.commit_index) <= limits.LIGHT_LOAD_BYTES_MAX
 
     def confirmed_s(self) -> float:
         """A lower bound on the monotonic time at which a majority last confirmed this node as leader.
@@ -551,6 +565,8 @@ class Leadership:
         """Handle a follower's reply to a ReadIndex request or keepalive. A keepalive only proves that it is alive."""
         if (progress := self.progress.get(peer)) is not None:
             progress.last_message_s = self._context.now_s
+        if message.round == KEEPALIVE:
+            self._keepalive_received_s = self._context.now_s
         self.reads.on_reply(peer, message.round)
 
     # -- level ALL

@@ -284,6 +284,25 @@ def test_leader_with_a_hung_disk_makes_way_only_if_its_commits_come_too_late(fiv
     write(cluster, cluster.leader(), b"k", b"new", timeout_s=0.5)
 
 
+@pytest.mark.parametrize("writing", [True, False])
+def test_leader_that_receives_everything_late_makes_way(cluster, writing):
+    leader, follower, _ = leader_and_followers(cluster)
+    cluster.network.fall_behind(leader)
+    readiness(cluster, (), 5.0, writing_at=follower if writing else None)
+    assert running(cluster, leader).trace.reasons == {"cannot_commit": 1}
+    write(cluster, follower, b"k", b"new", timeout_s=0.5)
+
+
+def test_leader_stays_if_all_links_are_equally_slow(cluster):
+    leader, _, _ = leader_and_followers(cluster)
+    for step in range(1, 21):  # gradually, so that there is never a silence
+        cluster.network.extra_s.update({(one, other): 0.02 * step for one in NODES for other in others(one)})
+        cluster.run_for(0.1)
+    readiness(cluster, (), 8.0, writing_at=leader)
+    assert running(cluster, leader).engine.staleness_s() > 0.5
+    assert (cluster.leader(), running(cluster, leader).trace.reasons) == (leader, {})
+
+
 def test_leader_stays_while_its_majority_receives_a_snapshot():
     """Another leader would need the same followers, and would begin their snapshots anew."""
     names = [f"n{number}" for number in range(1, 6)]

@@ -160,9 +160,12 @@ class Overview:
         unable = {name for name, health in poll.health.items() if not health.writable}
         return [name for name, answer in zip(names, answers, strict=True) if answer is not None and name not in unable]
 
-    async def writable_from(self, name: str) -> list[str] | None:
-        """The members that respond to `name` and can store entries; None if `name` is too old to say."""
-        at = self._context.deadline_in(3 * STATUS_TIMEOUT_S)
+    async def writable_from(self, name: str, delay_s: float) -> list[str] | None:
+        """The members that respond to `name` and can store entries; None if `name` is too old to say.
+
+        Waits `delay_s` longer for the answer than a healthy link needs.
+        """
+        at = self._context.deadline_in(3 * STATUS_TIMEOUT_S + delay_s)
         try:
             response = await self._context.calls.call(name, CALL_STATUS, [INCLUDE_WRITABLE_OPTION], at)
             if len(response) <= _STATUS_FIELD_COUNT:
