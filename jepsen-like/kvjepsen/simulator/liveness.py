@@ -7,7 +7,8 @@ Once all other faults have healed, clients at every node read at level QUORUM, a
    and has applied entries since, gets `ADMIT_S` anew: it may have been able to serve between two reads.
 2. A node does not say so without cause. It is ready once it has answered every read promptly for `ADMIT_S`.
 3. A healthy, connected majority serves. A majority of the nodes acknowledges every kind of write within `SERVE_S`, if
-   the client repeats it. That includes every node that no fault touches.
+   the client repeats it. That includes every node that no fault touches. After slow syncs, which lengthen the election
+   timeouts, it gets two such timeouts more.
 """
 
 import asyncio
@@ -20,8 +21,9 @@ from typing import Final
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.clients import Clients
 from kvjepsen.simulator.faults import SimNemesis
-from kvjepsen.simulator.plan import GET, PUT, STAYS_FULL, Operation, Schedule
+from kvjepsen.simulator.plan import GET, PUT, SLOW_SYNC, STAYS_FULL, Operation, Schedule
 from kvjepsen.simulator.requests import TIMEOUT_S, try_write
+from kvstore import limits
 from kvstore.errors import CannotConnect, ConnectionLost
 from kvstore.model import commands, steps, stream_actions, txn_steps
 from kvstore.model.commands import NO_LEASE
@@ -29,6 +31,7 @@ from kvstore.model.membership import majority
 from kvstore.model.settings import TOMBSTONES_MAX
 from kvstore.model.streams import pack_fields
 from kvstore.model.transactions import transaction
+from kvstore.raft.context import RaftSettings
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import SIM_SEGMENT_BYTES, SimNode
 
@@ -79,6 +82,8 @@ class LivenessChecks:
         self._faults = faults
         self._clients = clients
         self._values = count()
+        sync_ms = max((fault.amount for fault in schedule.faults if fault.kind == SLOW_SYNC), default=0)
+        self._serve_s = SERVE_S + 2 * _election_timeout_increase_s(sync_ms / 1_000)
         self.probes = 0
 
     async def run(self) -> None:
@@ -169,7 +174,7 @@ class LivenessChecks:
         stuck = {
             name: f"{name} has not acknowledged {seen.writing[0]} since {seen.writing[1]:.3f} s"
             for name, seen in nodes.items()
-            if seen.writing is not None and self._cluster.time.now - seen.writing[1] > SERVE_S
+            if seen.writing is not None and self._cluster.time.now - seen.writing[1] > self._serve_s
         }
         if len(nodes) - len(stuck) < majority(len(nodes)) or stuck.keys() - self._faults.gray_nodes:
             raise Violation(f"a healthy majority does not serve: {'; '.join(stuck.values())}")
@@ -184,6 +189,12 @@ class LivenessChecks:
     async def _put(self, name: str) -> bool:
         put = Operation(0.0, PUT, "k0", name, "quorum", None, 0, TIMEOUT_S)
         return (await self._clients.operate(put, b"gray.%d." % next(self._values))).outcome == "ok"
+
+
+def _election_timeout_increase_s(sync_s: float) -> float:
+    """How much longer the longest election timeout is after syncs of this duration (`kvstore.raft.disk_speed`)."""
+    settings = RaftSettings()
+    return max(limits.ELECTION_SYNCS_MIN * sync_s / settings.election_s_min - 1, 0.0) * settings.election_s_max
 
 
 async def _why_not_ready(node: SimNode) -> str | None:

@@ -167,7 +167,8 @@ GRAY_FAULTS: Final[tuple[tuple[int, dict[str, _Targets]], ...]] = (
     (1, {CANNOT_DIAL: (LEADER, FOLLOWER)}),
     (1, {"one-way": (FOLLOWER, LEADER)}),
     (1, {"one-way": (LEADER, FOLLOWER)}),
-    (2, {FALLS_BEHIND: (FOLLOWER,)}),
+    (1, {FALLS_BEHIND: (FOLLOWER,)}),
+    (1, {FALLS_BEHIND: (LEADER,)}),
     (4, {HUNG_DISK: (LEADER,), CUT_LINK: (LEADER, FOLLOWER)}),
     (1, {HUNG_DISK: (LEADER,), CANNOT_DIAL: (FOLLOWER, LEADER)}),
     (1, {STAYS_FULL: (LEADER,), CUT_LINK: (LEADER, FOLLOWER)}),
@@ -249,7 +250,11 @@ def make_schedule(
     holds = _draw_holds(random.Random(f"{seed} hold"), nodes, seconds) if gray and not spares else []
     if gray and not spares and not has_copies:
         others_end_s = max(fault.until_s for fault in faults + holds)
-        faults += _draw_gray_faults(random.Random(f"{seed} gray"), nodes, others_end_s)
+        lasting = _draw_gray_faults(random.Random(f"{seed} gray"), nodes, others_end_s)
+        if any(fault.kind == SLOW_LINK for fault in faults):
+            # In such a run all traffic counts as bulk data, and a leader under load does not step down for delays.
+            lasting = [each._replace(nodes=(FOLLOWER,)) if _is_lagging_leader(each) else each for each in lasting]
+        faults += lasting
     if any(fault.is_gray for fault in faults):
         # A gray fault can keep the level from rising, and every kind of write has to be served.
         holds = [hold._replace(amount=max(hold.amount, DEADLINES)) for hold in holds]
@@ -265,6 +270,10 @@ def _draw_holds(rng: random.Random, nodes: tuple[str, ...], seconds: float) -> l
     level = rng.choice((LEVEL - 1, rng.randrange(1, LEVEL)))
     holders = rng.sample(nodes, rng.randint(1, len(nodes)))
     return [Fault(0.0, round(rng.uniform(1.0, seconds), 4), HOLD, (name,), level) for name in holders]
+
+
+def _is_lagging_leader(fault: Fault) -> bool:
+    return fault.kind == FALLS_BEHIND and fault.nodes == (LEADER,)
 
 
 def _draw_gray_faults(rng: random.Random, nodes: tuple[str, ...], others_end_s: float) -> list[Fault]:
