@@ -186,6 +186,7 @@ class SimNetwork:
         self.behind_since_s: dict[str, float] = {}  # the hosts that fall behind
         self.release_s_max = RETRANSMIT_S_MAX  # maximum delay of stalled data after a heal
         self.streams: dict[SimStream, None] = {}  # every end that may still get or send something
+        self.longest_stall_s: dict[str, float] = {}  # by host: the longest that a blocked link has held data for it
         self.delivered_total = 0
         self.lost_total = 0
         self.trace: Callable[[str, str, bytes], None] | None = None
@@ -338,6 +339,7 @@ class SimNetwork:
         if not stream.in_flight or (stream.host, stream.other.host) in self._blocked:
             return
         now, flight, other = self.time.now, stream.in_flight, stream.other
+        self.longest_stall_s[other.host] = max(self.longest_stall_s.get(other.host, 0.0), now - flight[0][0])
         pieces: list[bytes] = []
         ends = False
         while flight and flight[0][0] <= now:

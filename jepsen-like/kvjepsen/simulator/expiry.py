@@ -3,7 +3,8 @@
 1. Never early. No node removes a key or lease before its time to live has passed. That time counts from when the client
    sent the write, or the last keepalive that was acknowledged.
 2. Not late. A key is gone once the cluster has served writes for `_LATENESS_ALLOWED_S` after the key's deadline. Time
-   without a leader counts towards that deadline.
+   without a leader counts towards that deadline. A new leader may have learnt the time from a message that a blocked
+   link had held. So it may set the clock back, but by no more than a link has held data for it.
 3. If a leader has reported since then that no node knew the time (a downtime), only the time in which the cluster
    served writes is sure to count. The same holds for a long lease, except that each new leader may extend it by
    `LONG_LEASE_MS`. A short lease, and any time to live from before feature level 8, starts again with each leader.
@@ -73,6 +74,7 @@ class ExpiryWorkload:
         self._unexpired: list[_ExpiringItem] = []
         self._served_s = 0.0
         self._term_served_from_s = 0.0
+        self._clock_offset_s: float | None = None  # of the expiry clock from virtual time, at the last probe
         self.expired = 0
 
     async def run(self) -> None:
@@ -86,15 +88,25 @@ class ExpiryWorkload:
             if node is None or not node.engine.leads:
                 continue
             now_s = self._cluster.time.now
+            offset_s = node.clock_ms() / 1000 - now_s
             if node.engine.term != last_term:
                 self._term_served_from_s = self._served_s
+                self._allow_for_stalled_message(node.name, offset_s)
             elif now_s - last_s <= _PROBE_GAP_S_MAX:
                 self._served_s += now_s - last_s
-            last_term, last_s = node.engine.term, now_s
+            last_term, last_s, self._clock_offset_s = node.engine.term, now_s, offset_s
             self._check_not_late(node.machine)
             if writing.done():
                 writing.result()
         await writing
+
+    def _allow_for_stalled_message(self, leader: str, offset_s: float) -> None:
+        """Postpone the deadlines by as much of a new leader's setback as a stalled message explains (rule 2)."""
+        setback_s = 0.0 if self._clock_offset_s is None else max(self._clock_offset_s - offset_s, 0.0)
+        allowed_s = min(setback_s, self._cluster.network.longest_stall_s.get(leader, 0.0))
+        for item in self._unexpired:
+            if item.deadline_s is not None:
+                item.deadline_s += allowed_s
 
     async def _create_and_check(self, number: int) -> None:
         """Create one key or lease, possibly renew it, and check that it does not expire early."""
