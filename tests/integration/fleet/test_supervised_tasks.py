@@ -215,7 +215,8 @@ def test_program_inherits_none_of_the_agents_own_variables(monkeypatch: pytest.M
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can run something as others")
-def test_root_agent_runs_nothing_as_root_unless_configured(supervisor: Supervisor) -> None:
+def test_root_agent_runs_nothing_as_root_unless_configured(supervisor: Supervisor, monkeypatch) -> None:
+    monkeypatch.chdir("/")  # a task starts in the current directory, and the clone may be closed to other users
     with pytest.raises(BadRequest, match="programs need an explicit user"):
         build_task(Program(command="id"), {}, user="")
     start(supervisor, "a", "id -un; id -G; exec sleep 100", user="nobody")
