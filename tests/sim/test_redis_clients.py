@@ -124,6 +124,7 @@ FAULTY_SERVERS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", FAULTY_SERVERS)
 def test_a_faulty_server_is_detected(name):
     workload, fault, problem = FAULTY_SERVERS[name]
@@ -131,6 +132,7 @@ def test_a_faulty_server_is_detected(name):
         assert any(problem in str(run(without_faults(seed, workload)).problem) for seed in range(10))
 
 
+@pytest.mark.long
 def test_a_subscriber_that_stays_connected_to_an_isolated_node_is_detected():
     isolation = (Fault(2.0, 14.0, "isolate", ("n2",)),)
     plans = (without_faults(seed, "channels")._replace(faults=isolation) for seed in range(10))

@@ -19,6 +19,7 @@ async def without_waiting(*_):
     pass
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "bug",
     [(View, "guards", lambda _: ()), (Executor, "wait_until_fresh", without_waiting)],

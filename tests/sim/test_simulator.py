@@ -109,6 +109,7 @@ REGRESSION_SEEDS_WITH_EXPIRY = [907787682964, 907787686023, 886446082297, 556000
 REGRESSION_SEEDS_WITH_GRAY_FAULTS = [873207684850, 873207684877, 689658338657, 5553812, 5560976, 246903684898]
 
 
+@pytest.mark.long
 def test_regression_seeds_pass() -> None:
     # Times to live, copies of directories, streams, clocks that are set and queues came later than these plans.
     replay = partial(simulate_earlier_plan, timing=False, queues=False, expiry=False)
@@ -243,6 +244,7 @@ def test_every_mutant_is_found_by_seeds_or_by_a_directed_schedule():
     assert set(DETECTING_SEEDS) | DIRECTED_MUTANT_NAMES == set(MUTANTS)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("trigger", TRIGGERS)
 def test_fault_settings_of_a_mutant_break_nothing_without_the_mutant(trigger):
     assert problems([simulate(seed, mutant=trigger) for seed in range(10)]) == {}
