@@ -115,6 +115,13 @@ class CommitWatchdog:
 
     def _check(self) -> None:
         self._timer = self._loop.call_later(CHECK_EVERY_S, self._check) if self._engine.leads else None
+        self._track_commits()
+        self._check_replies()
+        if self._cannot_commit() and (self._search is None or self._search.done()):
+            self._search = self._loop.create_task(self._step_down_if_others_could_commit())
+
+    def _track_commits(self) -> None:
+        """Note since when entries have been waiting, and log the start and the end of a stall."""
         position = self._position()
         if position != self._waiting_at:
             if self._stall_logged:
@@ -128,6 +135,9 @@ class CommitWatchdog:
             log.warning("commit_stalled", **facts)
         if position is not None and len(self._samples) < _SAMPLES_MAX:
             self._samples.append((position[0], self._engine.status().last_index, self._loop.time()))
+
+    def _check_replies(self) -> None:
+        """While replies stay late, ask the followers repeatedly which members they reach."""
         self._late_checks = self._late_checks + 1 if self._are_replies_late() else 0
         self._checked_s = self._loop.time()
         if self._late_checks and self._late_checks % LATE_CHECKS_MIN == 0:
@@ -137,8 +147,6 @@ class CommitWatchdog:
                     inquiry = self._loop.create_task(self._step_down_if_others_are_prompt(name))
                     self._inquiries[inquiry] = None
                     inquiry.add_done_callback(self._inquiries.pop)
-        if self._cannot_commit() and (self._search is None or self._search.done()):
-            self._search = self._loop.create_task(self._step_down_if_others_could_commit())
 
     async def _step_down_if_others_are_prompt(self, follower: str) -> None:
         engine, term = self._engine, self._engine.term

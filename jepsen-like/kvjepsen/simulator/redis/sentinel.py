@@ -3,7 +3,7 @@
 1. A node that calls a master healthy names the leader of the epoch that it reports.
 2. The messages of +switch-master on one connection form a chain: each leaves the master that the previous one named.
 3. After the faults, every voter names the leader, lists the other members and finds a quorum. A subscriber that is
-   still connected has been told of that leader.
+   still connected has been notified of that leader.
 """
 
 import asyncio
