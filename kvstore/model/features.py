@@ -23,7 +23,7 @@ that they can report which level they lack (`check_known`).
         a popped element that is put back keeps its deadline;
         a step on a stream fails if its name holds a string, and names the limit that it has reached;
         a step that adds an event only to an existing stream needs no room if there is none;
-        the step `Replace`, and the condition ANY_TYPE of OP_PUT
+        the steps `Replace` and `NextRevision`, and the condition ANY_TYPE of OP_PUT
 """
 
 from typing import Final
@@ -54,6 +54,7 @@ STREAM_STEPS_CHECK_TYPE: Final = 9
 STREAM_STEPS_NAME_BOUND: Final = 9
 ABSENT_STREAM_NEEDS_NO_ROOM: Final = 9
 PUTS_OF_ANY_TYPE: Final = 9
+PIPELINED_BATCHES: Final = 9
 EXPIRY_CLOCK_QUERY: Final = 9
 
 

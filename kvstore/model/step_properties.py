@@ -154,6 +154,16 @@ _ROWS: Final = (
         returns_elements=False,
     ),
     StepProperties(
+        steps.NextRevision,
+        well_formed=_always,
+        permission=_forbidden,
+        within_limits=_always,
+        frees_room=_always,
+        quota_role=QuotaRole.EXEMPT,
+        feature_level=lambda _: features.PIPELINED_BATCHES,
+        returns_elements=False,
+    ),
+    StepProperties(
         steps.Push,
         well_formed=_always,
         permission=lambda step: on_key(WRITE, step.name),

@@ -5,7 +5,7 @@ AB1. If a guard does not hold, nothing is applied, and the result's version is 0
 AB2. Steps are applied in order, and each sees the earlier ones. A step that fails changes nothing and reports its
      error; the others are still applied, as between MULTI and EXEC.
 AB3. A name holds a string, a collection or a stream. If a string and a stream share a name, steps act on the string.
-AB4. All changes of strings take one revision. Collections take none and have no history.
+AB4. All changes of strings take one revision, up to a `NextRevision`. Collections take none and have no history.
 
 Steps only write. Reads are evaluated by the node that received the command, and become guards.
 
@@ -303,6 +303,13 @@ class Return(Tagged, frozen=True, tag=22):
     handouts: tuple[Count, ...]
 
 
+@final
+class NextRevision(Tagged, frozen=True, tag=25):
+    """Separates independent commands: later changes of strings take another revision (AB4). Value: 0."""
+
+    names: tuple[()]
+
+
 Step = (
     Put
     | Replace
@@ -329,6 +336,7 @@ Step = (
     | Publish
     | Release
     | Return
+    | NextRevision
 )
 StepResult = tuple[int, Any]
 """(error, value)"""

@@ -390,6 +390,10 @@ class _BatchExecutor:
                 self._deadlines.others.put(target, deadline)
         return 1
 
+    def next_revision(self, _step: steps.NextRevision) -> int:
+        self.write_strings()
+        return 0
+
     # -- lists
 
     def push(self, step: steps.Push) -> int:
@@ -682,6 +686,7 @@ _ROWS: Final = (
     StepEffect(steps.Expire, _BatchExecutor.expire, Estimator.rewrite_string, _one),
     StepEffect(steps.Rename, _BatchExecutor.rename, Estimator.rename, _one),
     StepEffect(steps.StringIncrement, _BatchExecutor.string_increment, Estimator.rewrite_string, _one),
+    StepEffect(steps.NextRevision, _BatchExecutor.next_revision, _free, _one),
     StepEffect(steps.Push, _BatchExecutor.push, Estimator.push, work.named_elements),
     StepEffect(steps.Pop, _BatchExecutor.pop, Estimator.pop, work.popped_elements),
     StepEffect(steps.Move, _BatchExecutor.move, Estimator.move, _one),
