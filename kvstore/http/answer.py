@@ -260,7 +260,7 @@ _heads = _Heads()
 
 
 def _head(status: int) -> bytes:
-    second = int(time.time())
+    second = int(time.time())  # noqa: TID251 - the Date header is cached for all nodes of a process
     if second != _heads.second:
         _heads.second = second
         _heads.lines.clear()

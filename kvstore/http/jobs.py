@@ -11,7 +11,6 @@ from kvstore.http.operations import READ_ERRORS, Operation, stamped
 from kvstore.http.parse import Number, Query
 from kvstore.http.request import Request, Services, structured_answer
 from kvstore.node.datatypes.jobs import job_queues
-from kvstore.util.clock import SystemClock
 
 _DATABASE: Final = Number("database", 0, limits.REDIS_DATABASES - 1, "Only the queues in this Redis database.")
 _QUERY: Final = Query(_DATABASE, parse.TIMEOUT_MS)
@@ -41,7 +40,7 @@ GET_JOBS: Final = Operation(_QUERY, {200: stamped(JobQueuesBody, "The queues.")}
 async def get_jobs(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """The queues of Celery, RQ and other job libraries, and their sizes."""
     given = _QUERY.parse(query)
-    read = job_queues(_DATABASE.of(given), SystemClock().wall_ms())
+    read = job_queues(_DATABASE.of(given), services.store.host_clock.wall_ms())
     queues = [
         JobQueueBody(database, library, sizes.queue.decode("utf-8", "backslashreplace"), *sizes[1:])
         for database, library, sizes in await services.store.view(read, timeout_s=parse.timeout_s(given))

@@ -4,7 +4,6 @@ routes share.
 
 import asyncio
 import base64
-import time
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar, Final, Protocol, TypeVar
@@ -179,7 +178,7 @@ async def read_body(
     parts: list[bytes] = []
     evictions: list[Overloaded] = []
     size = 0
-    began = time.monotonic()
+    began = asyncio.get_running_loop().time()
     try:
         async with asyncio.timeout(min(timeout_s, limits.HTTP_BODY_READ_S_MAX)) as timeout:
 
@@ -213,7 +212,7 @@ async def read_body(
         raise BadRequest("the body broke off: the client has disconnected") from closed
     finally:
         held.evict = None  # a request that is being executed cannot be dropped
-    return b"".join(parts), time.monotonic() - began
+    return b"".join(parts), asyncio.get_running_loop().time() - began
 
 
 def too_large(bytes_max: int) -> TooLarge:

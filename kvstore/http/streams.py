@@ -65,7 +65,6 @@ from kvstore.node import queries
 from kvstore.node.datatypes.streams import claim_idle_events, deliver_next_events
 from kvstore.state.stream_types import UNKNOWN, Group, Stream, event_of
 from kvstore.util import slices
-from kvstore.util.clock import SystemClock
 from kvstore.util.cloudevents import (
     STRUCTURED,
     VERSION,
@@ -404,7 +403,7 @@ GET_STREAM: Final = Operation(
 
 async def get_stream(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """A stream: its size, its bounds and its groups."""
-    name, timeout_s, now_ms = parse.key_of(raw_key), parse.timeout_option(query), SystemClock().wall_ms()
+    name, timeout_s, now_ms = parse.key_of(raw_key), parse.timeout_option(query), services.store.host_clock.wall_ms()
 
     def read(stream: Stream | None) -> StreamBody:
         if stream is None:

@@ -142,7 +142,7 @@ class Node(AppliedState):
         super().__init__(loop, RequestTimeouts(loop), opened.machine, clock.monotonic)
         self.name = opened.identity.name
         self.trace = ProtocolTrace(self.name, clock.wall_ms)
-        self._wall_ms = clock.wall_ms
+        self.host_clock = clock
         self._on_failure = on_failure
         self._on_members = on_members
         self._applied_waits = AppliedWaits()
@@ -481,7 +481,7 @@ class Node(AppliedState):
     def oldest_hint_age_s(self) -> float:
         """The age of the oldest pending hint in seconds, by the wall clock; 0 if there is none."""
         oldest = self._hints.oldest
-        return 0.0 if oldest is None else max(0.0, (self._wall_ms() - oldest.stamp.ms) / 1_000)
+        return 0.0 if oldest is None else max(0.0, (self.host_clock.wall_ms() - oldest.stamp.ms) / 1_000)
 
     @property
     def proposals_waiting(self) -> int:

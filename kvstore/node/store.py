@@ -17,6 +17,7 @@ from kvstore.node.queries import Query
 from kvstore.node.watches import Event
 from kvstore.state.auth import Auth
 from kvstore.state.machine import Machine
+from kvstore.util.clock import Clock
 from kvstore.util.memory_budget import MemoryBudget
 from kvstore.util.request_context import RequestContext, current_context
 
@@ -198,6 +199,9 @@ class DataStore(Writer, Protocol):
 
     If a client disconnects, its call is not cancelled: it runs until it completes or reaches its deadline.
     """
+
+    host_clock: Clock
+    """The only source of the time of day. The simulator and the test kit replace it."""
 
     async def write(self, op: Op, *, level: Level = Level.QUORUM, timeout_s: float) -> Written:
         """Execute one operation at level QUORUM or ALL. Raises KvError if it fails or the state machine rejects it."""

@@ -6,7 +6,6 @@ import asyncio
 import itertools
 import re
 import secrets
-import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
@@ -179,12 +178,12 @@ class Subscription(Protocol):
 class Session:
     """State of one connection. `plain`: the next command is executed as usual, neither queued nor refused."""
 
-    def __init__(self, login: Login, address: str, local_address: str) -> None:
+    def __init__(self, login: Login, address: str, local_address: str, now_s: float) -> None:
         self.id = next(_IDS)
         self.login = login
         self.address = address
         self.local_address = local_address
-        self.since_s = self.active_s = time.monotonic()
+        self.since_s = self.active_s = now_s
         self.buffered_bytes: Callable[[], tuple[int, int]] = lambda: (0, 0)
         """The bytes that were received and not executed yet, and those that the client has not read."""
         self.name = b""
@@ -331,7 +330,7 @@ class Services:
         self.channels = Channels(store, loop)
         self.lua = Interpreter()
         self.cursors = Cursors()
-        self.since_s = time.monotonic()
+        self.since_s = loop.time()
         self.port = 0
         self.blocked_clients = 0
         self.connections_total = 0

@@ -38,7 +38,7 @@ class Store:
         self.check = self._authorizer.check
         # These need no permission.
         self.name, self.ready, self.stamp, self.observe_stamp = node.name, node.ready, node.stamp, node.observe_stamp
-        self.on_unavailable = node.on_unavailable
+        self.on_unavailable, self.host_clock = node.on_unavailable, node.host_clock
 
     # -- writes
 

@@ -184,6 +184,9 @@ class _AdjustableClock(SystemClock):
     def wall_ms(self) -> int:
         return super().wall_ms() + round(self.offset_s * 1000)
 
+    def wall_us(self) -> int:
+        return super().wall_us() + round(self.offset_s * 1e6)
+
 
 class _NoPeers:
     """The peer transport of a node without peers."""

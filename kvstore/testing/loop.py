@@ -382,6 +382,9 @@ class SimClock:
     def wall_ms(self) -> int:
         return self._wall_ms + self.jump_ms + int((self._loop.time() - self._began) * 1000)
 
+    def wall_us(self) -> int:
+        return self.wall_ms() * 1000
+
 
 # The longest random delay of background disk work.
 

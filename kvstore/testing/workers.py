@@ -118,7 +118,7 @@ class SimClusterWithWorkers(SimCluster):
         near, far = Link(main.loop), Link(loop)
         worker = self.workers[main.name] = SimWorker(
             SimProcess(main.name, main.incarnation, loop, main.clock),
-            SimReplica(main.node.name, far, loop),
+            SimReplica(main.node.name, far, loop, main.clock),
             Feed(main.node, near, main.loop),
             Pipe(far, loop, self._workers_rng),
             Pipe(near, main.loop, self._workers_rng),

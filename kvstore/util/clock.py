@@ -16,6 +16,9 @@ class Clock(Protocol):
     def wall_ms(self) -> int:
         """Milliseconds since the Unix epoch; may jump."""
 
+    def wall_us(self) -> int:
+        """The same in microseconds."""
+
 
 class SystemClock:
     """The clocks of the operating system."""
@@ -24,3 +27,6 @@ class SystemClock:
 
     def wall_ms(self) -> int:
         return time.time_ns() // 1_000_000
+
+    def wall_us(self) -> int:
+        return time.time_ns() // 1_000

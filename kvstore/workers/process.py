@@ -120,7 +120,7 @@ class _Process:
             return
         config = msgspec.convert(settings, ServerConfig)
         set_up_logging(level=config.log_level, format=config.log_format)
-        self._parameters.set_result((config, Replica(config.name, self._link, self._loop), *more))
+        self._parameters.set_result((config, Replica(config.name, self._link, self._loop, SystemClock()), *more))
 
     async def _serve(self) -> None:
         link = self._link
@@ -145,7 +145,7 @@ class _Process:
     ) -> WorkerMetrics:
         metrics, slow = WorkerMetrics(self._link), protocols.slow_requests(config)
         audit = _AuditForwarder(config.audit_kinds, self._link) if config.audit_log else None
-        clock = SteadyClock(SystemClock(), lambda: replica.machine.clock_drift_ms_max)
+        clock = SteadyClock(replica.host_clock, lambda: replica.machine.clock_drift_ms_max)
         gate = protocols.authenticator(config, replica, clock, audit, WorkerAuthenticator)
         tls = protocols.certificates(config)
         self._link.handle(reload=lambda: None if tls is None else tls.refresh_now())

@@ -33,6 +33,7 @@ from kvstore.node.writes import DEADLINE_TOLERANCE_S, parts
 from kvstore.raft.interfaces import Status
 from kvstore.state.machine import Machine, MachineLoader
 from kvstore.transport.interfaces import Peer
+from kvstore.util.clock import Clock
 from kvstore.workers.feed import NodeStatus
 from kvstore.workers.link import Link, error_from_wire
 
@@ -112,8 +113,9 @@ class _Backup:
 class Replica(AppliedState):
     """Implements `NodeStore` once `loaded` is done, until the link closes."""
 
-    def __init__(self, name: str, link: Link, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, name: str, link: Link, loop: asyncio.AbstractEventLoop, clock: Clock) -> None:
         super().__init__(loop, link.deadlines, Machine(), loop.time)
+        self.host_clock = clock
         self.name = name
         self.link = link
         self.loaded: asyncio.Future[None] = loop.create_future()

@@ -69,6 +69,9 @@ class SteadyClock:
         self.offset_ms, self._jump = offset_ms, None
         return wall_ms
 
+    def wall_us(self) -> int:
+        return self.wall_ms() * 1000
+
 
 class LogClock:
     """Maintains log time: the clock that timestamps log entries.

@@ -30,7 +30,6 @@ from kvstore.node.request_timeouts import Expired, RequestTimeouts
 from kvstore.node.store import DataStore
 from kvstore.state.machine import Machine, MachineOwner
 from kvstore.state.stream_types import Stream
-from kvstore.util.clock import SystemClock
 
 _WAKE_NEXT_CONSUMER_S: Final = 1.0
 
@@ -255,7 +254,7 @@ async def claim_idle_events(
 
     Raises StreamNotFound.
     """
-    now_ms = SystemClock().wall_ms()
+    now_ms = store.host_clock.wall_ms()
 
     def waiting(stream: Stream | None) -> bool | None:
         consumers = None if stream is None else stream.groups.get(group)

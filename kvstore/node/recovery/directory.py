@@ -340,13 +340,13 @@ def lock_directory(directory: str, *, writes: bool = True) -> IO[str]:
     FileNotFoundError.
     """
     file = open(os.path.join(directory, LOCK_FILE), "w" if writes else "r")  # noqa: SIM115 - held by the caller
-    deadline = time.monotonic() + _LOCK_WAIT_S
+    deadline = time.perf_counter() + _LOCK_WAIT_S
     while True:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             return file
         except OSError:
-            if time.monotonic() > deadline:
+            if time.perf_counter() > deadline:
                 file.close()
                 raise DirectoryInUse(f"{directory} is used by another process; stop that one first") from None
             time.sleep(_POLL_S)

@@ -1,7 +1,6 @@
 """Commands about the connection itself."""
 
 import asyncio
-import time
 from itertools import islice
 from typing import Final
 
@@ -204,19 +203,19 @@ def _set_info(client: Client, arguments: list[bytes]) -> Reply:
 
 def _info(client: Client, arguments: list[bytes]) -> Reply:
     _count(arguments, 2)
-    return Text(line(client.session) + "\n")
+    return Text(line(client.session, client.services.loop.time()) + "\n")
 
 
 def _list(client: Client, arguments: list[bytes]) -> Reply:
     if len(arguments) > 2:
         raise CommandError("CLIENT LIST takes no options here")
     sessions = sorted(client.services.peers.sessions(), key=lambda session: session.id)
-    return Text("".join(line(session) + "\n" for session in sessions))
+    return Text("".join(line(session, client.services.loop.time()) + "\n" for session in sessions))
 
 
-def line(session: Session) -> str:
+def line(session: Session, now_s: float) -> str:
     """What CLIENT LIST says of one connection. Buffers are not allocated ahead, so `qbuf-free` and `obl` are 0."""
-    kinds, now_s = [kind for kind, _ in session.subscriptions], time.monotonic()
+    kinds = [kind for kind, _ in session.subscriptions]
     received, unsent = session.buffered_bytes()
     flags = "P" * bool(kinds) + "x" * (session.queue is not None) + "r" * (session.read_level is Level.ONE)
     fields = {

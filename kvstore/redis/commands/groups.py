@@ -47,7 +47,6 @@ from kvstore.redis.transactions.view import View
 from kvstore.redis.wire.error_replies import CommandError, syntax_error, wrong_number
 from kvstore.redis.wire.replies import NIL_ARRAY, OK, Reply
 from kvstore.state.stream_types import UNKNOWN, Group, PendingEntry, Stream
-from kvstore.util.clock import SystemClock
 
 _COUNT_DEFAULT: Final = 100
 
@@ -164,7 +163,7 @@ async def xpending(client: Client, arguments: list[bytes]) -> Reply:
     if len(rest) not in (3, 4):
         raise syntax_error()
     start, end, count = bound(rest[0], end=False), bound(rest[1], end=True), count_of(rest[2])
-    consumer, at_ms = rest[3] if len(rest) == 4 else None, SystemClock().wall_ms()
+    consumer, at_ms = rest[3] if len(rest) == 4 else None, client.services.store.host_clock.wall_ms()
 
     def row_of(entry: tuple[EventId, PendingEntry]) -> Reply:
         event, (owner, ms, times) = entry

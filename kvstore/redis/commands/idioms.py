@@ -74,7 +74,7 @@ def _compare_then(
     value = view.get(keys[0])
     if value != argv[0]:
         return if_absent if value is None else if_other
-    ttl_ms = ttl_of(_EXPIRY[command], argv[1], command) if command in _EXPIRY else 0
+    ttl_ms = ttl_of(view, _EXPIRY[command], argv[1], command) if command in _EXPIRY else 0
     if ttl_ms:
         view.set_ttl(keys[0], ttl_ms)
     else:

@@ -1,7 +1,6 @@
 """INFO: the fields that client libraries and redis_exporter read. A field without a true value is left out."""
 
 import os
-import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Final
@@ -30,7 +29,7 @@ async def info(client: Client, arguments: list[bytes]) -> Reply:
 
 async def _server(client: Client) -> _Section:
     services = client.services
-    up_s = int(time.monotonic() - services.since_s)
+    up_s = int(services.loop.time() - services.since_s)
     return {
         "redis_version": REDIS_VERSION,
         "redis_mode": "standalone",
@@ -38,7 +37,7 @@ async def _server(client: Client) -> _Section:
         "process_id": os.getpid(),
         "run_id": run_id(services.store.name),
         "tcp_port": services.port,
-        "server_time_usec": time.time_ns() // 1_000,
+        "server_time_usec": services.store.host_clock.wall_us(),
         "uptime_in_seconds": up_s,
         "uptime_in_days": up_s // 86_400,
     }

@@ -1,6 +1,5 @@
 """Commands on keys of any type, and their times to live."""
 
-import time
 from collections.abc import Sequence
 from functools import partial
 from typing import Final
@@ -100,13 +99,13 @@ _PERSISTENT: Final = -1
 _CONDITIONS: Final = {"NX": steps.IF_PERSISTENT, "XX": steps.IF_VOLATILE, "GT": steps.ALWAYS, "LT": steps.ALWAYS}
 
 
-def ttl_of(option: str, written: bytes, command: str) -> int:
+def ttl_of(view: View, option: str, written: bytes, command: str) -> int:
     """The time to live in milliseconds that one of EXPIRY_OPTIONS gives; 0 if it is over. Raises CommandError."""
     ms = integer(written) * EXPIRY_OPTIONS[option]
     if not INTEGER_MIN <= ms <= INTEGER_MAX:
         raise invalid_time(command)
     if option.endswith("AT"):
-        ms -= time.time_ns() // 1_000_000
+        ms -= view.host_clock.wall_ms()
     return ttl_ms_of(ms, 1, command) if ms > 0 else 0
 
 
@@ -137,7 +136,7 @@ def _hold(view: View, key: bytes, conditions: set[str], ttl_ms: int) -> bool:
 def expire(option: str, view: View, arguments: list[bytes]) -> Reply:
     """EXPIRE key seconds [NX | XX | GT | LT], and its variants"""
     key, conditions = arguments[1], _conditions(arguments[3:])
-    ttl_ms = ttl_of(option, arguments[2], upper(arguments[0]).lower())
+    ttl_ms = ttl_of(view, option, arguments[2], upper(arguments[0]).lower())
     if view.upgraded and ttl_ms and not conditions & {"GT", "LT"}:
         return view.step(steps.Expire((key,), ttl_ms, sum(_CONDITIONS[each] for each in conditions)))
     if not view.has(key) or not _hold(view, key, conditions, ttl_ms):

@@ -1,6 +1,5 @@
 """Commands that describe the server."""
 
-import time
 from collections.abc import Mapping
 from typing import Final
 
@@ -11,11 +10,12 @@ from kvstore.redis.commands.info import SECTIONS, info
 from kvstore.redis.patterns import Glob
 from kvstore.redis.wire.error_replies import CommandError, syntax_error, too_large, wrong_number
 from kvstore.redis.wire.replies import Reply, Simple, Text
+from kvstore.util.clock import Clock
 
 
-def _now() -> Reply:
+def _now(clock: Clock) -> Reply:
     """TIME"""
-    now_us = time.time_ns() // 1_000
+    now_us = clock.wall_us()
     return [str(now_us // 1_000_000), str(now_us % 1_000_000)]
 
 
@@ -144,8 +144,8 @@ COMMANDS: Final = (
         "server",
         "2.6.0",
         "This node's clock.",
-        pure=lambda _view, _arguments: _now(),
-        local=lambda _client, _arguments: _now(),
+        pure=lambda view, _arguments: _now(view.host_clock),
+        local=lambda client, _arguments: _now(client.services.store.host_clock),
         needs="known",
     ),
     Command(

@@ -43,7 +43,6 @@ from kvstore.service import Store
 from kvstore.state import work
 from kvstore.state.stream_types import UNKNOWN, Group, Stream, event_of
 from kvstore.util import slices
-from kvstore.util.clock import SystemClock
 
 T = TypeVar("T")
 _Reader = Callable[[Stream | None, int], Reply]
@@ -303,7 +302,7 @@ def xadd_in_script(view: View, arguments: list[bytes]) -> Reply:
     add = _parse_xadd(arguments)
     if not add.id:
         stream = view.stream(arguments[1])
-        now = SystemClock().wall_ms().to_bytes(8, "big")
+        now = view.host_clock.wall_ms().to_bytes(8, "big")
         add = replace(add, id=now if stream is None else max(now, stream.last_id[:8]))
     return as_step(view, commands.stream(arguments[1], add), _new_id)
 
@@ -490,7 +489,7 @@ async def xinfo(client: Client, arguments: list[bytes]) -> Reply:
     fits = {"GROUPS": len(arguments) == 3, "CONSUMERS": len(arguments) == 4}.get(action, len(arguments) >= 3)
     if not fits:
         raise wrong_number(f"xinfo|{action.lower()}")
-    at_ms = SystemClock().wall_ms()
+    at_ms = client.services.store.host_clock.wall_ms()
 
     def read(stream: Stream | None) -> Reply:
         if stream is None:

@@ -37,13 +37,13 @@ class _SetOptions(NamedTuple):
     expired: bool
 
 
-def _option_ttl_ms(option: str, written: bytes, command: str) -> int:
+def _option_ttl_ms(view: View, option: str, written: bytes, command: str) -> int:
     if integer(written) <= 0:
         raise invalid_time(command)
-    return ttl_of(option, written, command)
+    return ttl_of(view, option, written, command)
 
 
-def _set_options(arguments: list[bytes]) -> _SetOptions:
+def _set_options(view: View, arguments: list[bytes]) -> _SetOptions:
     absent = exist = returns_old = expired = False
     ttl: Ttl | None = None
     said = ""
@@ -53,7 +53,7 @@ def _set_options(arguments: list[bytes]) -> _SetOptions:
                 raise syntax_error()
             said = name
         if name in EXPIRY_OPTIONS:
-            ttl = NewTtl(_option_ttl_ms(name, value_of(rest), "set"))
+            ttl = NewTtl(_option_ttl_ms(view, name, value_of(rest), "set"))
             expired = not ttl.ttl_ms
         elif name == "KEEPTTL":
             ttl = KEEP_LEASE
@@ -78,7 +78,7 @@ def set_(view: View, arguments: list[bytes]) -> Reply:
     if not more:
         view.put(key, value, NO_LEASE)
         return OK
-    parsed = _set_options(arguments)
+    parsed = _set_options(view, arguments)
     old = view.get(key) if parsed.returns_old else None
     if (parsed.must_be_absent or parsed.must_exist) and view.has(key) is parsed.must_be_absent:
         return old
@@ -110,7 +110,7 @@ def getex(view: View, arguments: list[bytes]) -> Reply:
     if given == ["PERSIST"]:
         if view.has_ttl(key):
             view.set_ttl(key, 0)
-    elif ttl_ms := _option_ttl_ms(given[0], arguments[3], "getex"):
+    elif ttl_ms := _option_ttl_ms(view, given[0], arguments[3], "getex"):
         view.set_ttl(key, ttl_ms)
     else:
         view.delete(key)

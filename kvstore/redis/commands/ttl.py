@@ -1,7 +1,5 @@
 """Validation of the times to live that commands take."""
 
-import time
-
 from kvstore import limits
 from kvstore.redis.wire.error_replies import CommandError
 
@@ -9,7 +7,7 @@ from kvstore.redis.wire.error_replies import CommandError
 def ttl_ms_of(amount: int, unit_ms: int, command: str) -> int:
     """A time to live in milliseconds. Raises CommandError."""
     ttl_ms = amount * unit_ms
-    if not 0 < ttl_ms < (1 << 63) - time.time() * 1_000:
+    if not 0 < ttl_ms < (1 << 63) - limits.KEY_TTL_MS_MAX:  # in Redis, adding the current time would overflow
         raise invalid_time(command)
     if ttl_ms > limits.KEY_TTL_MS_MAX:
         days = limits.KEY_TTL_MS_MAX // 86_400_000

@@ -12,7 +12,6 @@ import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import nullcontext
 from functools import partial
-from time import monotonic
 from typing import Any, Final, TypeVar, cast
 
 import structlog
@@ -126,7 +125,7 @@ class Connection(asyncio.Protocol):
         ends = map(self._transport.get_extra_info, ("peername", "sockname"))
         address, local_address = (f"{end[0]}:{end[1]}" if isinstance(end, tuple) else "" for end in ends)
         login = Login(self.services.service, address.rpartition(":")[0], transport.get_extra_info("peercert"))
-        self.session = Session(login, address, local_address)
+        self.session = Session(login, address, local_address, self.services.loop.time())
         self.session.buffered_bytes = lambda: (self._input.queued_bytes, self._output.unsent_bytes)
         self._access = Access(self.services.service, self.session)
         self._output = Output(self._transport, self.services.loop, self.services.store.budget, self._evict_output)
@@ -141,11 +140,11 @@ class Connection(asyncio.Protocol):
             return
         if self._deliveries.sent:
             self._deliveries.on_sign_of_life()
-        if self.services.sentinel.may_have_failed_over(self.services.loop.time()) and self._tcp.peer_has_closed():
+        now_s = self.session.active_s = self.services.loop.time()
+        if self.services.sentinel.may_have_failed_over(now_s) and self._tcp.peer_has_closed():
             # The client has given up, and may have written newer values at another node.
             self._abort()
             return
-        self.session.active_s = monotonic()
         self._input.feed(data)
 
     def eof_received(self) -> bool:

@@ -185,7 +185,12 @@ class Executor:
         store = self._store
         pending_keys = store.pending_keys if level is Level.ONE else None
         return View(
-            store.machine, lambda key: store.record_now(key, level), remaining_ms, store.clock_ms(), pending_keys
+            store.machine,
+            lambda key: store.record_now(key, level),
+            remaining_ms,
+            store.host_clock,
+            store.clock_ms(),
+            pending_keys,
         )
 
     # -- writes

@@ -44,6 +44,7 @@ from kvstore.state.collection_types import Collection
 from kvstore.state.draft import Draft
 from kvstore.state.machine import Machine
 from kvstore.state.stream_types import Stream
+from kvstore.util.clock import Clock
 
 C = TypeVar("C", bound=Collection)
 
@@ -150,9 +151,11 @@ class View:
         machine: Machine,
         read: Callable[[bytes], Record | None],
         remaining_ms: dict[int, int],
+        host_clock: Clock,
         clock_ms: int = 0,
         pending_keys: Callable[[bytes, bytes | None], Iterable[bytes]] | None = None,
     ) -> None:
+        self.host_clock = host_clock
         self._clock_ms = clock_ms
         self._machine = machine
         self._read = read

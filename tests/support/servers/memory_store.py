@@ -45,6 +45,7 @@ from kvstore.node.watches import Watch, Watches, WatchTarget
 from kvstore.state.auth import Auth
 from kvstore.state.machine import Machine
 from kvstore.telemetry.protocol_trace import ProtocolTrace
+from kvstore.util.clock import SystemClock
 from kvstore.util.memory_budget import MemoryBudget
 
 EPOCH = 0xE1
@@ -79,6 +80,7 @@ class MemoryStore:
     """
 
     name = "n1"
+    host_clock = SystemClock()
 
     def __init__(self) -> None:
         self.machine = Machine()

@@ -1,4 +1,4 @@
-"""Replaces what the Redis server takes from its process, so that a seed gives one trace: clocks, random numbers,
+"""Replaces what the Redis server takes from its process, so that a seed gives one trace: random numbers,
 counters, the cache of scripts and the process that runs Lua. All nodes of a run share that cache.
 """
 
@@ -7,22 +7,19 @@ import itertools
 import random
 import secrets
 import sys
-import time
 from collections import OrderedDict
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache
 from types import ModuleType, SimpleNamespace
-from typing import Any, cast
+from typing import Any
 from unittest import mock
 
 from kvjepsen.simulator.redis import lua
 from kvstore.redis import command
 from kvstore.redis.commands import scripts
 from kvstore.redis.lua import child
-from kvstore.testing import NodeFailed, SimCluster, SimLoop
-from kvstore.testing.loop import EPOCH_MS
-from kvstore.util.clock import SystemClock
+from kvstore.testing import NodeFailed, SimCluster
 
 
 class _FailingLogger:
@@ -40,7 +37,7 @@ class _FailingLogger:
 @cache
 def _imports() -> list[tuple[ModuleType, str]]:
     """Each module of the Redis server, with each of its global names that `deterministic` replaces."""
-    sources = (time, time.monotonic, SystemClock, random, secrets)
+    sources = (random, secrets)
     return [
         (module, name)
         for path, module in sys.modules.items()
@@ -54,18 +51,7 @@ def _imports() -> list[tuple[ModuleType, str]]:
 def deterministic(cluster: SimCluster) -> Iterator[None]:
     """Within the block, the Redis servers depend on nothing but `cluster` and its seed."""
     rng = random.Random(f"{cluster.seed} redis servers")
-
-    def monotonic() -> float:
-        return asyncio.get_running_loop().time()
-
-    def wall_ms() -> int:
-        process = cluster.processes.get(cast(SimLoop, asyncio.get_running_loop()).name.removesuffix("-worker"))
-        return EPOCH_MS if process is None else process.clock.wall_ms()
-
     replacements = {
-        "time": SimpleNamespace(monotonic=monotonic, time=lambda: wall_ms() / 1000, time_ns=lambda: wall_ms() * 10**6),
-        "monotonic": monotonic,
-        "SystemClock": lambda: SimpleNamespace(monotonic=monotonic, wall_ms=wall_ms),
         "random": rng,
         "secrets": SimpleNamespace(randbits=rng.getrandbits, randbelow=rng.randrange),
         "_log": _FailingLogger(),
