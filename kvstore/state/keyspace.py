@@ -10,7 +10,7 @@ the iteration.
 
 from bisect import bisect_left
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import filterfalse, islice
 from typing import Final, Generic, TypeVar
 
@@ -138,12 +138,12 @@ class Keyspace(Generic[V]):
             self._keys.add(key)
         self._values[key] = value
 
-    def load(self, values: Mapping[bytes, V]) -> None:
+    def load(self, items: Iterable[tuple[bytes, V]]) -> None:
         """Add new keys in bulk, while a snapshot is loaded.
 
         Until `finish_loading` is called, only `get` and `len` see these keys.
         """
-        self._values.update(values)
+        self._values.update(items)
 
     def finish_loading(self) -> None:
         """Build the sorted index of the keys that `load` has added."""

@@ -62,7 +62,7 @@ from kvstore.state.leases import Leases
 from kvstore.state.new_cluster import reset_for_new_cluster
 from kvstore.state.operations import apply_hints, apply_operations, estimate_changes
 from kvstore.state.past import NO_OVERRIDES, Overrides, PastOverrides, PastRevisions
-from kvstore.state.records import record_of, record_packer, record_stamp
+from kvstore.state.records import matches_hash, record_of, record_packer, record_stamp
 from kvstore.state.snapshot import SnapshotLoader, snapshot
 from kvstore.state.stream_store import Streams
 
@@ -210,6 +210,10 @@ class Machine:
             return mod, record_packer(stamp)(key, value, create, mod, version, lease)[1]
         tombstone = contents.tombstones.get(key)
         return (0, 0) if tombstone is None else (tombstone[1], tombstone_hasher(tombstone[0])(key, tombstone[1]))
+
+    def matches_hash(self, key: bytes) -> bool:
+        """Whether the string `key`, which must exist, still has the hash that was stored with it."""
+        return matches_hash(key, self._contents.records.get(key))
 
     def changed_at(self, key: bytes) -> int:
         """The revision of the last put or delete of `key`.
@@ -541,9 +545,9 @@ class Machine:
         self._past = PastRevisions()
 
     @classmethod
-    def loader(cls) -> "MachineLoader":
-        """Create a loader that builds a machine from the frames of a snapshot."""
-        return MachineLoader()
+    def loader(cls, *, rehash: bool = True) -> "MachineLoader":
+        """Create a loader that builds a machine from the frames of a snapshot; see `SnapshotLoader` for `rehash`."""
+        return MachineLoader(rehash=rehash)
 
     def _check_next(self, index: int, term: int) -> None:
         contents = self._contents
@@ -556,8 +560,8 @@ class MachineLoader:
 
     __slots__ = ("_loader",)
 
-    def __init__(self) -> None:
-        self._loader = SnapshotLoader()
+    def __init__(self, *, rehash: bool = True) -> None:
+        self._loader = SnapshotLoader(rehash=rehash)
 
     def add(self, frame: bytes) -> None:
         """Load the snapshot's next frame. Raises CorruptSnapshot if it is invalid."""

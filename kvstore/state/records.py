@@ -7,13 +7,16 @@ more than it saves.
 
 Stored tuples are plain tuples, not NamedTuples. The garbage collector stops tracking plain tuples, so its full
 collections do not have to visit millions of objects.
+
+From format 5 on, snapshots hold records in these forms. So a released layout never changes.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
-from itertools import count
+from itertools import chain
 from struct import Struct
-from typing import Final, cast
+from typing import Any, Final, NamedTuple, cast
+from zlib import crc32
 
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import Record
@@ -50,6 +53,8 @@ _unpack_full = Struct("<BHQQQQQQQ").unpack_from
 _unpack_stamp = Struct("<BHQQ").unpack_from
 _unpack_compact_metadata = Struct("<11xQQ").unpack_from
 _unpack_full_metadata = Struct("<19xQQQQQ").unpack_from
+_unpack_compact_hash = Struct("<11xQ").unpack_from
+_unpack_full_hash_and_lease = Struct("<19xQ24xQ").unpack_from
 _COMPACT_HEAD_BYTES: Final = 27
 _FULL_HEAD_BYTES: Final = 59
 
@@ -66,17 +71,20 @@ _COUNTER_MAX: Final = (1 << _COUNTER_BITS) - 1
 _NODES_MAX: Final = 1 << 16
 _NODE_NAMES: Final[dict[int, str]] = {}
 _NODE_NUMBERS: Final[dict[str, int]] = {}
-_next_number = count().__next__
+_NODE_SLICE: Final = slice(1, 3)
 
 
 def _assign_node_number(node: str) -> int | None:
-    """Assign the number that stands for the node name `node` in packed records; None if all numbers are in use."""
-    number = _next_number()
-    if number >= _NODES_MAX:
-        return None
-    # Two threads that load snapshots may come here at once. Then a name has two numbers, and both stand for it.
-    _NODE_NAMES[number] = node
-    return _NODE_NUMBERS.setdefault(node, number)
+    """Assign the number that stands for the node name `node` in packed records; None if all numbers are in use.
+
+    It is derived from the name, so that processes nearly always agree, and can load each other's records unchanged.
+    """
+    number = crc32(node.encode()) % _NODES_MAX
+    while len(_NODE_NAMES) < _NODES_MAX:
+        if _NODE_NAMES.setdefault(number, node) == node:  # atomic: two threads may load snapshots at once
+            return _NODE_NUMBERS.setdefault(node, number)
+        number = (number + 1) % _NODES_MAX
+    return None
 
 
 @lru_cache(maxsize=1)
@@ -163,3 +171,72 @@ def record_of(record: PackedRecord) -> Record:
         return _new_tuple(Record, (record[_FULL_HEAD_BYTES:], create, mod, version, lease, stamp))
     value, create, mod, version, lease, raw, _ = cast(RawRecord, record)
     return _new_tuple(Record, (value, create, mod, version, lease, _new_tuple(Stamp, raw)))
+
+
+def matches_hash(key: bytes, record: PackedRecord) -> bool:
+    """Whether `key` and its record still have the hash that was stored with them."""
+    value, create, mod, version, lease, stamp = record_of(record)
+    return record_packer(stamp)(key, value, create, mod, version, lease)[1] == metadata(record)[4]
+
+
+# Many records at once, for snapshots. These functions dominate a restart, so they avoid a Python call for each record.
+
+
+def node_names(records: Iterable[PackedRecord]) -> list[tuple[int, str]]:
+    """(number, name) of the nodes in the stamps of `records`. Another process needs them for `with_local_nodes`."""
+    encoded = {record[_NODE_SLICE] for record in records if type(record) is bytes}
+    return [(number, _NODE_NAMES[number]) for number in sorted(int.from_bytes(each, "little") for each in encoded)]
+
+
+def with_local_nodes(records: Sequence[PackedRecord], names: Iterable[tuple[int, str]]) -> Sequence[PackedRecord]:
+    """Adapt `records` of another process, whose `node_names` were `names`, to the node numbers of this process."""
+    # Rare: two names had the same CRC, and the processes met them in a different order.
+    differing = {
+        number.to_bytes(2, "little"): name
+        for number, name in names
+        if _NODE_NUMBERS.get(name) != number and _assign_node_number(name) != number
+    }
+    if not differing:
+        return records
+    return [
+        _with_node(record, differing[record[_NODE_SLICE]])
+        if type(record) is bytes and record[_NODE_SLICE] in differing
+        else record
+        for record in records
+    ]
+
+
+def _with_node(record: bytes, node: str) -> PackedRecord:
+    if (number := _NODE_NUMBERS.get(node)) is not None:
+        return record[: _NODE_SLICE.start] + number.to_bytes(2, "little") + record[_NODE_SLICE.stop :]
+    value, create, mod, version, lease, stamp = record_of(record)
+    return value, create, mod, version, lease, (stamp.ms, stamp.counter, node, stamp.sequence), metadata(record)[4]
+
+
+class Totals(NamedTuple):
+    """The sums of the value lengths and of the stored hashes of some records, and whether any of them has a lease."""
+
+    value_bytes: int
+    digest: int
+    has_lease: bool
+
+
+def totals(records: Sequence[Any]) -> Totals:
+    """Add up stored `records`."""
+    # The first item of a tuple is its value, which equals no layout number.
+    compact = [record for record in records if record[0] == _COMPACT_LAYOUT]
+    size = sum(map(len, compact)) - _COMPACT_HEAD_BYTES * len(compact)
+    digest, leases = sum(chain.from_iterable(map(_unpack_compact_hash, compact))), 0
+    if len(compact) < len(records):
+        for record in records:
+            if record[0] == _FULL_LAYOUT:
+                summand, lease = _unpack_full_hash_and_lease(record)
+                size += len(record) - _FULL_HEAD_BYTES
+            elif record[0] == _COMPACT_LAYOUT:
+                continue
+            else:
+                value, _, _, _, lease, _, summand = record
+                size += len(value)
+            digest += summand
+            leases |= lease
+    return Totals(size, digest, bool(leases))

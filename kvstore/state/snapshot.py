@@ -5,6 +5,7 @@ larger record travels alone). In this order:
 
     0 header      a map, see `_header`; what is reserved for later is empty or 0
     1 records     [[key, value, create_revision, mod_revision, version, lease, stamp], ...], keys rising over all frames
+                  in format 5 [keys, their records as `records` stores them, [[node number, node name], ...]]
     2 tombstones  [[key, stamp, revision], ...], keys rising over all frames; [key, stamp, revision, expired_ms] for
                   one that has the stamp of its expired value
     3 sessions    [[number, used_ms, floor, [[sequence, digest, status, revision, version, detail], ...]], ...], by use;
@@ -29,12 +30,13 @@ once.
 
 The same contents give the same bytes, unless they changed while the frames were being read. Then only the division into
 frames differs, and a frame may be empty. The code that stores the frames adds checksums. The loader here recomputes the
-counts and the digest, and compares them with the header.
+counts and the digest, and compares them with the header. Hashing the records takes most of that time. So a node that
+loads its own snapshot adds up their stored hashes instead, and verifies those once it serves.
 """
 
 import sys
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from itertools import islice
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from itertools import groupby, islice
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -43,21 +45,27 @@ import msgpack
 from kvstore.errors import UnknownFeatureLevel
 from kvstore.limits import SNAPSHOT_FRAME_BYTES_MAX, SNAPSHOT_FRAME_RECORDS
 from kvstore.model.features import EXPIRY_KEEPS_STAMP, FEATURE_LEVEL, check_known
+from kvstore.model.primitives import DATABASE_PREFIXES
 from kvstore.state.changes import RawChange
 from kvstore.state.clock_steps import ClockSteps
 from kvstore.state.contents import Contents
+from kvstore.state.databases import database_of
 from kvstore.state.digest import DIGEST_MASK, RawStamp, tombstone_hasher
 from kvstore.state.records import (
     KEY_OVERHEAD_BYTES,
     PackedRecord,
     RawTombstone,
     metadata,
+    node_names,
     record_of,
     record_packer,
+    totals,
     value_bytes,
+    with_local_nodes,
 )
 
 FORMAT: Final = 5
+_FORMAT_WITH_STORED_RECORDS: Final = 5
 _FORMAT_WITH_DEADLINES: Final = 4
 _FORMAT_WITHOUT_DEADLINES: Final = 3
 
@@ -118,7 +126,9 @@ def snapshot(contents: Contents) -> Generator[bytes, None, None]:
 
 
 def _frames(contents: Contents) -> Generator[bytes, None, None]:
-    header = _pack(_HEADER, _header(contents))
+    fields = _header(contents)
+    header = _pack(_HEADER, fields)
+    encode_records = _stored_records if fields["format"] >= _FORMAT_WITH_STORED_RECORDS else _record_rows
     copies = _copied_sections(contents)
     auth = [*contents.auth.rows()]
     history = contents.history.rows()
@@ -134,7 +144,7 @@ def _frames(contents: Contents) -> Generator[bytes, None, None]:
             entries = records.chunk(
                 SNAPSHOT_FRAME_RECORDS, SNAPSHOT_FRAME_BYTES_MAX - _ROW_OVERHEAD_BYTES, _record_size
             )
-            yield _pack(_RECORDS, [(key, *record_of(record)) for key, record in entries])
+            yield _pack(_RECORDS, encode_records(entries))
         records.close()
         while not tombstones.done:
             tombstone_rows = tombstones.chunk(
@@ -252,6 +262,15 @@ def _format(settings: Mapping[str, int], *, has_deadlines: bool) -> int:
     return _FORMAT_WITH_DEADLINES if has_deadlines else _FORMAT_WITHOUT_DEADLINES
 
 
+def _record_rows(entries: Iterable[tuple[bytes, PackedRecord]]) -> Sequence[Any]:
+    return [(key, *record_of(record)) for key, record in entries]
+
+
+def _stored_records(entries: Iterable[tuple[bytes, PackedRecord]]) -> Sequence[Any]:
+    keys, records = tuple(zip(*entries, strict=True)) or ((), ())
+    return keys, records, node_names(records)
+
+
 def _tombstone_row(key: bytes, tombstone: RawTombstone) -> tuple[Any, ...]:
     stamp, revision, _, expired_ms = tombstone
     return (key, stamp, revision, expired_ms) if expired_ms else (key, stamp, revision)
@@ -280,9 +299,13 @@ def is_from_newer_version(first_frame: bytes) -> bool:
 
 
 class SnapshotLoader:
-    """Builds a new `Contents` from the frames of a snapshot, and validates them."""
+    """Builds a new `Contents` from the frames of a snapshot, and validates them.
 
-    def __init__(self) -> None:
+    Without `rehash`, records in their stored form are taken as they are (see `records.matches_hash`).
+    """
+
+    def __init__(self, *, rehash: bool = True) -> None:
+        self._rehash = rehash
         self._contents = Contents()
         self._expected = _header(self._contents).keys()
         self._header: dict[str, Any] | None = None
@@ -319,6 +342,8 @@ class SnapshotLoader:
             self._last_type = frame_type
             if frame_type == _HEADER:
                 self._add_header(payload)
+            elif frame_type == _RECORDS and self.header["format"] >= _FORMAT_WITH_STORED_RECORDS:
+                self._add_stored_records(*payload)
             elif frame_type == _RECORDS:
                 self._add_records(payload)
             elif frame_type == _TOMBSTONES:
@@ -429,8 +454,28 @@ class SnapshotLoader:
         contents.collections.version, contents.collections.floor = version, floor
         self._header = header
 
-    def _add_records(self, rows: tuple[Any, ...]) -> None:
-        """Load a frame of records. This dominates a restart, so `_check_order` and `_parse_record` are inlined."""
+    def _add_stored_records(self, keys: Sequence[bytes], records: Sequence[PackedRecord], nodes: Any) -> None:
+        records = with_local_nodes(records, nodes)
+        if self._rehash:
+            self._add_records(_record_rows(zip(keys, records, strict=True)))
+        elif keys and _share_database(keys[0], keys[-1]):
+            self._add_records_of_one_database(keys, records)
+        else:
+            for _, entries in groupby(zip(keys, records, strict=True), lambda entry: database_of(entry[0])):
+                self._add_records_of_one_database(*zip(*entries, strict=True))
+
+    def _add_records_of_one_database(self, keys: Sequence[bytes], records: Sequence[PackedRecord]) -> None:
+        contents, total = self._contents, totals(records)
+        contents.records.load(zip(keys, records, strict=True))
+        size = KEY_OVERHEAD_BYTES * len(keys) + sum(map(len, keys)) + total.value_bytes
+        contents.records_bytes += contents.databases.add(keys[0], size)
+        self._digest = (self._digest + total.digest) & DIGEST_MASK
+        if total.has_lease:
+            leases = (metadata(record)[3] for record in records)
+            self._attached += [(lease, key) for lease, key in zip(leases, keys, strict=True) if lease]
+
+    def _add_records(self, rows: Sequence[Any]) -> None:
+        """Validate, hash and load rows of records. For speed, `_check_order` and `_parse_record` are inlined."""
         contents = self._contents
         revision, last_key = contents.revision, self._last_key
         records: dict[bytes, PackedRecord] = {}
@@ -453,7 +498,7 @@ class SnapshotLoader:
             digests += digest
             last_key = key
         self._last_key = last_key
-        contents.records.load(records)
+        contents.records.load(records.items())
         contents.records_bytes += size
         self._digest = (self._digest + digests) & DIGEST_MASK
 
@@ -525,6 +570,12 @@ class SnapshotLoader:
         _check(ms >= 0 and counter >= 0 and sequence >= 0, "stamp")
         self._last_stamp = (ms, counter, sys.intern(node), sequence)
         return self._last_stamp
+
+
+def _share_database(first: bytes, last: bytes) -> bool:
+    """Whether all keys from `first` to `last` certainly belong to one Redis database."""
+    database = database_of(first)
+    return database == database_of(last) and not any(first < prefix <= last for prefix in DATABASE_PREFIXES)
 
 
 def _check(holds: bool, what: str) -> None:

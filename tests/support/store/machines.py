@@ -20,6 +20,7 @@ from kvstore.model.primitives import Stamp
 from kvstore.model.results import OpResult
 from kvstore.model.settings import default_settings
 from kvstore.state.machine import Machine
+from kvstore.state.records import record_of
 from tests.support.store import wire
 
 _SECTIONS = (
@@ -28,9 +29,9 @@ _SECTIONS = (
 _NAMES = dict(enumerate(_SECTIONS.split()))
 
 
-def load(frames: Iterable[bytes]) -> Machine:
+def load(frames: Iterable[bytes], *, rehash: bool = True) -> Machine:
     """Load a machine from snapshot frames. Raises CorruptSnapshot."""
-    loader = Machine.loader()
+    loader = Machine.loader(rehash=rehash)
     for frame in frames:
         loader.add(frame)
     return loader.finish()
@@ -65,6 +66,9 @@ def contents_of(frames: Iterable[bytes]) -> dict[str, Any]:
         kind, payload = msgpack.unpackb(frame)
         if kind == 0:
             found["header"] = payload
+        elif kind == 1 and found["header"]["format"] >= 5:
+            rows = [(key, *record_of(record)) for key, record in zip(*payload[:2], strict=True)]
+            found["records"] += msgpack.unpackb(msgpack.packb(rows))
         else:
             found[_NAMES[kind]] += payload
     return found
