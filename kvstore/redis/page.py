@@ -9,6 +9,7 @@ _TOPICS = {
     "Channels": "redis.md#channels",
     "Databases": "../guides/redis.md#databases",
     "Failover": "../guides/redis-failover.md",
+    "Parts of strings": "redis.md#parts-of-strings",
     "Scripts": "redis.md#scripts",
     "Times to live": "redis.md#times-to-live",
     "Transactions": "redis.md#transactions",

@@ -194,6 +194,18 @@ _STRING_OPERATION: Final = _collection_operation(
     _split_commands("MGET k#; EXISTS k#; TOUCH k#; KEYS *7*; SCAN 0 MATCH *7* COUNT 10000; DBSIZE"),
     _split_commands("WATCH k#; UNWATCH; DEL k#; MSETNX k#,v; MSET k#,w; FLUSHDB"),
 )
+_BITMAP_OPERATION: Final = _collection_operation(
+    "redis-bitmap",
+    (1_000_000, 8 * limits.VALUE_BYTES_MAX - 1),
+    [],
+    [],
+    [
+        *_split_commands("SETBIT b {all} 1; BITCOUNT b; BITPOS b 1; BITOP NOT c b; GETRANGE b 0 -1; SUBSTR b 0 -1"),
+        "BITOP XOR d" + " b c" * 8,
+        "BITFIELD b" + " INCRBY u16 {half} 1" * (_ARGUMENTS_MAX // 2),
+        "BITFIELD_RO b" + " GET u16 {half}" * (_ARGUMENTS_MAX // 2),
+    ],
+)
 _STREAM_OPERATION: Final = _collection_operation(
     "redis-stream",
     (10_000, 100_000),
@@ -411,6 +423,7 @@ OPERATIONS: Final = (
     _SORTED_SET_OPERATION,
     _LARGE_REMOVAL,
     _STRING_OPERATION,
+    _BITMAP_OPERATION,
     _STREAM_OPERATION,
     Operation("redis-transaction", "redis", ("MULTI", "EXEC", "EVAL", "EVALSHA"), 1_000, 10_000, _prepare_transaction),
     Operation("redis-script-replies", "redis", ("EVAL",), 10_000, 100_000, _script_replies),

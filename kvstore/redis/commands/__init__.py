@@ -4,6 +4,7 @@ from typing import Final
 
 from kvstore.redis.command import Command
 from kvstore.redis.commands import (
+    bitmaps,
     connection,
     databases,
     groups,
@@ -23,6 +24,7 @@ from kvstore.redis.commands import (
 
 COMMANDS: Final[tuple[Command, ...]] = (
     *strings.COMMANDS,
+    *bitmaps.COMMANDS,
     *keys.COMMANDS,
     *databases.COMMANDS,
     *lists.COMMANDS,

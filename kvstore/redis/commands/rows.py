@@ -37,7 +37,8 @@ def rows_of(group: str) -> Callable[..., Command]:
     """A function that makes the rows of a group of commands. Those that need more than `read` are writes."""
 
     def row(name: str, arity: int, pure: Function, needs: str, summary: str, **more: Any) -> Command:
-        flags = ("readonly",) if needs == "read" else ("write", "blocking") if name[0] == "B" else ("write",)
+        blocks = name[0] == "B" and "served" in more
+        flags = ("readonly",) if needs == "read" else ("write", "blocking") if blocks else ("write",)
         more = {"keys": ONE_KEY, "since": "2.0.0", "blind": needs != "read", **more}
         return Command(name, arity, flags=flags, group=group, summary=summary, pure=pure, needs=needs, **more)
 

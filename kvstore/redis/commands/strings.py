@@ -3,14 +3,15 @@
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from kvstore import limits
 from kvstore.model.commands import KEEP_LEASE, NO_LEASE
 from kvstore.model.steps import STRING, StringIncrement
 from kvstore.redis.command import INTEGER_MAX, INTEGER_MIN, Client, Command, integer, options, upper, value_of
 from kvstore.redis.commands.keys import EXPIRY_OPTIONS, ttl_of
-from kvstore.redis.commands.rows import add_decimals, number
+from kvstore.redis.commands.rows import add_decimals, number, rows_of
 from kvstore.redis.commands.ttl import invalid_time, ttl_ms_of
 from kvstore.redis.transactions.view import NewTtl, Ttl, View
-from kvstore.redis.wire.error_replies import CommandError, syntax_error, wrong_number
+from kvstore.redis.wire.error_replies import CommandError, syntax_error, too_large, wrong_number
 from kvstore.redis.wire.replies import OK, Reply
 
 
@@ -26,7 +27,7 @@ def mget(view: View, arguments: list[bytes]) -> Reply:
 
 def strlen(view: View, arguments: list[bytes]) -> Reply:
     """STRLEN key"""
-    return len(view.get(arguments[1]) or b"")
+    return len(view.string(arguments[1]) or b"")
 
 
 class _SetOptions(NamedTuple):
@@ -192,9 +193,49 @@ def msetnx(view: View, arguments: list[bytes]) -> Reply:
 def append(view: View, arguments: list[bytes]) -> Reply:
     """APPEND key value"""
     _, key, value = arguments
-    whole = (view.get(key) or b"") + value
+    whole = (view.string(key) or b"") + value
     view.put(key, whole)
     return len(whole)
+
+
+def clamped_range(start: int, end: int, length: int) -> range:
+    """The positions from `start` to `end` inclusive, where negative ones count from `length`.
+
+    Unlike in a list, an end before the first position means the first position.
+    """
+    first, last = (max(each + length, 0) if each < 0 else each for each in (start, end))
+    return range(min(first, length), min(last + 1, length))
+
+
+def padded(value: bytes, length: int) -> bytearray:
+    """A copy of `value`, filled up with zeros to `length`. Raises CommandError before it allocates too much."""
+    if length > limits.VALUE_BYTES_MAX:
+        raise too_large(f"a value may have at most {limits.VALUE_BYTES_MAX:,} bytes")
+    return bytearray(value.ljust(length, b"\0"))
+
+
+def getrange(view: View, arguments: list[bytes]) -> Reply:
+    """GETRANGE key start end"""
+    start, end = map(integer, arguments[2:])
+    value = view.string(arguments[1]) or b""
+    if end < start < 0:
+        return b""
+    part = clamped_range(start, end, len(value))
+    return view.counted([value[part.start : part.stop]])[0]
+
+
+def setrange(view: View, arguments: list[bytes]) -> Reply:
+    """SETRANGE key offset value"""
+    key, offset, part = arguments[1], integer(arguments[2]), arguments[3]
+    if offset < 0:
+        raise CommandError("offset is out of range")
+    old = view.string(key) or b""
+    if not part:
+        return len(old)
+    value = padded(old, offset + len(part))
+    value[offset : offset + len(part)] = part
+    view.put(key, bytes(value))
+    return len(value)
 
 
 def increment(view: View, key: bytes, amount: int, *, only_if_present: bool = False) -> Reply:
@@ -246,6 +287,7 @@ def decrby(view: View, arguments: list[bytes]) -> Reply:
     return increment(view, arguments[1], -amount)
 
 
+_row: Final = rows_of("string")
 _ONE: Final = (1, 1, 1)
 _READ: Final = ("readonly", "fast")
 _WRITE: Final = ("write", "denyoom", "fast")
@@ -377,6 +419,18 @@ COMMANDS: Final = (
         "Appends to a string.",
         pure=append,
         needs="read write",
+    ),
+    _row("GETRANGE", 4, getrange, "read", "A part of a string.", since="2.4.0"),
+    _row("SUBSTR", 4, getrange, "read", "The old name of `GETRANGE`.", since="1.0.0"),
+    _row(
+        "SETRANGE",
+        4,
+        setrange,
+        "read write",
+        "Overwrites a part of a string.",
+        differs="See Parts of strings.",
+        since="2.2.0",
+        blind=False,
     ),
     Command(
         "INCR", 2, _ONE, _WRITE, "string", "1.0.0", "Adds one to a number of 64 bits.", pure=incr, needs="read write"

@@ -327,14 +327,24 @@ class View:
         return maybe and self.kind(name) == STRING and self._state_of(name).streams.get(name) is None
 
     def get(self, key: bytes) -> bytes | None:
-        """The value of a string. Raises CommandError for another type."""
+        """The value of a string, counted against the bound on a reply. Raises CommandError for another type."""
+        value = self._value(key)
+        self._take_room(len(value or b""))
+        return value
+
+    def string(self, key: bytes) -> bytes | None:
+        """Like `get`, for a command that does not reply with the value. It is charged for copying it."""
+        value = self._value(key)
+        self.charge(len(value or b"") // work.COMPARED_BYTES_PER_UNIT, work.COMPARE_COST)
+        return value
+
+    def _value(self, key: bytes) -> bytes | None:
         string: Put | Record | None
         if key in self._undrafted:
             string = self._drafted_state(key).get(key)
         else:
             string = self.writes[key] if key in self.writes else self._record(key)
         if string is not None:
-            self._take_room(len(string.value))
             return string.value
         if self.has(key):
             raise wrong_type()

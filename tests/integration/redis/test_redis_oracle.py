@@ -35,10 +35,21 @@ PLACEHOLDERS = {
     "l": "- + - + [x (x [z (y x",
     "t": "1000 2000 3000 0 -1",
     "side": "LEFT RIGHT LEFT RIGHT UP",
+    "bit": "0 0 1 1 1 2",
+    "at": "0 0 1 3 7 8 13 30 64 100 #0 #1 #3 -1",
+    "to": "0 0 1 2 7 9 20 100 -1 -1 -2 -9 -100 -200 x",
+    "type": "u1 i1 u4 i5 u8 u8 i8 u16 i32 u63 i64 u64",
+    "by": "0 1 -1 7 127 -128 255 255 -70000 4611686018427387904 -4611686018427387904 9223372036854775807 x",
 }
 STRING_COMMANDS = """
 SET k e ?NX|XX ?GET ?KEEPTTL; SET k e EX t; GET k; MGET k k; MSET k e k e; MSETNX k e k e; APPEND k e; INCR k; GETDEL k
 STRLEN k; GETSET k e; SETNX k e; GETEX k ?PERSIST; GETEX k EX t; INCRBYFLOAT f d
+"""
+BIT_COMMANDS = """
+SETBIT k at bit; GETBIT k at; BITCOUNT k ?to; BITCOUNT k to to ?BIT|BYTE|e; BITPOS k bit ?to ?to; GET k; SET k e
+BITPOS k bit to to BIT|BYTE|e; BITOP AND|OR|XOR|NOT|e k k ?k ?k; BITOP NOT k k; GETRANGE|SUBSTR k to to; SETRANGE k i e|
+BITFIELD k SET|INCRBY type at by GET type at; BITFIELD k OVERFLOW WRAP|SAT|FAIL|e SET|INCRBY type at by
+BITFIELD k OVERFLOW SAT|FAIL SET type at by INCRBY type at by; BITFIELD|BITFIELD_RO k GET|SET type at ?by; BITFIELD k
 """
 KEY_COMMANDS = """
 DEL k ?k; DEL k; EXISTS k k; TYPE k; RENAME k k; RENAMENX k k; EXPIRE k t ?NX|XX; PERSIST k; TTL k; PUBLISH k e
@@ -86,7 +97,7 @@ class TypedConnection:
         if mark in "*~%" and rest != "-1":
             return [mark, *[await self.reply() for _ in range(int(rest) * (2 if mark == "%" else 1))]]
         if mark == "$" and rest != "-1":
-            return "$" + (await self.reader.readexactly(int(rest) + 2)).decode()[:-2]
+            return "$" + (await self.reader.readexactly(int(rest) + 2)).decode("latin-1")[:-2]
         return line
 
 
@@ -144,7 +155,7 @@ async def test_random_commands_get_the_replies_of_redis(servers, protocol, datab
         groups = [
             KEY_COMMANDS,
             *rng.sample(
-                [STRING_COMMANDS, LIST_COMMANDS, HASH_COMMANDS, SET_COMMANDS, SORTED_SET_COMMANDS],
+                [STRING_COMMANDS, BIT_COMMANDS, LIST_COMMANDS, HASH_COMMANDS, SET_COMMANDS, SORTED_SET_COMMANDS],
                 rng.choice((1, 1, 2)),
             ),
         ]
@@ -158,6 +169,16 @@ async def test_random_commands_get_the_replies_of_redis(servers, protocol, datab
                 )
                 break
     assert not differences, "\n".join(map(str, differences[:30]))
+
+
+@pytest.mark.parametrize("count", [600, pytest.param(20_000, marks=pytest.mark.long)])
+async def test_bit_commands_get_the_replies_of_redis(servers, count):
+    rng, forms = random.Random(count), parse_forms(BIT_COMMANDS + "DEL k; SET k |e; LPUSH d e")
+    values = {name: words.split() for name, words in PLACEHOLDERS.items()}
+    for _ in range(count):
+        words = random_command(rng, forms, values)
+        expected, actual = [await connection.send(*words) for connection in servers]
+        assert actual == expected, words
 
 
 async def replies_of(connection, commands):

@@ -97,6 +97,7 @@ OPERATIONS = [
         *redis("DBSIZE, SCAN 0, SCAN 0 MATCH a/* MATCH *, KEYS *"),
         Etcd("Range", key=b"\0", range_end=b"\0"),
     ]),
+    Operation("get of a part", "read", "a/", [*redis("GETRANGE a/1 0 0, GETBIT a/1 0, BITFIELD a/1 GET u8 0")]),
     Operation("get of two", "read", "", [
         txn(then=[{"op": "get", "key": "a/1"}, {"op": "range", "prefix": "b/"}]),
         Redis("MGET a/1 b/1"),
@@ -114,6 +115,7 @@ OPERATIONS = [
     ]),
     Operation("put and get", "read write", "a/", [
         *redis("SET a/1 x GET, GETSET a/1 1, APPEND a/1 x, INCRBY a/1 0, DECRBY a/1 0"),
+        *redis("SETRANGE a/1 0 1, SETBIT a/1 7 1, BITFIELD a/1 GET u8 0 incrby u8 0 0, BITFIELD a/1 set u1 7 1"),
         Etcd("Put", **ONE, prev_kv=True),
     ]),
     Operation("put with a lease", "write lease", "a/", [
