@@ -638,6 +638,7 @@ LOG_BYTES_MAX: Final = 1 << 40
 BACKUP_EVERY_S_MIN: Final = 1
 BACKUP_EVERY_S_MAX: Final = 366 * 86_400
 BACKUP_KEEP_MAX: Final = 100_000
+FENCE_TOKENS_MAX: Final = 32
 
 # The metrics of one node, as the client reads them.
 METRICS_BYTES_MAX: Final = 4 << 20

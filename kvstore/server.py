@@ -42,6 +42,7 @@ from kvstore.node.recovery.directory import (
     lock_directory,
     open_directory,
 )
+from kvstore.node.recovery.foreign_data import refuse_foreign_data
 from kvstore.raft.context import RaftSettings
 from kvstore.redis import RedisServer
 from kvstore.runtime import garbage, memory, monitoring, protocols, reachability
@@ -98,6 +99,7 @@ def run(config: ServerConfig, etcd_socket: socket.socket | None = None) -> int:
     watchdog = threading.Timer(limits.STOP_S_MAX, _abort_stop)
     watchdog.daemon = True
     try:
+        refuse_foreign_data(config.data_dir)
         os.makedirs(config.data_dir, mode=0o700, exist_ok=True)
         with lock_directory(config.data_dir):
             return uvloop.run(_serve(config, watchdog, etcd_socket))
@@ -474,12 +476,13 @@ def _scheduled_backups(config: ServerConfig, node: Node, identity: Identity, vau
     return ScheduledBackups(
         loop=asyncio.get_running_loop(),
         disk=OsDisk(),
-        schedule=Schedule(config.backup_dir, config.backup_every_s, config.backup_keep),
+        schedule=Schedule(config.backup_dir, config.backup_every_s, config.backup_keep, config.backup_keep_daily),
         cluster_id=identity.cluster_id,
         node=identity.name,
         backups=node.backups,
         alarms=node.alarms,
         wall_ms=node.clock.wall_ms,
+        not_ready=node.ready,
         vault=vault,
     )
 

@@ -87,6 +87,9 @@ class ServerConfig:
     backup_dir: str
     backup_every_s: int
     backup_keep: int
+    backup_keep_daily: int = 0
+    fence_tokens: tuple[str, ...] = ()
+    fence_peers: tuple[tuple[str, Address], ...] = ()
     encryption_key_file: str
     encryption_key_command: str = field(repr=False)
     slow_request_ms: int
@@ -181,8 +184,9 @@ class ServerConfig:
         missing = [setting for setting, path in given.items() if not path]
         if 0 < len(missing) < len(given):
             raise ConfigError(f"{missing[0]}: is missing; TLS needs all of {', '.join(given)}")
-        if missing and self.tls_client_ca:
-            raise ConfigError(f"tls_client_ca: has no effect without {', '.join(given)}")
+        for setting in ("tls_client_ca", "fence_tokens", "fence_peers"):
+            if missing and getattr(self, setting):
+                raise ConfigError(f"{setting}: has no effect without {', '.join(given)}")
         if self.tls and self.join.startswith("http://"):
             raise ConfigError(
                 f"join: {self.join} does not use TLS, which this node's cluster requires: use https://..."

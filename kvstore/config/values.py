@@ -271,6 +271,22 @@ def peers(value: Any) -> Mapping[str, Address]:
     return MappingProxyType(dict(sorted(found.items())))
 
 
+def former_peers(value: Any) -> tuple[tuple[str, Address], ...]:
+    """Like `peers`, but it may be empty, and a name may have had several addresses."""
+    found = tuple(dict.fromkeys(pair for item in _listed(value, lower=False) for pair in peers(item).items()))
+    if len(found) > limits.PEERS_MAX:
+        raise ValueError(f"{len(found)} are given, at most {limits.PEERS_MAX} are allowed")
+    return found
+
+
+def token_digests(value: Any) -> tuple[str, ...]:
+    """Digests of cluster tokens, as a list or comma-separated. May be empty."""
+    found = tuple(_listed(value))
+    if len(found) > limits.FENCE_TOKENS_MAX or not all(re.fullmatch("[0-9a-f]{32}", each) for each in found):
+        raise ValueError(f"must be at most {limits.FENCE_TOKENS_MAX} digests of 32 hexadecimal digits")
+    return found
+
+
 def switch(value: Any) -> bool:
     """A boolean, or a common word for one."""
     if isinstance(value, bool):

@@ -1,6 +1,7 @@
-"""Scheduled backups into a directory. A fixed number of them is kept, and older ones are removed.
+"""Scheduled backups into a directory. The newest are kept, and optionally one a day; the others are removed.
 
-A backup holds what this node has applied, with or without a leader. It gets its final name once it is durable and has
+A backup that is due waits until the node can serve (`kvstore.node.health`). Operators restore the newest file, so it
+must not come from a member that is new, lags or is cut off. A backup gets its final name once it is durable and has
 been verified: `<cluster id>-<node>-<log index>-<UTC time>.kvsnap`. Files with other names are never touched. No backup
 is written while nothing has been applied since the last one. A failure raises an alarm and is retried.
 
@@ -40,11 +41,12 @@ _TIME_FORMAT: Final = "%Y%m%dT%H%M%SZ"
 
 
 class Schedule(NamedTuple):
-    """Where backups go, how often, and how many are kept."""
+    """Where backups go, how often, how many of the newest are kept, and for how many days one a day."""
 
     directory: str
     every_s: float
     keep: int
+    keep_daily: int = 0
 
 
 class _DaemonWorker:
@@ -74,7 +76,7 @@ class _DaemonWorker:
 
 
 class ScheduledBackups:
-    """Writes backups on a schedule, from `start` until `close`."""
+    """Writes backups on a schedule, from `start` until `close`. `not_ready` returns why the node cannot serve."""
 
     def __init__(
         self,
@@ -87,6 +89,7 @@ class ScheduledBackups:
         backups: Backups,
         alarms: Alarms,
         wall_ms: Callable[[], int],
+        not_ready: Callable[[], str | None],
         vault: Vault = NO_KEYS,
     ) -> None:
         self.schedule = schedule
@@ -98,6 +101,7 @@ class ScheduledBackups:
         self._backups = backups
         self._alarms = alarms
         self._wall_ms = wall_ms
+        self._not_ready = not_ready
         self._pattern = re.compile(re.escape(self._stem) + r"([0-9]{20})-([0-9]{8}T[0-9]{6}Z)" + re.escape(_SUFFIX))
         self._worker = _DaemonWorker()
         self._task: asyncio.Task[None] | None = None
@@ -124,6 +128,7 @@ class ScheduledBackups:
                 self.last_s = max(self.last_s, await self._in_thread(self._prepare_directory))
                 due_s = self.last_s + every_s - self._wall_ms() / 1000
                 await asyncio.sleep(min(max(due_s, 0.0), every_s))
+                await self._wait_until_ready()
                 await self._take_backup()
             except Exception as error:  # the schedule must survive any failure
                 if not isinstance(error, (OSError, KvError, CorruptData)):
@@ -133,6 +138,14 @@ class ScheduledBackups:
                 await asyncio.sleep(min(every_s, limits.BACKUP_RETRY_S_MAX))
             else:
                 self._alarms.clear(BACKUP_FAILED, self._node)
+
+    async def _wait_until_ready(self) -> None:
+        reason = self._not_ready()
+        if reason is not None:
+            log.info("backup_waits", reason=reason)
+        while reason is not None:
+            await asyncio.sleep(limits.HEALTH_CHECK_S)
+            reason = self._not_ready()
 
     async def _in_thread(self, call: Callable[[], T]) -> T:
         """Run `call` in the worker thread, and return its result.
@@ -206,5 +219,12 @@ class ScheduledBackups:
             self._disk.remove(partial_path)
 
     def _remove_oldest_backups(self) -> None:
-        for _, _, name in self._list_backups()[: -self.schedule.keep]:
-            self._disk.remove(self._path(name))
+        backups, days = self._list_backups(), self.schedule.keep_daily
+        first_of_day: dict[str, str] = {}
+        for _, moment, name in backups:
+            first_of_day.setdefault(moment.partition("T")[0], name)
+        # One more for the current day, so that the oldest is a full `days` old.
+        daily = set([*first_of_day.values()][-days - 1 :] if days else ())
+        for _, _, name in backups[: -self.schedule.keep]:
+            if name not in daily:
+                self._disk.remove(self._path(name))

@@ -23,17 +23,18 @@ class ObservedAlarms(Alarms):
         self.raised.set()
 
 
-def start(directory, take, disk=None, every_s=3_600.0):
+def start(directory, take, disk=None, every_s=3_600.0, keep_daily=0, not_ready=lambda: None):
     alarms = ObservedAlarms()
     scheduled = ScheduledBackups(
         loop=asyncio.get_running_loop(),
         disk=disk or OsDisk(),
-        schedule=Schedule(str(directory), every_s, 3),
+        schedule=Schedule(str(directory), every_s, 3, keep_daily),
         cluster_id="c",
         node="n1",
         backups=SimpleNamespace(take=take),
         alarms=alarms,
         wall_ms=lambda: NOW_MS,
+        not_ready=not_ready,
     )
     scheduled.start()
     return scheduled, alarms
@@ -101,3 +102,29 @@ async def test_an_idle_store_waits_a_whole_interval_between_checks(tmp_path, mon
         assert [await pauses.get() for _ in range(3)] == [0, 3_600, 3_600]
     await scheduled.close()
     assert (scheduled.made_total, scheduled.last_s) == (0, NOW_MS / 1000)
+
+
+async def test_no_backup_is_taken_until_the_member_has_caught_up(tmp_path, monkeypatch):
+    monkeypatch.setattr("kvstore.limits.HEALTH_CHECK_S", 0.001)
+    reasons, taken = [None, "catching up", "no leader is known"], asyncio.Queue()
+
+    async def take(_level, _timeout_s):
+        taken.put_nowait(list(reasons))
+        await asyncio.Event().wait()
+
+    scheduled, alarms = start(tmp_path, take, not_ready=reasons.pop)
+    assert await asyncio.wait_for(taken.get(), 60) == []
+    assert not alarms
+    await scheduled.close()
+
+
+@pytest.mark.parametrize(("keep_daily", "days"), [(0, []), (7, range(3, 11))])
+async def test_first_backup_of_each_day_outlives_the_newest(tmp_path, keep_daily, days):
+    scheduled, _ = start(tmp_path, None, keep_daily=keep_daily)
+    await scheduled.close()
+    for day in range(1, 11):
+        for hour in range(24):
+            (tmp_path / f"c-n1-{24 * day + hour:020d}-202001{day:02}T{hour:02}0000Z.kvsnap").touch()
+            scheduled._remove_oldest_backups()
+    kept = [path.stem[-10:-5] for path in sorted(tmp_path.iterdir())]
+    assert kept == [*(f"{day:02}T00" for day in days), "10T21", "10T22", "10T23"]
