@@ -19,6 +19,7 @@ that they can report which level they lack (`check_known`).
     8   the expiry clock in entries, OP_EXPIRE_KEYS, OP_CHECKPOINT: deadlines; eviction of idle sessions;
         the step `StringIncrement`; claims of Redis clients
     9   the tombstone of an expired key takes the stamp of its value (snapshot format 5);
+        sizes include the overhead of streams and collections (`kvstore.state.databases`);
         a new leader asks the voters for the expiry clock;
         a popped element that is put back keeps its deadline;
         a step on a stream fails if its name holds a string, and names the limit that it has reached;
@@ -49,6 +50,7 @@ DEADLINES: Final = 8
 COUNTERS: Final = 8
 SESSION_EVICTION: Final = 8
 EXPIRY_KEEPS_STAMP: Final = 9
+OVERHEAD_COUNTS: Final = 9
 REQUEUE_KEEPS_DEADLINE: Final = 9
 STREAM_STEPS_CHECK_TYPE: Final = 9
 STREAM_STEPS_NAME_BOUND: Final = 9

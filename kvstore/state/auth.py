@@ -40,6 +40,7 @@ from kvstore.model.auth import (
 )
 from kvstore.model.results import APPLIED, AUTH_NOT_FOUND, AUTH_REFUSED, OpResult
 from kvstore.model.settings import auth_bound
+from kvstore.util.shrinkage import shrink
 
 _USER_ROW: Final = 0
 _ROLE_ROW: Final = 1
@@ -73,7 +74,7 @@ class _Refused(Exception):
 class Auth:
     """The replicated users, roles and signing keys."""
 
-    __slots__ = ("_rights", "digest", "enabled", "keys", "revision", "roles", "users")
+    __slots__ = ("_digest", "_rights", "enabled", "keys", "revision", "roles", "users")
 
     def __init__(self) -> None:
         self.enabled = False
@@ -82,10 +83,18 @@ class Auth:
         self.roles: dict[str, dict[KeyRange, int]] = {}
         self.keys: list[tuple[int, bytes]] = []
         """(number, secret), the newest last."""
-        self.digest = 0
+        self._digest: int | None = 0
         self._rights: dict[str, Rights] = {}
 
     # -- queries
+
+    @property
+    def digest(self) -> int:
+        """A 64-bit hash of everything here; 0 if nothing was ever changed. It is computed on demand."""
+        if self._digest is None:
+            packed = msgpack.packb((self.enabled, self.revision, [*self.rows()]))
+            self._digest = int.from_bytes(blake2b(packed, digest_size=8).digest(), "little")
+        return self._digest
 
     def rights(self, user: str) -> Rights:
         """What `user` may do now; nothing if there is no such user."""
@@ -120,14 +129,12 @@ class Auth:
             return error.result._replace(revision=self.revision)
         if changed:
             self.revision += 1
-            self._refresh_derived_state()
+            self._clear_caches()
         return OpResult(APPLIED, self.revision, int(changed))
 
-    def _refresh_derived_state(self) -> None:
+    def _clear_caches(self) -> None:
         self._rights = {}
-        state = blake2b(digest_size=8)
-        state.update(msgpack.packb((self.enabled, self.revision, [*self.rows()])))
-        self.digest = int.from_bytes(state.digest(), "little")
+        self._digest = None
 
     def _enable(self, settings: Mapping[str, int], secret: bytes, record: bytes) -> bool:
         if self.enabled:
@@ -155,6 +162,7 @@ class Auth:
         self._user(user)
         self._check_not_root(user, "be deleted")
         del self.users[user]
+        shrink(self.users)
         return True
 
     def _set_password(self, _: Mapping[str, int], user: str, record: bytes) -> bool:
@@ -190,6 +198,7 @@ class Auth:
     def _delete_role(self, _: Mapping[str, int], role: str) -> bool:
         self._role(role)
         del self.roles[role]
+        shrink(self.roles)
         for user, known in self.users.items():
             if role in known.roles:
                 self.users[user] = known._replace(roles=tuple(each for each in known.roles if each != role))
@@ -214,6 +223,7 @@ class Auth:
             ranges[start, end] = left
         else:
             del ranges[start, end]
+            shrink(ranges)
         return True
 
     def _add_signing_key(self, _: Mapping[str, int], secret: bytes, alone: int) -> bool:
@@ -248,7 +258,7 @@ class Auth:
         if without_auth:
             self.enabled = False
         self.revision += 1
-        self._refresh_derived_state()
+        self._clear_caches()
 
     def rows(self) -> Iterator[tuple[Any, ...]]:
         """Snapshot rows, in an order that depends only on the content."""
@@ -258,14 +268,6 @@ class Auth:
             yield (_ROLE_ROW, role, [*self.permissions(role)])
         for number, secret in self.keys:
             yield (_SIGNING_KEY_ROW, number, secret)
-
-    def copy(self) -> "Auth":
-        """An independent copy."""
-        copied = Auth()
-        copied.enabled, copied.revision, copied.digest = self.enabled, self.revision, self.digest
-        copied.users, copied.keys = dict(self.users), list(self.keys)
-        copied.roles = {role: dict(ranges) for role, ranges in self.roles.items()}
-        return copied
 
     def add_row(self, row: Any) -> None:
         """Load a snapshot row that `rows` produced. Raises ValueError or TypeError if it is malformed."""
@@ -298,7 +300,7 @@ class Auth:
         _check_row(all(user.since <= revision for user in self.users.values()))
         _check_row(all(number <= revision for number, _ in self.keys) and len(self.keys) <= _SIGNING_KEYS_KEPT)
         _check_row(not enabled or ROOT in self.users)
-        self._refresh_derived_state()
+        self._clear_caches()
 
 
 def _check_count_limit(settings: Mapping[str, int], name: str, count: int, what: str) -> None:

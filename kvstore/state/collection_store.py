@@ -28,11 +28,13 @@ from kvstore.state.digest import DIGEST_MASK
 from kvstore.state.expiry_deadlines import Deadlines
 from kvstore.state.keyspace import FrozenIteration, Keyspace
 from kvstore.state.leases import Leases
+from kvstore.util.shrinkage import shrink
 
 # Part of the format: it decides whether a guard holds.
 _DELETED_NAMES_MAX: Final = 16_384
 
 _NAME_OVERHEAD_BYTES: Final = 600
+_HANDOUT_PART_BYTES: Final = 48
 _ROW_PARTS_MAX: Final = 100
 _ROW_BYTES: Final = 256 << 10
 _SNAPSHOT_CHUNK_NAMES: Final = 100
@@ -60,6 +62,11 @@ class Handout(NamedTuple):
     def size(self) -> int:
         """Its memory in bytes, estimated."""
         return _NAME_OVERHEAD_BYTES + sum(len(part) for part in self.elements if type(part) is bytes)
+
+    @property
+    def overhead_bytes(self) -> int:
+        """What `size` leaves out; it counts from feature level 9 on."""
+        return len(self.name) + _HANDOUT_PART_BYTES * len(self.elements)
 
 
 def _digest(*parts: Any) -> int:
@@ -139,7 +146,7 @@ class Collections:
     def _register_and_update_totals(self, name: bytes, collection: Collection) -> None:
         if self.get(name) is None:
             collection.generation = self._generation
-            collection.counted_digest = collection.counted_size = 0
+            collection.counted_digest = collection.counted_size = collection.counted_overhead = 0
             self._table.put(name, collection)
             self._deleted.pop(name, None)
             if collection.lease:
@@ -147,12 +154,20 @@ class Collections:
         content = collection.content_digest() & DIGEST_MASK
         digest = _digest(name, collection.kind, collection.changed, collection.lease, len(collection), content)
         size = _NAME_OVERHEAD_BYTES + len(name) + collection.size
-        self._add_to_totals(name, digest - collection.counted_digest, size - collection.counted_size)
-        collection.counted_digest, collection.counted_size = digest, size
+        overhead = collection.overhead_bytes
+        self._add_to_totals(
+            name,
+            digest - collection.counted_digest,
+            size - collection.counted_size,
+            overhead - collection.counted_overhead,
+        )
+        collection.counted_digest, collection.counted_size, collection.counted_overhead = digest, size, overhead
 
-    def _add_to_totals(self, name: bytes, digest: int, size: int) -> None:
+    def _add_to_totals(self, name: bytes, digest: int, size: int = 0, overhead: int = 0) -> None:
         self.digest = (self.digest + digest) & DIGEST_MASK
         self.bytes += self._databases.add(name, size)
+        if overhead:
+            self._databases.add_overhead(name, overhead)
 
     def detach(self, name: bytes) -> Collection:
         """Remove the collection `name` and its deadline, and return the collection.
@@ -161,7 +176,7 @@ class Collections:
         """
         collection = self._table.remove(name)
         self._deadlines.pop(name)
-        self._add_to_totals(name, -collection.counted_digest, -collection.counted_size)
+        self._add_to_totals(name, -collection.counted_digest, -collection.counted_size, -collection.counted_overhead)
         self.touch(name)
         return collection
 
@@ -215,14 +230,14 @@ class Collections:
         """Remove a stream's lease without ending it, and return it; 0 for none."""
         lease = self._stream_leases.pop(name, 0)
         if lease:
-            self._add_to_totals(name, -_digest(name, lease), 0)
+            self._add_to_totals(name, -_digest(name, lease))
         return lease
 
     def _add_stream_lease(self, name: bytes, lease: int) -> None:
         if lease:
             self._stream_leases[name] = lease
             self._expiring[lease] = name
-            self._add_to_totals(name, _digest(name, lease), 0)
+            self._add_to_totals(name, _digest(name, lease))
 
     def _set_lease(self, name: bytes, old: int, new: int) -> None:
         if old:
@@ -250,7 +265,7 @@ class Collections:
         """Keep the popped elements in `handout` until `lease` ends."""
         self.handouts[lease] = handout
         self._handouts_of.setdefault(handout.name, {})[lease] = None
-        self._add_to_totals(handout.name, _digest(lease, *handout), handout.size)
+        self._add_to_totals(handout.name, _digest(lease, *handout), handout.size, handout.overhead_bytes)
 
     def leave_deadline_to_handouts(self, name: bytes) -> None:
         """The collection `name` is about to disappear. Keep its deadline if it has hand-outs (rule D7)."""
@@ -270,7 +285,9 @@ class Collections:
             if not siblings:
                 del self._handouts_of[handout.name]
                 self._emptied_deadlines.pop(handout.name)
-            self._add_to_totals(handout.name, -_digest(lease, *handout), -handout.size)
+            self._add_to_totals(handout.name, -_digest(lease, *handout), -handout.size, -handout.overhead_bytes)
+            for table in (self.handouts, self._handouts_of, siblings):
+                shrink(table)
             self._end_lease(lease)
         return handout
 

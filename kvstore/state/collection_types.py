@@ -21,6 +21,7 @@ from zlib import crc32
 from kvstore.model.steps import HASH, LIST, SET, SORTED_SET
 from kvstore.state.ranking import Ranking
 from kvstore.state.scan_index import UNINDEXED_MEMBERS_MAX, ScanIndex
+from kvstore.util.shrinkage import shrink
 
 _pack_score: Final = Struct("<d").pack
 _new_hash: Final = blake2b(digest_size=8).copy  # faster than the constructor
@@ -84,19 +85,43 @@ class Collection:
 
     The class `Collections` maintains the other attributes. `lease` is the lease that expires the collection, `changed`
     the version of its last change, and `generation` the number of snapshots begun before this object was created.
-    `counted_digest` and `counted_size` are its share of the total digest and size.
+    `counted_digest`, `counted_size` and `counted_overhead` are its share of the totals (`DatabaseSizes`).
     """
 
-    __slots__ = ("changed", "checksum", "counted_digest", "counted_size", "generation", "lease", "size")
+    __slots__ = (
+        "changed",
+        "checksum",
+        "counted_digest",
+        "counted_overhead",
+        "counted_size",
+        "generation",
+        "lease",
+        "size",
+    )
 
     kind: ClassVar[int]
+    # What `size` and the bytes for a name leave out. Part of the format: sizes decide what is evicted.
+    _CONTAINER_OVERHEAD_BYTES: ClassVar[int] = 0
+    _ELEMENT_OVERHEAD_BYTES: ClassVar[int] = 0
 
     def __init__(self) -> None:
         self.size = self.checksum = 0
-        self.lease = self.changed = self.generation = self.counted_digest = self.counted_size = 0
+        self.lease = self.changed = self.generation = self.counted_digest = self.counted_size = (
+            self.counted_overhead
+        ) = 0
 
     def __len__(self) -> int:
         raise NotImplementedError
+
+    @property
+    def overhead_bytes(self) -> int:
+        """The memory that counts only from feature level 9 on."""
+        return self._CONTAINER_OVERHEAD_BYTES + self._ELEMENT_OVERHEAD_BYTES * len(self)
+
+    @property
+    def memory_bytes(self) -> int:
+        """The estimated memory of a stored collection, with its name."""
+        return self.counted_size + self.counted_overhead
 
     def flat(self) -> Iterator[Any]:
         """The content as a flat sequence: elements, or pairs of a member and its value or score."""
@@ -131,7 +156,8 @@ class List(Collection):
     __slots__ = ("elements",)
 
     kind = LIST
-    _OVERHEAD_BYTES: Final = 53
+    _ELEMENT_BYTES: Final = 53
+    _CONTAINER_OVERHEAD_BYTES = 700
 
     def __init__(self) -> None:
         super().__init__()
@@ -183,19 +209,19 @@ class List(Collection):
         """
         neighbour = self.elements[0 if left else -1] if self.elements else None
         self.checksum += sign * _end_elements_checksum(neighbour, elements, left=left)
-        self.size += sign * (sum(map(len, elements)) + self._OVERHEAD_BYTES * len(elements))
+        self.size += sign * (sum(map(len, elements)) + self._ELEMENT_BYTES * len(elements))
 
     def insert(self, position: int, element: bytes) -> None:
         """Add an element in front of `position`."""
         self.elements.insert(position, element)
         self.checksum += self._checksum_at(position)
-        self.size += len(element) + self._OVERHEAD_BYTES
+        self.size += len(element) + self._ELEMENT_BYTES
 
     def delete(self, position: int) -> bytes:
         """Remove the element at `position`."""
         element = self.elements[position]
         self.checksum -= self._checksum_at(position)
-        self.size -= len(element) + self._OVERHEAD_BYTES
+        self.size -= len(element) + self._ELEMENT_BYTES
         del self.elements[position]
         return element
 
@@ -231,7 +257,7 @@ class List(Collection):
             self.checksum -= _element_checksum(
                 kept[-1] if kept else None, old[position], old[start] if start < len(old) else None
             )
-            self.size -= len(old[position]) + self._OVERHEAD_BYTES
+            self.size -= len(old[position]) + self._ELEMENT_BYTES
         kept.extend(old[start:])
         self.elements = kept
 
@@ -285,7 +311,10 @@ class Scannable(Collection):
                 self._index.add(member)
 
     def _on_removed(self, members: Sequence[bytes]) -> None:
-        if self._index is not None:
+        shrink(self.members())
+        if len(self) <= UNINDEXED_MEMBERS_MAX // 2:
+            self._index = None
+        elif self._index is not None:
             self._index.remove_all(members)
 
 
@@ -295,7 +324,8 @@ class Hash(Scannable):
     __slots__ = ("fields",)
 
     kind = HASH
-    _OVERHEAD_BYTES: ClassVar[int] = 110
+    _ELEMENT_BYTES: ClassVar[int] = 110
+    _ELEMENT_OVERHEAD_BYTES = 40
 
     def __init__(self) -> None:
         super().__init__()
@@ -339,7 +369,7 @@ class Hash(Scannable):
     def _update_size_and_checksum(self, fields: Mapping[bytes, bytes], sign: int) -> None:
         values = fields.values()
         self.checksum += sign * _hash_sum(fields, values)
-        self.size += sign * (sum(map(len, fields)) + sum(map(len, values)) + self._OVERHEAD_BYTES * len(fields))
+        self.size += sign * (sum(map(len, fields)) + sum(map(len, values)) + self._ELEMENT_BYTES * len(fields))
 
 
 class Set(Hash):
@@ -348,7 +378,7 @@ class Set(Hash):
     __slots__ = ()
 
     kind = SET
-    _OVERHEAD_BYTES = 75
+    _ELEMENT_BYTES = 75
 
 
 class SortedSet(Scannable):
@@ -357,7 +387,9 @@ class SortedSet(Scannable):
     __slots__ = ("order", "scores")
 
     kind = SORTED_SET
-    _OVERHEAD_BYTES: Final = 165
+    _ELEMENT_BYTES: Final = 165
+    _CONTAINER_OVERHEAD_BYTES = 600
+    _ELEMENT_OVERHEAD_BYTES = 40
 
     def __init__(self) -> None:
         super().__init__()
@@ -388,12 +420,12 @@ class SortedSet(Scannable):
         own = self.scores
         replaced = {member: own[member] for member in scores if member in own}
         own.update(scores)
-        if replaced:
-            self._remove_from_order(replaced)
-        for member, score in scores.items():
-            self.order.add((score, member))
+        added = [member for member in scores if member not in replaced]
+        # A member that moves keeps its stored object; otherwise `scores` and `order` would each hold a copy.
+        for member in chain(self._remove_from_order(replaced) if replaced else (), added):
+            self.order.add((scores[member], member))
         self._update_size_and_checksum(list(scores), scores.values(), 1)
-        self._on_added([member for member in scores if member not in replaced])
+        self._on_added(added)
 
     def discard_all(self, members: Iterable[bytes]) -> int:
         """Remove members. Returns how many of them existed."""
@@ -403,10 +435,10 @@ class SortedSet(Scannable):
         self._on_removed(list(removed))
         return len(removed)
 
-    def _remove_from_order(self, scores: Mapping[bytes, float]) -> None:
-        for member, score in scores.items():
-            self.order.remove((score, member))
-        self._update_size_and_checksum(list(scores), scores.values(), -1)
+    def _remove_from_order(self, scores: Mapping[bytes, float]) -> list[bytes]:
+        members = [self.order.take((score, member)) for member, score in scores.items()]
+        self._update_size_and_checksum(members, scores.values(), -1)
+        return members
 
     def delete_range(self, ranks: range) -> None:
         """Remove the members at `ranks`.
@@ -445,7 +477,7 @@ class SortedSet(Scannable):
 
     def _update_size_and_checksum(self, members: Sequence[bytes], scores: Iterable[float], sign: int) -> None:
         self.checksum += sign * _hash_sum(members, map(_pack_score, scores))
-        self.size += sign * (sum(map(len, members)) + self._OVERHEAD_BYTES * len(members))
+        self.size += sign * (sum(map(len, members)) + self._ELEMENT_BYTES * len(members))
 
 
 TYPES: Final[dict[int, type[Collection]]] = {LIST: List, HASH: Hash, SET: Set, SORTED_SET: SortedSet}

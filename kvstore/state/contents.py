@@ -4,7 +4,7 @@ from typing import Final
 
 from kvstore.limits import REDIS_DATABASES
 from kvstore.model.commands import ClockReading
-from kvstore.model.features import CLOCK_STEPS, DEADLINES, FEATURE_LEVEL
+from kvstore.model.features import CLOCK_STEPS, DEADLINES, FEATURE_LEVEL, OVERHEAD_COUNTS
 from kvstore.model.primitives import ZERO_STAMP
 from kvstore.model.settings import (
     CLOCK_DRIFT_MS_MAX,
@@ -36,7 +36,7 @@ class Contents:
     """All replicated state. A new object is the state after the first no-op of a fresh log (index 1, term 0).
 
     `stamp_floor` is the highest stamp of any dropped tombstone. `digest` is the sum of the hashes of all records and
-    tombstones, plus the hash of users and roles if any were ever created.
+    tombstones.
     """
 
     __slots__ = (
@@ -118,7 +118,7 @@ class Contents:
     def advance_expiry_clock(self, reading: ClockReading, term: int) -> None:
         """Advance the clock on which keys expire to `reading`, which comes from the log entry being applied."""
         if not self.deadlines.running:
-            raise_feature_level(self.settings, DEADLINES)
+            self.raise_feature_level(DEADLINES)
             self.deadlines.first_lease = self.leases.next_id
         self.deadlines.advance(reading, term, self.last_stamp[0], self.settings[CLOCK_DRIFT_MS_MAX])
 
@@ -127,18 +127,32 @@ class Contents:
         return StreamContext(now_ms, self.revision, self.settings)
 
     def data_bytes(self) -> int:
-        """An estimate of the memory that the stored data takes, in bytes.
+        """The memory of the stored data that counts against `data_bytes_max`, in bytes.
 
         The history of changes counts only as far as it exceeds its default size limit. So deleting keys frees room at
         once, although their old values move into the history.
         """
         history_bytes = max(0, self.history.size_bytes - _DEFAULT_HISTORY_BYTES)
-        return self.stored_bytes() + history_bytes
+        return self.stored_bytes() - self.uncounted_bytes() + history_bytes
+
+    def uncounted_bytes(self) -> int:
+        """The part of `stored_bytes` that counts against no bound, because it predates feature level 9."""
+        return sum(self.databases.uncounted.values() if self._overhead_counts() else self.databases.overhead)
+
+    def _overhead_counts(self) -> bool:
+        return self.settings.get(FEATURE_LEVEL, 1) >= OVERHEAD_COUNTS
 
     def stored_bytes(self) -> int:
         """An estimate of the memory that the stored data takes, in bytes, excluding the history of changes."""
         expiry_bytes = DEADLINE_BYTES * self.deadlines.key_count + self.leases.size_bytes
-        return self.records_bytes + self.streams.bytes + self.collections.bytes + expiry_bytes
+        overhead = sum(self.databases.overhead)
+        return self.records_bytes + self.streams.bytes + self.collections.bytes + expiry_bytes + overhead
+
+    def raise_feature_level(self, level: int) -> None:
+        """Raise the feature level to `level`, unless it is higher already."""
+        if level >= OVERHEAD_COUNTS and not self._overhead_counts():
+            self.databases.exempt_present_overhead()
+        raise_feature_level(self.settings, level)
 
     def change_setting(self, name: str, value: int) -> None:
         """Set a replicated setting."""
@@ -157,8 +171,10 @@ class Contents:
 
     def database_bytes(self, database: int) -> int:
         """The part of `data_bytes` that one of the Redis databases 1 to 15 takes."""
-        return self.databases.bytes[database] + DEADLINE_BYTES * self.deadlines.key_count_in(database)
+        overhead = self.databases.counted_overhead(database) if self._overhead_counts() else 0
+        return self.databases.bytes[database] + overhead + DEADLINE_BYTES * self.deadlines.key_count_in(database)
 
     def total_digest(self) -> int:
-        """`digest` plus the separate digests of the streams, collections and deadlines."""
-        return (self.digest + self.streams.digest + self.collections.digest + self.deadlines.digest) & DIGEST_MASK
+        """`digest` plus the separate digests of users and roles, streams, collections and deadlines."""
+        others = self.auth.digest + self.streams.digest + self.collections.digest + self.deadlines.digest
+        return (self.digest + others) & DIGEST_MASK

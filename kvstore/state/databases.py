@@ -1,5 +1,6 @@
 """The Redis databases: which one a name belongs to, and the size of each."""
 
+from collections.abc import Iterable
 from typing import Final
 
 from kvstore import limits
@@ -14,15 +15,46 @@ def database_of(name: bytes) -> int:
 
 
 class DatabaseSizes:
-    """The estimated memory in bytes of each Redis database except database 0."""
+    """The estimated memory in bytes of each Redis database, in two parts.
 
-    __slots__ = ("bytes",)
+    `bytes` counts at every feature level, and is not kept for database 0. `overhead` counts from level 9 on: streams
+    apart from their events, and the containers of collections. The overhead that a database had when it reached that
+    level stays `uncounted` until it is freed, so that an upgrade never takes a database or the store over its bound.
+    """
+
+    __slots__ = ("bytes", "overhead", "uncounted")
 
     def __init__(self) -> None:
         self.bytes = [0] * limits.REDIS_DATABASES
+        self.overhead = [0] * limits.REDIS_DATABASES
+        self.uncounted: dict[int, int] = {}
 
     def add(self, name: bytes, size: int) -> int:
         """Add `size` bytes to the total of the database that holds the key `name`. Returns `size`."""
         if name[:4] == b"__db" and (database := database_of(name)):
             self.bytes[database] += size
         return size
+
+    def add_overhead(self, name: bytes, size: int) -> None:
+        """Add `size` bytes to the overhead of the database that holds the key `name`."""
+        self.overhead[database_of(name)] += size
+
+    def counted_overhead(self, database: int) -> int:
+        """The overhead that counts against the bound of `database` at level 9."""
+        return max(self.overhead[database] - self.uncounted.get(database, 0), 0)
+
+    def exempt_present_overhead(self) -> None:
+        """Call this when the cluster reaches level 9."""
+        self.uncounted = {database: size for database, size in enumerate(self.overhead) if size}
+
+    def lower_uncounted(self) -> None:
+        """Call this after each entry: overhead that was freed is no longer exempt."""
+        overhead = self.overhead
+        self.uncounted = {each: min(size, overhead[each]) for each, size in self.uncounted.items() if overhead[each]}
+
+    def load_uncounted(self, rows: Iterable[tuple[int, int]]) -> None:
+        """Restore the items of `uncounted` from a snapshot. Raises ValueError or TypeError if they are malformed."""
+        for database, size in rows:
+            if not (type(database) is type(size) is int and 0 <= database < limits.REDIS_DATABASES and size > 0):
+                raise ValueError("the uncounted bytes of a database are malformed")
+            self.uncounted[database] = size

@@ -72,13 +72,13 @@ def key_info_at(machine: Machine, position: Position, now_ms: int | None) -> Key
         kind, length, size, lease = (
             _COLLECTION_TYPE_NAMES[collection.kind],
             len(collection),
-            collection.counted_size,
+            collection.memory_bytes,
             collection.lease,
         )
     else:
         stream = machine.streams.get(name)
         assert stream is not None
-        kind, length, size, lease = "stream", len(stream), stream.bytes, machine.collections.lease_of(name)
+        kind, length, size, lease = "stream", len(stream), stream.memory_bytes, machine.collections.lease_of(name)
     if lease:
         ttl_ms = machine.lease_remaining_ms(lease, now_ms)
         size += machine.leases.memory_bytes_of(lease) // max(machine.leases.count(lease), 1)

@@ -229,6 +229,11 @@ class Machine:
         return self._contents.data_bytes()
 
     @property
+    def uncounted_bytes(self) -> int:
+        """The memory of the stored data that `data_bytes` leaves out, because it predates feature level 9."""
+        return self._contents.uncounted_bytes()
+
+    @property
     def size_bytes(self) -> int:
         """The size of the stored data plus the whole history, which estimates a snapshot's size before compression."""
         return self._contents.stored_bytes() + self.history_bytes
@@ -271,6 +276,8 @@ class Machine:
         if contents.database_bounds():
             expiry.evict(contents, stamp)
         contents.history.enforce_bounds(contents.settings)
+        if contents.databases.uncounted:
+            contents.databases.lower_uncounted()
         contents.index = index
         contents.term = term
         return results

@@ -16,7 +16,6 @@ from typing import Final
 
 from kvstore.state.changes import History
 from kvstore.state.contents import Contents
-from kvstore.state.digest import DIGEST_MASK
 
 REVISIONS_SKIPPED: Final = 1_000_000_000
 
@@ -33,6 +32,4 @@ def reset_for_new_cluster(contents: Contents, *, without_auth: bool = False) -> 
     contents.leases.next_id += REVISIONS_SKIPPED
     contents.sessions.next_number += REVISIONS_SKIPPED
     contents.deadlines.resumed_term = 0  # the new cluster has terms of its own
-    before = contents.auth.digest
     contents.auth.reset_for_new_cluster(without_auth=without_auth)
-    contents.digest = (contents.digest - before + contents.auth.digest) & DIGEST_MASK

@@ -52,11 +52,10 @@ from kvstore.model.settings import (
     LEASE_KEYS_MAX,
     LEASES_MAX,
     SESSIONS_MAX,
-    raise_feature_level,
 )
 from kvstore.state import changes, expiry, steps, transactions, work
 from kvstore.state.contents import Contents
-from kvstore.state.digest import DIGEST_MASK, RawStamp
+from kvstore.state.digest import RawStamp
 from kvstore.state.records import PackedRecord, RecordPacker, metadata, record_packer
 
 _new_tuple: Final = tuple.__new__
@@ -293,7 +292,7 @@ def _compact(contents: Contents, _entry: EntryContext, _: str, op: commands.Comp
 
 def _change_setting(contents: Contents, _entry: EntryContext, _: str, op: commands.SetSetting) -> OpResult:
     if op.name == FEATURE_LEVEL:
-        raise_feature_level(contents.settings, op.value)
+        contents.raise_feature_level(op.value)
     else:
         contents.change_setting(op.name, op.value)
     contents.expires_ms = 0
@@ -301,10 +300,7 @@ def _change_setting(contents: Contents, _entry: EntryContext, _: str, op: comman
 
 
 def _change_auth(contents: Contents, _entry: EntryContext, _: str, op: commands.ChangeAuth) -> OpResult:
-    before = contents.auth.digest
-    result = contents.auth.apply(op.action, op.arguments, contents.settings)
-    contents.digest = (contents.digest - before + contents.auth.digest) & DIGEST_MASK
-    return result
+    return contents.auth.apply(op.action, op.arguments, contents.settings)
 
 
 def _open_session(

@@ -190,11 +190,12 @@ class _SortedListOverlay:
     def add(self, entry: ScoredMember) -> None:
         self._added.add(entry)
 
-    def remove(self, entry: ScoredMember) -> None:
+    def take(self, entry: ScoredMember) -> bytes:
         if entry in self._added:
             self._added.remove(entry)
         else:
             self._removed.add(entry)
+        return entry[1]
 
     def bisect_left(self, entry: ScoredMember) -> int:
         return self._base.bisect_left(entry) - self._removed.bisect_left(entry) + self._added.bisect_left(entry)
@@ -230,4 +231,4 @@ class _SortedListOverlay:
             self._base, self._removed, self._added = SortedList(kept), SortedList(), SortedList()
             return
         for entry in self[ranks]:
-            self.remove(entry)
+            self.take(entry)

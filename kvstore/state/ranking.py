@@ -1,5 +1,6 @@
 """The order of a sorted set: a `SortedList` that copies and deletes whole sublists instead of single elements."""
 
+from bisect import bisect_left
 from typing import TYPE_CHECKING, Any, Self
 
 from sortedcontainers import SortedList
@@ -19,6 +20,15 @@ class Ranking(_ScoredMembers):
         copied: Any = type(self)()
         copied._lists, copied._maxes, copied._len = list(map(list.copy, own._lists)), own._maxes.copy(), own._len
         return copied  # type: ignore[no-any-return]
+
+    def take(self, entry: tuple[float, bytes]) -> bytes:
+        """Remove `entry`, which must be present, and return the stored object of its member."""
+        own: Any = self
+        part = bisect_left(own._maxes, entry)
+        position = bisect_left(own._lists[part], entry)
+        member: bytes = own._lists[part][position][1]
+        own._delete(part, position)
+        return member
 
     def __delitem__(self, ranks: int | slice) -> None:
         own: Any = self

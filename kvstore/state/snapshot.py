@@ -97,7 +97,7 @@ _VERIFIED_FIELDS: Final = (
 )
 
 # Parts of the header that are absent while the state has nothing of their kind.
-_OPTIONAL_FIELDS: Final = frozenset({"auth", "streams", "collections", "clock_steps", "deadlines"})
+_OPTIONAL_FIELDS: Final = frozenset({"auth", "streams", "collections", "clock_steps", "deadlines", "uncounted"})
 
 # All that a record has besides key and value: seven integers, a node name, and msgpack's own bytes.
 _ROW_OVERHEAD_BYTES: Final = 400
@@ -252,6 +252,7 @@ def _header(contents: Contents) -> dict[str, Any]:
         **({"clock_steps": contents.clock_steps.row()} if contents.clock_steps.ages_from_ms else {}),
         **({"collections": contents.collections.header()} if contents.collections.version else {}),
         **({"deadlines": contents.deadlines.header()} if contents.deadlines.running else {}),
+        **({"uncounted": list(contents.databases.uncounted.items())} if contents.databases.uncounted else {}),
     }
 
 
@@ -382,7 +383,7 @@ class SnapshotLoader:
                 contents.auth.finish_loading(enabled=auth_header["enabled"], revision=auth_header["revision"])
             except ValueError as error:
                 raise CorruptSnapshot(f"auth: {error}") from error
-        contents.digest = (self._digest + contents.auth.digest) & DIGEST_MASK
+        contents.digest = self._digest & DIGEST_MASK
         for lease, key in self._attached:
             _check(lease in contents.leases, f"lease {lease}, which a key is attached to, but which does not exist")
             contents.leases.attach(lease, key)
@@ -446,6 +447,7 @@ class SnapshotLoader:
             contents.clock_steps = ClockSteps.from_row(header["clock_steps"])
         if "deadlines" in header:
             contents.deadlines.load_header(header["deadlines"])
+        contents.databases.load_uncounted(header.get("uncounted", ()))
         contents.sessions.next_number = header["sessions_next"]
         contents.leases.next_id = header["leases_next"]
         contents.history.compacted = header["compaction_revision"]

@@ -50,7 +50,8 @@ from kvstore.model.streams import (
 )
 from kvstore.state.databases import DatabaseSizes
 from kvstore.state.digest import DIGEST_MASK
-from kvstore.state.stream_types import EVENT_BYTES, UNKNOWN, Bounds, Consumer, Group, PendingEntry, Stream
+from kvstore.state.stream_types import EVENT_BYTES, STREAM_BYTES, UNKNOWN, Bounds, Group, PendingEntry, Stream
+from kvstore.util.shrinkage import shrink
 
 _AGE_CHECK_MS: Final = 1_000
 
@@ -135,11 +136,9 @@ class Streams:
     def digest(self) -> int:
         """A 64-bit hash of all streams, 0 if there are none. Streams that have changed are hashed on demand."""
         for name in self._changed:
-            stream = self._streams.get(name)
-            digest = 0 if stream is None else _digest_of(name, stream)
-            self._digest = (self._digest + digest - self._digests.pop(name, 0)) & DIGEST_MASK
-            if stream is not None:
-                self._digests[name] = digest
+            digest = _digest_of(name, self._streams[name])
+            self._digest = (self._digest + digest - self._digests.get(name, 0)) & DIGEST_MASK
+            self._digests[name] = digest
         self._changed.clear()
         return self._digest
 
@@ -205,18 +204,20 @@ class Streams:
             return _NO_GROUP
         if request.consumer not in group.consumers and _at_bound(group.consumers, moment, "stream_consumers_max"):
             return _bound_reached("stream_consumers_max")
-        self._changed.add(name)
         match request:
             case actions.ReadNew():
                 self.appended.add(name)  # wakes the next consumer for any remaining events
-                return _consume_new(moment, stream, group, request)
+                result = _consume_new(moment, stream, group, request)
             case actions.ReadOwn():
-                return _reread_pending(moment, stream, group, request)
+                result = _reread_pending(moment, stream, group, request)
             case actions.Claim():
-                return _claim_events(moment, stream, group, request)
+                result = _claim_events(moment, stream, group, request)
             case actions.ClaimIdle():
-                return _claim_idle_events(moment, stream, group, request)
-        assert_never(request)
+                result = _claim_idle_events(moment, stream, group, request)
+            case _:
+                assert_never(request)
+        self._on_group_changed(name, group)
+        return result
 
     def rename(self, moment: StreamContext, source: bytes, target: bytes) -> None:
         """Move a stream to an unused name. The stream is rebuilt, because its hashes include its name."""
@@ -291,9 +292,23 @@ class Streams:
         """The stream of that name, created if it is absent; None if there are too many."""
         stream = self._streams.get(name)
         if stream is None and not _at_bound(self._streams, moment, "streams_max"):
-            stream = self._streams[name] = Stream(name)
-            self._changed.add(name)
+            stream = self._create(name)
         return stream
+
+    def _create(self, name: bytes) -> Stream:
+        stream = self._streams[name] = Stream(name)
+        self._add_overhead(name, STREAM_BYTES + len(name))
+        self._changed.add(name)
+        return stream
+
+    def _on_group_changed(self, name: bytes, group: Group) -> None:
+        self._add_overhead(name, group.memory_bytes - group.counted_bytes)
+        group.counted_bytes = group.memory_bytes
+        self._changed.add(name)
+
+    def _add_overhead(self, name: bytes, size: int) -> None:
+        self._streams[name].overhead_bytes += size
+        self._databases.add_overhead(name, size)
 
     def _add_bytes(self, name: bytes, size: int) -> None:
         self.bytes += self._databases.add(name, size)
@@ -326,8 +341,12 @@ class Streams:
         if stream is None:
             return OpResult(NOT_FOUND, 0, 0)
         self._add_bytes(name, -stream.bytes)
+        self._databases.add_overhead(name, -stream.overhead_bytes)
         self._age_bounded.discard(name)
-        self._changed.add(name)
+        self._changed.discard(name)
+        self._digest = (self._digest - self._digests.pop(name, 0)) & DIGEST_MASK
+        for table in (self._streams, self._age_bounded, self._changed, self._digests):
+            shrink(table)
         self.appended.add(name)  # wakes its blocked readers
         return OpResult(APPLIED, moment.revision, len(stream))
 
@@ -349,7 +368,7 @@ class Streams:
         if _at_bound(stream.groups, moment, "stream_groups_max"):
             return _bound_reached("stream_groups_max")
         stream.groups[action.group] = Group(name, action.group, action.after or stream.last_id, action.read)
-        self._changed.add(name)
+        self._on_group_changed(name, stream.groups[action.group])
         return OpResult(APPLIED, moment.revision, 0)
 
     def _set_group_id(self, moment: StreamContext, name: bytes, action: actions.SetGroupId) -> OpResult:
@@ -367,16 +386,20 @@ class Streams:
         if stream is None:
             return _NO_STREAM
         removed = stream.groups.pop(action.group, None)
-        self._changed.add(name)
+        if removed is not None:
+            shrink(stream.groups)
+            self._add_overhead(name, -removed.counted_bytes)
+            self._changed.add(name)
         self.appended.add(name)  # wakes the group's blocked consumers
         return OpResult(APPLIED, moment.revision, int(removed is not None))
 
     def _ack(self, moment: StreamContext, name: bytes, action: actions.Ack) -> OpResult:
         stream = self._streams.get(name)
         target = None if stream is None else stream.groups.get(action.group)
-        count = 0 if target is None else sum(map(target.unassign, action.ids))
-        if count:
-            self._changed.add(name)
+        if target is None:
+            return OpResult(APPLIED, moment.revision, 0)
+        count = sum(map(target.unassign, action.ids))
+        self._on_group_changed(name, target)
         return OpResult(APPLIED, moment.revision, count)
 
     def _create_consumer(self, moment: StreamContext, name: bytes, action: actions.CreateConsumer) -> OpResult:
@@ -389,7 +412,7 @@ class Streams:
         if _at_bound(target.consumers, moment, "stream_consumers_max"):
             return _bound_reached("stream_consumers_max")
         target.consumer(action.consumer, moment.now_ms)
-        self._changed.add(name)
+        self._on_group_changed(name, target)
         return OpResult(APPLIED, moment.revision, 1)
 
     def _delete_consumer(self, moment: StreamContext, name: bytes, action: actions.DeleteConsumer) -> OpResult:
@@ -397,13 +420,9 @@ class Streams:
         target = None if stream is None else stream.groups.get(action.group)
         if target is None:
             return _NO_STREAM if stream is None else _NO_GROUP
-        removed = target.consumers.get(action.consumer)
-        events = [] if removed is None else list(removed.pending)
-        for event in events:
-            target.unassign(event)
-        target.consumers.pop(action.consumer, None)
-        self._changed.add(name)
-        return OpResult(APPLIED, moment.revision, len(events))
+        count = target.delete_consumer(action.consumer)
+        self._on_group_changed(name, target)
+        return OpResult(APPLIED, moment.revision, count)
 
     # -- snapshots
 
@@ -469,13 +488,11 @@ class _Loader:
 
     def _add_stream(self, name: bytes, last_id: bytes, deleted_id: bytes, added: int, bounds: Any) -> None:
         _check_row(type(name) is bytes and name > self._name and _is_id(last_id) and _is_id(deleted_id) and added >= 0)
-        self._name, self._stream = name, Stream(name)
+        self._name, self._stream = name, self._streams._create(name)
         stream, streams = self._stream, self._streams
         stream.last_id, stream.deleted_id, stream.added = last_id, deleted_id, added
         stream.bounds = Bounds(*bounds)
         _check_row(min(stream.bounds) >= 0)
-        streams._streams[name] = stream
-        streams._changed.add(name)
         if stream.bounds.ms:
             streams._age_bounded.add(name)
 
@@ -489,14 +506,17 @@ class _Loader:
     def _add_group(self, name: bytes, last_id: bytes, read: int, missed: int) -> None:
         _check_row(type(name) is bytes and name not in self._stream.groups and _is_id(last_id) and read >= UNKNOWN)
         self._group = self._stream.groups[name] = Group(self._name, name, last_id, read, missed)
+        self._streams._on_group_changed(self._name, self._group)
 
     def _add_consumer(self, name: bytes, seen_ms: int, active_ms: int) -> None:
         _check_row(type(name) is bytes and name not in self._group.consumers and seen_ms >= 0 and active_ms >= -1)
-        self._group.consumers[name] = Consumer(seen_ms, active_ms)
+        self._group.consumer(name, seen_ms).active_ms = active_ms
+        self._streams._on_group_changed(self._name, self._group)
 
     def _add_pending(self, event: bytes, consumer: bytes, ms: int, times: int) -> None:
         _check_row(_is_id(event) and event not in self._group.pending and type(ms) is type(times) is int)
         self._group.assign(event, consumer, ms, times)
+        self._streams._on_group_changed(self._name, self._group)
 
 
 _ROW_LOADERS: Final[dict[int, Callable[..., None]]] = {

@@ -4,11 +4,10 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from copy import copy
 from hashlib import blake2b
-from heapq import nsmallest
 from itertools import chain, islice, pairwise
 from typing import Final, NamedTuple
 
-from sortedcontainers import SortedDict
+from sortedcontainers import SortedDict, SortedList
 
 from kvstore.model import stream_actions
 from kvstore.model.streams import (
@@ -21,6 +20,7 @@ from kvstore.model.streams import (
     unpack_fields,
 )
 from kvstore.state.digest import DIGEST_MASK
+from kvstore.util.shrinkage import shrink
 
 UNKNOWN: Final = -1
 
@@ -33,6 +33,12 @@ _HEAD_BYTES: Final = 32
 
 EVENT_BYTES: Final = 64
 """The bytes that an event counts for in addition to its fields."""
+
+# The memory of the other parts, without their names. Part of the format: sizes decide what is evicted.
+STREAM_BYTES: Final = 1_200
+GROUP_BYTES: Final = 2_000
+CONSUMER_BYTES: Final = 600
+PENDING_EVENT_BYTES: Final = 200
 
 PendingEntry = tuple[bytes, int, int]
 """(consumer, log time of the last delivery in milliseconds, delivery count)"""
@@ -53,25 +59,37 @@ class Consumer:
     `seen_ms` is the time of its last request, `active_ms` of its last delivery (-1: never).
     """
 
-    __slots__ = ("active_ms", "pending", "seen_ms")
+    __slots__ = ("active_ms", "name", "pending", "seen_ms")
 
-    def __init__(self, seen_ms: int, active_ms: int = -1) -> None:
+    def __init__(self, name: bytes, seen_ms: int) -> None:
+        self.name = name
         self.seen_ms = seen_ms
-        self.active_ms = active_ms
-        self.pending: set[EventId] = set()
+        self.active_ms = -1
+        self.pending: SortedList[EventId] = SortedList()
 
     def after(self, event: EventId, count: int) -> list[EventId]:
         """The ids of this consumer's first `count` pending (delivered but unacknowledged) events after `event`."""
-        return nsmallest(count, (each for each in self.pending if each > event))
+        return list(islice(self.pending.irange(event, inclusive=(False, True)), count))
 
 
 class Group:
     """A consumer group of a stream.
 
     `last_id` is the id of the last event delivered to it. `read` is the number of events up to that id, -1 if unknown.
+    `memory_bytes` includes its consumers and pending events; `counted_bytes` of them are in its stream's total.
     """
 
-    __slots__ = ("_hashes", "consumers", "digest", "last_id", "missed", "pending", "read")
+    __slots__ = (
+        "_hashes",
+        "consumers",
+        "counted_bytes",
+        "digest",
+        "last_id",
+        "memory_bytes",
+        "missed",
+        "pending",
+        "read",
+    )
 
     def __init__(self, stream: bytes, name: bytes, last_id: EventId, read: int, missed: int = 0) -> None:
         self.last_id = last_id
@@ -80,15 +98,28 @@ class Group:
         self.consumers: dict[bytes, Consumer] = {}
         self.pending: SortedDict[EventId, PendingEntry] = SortedDict()
         self.digest = 0
+        self.memory_bytes = GROUP_BYTES + len(name)
+        self.counted_bytes = 0
         self._hashes = seeded_hasher(b"pending", stream, name)
 
     def consumer(self, name: bytes, now_ms: int) -> Consumer:
         """The consumer `name`, created if it is new, and marked as seen at `now_ms`."""
         consumer = self.consumers.get(name)
         if consumer is None:
-            consumer = self.consumers[name] = Consumer(now_ms)
+            consumer = self.consumers[name] = Consumer(name, now_ms)
+            self.memory_bytes += CONSUMER_BYTES + len(name)
         consumer.seen_ms = now_ms
         return consumer
+
+    def delete_consumer(self, name: bytes) -> int:
+        """Remove the consumer `name`, if it exists, and its pending events. Returns the number of those."""
+        if name not in self.consumers:
+            return 0
+        count = sum(map(self.unassign, list(self.consumers[name].pending)))
+        del self.consumers[name]
+        shrink(self.consumers)
+        self.memory_bytes -= CONSUMER_BYTES + len(name)
+        return count
 
     def assign(self, event: EventId, to: bytes, ms: int, times: int) -> None:
         """Record `event` as delivered to the consumer `to` and not yet acknowledged, replacing any earlier consumer.
@@ -96,8 +127,10 @@ class Group:
         `ms` is the time of the delivery, and `times` the event's delivery count.
         """
         self.unassign(event)
-        self.pending[event] = (to, ms, times)
-        self.consumers[to].pending.add(event)
+        consumer = self.consumers[to]
+        self.pending[event] = (consumer.name, ms, times)  # `to` is one more copy of the name
+        consumer.pending.add(event)
+        self.memory_bytes += PENDING_EVENT_BYTES
         self.digest = (self.digest + self._hash(event, (to, ms, times))) & DIGEST_MASK
 
     def unassign(self, event: EventId) -> bool:
@@ -105,7 +138,9 @@ class Group:
         had: PendingEntry | None = self.pending.pop(event, None)
         if had is None:
             return False
-        self.consumers[had[0]].pending.discard(event)
+        self.consumers[had[0]].pending.remove(event)
+        shrink(self.pending)
+        self.memory_bytes -= PENDING_EVENT_BYTES
         self.digest = (self.digest - self._hash(event, had)) & DIGEST_MASK
         return True
 
@@ -135,7 +170,7 @@ class Group:
 class Stream:
     """One stream: its events, oldest first, and its consumer groups.
 
-    The events are stored in a list, and old events are removed from its front in batches, as in `History`.
+    The events are stored in a list, as in `History`: a dropped event is freed at once, and its slot with a later batch.
     """
 
     __slots__ = (
@@ -149,6 +184,7 @@ class Stream:
         "digest",
         "groups",
         "last_id",
+        "overhead_bytes",
     )
 
     def __init__(self, name: bytes) -> None:
@@ -161,6 +197,9 @@ class Stream:
         self.added = 0
         """The number of events that were ever appended."""
         self.bytes = 0
+        """The size of the events."""
+        self.overhead_bytes = 0
+        """The memory of the stream itself and of its groups; maintained by `Streams`."""
         self.digest = 0
         self.bounds = Bounds()
         self.groups: dict[bytes, Group] = {}
@@ -170,6 +209,11 @@ class Stream:
 
     def __contains__(self, event: EventId) -> bool:
         return self._position_of(event) is not None
+
+    @property
+    def memory_bytes(self) -> int:
+        """The estimated memory of the whole stream."""
+        return self.bytes + self.overhead_bytes
 
     def without_groups(self) -> "Stream":
         """A copy of everything but the groups."""
@@ -207,7 +251,7 @@ class Stream:
     def bytes_of_events_after(self, event: EventId, count: int) -> int:
         """The total size in bytes of the first `count` events after the id `event`."""
         begin = self._position_after(event)
-        return sum(map(len, islice(self._events, begin, min(begin + count, len(self._events)))))
+        return sum(map(len, self._events[begin : begin + count]))
 
     # -- a group's progress, computed by the rules of Redis
 
@@ -264,11 +308,16 @@ class Stream:
         freed = 0
         for record in self._events[self._first : end]:
             freed += self._subtract_from_totals(record)
+        self._events[self._first : end] = [b""] * count
         self._first = end
-        if end > 1024 and 8 * end > len(self._events):
-            del self._events[:end]
-            self._first = 0
+        self._free_slots()
         return freed
+
+    def _free_slots(self) -> None:
+        """Remove the slots of dropped events once they are an eighth of the list, since that moves all others."""
+        if 8 * self._first > len(self._events):
+            del self._events[: self._first]
+            self._first = 0
 
     def delete(self, events: Iterable[EventId]) -> dict[EventId, int]:
         """Remove the events with the given ids. Returns {id: bytes freed} for the events that existed."""
@@ -279,6 +328,7 @@ class Stream:
             # One assignment, because each moves all later events.
             between = (self._events[place + 1 : following] for place, following in pairwise(ordered))
             self._events[ordered[0] : ordered[-1] + 1] = list(chain.from_iterable(between))
+            self._free_slots()
         return freed
 
     def _subtract_from_totals(self, record: bytes) -> int:

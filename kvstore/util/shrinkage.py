@@ -1,6 +1,23 @@
 """Notices when a size has fallen for good, so that the disk space or memory behind it can be returned."""
 
+from typing import Any, Final
+
 from kvstore import limits
+
+# A dict or set that has just grown takes at most this much for each item.
+_TABLE_ITEM_BYTES_MAX: Final = 128
+_SMALL_TABLE_BYTES: Final = 512
+
+
+def shrink(table: Any) -> None:
+    """Rebuild a dict or set in place if most of it is unused, and keep a dict's order. Call it after removing items.
+
+    Python resizes them only when items are added. The amortized cost is constant.
+    """
+    if table.__sizeof__() > _SMALL_TABLE_BYTES + _TABLE_ITEM_BYTES_MAX * len(table):
+        items = table.copy()
+        table.clear()
+        table.update(items)
 
 
 class ShrinkDetector:

@@ -93,7 +93,7 @@ def backup_of(frames, directory: Path) -> bytes:
 
 
 async def test_get_shows_type_size_and_contents(kv) -> None:
-    assert await kv("get queue") == ("a\n\\xff\\n\n", "kv: 'queue' is a list of 2 elements, 714 B\n")
+    assert await kv("get queue") == ("a\n\\xff\\n\n", "kv: 'queue' is a list of 2 elements, 1.4 KiB\n")
     out, err = await kv("get user")
     assert out == "name\tada\n"
     assert err.startswith("kv: 'user' is a hash of 1 field, ")
@@ -228,12 +228,15 @@ async def test_du_shows_databases_prefixes_and_the_largest_keys(kv, store: Memor
     fill(store, KeyPart(b"__db1__:celery:queue", "list", [bytes(1 << 20)]))
     rows = [line.split() for line in (await kv("du --limit 1"))[0].splitlines()]
     assert rows[0] == ["8", "keys,", "1.0", "MiB"]
-    assert ["1", "1", "1.0", "MiB", "100%"] in rows
-    assert ["__db1__:celery:*", "1", "1.0", "MiB", "100%"] in rows
+    assert ["1", "1", "1.0", "MiB", "99%"] in rows
+    assert ["__db1__:celery:*", "1", "1.0", "MiB", "99%"] in rows
     assert rows[-1] == ["__db1__:celery:queue", "list", "1", "1.0", "MiB", "-"]
-    assert json.loads((await kv("du -o json"))[0])["memory_bytes"] == store.machine.data_bytes
+    assert (
+        json.loads((await kv("du -o json"))[0])["memory_bytes"]
+        == store.machine.data_bytes + store.machine.uncounted_bytes
+    )
     await kv(f"settings set db1_bytes_max {8 << 20}")
-    assert ["1", "1", "1.0", "MiB", "100%", "8.0", "MiB"] in [line.split() for line in (await kv("du"))[0].splitlines()]
+    assert ["1", "1", "1.0", "MiB", "99%", "8.0", "MiB"] in [line.split() for line in (await kv("du"))[0].splitlines()]
 
 
 async def test_backup_counts_keys_of_all_types_and_they_can_be_extracted(
