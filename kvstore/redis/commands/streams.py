@@ -50,6 +50,7 @@ _Reader = Callable[[Stream | None, int], Reply]
 
 _SEQUENCE_MAX: Final = (1 << 64) - 1
 _ID_LOW: Final = "The ID specified in XADD is equal or smaller than the target stream top item"
+_IDS_EXHAUSTED: Final = "The stream has exhausted the last possible ID, unable to add more items"
 _TYPED_ACTIONS: Final = (stream_actions.Add, stream_actions.CreateGroup, stream_actions.Trim, stream_actions.Delete)
 _UNBOUNDED: Final = 1 << 62
 # The cost of decoding an event, which may consist of many short fields.
@@ -292,9 +293,15 @@ async def xadd(client: Client, arguments: list[bytes]) -> Reply:
         result = await change(client, commands.stream(arguments[1], _parse_xadd(arguments)))
     except EventIdLow:
         if await read_stream(client, arguments[1], lambda stream: stream is not None and stream.last_id == LAST_ID):
-            raise CommandError("The stream has exhausted the last possible ID, unable to add more items") from None
+            raise CommandError(_IDS_EXHAUSTED) from None
         raise CommandError(_ID_LOW) from None
     return _new_id(result)
+
+
+def _xadd_step(view: View, arguments: list[bytes]) -> Reply:
+    add = _parse_xadd(arguments)
+    too_low = _ID_LOW if add.id else _IDS_EXHAUSTED
+    return as_step(view, commands.stream(arguments[1], add), lambda result: _new_id(result, too_low))
 
 
 def xadd_in_script(view: View, arguments: list[bytes]) -> Reply:
@@ -307,9 +314,9 @@ def xadd_in_script(view: View, arguments: list[bytes]) -> Reply:
     return as_step(view, commands.stream(arguments[1], add), _new_id)
 
 
-def _new_id(result: OpResult) -> Reply:
+def _new_id(result: OpResult, too_low: str = _ID_LOW) -> Reply:
     if result.status == EVENT_ID_LOW:
-        raise CommandError(_ID_LOW)
+        raise CommandError(too_low)
     return None if result.status == NOT_FOUND else show_id(result.detail)
 
 
@@ -659,7 +666,7 @@ COMMANDS: Final = (
         "write",
         differs=_EXACT,
         needs_for=_xadd_needs,
-        pure=lambda view, arguments: as_step(view, commands.stream(arguments[1], _parse_xadd(arguments)), _new_id),
+        pure=_xadd_step,
     ),
     _read_row("XRANGE", -4, _range_reader, "The events of a range.", _WHOLE_RANGE),
     _read_row("XREVRANGE", -4, _range_reader, "The events of a range, newest first.", _WHOLE_RANGE),

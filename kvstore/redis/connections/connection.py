@@ -2,7 +2,7 @@
 
 Commands are executed one after the other. Consecutive GETs, and consecutive SETs, go to the node as one batch: reads
 of one state are indistinguishable, and the writes of a batch are applied in order. Those two need no task: the node
-calls back.
+calls back. Other consecutive writes that read nothing share an atomic batch (`pipeline`).
 
 Everything is bounded. While the queue is full, nothing is read; while the client does not read, nothing is executed;
 a client that does not read for REDIS_WRITE_S_MAX is disconnected.
@@ -28,15 +28,16 @@ from kvstore.model.results import APPLIED, OpResult
 from kvstore.net.tcp import tcp_state
 from kvstore.node.store import Result
 from kvstore.redis.channels import Message
-from kvstore.redis.command import COLLECTION_GROUPS, Command, Services, Session, check_key
+from kvstore.redis.command import COLLECTION_GROUPS, Command, Services, Session
 from kvstore.redis.commands import BY_NAME, find
 from kvstore.redis.commands.scripts import run_script
 from kvstore.redis.commands.streams import check_are_streams
-from kvstore.redis.commands.unsupported import UNSUPPORTED
 from kvstore.redis.connections.access import Access, need_of
+from kvstore.redis.connections.checks import CONTROL, check_command
 from kvstore.redis.connections.handouts import Deliveries
 from kvstore.redis.connections.input import EndOfInput, Input
 from kvstore.redis.connections.output import Output
+from kvstore.redis.connections.pipeline import Pipeline, may_pipeline
 from kvstore.redis.transactions.view import Call, Context, View
 from kvstore.redis.wire.error_replies import (
     LAGGED,
@@ -46,8 +47,6 @@ from kvstore.redis.wire.error_replies import (
     error_reply,
     parse_error,
     prefix_of,
-    too_large,
-    wrong_number,
     wrong_type,
 )
 from kvstore.redis.wire.large_replies import LargeReply, estimate_bytes
@@ -69,24 +68,14 @@ from kvstore.util import slices
 
 T = TypeVar("T")
 
-# What is not queued between MULTI and EXEC.
-CONTROL: Final = frozenset(("EXEC", "DISCARD", "MULTI", "WATCH", "QUIT", "RESET"))
 _TRANSIENT: Final = (b"NOQUORUM ", b"NOLEADER ", b"DISCARDED ", b"TIMEOUT ", b"OVERLOADED ")
-
-
-def _unknown(arguments: list[bytes]) -> CommandError:
-    name = arguments[0][:128].decode("ascii", "backslashreplace")
-    reason = UNSUPPORTED.get(name.upper())
-    if reason is not None:
-        return CommandError(f"{name.upper()} is not supported: {reason}")
-    shown = " ".join(f"'{each[:128].decode('ascii', 'backslashreplace')}'" for each in arguments[1:4])
-    return CommandError(f"unknown command '{name}', with args beginning with: {shown}")
 
 
 _log = structlog.get_logger("kvstore.redis")
 
 _GET: Final = BY_NAME[b"GET"]
 _SET: Final = BY_NAME[b"SET"]
+_EXEC: Final = BY_NAME[b"EXEC"]
 _WRONG_TYPE: Final = wrong_type().reply
 _GOT: Final = ("GET", "ok")
 _WAS_SET: Final = ("SET", "ok")
@@ -95,6 +84,7 @@ _OP_OVERHEAD_BYTES: Final = 32
 _OUT_REPLIES_MAX: Final = 64
 # The work of a command that needs no task, in items of `kvstore.util.slices`.
 _COMMAND_ITEMS: Final = 2
+_PIPELINED_ITEMS: Final = 4
 _UNSLICED_READS_MAX: Final = 16
 # How a request of a browser begins. A web page decides what follows, so nothing more is executed.
 _HTTP: Final = frozenset((b"POST", b"HOST:"))
@@ -305,6 +295,8 @@ class Connection(asyncio.Protocol):
                 if len(out) >= _OUT_REPLIES_MAX:
                     self._flush()
             left -= 1
+            if command is _EXEC and self._busy:
+                return  # the replies to MULTI and the queued commands leave with that of EXEC, in one packet
         self._flush()
         if self._busy or self._ending:
             return
@@ -508,45 +500,6 @@ class Connection(asyncio.Protocol):
 
     # -- what it may do
 
-    def _check(self, command: Command | None, arguments: list[bytes]) -> None:
-        """Raises CommandError if the command is refused before it runs or is queued. Gives keys their database's
-        prefix.
-        """
-        session = self.session
-        if self.services.authenticator.enabled and (command is None or command.needs != "open"):
-            self.permit(permissions.any_user)
-        if command is None:
-            raise _unknown(arguments)
-        if not command.fits(len(arguments)):
-            if command.name != "EXEC":
-                raise wrong_number(command.name.lower())
-            session.end_transaction()
-            raise CommandError(
-                "Transaction discarded because of: wrong number of arguments for 'exec' command", "EXECABORT"
-            )
-        if session.listens_only and not command.subscribed:
-            raise CommandError(
-                f"Can't execute '{command.name.lower()}': only (P)SUBSCRIBE / (P)UNSUBSCRIBE / PING / QUIT / RESET are "
-                "allowed in this context"
-            )
-        for position in command.key_positions(arguments):
-            arguments[position] = check_key(session.prefix + arguments[position])
-        if self.services.authenticator.enabled and command.needs != "open":
-            self.permit(need_of(command, arguments))
-        queued = session.queue is not None and command.name not in CONTROL
-        if session.write_level is Level.ONE and command.writes and (queued or not command.at_one):
-            raise CommandError(
-                f"{command.name} needs the current value, which level one does not know; send KV.LEVEL quorum first",
-                "LEVELONE",
-            )
-        if queued:
-            if command.pure is None:
-                raise CommandError(f"{command.name} is not supported between MULTI and EXEC")
-            if len(session.queue or ()) >= limits.REDIS_QUEUED_COMMANDS_MAX:
-                raise too_large(f"a transaction may have at most {limits.REDIS_QUEUED_COMMANDS_MAX:,} commands")
-            if session.queued_bytes + sum(map(len, arguments)) > limits.REDIS_COMMAND_BYTES_MAX:
-                raise too_large(f"a transaction may have at most {limits.REDIS_COMMAND_BYTES_MAX:,} bytes")
-
     def call(self, command: Command, arguments: list[bytes], *, nested: bool = False) -> Call:
         assert command.pure is not None
         check = partial(self.permit, need_of(command, arguments)) if self.services.authenticator.enabled else None
@@ -586,17 +539,14 @@ class Connection(asyncio.Protocol):
             self.end(_NO_HTTP)
             return NO_REPLY
         try:
-            self._check(command, arguments)
+            check_command(self, command, arguments)
         except CommandError as exc:
             session.abort_transaction()
             self._count(_STRAY if command is None else command.name, exc.reply)
             self._access.audit(command, arguments, exc.reply)
             return exc.reply
         assert command is not None
-        if command.group in COLLECTION_GROUPS or command.name == "PUBLISH":
-            session.uses_collections = session.command_uses_collections = True
-        elif session.queue is None:
-            session.command_uses_collections = False
+        self._note_use_of_collections(command)
         if session.queue is not None and command.name not in CONTROL:
             if not session.aborted:
                 session.queue.append((command, arguments))
@@ -609,6 +559,14 @@ class Connection(asyncio.Protocol):
         self._busy = True
         self._start(self._serve(command, arguments))
         return NO_REPLY
+
+    def _note_use_of_collections(self, command: Command) -> None:
+        """See `_send`."""
+        session = self.session
+        if command.group in COLLECTION_GROUPS or command.name == "PUBLISH":
+            session.uses_collections = session.command_uses_collections = True
+        elif session.queue is None:
+            session.command_uses_collections = False
 
     def _start(self, work: Coroutine[Any, Any, None]) -> None:
         task = self.services.loop.create_task(work)
@@ -627,6 +585,37 @@ class Connection(asyncio.Protocol):
         return reply
 
     async def _serve(self, command: Command, arguments: list[bytes]) -> None:
+        if may_pipeline(self, command, more_follow=bool(self._queue)):
+            await self._serve_pipeline(command, arguments)
+        else:
+            await self._serve_alone(command, arguments)
+        self._resume()
+
+    async def _serve_pipeline(self, command: Command, arguments: list[bytes]) -> None:
+        """Answer a write together with those that follow it in the queue, as far as they read nothing."""
+        await slices.take(_PIPELINED_ITEMS * min(1 + len(self._queue), limits.REDIS_RUN_COMMANDS_MAX))
+        pipeline = Pipeline(self)
+        if not pipeline.add(command, arguments):
+            await self._serve_alone(command, arguments)
+            return
+        while self._queue and pipeline.add_request(self._queue[0]):
+            self._queue.popleft()
+        try:
+            replies = await pipeline.commit()
+        except Exception as exc:
+            replies = [_fault(command, exc)] * len(pipeline.commands)
+        for position, (command, arguments) in enumerate(pipeline.commands):
+            self._note_use_of_collections(command)
+            if replies is not None:
+                self._count(command.name, replies[position])
+                self._access.audit(command, arguments, replies[position])
+                if not self._ending:
+                    self._send(replies[position], of_collections=self.session.command_uses_collections)
+            elif not position or not self._ending:  # as if the others were still in the queue
+                await self._serve_alone(command, arguments)
+        self.session.last_command = command.name.lower()
+
+    async def _serve_alone(self, command: Command, arguments: list[bytes]) -> None:
         reply, chunks = await self._encoded_reply(command, arguments)
         self._count(command.name, reply)
         self._access.audit(command, arguments, reply)
@@ -642,7 +631,6 @@ class Connection(asyncio.Protocol):
         if self._deliveries.popped and not self._ending:
             self._flush()
             self._deliveries.on_reply_written()
-        self._resume()
 
     async def _encoded_reply(self, command: Command, arguments: list[bytes]) -> tuple[Reply, list[bytes]]:
         """The reply and, unless it is an error, its bytes. A read whose reply finds no room in the memory budget drops

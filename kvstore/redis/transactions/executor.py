@@ -37,7 +37,7 @@ from kvstore.model import commands
 from kvstore.model.features import COLLECTIONS, COUNTERS
 from kvstore.model.operations import within_limits
 from kvstore.model.primitives import Level
-from kvstore.model.steps import Guard, StepResult
+from kvstore.model.steps import Guard, Step, StepResult
 from kvstore.node import queries
 from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
 from kvstore.node.store import NodeStore
@@ -132,6 +132,12 @@ class Executor:
         blind = command.blind(arguments) if callable(command.blind) else command.blind
         return not blind or self._store.machine.feature_level < COLLECTIONS
 
+    def must_wait(self, names: Sequence[bytes], *, for_locks: bool) -> bool:
+        """Whether a write of `names` has to wait for another command's claim or, with `for_locks`, its lock."""
+        if self._claims and self._claims.ahead(names, None):
+            return True
+        return for_locks and any(map(self.key_locks.is_held, names))
+
     # -- reads
 
     async def wait_until_fresh(self, level: Level, keys: Sequence[bytes]) -> None:
@@ -180,11 +186,11 @@ class Executor:
             await self._batcher.wait_until_fresh(Level.QUORUM)
             known_ttls[lease] = 0
 
-    def new_view(self, level: Level, remaining_ms: dict[int, int]) -> View:
+    def new_view(self, level: Level, remaining_ms: dict[int, int], kind: type[View] = View) -> View:
         """A view of the applied state."""
         store = self._store
         pending_keys = store.pending_keys if level is Level.ONE else None
-        return View(
+        return kind(
             store.machine,
             lambda key: store.record_now(key, level),
             remaining_ms,
@@ -391,13 +397,20 @@ class Executor:
                 f"a transaction may have at most {limits.ATOMIC_BATCH_STEPS_MAX:,} changes, or an argument is too large"
             )
         await slices.pause(items)
+        try:
+            return await self.write_steps(guards, steps, level, auth_revision)
+        except TooLarge:  # its size was checked above
+            raise TooMuchWork from None
+
+    async def write_steps(
+        self, guards: Sequence[Guard], steps: Sequence[Step], level: Level, auth_revision: int
+    ) -> Sequence[StepResult] | None:
+        """Write an atomic batch that is within the limits; see `AtomicBatchWriter.write`. Raises KvError."""
         began_s = self._loop.time()
         try:
             return await self.atomic_batches.write(
                 guards, steps, level=level, auth_revision=auth_revision, timeout_s=limits.REDIS_COMMAND_S_MAX
             )
-        except TooLarge:  # its size was checked above
-            raise TooMuchWork from None
         finally:
             self._batcher.meter.waited("write", level.value, self._loop.time() - began_s)
 

@@ -23,6 +23,10 @@ class KeyLocks:
     def __len__(self) -> int:
         return len(self._queues)
 
+    def is_held(self, key: bytes) -> bool:
+        """Whether a command holds the lock of `key`."""
+        return key in self._queues
+
     @asynccontextmanager
     async def hold(self, keys: Iterable[bytes]) -> AsyncIterator[None]:
         """Around what changes `keys`. Raises CommandError if they are busy for too long."""

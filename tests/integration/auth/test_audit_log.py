@@ -143,6 +143,20 @@ async def test_redis_commands_are_logged(node: AuditFixture) -> None:
     assert "MARKER" not in node.path.read_text()
 
 
+async def test_each_pipelined_write_is_authorized_and_logged(node: AuditFixture) -> None:
+    conn = await node.connect_redis("r-write")
+    conn.writer.write(b"HSET a/h f v\r\nRPUSH a/h x\r\nRPUSH b/1 x\r\nRPUSH a/l x\r\nDEL a/l\r\n")
+    for _ in range(5):
+        await conn.read()
+    assert await node.logged("what", "code", "keys") == [
+        ("HSET", None, ["a/h"]),
+        ("RPUSH", "WRONGTYPE", ["a/h"]),
+        ("RPUSH", "NOPERM", ["b/1"]),
+        ("RPUSH", None, ["a/l"]),
+        ("DEL", "NOPERM", ["a/l"]),
+    ]
+
+
 async def test_redis_entries_name_the_database(node: AuditFixture) -> None:
     conn = await node.connect_redis("root")
     for words in ("FLUSHDB", "SELECT 7", "FLUSHDB", "KEYS *", "FLUSHALL"):

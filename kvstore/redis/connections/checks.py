@@ -1,0 +1,68 @@
+"""What is checked before a command runs or is queued: its name, arguments and permissions, and the session's state."""
+
+from typing import Final
+
+from kvstore import limits
+from kvstore.model import permissions
+from kvstore.model.primitives import Level
+from kvstore.redis.command import Client, Command, Session, check_key
+from kvstore.redis.commands.unsupported import UNSUPPORTED
+from kvstore.redis.connections.access import need_of
+from kvstore.redis.wire.error_replies import CommandError, too_large, wrong_number
+
+# What is not queued between MULTI and EXEC.
+CONTROL: Final = frozenset(("EXEC", "DISCARD", "MULTI", "WATCH", "QUIT", "RESET"))
+
+
+def check_command(client: Client, command: Command | None, arguments: list[bytes]) -> None:
+    """Raises CommandError if the command is refused before it runs or is queued. Gives keys their database's
+    prefix.
+    """
+    session = client.session
+    if client.services.authenticator.enabled and (command is None or command.needs != "open"):
+        client.permit(permissions.any_user)
+    if command is None:
+        raise _unknown(arguments)
+    if not command.fits(len(arguments)):
+        if command.name != "EXEC":
+            raise wrong_number(command.name.lower())
+        session.end_transaction()
+        raise CommandError(
+            "Transaction discarded because of: wrong number of arguments for 'exec' command", "EXECABORT"
+        )
+    if session.listens_only and not command.subscribed:
+        raise CommandError(
+            f"Can't execute '{command.name.lower()}': only (P)SUBSCRIBE / (P)UNSUBSCRIBE / PING / QUIT / RESET are "
+            "allowed in this context"
+        )
+    add_key_prefix(command, arguments, session)
+    if client.services.authenticator.enabled and command.needs != "open":
+        client.permit(need_of(command, arguments))
+    queued = session.queue is not None and command.name not in CONTROL
+    if session.write_level is Level.ONE and command.writes and (queued or not command.at_one):
+        raise CommandError(
+            f"{command.name} needs the current value, which level one does not know; send KV.LEVEL quorum first",
+            "LEVELONE",
+        )
+    if queued:
+        if command.pure is None:
+            raise CommandError(f"{command.name} is not supported between MULTI and EXEC")
+        if len(session.queue or ()) >= limits.REDIS_QUEUED_COMMANDS_MAX:
+            raise too_large(f"a transaction may have at most {limits.REDIS_QUEUED_COMMANDS_MAX:,} commands")
+        if session.queued_bytes + sum(map(len, arguments)) > limits.REDIS_COMMAND_BYTES_MAX:
+            raise too_large(f"a transaction may have at most {limits.REDIS_COMMAND_BYTES_MAX:,} bytes")
+
+
+def add_key_prefix(command: Command, arguments: list[bytes], session: Session) -> None:
+    """Give the keys among `arguments` the prefix of the selected database. Raises CommandError for an invalid key."""
+    for position in command.key_positions(arguments):
+        arguments[position] = check_key(session.prefix + arguments[position])
+
+
+def _unknown(arguments: list[bytes]) -> CommandError:
+    name = arguments[0][:128].decode("ascii", "backslashreplace")
+    reason = UNSUPPORTED.get(name.upper())
+    if reason is not None:
+        return CommandError(f"{name.upper()} is not supported: {reason}")
+    shown = " ".join(f"'{each[:128].decode('ascii', 'backslashreplace')}'" for each in arguments[1:4])
+    return CommandError(f"unknown command '{name}', with args beginning with: {shown}")

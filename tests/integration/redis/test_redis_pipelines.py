@@ -1,0 +1,88 @@
+"""Pipelined writes that read nothing share a log entry, and behave as if each had been sent by itself."""
+
+import asyncio
+
+import pytest
+
+from kvstore.errors import DeadlineExceeded
+from kvstore.model import commands
+from kvstore.model.features import LEVEL, PIPELINED_BATCHES
+from kvstore.model.settings import STREAMS_BYTES_MAX
+from kvstore.state.records import record_of
+from kvstore.testing import InProcessStore
+from tests.support.servers.redis_server import TextRedisConnection, TextRedisFixture
+
+BLIND = """SET b 1 EX 100; SET a 1 PX 50000; INCR b; INCR b; DEL b; INCRBY b 7; HSET h f v; RPUSH h wrong; INCR h;
+RPUSH l x y z; LTRIM l 1 -1; XADD s 5-1 f v; XADD s 4-1 f v; XADD a 1-1 f v; SET l string; EXPIRE l 60; MSET d 1 c 2;
+RENAME absent other; RENAME d e; ZADD z 1 m; SADD t m; PUBLISH channel message; SET a 2 KEEPTTL; XDEL s 5-1"""
+MIXED = """RPUSH l x y; LPOP l; SET a 1 EX 0; SET a 1 EX 9; SET a 2 NX; GET a; HSET h f; HSET h f v; SET h string EX 9;
+NOSUCH a; INCR a; APPEND a 0; INCR a; SELECT 3; INCR a; INCR a; EXPIRE a 5 GT; MULTI; INCR a; INCR a; EXEC; DEL a l"""
+
+
+async def pipeline(redis, script):
+    """Send the commands in one packet, and return their replies."""
+    lines = script.split(";")
+    redis.writer.write("".join(f"{line.strip()}\r\n" for line in lines).encode())
+    return [await redis.read() for _ in lines]
+
+
+async def one_by_one(redis, script):
+    return [await redis(line) for line in script.split(";")]
+
+
+async def outcome(level, send, script):
+    """The replies, the watch events and the number of log entries."""
+    async with TextRedisFixture(level) as server:
+        redis, machine = await server.connect(), server.store.machine
+        await redis("SADD opens the-session")
+        index = machine.applied_index
+        replies = await send(redis, script)
+        events = [(at, key, new and record_of(new).value) for at, key, new, *_ in machine.changes(0, 1_000)]
+        return replies, events, machine.applied_index - index
+
+
+@pytest.mark.parametrize("level", [PIPELINED_BATCHES - 1, LEVEL])
+@pytest.mark.parametrize("script", [BLIND, MIXED], ids=["blind", "mixed"])
+async def test_replies_and_watch_events_equal_those_of_single_commands(script, level):
+    replies, events, _ = await outcome(PIPELINED_BATCHES - 1, one_by_one, script)
+    assert (await outcome(level, pipeline, script))[:2] == (replies, events)
+
+
+@pytest.mark.parametrize(("script", "entries"), [(BLIND, 1), (";".join(["INCR n"] * 300), 3)], ids=["blind", "long"])
+async def test_writes_share_log_entries(script, entries):
+    assert (await outcome(LEVEL, pipeline, script))[2] == entries
+
+
+async def test_event_without_room_fails_alone():
+    async with TextRedisFixture(LEVEL) as server:
+        server.store.apply(commands.set_setting(STREAMS_BYTES_MAX, 1_000))
+        first, refused, second = await pipeline(await server.connect(), f"INCR n; XADD s * f {'v' * 2_000}; INCR n")
+        assert (first, refused.split()[0], second) == (1, "-STREAMFULL", 2)
+
+
+async def test_full_database_refuses_only_the_writes_before_a_delete():
+    with InProcessStore() as store:
+        await asyncio.to_thread(store.client().change_setting, "db2_bytes_max", 100_000)
+        redis = TextRedisConnection(*await asyncio.open_connection(*store.redis_url.split("/")[2].split(":")))
+        await redis("SELECT 2")
+        await redis("SET", "large", "v" * 200_000)
+        refused, *others = await pipeline(redis, "RPUSH l x; DEL large; RPUSH l y")
+        redis.close()
+    assert ("STORAGEFULL" in refused, others) == (True, [1, 1])
+
+
+async def test_writes_of_unknown_outcome_are_not_repeated():
+    async with TextRedisFixture(LEVEL) as server:
+        redis = await server.connect()
+        server.store.fail = DeadlineExceeded("no response")
+        single = await redis("INCR n")
+        calls = len(server.store.calls)
+        assert await pipeline(redis, "INCR n; INCR n; SET a 1 EX 9") == [single] * 3
+        assert len(server.store.calls) == 2 * calls
+
+
+@pytest.mark.parametrize("send", [pipeline, one_by_one])
+async def test_stream_without_further_ids_says_so(send):
+    largest = (1 << 64) - 1
+    replies, _, _ = await outcome(LEVEL, send, f"XADD s {largest}-{largest} f v; XADD s * f v")
+    assert "exhausted the last possible ID" in replies[1]
