@@ -19,6 +19,8 @@ from collections.abc import Callable, Iterator, Sequence
 from enum import StrEnum
 from typing import IO, TYPE_CHECKING, Any, Final
 
+from kvstore.util.urls import without_passwords
+
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
 
@@ -186,7 +188,10 @@ def continued(text: str) -> None:
 
 
 def write_stderr(text: str) -> None:
-    """Print text to standard error, after flushing standard output so that the two stay in order."""
+    """Print text to standard error, after flushing standard output so that the two stay in order. Passwords in
+    URLs are hidden, since many errors repeat an argument.
+    """
+    text = without_passwords(text)
     with contextlib.suppress(ValueError):
         _push()
     try:

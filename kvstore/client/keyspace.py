@@ -64,9 +64,13 @@ class KeyspaceCalls(Calls):
         end: Data | None = None,
         level: LevelName = "quorum",
         timeout_s: Duration | None = None,
+        skip_protected: bool = False,
     ) -> AsyncIterator[KeyInfo]:
-        """The keys of all types in a range, in order: type, size and time to live, without their contents."""
-        async for page in self._read_pages("/v1/keys", [*_range(prefix, key, start, end), ("level", level)], timeout_s):
+        """The keys of all types in a range, in order: type, size and time to live, without their contents.
+        `skip_protected` leaves out those that FLUSHDB spares, and needs a node of version 0.12 or later.
+        """
+        options = [("level", level), ("skip_protected", "true" if skip_protected else None)]
+        async for page in self._read_pages("/v1/keys", [*_range(prefix, key, start, end), *options], timeout_s):
             for info in _parsed(page, "keys", info_from_json):
                 yield info
 

@@ -28,7 +28,7 @@ from kvstore.http.operations import (
     stamped,
     structured,
 )
-from kvstore.http.parse import Given, Key, Levels, Number, Query
+from kvstore.http.parse import Flag, Given, Key, Levels, Number, Query
 from kvstore.http.request import Request, Services, idempotency_token_of, read_body_as, structured_answer
 from kvstore.model import commands, restore, steps
 from kvstore.model.dumps import (
@@ -128,8 +128,9 @@ _KEYS_LIMIT: Final = Number(
     "The maximum number of keys; 0 only counts them.",
     default=limits.RANGE_LIMIT_DEFAULT,
 )
+_SKIP_PROTECTED: Final = Flag("skip_protected", "Leave out the keys that FLUSHDB spares. They are still counted.")
 GET_KEYS: Final = Operation(
-    Query(*_RANGE, _KEYS_LIMIT, *_PAGE), {200: stamped(KeyListBody, "A page of keys.")}, READ_ERRORS
+    Query(*_RANGE, _KEYS_LIMIT, _SKIP_PROTECTED, *_PAGE), {200: stamped(KeyListBody, "A page of keys.")}, READ_ERRORS
 )
 
 
@@ -140,7 +141,7 @@ async def get_keys(services: Services, request: Request, raw_key: str, query: st
     limit = _KEYS_LIMIT.of(given)
     limit = limits.RANGE_LIMIT_DEFAULT if limit is None else limit
     first = _cursor_of(given, start, end).position
-    read = keys.listing(start, end, first, limit)
+    read = keys.listing(start, end, first, limit, skip_protected=_SKIP_PROTECTED.of(given))
     level, at = parse.READ_LEVEL.of(given), _deadline(given)
     page, following, counts = await _view(services, read, 2 if _KEY.name in given else limit + 1, level, at)
     bodies = [KeyInfoBody(**info_json(info)) for info in await _with_remaining_time(services, page, level, at)]

@@ -5,10 +5,11 @@ by a marker key named `PROTECTION_MARKER_PREFIX` + prefix. The markers are repli
 other keys.
 """
 
+from collections.abc import Iterable
 from typing import Final
 
 from kvstore import limits
-from kvstore.model.primitives import prefix_end
+from kvstore.model.primitives import DATABASE_PREFIXES, prefix_end
 from kvstore.state.machine import Machine
 
 PROTECTION_MARKER_PREFIX: Final = b"__protected__/"
@@ -22,6 +23,17 @@ def protected_prefixes(machine: Machine) -> tuple[bytes, ...]:
         *_BUILT_IN_PROTECTED_PREFIXES,
         *filter(None, (marker.removeprefix(PROTECTION_MARKER_PREFIX) for marker in markers)),
     )
+
+
+def unprotected(machine: Machine, names: Iterable[bytes]) -> list[bytes]:
+    """`names` without protected ones, and without the held locks of database 0."""
+    protected = protected_prefixes(machine)
+    return [
+        name
+        for name in names
+        if not name.startswith(protected)
+        and (name.startswith(DATABASE_PREFIXES) or not has_client_lease(machine, name))
+    ]
 
 
 def has_client_lease(machine: Machine, key: bytes) -> bool:

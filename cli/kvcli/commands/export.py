@@ -9,7 +9,7 @@ from kvcli import output
 from kvcli.help import completing
 from kvcli.help.pages import Choice, command
 from kvcli.options import global_options, key_bytes, run_with_client
-from kvcli.transfer.data_files import in_place
+from kvcli.transfer.output_files import in_place
 from kvstore.util.plurals import plural
 
 if TYPE_CHECKING:
@@ -39,8 +39,9 @@ def export(
     """Write the keys of all types, with their deadlines, to FILE (- is standard output), sorted by key. 'kv import'
     reads all formats. Held locks and elections are left out; a warning names what the format cannot hold.
 
-    FILE appears only when it is complete. Each key is as it was at one moment, but concurrent writes may or may not be
-    included: 'kv snapshot save' copies all keys at once. On a terminal, control characters are escaped.
+    FILE appears only when it is complete, and only its owner can read it. Each key is as it was at one moment, but
+    concurrent writes may or may not be included: 'kv snapshot save' copies all keys at once. On a terminal,
+    control characters are escaped.
     """
     from kvcli.transfer.exporter import Exporter
 

@@ -6,15 +6,15 @@ import stat
 import sys
 from collections.abc import AsyncIterator
 from contextlib import ExitStack
+from functools import partial
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 import click
 
 from kvcli import limits, output
-from kvcli.exit_codes import Exit, explain
+from kvcli.exit_codes import Exit
 from kvcli.help.pages import Choice, command
-from kvcli.options import global_options, key_bytes, run_with_client, settings
-from kvcli.output import Mode
+from kvcli.options import global_options, key_bytes, run_with_client
 from kvstore import limits as store_limits
 from kvstore.errors import LocalError
 from kvstore.util.plurals import plural
@@ -25,18 +25,20 @@ if TYPE_CHECKING:
     from kvcli.transfer.redis_source import RedisSource
     from kvstore.client import AsyncClient, LevelName
 
-_LISTED = 20
 _PROBLEMS_MAX = 1_000
 _TURN = 1_000
 _FORMS = ["ndjson", "json", "env", "etcd", "consul"]
-_REDIS_SCHEMES = ("redis://", "rediss://")
+
+
+def _is_url(file: str) -> bool:
+    return "://" in file and not os.path.exists(file)
 
 
 class _Source(click.Path):
     """A file, or the URL of a Redis server."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        return value if str(value).startswith(_REDIS_SCHEMES) else super().convert(value, param, ctx)
+        return value if _is_url(str(value)) else super().convert(value, param, ctx)
 
 
 @command(name="import", short_help="Write many keys, from files or a Redis server.")
@@ -51,9 +53,10 @@ class _Source(click.Path):
     "--database",
     type=click.IntRange(0, store_limits.REDIS_DATABASES - 1),
     metavar="N",
-    help="Write to this Redis database. [default: that of the URL]",
+    help="Write to this Redis database. [default: that of the URL or record]",
 )
 @click.option("--no-verify", is_flag=True, help="Do not compare the copy with the Redis server.")
+@click.option("--delete-extra", is_flag=True, help="Delete the keys that the Redis server lacks.")
 @click.option("--include", metavar="GLOB", multiple=True, help="With --tree: only matching names or relative paths.")
 @click.option("--skip-too-large", is_flag=True, help="Skip values above the size limit.")
 @click.option("--skip-leased", is_flag=True, help="Skip keys that had a lease, and would no longer expire.")
@@ -83,6 +86,7 @@ def import_(
     prefix: str,
     database: int | None,
     no_verify: bool,
+    delete_extra: bool,
     include: tuple[str, ...],
     skip_too_large: bool,
     skip_leased: bool,
@@ -90,12 +94,13 @@ def import_(
     in_flight: int,
     give_up: float,
 ) -> int:
-    """Import keys from FILE (- is standard input): an export of kv, etcdctl or consul, a JSON object, or NAME=VALUE
-    lines. A file is validated before anything is written; a pipe is imported as it arrives. Keys whose deadline
-    has passed are skipped.
+    """Import keys from FILE (- is standard input): an export of kv, etcdctl, consul or redis-dump, a JSON object, or
+    NAME=VALUE lines. A file is validated before anything is written; a pipe is imported as it arrives. Keys whose
+    deadline has passed are skipped.
 
-    If FILE is redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE] (rediss:// for TLS), copy all types with their times to
-    live, and then compare every key with the original. REDISCLI_AUTH may hold the password.
+    If FILE is redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE] (or valkey://; rediss:// for TLS), copy all types with
+    their times to live, and then compare both sides. Keys that only the copy has are listed, except those that FLUSHDB
+    spares. REDISCLI_AUTH may hold the password.
 
     With --tree, every file below DIR becomes a key named by its relative path. Symbolic links are skipped and listed,
     except those of a mounted ConfigMap.
@@ -110,45 +115,57 @@ def import_(
         raise click.UsageError("--include requires --tree.")
     if tree is not None and form:
         raise click.UsageError("--format cannot be combined with --tree, which imports files unchanged.")
+    if delete_extra and (no_verify or not _is_url(file or "")):
+        raise click.UsageError("--delete-extra requires the URL of a Redis server, and excludes --no-verify.")
     from kvcli.transfer.data_files import Renaming, Tree, from_file
+    from kvcli.transfer.import_report import print_summary
     from kvcli.transfer.importer import Summary
     from kvstore.model.primitives import database_prefix
 
-    if file is not None and file.startswith(_REDIS_SCHEMES):
+    if file is not None and _is_url(file):
         if form:
             raise click.UsageError("--format cannot be combined with the URL of a Redis server.")
         redis = _redis_source(file, database, key_bytes(strip_prefix), key_bytes(prefix), skip_too_large)
-        return _print_summary(
-            run_with_client(lambda client: _copy(client, redis, level, in_flight, give_up, verify=not no_verify))
+        return print_summary(
+            run_with_client(
+                lambda client: _copy(
+                    client, redis, level, in_flight, give_up, verify=not no_verify, delete_extra=delete_extra
+                )
+            )
         )
-    renaming = Renaming(key_bytes(strip_prefix), database_prefix(database or 0) + key_bytes(prefix))
+    renaming = Renaming(key_bytes(strip_prefix), key_bytes(prefix))
     with ExitStack() as stack:
         total: int | None = None
         if tree is not None:
             directory = Tree(tree, include, skip_too_large)
-            items, total = directory.items(renaming.prefix, renaming.strip), len(directory.files)
+            items = directory.items(database_prefix(database or 0) + renaming.prefix, renaming.strip)
+            total = len(directory.files)
         else:
             name = file or "-"
             source = sys.stdin.buffer if name == "-" else stack.enter_context(open(name, "rb"))
-
-            def read() -> "AsyncIterator[Item | Problem]":
-                return from_file(
-                    source, name, form, renaming=renaming, skip_too_large=skip_too_large, skip_leased=skip_leased
-                )
-
+            read = partial(
+                from_file,
+                source,
+                name,
+                form,
+                renaming=renaming,
+                database=database,
+                skip_too_large=skip_too_large,
+                skip_leased=skip_leased,
+            )
             if _can_be_read_twice(source):
                 start = source.tell()
                 try:
-                    total, problems = asyncio.run(_validate(read()))
+                    total, problems = asyncio.run(_validate(read(warn=lambda _: None)))
                 except KeyboardInterrupt:
                     output.message("interrupted: nothing was imported")
                     return Exit.INTERRUPTED
                 if problems:
                     output.message(f"nothing was imported, because {name} has errors:")
-                    return _print_summary(Summary(problems=problems))
+                    return print_summary(Summary(problems=problems))
                 source.seek(start)
             items = read()
-        return _print_summary(
+        return print_summary(
             run_with_client(lambda client: _import(client, items, total, level, in_flight, give_up)), total
         )
 
@@ -169,19 +186,31 @@ def _redis_source(url: str, database: int | None, strip: bytes, prefix: bytes, s
 
 
 async def _copy(
-    client: "AsyncClient", redis: "RedisSource", level: "LevelName", in_flight: int, give_up_s: float, *, verify: bool
+    client: "AsyncClient",
+    redis: "RedisSource",
+    level: "LevelName",
+    in_flight: int,
+    give_up_s: float,
+    *,
+    verify: bool,
+    delete_extra: bool,
 ) -> "Summary":
     from kvcli.display.progress import Progress
-    from kvcli.transfer.verification import compare
+    from kvcli.transfer.verification import check_source, compare, delete_extra_keys
 
     async with redis:
-        for note in await redis.notes():
-            output.message(note)
+        await check_source(redis, verify=verify, delete_extra=delete_extra)
         summary = await _import(client, redis.items(), None, level, in_flight, give_up_s)
-        if verify and not summary.interrupted and summary.fatal is None:
-            failed = {problem.where for problem in summary.problems}
-            with Progress("verified") as progress:
-                summary.verified, summary.different = await compare(client, redis, failed, progress)
+        if not verify or summary.interrupted or summary.fatal is not None:
+            if count := len(redis.with_expiring_fields):
+                output.warn(f"the fields of {plural(count, 'hash', 'hashes')} have lost their times to live")
+            return summary
+        with Progress("compared") as progress:
+            summary.comparison = await compare(client, redis, {each.where for each in summary.problems}, progress)
+    if delete_extra:
+        summary.fatal = summary.comparison.listing_error
+        with Progress("deleted", len(summary.comparison.extra)) as progress:
+            await delete_extra_keys(client, summary.comparison, level, in_flight, progress)
     return summary
 
 
@@ -233,53 +262,3 @@ async def _import(
                 f"{plural(importer.summary.keys, 'key was', 'keys were')} imported; the rest could not be read"
             )
             raise
-
-
-def _print_summary(summary: "Summary", total: int | None = None) -> int:
-    from kvcli.display.progress import human_bytes
-
-    _list("skipped", [problem for problem in summary.problems if problem.by_rule])
-    _list("not imported", [problem for problem in summary.problems if not problem.by_rule])
-    _list("differs", summary.different)
-    if summary.interrupted:
-        output.message("interrupted. The same command may be run again.")
-    elif summary.fatal is not None:
-        output.message(f"gave up: {explain(summary.fatal)} The same command may be run again.")
-    if settings().output is Mode.JSON:
-        output.write_json(summary.to_json())
-    elif summary.keys or not summary.problems:  # otherwise the errors are the summary
-        ended_early = summary.interrupted or summary.fatal is not None
-        keys = plural(summary.keys, "key")
-        if ended_early and total is not None:
-            keys = f"{summary.keys:,} of {plural(total, 'key')}"
-        unknown = f"; {summary.unknown:,} more may have been written" if summary.unknown else ""
-        output.message(
-            f"imported {keys}, {human_bytes(summary.bytes)} in {summary.seconds:.1f} s, "
-            f"{plural(summary.retries, 'retry', 'retries')}{unknown}"
-        )
-        if summary.leased:
-            output.message(
-                f"{summary.leased:,} of them had a lease or a time to live, and will not expire here. "
-                "Use --skip-leased to skip such keys."
-            )
-        if summary.expired:
-            output.message(f"skipped {plural(summary.expired, 'key')} whose deadline has passed")
-        if summary.different:
-            differ = plural(len(summary.different), "key differs", "keys differ")
-            output.message(f"{differ}. Stop the writers of the Redis server, and repeat.")
-        elif summary.verified is not None:
-            equal = plural(summary.verified, "key is equal to the original", "keys are equal to the originals")
-            output.message(f"verified: {equal}")
-    return summary.exit_code
-
-
-def _list(what: str, problems: "list[Problem]") -> None:
-    """Print each reason once: a file in the wrong format has the same error in every line."""
-    reasons: dict[str, list[str]] = {}
-    for problem in problems:
-        reasons.setdefault(problem.reason, []).append(problem.where)
-    for reason, places in list(reasons.items())[:_LISTED]:
-        more = f" (and {len(places) - 1:,} more)" if len(places) > 1 else ""
-        output.message(f"{what}: {places[0]}{more}: {reason}")
-    if len(reasons) > _LISTED:
-        output.message(f"{what}: {sum(map(len, list(reasons.values())[_LISTED:])):,} more")

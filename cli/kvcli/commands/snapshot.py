@@ -15,7 +15,7 @@ from kvcli.options import global_options, key_bytes, output_mode, run_with_clien
 from kvcli.output import Mode, printable
 from kvcli.parsing.keys import KEY_SETTINGS, vault_of
 from kvcli.parsing.setting_flags import setting_flags
-from kvcli.transfer.data_files import in_place
+from kvcli.transfer.output_files import in_place
 from kvstore.errors import LocalError, NewerFormat
 from kvstore.util.plurals import plural
 
@@ -70,7 +70,7 @@ def save(file: str, level: "LevelName", config_path: str | None, **flags: Any) -
     a cluster that is newer than this kv is saved, but may not be verified.
     """
     vault = vault_of(flags, config_path)
-    with in_place(file, private=True) as target:  # it contains every key
+    with in_place(file) as target:
         sink = target.file if target.path else _Stream(target.file)
         run_with_client(lambda client: client.backup(sink, level=level))
         target.file.flush()

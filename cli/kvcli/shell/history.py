@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from kvcli import limits
+from kvstore.util.urls import without_passwords
 
 _SECRET: Final = re.compile(r"passw|passphrase|token|secret", re.IGNORECASE)
 
@@ -19,7 +20,12 @@ def path() -> Path:
 
 def worth_keeping(line: str) -> bool:
     """Whether to save a line: not if it begins with a space or may contain a secret."""
-    return bool(line.strip()) and not line[0].isspace() and _SECRET.search(line) is None
+    return (
+        bool(line.strip())
+        and not line[0].isspace()
+        and _SECRET.search(line) is None
+        and without_passwords(line) == line
+    )
 
 
 def prepare(file: Path) -> None:

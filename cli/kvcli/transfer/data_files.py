@@ -1,154 +1,28 @@
-"""Files of keys and values: format detection, streaming reads, and atomic replacement."""
+"""The files that `kv import` reads: a directory tree, or a file in one of these formats.
+
+    JSON      lines, documents or lists of `records`; or one plain object, whose members are the keys
+    dotenv    NAME=VALUE
+
+Ambiguous input is refused, with a message that says how to choose the format.
+"""
 
 import asyncio
-import base64
-import json
 import os
 import re
 import stat
-import sys
-from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from fnmatch import fnmatchcase
 from typing import Any, BinaryIO, Final, NamedTuple
 
 from kvcli import limits, output
 from kvcli.output import printable
-from kvcli.transfer.scanner import InputSyntaxError, Number, Scanner, TooLong
+from kvcli.transfer.records import ETCD, OURS, Record, likely_format, looks_encoded, parse_record, plain_value
+from kvcli.transfer.scanner import InputSyntaxError, Scanner, TooLong
 from kvstore import limits as store_limits
-from kvstore.client.results import bytes_field, key_json, value_field
-from kvstore.model.dumps import KeyPart, part_from_json, size_problem, split, whole_number
-from kvstore.util import env_files
-from kvstore.util.atomic_file import replacing
+from kvstore.model.dumps import KeyPart, size_problem, split
+from kvstore.model.primitives import database_prefix
+from kvstore.util import env_files, foreign_files
 from kvstore.util.text_files import Decoder, NotText
-
-# The items of exports and imports in JSON: `{"key"|"key_base64", "value"|"value_base64"}` for a string without a time
-# to live; the parts of `kvstore.model.dumps`, with `expires_at_ms` in place of `ttl_ms`; and those of other programs:
-#
-# {"key": base64, "value": base64, "create_revision", "mod_revision", ...}    etcdctl get --prefix '' -w json
-# {"key": text, "value": base64, "flags"}                                     consul kv export
-# {"Key": text, "Value": base64, "Flags", "LockIndex", ...}                   Consul's HTTP API
-
-ETCD: Final = "etcd"
-CONSUL: Final = "consul"
-OURS: Final = "ndjson"
-
-_SURE_CHARS: Final = 8
-_KINDS: Final = {list: "a list", dict: "an object", bool: "true or false", type(None): "null"}
-
-
-def encode_line(key: bytes, value: bytes) -> bytes:
-    """Encode one line. The value stays text unless that is longer than base64 (which keeps lines within the limit) or
-    could be mistaken for base64.
-    """
-    encoded = base64.b64encode(value).decode()
-    item: dict[str, str] = {**key_json(key)}
-    try:
-        text = value.decode()
-        short = len(json.dumps(text, ensure_ascii=False).encode()) <= max(len(encoded), 64)
-        readable = short and not (_encoded_text(text) or _encoded_text(item.get("key")))
-    except UnicodeDecodeError:
-        readable = False
-    item |= {"value": text} if readable else {"value_base64": encoded}
-    return json.dumps(item, ensure_ascii=False).encode() + b"\n"
-
-
-def decode_item(item: Any, form: str | None = None) -> tuple[bytes, bytes]:
-    """Key and value of an item in format `form`, or in the detected format. Raises ValueError."""
-    if not isinstance(item, dict):
-        raise ValueError(f"{_KINDS.get(type(item), 'text')} where an object with key and value is expected")
-    form = form or format_of(item)
-    if form == ETCD:
-        # etcd omits empty values.
-        return _decoded(item, "key", form), _decoded(item, "value", form)
-    if form == CONSUL:
-        named = {name.lower(): member for name, member in item.items()}
-        return bytes_field({"key": named.get("key")}, "key"), _decoded(named, "value", form)
-    if not {"key", "key_base64", "value", "value_base64"} & item.keys():
-        names = ", ".join(list(item)[:5])
-        raise ValueError(f'expected "key" and "value", found {names or "nothing"}')
-    value = item.get("value")
-    if isinstance(value, bool):
-        item = item | {"value": json.dumps(value)}
-    return _text_field(item, "key"), value_field(item)
-
-
-def format_of(item: dict[str, Any]) -> str:
-    """The export format that has such items."""
-    if "key_base64" in item or "value_base64" in item:
-        return OURS
-    if {"create_revision", "mod_revision"} <= item.keys():
-        return ETCD
-    if {"key", "flags"} <= item.keys() or {"Key", "Flags"} <= item.keys():
-        return CONSUL
-    return OURS
-
-
-def looks_encoded(item: Any) -> bool:
-    """Whether an item with only key and value may come from another program's export: the value is base64 of text, or
-    of anything if the key is base64 of text too.
-    """
-    if not isinstance(item, dict) or item.keys() != {"key", "value"}:
-        return False
-    key, value = item["key"], item["value"]
-    return _encoded_text(value) is not False or (_encoded_text(key) is not False and _decode(value) is not None)
-
-
-def likely_format(items: Sequence[dict[str, Any]]) -> str | None:
-    """The likely format of `items`, which all look encoded; None if that may be a coincidence."""
-    keys = [_encoded_text(item["key"]) for item in items]
-    if False not in keys and True in keys:
-        return ETCD
-    return CONSUL if sum(_encoded_text(item["value"]) is True for item in items) > 1 else None
-
-
-def _encoded_text(text: Any) -> bool | None:
-    """Whether it is base64 of text; None if that may be a coincidence, as with 1500, list and findings."""
-    decoded = _decode(text)
-    try:
-        if decoded is None or not decoded.decode().replace("\n", "").isprintable():
-            return False
-    except UnicodeDecodeError:
-        return False
-    sure = text.endswith("=") or (len(text) >= _SURE_CHARS and text not in (text.lower(), text.upper(), text.title()))
-    return sure or None
-
-
-def _decode(text: Any) -> bytes | None:
-    try:
-        return base64.b64decode(text, validate=True)
-    except (ValueError, TypeError):
-        return None
-
-
-def plain_value(value: Any) -> bytes:
-    """Key and value of a member of a plain object. Raises ValueError."""
-    if isinstance(value, bool):
-        return json.dumps(value).encode()
-    if not isinstance(value, str):
-        raise ValueError(f"its value is {_KINDS[type(value)]}; expected a string, a number, true or false")
-    return value.encode()
-
-
-def _text_field(item: dict[str, Any], name: str) -> bytes:
-    if isinstance(item.get(name), Number):
-        raise ValueError(f'"{name}" must be a string')
-    return bytes_field(item, name)
-
-
-def _decoded(item: dict[str, Any], name: str, form: str) -> bytes:
-    found = _decode(item.get(name) or "")
-    if found is None:
-        raise ValueError(f'"{name}" is not base64, as {form} exports require. If it is text, use --format ndjson')
-    return found
-
-
-# The sources of `kv import`: a directory tree, or a file in one of these formats:
-#
-#     JSON      lines, documents, lists; items as `ndjson` knows them, or one plain object, whose members are the keys
-#     dotenv    NAME=VALUE
-#
-# Ambiguous input is refused, with a message that says how to choose the format.
 
 JSON: Final = "json"
 ENV: Final = "env"
@@ -170,7 +44,7 @@ _FOREIGN: Final = (
 
 
 class Item(NamedTuple):
-    """A key to write. `where` is its origin, for messages; `leased` means that it expired there, but not here.
+    """A key to write. `where` is its origin, for messages; `leased` and `ignored` are as in `Record`.
 
     A key of another type than string, or with a deadline, has its contents in `part` instead of `value`.
     """
@@ -181,6 +55,7 @@ class Item(NamedTuple):
     leased: bool = False
     part: KeyPart | None = None
     expires_at_ms: int | None = None
+    ignored: tuple[str, ...] = ()
 
     @property
     def ends_key(self) -> bool:
@@ -205,16 +80,6 @@ class Member(NamedTuple):
     value: Any
 
 
-class Pair(NamedTuple):
-    """One parsed item of a file."""
-
-    key: bytes
-    value: bytes
-    leased: bool = False
-    part: KeyPart | None = None
-    expires_at_ms: int | None = None
-
-
 class Renaming(NamedTuple):
     """Maps key names: requires and removes the prefix `strip`, then prepends `prefix`."""
 
@@ -236,31 +101,60 @@ async def from_file(
     renaming: Renaming = _AS_THEY_ARE,
     skip_too_large: bool = False,
     skip_leased: bool = False,
+    database: int | None = None,
+    warn: Callable[[str], None] = output.warn,
 ) -> AsyncIterator[Item | Problem]:
     """The keys in `source`, in format `form` or the detected one. An unreadable line yields a Problem, and reading
     continues unless it was the first line or the start of the next is unknown.
     """
-    scanner, order = Scanner(_text(source)), _PartOrder()
+    scanner, order, databases = Scanner(_text(source, name)), _PartOrder(), _Databases(database)
     try:
-        pairs = _variables(scanner, name) if await _is_env(scanner, form) else _items(scanner, form)
-        async for line, found in pairs:
+        records = _variables(scanner, name, warn) if await _is_env(scanner, form) else _items(scanner, form)
+        async for line, record in records:
             where = f"{name}:{line}"
-            if isinstance(found, ValueError):
-                yield Problem(where, str(found), by_rule=False)
-            elif (key := renaming(found.key)) is not None:
-                if found.leased and skip_leased:
+            if isinstance(record, ValueError):
+                yield Problem(where, str(record), by_rule=False)
+            elif (key := renaming(record.part.key)) is not None:
+                part = record.part._replace(key=databases.prefix_for(record.database, line) + key)
+                if record.leased and skip_leased:
                     yield Problem(where, "it had a lease", by_rule=True)
-                elif found.part is None:
-                    yield _checked(key, found.value, where, skip_too_large, leased=found.leased)
-                elif problem := order.problem(found.part, where):
+                elif problem := order.problem(part, where):
                     yield problem
                 else:
-                    for item in items_of(found.part._replace(key=key), found.expires_at_ms, where, skip_too_large):
+                    for item in items_of(part, record.expires_at_ms, where, skip_too_large):
+                        if isinstance(item, Item) and (record.leased or record.ignored):
+                            item = item._replace(leased=record.leased, ignored=record.ignored)
                         yield item
         for problem in order.incomplete():
             yield problem
+    except _OtherStoresFile as error:
+        yield Problem(name, str(error), by_rule=False)
     except (InputSyntaxError, NotText, env_files.EnvSyntaxError) as error:
         yield Problem(f"{name}:{error.line}", f"{error}; the rest was not read", by_rule=False)
+
+
+class _OtherStoresFile(Exception):
+    """The input is a data file of Redis or etcd."""
+
+
+class _Databases:
+    """Chooses the Redis database of each record: `chosen` if that is given, else the record's own."""
+
+    def __init__(self, chosen: int | None) -> None:
+        self._chosen = chosen
+        self._seen: set[int] = set()
+
+    def prefix_for(self, own: int | None, line: int) -> bytes:
+        """Raises InputSyntaxError for a database that does not exist, or whose keys could overwrite another's."""
+        own = own or 0
+        self._seen.add(own)
+        if self._chosen is None and own >= store_limits.REDIS_DATABASES:
+            raise InputSyntaxError(line, f"the store has no database {own}: import it alone, with --database")
+        if self._chosen is not None and len(self._seen) > 1:
+            raise InputSyntaxError(
+                line, f"--database would merge the databases {min(self._seen)} and {max(self._seen)}: leave it out"
+            )
+        return database_prefix(own if self._chosen is None else self._chosen)
 
 
 class _PartOrder:
@@ -325,35 +219,37 @@ def _is_pipe(source: BinaryIO) -> bool:
     return stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
 
 
-async def _text(source: BinaryIO) -> AsyncIterator[str]:
+async def _text(source: BinaryIO, name: str) -> AsyncIterator[str]:
     decoder, first = Decoder(), True
     async for data in pieces(source):
         if first and (reason := next((why for magic, why in _FOREIGN if data.startswith(magic)), None)):
             raise InputSyntaxError(1, reason)
+        if first and (foreign := foreign_files.recognize(data, "FILE" if name == "-" else name)):
+            raise _OtherStoresFile(f"it is {foreign.kind}. {foreign.advice}")
         first = False
         yield decoder.decode(data)
     yield decoder.decode(b"", final=True)
 
 
-_Pairs = AsyncIterator[tuple[int, Pair | ValueError]]
-"""Yield the line number with the key and value, or with an error."""
+_Records = AsyncIterator[tuple[int, Record | ValueError]]
+"""Yield the line number with the record, or with an error."""
 
 
 async def _is_env(scanner: Scanner, form: str | None) -> bool:
-    return form == ENV or (form is None and await scanner.peek() not in ("{", "[", ""))
+    return form == ENV or (form is None and await scanner.skip_comments() not in ("{", "[", ""))
 
 
-async def _variables(scanner: Scanner, name: str) -> _Pairs:
+async def _variables(scanner: Scanner, name: str, warn: Callable[[str], None]) -> _Records:
     parser = env_files.Parser(join_lines=True, value_chars_max=limits.IMPORT_LINE_BYTES_MAX)
     while not scanner.ended:
         if variable := parser.feed(scanner.line, await scanner.text_line()):
             if variable.warning:
-                output.warn(f"{name}:{variable.line}: {variable.warning}")
-            yield variable.line, Pair(variable.name.encode(), variable.value.encode())
+                warn(f"{name}:{variable.line}: {variable.warning}")
+            yield variable.line, Record(KeyPart(variable.name.encode(), "string", [variable.value.encode()]))
     parser.close()
 
 
-async def _items(scanner: Scanner, form: str | None) -> _Pairs:
+async def _items(scanner: Scanner, form: str | None) -> _Records:
     """Raises InputSyntaxError, also if the first item is invalid: the others are likely to be too."""
     held: list[tuple[int, Any]] = []
     undecided, first = form is None, True
@@ -366,7 +262,7 @@ async def _items(scanner: Scanner, form: str | None) -> _Pairs:
             _refuse_encoded(held)
             undecided = False
         for number, each in held:
-            found = _pair(each, form)
+            found = _record(each, form)
             if first and isinstance(found, ValueError):
                 raise InputSyntaxError(number, str(found))
             first = False
@@ -374,7 +270,7 @@ async def _items(scanner: Scanner, form: str | None) -> _Pairs:
         held.clear()
     _refuse_encoded(held)
     for number, each in held:
-        yield number, _pair(each, form)
+        yield number, _record(each, form)
 
 
 def _refuse_encoded(held: Sequence[tuple[int, Any]]) -> None:
@@ -392,7 +288,7 @@ async def _values(scanner: Scanner, form: str | None) -> AsyncIterator[tuple[int
     InputSyntaxError for an invalid line.
     """
     first = True
-    while await scanner.peek():
+    while await scanner.skip_comments():
         line = scanner.line
         try:
             value = await scanner.value(unless=_LIST)
@@ -408,7 +304,7 @@ async def _values(scanner: Scanner, form: str | None) -> AsyncIterator[tuple[int
                 yield found
             if value[0] != "[":
                 await _end_of_document(scanner)
-        elif first and _is_plain(value, form) and not await scanner.peek():
+        elif first and _is_plain(value, form) and not await scanner.skip_comments():
             for member in () if _is_empty_answer(value) else value.items():
                 yield line, Member(*member)
         else:
@@ -449,23 +345,13 @@ def _is_empty_answer(value: dict[str, Any]) -> bool:
     return "header" in value and value.keys() <= {"header", "count", "more"}
 
 
-def _is_typed(item: dict[str, Any]) -> bool:
-    """A plain item may have members that are ignored, but a deadline is never one of them."""
-    return ("type" in item and isinstance(item.get("value"), list)) or item.get("expires_at_ms") is not None
-
-
-def _pair(found: Any, form: str | None) -> Pair | ValueError:
+def _record(found: Any, form: str | None) -> Record | ValueError:
     if isinstance(found, ValueError):
         return found
     try:
         if isinstance(found, Member):
-            return Pair(found.name.encode(), plain_value(found.value))
-        if form in (None, JSON, OURS) and isinstance(found, dict) and _is_typed(found):
-            part, expires_at = part_from_json(found), found.get("expires_at_ms")
-            deadline = None if expires_at is None else whole_number("expires_at_ms", expires_at)
-            return Pair(part.key, b"", part=part, expires_at_ms=deadline)
-        key, value = decode_item(found, OURS if form == JSON else form)
-        return Pair(key, value, leased=str(found.get("lease") or found.get("ttl_ms") or 0) != "0")
+            return Record(KeyPart(found.name.encode(), "string", [plain_value(found.value)]))
+        return parse_record(found, OURS if form == JSON else form)
     except ValueError as error:
         return ValueError(f"{found.name!r}: {error}") if isinstance(found, Member) else error
 
@@ -535,7 +421,7 @@ class Tree:
         return _checked(key, value, _shown(path), self._skip_too_large)
 
 
-def _checked(key: bytes, value: bytes, where: str, skip_too_large: bool, *, leased: bool = False) -> Item | Problem:
+def _checked(key: bytes, value: bytes, where: str, skip_too_large: bool) -> Item | Problem:
     if not 1 <= len(key) <= store_limits.KEY_BYTES_MAX:
         return Problem(
             where, f"a key of {len(key):,} bytes; 1 to {store_limits.KEY_BYTES_MAX:,} are allowed", by_rule=False
@@ -544,61 +430,8 @@ def _checked(key: bytes, value: bytes, where: str, skip_too_large: bool, *, leas
         return Problem(
             where, f"a value above the limit of {store_limits.VALUE_BYTES_MAX:,} bytes", by_rule=skip_too_large
         )
-    return Item(key, value, where, leased)
+    return Item(key, value, where)
 
 
 def _shown(path: bytes) -> str:
     return printable(path)
-
-
-# Atomic output: a file appears only when it is complete. Standard output, pipes and devices are streamed.
-
-_OWN_DESCRIPTOR: Final = re.compile(r"/proc/(?:self|thread-self|[0-9]+)(?:/task/[0-9]+)?/fd/([0-9]+)")
-_LINKS_MAX: Final = 40
-
-
-class Target(NamedTuple):
-    """An output. `path` is the temporary file, or None for a stream."""
-
-    file: BinaryIO
-    path: str | None
-
-
-@contextmanager
-def in_place(file: str, *, private: bool = False) -> Iterator[Target]:
-    """An output that replaces `file` when the block ends, and is removed on failure. Links are followed; - is standard
-    output. With `private`, only the owner may read it; otherwise it keeps the mode of the file it replaces.
-    """
-    descriptor = _descriptor(file)
-    if descriptor is not None or (os.path.exists(file) and not os.path.isfile(file)):
-        with _stream(file, descriptor) as stream:
-            yield Target(stream, None)
-        return
-    with replacing(file, mode=0o600 if private else None) as opened:
-        yield Target(opened, opened.name)
-
-
-@contextmanager
-def _stream(file: str, descriptor: int | None) -> Iterator[BinaryIO]:
-    if descriptor == 1:
-        yield sys.stdout.buffer
-        sys.stdout.flush()
-        return
-    # Duplicate the descriptor: reopening it by name would truncate the file.
-    with open(file if descriptor is None else os.dup(descriptor), "wb") as opened:
-        yield opened
-
-
-def _descriptor(file: str) -> int | None:
-    """The descriptor that `file` names, as /dev/stdout and /dev/fd/3 do; otherwise None."""
-    if file == "-":
-        return 1
-    for _ in range(_LINKS_MAX):
-        where = os.path.join(os.path.realpath(os.path.dirname(file) or "."), os.path.basename(file))
-        found = _OWN_DESCRIPTOR.fullmatch(where)
-        if found is not None and where.split("/")[2] in ("self", "thread-self", str(os.getpid())):
-            return int(found[1])
-        if not os.path.islink(where):
-            return None
-        file = os.path.join(os.path.dirname(where), os.readlink(where))
-    return None

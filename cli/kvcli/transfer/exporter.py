@@ -1,14 +1,13 @@
 """Write the keys of a store in the formats of `kv export`, and account for what a format cannot hold."""
 
 import json
-import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, Final
 
 from kvcli.display.typed_keys import counted_types
 from kvcli.output import printable
-from kvcli.transfer.data_files import encode_line
+from kvcli.transfer.records import encode_line, now_ms
 from kvstore.errors import LocalError, RouteNotFound
 from kvstore.model.dumps import KeyPart, part_json
 from kvstore.util.env_files import shell_assignment
@@ -24,11 +23,6 @@ class NotExported(LocalError):
     """A key cannot be represented in the requested format."""
 
     exit_code = 7
-
-
-def now_ms() -> int:
-    """The wall clock, against which files state deadlines."""
-    return time.time_ns() // 1_000_000
 
 
 class RecordEncoder:

@@ -12,6 +12,7 @@ import asyncio
 import random
 import secrets
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -19,10 +20,11 @@ from typing import Any, Final
 from kvcli import limits
 from kvcli.display.progress import Progress
 from kvcli.exit_codes import Exit
+from kvcli.output import printable
 from kvcli.transfer.data_files import Item, Problem
-from kvcli.transfer.exporter import now_ms
+from kvcli.transfer.records import now_ms
 from kvstore import limits as store_limits
-from kvstore.client import AsyncClient, KeyPart, LevelName, Put
+from kvstore.client import AsyncClient, KeyInfo, KeyPart, LevelName, Put
 from kvstore.errors import BadRequest, KvError, LocalError, StorageFull, WrongType
 
 _BACKOFF_S_MIN: Final = 0.025
@@ -35,13 +37,31 @@ _Attempt = Callable[[list[Item]], Awaitable[Sequence[object]]]
 
 
 @dataclass
+class Comparison:
+    """How a copy compares with its source.
+
+    `equal` counts the keys that match; `different` are those that do not, and `causes` explains why. `extra` keys exist
+    only in the copy, and `deleted` counts those that were removed instead. `unchecked` says what could not be checked.
+    """
+
+    equal: int = 0
+    different: list[Problem] = field(default_factory=list)
+    causes: list[str] = field(default_factory=list)
+    extra: list[KeyInfo] = field(default_factory=list)
+    listing_error: KvError | None = None
+    """Why `extra` is unknown."""
+    deleted: int = 0
+    unchecked: list[str] = field(default_factory=list)
+
+
+@dataclass
 class Summary:
     """The result of an import.
 
     `keys` were acknowledged, `unknown` have an unknown outcome, and the rest were not written. `leased` of the keys had
     a lease in the source; `expired` keys were skipped because their deadline has passed. `fatal` is the error that
-    ended the import early; `longest_pause_s` is the longest time without an acknowledgement. `verified` keys were
-    compared with the source and are equal; `different` are not.
+    ended the import early; `longest_pause_s` is the longest time without an acknowledgement. `shortened` keys had a
+    longer time to live than the store allows. `ignored` counts, by name, the members of records that were not stored.
     """
 
     keys: int = 0
@@ -51,8 +71,9 @@ class Summary:
     unknown: int = 0
     leased: int = 0
     expired: int = 0
-    verified: int | None = None
-    different: list[Problem] = field(default_factory=list)
+    shortened: int = 0
+    ignored: Counter[str] = field(default_factory=Counter)
+    comparison: Comparison | None = None
     longest_pause_s: float = 0.0
     problems: list[Problem] = field(default_factory=list)
     fatal: KvError | LocalError | None = None
@@ -65,10 +86,13 @@ class Summary:
             return Exit.INTERRUPTED
         if self.fatal is not None:
             return self.fatal.exit_code
-        return Exit.OK if all(problem.by_rule for problem in self.problems + self.different) else Exit.INVALID
+        if self.comparison and self.comparison.different:
+            return Exit.INVALID
+        return Exit.OK if all(problem.by_rule for problem in self.problems) else Exit.INVALID
 
     def to_json(self) -> dict[str, Any]:
         """The document of `-o json`."""
+        comparison = self.comparison or Comparison()
         return {
             "complete": self.exit_code == Exit.OK,
             "interrupted": self.interrupted,
@@ -82,8 +106,13 @@ class Summary:
             "skipped": [{"where": p.where, "reason": p.reason} for p in self.problems if p.by_rule],
             "failed": [{"where": p.where, "reason": p.reason} for p in self.problems if not p.by_rule],
             "expired": self.expired,
-            "verified": self.verified,
-            "different": [{"where": p.where, "reason": p.reason} for p in self.different],
+            "verified": comparison.equal if self.comparison else None,
+            "different": [{"where": p.where, "reason": p.reason} for p in comparison.different],
+            "extra": [printable(info.key) for info in comparison.extra],
+            "deleted": comparison.deleted,
+            "unchecked": comparison.unchecked,
+            "shortened": self.shortened,
+            "ignored": dict(self.ignored),
         }
 
 
@@ -109,7 +138,7 @@ class Importer:
         self._fault: BaseException | None = None
         self.summary = Summary()
         self._last_write = 0.0
-        self._told: set[type[Exception]] = set()
+        self._reported: set[type[Exception]] = set()
 
     async def run(self, items: AsyncIterator[Item | Problem]) -> Summary:
         """Write all `items`, stopping at a permanent error. On cancellation or an input error, requests in flight may
@@ -265,7 +294,7 @@ class Importer:
         for item, result in zip(batch, results, strict=True):
             if not isinstance(result, (KvError, LocalError)):
                 written.append(item)
-                self.summary.leased += item.leased
+                self._count_losses(item)
             elif isinstance(result, WrongType):
                 continue  # it is restored instead
             elif result.exit_code == Exit.INVALID:
@@ -288,11 +317,19 @@ class Importer:
             self._progress.advance(size, count)
         return again
 
+    def _count_losses(self, item: Item) -> None:
+        """Counts what the copy of a written item lacks."""
+        if item.ends_key:
+            self.summary.leased += item.leased
+            self.summary.shortened += outlives_limit(item.expires_at_ms)
+        for name in item.ignored:
+            self.summary.ignored[name] += item.ends_key
+
     def _report_stall(self, error: KvError | LocalError, tries: int) -> None:
         """Report each reason for a stall once: immediately if it needs an operator, otherwise if it persists."""
-        if type(error) in self._told or (tries < _PATIENT_TRIES and not isinstance(error, StorageFull)):
+        if type(error) in self._reported or (tries < _PATIENT_TRIES and not isinstance(error, StorageFull)):
             return
-        self._told.add(type(error))
+        self._reported.add(type(error))
         self._progress.message(f"{error}; retrying for up to {self._give_up_s:g} s")
 
 
@@ -313,6 +350,11 @@ class _Restore:
                 self._in_doubt = parts, name
             return [error] * len(items)
         return [error and BadRequest(error) for error in errors]
+
+
+def outlives_limit(expires_at_ms: int | None) -> bool:
+    """Whether a deadline is further away than the longest time to live, which its key gets instead."""
+    return expires_at_ms is not None and expires_at_ms - now_ms() > store_limits.KEY_TTL_MS_MAX
 
 
 def _part(item: Item) -> KeyPart:

@@ -1,4 +1,4 @@
-"""A Redis server as a source of `kv import`. It is only read, with commands that every version since 5.0 has."""
+"""A Redis server as a source of `kv import`. It is only read, and may be Redis 5.0 or later, or Valkey."""
 
 import re
 from bisect import bisect_right
@@ -9,18 +9,29 @@ from urllib.parse import parse_qsl, unquote_to_bytes, urlsplit
 from kvcli import limits
 from kvcli.output import printable
 from kvcli.transfer.data_files import Item, Problem, Renaming, items_of
-from kvcli.transfer.exporter import now_ms
+from kvcli.transfer.records import now_ms
 from kvstore import limits as store_limits
 from kvstore.errors import CannotConnect, Forbidden, KvError, LocalError, WrongType
-from kvstore.model.dumps import KeyPart, KeyType, StreamConsumer, StreamEvent, StreamGroup, StreamLastId, StreamPending
+from kvstore.model.dumps import (
+    KeyPart,
+    KeyType,
+    StreamConsumer,
+    StreamEvent,
+    StreamGroup,
+    StreamLastId,
+    StreamPending,
+    split,
+)
 from kvstore.model.streams import FIRST_ID, LAST_ID, id_after, parse_id, show_id
 from kvstore.redis.client import Command, RedisClient
 from kvstore.state.steps import ELEMENTS_MAX
 from kvstore.tls.certificates import Tls
 
 _DEFAULT_PORT: Final = 6379
+_USES_TLS: Final = {"redis": False, "rediss": True, "valkey": False, "valkeys": True}
 _TLS_OPTIONS: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
 _ABSENT_TTL: Final = -2
+_UNKNOWN_COMMAND: Final = re.compile("unknown command|not supported")
 _LOGIN_REFUSALS: Final = re.compile(r"NOAUTH|WRONGPASS|NOPERM|password|authenticat", re.IGNORECASE)
 
 # For each type: the command for its length, and the one that reads it whole.
@@ -63,6 +74,15 @@ class SourceKey(NamedTuple):
     where: str
 
 
+class ServerState(NamedTuple):
+    """What INFO says. `master` is the address of a replica's master; `other_databases` are those that have keys."""
+
+    master: str | None
+    is_link_down: bool
+    is_cluster_node: bool
+    other_databases: list[str]
+
+
 def parse_url(url: str, default_password: str | None) -> Server:
     """A URL as redis-py takes it. Raises ValueError, whose message never repeats the password."""
     try:
@@ -72,8 +92,10 @@ def parse_url(url: str, default_password: str | None) -> Server:
         raise ValueError(
             "the URL has an invalid host or port; percent-encode special characters of a password"
         ) from None
+    if parts.scheme not in _USES_TLS:
+        raise ValueError(f"a URL must begin with one of {', '.join(f'{scheme}://' for scheme in _USES_TLS)}")
     options = dict(parse_qsl(parts.query))
-    if options.keys() - {"db", *(_TLS_OPTIONS if parts.scheme == "rediss" else ())}:
+    if options.keys() - {"db", *(_TLS_OPTIONS if _USES_TLS[parts.scheme] else ())}:
         raise ValueError(f"the URL takes only the option db, and with rediss:// {', '.join(_TLS_OPTIONS)}")
     database = options.get("db") or parts.path.strip("/") or "0"
     if not parts.hostname or not re.fullmatch("[0-9]{1,9}", database):
@@ -83,13 +105,17 @@ def parse_url(url: str, default_password: str | None) -> Server:
     if user and not password:
         raise ValueError("the URL has a user but no password; write USER:PASSWORD@ or :PASSWORD@")
     cacert, cert, key = map(options.get, _TLS_OPTIONS)
-    tls = Tls(cacert, cert, key, version_min="1.2") if parts.scheme == "rediss" else None
+    tls = Tls(cacert, cert, key, version_min="1.2") if _USES_TLS[parts.scheme] else None
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
     return Server(f"{host}:{port}", int(database), (*user, password) if password else (), tls)
 
 
 class RedisSource:
-    """The keys of one database. `copied` has the deadline of each key that `items` has yielded."""
+    """The keys of one database.
+
+    `copied` has the deadline of each key that `items` has yielded. `with_expiring_fields` are the hashes of the last
+    scan in which a field has a time to live, and `unchecked` says what the server has refused to show.
+    """
 
     def __init__(self, server: Server, renaming: Renaming, skip_too_large: bool) -> None:
         first = [(b"AUTH", *server.login)] if server.login else []
@@ -101,7 +127,13 @@ class RedisSource:
         self._server = server
         self._renaming = renaming
         self._skip_too_large = skip_too_large
+        self._shows_field_ttls = True
+        self.database = server.database
+        self.started_ms = now_ms()
+        self.prefix = renaming.prefix
         self.copied: dict[bytes, int | None] = {}
+        self.with_expiring_fields: set[bytes] = set()
+        self.unchecked: list[str] = []
 
     async def __aenter__(self) -> Self:
         return self
@@ -111,19 +143,25 @@ class RedisSource:
 
     def origin(self, key: bytes) -> str:
         """The name in Redis of a key in the store, for messages."""
-        return _where(self._renaming.strip + key[len(self._renaming.prefix) :])
+        return _where(self._name(key))
 
-    async def notes(self) -> list[str]:
-        """What the server holds that is not copied."""
+    def _name(self, key: bytes) -> bytes:
+        return self._renaming.strip + key.removeprefix(self.prefix)
+
+    async def state(self) -> ServerState | None:
+        """None if the server refuses INFO, for which a user may lack the permission."""
         await self._send((b"PING",))
-        (info,) = await self._client.request((b"INFO",), timeout_s=limits.IMPORT_REDIS_REQUEST_S_MAX)
-        text = info.decode(errors="replace") if isinstance(info, bytes) else ""  # a user may lack that permission
-        notes = []
-        if "cluster_enabled:1" in text:
-            notes.append("this is one node of a Redis Cluster: import from each of its masters")
-        if others := [n for n in re.findall(r"^db(\d+):keys=[1-9]", text, re.M) if int(n) != self._server.database]:
-            notes.append(f"copying database {self._server.database}; the server also has keys in {', '.join(others)}")
-        return notes
+        (reply,) = await self._request((b"INFO",))
+        if not isinstance(reply, bytes):
+            return None
+        text = reply.decode(errors="replace")
+        info = dict(re.findall(r"^(\w+):(\S*)", text, re.M))
+        return ServerState(
+            master=f"{info['master_host']}:{info.get('master_port')}" if "master_host" in info else None,
+            is_link_down=info.get("master_link_status", "up") != "up",
+            is_cluster_node=info.get("cluster_enabled") == "1",
+            other_databases=[n for n in re.findall(r"^db(\d+):keys=[1-9]", text, re.M) if int(n) != self.database],
+        )
 
     async def items(self) -> AsyncIterator[Item | Problem]:
         """Everything to write."""
@@ -139,6 +177,7 @@ class RedisSource:
         """Every key, whole. One that is deleted or changes its type meanwhile is left out."""
         pattern = re.sub(rb"([*?\[\]\\])", rb"\\\1", self._renaming.strip) + b"*"
         cursor, count = b"0", b"%d" % limits.IMPORT_REDIS_KEYS_MAX
+        self.with_expiring_fields.clear()
         while True:
             ((cursor, names),) = await self._send((b"SCAN", cursor, b"MATCH", pattern, b"COUNT", count))
             async for found in self._read(names):
@@ -161,7 +200,9 @@ class RedisSource:
                 yield Problem(_where(name), reason, by_rule=self._skip_too_large)
             elif kind == b"stream" or count > limits.IMPORT_REDIS_ELEMENTS_MAX:
                 contents = await (self._stream(name) if kind == b"stream" else self._large(name, kind))
-                for found in self._key(name, kind, contents, *await self._send((b"PTTL", name))):
+                keys = self._key(name, kind, contents, *await self._send((b"PTTL", name)))
+                await self._find_expiring_fields(keys)
+                for found in keys:
                     yield found
             else:
                 batch[name], elements = kind, elements + count
@@ -179,11 +220,32 @@ class RedisSource:
             command, *arguments = _COMMANDS[kind][1]
             commands += [(command, name, *arguments), (b"PTTL", name)]
         replies = await self._send(*commands)
-        return [
+        keys = [
             found
             for (name, kind), reply, ttl_ms in zip(kinds.items(), replies[::2], replies[1::2], strict=True)
             for found in self._key(name, kind, _elements(kind, reply), ttl_ms)
         ]
+        await self._find_expiring_fields(keys)
+        return keys
+
+    async def _find_expiring_fields(self, keys: list[SourceKey]) -> None:
+        """Hash fields can have a time to live since Redis 7.4 and Valkey 9."""
+        if not self._shows_field_ttls:
+            return
+        parts = [part for key in keys if key.part.type == "hash" for part in split(key.part)]
+        commands = [
+            (b"HPTTL", self._name(part.key), b"FIELDS", b"%d" % len(part.elements), *dict(part.elements))
+            for part in parts
+        ]
+        for part, reply in zip(parts, await self._request(*commands), strict=True):
+            if isinstance(reply, list):
+                if max(reply, default=_ABSENT_TTL) >= 0:
+                    self.with_expiring_fields.add(part.key)
+            elif not isinstance(reply, WrongType):
+                self._shows_field_ttls = False
+                if not _UNKNOWN_COMMAND.search(str(reply)):
+                    self.unchecked.append(f"fields of hashes may have lost a time to live: HPTTL failed with {reply}")
+                return
 
     def _key(self, name: bytes, kind: bytes, elements: list[Any] | None, ttl_ms: int) -> list[SourceKey]:
         """The key, unless it no longer exists."""
@@ -250,11 +312,13 @@ class RedisSource:
                 return rows
             start = cast(bytes, id_after(parse_id(chunk[-1][0])))
 
+    async def _request(self, *commands: Command) -> list[Any]:
+        """The replies, including errors."""
+        return await self._client.request(*commands, timeout_s=limits.IMPORT_REDIS_REQUEST_S_MAX) if commands else []
+
     async def _send(self, *commands: Command) -> list[Any]:
         """The replies; None where the key has disappeared or changed its type. Raises SourceError."""
-        if not commands:
-            return []
-        replies = await self._client.request(*commands, timeout_s=limits.IMPORT_REDIS_REQUEST_S_MAX)
+        replies = await self._request(*commands)
         for position, reply in enumerate(replies):
             if isinstance(reply, WrongType) or (isinstance(reply, KvError) and "no such key" in reply.detail.lower()):
                 replies[position] = None

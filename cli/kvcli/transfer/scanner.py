@@ -10,6 +10,8 @@ from kvstore.util.text_files import TYPOGRAPHIC_QUOTES
 
 # Concatenated files may have a byte order mark between them.
 _SPACE: Final = re.compile(r"[ \t\n\r\ufeff]*")
+# //name=value is a variable.
+_COMMENT: Final = re.compile(r"#|```\w*\s*$|//(?![^\s=]*\s*=)|// |/\*.*\*/\s*$")
 
 
 class Number(str):
@@ -58,6 +60,15 @@ class Scanner:
             if not await self._read_piece():
                 return ""
 
+    async def skip_comments(self) -> str:
+        """Like `peek`, but also skips lines that are comments or Markdown fences."""
+        while (first := await self.peek()) in ("#", "/", "`"):
+            end = await self._line_end()
+            if not _COMMENT.match(self._text, self._at, end):
+                break
+            self._skip_to(end)
+        return first
+
     def take(self, pattern: re.Pattern[str]) -> re.Match[str] | None:
         """Consume and return the match of `pattern` at this position, if any."""
         found = pattern.match(self._text, self._at)
@@ -67,10 +78,7 @@ class Scanner:
 
     async def text_line(self) -> str:
         """The rest of this line, without its end. Raises InputSyntaxError if it is too long."""
-        while (end := self._text.find("\n", self._at)) < 0:
-            if not await self._read_piece():
-                end = len(self._text)
-                break
+        end = await self._line_end()
         found = self._text[self._at : end]
         self._skip_to(min(end + 1, len(self._text)))
         return found
@@ -105,6 +113,12 @@ class Scanner:
         """Push back `text`, which contains no newline."""
         self._text = text + self._text[self._at :]
         self._at = 0
+
+    async def _line_end(self) -> int:
+        while (end := self._text.find("\n", self._at)) < 0:
+            if not await self._read_piece():
+                return len(self._text)
+        return end
 
     def _line_of(self, place: int) -> int:
         return self.line + self._text.count("\n", self._at, place)

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Final
 from kvcli import output
 from kvcli.display.typed_keys import ELEMENT_COLUMNS, INFO_COLUMNS, element_row, info_row, other_types, summary
 from kvcli.output import Mode, printable
-from kvcli.transfer.exporter import RecordEncoder, is_lock, now_ms
+from kvcli.transfer.exporter import RecordEncoder, is_lock
+from kvcli.transfer.records import now_ms
 from kvstore.errors import RouteNotFound
 from kvstore.model.dumps import KeyInfo, KeyPart, info_json
 from kvstore.util.plurals import plural

@@ -1,17 +1,31 @@
-"""Compare the keys of a Redis server with their copies: type, contents and deadline."""
+"""Compare a Redis database with its copy, in both directions: keys, types, contents and deadlines."""
 
+import asyncio
 from collections.abc import Set
 from hashlib import blake2b
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from kvcli import limits
+from kvcli import limits, output
 from kvcli.display.progress import Progress
 from kvcli.transfer.data_files import Problem
-from kvcli.transfer.exporter import now_ms
-from kvcli.transfer.redis_source import RedisSource
-from kvstore.client import AsyncClient
-from kvstore.model.dumps import KeyPart, StreamGroup, StreamPending
+from kvcli.transfer.importer import Comparison, outlives_limit
+from kvcli.transfer.records import now_ms
+from kvcli.transfer.redis_source import RedisSource, ServerState, SourceError
+from kvstore import limits as store_limits
+from kvstore.client import AsyncClient, KeyInfo, LevelName
+from kvstore.errors import BadRequest, Forbidden, LocalError
+from kvstore.model.dumps import KeyPart, StreamGroup, StreamPending, database_of
 from kvstore.model.primitives import successor
+from kvstore.model.settings import database_bytes_max, eviction_setting_name
+
+_MISSING: Final = "it is missing in the copy"
+_FIELD_TTLS: Final = "its fields have lost their times to live"
+
+
+class CannotDelete(LocalError):
+    """It is unknown which keys only the copy has."""
+
+    exit_code = 7
 
 
 class _Fingerprint(NamedTuple):
@@ -19,36 +33,148 @@ class _Fingerprint(NamedTuple):
     expires_at_ms: int | None
 
 
-async def compare(
-    client: AsyncClient, redis: RedisSource, failed: Set[str], progress: Progress
-) -> tuple[int, list[Problem]]:
-    """The number of equal keys, and those that differ. Both sides are read again, so writes to Redis during the copy
-    are found, too. Keys that expire meanwhile are not compared, nor are the origins in `failed`.
+async def check_source(redis: RedisSource, *, verify: bool, delete_extra: bool) -> None:
+    """Says what the server holds that is not copied, and refuses one that does not suit these options."""
+    state = await redis.state()
+    if delete_extra and (state is None or state.is_cluster_node):
+        reason = "refuses INFO, and may be" if state is None else "is"
+        raise CannotDelete(
+            f"the server {reason} one node of a Redis Cluster: --delete-extra would delete the keys of the others"
+        )
+    if state is None:
+        return
+    if verify:
+        _require_link(state)
+    elif state.is_link_down:
+        output.warn(_describe_stale(state))
+    if state.is_cluster_node:
+        output.message("this is one node of a Redis Cluster: import from each of its masters")
+    if others := ", ".join(state.other_databases):
+        output.message(f"copying database {redis.database}; the server also has keys in {others}")
+
+
+def _require_link(state: ServerState) -> None:
+    if state.is_link_down:
+        raise SourceError(f"{_describe_stale(state)}. Import from the master, or accept this data with --no-verify.")
+
+
+def _describe_stale(state: ServerState) -> str:
+    return f"the server is a replica whose link to its master {state.master} is down, so its data may be out of date"
+
+
+async def compare(client: AsyncClient, redis: RedisSource, failed: Set[str], progress: Progress) -> Comparison:
+    """Both sides are read again, so writes to Redis during the copy are found, too. Keys that expire meanwhile are not
+    compared, nor are the origins in `failed`. Raises SourceError if a replica has lost its link by then.
     """
     originals: dict[bytes, _Fingerprint] = {}
+    result = Comparison()
     async for found in redis.keys():
-        if not isinstance(found, Problem) and found.where not in failed:
+        if found.where in failed:
+            continue
+        if isinstance(found, Problem):
+            result.different.append(found)
+        else:
             originals[found.part.key] = _Fingerprint(_digest(found.part, 0), found.expires_at_ms)
             progress.advance()
-    copies = await _copies(client, originals.keys())
+    state = await redis.state()
+    result.unchecked += redis.unchecked
+    if state is None:
+        result.unchecked.append("the server refuses INFO, so it may be a replica that is out of date")
+    elif state.master:
+        _require_link(state)
+        result.unchecked.append(f"the server is a replica, and may lag behind its master {state.master}")
+    reported = failed | {problem.where for problem in result.different}
+    _compare_keys(result, redis, originals, await _copies(client, originals.keys()), reported)
+    result.causes = await _causes(client, redis, result.different)
+    if state and state.is_cluster_node:
+        result.unchecked.append("other keys of the copy may belong to the other nodes of the Redis Cluster")
+        return result
+    try:
+        result.extra = await _extra_keys(client, redis, originals.keys(), reported)
+    except (Forbidden, BadRequest) as error:
+        result.listing_error = error
+        reason = error if isinstance(error, Forbidden) else "that needs nodes of version 0.12"
+        result.unchecked.append(f"keys that only the copy has could not be listed: {reason}")
+    return result
+
+
+def _compare_keys(
+    result: Comparison,
+    redis: RedisSource,
+    originals: dict[bytes, _Fingerprint],
+    copies: dict[bytes, _Fingerprint],
+    reported: Set[str],
+) -> None:
     soon_ms = now_ms() + limits.IMPORT_DEADLINE_EARLY_MS_MAX
-    equal, different = 0, []
     for key in sorted(originals.keys() | redis.copied.keys()):
         original, copy = originals.get(key), copies.get(key)
         expires_at_ms = redis.copied[key] if original is None else original.expires_at_ms
         if original is None or copy is None:
-            if redis.origin(key) in failed or (expires_at_ms is not None and expires_at_ms <= soon_ms):
+            if redis.origin(key) in reported or (expires_at_ms is not None and expires_at_ms <= soon_ms):
                 continue
-            reason = "it was deleted in Redis during the copy" if original is None else "it is missing in the copy"
+            reason = "it was deleted in Redis during the copy" if original is None else _MISSING
+        elif key in redis.with_expiring_fields:
+            reason = _FIELD_TTLS
         elif original.digest != copy.digest:
             reason = "its contents differ"
-        elif not _same_deadline(expires_at_ms, copy.expires_at_ms):
+        elif not _same_deadline(expires_at_ms, copy.expires_at_ms, redis.started_ms):
             reason = "its time to live differs"
         else:
-            equal += 1
+            result.equal += 1
             continue
-        different.append(Problem(redis.origin(key), reason, by_rule=False))
-    return equal, different
+        result.different.append(Problem(redis.origin(key), reason, by_rule=False))
+
+
+async def _causes(client: AsyncClient, redis: RedisSource, different: list[Problem]) -> list[str]:
+    """Explains the differences. Writers are the cause only of those that nothing else accounts for."""
+    causes = []
+    unexplained = [problem for problem in different if problem.reason != _FIELD_TTLS]
+    if len(unexplained) < len(different):
+        causes.append("Only whole keys expire here: give those fields keys of their own, or remove their deadlines.")
+    missing = {problem.where for problem in unexplained if problem.reason == _MISSING}
+    lost = missing and missing.intersection(map(redis.origin, redis.copied))
+    database = database_of(redis.prefix)
+    if lost and (bound := await _eviction_bound(client, database)):
+        causes.append(
+            f"Database {database} evicts keys at its bound of {bound:,} bytes: to keep all, raise "
+            f"{database_bytes_max(database)} with 'kv settings set', and repeat."
+        )
+        unexplained = [problem for problem in unexplained if problem.where not in lost]
+    if unexplained:
+        causes.append("Stop the writers of the Redis server and of the copy, and repeat.")
+    return causes
+
+
+async def _eviction_bound(client: AsyncClient, database: int) -> int:
+    """The size in bytes at which a database evicts keys; 0 if it never does."""
+    values = {name: each["value"] for name, each in (await client.settings())["settings"].items()}
+    return int(values.get(database_bytes_max(database), 0)) if values.get(eviction_setting_name(database)) else 0
+
+
+async def _extra_keys(
+    client: AsyncClient, redis: RedisSource, originals: Set[bytes], reported: Set[str]
+) -> list[KeyInfo]:
+    """The keys that only the copy has, except those that FLUSHDB spares."""
+    extra, database = [], database_of(redis.prefix)
+    async for info in client.list_keys(redis.prefix, skip_protected=True):
+        if info.key in originals or database_of(info.key) != database or redis.origin(info.key) in reported:
+            continue
+        # A copy expires a little later than its original.
+        is_expiring = info.ttl_ms is not None and info.ttl_ms <= limits.IMPORT_DEADLINE_LATE_MS_MAX
+        if not (is_expiring and info.key in redis.copied):
+            extra.append(info)
+    return extra
+
+
+async def delete_extra_keys(
+    client: AsyncClient, comparison: Comparison, level: LevelName, in_flight: int, progress: Progress
+) -> None:
+    """Deletes the keys that only the copy has. Each is named: a range could include a lock that was taken since."""
+    while batch := comparison.extra[-in_flight:]:
+        await asyncio.gather(*(client.delete_keys(key=info.key, level=level) for info in batch))
+        del comparison.extra[-in_flight:]
+        comparison.deleted += len(batch)
+        progress.advance(0, len(batch))
 
 
 async def _copies(client: AsyncClient, keys: Set[bytes]) -> dict[bytes, _Fingerprint]:
@@ -88,7 +214,9 @@ def _hash(value: Any) -> int:
     return int.from_bytes(blake2b(repr(value).encode(), digest_size=16).digest(), "little")
 
 
-def _same_deadline(original_ms: int | None, copy_ms: int | None) -> bool:
+def _same_deadline(original_ms: int | None, copy_ms: int | None, started_ms: int) -> bool:
     if original_ms is None or copy_ms is None:
         return original_ms is copy_ms
+    if outlives_limit(original_ms):  # the copy got the longest time to live when it was written
+        return copy_ms + limits.IMPORT_DEADLINE_EARLY_MS_MAX >= started_ms + store_limits.KEY_TTL_MS_MAX
     return -limits.IMPORT_DEADLINE_EARLY_MS_MAX <= copy_ms - original_ms <= limits.IMPORT_DEADLINE_LATE_MS_MAX

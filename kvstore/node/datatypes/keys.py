@@ -13,6 +13,7 @@ from kvstore.model.auth import DELETE, READ
 from kvstore.model.dumps import KeyInfo, KeyPart, database_of
 from kvstore.model.primitives import prefix_end
 from kvstore.model.results import Record
+from kvstore.node.protection import unprotected
 from kvstore.node.queries import Query, State
 from kvstore.state import dumps, inventory
 from kvstore.state.dumps import Copies, Copy, Cursor
@@ -96,7 +97,7 @@ def _state_with_pending_writes(state: State, start: bytes, end: bytes | None) ->
 
 
 def listing(
-    start: bytes, end: bytes | None, first: Position, limit: int
+    start: bytes, end: bytes | None, first: Position, limit: int, *, skip_protected: bool = False
 ) -> Query[tuple[list[KeyInfo], Position | None, Counts]]:
     """A query for one page of the keys in [start, end), beginning at `first`.
 
@@ -105,7 +106,11 @@ def listing(
 
     def run(state: State) -> tuple[list[KeyInfo], Position | None, Counts]:
         machine = _state_with_pending_writes(state, start, end)
-        return *inventory.page(machine, first, end, limit, state.clock_ms), inventory.counts(machine, start, end)
+        page, following = inventory.page(machine, first, end, limit, state.clock_ms)
+        if skip_protected:
+            names = set(unprotected(machine, (info.key for info in page)))
+            page = [info for info in page if info.key in names]
+        return page, following, inventory.counts(machine, start, end)
 
     return Query("keys", permissions.on_range(READ, start, end), run, items=lambda page: _KEY_COST_ITEMS * len(page[0]))
 

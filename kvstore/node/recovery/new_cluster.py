@@ -18,7 +18,7 @@ import random
 import shutil
 import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import Final, NamedTuple
 
 from kvstore import limits
@@ -48,6 +48,7 @@ from kvstore.state.snapshot import CorruptSnapshot, is_from_newer_version
 from kvstore.storage.backup_files import BackupDisk
 from kvstore.storage.disk import Disk, write_file_atomically
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, check_snapshot, read_snapshot, read_snapshot_header
+from kvstore.util import foreign_files
 
 _CORRUPT_BACKUP_ADVICE: Final = "This backup cannot be used. Take an older one, or save it again."
 _NEWER_VERSION_ADVICE: Final = "A newer version of kvstore has written this backup: use that version, or a later one."
@@ -213,6 +214,10 @@ def _reraise_as_backup_errors(disk: Disk, path: str, vault: Vault) -> Iterator[N
     except NewerFormat as newer:
         raise NewerFormat(path, newer.offset, newer.problem, _NEWER_VERSION_ADVICE) from newer
     except CorruptData as error:
+        with closing(disk.open(path)) as file:
+            foreign = foreign_files.recognize(file.pread(foreign_files.HEAD_BYTES, 0), path)
+        if foreign:
+            raise CorruptData(path, 0, "no kvstore header", f"It is {foreign.kind}. {foreign.advice}") from error
         raise CorruptData(path, error.offset, error.problem, _CORRUPT_BACKUP_ADVICE) from error
     except CorruptSnapshot as error:
         if is_from_newer_version(next(read_snapshot(disk, path, vault), b"")):

@@ -15,7 +15,7 @@ from kvstore.model.auth import DELETE, READ
 from kvstore.model.primitives import DATABASE_PREFIXES, Level, database_prefix, prefix_end, successor
 from kvstore.model.results import RangeAnswer
 from kvstore.node import queries
-from kvstore.node.protection import has_client_lease, protected_prefixes
+from kvstore.node.protection import unprotected
 from kvstore.redis.command import Client, Command, Cursors, integer, options, pattern, upper, value_of
 from kvstore.redis.commands.keys import TYPE_NAMES
 from kvstore.redis.commands.rows import NO_KEYS
@@ -173,7 +173,7 @@ async def flush(client: Client, arguments: list[bytes]) -> Reply:
     while names := list(islice(services.store.machine.names(start, end), limits.REDIS_FLUSHED_KEYS_MAX)):
         start = successor(names[-1])
         visible = [name for name in dict.fromkeys(names) if everything or _is_visible(name, prefix)]
-        doomed = _unprotected(services.store.machine, visible)
+        doomed = unprotected(services.store.machine, visible)
         await slices.take(len(names))
         call = client.call(services.commands["DEL"], [b"DEL", *doomed])._replace(function=_delete_entirely)
         if call.check is not None:  # the refusal of DEL would name a key that the client never knew
@@ -182,17 +182,6 @@ async def flush(client: Client, arguments: list[bytes]) -> Reply:
         if type(reply) is Error:
             return reply
     return OK
-
-
-def _unprotected(machine: Machine, names: list[bytes]) -> list[bytes]:
-    """`names` without protected ones, and without the held locks of database 0."""
-    protected = protected_prefixes(machine)
-    return [
-        name
-        for name in names
-        if not name.startswith(protected)
-        and (name.startswith(DATABASE_PREFIXES) or not has_client_lease(machine, name))
-    ]
 
 
 def _delete_entirely(view: View, arguments: list[bytes]) -> Reply:

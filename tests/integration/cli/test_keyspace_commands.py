@@ -13,12 +13,13 @@ import pytest
 
 from kvcli import limits as cli_limits
 from kvcli import main
-from kvcli.transfer import data_files, verification
+from kvcli.transfer import verification
+from kvcli.transfer.records import decode_item
 from kvcli.transfer.redis_source import parse_url
 from kvcluster.topology import free_ports
 from kvstore import limits
 from kvstore.client import AsyncClient, KeyPart
-from kvstore.errors import DeadlineExceeded, RouteNotFound
+from kvstore.errors import DeadlineExceeded, Forbidden, RouteNotFound
 from kvstore.model import commands, steps
 from kvstore.model.dumps import StreamEvent
 from kvstore.model.features import FEATURE_LEVEL, LEVEL
@@ -132,7 +133,7 @@ async def test_importers_that_know_only_strings_refuse_the_new_records(kv) -> No
     for record in records:
         for file_format in () if record["key"] == "plain" else (None, "ndjson", "etcd", "consul"):
             with pytest.raises(ValueError, match=r"must be a string|not base64"):
-                data_files.decode_item(record, file_format)
+                decode_item(record, file_format)
 
 
 @pytest.mark.parametrize("option", ["--format env", "--strings-only"])
@@ -177,7 +178,9 @@ async def test_an_import_replaces_other_types_and_skips_expired_keys(kv, store: 
         ({"type": "list", "value": ["x"], "part": 1}, "an earlier part of this key is missing"),
         ({"type": "queue", "value": ["x"]}, '"type" must be one of'),
         ({"type": "hash", "value": ["x"]}, "expected a pair"),
-        ({"type": "string", "value": "x", "expires_at_ms": 5}, "must be a list"),
+        ({"value": "x", "ttl": "5m"}, '"ttl" must be a number of seconds'),
+        ({"value": "x", "ttl": 5, "ttl_ms": 5}, "but not both"),
+        ({"value": "x", "db": 16}, "the store has no database 16"),
         ({"type": "list", "value": ["x"], "ttl_ms": 1.5}, '"ttl_ms" must be a whole number'),
     ],
 )
@@ -281,6 +284,82 @@ async def test_a_backup_of_a_newer_cluster_is_saved_without_verification(
         assert "cannot be used" in (await kv("snapshot save backup", code=7))[1]
 
 
+async def test_records_keep_their_databases_and_times_to_live(kv, store: MemoryStore) -> None:
+    def dumped(db, key, ttl, kind, value):
+        return {"db": db, "key": key, "ttl": ttl, "type": kind, "value": value, "size": 1}
+
+    write_lines(
+        dumped(0, "color", -1, "string", "red"),
+        dumped(2, "color", 7_200, "string", "blue"),
+        dumped(3, "cart", 7_200, "hash", {"tea": "2"}),
+        dumped(0, "ending", 0, "string", "x"),
+        dumped(0, "gone", -2, "none", ""),
+        {"key": "seconds", "value": "x", "ttl_seconds": 3_600.5},
+        {"key": "ms", "value": "x", "ttl_ms": HOUR_MS},
+        {"key": "never", "value": "x", "ttl": 0},
+    )
+    assert "would merge the databases 0 and 2" in (await kv("import file --database 1", code=7))[1]
+    assert "warning" not in (await kv("import file --prefix c/"))[1]
+    hours = {key: ttl for (key, _), (_, ttl) in typed_values(store).items() if b"c/" in key}
+    assert hours == {
+        b"c/color": None,
+        b"__db2__:c/color": 2,
+        b"__db3__:c/cart": 2,
+        b"c/seconds": 1,
+        b"c/ms": 1,
+        b"c/never": None,
+    }
+    assert [store.machine.get(key).value for key in (b"c/color", b"__db2__:c/color")] == [b"red", b"blue"]
+    assert (await kv("get __db3__:c/cart"))[0] == "tea\t2\n"
+    write_lines(dumped(40, "color", -1, "string", "green"))
+    await kv("import file --database 4")
+    assert store.machine.get(b"__db4__:color").value == b"green"
+
+
+async def test_members_that_are_not_stored_get_a_warning(kv) -> None:
+    write_lines(
+        {"key": "a", "flags": 42, "value": "eA=="},
+        {"key": "b", "flags": 0, "value": "eA=="},
+        {"key": "c", "value": "x", "version": 3, "TTL": 5},
+        {"key": "d", "type": "list", "value": ["x"] * 1_001, "TTL": 5},
+        json.loads((await kv("get plain -o json"))[0]),
+    )
+    out, err = await kv("import file -o json")
+    assert json.loads(out)["ignored"] == {"flags": 1, "version": 1, "TTL": 2}
+    assert err.count("warning: ignored the member 'flags' of 1 key") == 1
+
+
+@pytest.mark.parametrize(
+    ("head", "command"),
+    [
+        (b"REDIS0010\xfa\tredis-ver\x067.0.15\xfa\x08aof-base\xc0\x00", "--dbfilename file"),
+        (b"VALKEY080\xfa\nvalkey-ver", "valkey-server"),
+        (b"REDIS0010\xfa\x08aof-base\xc0\x01", "--appendonly yes"),
+        (b"#TS:1700000000\r\n*2\r\n$6\r\nSELECT\r\n", "--appendonly yes"),
+        (b"file appendonly.aof.1.base.rdb seq 1 type b\n", "--appendonly yes"),
+        (bytes(16) + b"\xed\xda\x0c\xed", "etcdctl snapshot restore file"),
+    ],
+)
+async def test_data_files_of_other_stores_are_recognized(kv, head: bytes, command: str) -> None:
+    Path("file").write_bytes(head)
+    for line in ("import file", "snapshot verify file", "snapshot restore file --data-dir new"):
+        assert command in (await kv(line, code=7))[1]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "import redis+sentinel://ada:hunter2@old",
+        "import valkey://ada:12/hunter2@old",
+        "import --tree redis://:hun@ter2/x@old",
+        "import - redis://ada@example.org:hunter2@old",
+        "snapshot verify redis://old?password=hunter2",
+    ],
+)
+async def test_no_message_shows_the_password_of_a_url(kv, line: str) -> None:
+    assert "ter2" not in (await kv(line, code=2))[1]
+
+
 # -- from Redis
 
 REDIS_WRITES = """SET plain 1, SET session ada EX 36000, RPUSH queue a b c d e, EXPIRE queue 36000,
@@ -359,6 +438,91 @@ async def test_verification_finds_every_kind_of_difference(
         "key 'session'": "its time to live differs",
         **{f"key '{name}'": "its contents differ" for name in ("queue", "events", "tags")},
     }
+
+
+def replace_reply(monkeypatch: pytest.MonkeyPatch, name: bytes, reply) -> None:
+    """Makes the Redis server seem to answer the command `name` with `reply()`."""
+    request = RedisClient.request
+
+    async def replaced(self, *sent, **options):
+        return [reply() for _ in sent] if sent[0][0] == name else await request(self, *sent, **options)
+
+    monkeypatch.setattr(RedisClient, "request", replaced)
+
+
+async def test_keys_that_only_the_copy_has_are_reported_or_deleted(kv, store: MemoryStore, redis: str) -> None:
+    await kv(f"import valkey://{redis}/1")
+    await send_commands(redis, "DEL queue session events")
+    _, err = await kv(f"import redis://{redis}/1")
+    assert "only the copy has 3 keys" in err
+    assert "verified" not in err
+    before = typed_values(store)
+    assert "verified: 5 keys" in (await kv(f"import redis://{redis}/1 --delete-extra --in-flight 2"))[1]
+    deleted = {key for key, _ in before.keys() - typed_values(store).keys()}
+    assert deleted == {b"__db1__:queue", b"__db1__:session", b"__db1__:events"}
+
+
+async def test_deleting_extra_keys_spares_what_flushdb_spares(kv, store: MemoryStore, redis: str) -> None:
+    spared = [b"__protected__/config/", b"config/a", b"fleet/a", b"__db2__:a"]
+    fill(store, *(KeyPart(key, "string", [b""]) for key in [*spared, b"stale"]))
+    apply(store, commands.put(b"lock", b"", None, None, apply(store, commands.grant(10_000)).revision))
+    await kv(f"import redis://{redis}/1 --database 0 --prefix part/ --delete-extra")
+    assert store.machine.get(b"stale")
+    await kv(f"import redis://{redis}/1 --database 0 --delete-extra")
+    assert [key for key in [*spared, b"lock", b"stale"] if not store.machine.get(key)] == [b"stale"]
+
+
+@pytest.mark.parametrize("info", [b"cluster_enabled:1\r\n", Forbidden("NOPERM")])
+async def test_nothing_is_deleted_if_the_source_may_be_one_shard(kv, redis: str, info, monkeypatch) -> None:
+    replace_reply(monkeypatch, b"INFO", lambda: info)
+    assert "Redis Cluster" in (await kv(f"import redis://{redis}/1 --delete-extra", code=7))[1]
+    assert "8 keys are equal to the originals, but" in (await kv(f"import redis://{redis}/1"))[1]
+
+
+@pytest.mark.parametrize("redis", ["redis-server"], indirect=True)
+async def test_a_replica_whose_link_is_down_is_refused(kv, store: MemoryStore, redis: str) -> None:
+    await send_commands(redis, f"REPLICAOF 127.0.0.1 {free_ports(1)[0]}")
+    assert "may be out of date" in (await kv(f"import redis://{redis}/1", code=3))[1]
+    assert not typed_values(store, b"__db1__:")
+    assert "warning: the server is a replica" in (await kv(f"import redis://{redis}/1 --no-verify"))[1]
+    assert len(typed_values(store, b"__db1__:")) == 8
+
+
+@pytest.mark.parametrize(("link", "code", "message"), [(b"up", 0, "may lag behind"), (b"down", 3, "is down")])
+async def test_a_replica_is_checked_again_after_the_copy(kv, redis: str, link, code, message, monkeypatch) -> None:
+    links = iter([b"up", link])
+    replace_reply(monkeypatch, b"INFO", lambda: b"master_host:m\r\nmaster_link_status:%s\r\n" % next(links))
+    _, err = await kv(f"import redis://{redis}/1", code=code)
+    assert (message in err, "verified" in err) == (True, False)
+
+
+async def test_a_hash_whose_fields_expire_differs(kv, redis: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    try:
+        await send_commands(redis, "HEXPIRE user 3600 FIELDS 1 b")
+    except AssertionError:  # before Redis 7.4
+        replace_reply(monkeypatch, b"HPTTL", lambda: [-1, HOUR_MS, -1, -1])
+    for chunk in (2, 10_000):
+        monkeypatch.setattr(cli_limits, "IMPORT_REDIS_ELEMENTS_MAX", chunk)
+        _, err = await kv(f"import redis://{redis}/1", code=7)
+        assert ("key 'user': its fields have lost their times to live" in err, "writers" in err) == (True, False)
+    assert "warning: the fields of 1 hash" in (await kv(f"import redis://{redis}/1 --no-verify"))[1]
+
+
+@pytest.mark.parametrize("redis", ["redis-server"], indirect=True)
+async def test_a_far_deadline_is_shortened_and_no_failure(kv, redis: str) -> None:
+    await send_commands(redis, "EXPIREAT plain 253402300799")
+    summary = json.loads((await kv(f"import redis://{redis}/1 -o json"))[0])
+    assert (summary["verified"], summary["shortened"]) == (8, 1)
+
+
+async def test_eviction_is_named_as_the_cause_of_missing_keys(kv, kv_store, redis: str, monkeypatch) -> None:
+    monkeypatch.setenv("KV_ENDPOINTS", kv_store.endpoint)
+    monkeypatch.setattr(cli_limits, "IMPORT_BATCH_OPS_MAX", 1)
+    await send_commands(redis, ",".join(f"SET page{number} {'x' * 20_000} EX 3600" for number in range(10)))
+    await kv("settings set db1_bytes_max 100000")
+    await kv("settings set db1_evict 1")
+    _, err = await kv(f"import redis://{redis}/1", code=7)
+    assert ("raise db1_bytes_max" in err, "writers" in err) == (True, False)
 
 
 def test_redis_urls_are_parsed() -> None:

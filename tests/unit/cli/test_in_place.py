@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from kvcli.transfer.data_files import in_place
+from kvcli.transfer.output_files import in_place
 from tests.support.commands import environment
 
 
-def write(file: Path | str, data: bytes = b"new", *, private: bool = False) -> None:
-    with in_place(str(file), private=private) as target:
+def write(file: Path | str, data: bytes = b"new") -> None:
+    with in_place(str(file)) as target:
         target.file.write(data)
 
 
@@ -35,13 +35,11 @@ def test_a_link_to_itself_is_refused(tmp_path: Path) -> None:
     assert (tmp_path / "loop").is_symlink()
 
 
-def test_a_file_keeps_its_mode_unless_it_is_private(tmp_path: Path) -> None:
+def test_a_file_is_private_even_if_it_replaces_a_shared_one(tmp_path: Path) -> None:
     file = tmp_path / "secrets"
     file.write_bytes(b"old")
     file.chmod(0o640)
     write(file)
-    assert file.stat().st_mode & 0o777 == 0o640
-    write(file, private=True)
     assert file.stat().st_mode & 0o777 == 0o600
 
 
@@ -55,7 +53,7 @@ def test_failed_write_leaves_only_the_old_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", ["-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1", "link"])
 def test_standard_output_is_appended_to(name: str, tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to("/dev/stdout")
-    code = "import sys; from kvcli.transfer.data_files import in_place\n"
+    code = "import sys; from kvcli.transfer.output_files import in_place\n"
     code += "with in_place(sys.argv[1]) as t: t.file.write(b'new')"
     (tmp_path / "log").write_bytes(b"old\n")
     with (tmp_path / "log").open("ab") as log:

@@ -15,7 +15,8 @@ from typing import Any
 import pytest
 
 from kvcli import limits as cli_limits
-from kvcli.transfer.data_files import Item, Problem, Renaming, Tree, decode_item, encode_line, from_file, pieces
+from kvcli.transfer.data_files import Item, Problem, Renaming, Tree, from_file, pieces
+from kvcli.transfer.records import decode_item, encode_line
 from kvstore import limits
 from kvstore.client.results import record_json
 from kvstore.model.primitives import ZERO_STAMP
@@ -84,6 +85,9 @@ SOURCES = {
         {**{text(key): text(value) for key, value in KEYS.items()}, "shop/port": 5432}
     ),
     "a list of kv get": json.dumps(RECORDS, indent=1),
+    "lines with comments": "# the shop\n// saved in May\n" + ndjson(KV_EXPORT) + "# end\n",
+    "a list after a comment": "/* the shop */\n" + json.dumps(KV_EXPORT),
+    "pasted from Markdown": f"```json\n{ndjson(KV_EXPORT)}```\n",
     "dotenv": DOTENV,
 }
 FILE_ENCODINGS: dict[str, Callable[[str], bytes]] = {

@@ -1,0 +1,231 @@
+"""The JSON records of exports and imports.
+
+A string without a time to live is `{"key"|"key_base64", "value"|"value_base64"}`. Other keys are the parts of
+`kvstore.model.dumps`, with `expires_at_ms` in place of `ttl_ms`. The records of other programs are read, too:
+
+    {"key": base64, "value": base64, "create_revision", "mod_revision", ...}    etcdctl get --prefix '' -w json
+    {"key": text, "value": base64, "flags"}                                     consul kv export
+    {"Key": text, "Value": base64, "Flags", "LockIndex", ...}                   Consul's HTTP API
+    {"db", "key", "ttl", "type", "value", "size"}                               redis-dump
+"""
+
+import base64
+import json
+import math
+import time
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+from kvcli.transfer.scanner import Number
+from kvstore import limits as store_limits
+from kvstore.client.results import bytes_field, key_json, value_field
+from kvstore.model.dumps import KeyPart, part_from_json, whole_number
+
+ETCD: Final = "etcd"
+CONSUL: Final = "consul"
+OURS: Final = "ndjson"
+
+_SURE_CHARS: Final = 8
+_KINDS: Final = {list: "a list", dict: "an object", bool: "true or false", type(None): "null"}
+_EXPIRY_MEMBERS: Final = ("expires_at_ms", "ttl_ms", "ttl", "ttl_seconds")
+_COMMON_MEMBERS: Final = frozenset({"key", "key_base64", "value", "value_base64", "db", "lease", *_EXPIRY_MEMBERS})
+# What a store assigns to each write. It is not data, and starts again in the copy.
+_REVISION_MEMBERS: Final = frozenset({"create_revision", "mod_revision", "version", "stamp"})
+_CONSUL_MEMBERS: Final = frozenset({"Key", "Value", "Session", "CreateIndex", "ModifyIndex", "LockIndex"})
+# The replies of Redis's TTL for a key without a time to live, and for an absent key.
+_PERSISTENT: Final = -1
+_ABSENT: Final = -2
+
+
+class Record(NamedTuple):
+    """A parsed record. `leased`: it would have expired in the source, at an unknown time. `database` is None if it
+    names none. `ignored` has the names of the members that the store has no place for.
+    """
+
+    part: KeyPart
+    expires_at_ms: int | None = None
+    leased: bool = False
+    database: int | None = None
+    ignored: tuple[str, ...] = ()
+
+
+def now_ms() -> int:
+    """The wall clock, against which files state deadlines."""
+    return time.time_ns() // 1_000_000
+
+
+def parse_record(item: Any, form: str | None = None) -> Record:
+    """A record in format `form`, or in the detected format. Raises ValueError."""
+    typed = isinstance(item, dict) and "type" in item and isinstance(item.get("value"), (list, dict))
+    if typed and form in (None, OURS):
+        value = item["value"]
+        if item["type"] == "hash" and isinstance(value, dict):
+            value = [list(pair) for pair in value.items()]
+        part = part_from_json(item | {"value": value})
+    else:
+        key, value = decode_item(item, form)
+        part = KeyPart(key, "string", [value])
+        if len(item) == 2 and "value" in item:
+            return Record(part)
+        if str(item.get("ttl_ms") or 0) not in ("0", str(_PERSISTENT)):
+            part = part._replace(ttl_ms=whole_number("ttl_ms", item["ttl_ms"], 1, store_limits.KEY_TTL_MS_MAX))
+    expires_at_ms = _deadline_ms(item)
+    has_lease = str(item.get("lease") or item.get("Session") or 0) != "0"
+    return Record(
+        part,
+        expires_at_ms,
+        leased=has_lease and expires_at_ms is None and part.ttl_ms is None,
+        database=None if item.get("db") is None else whole_number("db", item["db"]),
+        ignored=_ignored_members(item, form or format_of(item), typed),
+    )
+
+
+def _deadline_ms(item: dict[str, Any]) -> int | None:
+    """The deadline that any member but `ttl_ms` gives. `expires_at_ms` takes precedence."""
+    if item.get("expires_at_ms") is not None:
+        return whole_number("expires_at_ms", item["expires_at_ms"])
+    given = [name for name in _EXPIRY_MEMBERS if item.get(name) is not None]
+    if len(given) > 1:
+        raise ValueError(f'give "{given[0]}" or "{given[1]}", but not both')
+    if given in ([], ["ttl_ms"]):
+        return None
+    seconds = _seconds(given[0], item[given[0]])
+    # In redis-dump, 0 is less than a second. Elsewhere it commonly means no time to live.
+    if seconds == _PERSISTENT or (seconds == 0 and not _is_from_redis_dump(item)):
+        return None
+    return now_ms() + round(seconds * 1_000)
+
+
+def _seconds(name: str, value: Any) -> float:
+    try:
+        seconds = math.nan if isinstance(value, bool) else float(value)
+    except (TypeError, ValueError):
+        seconds = math.nan
+    if not (0 <= seconds <= store_limits.REVISION_MAX or seconds in (_PERSISTENT, _ABSENT)):
+        raise ValueError(f'"{name}" must be a number of seconds, or -1 for no time to live')
+    return seconds
+
+
+def _is_from_redis_dump(item: dict[str, Any]) -> bool:
+    return {"db", "ttl", "type"} <= item.keys()
+
+
+def _ignored_members(item: dict[str, Any], form: str, typed: bool) -> tuple[str, ...]:
+    names = {name for name in item.keys() - _COMMON_MEMBERS if item[name] is not None}
+    if typed:
+        names -= {"type", "part", "more"}
+    elif item.get("type") == "string":
+        names.remove("type")
+    if "mod_revision" in item:
+        names -= _REVISION_MEMBERS
+    if _is_from_redis_dump(item):
+        names.discard("size")
+    if form == CONSUL:
+        names -= _CONSUL_MEMBERS | {name for name in ("flags", "Flags") if str(item.get(name)) in ("0", "0.0")}
+    return tuple(sorted(names))
+
+
+def encode_line(key: bytes, value: bytes) -> bytes:
+    """Encode one line. The value stays text unless that is longer than base64 (which keeps lines within the limit) or
+    could be mistaken for base64.
+    """
+    encoded = base64.b64encode(value).decode()
+    item: dict[str, str] = {**key_json(key)}
+    try:
+        text = value.decode()
+        short = len(json.dumps(text, ensure_ascii=False).encode()) <= max(len(encoded), 64)
+        readable = short and not (_encoded_text(text) or _encoded_text(item.get("key")))
+    except UnicodeDecodeError:
+        readable = False
+    item |= {"value": text} if readable else {"value_base64": encoded}
+    return json.dumps(item, ensure_ascii=False).encode() + b"\n"
+
+
+def decode_item(item: Any, form: str | None = None) -> tuple[bytes, bytes]:
+    """Key and value of an item in format `form`, or in the detected format. Raises ValueError."""
+    if not isinstance(item, dict):
+        raise ValueError(f"{_KINDS.get(type(item), 'text')} where an object with key and value is expected")
+    form = form or format_of(item)
+    if form == ETCD:
+        # etcd omits empty values.
+        return _decoded(item, "key", form), _decoded(item, "value", form)
+    if form == CONSUL:
+        named = {name.lower(): member for name, member in item.items()}
+        return bytes_field({"key": named.get("key")}, "key"), _decoded(named, "value", form)
+    if not {"key", "key_base64", "value", "value_base64"} & item.keys():
+        names = ", ".join(list(item)[:5])
+        raise ValueError(f'expected "key" and "value", found {names or "nothing"}')
+    value = item.get("value")
+    if isinstance(value, bool):
+        item = item | {"value": json.dumps(value)}
+    return _text_field(item, "key"), value_field(item)
+
+
+def format_of(item: dict[str, Any]) -> str:
+    """The export format that has such items."""
+    if "key_base64" in item or "value_base64" in item:
+        return OURS
+    if {"create_revision", "mod_revision"} <= item.keys():
+        return ETCD
+    if {"key", "flags"} <= item.keys() or {"Key", "Flags"} <= item.keys():
+        return CONSUL
+    return OURS
+
+
+def looks_encoded(item: Any) -> bool:
+    """Whether an item with only key and value may come from another program's export: the value is base64 of text, or
+    of anything if the key is base64 of text too.
+    """
+    if not isinstance(item, dict) or item.keys() != {"key", "value"}:
+        return False
+    key, value = item["key"], item["value"]
+    return _encoded_text(value) is not False or (_encoded_text(key) is not False and _decode(value) is not None)
+
+
+def likely_format(items: Sequence[dict[str, Any]]) -> str | None:
+    """The likely format of `items`, which all look encoded; None if that may be a coincidence."""
+    keys = [_encoded_text(item["key"]) for item in items]
+    if False not in keys and True in keys:
+        return ETCD
+    return CONSUL if sum(_encoded_text(item["value"]) is True for item in items) > 1 else None
+
+
+def _encoded_text(text: Any) -> bool | None:
+    """Whether it is base64 of text; None if that may be a coincidence, as with 1500, list and findings."""
+    decoded = _decode(text)
+    try:
+        if decoded is None or not decoded.decode().replace("\n", "").isprintable():
+            return False
+    except UnicodeDecodeError:
+        return False
+    sure = text.endswith("=") or (len(text) >= _SURE_CHARS and text not in (text.lower(), text.upper(), text.title()))
+    return sure or None
+
+
+def _decode(text: Any) -> bytes | None:
+    try:
+        return base64.b64decode(text, validate=True)
+    except (ValueError, TypeError):
+        return None
+
+
+def plain_value(value: Any) -> bytes:
+    """The value of a member of a plain object. Raises ValueError."""
+    if isinstance(value, bool):
+        return json.dumps(value).encode()
+    if not isinstance(value, str):
+        raise ValueError(f"its value is {_KINDS[type(value)]}; expected a string, a number, true or false")
+    return value.encode()
+
+
+def _text_field(item: dict[str, Any], name: str) -> bytes:
+    if isinstance(item.get(name), Number):
+        raise ValueError(f'"{name}" must be a string')
+    return bytes_field(item, name)
+
+
+def _decoded(item: dict[str, Any], name: str, form: str) -> bytes:
+    found = _decode(item.get(name) or "")
+    if found is None:
+        raise ValueError(f'"{name}" is not base64, as {form} exports require. If it is text, use --format ndjson')
+    return found

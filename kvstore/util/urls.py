@@ -1,0 +1,13 @@
+"""Keeps the passwords of URLs out of messages."""
+
+import re
+from typing import Final
+
+# A password may lack its percent-encoding, so it extends to the last @. A port is no password: host:80/repo@main.
+_USER_INFO: Final = re.compile(r"(://[^\s:/\[]*:)(?!\d+[/,])\S+(?=@)")
+_PARAMETER: Final = re.compile(r"([?&]\w*password=)[^\s&'\"]+", re.IGNORECASE)
+
+
+def without_passwords(text: str) -> str:
+    """`text` with *** in place of the password of each URL."""
+    return _PARAMETER.sub(r"\1***", _USER_INFO.sub(r"\1***", text))
