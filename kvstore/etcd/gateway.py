@@ -15,6 +15,7 @@ from google.protobuf import json_format
 from google.protobuf.message import Message
 
 from kvstore import limits
+from kvstore.etcd import probes
 from kvstore.etcd.errors import TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.etcd.events import EventFormat, EventsResponse
 from kvstore.etcd.maintenance import CLUSTER_VERSION, VERSION
@@ -147,11 +148,11 @@ class Gateway:
 
     def methods(self, path: str) -> tuple[str, ...]:
         """The methods of HTTP that a path takes; none if there is no such path."""
-        if path in ("/version", "/health", "/metrics"):
+        if path in ("/version", "/health", "/metrics") or path in probes.CHECKS:
             return "GET", "HEAD"
         return ("POST",) if _current_path(path) in ROUTES else ()
 
-    async def get(self, path: str, call: Call, accept: str) -> Reply:
+    async def get(self, path: str, query: str, call: Call, accept: str) -> Reply:
         """The response to a GET of one of the paths that take it. Raises EtcdError, Unauthenticated."""
         if path == "/metrics":
             if self._services.gate.metrics_private:
@@ -161,6 +162,8 @@ class Gateway:
         if path == "/version":
             return Reply(200, _encode({"etcdserver": VERSION, "etcdcluster": CLUSTER_VERSION}))
         why_not = self._services.gate.not_ready()
+        if path in probes.CHECKS:
+            return Reply(*probes.report(path, query, why_not), content_type="text/plain; charset=utf-8")
         health = {"health": "true" if why_not is None else "false", "reason": why_not or ""}
         return Reply(200 if why_not is None else 503, _encode(health))
 

@@ -137,12 +137,12 @@ class EtcdServer:
     async def serve(self, request: Http1Request) -> Answer:
         """Answers one request of HTTP/1; every error becomes an answer."""
         request_id = self._begin(request)
-        path = parse.split_target(request.raw_path)[0]
+        path, query = parse.split_target(request.raw_path)
         transport = request.transport
         call = _call(
             request, client_address(transport), None if transport is None else transport.get_extra_info("peercert")
         )
-        reply = await self._reply(request, path, call, partial(self._post, request, path, call))
+        reply = await self._reply(request, path, query, call, partial(self._post, request, path, call))
         preflight = self._cross_origin.preflight(request, self.gateway.methods(path))
         if preflight is not None:
             answer = preflight
@@ -166,7 +166,9 @@ class EtcdServer:
         REQUEST.set((request_id, request.headers.get("traceparent")))
         return request_id
 
-    async def _reply(self, request: Request, path: str, call: Call, post: Callable[[], Awaitable[Reply]]) -> Reply:
+    async def _reply(
+        self, request: Request, path: str, query: str, call: Call, post: Callable[[], Awaitable[Reply]]
+    ) -> Reply:
         """The reply of the gateway; `post` carries out what is posted to a path that takes it."""
         try:
             methods = self.gateway.methods(path)
@@ -176,7 +178,7 @@ class EtcdServer:
                 return refusal(EtcdError(Code.UNIMPLEMENTED, f"Method Not Allowed: this takes {methods[0]}"), 405)
             self._cross_origin.check(_ROUTES[methods[0]], request)
             if methods[0] == "GET":
-                return await self.gateway.get(path, call, request.headers.get(hdrs.ACCEPT) or "")
+                return await self.gateway.get(path, query, call, request.headers.get(hdrs.ACCEPT) or "")
             return await post()
         except EtcdError as error:
             return refusal(error)
@@ -208,12 +210,12 @@ class EtcdServer:
         """Answers one request of HTTP/2 that is no call of gRPC."""
         request = _Http2Request(stream)
         request_id = self._begin(request)
-        path = parse.split_target(request.path)[0]
+        path, query = parse.split_target(request.path)
         if self.gateway.is_long_lived(path):
             stream.on_cancel = _current_task().cancel
         body = await _body(stream)  # first: some clients fail on a response before their request has ended
         call = _call(request, stream.address, stream.certificate)
-        reply = await self._reply(request, path, call, partial(self._post_http2, path, body, call))
+        reply = await self._reply(request, path, query, call, partial(self._post_http2, path, body, call))
         preflight = self._cross_origin.preflight(request, self.gateway.methods(path))
         answer = preflight or Answer(reply.status, content_type(reply.content_type), reply.body)
         lines = (Answer.CACHING + answer.headers + self._cross_origin.shared(request)).splitlines()

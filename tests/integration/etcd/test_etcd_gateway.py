@@ -214,6 +214,19 @@ async def test_version_and_health_are_served(etcd: EtcdFixture) -> None:
     assert (reply.status, reply.json["health"]) == (503, "false")
 
 
+async def test_node_without_a_leader_is_live_but_not_ready(etcd: EtcdFixture) -> None:
+    async def probe(path):
+        reply = await etcd.request("GET", path)
+        return reply.status, reply.body
+
+    assert await probe("/readyz") == await probe("/livez") == (200, b"ok\n")
+    etcd.store.not_ready = "no leader is known"
+    assert await probe("/livez?verbose") == (200, b"[+]serializable_read ok\nok\n")
+    assert await probe("/readyz/linearizable_read") == (503, b"[-]linearizable_read failed: no leader is known\n")
+    paths = ("/readyz", "/readyz?exclude=linearizable_read", "/readyz/other")
+    assert [(await probe(path))[0] for path in paths] == [503, 200, 404]
+
+
 # -- keys
 
 
