@@ -20,6 +20,7 @@ that they can report which level they lack (`check_known`).
         the step `StringIncrement`; claims of Redis clients
     9   the tombstone of an expired key takes the stamp of its value (snapshot format 5);
         sizes include the overhead of streams and collections (`kvstore.state.databases`);
+        eviction by last use, the policy EVICT_ANY, pins of any type, and the steps `Pin` and `Touch`;
         a new leader asks the voters for the expiry clock;
         a popped element that is put back keeps its deadline;
         a step on a stream fails if its name holds a string, and names the limit that it has reached;
@@ -58,6 +59,7 @@ ABSENT_STREAM_NEEDS_NO_ROOM: Final = 9
 PUTS_OF_ANY_TYPE: Final = 9
 PIPELINED_BATCHES: Final = 9
 EXPIRY_CLOCK_QUERY: Final = 9
+EVICTION_BY_USE: Final = 9
 
 
 def check_known(level: object) -> None:

@@ -147,8 +147,13 @@ def database_bytes_max(database: int) -> str:
     return f"db{database}_bytes_max"
 
 
+# The eviction policies; see `kvstore.state.eviction.policies`. 0 is none.
+EVICT_VOLATILE: Final = 1
+EVICT_ANY: Final = 2
+
+
 def eviction_setting_name(database: int) -> str:
-    """The name of the setting that lets a Redis database evict keys when it reaches its size limit."""
+    """The name of the setting that holds the eviction policy of a Redis database."""
     return f"db{database}_evict"
 
 
@@ -157,7 +162,7 @@ DATABASE_SETTINGS: Final = {
     for database in range(1, limits.REDIS_DATABASES)
     for name, bounds in (
         (database_bytes_max(database), Bounds(0, 1 << 40, "bytes")),
-        (eviction_setting_name(database), Bounds(0, 1, "flag")),
+        (eviction_setting_name(database), Bounds(0, EVICT_VOLATILE, "policy")),
     )
 }
 """The settings of the Redis databases. They are absent from the state until set; 0 turns one off."""

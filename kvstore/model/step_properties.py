@@ -353,6 +353,26 @@ _ROWS: Final = (
         feature_level=lambda _: features.COLLECTIONS,
         returns_elements=False,
     ),
+    StepProperties(
+        steps.Pin,
+        well_formed=_always,
+        permission=lambda step: on_key(WRITE, step.name),
+        within_limits=_always,
+        frees_room=_never,
+        quota_role=QuotaRole.EXEMPT,
+        feature_level=lambda _: features.EVICTION_BY_USE,
+        returns_elements=False,
+    ),
+    StepProperties(
+        steps.Touch,
+        well_formed=_always,
+        permission=_forbidden,
+        within_limits=_always,
+        frees_room=_never,
+        quota_role=QuotaRole.EXEMPT,
+        feature_level=lambda _: features.EVICTION_BY_USE,
+        returns_elements=False,
+    ),
 )
 STEPS: Final[dict[type[Step], StepProperties[Any]]] = {row.kind: row for row in _ROWS}
 

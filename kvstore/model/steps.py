@@ -310,6 +310,18 @@ class NextRevision(Tagged, frozen=True, tag=25):
     names: tuple[()]
 
 
+@final
+class Pin(_OnOneName, frozen=True, tag=30):
+    """Marks a key as a possible lock, which eviction may spare (`kvstore.state.eviction.pins`). Value: 0."""
+
+
+@final
+class Touch(Tagged, frozen=True, tag=31):
+    """Records that keys were read, which postpones their eviction. Value: 0."""
+
+    names: tuple[_Name, ...]
+
+
 Step = (
     Put
     | Replace
@@ -337,6 +349,8 @@ Step = (
     | Release
     | Return
     | NextRevision
+    | Pin
+    | Touch
 )
 StepResult = tuple[int, Any]
 """(error, value)"""

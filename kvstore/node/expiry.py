@@ -61,12 +61,16 @@ class KeyExpiry:
     def _next_proposal_in_ms(self) -> int | None:
         """The milliseconds until the next expiry entry may be due.
 
-        Returns None if this node is not the leader, or if nothing has an expiry time.
+        Returns None if this node is not the leader, or if there is nothing to expire or evict.
         """
         deadlines = self._state.machine.deadlines
-        if not self._context.engine.leads or not len(deadlines):
+        if not self._context.engine.leads:
             return None
-        if self._clock.has_unrecorded_downtime or self._state.machine.eviction_pending:
+        if self._state.machine.eviction_pending:
+            return 0
+        if not len(deadlines):
+            return None
+        if self._clock.has_unrecorded_downtime:
             return 0
         log_at_ms = deadlines.clock_ms + int(limits.EXPIRY_CLOCK_LOG_S * 1000)
         return max(min(deadlines.earliest_ms + 1, log_at_ms) - self._clock.now_ms(), 0)

@@ -14,7 +14,8 @@ files, sockets or node-local settings, and does not depend on hash order.
     records.py, digest.py  the stored form of records and tombstones, and their hashes
     leases.py         leases and their attached keys
     expiry_deadlines.py, deadline_index.py  the expiry clock, and the deadlines of keys and leases
-    expiry.py         expiry and eviction
+    expiry.py         the expiry of keys
+    eviction/         eviction from Redis databases at their bounds
     databases.py      which Redis database holds a key, and the size of each database
     sessions.py, idempotency_keys.py, applied_hints.py  deduplication of retries
     stream_types.py   one stream of events, and its consumer groups

@@ -185,7 +185,7 @@ def write(
     else:
         create, prior, version, old_lease, replaced = metadata(old)
         version += 1
-        if growth := len(value) - value_bytes(old):
+        if (growth := len(value) - value_bytes(old)) or contents.databases.tracked:
             contents.records_bytes += contents.databases.add(key, growth)
         if lease != KEEP_LEASE and contents.deadlines.strings.get(key) is not None:
             contents.deadlines.strings.pop(key)

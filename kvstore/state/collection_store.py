@@ -189,6 +189,7 @@ class Collections:
 
     def touch(self, name: bytes) -> None:
         """Record that the stream or deleted collection `name` has changed, so that guards on that name fail."""
+        self._databases.note_change(name)
         self.version += 1
         self._deleted.pop(name, None)
         self._deleted[name] = self.version

@@ -1,10 +1,12 @@
 """The whole replicated state as one plain object. `machine` changes it, and `snapshot` saves and loads it."""
 
+from collections.abc import Iterator
+from heapq import merge
 from typing import Final
 
 from kvstore.limits import REDIS_DATABASES
 from kvstore.model.commands import ClockReading
-from kvstore.model.features import CLOCK_STEPS, DEADLINES, FEATURE_LEVEL, OVERHEAD_COUNTS
+from kvstore.model.features import CLOCK_STEPS, DEADLINES, EVICTION_BY_USE, FEATURE_LEVEL, OVERHEAD_COUNTS
 from kvstore.model.primitives import ZERO_STAMP
 from kvstore.model.settings import (
     CLOCK_DRIFT_MS_MAX,
@@ -21,6 +23,8 @@ from kvstore.state.clock_steps import ClockSteps
 from kvstore.state.collection_store import Collections
 from kvstore.state.databases import DatabaseSizes
 from kvstore.state.digest import DIGEST_MASK, RawStamp, raw_stamp
+from kvstore.state.eviction.cache import Cache
+from kvstore.state.eviction.protected_prefixes import PROTECTION_MARKER_PREFIX
 from kvstore.state.expiry_deadlines import DEADLINE_BYTES, Deadlines
 from kvstore.state.idempotency_keys import IdempotencyKeys
 from kvstore.state.keyspace import Keyspace
@@ -42,6 +46,7 @@ class Contents:
     __slots__ = (
         "_bounds",
         "auth",
+        "caches",
         "clock_steps",
         "collections",
         "databases",
@@ -72,13 +77,14 @@ class Contents:
         self.last_stamp: RawStamp = raw_stamp(ZERO_STAMP)
         self.stamp_floor: RawStamp = raw_stamp(ZERO_STAMP)
         self.settings = default_settings()
-        self._bounds: list[tuple[int, int, bool]] | None = None
+        self._bounds: list[tuple[int, int, int]] | None = None
         self.digest = 0
         self.expires_ms = 0  # nothing expires before this log time
         self.records: Keyspace[PackedRecord] = Keyspace()
         self.records_bytes = 0
         self.tombstones: Keyspace[RawTombstone] = Keyspace(by_age=True)
         self.databases = DatabaseSizes()
+        self.caches: dict[int, Cache] = {}  # by database
         self.deadlines = Deadlines()
         self.leases = Leases(self.deadlines)
         self.history = History()
@@ -89,6 +95,18 @@ class Contents:
         self.streams = Streams(self.databases)
         self.clock_steps = ClockSteps()
         self.collections = Collections(self.leases, self.deadlines, self.databases)
+
+    def has(self, name: bytes) -> bool:
+        """Whether a key of any type has this name."""
+        return not (self.records.get(name) is self.collections.get(name) is self.streams.get(name) is None)
+
+    def names(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
+        """See `Machine.names`."""
+        return merge(*(names(start, end) for names in (self.records.keys, self.collections.names, self.streams.names)))
+
+    def interned(self, name: bytes) -> bytes:
+        """`name` for use in an index: for a string, the object that is stored already."""
+        return name if self.records.get(name) is None else self.records.interned(name)
 
     def expire(self, now_ms: int) -> None:
         """Drop the events, sessions and idempotency keys that have expired at `now_ms`, the next entry's log time."""
@@ -146,6 +164,8 @@ class Contents:
         """An estimate of the memory that the stored data takes, in bytes, excluding the history of changes."""
         expiry_bytes = DEADLINE_BYTES * self.deadlines.key_count + self.leases.size_bytes
         overhead = sum(self.databases.overhead)
+        for cache in self.caches.values():
+            overhead += cache.index_bytes
         return self.records_bytes + self.streams.bytes + self.collections.bytes + expiry_bytes + overhead
 
     def raise_feature_level(self, level: int) -> None:
@@ -153,17 +173,35 @@ class Contents:
         if level >= OVERHEAD_COUNTS and not self._overhead_counts():
             self.databases.exempt_present_overhead()
         raise_feature_level(self.settings, level)
+        self.configure_caches(is_upgrade=True)
 
     def change_setting(self, name: str, value: int) -> None:
         """Set a replicated setting."""
         self.settings[name] = value
         self._bounds = None
+        self.configure_caches()
 
-    def database_bounds(self) -> list[tuple[int, int, bool]]:
-        """(database number, size limit in bytes, whether eviction is on) for each Redis database with a size limit."""
+    def configure_caches(self, *, is_upgrade: bool = False) -> None:
+        """Make `caches` match the settings."""
+        if self.settings.get(FEATURE_LEVEL, 1) < EVICTION_BY_USE:
+            return
+        before, self.caches = self.caches, {}
+        for database, _, policy in self.database_bounds():
+            if policy:
+                cache = self.caches[database] = before.get(database) or Cache(database, policy, is_upgrading=is_upgrade)
+                if cache.policy != policy:
+                    cache.policy = policy
+                    cache.rescan()
+        prefixes = [cache.prefix for cache in self.caches.values()]
+        self.databases.tracked = (*prefixes, PROTECTION_MARKER_PREFIX) if prefixes else ()
+        if not prefixes:
+            self.databases.changed.clear()
+
+    def database_bounds(self) -> list[tuple[int, int, int]]:
+        """(database number, size limit in bytes, eviction policy or 0) for each Redis database with a size limit."""
         if self._bounds is None:
             self._bounds = [
-                (database, bytes_max, bool(self.settings.get(eviction_setting_name(database))))
+                (database, bytes_max, self.settings.get(eviction_setting_name(database), 0))
                 for database in range(1, REDIS_DATABASES)
                 if (bytes_max := self.settings.get(database_bytes_max(database)))
             ]
@@ -172,9 +210,13 @@ class Contents:
     def database_bytes(self, database: int) -> int:
         """The part of `data_bytes` that one of the Redis databases 1 to 15 takes."""
         overhead = self.databases.counted_overhead(database) if self._overhead_counts() else 0
+        if database in self.caches:
+            overhead += self.caches[database].index_bytes
         return self.databases.bytes[database] + overhead + DEADLINE_BYTES * self.deadlines.key_count_in(database)
 
     def total_digest(self) -> int:
-        """`digest` plus the separate digests of users and roles, streams, collections and deadlines."""
+        """`digest` plus the separate digests of users and roles, streams, collections, deadlines and caches."""
         others = self.auth.digest + self.streams.digest + self.collections.digest + self.deadlines.digest
+        for cache in self.caches.values():
+            others += cache.digest
         return (self.digest + others) & DIGEST_MASK

@@ -20,24 +20,37 @@ class DatabaseSizes:
     `bytes` counts at every feature level, and is not kept for database 0. `overhead` counts from level 9 on: streams
     apart from their events, and the containers of collections. The overhead that a database had when it reached that
     level stays `uncounted` until it is freed, so that an upgrade never takes a database or the store over its bound.
+
+    `changed` collects the keys with one of the `tracked` prefixes that the current entry changes, for eviction.
     """
 
-    __slots__ = ("bytes", "overhead", "uncounted")
+    __slots__ = ("bytes", "changed", "overhead", "tracked", "uncounted")
 
     def __init__(self) -> None:
         self.bytes = [0] * limits.REDIS_DATABASES
         self.overhead = [0] * limits.REDIS_DATABASES
         self.uncounted: dict[int, int] = {}
+        self.tracked: tuple[bytes, ...] = ()
+        self.changed: set[bytes] = set()
+
+    def note_change(self, name: bytes) -> None:
+        """Note a change of the key `name`. A change of its size does that too."""
+        if name.startswith(self.tracked):
+            self.changed.add(name)
 
     def add(self, name: bytes, size: int) -> int:
         """Add `size` bytes to the total of the database that holds the key `name`. Returns `size`."""
         if name[:4] == b"__db" and (database := database_of(name)):
             self.bytes[database] += size
+        if self.tracked:
+            self.note_change(name)
         return size
 
     def add_overhead(self, name: bytes, size: int) -> None:
         """Add `size` bytes to the overhead of the database that holds the key `name`."""
         self.overhead[database_of(name)] += size
+        if self.tracked:
+            self.note_change(name)
 
     def counted_overhead(self, database: int) -> int:
         """The overhead that counts against the bound of `database` at level 9."""

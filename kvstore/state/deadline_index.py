@@ -2,7 +2,7 @@
 
 A sorted list of (deadline, name) tuples would take 64 bytes more per entry. A list sorted by a key function would need
 linear time to remove one of many equal deadlines. So the order is kept in chunks: an array of deadlines and a parallel
-list of names.
+list of names. Eviction orders keys by their last use with the same class.
 """
 
 from array import array
@@ -77,6 +77,11 @@ class DeadlineIndex(Generic[N]):
         else:
             del self._chunks[chunk], self._last[chunk]
         return deadline
+
+    def first(self) -> tuple[int, N]:
+        """The lowest (deadline, name). Raises IndexError if there is none."""
+        deadlines, names = self._chunks[0]
+        return deadlines[0], names[0]
 
     def between(self, start: int, end: int) -> Iterator[tuple[int, N]]:
         """Yield (deadline, name) for the deadlines in [start, end), ascending.

@@ -1,7 +1,7 @@
-"""The operations on deadlines (`expiry_deadlines`): expiry and eviction of keys, and checkpoints of leases."""
+"""The operations on deadlines (`expiry_deadlines`): expiry of keys, and checkpoints of leases."""
 
-from collections.abc import Iterator, Sequence
-from itertools import chain, islice, takewhile
+from collections.abc import Sequence
+from itertools import islice, takewhile
 from typing import Final
 
 from kvstore import limits
@@ -9,42 +9,23 @@ from kvstore.model.primitives import DATABASE_PREFIXES
 from kvstore.state import changes, steps
 from kvstore.state.contents import Contents
 from kvstore.state.digest import DIGEST_MASK, RawStamp
-from kvstore.state.expiry_deadlines import DEADLINE_BYTES, ExpiringKey
-from kvstore.state.records import metadata, record_of, record_packer, record_stamp, stored_bytes
+from kvstore.state.eviction import pins
+from kvstore.state.records import metadata, record_of, record_packer, record_stamp
 
 # Part of the format. Freeing a collection takes time in proportion to its length.
 _ELEMENTS_DELETED_AT_ONCE_MAX: Final = 100_000
-_KEYS_EVICTED_AT_ONCE_MAX: Final = 1_000
 
 
 def expire_keys(contents: Contents, count_max: int, stamp: RawStamp) -> int:
     """Delete up to `count_max` keys whose deadline has passed. Returns how many were deleted."""
     deadlines = contents.deadlines
     due = takewhile(lambda key: key[0] < deadlines.clock_ms, deadlines.ascending())
-    expired = _delete(contents, list(islice(due, count_max)), stamp)
+    expired = delete_keys(contents, [key[1:] for key in islice(due, count_max)], stamp)
     deadlines.expired_total += expired
     return expired
 
 
-def evict(contents: Contents, stamp: RawStamp) -> None:
-    """Evict keys from the Redis databases that exceed their size limits. One call evicts a limited number of keys."""
-    keys = chain.from_iterable(keys_to_evict(contents, *bound) for bound in contents.database_bounds())
-    contents.deadlines.evicted_total += _delete(contents, list(islice(keys, _KEYS_EVICTED_AT_ONCE_MAX)), stamp)
-
-
-def keys_to_evict(contents: Contents, database: int, bytes_max: int, evicts: bool) -> Iterator[ExpiringKey]:
-    """Yield the keys that a Redis database must evict to shrink below `bytes_max`, nearest deadline first."""
-    excess = contents.database_bytes(database) - bytes_max
-    for key in contents.deadlines.evictable(database) if evicts and excess >= 0 else ():
-        yield key
-        _, name, is_string = key
-        size = stored_bytes(name, contents.records.get(name)) if is_string else _non_string_size(contents, name)[1]
-        excess -= size + DEADLINE_BYTES
-        if excess < 0:
-            return
-
-
-def _non_string_size(contents: Contents, name: bytes) -> tuple[int, int]:
+def non_string_size(contents: Contents, name: bytes) -> tuple[int, int]:
     """(number of elements, size in bytes) of the collection or stream `name`."""
     collection, stream = contents.collections.get(name), contents.streams.get(name)
     if collection is not None:
@@ -52,18 +33,18 @@ def _non_string_size(contents: Contents, name: bytes) -> tuple[int, int]:
     return (0, 0) if stream is None else (len(stream), stream.bytes)
 
 
-def _delete(contents: Contents, keys: Sequence[ExpiringKey], stamp: RawStamp) -> int:
-    """Delete `keys` and return how many were deleted.
+def delete_keys(contents: Contents, keys: Sequence[tuple[bytes, bool]], stamp: RawStamp) -> int:
+    """Delete `keys`, given as (name, whether it is a string), and return how many were deleted.
 
     All strings are deleted at one revision. Collections that would exceed the work limit are left for a later entry.
     """
     others = elements = 0
-    for _, name, is_string in keys:
+    for name, is_string in keys:
         if not is_string and elements < _ELEMENTS_DELETED_AT_ONCE_MAX:
-            elements += _non_string_size(contents, name)[0]
+            elements += non_string_size(contents, name)[0]
             steps.delete_non_string(contents, name, stamp[0])
             others += 1
-    strings, revision = sorted(name for _, name, is_string in keys if is_string), contents.revision + 1
+    strings, revision = sorted(name for name, is_string in keys if is_string), contents.revision + 1
     for key in strings:
         changes.expire(contents, revision, key, stamp)
     return len(strings) + others
@@ -81,6 +62,7 @@ def checkpoint(contents: Contents, leases: Sequence[tuple[int, int]], *, convert
         name = _redis_key_of(contents, lease) if convert else None
         if name is not None:
             _convert_lease_to_deadline(contents, lease, name, deadlines.after(remaining_ms, name))
+            pins.pin(contents, (name,))
         elif (contents.leases.ttl_ms(lease) or 0) > limits.LONG_LEASE_MS:
             deadlines.leases.put(lease, deadlines.after(remaining_ms))
 

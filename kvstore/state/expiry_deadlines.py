@@ -12,13 +12,12 @@ D5. `DOWNTIME_CREDIT_DELAY_MS` later, the downtime is subtracted from the deadli
     how much further log time has advanced than the expiry clock. Wrong wall clocks can be corrected until then.
     Deadlines that were set since the restart do not move.
 
-D6. A key that was set with a time to live and only if absent, like a lock, is pinned: it is never evicted. It stays
-    pinned when its time to live is extended.
+D6. The deadline of a key that may be a lock has a pin (`kvstore.state.eviction.pins`).
 D7. A collection that is emptied or renamed while popped elements await delivery leaves its deadline in `emptied`, for
     as long as they do. If one is put back and recreates the collection, that deadline is the collection's again.
 
 A stored deadline is an integer of (database, pinned, epoch, milliseconds). So D5 changes one number for each epoch, and
-the keys that a database may evict are adjacent in the index.
+the keys that a database may evict below feature level 9 are adjacent in the index.
 """
 
 from collections.abc import Iterator
@@ -47,8 +46,13 @@ ExpiringKey = tuple[int, bytes, bool]
 
 
 def is_pinned(deadline: int | None) -> bool:
-    """Whether a stored deadline exempts its key from eviction (D6)."""
+    """Whether a stored deadline marks its key as a possible lock (D6)."""
     return deadline is not None and bool(deadline & _PINNED_BIT)
+
+
+def with_pin(deadline: int) -> int:
+    """A stored deadline with a pin (D6)."""
+    return deadline | _PINNED_BIT
 
 
 def for_renamed_key(deadline: int | None, name: bytes) -> int | None:
@@ -206,7 +210,7 @@ class Deadlines:
         return self._ascending(0, _DEADLINE_END)
 
     def evictable(self, database: int) -> Iterator[ExpiringKey]:
-        """Yield the keys of one database that may be evicted, earliest deadline first."""
+        """Yield the keys of one database that may be evicted below feature level 9, earliest deadline first."""
         return self._ascending(database << DATABASE_SHIFT, database << DATABASE_SHIFT | _PINNED_BIT)
 
     def _ascending(self, start: int, end: int) -> Iterator[ExpiringKey]:

@@ -33,7 +33,7 @@ SM13. Streams are stored apart from strings (`stream_store`). Changing them take
 SM14. The same holds for lists, hashes, sets and sorted sets (`collection_store`). Only an atomic batch (`steps`) can
       replace a collection by a string: any other put of its name is refused, and a hint is superseded.
 SM15. A key of any type can have a deadline on the expiry clock (`expiry_deadlines`). A put removes it, unless it
-      keeps the key's lease. After each entry, a Redis database above its bound may evict such keys (`expiry`).
+      keeps the key's lease. After each entry, a Redis database above its bound may evict keys (`eviction`).
 """
 
 from collections.abc import Generator, Iterator, Mapping
@@ -50,12 +50,14 @@ from kvstore.model.primitives import Stamp
 from kvstore.model.results import OpResult, Record
 from kvstore.model.settings import CLOCK_DRIFT_MS_MAX, IDEMPOTENCY_KEYS_MAX
 from kvstore.model.steps import Guard
-from kvstore.state import changes, expiry, steps
+from kvstore.state import changes, steps
 from kvstore.state.auth import Auth
 from kvstore.state.changes import RawChange
 from kvstore.state.collection_store import Collections
 from kvstore.state.contents import Contents
 from kvstore.state.digest import RawStamp, raw_stamp, tombstone_hasher
+from kvstore.state.eviction import policies
+from kvstore.state.eviction.cache import Cache
 from kvstore.state.expiry_deadlines import Deadlines
 from kvstore.state.keyspace import span
 from kvstore.state.leases import Leases
@@ -274,7 +276,7 @@ class Machine:
         else:
             results = apply_operations(contents, command.ops, stamp, term)
         if contents.database_bounds():
-            expiry.evict(contents, stamp)
+            policies.evict(contents, stamp)
         contents.history.enforce_bounds(contents.settings)
         if contents.databases.uncounted:
             contents.databases.lower_uncounted()
@@ -463,20 +465,27 @@ class Machine:
         """The part of `data_bytes` that one of the Redis databases 1 to 15 takes."""
         return self._contents.database_bytes(database)
 
+    def database_usage(self) -> dict[int, policies.DatabaseUsage]:
+        """The memory of each Redis database that has a bound."""
+        return policies.usage(self._contents)
+
     def full_databases(self) -> dict[int, tuple[int, int]]:
         """{database: (size, size limit)} for the Redis databases that have reached their limit and can evict no key."""
-        contents = self._contents
+        if not self._contents.database_bounds():
+            return {}
         return {
-            database: (size, bytes_max)
-            for database, bytes_max, evicts in contents.database_bounds()
-            if (size := contents.database_bytes(database)) >= bytes_max
-            and not (evicts and any(contents.deadlines.evictable(database)))
+            database: (each.size, each.bytes_max) for database, each in self.database_usage().items() if each.is_full
         }
 
     @property
+    def caches(self) -> Mapping[int, Cache]:
+        """The databases that evict by last use; read-only."""
+        return self._contents.caches
+
+    @property
     def eviction_pending(self) -> bool:
-        """Whether the next entry will evict keys."""
-        return any(any(expiry.keys_to_evict(self._contents, *bound)) for bound in self._contents.database_bounds())
+        """Whether eviction has work left for the next entry."""
+        return bool(self._contents.database_bounds()) and policies.is_pending(self._contents)
 
     def remaining_ms(self, name: bytes, now_ms: int | None = None, *, stream: bool = False) -> int | None:
         """The milliseconds until the deadline of the key `name`; None if it has no deadline. Leases are not considered.
@@ -511,9 +520,7 @@ class Machine:
 
         A name that a string and a stream share occurs twice. The iterator is invalid after any change.
         """
-        contents = self._contents
-        tables = (contents.records.keys, contents.collections.names, contents.streams.names)
-        return merge(*(names(start, end) for names in tables))
+        return self._contents.names(start, end)
 
     def string_names(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
         """Like `names`, but only the names that hold a string."""

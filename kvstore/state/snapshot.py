@@ -19,6 +19,7 @@ larger record travels alone). In this order:
    10 streams     rows of `stream_store`: each stream with its events and groups
    11 collections rows of `collection_store`: lists, hashes, sets and sorted sets, hand-outs, leases of streams
    12 deadlines   rows of `expiry_deadlines`: of strings, other keys and leases, and in format 5 of emptied collections
+   20 caches      rows of `eviction.cache`: the keys of the databases that evict, with their last use; only in format 5
 
 A state that never had users or roles has neither auth frames nor the header field `auth`, so that older versions can
 read it; likewise for streams, collections and deadlines. The format is 5 from feature level 9 on. Below that it is 4
@@ -36,7 +37,7 @@ loads its own snapshot adds up their stored hashes instead, and verifies those o
 
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from itertools import groupby, islice
+from itertools import chain, groupby, islice
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -51,6 +52,7 @@ from kvstore.state.clock_steps import ClockSteps
 from kvstore.state.contents import Contents
 from kvstore.state.databases import database_of
 from kvstore.state.digest import DIGEST_MASK, RawStamp, tombstone_hasher
+from kvstore.state.eviction.cache import Cache
 from kvstore.state.records import (
     KEY_OVERHEAD_BYTES,
     PackedRecord,
@@ -82,6 +84,7 @@ _AUTH: Final = 9
 _STREAMS: Final = 10
 _COLLECTIONS: Final = 11
 _DEADLINES: Final = 12
+_CACHES: Final = 20
 
 # Header fields that are verified against the frames that follow.
 _VERIFIED_FIELDS: Final = (
@@ -97,7 +100,9 @@ _VERIFIED_FIELDS: Final = (
 )
 
 # Parts of the header that are absent while the state has nothing of their kind.
-_OPTIONAL_FIELDS: Final = frozenset({"auth", "streams", "collections", "clock_steps", "deadlines", "uncounted"})
+_OPTIONAL_FIELDS: Final = frozenset(
+    {"auth", "streams", "collections", "clock_steps", "deadlines", "caches", "uncounted"}
+)
 
 # All that a record has besides key and value: seven integers, a node name, and msgpack's own bytes.
 _ROW_OVERHEAD_BYTES: Final = 400
@@ -134,6 +139,7 @@ def _frames(contents: Contents) -> Generator[bytes, None, None]:
     history = contents.history.rows()
     streams = contents.streams.rows()
     deadlines = contents.deadlines.rows()
+    caches = [cache.rows() for cache in contents.caches.values()]
     records = contents.records.iterate_frozen()
     tombstones = contents.tombstones.iterate_frozen()
     walk, collections = contents.collections.rows()
@@ -164,6 +170,8 @@ def _frames(contents: Contents) -> Generator[bytes, None, None]:
             yield _pack(_COLLECTIONS, chunk)
         for chunk in _group_rows_into_frames(deadlines):
             yield _pack(_DEADLINES, chunk)
+        for chunk in _group_rows_into_frames(chain.from_iterable(caches)):
+            yield _pack(_CACHES, chunk)
     finally:
         records.close()
         tombstones.close()
@@ -252,6 +260,7 @@ def _header(contents: Contents) -> dict[str, Any]:
         **({"clock_steps": contents.clock_steps.row()} if contents.clock_steps.ages_from_ms else {}),
         **({"collections": contents.collections.header()} if contents.collections.version else {}),
         **({"deadlines": contents.deadlines.header()} if contents.deadlines.running else {}),
+        **({"caches": [(n, each.header()) for n, each in contents.caches.items()]} if contents.caches else {}),
         **({"uncounted": list(contents.databases.uncounted.items())} if contents.databases.uncounted else {}),
     }
 
@@ -328,6 +337,7 @@ class SnapshotLoader:
             _STREAMS: contents.streams.loader(),
             _COLLECTIONS: add_collection_row,
             _DEADLINES: self._add_deadline,
+            _CACHES: self._add_cached_key,
         }
         self._attached: list[tuple[int, bytes]] = []
         self._changes: list[tuple[int, bytes, int, PackedRecord | None]] = []
@@ -338,7 +348,7 @@ class SnapshotLoader:
             frame_type, payload = msgpack.unpackb(frame, use_list=False, strict_map_key=True)
             if (frame_type == _HEADER) != (self._header is None) or frame_type < self._last_type:
                 raise CorruptSnapshot(f"a frame of type {frame_type!r} is out of order")
-            if self._last_type < _DEADLINES == frame_type:
+            if self._last_type < _DEADLINES <= frame_type:
                 self._finish_loading_keys()
             self._last_type = frame_type
             if frame_type == _HEADER:
@@ -397,6 +407,7 @@ class SnapshotLoader:
         for name in _VERIFIED_FIELDS:
             if header[name] != actual[name]:
                 raise CorruptSnapshot(f"{name}: the header says {header[name]}, the frames hold {actual[name]}")
+        contents.configure_caches()  # last, so that loading a key is no use of it
         return contents
 
     def _finish_loading_keys(self) -> None:
@@ -421,6 +432,11 @@ class SnapshotLoader:
         else:
             _check(kind == 2 and type(name) is int and name in contents.leases, "checkpoint")
             deadlines.load(deadlines.leases, name, deadline)
+
+    def _add_cached_key(self, row: Any) -> None:
+        kind, value, name = row
+        _check(self._contents.has(name), "key of a cache")
+        self._contents.caches[database_of(name)].load(kind, value, self._contents.interned(name))
 
     def _add_header(self, header: dict[str, Any]) -> None:
         check_known(header["settings"].get(FEATURE_LEVEL))
@@ -448,6 +464,7 @@ class SnapshotLoader:
         if "deadlines" in header:
             contents.deadlines.load_header(header["deadlines"])
         contents.databases.load_uncounted(header.get("uncounted", ()))
+        contents.caches = {each[0]: Cache.from_header(*each) for each in header.get("caches", ())}
         contents.sessions.next_number = header["sessions_next"]
         contents.leases.next_id = header["leases_next"]
         contents.history.compacted = header["compaction_revision"]

@@ -28,6 +28,7 @@ from kvstore.state.collection_store import Handout
 from kvstore.state.collection_types import TYPES, Collection, Hash, List, Set, SortedSet, index_range
 from kvstore.state.contents import Contents
 from kvstore.state.digest import RawStamp
+from kvstore.state.eviction import pins
 from kvstore.state.expiry_deadlines import for_renamed_key, is_pinned
 from kvstore.state.records import record_of, record_packer
 from kvstore.state.work import Estimator
@@ -101,7 +102,12 @@ def apply_batch(contents: Contents, stamp: RawStamp, guards: Sequence[Guard], to
     refusal = _capacity_refusal(contents, stamp[0], to_apply)
     if refusal is not None:
         return refusal
-    results = _apply(_BatchExecutor(contents, stamp, {guard.name for guard in guards}), to_apply)
+    executor = _BatchExecutor(contents, stamp, {guard.name for guard in guards})
+    if guards:
+        executor.possible_locks = pins.absent_or_pinned(contents, guards)
+    results = _apply(executor, to_apply)
+    if executor.possible_locks:
+        pins.pin(contents, executor.possible_locks)
     return OpResult(APPLIED, contents.revision, 1, steps.pack_results(results))
 
 
@@ -219,6 +225,8 @@ class _BatchExecutor:
         self._stamp = stamp
         self._strings: dict[bytes, _PendingString | None] = {}
         self._result_bytes_left = RESULTS_BYTES_MAX
+        self.possible_locks: list[bytes] = []
+        """The names to pin after the last step, when they have their deadlines."""
 
     def write_strings(self) -> None:
         """Write all collected string changes at one revision, in key order (AB4)."""
@@ -354,7 +362,8 @@ class _BatchExecutor:
         elif not step.ttl_ms:
             self._collections.expire(name)
         elif self._deadlines.running:
-            self._collections.expire(name, deadline=self._deadlines.after(step.ttl_ms, name))
+            pinned = is_pinned(self._deadlines.others.get(name))
+            self._collections.expire(name, deadline=self._deadlines.after(step.ttl_ms, name, pinned=pinned))
         else:
             self._collections.expire(name, self._contents.leases.grant(step.ttl_ms))
         return 1
@@ -368,6 +377,8 @@ class _BatchExecutor:
             return 0
         if kind == EVENTS and self._contents.streams.rename_cost(source) > RENAMED_EVENTS_MAX:
             raise _StepError(steps.RESULT_TOO_LARGE)
+        if step.only_if_absent:
+            self.possible_locks.append(target)
         string = self._string(source)
         self.delete(steps.Delete((target,)))
         if string is not None:
@@ -392,6 +403,15 @@ class _BatchExecutor:
 
     def next_revision(self, _step: steps.NextRevision) -> int:
         self.write_strings()
+        return 0
+
+    def pin(self, step: steps.Pin) -> int:
+        self.possible_locks.append(step.name)
+        return 0
+
+    def touch(self, step: steps.Touch) -> int:
+        for cache in self._contents.caches.values():
+            cache.touch(step.names, self._contents.interned)
         return 0
 
     # -- lists
@@ -529,6 +549,8 @@ class _BatchExecutor:
     # -- hashes, sets and sorted sets
 
     def hash_set(self, step: steps.HashSet) -> int:
+        if step.only_new and self._kind(step.name) is None:
+            self.possible_locks.append(step.name)
         return self._put_fields(
             step.name, Hash, dict(zip(step.elements[::2], step.elements[1::2], strict=True)), step.only_new
         )
@@ -556,6 +578,8 @@ class _BatchExecutor:
     def score(self, step: steps.Score) -> tuple[int, int, float | None]:
         (name,) = step.names
         target = self._get_or_create(name, SortedSet)
+        if step.flags & steps.ONLY_NEW and not len(target):
+            self.possible_locks.append(name)
         planned: dict[bytes, float] = {}
         added = updated = 0
         last = None
@@ -687,6 +711,8 @@ _ROWS: Final = (
     StepEffect(steps.Rename, _BatchExecutor.rename, Estimator.rename, _one),
     StepEffect(steps.StringIncrement, _BatchExecutor.string_increment, Estimator.rewrite_string, _one),
     StepEffect(steps.NextRevision, _BatchExecutor.next_revision, _free, _one),
+    StepEffect(steps.Pin, _BatchExecutor.pin, _free, _one),
+    StepEffect(steps.Touch, _BatchExecutor.touch, _free, lambda _, step: len(step.names)),
     StepEffect(steps.Push, _BatchExecutor.push, Estimator.push, work.named_elements),
     StepEffect(steps.Pop, _BatchExecutor.pop, Estimator.pop, work.popped_elements),
     StepEffect(steps.Move, _BatchExecutor.move, Estimator.move, _one),

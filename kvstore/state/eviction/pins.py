@@ -1,0 +1,51 @@
+"""Pins, which mark the keys of the Redis databases 1 to 15 that may be locks. From feature level 9 on:
+
+P1. A key of any type is pinned if it was created because it was absent: by a batch with a guard on it, or by a step
+    that only adds what is absent. A batch with a guard on a pinned key leaves it pinned, even if it recreates the key.
+P2. A key of unknown origin is pinned too: an imported one, and one whose time to live was a lease.
+P3. The pin is a bit of the key's deadline. It survives a new time to live and a rename, but no unconditional put. A
+    database that evicts also remembers the newest such keys without a deadline, for SETNX followed by EXPIRE.
+
+Below level 9, only a string is pinned, by a put with a time to live and a guard.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+from kvstore.model.features import EVICTION_BY_USE, FEATURE_LEVEL
+from kvstore.model.steps import Guard
+from kvstore.state.contents import Contents
+from kvstore.state.databases import database_of
+from kvstore.state.expiry_deadlines import is_pinned, with_pin
+
+_UNPINNED_LOCKS_MAX: Final = 10_000  # part of the format
+
+
+def has_pin(contents: Contents, name: bytes) -> bool:
+    """Whether the key `name` has a deadline with a pin."""
+    return is_pinned(contents.deadlines.strings.get(name)) or is_pinned(contents.deadlines.others.get(name))
+
+
+def absent_or_pinned(contents: Contents, guards: Iterable[Guard]) -> list[bytes]:
+    """The names that a batch with `guards` will pin (P1). Call it before the batch is applied."""
+    names = (guard.name for guard in guards if database_of(guard.name))
+    return [name for name in names if not contents.has(name) or has_pin(contents, name)]
+
+
+def pin(contents: Contents, names: Iterable[bytes]) -> None:
+    """Pin those of `names` that exist."""
+    if contents.settings.get(FEATURE_LEVEL, 1) < EVICTION_BY_USE:
+        return
+    for name in names:
+        database = database_of(name)
+        if not database or has_pin(contents, name) or not contents.has(name):
+            continue
+        index = contents.deadlines.others if contents.records.get(name) is None else contents.deadlines.strings
+        if (deadline := index.get(name)) is not None:
+            index.put(contents.interned(name), with_pin(deadline))
+            contents.databases.note_change(name)
+        elif (cache := contents.caches.get(database)) is not None:
+            locks = cache.unpinned_locks
+            locks.put(name, contents.revision + contents.collections.version)
+            if len(locks) > _UNPINNED_LOCKS_MAX:
+                locks.pop(locks.first()[1])

@@ -1,0 +1,203 @@
+"""Eviction from feature level 9 on: its order, the keys that each policy spares, and agreement between members."""
+
+import random
+
+import pytest
+
+from kvstore.model import commands, steps, stream_actions
+from kvstore.model.features import EVICTION_BY_USE, FEATURE_LEVEL
+from kvstore.model.settings import EVICT_ANY, EVICT_VOLATILE
+from kvstore.model.streams import pack_fields
+from kvstore.state.eviction import policies
+from kvstore.state.machine import Machine
+from tests.support.store.machines import apply, load
+
+DB = b"__db2__:"
+KEY = DB + b"key"
+TTL_MS = 60_000
+UPGRADE = commands.set_setting(FEATURE_LEVEL, EVICTION_BY_USE)
+EXPIRE = steps.Expire((KEY,), TTL_MS, steps.ALWAYS)
+
+
+def run(machine, *ops):
+    return apply(machine, *ops, clock_ms=0)
+
+
+def write(machine, *to_apply, guarded=()):
+    run(machine, commands.atomic_batch([machine.guard_of(name) for name in guarded], to_apply))
+
+
+def bound(bytes_max, policy):
+    return commands.set_setting("db2_bytes_max", bytes_max), commands.set_setting("db2_evict", policy)
+
+
+def cache(bytes_max=10_000, policy=EVICT_VOLATILE):
+    machine = Machine()
+    run(machine, UPGRADE, *bound(bytes_max, policy))
+    return machine
+
+
+def page(name, ttl_ms=TTL_MS, size=1_000):
+    return steps.Replace((DB + name,), bytes(size), ttl_ms)
+
+
+def stored(machine):
+    return [name.removeprefix(DB) for name in machine.names(DB, DB + b"\xff")]
+
+
+def survives_a_flood(machine):
+    machine = load(machine.snapshot())
+    assert machine.kind_of(KEY) is not None
+    for number in range(12):
+        write(machine, page(b"page%d" % number))
+    return machine.kind_of(KEY) is not None
+
+
+def creations(name, value):
+    return {
+        "string": steps.Replace((name,), value, 0),
+        "list": steps.Push((name,), 0, (value,), 0),
+        "hash": steps.HashSet((name,), (b"owner", value), 0),
+        "set": steps.SetAdd((name,), (value,)),
+        "zset": steps.Score((name,), (value, 1.0), 0),
+        "stream": steps.change_stream(name, stream_actions.Add(b"", pack_fields([b"f", value]), None, 0)),
+    }
+
+
+def test_least_recently_used_keys_go_whatever_their_deadlines():
+    machine = cache(6_000)
+    for name in (b"read", b"rewritten", b"unused", b"young"):
+        write(machine, page(name))
+    write(machine, steps.Touch((DB + b"read", DB + b"absent")), page(b"rewritten"))
+    write(machine, page(b"brief", ttl_ms=1))
+    assert (stored(machine), machine.deadlines.evicted_total) == ([b"brief", b"read", b"rewritten", b"young"], 1)
+
+
+@pytest.mark.parametrize("kind", creations(KEY, b""))
+@pytest.mark.parametrize(
+    ("policy", "size", "guarded", "spared"),
+    [(1, 128, [KEY], True), (1, 129, [KEY], False), (1, 1, [], False), (2, 1, [KEY], False)],
+)
+def test_small_key_that_was_created_because_it_was_absent_is_a_lock(kind, policy, size, guarded, spared):
+    together, apart, create = cache(policy=policy), cache(policy=policy), creations(KEY, bytes(size))[kind]
+    write(together, create, EXPIRE, guarded=guarded)
+    write(apart, create, guarded=guarded)
+    for machine in (together, load(apart.snapshot())):
+        write(machine, EXPIRE)
+        assert survives_a_flood(machine) == spared
+
+
+@pytest.mark.parametrize(
+    "create",
+    [
+        [steps.HashSet((KEY,), (b"owner", b"1"), 1)],
+        [steps.Score((KEY,), (b"owner", 1.0), steps.ONLY_NEW)],
+        [page(b"other", size=1), steps.Rename((DB + b"other", KEY), 1)],
+        [page(b"key", size=1), steps.Pin((KEY,))],
+    ],
+)
+def test_steps_that_pin_without_a_guard(create):
+    machine = cache()
+    write(machine, *create, EXPIRE)
+    assert survives_a_flood(machine)
+
+
+def test_pin_survives_a_guarded_recreation_but_no_unconditional_put():
+    machine, take = cache(), creations(KEY, b"owner")["zset"]
+    for _ in range(2):
+        write(machine, steps.Delete((KEY,)), take, EXPIRE, guarded=[KEY])
+    assert survives_a_flood(machine)
+    write(machine, page(b"key", size=1))
+    assert not survives_a_flood(machine)
+
+
+@pytest.mark.parametrize("policy", [EVICT_VOLATILE, EVICT_ANY])
+def test_granted_leases_and_protected_prefixes_are_spared(policy):
+    machine = cache(policy=policy)
+    (granted,) = run(machine, commands.grant(TTL_MS))
+    run(machine, commands.put(KEY, bytes(1_000), lease=granted.revision))
+    assert survives_a_flood(machine)
+    write(machine, page(b"key"))
+    run(machine, commands.put(b"__protected__/" + DB + b"k", b""))
+    assert survives_a_flood(machine)
+    run(machine, commands.delete(b"__protected__/" + DB + b"k"))
+    assert not survives_a_flood(machine)
+
+
+def test_database_is_full_only_of_spared_keys():
+    machine = cache()
+    write(machine, page(b"forever", ttl_ms=0, size=9_000))
+    for name in (b"a", b"b"):
+        write(machine, page(name))
+        assert (stored(machine), machine.full_databases(), machine.eviction_pending) == ([name, b"forever"], {}, False)
+    assert 9_000 < machine.database_usage()[2].unevictable < 9_500
+    write(machine, page(b"more", ttl_ms=0))
+    assert (stored(machine), list(machine.full_databases())) == ([b"forever", b"more"], [2])
+    run(machine, commands.set_setting("db2_evict", EVICT_ANY))
+    assert (stored(machine), machine.database_usage()[2].unevictable) == ([b"more"], 0)
+    write(machine, page(b"larger than the bound", size=10_000))
+    assert (stored(machine), machine.database_bytes(2)) == ([], 0)
+
+
+def test_eviction_keeps_up_with_a_large_entry(monkeypatch):
+    monkeypatch.setattr(policies, "_KEYS_EVICTED_AT_ONCE_MAX", 2)
+    machine = cache()
+    write(machine, *(page(b"%d" % number) for number in range(50)))
+    assert machine.database_bytes(2) < 10_000
+
+
+def test_lock_whose_time_to_live_was_a_lease_is_spared():
+    machine = Machine()
+    apply(machine, commands.atomic_batch((), [steps.Put((KEY,), b"owner", TTL_MS)]))
+    convert = commands.checkpoint(machine.applied_term, [(machine.get(KEY).lease, TTL_MS)], convert=True)
+    run(machine, UPGRADE, convert, *bound(10_000, EVICT_VOLATILE))
+    assert not machine.get(KEY).lease
+    assert survives_a_flood(machine)
+
+
+def test_upgrade_spares_the_locks_of_scripts_but_not_a_whole_cache_of_small_values():
+    machine = Machine()
+    run(machine, *bound(10_000, EVICT_VOLATILE))
+    write(machine, creations(KEY, b"1")["hash"], EXPIRE, guarded=[KEY])
+    write(machine, *(steps.Put((DB + b"small%d" % number,), b"1", TTL_MS) for number in range(20)))
+    assert not machine.caches
+    run(machine, UPGRADE)
+    assert survives_a_flood(machine)
+    assert machine.database_usage()[2].unevictable < 2_000
+
+
+def random_operation(rng, machine):
+    name, other = (DB + b"%d" % rng.randrange(14) for _ in range(2))
+    value, marker = bytes(rng.choice((1, 400))), b"__protected__/" + DB + b"1"
+    if rng.random() < 0.2:
+        settings = bound(rng.choice((0, 3_000, 6_000, 6_000, 9_000)), rng.choice((0, 1, 1, 1, 2, 2)))
+        strings = (commands.put(marker, b""), commands.delete(marker), commands.put(name, value, ttl_ms=TTL_MS))
+        return rng.choice((*settings, *strings, commands.stream(name, stream_actions.SetBounds(0, 0, 0, 0))))
+    expire = steps.Expire((name,), TTL_MS, steps.ALWAYS)
+    choices = [
+        *creations(name, value).values(),
+        *[expire] * 4,
+        steps.Expire((name,), 0, steps.ALWAYS),
+        steps.Pop((name,), steps.LIST, 0, 1, 0),
+        steps.Rename((name, other), rng.randrange(2)),
+        steps.Delete((name,)),
+        steps.Touch((name, other)),
+    ]
+    return commands.atomic_batch([machine.guard_of(name)] * rng.randrange(2), rng.sample(choices, 2))
+
+
+@pytest.mark.parametrize("entries", [300, pytest.param(5_000, marks=pytest.mark.long)])
+def test_member_that_keeps_loading_snapshots_evicts_the_same_keys(monkeypatch, entries):
+    monkeypatch.setattr(policies, "_KEYS_SCANNED_AT_ONCE_MAX", 3)
+    rng, machine = random.Random(entries), cache()
+    run(machine, commands.set_setting("history_revisions_max", 10))
+    for _ in range(entries):
+        loaded, ops = load(machine.snapshot()), [random_operation(rng, machine) for _ in range(3)]
+        assert run(machine, *ops) == run(loaded, *ops)
+        assert (machine.digest, machine.database_usage()) == (loaded.digest, loaded.database_usage())
+        if (index := machine.caches.get(2)) is not None and not machine.eviction_pending:
+            usage = machine.database_usage()[2]
+            assert len(index.evictable) + len(index.spared) == len(set(stored(machine)))
+            assert usage.size < usage.bytes_max or len(index.evictable) <= 1
+            assert len(index.evictable) or index.spared_bytes == usage.size
+    assert machine.deadlines.evicted_total > entries // 10
