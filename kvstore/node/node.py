@@ -163,7 +163,6 @@ class Node(AppliedState):
             executor=executor,
             synced=synced,
             trace=self.trace.note,
-            has_waiting_clients=lambda: len(self.unavailable) > 0,
         )
         self._journal = opened.journal
         self._snapshots = opened.snapshots
@@ -213,7 +212,7 @@ class Node(AppliedState):
             on_failure=self.failed,
             monotonic=self.clock.monotonic,
             synced=synced,
-            executor=lambda: executor if self.engine.disk.may_be_slow else None,
+            executor=executor,
             quota=self.quota,
         )
         self._hints.settle(self.machine.applied_index, opened.journal.durable_commit)

@@ -10,7 +10,7 @@ from kvstore.storage.journal import Journal
 from kvstore.storage.snapshots import SnapshotStore
 from kvstore.telemetry.protocol_trace import Trace, untraced
 from kvstore.transport.interfaces import Transport
-from kvstore.transport.messages import AppendReply, Message
+from kvstore.transport.messages import AppendReply, Message, SnapshotReply
 
 
 class RaftSettings(NamedTuple):
@@ -53,7 +53,7 @@ class Context:
         self.reserve_used = False
         # A burst is the size of the largest entry, but at most a quarter of a segment.
         self.burst_bytes = min(limits.ENTRY_BYTES_MAX, journal.segment_bytes // 4)
-        self.held: list[tuple[str, int, Message]] = []  # to be sent after this step's fsync
+        self.held: list[tuple[str, int, Message]] = []  # to be sent once what they depend on is durable
         self.disk = DiskSpeed(settings.heartbeat_s, settings.election_s_min, snapshots)
         self._partial_reply: tuple[str, int, Message] | None = (
             None  # the last reply that acknowledged less than it received
@@ -84,15 +84,16 @@ class Context:
         self.transport.send(peer, message)
 
     def send_after_sync(self, peer: str, message: Message) -> None:
-        """Queue `message` until the journal is synced in this Raft step. It is dropped if the term changes first."""
+        """Queue `message` until the journal is synced. It is dropped if the term changes first."""
         self.held.append((peer, self.core.term, message))
 
     def send_held_messages(self) -> None:
         """Send the messages that `send_after_sync` has queued.
 
-        While a background sync is running, append replies acknowledge only the entries that are already durable.
+        None is sent before the term and the vote are durable. While a sync is running, append replies acknowledge only
+        the entries that are already durable.
         """
-        if not self.held:
+        if not self.held or not self.journal.is_term_durable:
             return
         held, self.held = self.held, []
         core, commit_durable = self.core, self.journal.durable_commit
@@ -116,6 +117,9 @@ class Context:
                     not self.reserve_used,
                     clock,
                 )
+            elif type(message) is SnapshotReply and message.done and message.index > self.journal.durable_index:
+                self.held.append((peer, term, message))  # it acknowledges the log up to that index
+                continue
             self.transport.send(peer, message)
 
     def acknowledge_synced_entries(self) -> None:

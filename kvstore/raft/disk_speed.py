@@ -1,8 +1,8 @@
 """Measures this node's sync latency and adapts its election timeouts to it.
 
-An election needs two syncs in a row, the candidate's and the voter's, and a sync on the event loop delays heartbeats.
-With fixed timeouts, disks that are slower than an election timeout would never keep a leader. So the timeouts grow with
-the duration of recent syncs, and shrink again when the disk recovers. Safety does not depend on any of this.
+An election needs two syncs in a row, the candidate's and the voter's, and a follower replies only once its
+term is durable. With fixed timeouts, disks that are slower than an election timeout would never keep a leader. So the
+timeouts grow with the duration of recent syncs, and shrink again when the disk recovers. Safety does not depend on it.
 """
 
 from collections import deque
@@ -26,7 +26,7 @@ class DiskSpeed:
 
     @property
     def may_be_slow(self) -> bool:
-        """Whether a sync on the event loop could delay a heartbeat: recent ones did, or a large snapshot is written."""
+        """Whether waiting for a sync could delay a heartbeat: recent ones did, or a large snapshot is written."""
         return self._sync_s > self._heartbeat_s or self._overdue or self._snapshots.writes_large_snapshot
 
     @property

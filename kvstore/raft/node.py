@@ -10,7 +10,7 @@ A step is one pass over all pending events. It does the following, in this order
    and it counts its own copy of an entry only once that is durable.
 5. Sync the journal: term, vote, truncations and entries in one write. If that fails, the messages that wait for the
    sync are discarded and the node stops. If the disk is full, they are discarded and the node stalls until there is
-   space. A leader syncs in parallel with its followers (dissertation 10.2.1); see `kvstore.raft.journal_sync`.
+   space. The sync runs in a thread (dissertation 10.2.1), and may outlast the step; see `journal_sync`.
 6. Send the messages that waited for the sync: vote requests, votes, and replies to appends and snapshots. A follower
    then applies committed entries; for a level ALL write it applies them before it replies. ReadIndex rounds and
    pre-votes depend on no durable state, so they never wait for the sync.
@@ -79,7 +79,6 @@ class RaftNode:
         executor: DiskExecutor,
         synced: Callable[[float], None],
         trace: Trace = untraced,
-        has_waiting_clients: Callable[[], bool] = lambda: False,
     ) -> None:
         self.name = name
         self._settings = settings
@@ -92,7 +91,7 @@ class RaftNode:
         context.trace = trace
         self._first_election = FirstElection(context, incomplete=settings.bootstrap_incomplete)
         self._elections = Elections(context, self._first_election)
-        self._journal_sync = JournalSync(context, clock, executor, synced, self._on_synced, has_waiting_clients)
+        self._journal_sync = JournalSync(context, clock, executor, synced, self._on_synced)
         self._configuration_tracker = ActiveConfiguration(context, initial, self._members_changed)
         self._pending = PendingProposals()
         self._compaction = LogCompaction(context, host, self._pending, self._configuration_tracker)
@@ -486,7 +485,7 @@ class RaftNode:
             elif type(message) is wire.ReadRound:
                 self._follower.on_read_round(peer, message)
         if journal.dirty or journal.failed or journal.background_sync:
-            self._journal_sync.sync(None, commit_too=False, blocking=False)
+            self._journal_sync.sync(None, commit_too=False)
         if self._context.held:
             self._context.send_held_messages()
         if core.applied_index < core.commit_index:
@@ -517,7 +516,7 @@ class RaftNode:
             lead.send_read_round()
         lead.replicate(False)
         if journal.dirty or journal.failed:
-            self._journal_sync.sync(lead, commit_too=False, blocking=False)
+            self._journal_sync.sync(lead, commit_too=False)
         if self._pending.completions:
             self._pending.resolve()
         if lead.reads.in_round or lead.level_all_waiters:
@@ -541,7 +540,8 @@ class RaftNode:
         if not replies_first:
             self._applier.apply_slice()
         self._handle_role_change()
-        if self.leadership is not None:
+        # The only voter of a cluster is elected before its term is durable, and must not replicate to learners yet.
+        if self.leadership is not None and self._journal.is_term_durable:
             self._append_proposals(self.leadership)
             self._send_to_followers(self.leadership)
         self._sync()
@@ -640,7 +640,8 @@ class RaftNode:
         """After a sync has completed or failed, schedule a step if there is anything left to do."""
         lead, journal = self.leadership, self._journal
         may_commit = lead is not None and journal.durable_index > self._core.commit_index and lead.sync_could_commit()
-        if may_commit or journal.dirty or journal.failed or self._context.held or self._transfer is not None:
+        is_awaited = self._context.held or self._transfer is not None or (lead is not None and lead.level_all_waiters)
+        if may_commit or is_awaited or journal.dirty or journal.failed:
             self._schedule_step()
 
     def _fail_stale_proposals(self) -> None:
@@ -671,10 +672,10 @@ class RaftNode:
         lead = self.leadership
         commit_too = self._follower.sync_commit or (lead is not None and lead.must_sync_commit_index)
         self._follower.sync_commit = False
-        self._journal_sync.sync(lead, commit_too=commit_too, blocking=self._transfer is not None)
+        self._journal_sync.sync(lead, commit_too=commit_too)
 
     def _wait_for_disk(self) -> None:
-        """Take no part in Raft while the disk hangs (R16). A vote or a new term would block the event loop on it."""
+        """Take no part in Raft while the disk hangs, since no vote or entry can become durable (R16)."""
         self._inbox.clear()
         self._core.step_down(self._core.term)
         self._handle_role_change()

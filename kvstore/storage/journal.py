@@ -11,9 +11,9 @@ snapshots. The reserve is recreated as soon as there is room. Deletes may use on
 allows: its last part is kept for elections and reads (terms, votes, commit indices, no-ops), which is enough for
 hundreds of elections on a permanently full disk.
 
-**Background syncs.** `sync_in_background` hands the fdatasync of a group that holds only entries to a thread, and
-returns; `durable_index` advances when it completes. Only one background sync runs at a time. Any call that would write
-to the file or remove those entries waits for it.
+**Background syncs.** `sync_in_background` hands every fdatasync that a group needs to a thread, including those of a
+new segment, and returns; the `durable_` properties advance when it completes. Only one runs at a time. The only calls
+that wait for the disk are `open`, `sync`, `reset` and `close`.
 
 **A failed write or fsync** leaves the state of the disk unknown: it raises JournalFailed, and so does every later call.
 Reopen the journal to continue; the recovered state is made durable before it is used.
@@ -56,21 +56,29 @@ def _read_only_property(name: str) -> Any:
 RaftState = tuple[int, str | None, int, Configuration]
 """Term, vote, commit index, configuration."""
 
-WrittenBatch = tuple[int, tuple[int, int], RaftState, list[tuple[int, int]], bool]
+WrittenBatch = tuple[int, tuple[int, int], RaftState, list[tuple[int, int]], bool, int]
 """The state that is durable once a written group is synced: its end offset, (index, term) of the last entry, the
-`RaftState`, the group's `truncations`, and whether it began a new segment.
+`RaftState`, the group's `truncations`, whether it began a segment, and the number of segments whose removal it syncs.
 """
+
+DiskWork = Callable[[], None]
+"""Calls that wait for the disk. They use none of the journal's mutable state, so they may run in another thread."""
+
+
+def _run_all(steps: list[DiskWork]) -> None:
+    for step in steps:
+        step()
 
 
 class WriteBatch:
     """The buffered journal records that the next sync will write together, as one group (see `journal_format`).
 
     `size` is their size in bytes. `truncations` has, for each truncation record, the (index, term) of the last entry
-    that it keeps. `only_entries` is true if all records are log entries. `pieces` holds two byte strings for each
-    record, so that commands are not copied before the write.
+    that it keeps. `pieces` holds two byte strings for each record, so that commands are not copied before the write.
+    `begins_segment` and `syncs_directory` request further work of the same sync.
     """
 
-    __slots__ = ("any", "indices", "only_entries", "pieces", "size", "truncations")
+    __slots__ = ("any", "begins_segment", "indices", "pieces", "size", "syncs_directory", "truncations")
 
     def __init__(self) -> None:
         self.pieces: list[bytes] = []
@@ -78,11 +86,11 @@ class WriteBatch:
         self.size = 0
         self.any = False
         self.truncations: list[tuple[int, int]] = []
-        self.only_entries = True
+        self.begins_segment = self.syncs_directory = False
 
     def add(self, record: bytes) -> None:
         """Buffer a record other than a log entry: a term and vote, a truncation or a configuration."""
-        self.any, self.only_entries = True, False
+        self.any = True
         self.pieces += (record, b"")
         self.indices.append(_NOT_AN_ENTRY)
         self.size += len(record)
@@ -143,9 +151,6 @@ class Journal:
     dirty: bool = _read_only_property("_group.any")
     """Whether `sync` has something to write. The commit index alone does not count: it goes with the next group."""
 
-    only_entries: bool = _read_only_property("_group.only_entries")
-    """Whether all buffered records are entries."""
-
     failed: str | None = _read_only_property("_failed")
     """Why the journal rejects all calls, or None."""
 
@@ -162,6 +167,8 @@ class Journal:
         self._failed: str | None = None
         self._executor: DiskExecutor | None = None  # set during a background sync
         self._segments = found.segments
+        self._current = found.segments[-1]  # that of `_file`; it joins `_segments` once it is durable
+        self._removed: list[Segment] = []  # of an encrypted journal, until their removal is durable
         self._file = found.file
         self._salt = found.salt
         self._capacity = found.file.size()
@@ -192,6 +199,7 @@ class Journal:
         self._compacted = False  # since it was opened; the first time also removes what a crash has left
         self._group = WriteBatch()
         self._durable_index = 0
+        self._written_index = 0  # the same, but including the group of a running sync
         self._mark_all_durable()
 
     @classmethod
@@ -229,6 +237,7 @@ class Journal:
         journal._write_durability_mark()
         with suppress(StorageFull):
             journal.switch_to_active_key()
+            journal.sync()
         files.preallocate_missing_files()
         return journal
 
@@ -247,6 +256,17 @@ class Journal:
     def durable_vote(self) -> str | None:
         """The vote in `durable_term` as of the last sync."""
         return self._written[1]
+
+    @property
+    def is_term_durable(self) -> bool:
+        """Whether the current term, and this node's vote in it, are on disk."""
+        written = self._written
+        return written[0] == self._term and written[1] == self._voted_for
+
+    @property
+    def key_ids(self) -> list[int]:
+        """The encryption key of each segment that is in use, or that a crash could bring back."""
+        return [segment.key_id for segment in dict.fromkeys((*self._removed, *self._segments, self._current))]
 
     @property
     def segment_bytes(self) -> int:
@@ -285,7 +305,6 @@ class Journal:
     def truncate(self, index: int) -> None:
         """Drop the log entries from `index` on, if there are any. Raises ValueError if entry `index` is committed."""
         self.check()
-        self._wait_for_background_sync()
         if index <= self._commit_index:
             raise ValueError(f"entry {index} is committed (up to {self._commit_index}) and can never be dropped")
         keep = index - self.entries[0][1]
@@ -293,11 +312,11 @@ class Journal:
             return
         del self.entries[keep:], self._bytes[keep:]
         self._group.drop_entries_from(index)
-        if index <= self._durable_index:
+        if index <= self._written_index:
             _, last_index, last_term = self.entries[-1]
             self._group.add(form.truncate_record(last_index, last_term))
             self._group.truncations.append((last_index, last_term))
-            self._durable_index = last_index
+            self._written_index, self._durable_index = last_index, min(self._durable_index, last_index)
 
     def set_term(self, term: int, voted_for: str | None) -> None:
         """Record the term and this node's vote. Raises ValueError for a lower term or a second vote in one term."""
@@ -342,35 +361,33 @@ class Journal:
         self._wait_for_background_sync()
         if self._failed:
             self._raise_failed()
-        commits = self._commit_index > self._durable_commit
-        if self._group.any or (force_commit and commits):
-            written = self._write_group(commits, reserve)
-            try:
-                self._file.sync()
-            except OSError as error:
-                self._fail(error)
-            self._mark_durable(written)
         if self._dropped or self._drop_below:
             self._free_dropped_entries()
+        if self._group.any or (force_commit and self._commit_index > self._durable_commit):
+            work, written = self._write_group(reserve)
+            with self._fail_journal_on_os_error():
+                work()
+            self._mark_durable(written)
 
-    def sync_in_background(self, executor: DiskExecutor, done: Callable[[], None], wait_s: float = 0.0) -> None:
-        """Write the buffered records and sync them in the background, after blocking for up to `wait_s` for that.
+    def sync_in_background(
+        self, executor: DiskExecutor, done: Callable[[], None], wait_s: float = 0.0, *, reserve: bool
+    ) -> None:
+        """Like `sync(force_commit=True)`, but in the background, after blocking for up to `wait_s` for it.
 
-        Only log entries may be buffered, and no other background sync may be running. `done` is called on the event
-        loop after success or failure; call `check` then to raise any failure. Raises the same errors as
-        `sync(reserve=True)`.
+        No other background sync may be running. `done` is called on the event loop after success or failure; call
+        `check` then to raise any failure.
         """
         if self._failed:
             self._raise_failed()
         if self._dropped or self._drop_below:
             self._free_dropped_entries()
-        written = self._write_group(self._commit_index > self._durable_commit, reserve=True)
+        work, written = self._write_group(reserve)
         self._executor = executor
         ended = partial(self._background_sync_done, written, done)
         if wait_s:
-            executor.start_and_wait(self._file.sync, ended, wait_s)
+            executor.start_and_wait(work, ended, wait_s)
         else:
-            executor.start(self._file.sync, ended)
+            executor.start(work, ended)
 
     def _background_sync_done(self, written: WrittenBatch, done: Callable[[], None], error: OSError | None) -> None:
         self._executor = None
@@ -429,14 +446,17 @@ class Journal:
         return self._offset + needed <= self._capacity or self._files.next_segment_capacity >= needed + kept_bytes
 
     def switch_to_active_key(self) -> None:
-        """Begin a new segment unless the current one is encrypted with the active key.
+        """Make the next sync begin a new segment, unless the current one is encrypted with the active key.
 
         Raises StorageFull, with nothing changed, and JournalFailed.
         """
         self.check()
-        if self._segments[-1].key_id != self._files.vault.active:
-            self._wait_for_background_sync()
-            self._roll_segment(0, reserve=False)
+        if self._current.key_id != self._files.vault.active:
+            with self._fail_journal_on_os_error():
+                if not self._files.spare_fits(self._next_write_bytes):
+                    raise StorageFull("there is no room for another segment of the journal")
+            self._group.begins_segment = True
+            self._request_sync()
 
     def compact(self, index: int, keep_bytes: int) -> None:
         """Drop the segments that are obsolete because a durable snapshot covers the log up to `index`.
@@ -467,14 +487,17 @@ class Journal:
         if index < self._commit_index:
             raise ValueError(f"a snapshot up to entry {index} would take back entries up to {self._commit_index}")
         state = state_header(form.FLAG_STARTS_LOG, (index, term), self._term, self._voted_for, index, configuration)
-        self._begin_segment(state, 0, reserve=True)
-        del self._segments[:-1]
+        steps = self._begin_segment(state, 0, reserve=True)
+        with self._fail_journal_on_os_error():
+            _run_all(steps)
+        obsolete, self._segments = self._segments, [self._current]
         self._dropped += self.entries
         self.entries[:] = [(NOOP, index, term)]
         self._bytes = array("Q", [0])
         self._commit_index, self._configuration = index, configuration
         self._mark_all_durable()
-        self._drop_segment()
+        self._drop_below = 0
+        self._remove_segments(obsolete)
 
     def bytes_since(self, index: int) -> int:
         """The total size in bytes of the log entries after `index`, not counting entries that were compacted."""
@@ -510,45 +533,62 @@ class Journal:
     def _next_write_bytes(self) -> int:
         return self._group.size + self._group_overhead_bytes
 
-    def _write_group(self, commits: bool, reserve: bool) -> WrittenBatch:
-        size = self._next_write_bytes
-        new_segment = self._offset + size > self._capacity
-        if new_segment:
-            self._roll_segment(size, reserve)
-        group, self._group = self._group, WriteBatch()
+    def _request_sync(self) -> None:
+        """Make the journal dirty, with a record that changes nothing."""
+        if not self._group.any:
+            self._group.add(form.commit_record(self._commit_index))
+
+    def _write_group(self, reserve: bool) -> tuple[DiskWork, WrittenBatch]:
+        """Begin to write the buffered records. Returns the work that makes them durable, and the state after it."""
+        group, size = self._group, self._next_write_bytes
+        new_segment = self._offset + size > self._capacity or group.begins_segment
+        steps = self._roll_segment(size, reserve) if new_segment else []
+        self._group = WriteBatch()
         head = form.group_record(self._salt, self._offset, self._durable_offset)
-        commit = form.commit_record(self._commit_index) if commits else b""
-        data = group.encode(head, commit, self._segments[-1].cipher, self._entropy)
-        try:
-            self._file.pwrite(data, self._offset)
-        except OSError as error:
-            self._fail(error)
+        commit = form.commit_record(self._commit_index) if self._commit_index > self._durable_commit else b""
+        data = group.encode(head, commit, self._current.cipher, self._entropy)
+        if new_segment:  # a file that a crash may leave as the spare must hold no records
+            steps.append(partial(self._file.pwrite, data, self._offset))
+        else:
+            try:
+                self._file.pwrite(data, self._offset)
+            except OSError as error:
+                self._fail(error)
+        if group.syncs_directory:
+            steps.append(self._files.sync_directory)
         self._offset += len(data)
         self._unmarked = True
+        last = self.entries[-1][1:]
+        self._written_index = last[0]
         state = (self._term, self._voted_for, self._commit_index, self._configuration)
-        return self._offset, self.entries[-1][1:], state, group.truncations, new_segment
+        work = partial(_run_all, [*steps, self._file.sync]) if steps else self._file.sync
+        return work, (self._offset, last, state, group.truncations, new_segment, len(self._removed))
 
     def _mark_durable(self, written: WrittenBatch) -> None:
-        self._durable_offset, self._written_last, self._written, truncations, new_segment = written
-        self._durable_index, self._durable_commit = self._written_last[0], self._written[2]
+        self._durable_offset, self._written_last, self._written, truncations, new_segment, removed = written
+        self._durable_index, self._durable_commit = self._written_index, self._written[2]
+        if removed:
+            del self._removed[:removed]
+        if new_segment:
+            self._segments.append(self._current)  # only now may compaction drop the segments before it
+            with self._fail_journal_on_os_error():
+                self._files.preallocate_missing_files()
         for cut in truncations:
             for segment in self._segments:
                 segment.on_log_truncated(*cut)
-        if new_segment:
-            with self._fail_journal_on_os_error():
-                self._files.preallocate_missing_files()
 
     def _mark_all_durable(self) -> None:
         """Record that the whole in-memory state is durable, and clear the buffer."""
         _, index, term = self.entries[-1]
         self._group = WriteBatch()
-        self._durable_index, self._written_last = index, (index, term)
+        self._durable_index = self._written_index = index
+        self._written_last = (index, term)
         self._written = (self._term, self._voted_for, self._commit_index, self._configuration)
         self._durable_commit = self._commit_index
 
     # -- segments
 
-    def _roll_segment(self, room: int, reserve: bool) -> None:
+    def _roll_segment(self, room: int, reserve: bool) -> list[DiskWork]:
         """Start a new segment with at least `room` bytes for records.
 
         Its header holds the term, vote, commit index and configuration as of the last sync. Changes since then are
@@ -556,20 +596,21 @@ class Journal:
         """
         term, voted_for, commit_index, configuration = self._written
         state = state_header(0, self._written_last, term, voted_for, commit_index, configuration)
-        self._begin_segment(state, room, reserve=reserve)
+        return self._begin_segment(state, room, reserve=reserve)
 
-    def _begin_segment(self, state: form.SegmentHeader, room: int, *, reserve: bool) -> None:
+    def _begin_segment(self, state: form.SegmentHeader, room: int, *, reserve: bool) -> list[DiskWork]:
+        """Switch to a new file. Returns the steps that must run before any record is written to it."""
         salt = self._entropy(form.SALT_BYTES)
         header = state._replace(sequence=self._segments[-1].sequence + 1, previous_end=self._offset, salt=salt)
         with self._fail_journal_on_os_error():
-            if self._offset > self._durable_offset:
-                self._file.sync()  # a mark at the end, which the new header is about to call durable
-            segment, file, start = self._files.begin(header, room, reserve=reserve)
-            self._file.close()
-            self._capacity = file.size()
-        self._segments.append(segment)
-        self._file, self._salt = file, salt
-        self._offset = self._durable_offset = start
+            new = self._files.prepare(header, room, reserve=reserve)
+            self._capacity = new.file.size()
+        # The old file may end with an unsynced mark, which the new header calls durable.
+        steps: list[DiskWork] = [self._file.sync] if self._offset > self._durable_offset else []
+        steps += (self._file.close, partial(self._files.publish, new))
+        self._current, self._file, self._salt = new.segment, new.file, salt
+        self._offset = self._durable_offset = len(new.head)
+        return steps
 
     def _free_dropped_entries(self) -> None:
         """Do a bounded part of the compaction work: free some dropped entries, and remove at most one segment."""
@@ -579,17 +620,26 @@ class Journal:
 
     def _drop_segment(self) -> None:
         """Remove the oldest segment if it is obsolete, and any older segment files that a crash has brought back."""
-        segments = self._segments
+        segments, obsolete = self._segments, []
         if segments[0].sequence < self._drop_below:
-            del segments[0]
+            obsolete.append(segments.pop(0))
             gone = segments[0].base_index - self.entries[0][1]
             self._dropped += self.entries[:gone]
             del self.entries[:gone], self._bytes[:gone]
         if segments[0].sequence >= self._drop_below:
             self._drop_below = 0
+        self._remove_segments(obsolete)
+
+    def _remove_segments(self, obsolete: list[Segment]) -> None:
+        """Remove the files of the `obsolete` segments, and all older ones."""
         with self._fail_journal_on_os_error():
-            self._files.remove_obsolete(segments[0].sequence)
+            removed = self._files.remove_obsolete(self._segments[0].sequence)
             self._files.preallocate_missing_files()
+        # A segment that reappears after a crash is harmless, unless its key has been discarded meanwhile.
+        if removed and self._files.vault.has_keys:
+            self._removed += obsolete
+            self._group.syncs_directory = True
+            self._request_sync()
 
     def _write_durability_mark(self) -> None:
         """Append a marker (a group without records) which states that everything before it is durable.

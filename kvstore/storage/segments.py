@@ -2,16 +2,17 @@
 
     0000000000000007.seg    segment 7; the one with the highest number is written to
     spare, reserve          allocated, not yet part of the journal
+    next                    the former spare or reserve, while its header is being synced
 
 A preallocated file is renamed to a segment only after its header is durable, and records are only written into
 preallocated space. So a full disk is detected when the spare file is created, never in the middle of a write. The
-reserve file lets a node with a full disk still accept deletes and snapshots; `begin` uses it only if asked to.
+reserve file lets a node with a full disk still accept deletes and snapshots; `prepare` uses it only if asked to.
 """
 
 import errno
 import os
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvstore import limits
 from kvstore.encryption.cipher import Cipher
@@ -25,6 +26,7 @@ from kvstore.storage.journal_format import replay_sealed
 
 SPARE_FILE: Final = "spare"
 RESERVE_FILE: Final = "reserve"
+_NEXT_FILE: Final = "next"
 _SUFFIX: Final = ".seg"
 DISK_FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
@@ -62,6 +64,14 @@ class Segment:
             self.base_index, self.base_term = last_index, last_term
 
 
+class NewSegment(NamedTuple):
+    """A segment that is not part of the journal on disk yet, with its open file and its encoded header."""
+
+    segment: Segment
+    file: File
+    head: bytes
+
+
 class SegmentFiles:
     """Creates, lists and removes the journal's segment files in `directory`.
 
@@ -91,6 +101,8 @@ class SegmentFiles:
 
         That run may have crashed after writing a segment header into one of them, but before renaming the file.
         """
+        if self._disk.exists(unfinished := self._path_of(_NEXT_FILE)):
+            self._disk.remove(unfinished)
         for name in (RESERVE_FILE, SPARE_FILE):
             path = self._path_of(name)
             if self._disk.exists(path):
@@ -122,11 +134,11 @@ class SegmentFiles:
         """The number of bytes of records that the next segment can hold; 0 if no file is preallocated for it."""
         return self.segment_bytes - limits.SEGMENT_HEADER_BYTES if self.preallocated else 0
 
-    def begin(self, header: form.SegmentHeader, room: int, *, reserve: bool) -> tuple[Segment, File, int]:
-        """Turn a preallocated file into a new, durable segment with at least `room` bytes for records.
+    def prepare(self, header: form.SegmentHeader, room: int, *, reserve: bool) -> NewSegment:
+        """Take a preallocated file for a new segment with at least `room` bytes for records. `publish` must follow.
 
-        The reserve file is used only if `reserve` is true and there is no spare file. Returns the segment, its open
-        file and the offset of its first record. Raises StorageFull, with nothing changed, if there is no disk space.
+        The reserve file is used only if `reserve` is true and there is no spare file. Raises StorageFull, with nothing
+        changed, if there is no disk space.
         """
         self.preallocate_missing_files()
         name = SPARE_FILE if SPARE_FILE in self.preallocated else RESERVE_FILE
@@ -139,13 +151,22 @@ class SegmentFiles:
             head, cipher = form.encode_sealed_header(header, self.vault, key_id)
         if self.preallocated[name].size() < len(head) + room and not self._allocate(name, len(head) + room):
             raise StorageFull(f"there is no room for {room} bytes of journal")
-        file = self.preallocated.pop(name)
-        file.pwrite(head, 0)
-        file.sync()
+        # This frees its name, so that another spare can be allocated while `publish` waits for the disk.
+        self._disk.rename(self._path_of(name), self._path_of(_NEXT_FILE))
         path = self.path(header.sequence)
-        self._disk.rename(self._path_of(name), path)
+        segment = Segment(header.sequence, path, header.base_index, header.base_term, key_id, cipher)
+        return NewSegment(segment, self.preallocated.pop(name), head)
+
+    def publish(self, new: NewSegment) -> None:
+        """Durably make `new` the last segment. It may run in another thread."""
+        new.file.pwrite(new.head, 0)
+        new.file.sync()
+        self._disk.rename(self._path_of(_NEXT_FILE), new.segment.path)
+        self.sync_directory()
+
+    def sync_directory(self) -> None:
+        """Make the creation and removal of segments durable. It may run in another thread."""
         self._disk.sync_dir(self._directory)
-        return Segment(header.sequence, path, header.base_index, header.base_term, key_id, cipher), file, len(head)
 
     def cipher_of(self, head: form.SegmentHeader) -> Cipher | None:
         """The cipher of the segment with header `head`; None if unencrypted. Raises WrongKey and CorruptData."""
@@ -153,17 +174,15 @@ class SegmentFiles:
             return None
         return self.vault.unwrap(self.path(head.sequence), head.key.key_id, head.key.wrapped, head.key.context)
 
-    def remove_obsolete(self, before: int) -> None:
-        """Remove all segments whose sequence number is below `before`.
+    def remove_obsolete(self, before: int) -> bool:
+        """Remove all segments whose sequence number is below `before`, and return whether there were any.
 
-        The removal is normally not synced, so they may reappear after a crash, which is harmless. With encryption it is
-        synced, because the key that is needed to read them may be discarded afterwards.
+        Until `sync_directory` they may reappear after a crash.
         """
         void = [sequence for sequence in self.sequences() if sequence < before]
         for sequence in void:
             self._disk.remove(self.path(sequence))
-        if void and self.vault.has_keys:
-            self._disk.sync_dir(self._directory)
+        return bool(void)
 
     def close(self) -> None:
         """Close the spare and reserve files. They stay on disk for the next start."""
@@ -250,9 +269,10 @@ def create_first_segment(files: SegmentFiles, entropy: Callable[[int], bytes]) -
     """Create the first segment of a new, empty journal. Raises StorageFull."""
     salt = entropy(form.SALT_BYTES)
     header = state_header(form.FLAG_STARTS_LOG, (1, 0), 0, None, 1, Configuration(0, ()))._replace(salt=salt)
-    segment, file, start = files.begin(header, 0, reserve=True)
-    found = RecoveredJournal(form.LogState(header), [segment], file, salt)
-    found.start = found.end = found.mark = found.last_group = start
+    new = files.prepare(header, 0, reserve=True)
+    files.publish(new)
+    found = RecoveredJournal(form.LogState(header), [new.segment], new.file, salt)
+    found.start = found.end = found.mark = found.last_group = len(new.head)
     return found
 
 

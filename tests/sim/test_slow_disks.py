@@ -2,6 +2,7 @@
 
 import pytest
 
+from kvstore.testing.cluster import SIM_SEGMENT_BYTES
 from tests.support.store.sim_levels import ALL, NODES, ONE, QUORUM, others, running, start_write, value, write
 
 
@@ -62,3 +63,31 @@ def test_timeouts_return_to_normal_when_the_disks_recover(cluster):
     cluster.power_off(former)
     cluster.run_for(1.2)
     assert cluster.leader() in others(former)
+
+
+@pytest.mark.parametrize("level", [ONE, QUORUM, ALL])
+def test_new_segments_never_block_the_leader(cluster, level):
+    leader = cluster.leader()
+    journal, loop = cluster.monitors[leader].journal, cluster.processes[leader].loop
+    cluster.run_for(1.0)
+    slow_down(cluster, 0.8, [leader])
+    began, first = cluster.time.now, journal.segments[-1].sequence
+    while journal.segments[-1].sequence < first + 2:
+        write(cluster, leader, b"k", bytes(SIM_SEGMENT_BYTES // 8), level, timeout_s=10.0)
+        cluster.run_for(0.5)
+    assert loop.blocked_until <= began
+    assert cluster.leader() == leader
+
+
+def test_a_vote_on_a_hung_disk_neither_blocks_the_node_nor_counts(cluster):
+    leader = cluster.leader()
+    hung, _ = others(leader)
+    write(cluster, leader, b"k", b"v", ALL)
+    cluster.hang_disk(hung, 3.0)
+    cluster.kill(leader)
+    cluster.run_for(2.0)
+    assert not cluster.monitors[hung].journal.is_term_durable
+    assert cluster.processes[hung].loop.blocked_until < cluster.time.now
+    assert not any(running(cluster, name).engine.leads for name in others(leader))
+    cluster.run_for(6.0)
+    write(cluster, hung, b"k", b"v", timeout_s=5.0)

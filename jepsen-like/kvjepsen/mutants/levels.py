@@ -30,13 +30,15 @@ from kvstore.transport.messages import Append
 @contextmanager
 def level_one_acknowledged_before_fsync() -> Iterator[None]:
     """A write at level ONE is acknowledged before it is on the disk."""
-    sync = HintLog._sync
 
-    def skip_sync(self: HintLog) -> None:
-        with mock.patch.object(self._journal, "sync", return_value=None):
-            sync(self)
+    def skip_sync(self: HintLog, *, reserve: bool = False) -> None:
+        unsynced, self._unsynced = self._unsynced, []
+        self._acknowledge(unsynced)
+        if reserve or self._unsynced_states:
+            flush(self, reserve=reserve)
 
-    with mock.patch.object(HintLog, "_sync", skip_sync):
+    flush = HintLog._flush
+    with mock.patch.object(HintLog, "_flush", skip_sync):
         yield
 
 

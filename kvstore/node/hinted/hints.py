@@ -26,7 +26,6 @@ import os
 import random
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
@@ -46,7 +45,7 @@ from kvstore.node.quota import Quota
 from kvstore.state.machine import Machine, MachineOwner
 from kvstore.storage.disk import DiskExecutor
 from kvstore.storage.journal import Journal, JournalFailed
-from kvstore.storage.segments import Segment, last_index_before_key
+from kvstore.storage.segments import last_index_before_key
 
 log = structlog.get_logger()
 
@@ -90,16 +89,15 @@ class HintLog:
         state: MachineOwner,
         wake: Callable[[], None],
         on_failure: Callable[[Exception], None],
+        executor: DiskExecutor,
         monotonic: Callable[[], float] = lambda: 0.0,
         synced: Callable[[float], None] = lambda _seconds: None,
-        executor: Callable[[], DiskExecutor | None] = lambda: None,
         quota: Quota | None = None,
     ) -> None:
         """Load the hints from `journal`. Raises CorruptData.
 
         `on_failure` is called when the log can no longer be written. `wake` is called when there are new hints to
-        forward. `synced` gets the duration of each sync. `executor` returns an executor for background syncs
-        while the disk is too slow to sync on the event loop, and otherwise None.
+        forward. `synced` gets the duration of each sync. `executor` runs the syncs.
         """
         self._journal = journal
         self._node = node
@@ -118,6 +116,7 @@ class HintLog:
         self._pending: deque[Hint] = deque()
         self._bytes = 0
         self._unsynced: list[tuple[Hint, asyncio.Future[Hint]]] = []
+        self._unsynced_states: deque[tuple[int, Callable[[], None]]] = deque()  # position and callback of each record
         self._by_idempotency_key: dict[bytes, Hint] = {}
         self._spans: dict[int, tuple[int, int]] = {}  # epoch -> (first, last sequence that is pending)
         self._moved: dict[tuple[int, int], tuple[int, int]] = {}
@@ -228,50 +227,51 @@ class HintLog:
         self._bytes += hint_bytes(op)
         return future
 
-    def _flush(self) -> None:
-        """Sync the buffered writes; in the background if the disk is slow, so that heartbeats are not delayed."""
-        journal, executor = self._journal, self._executor()
-        if journal.background_sync:
+    def _flush(self, *, reserve: bool = False) -> None:
+        """Start a sync of the buffered records, unless one is running.
+
+        With `reserve`, and for state records, it may use the disk space that is reserved for a full disk.
+        """
+        journal = self._journal
+        if journal.background_sync or not journal.dirty or journal.failed:
             return
-        if executor is not None and self._unsynced and journal.only_entries:
-            with suppress(StorageFull, JournalFailed):  # `_sync` meets the same error, and handles it
-                journal.sync_in_background(executor, partial(self._on_flushed, self._monotonic()))
-                return
-        self._sync()
+        reserve = reserve or bool(self._unsynced_states) or not self._unsynced
+        try:
+            journal.sync_in_background(self._executor, partial(self._on_flushed, self._monotonic()), reserve=reserve)
+        except StorageFull as full:
+            if reserve:
+                self._fail(full)
+            else:
+                self._roll_back(full)
+        except JournalFailed as error:
+            self._fail(error)
 
     def _on_flushed(self, began: float) -> None:
-        self._synced(self._monotonic() - began)
-        durable = sum(hint.position <= self._journal.durable_index for hint, _ in self._unsynced)
-        done, self._unsynced = self._unsynced[:durable], self._unsynced[durable:]
-        self._acknowledge(done)
-        if self._unsynced:
+        journal, states = self._journal, self._unsynced_states
+        try:
+            journal.check()
+            self._synced(self._monotonic() - began)
+            durable = sum(hint.position <= journal.durable_index for hint, _ in self._unsynced)
+            done, self._unsynced = self._unsynced[:durable], self._unsynced[durable:]
+            self._acknowledge(done)
+            while states and states[0][0] <= journal.durable_index:
+                states.popleft()[1]()
+        except JournalFailed as error:
+            self._fail(error)
+        if journal.dirty:
             self._loop.call_soon(self._flush)
 
-    def _sync(self, *, reserve: bool = False) -> None:
-        """Make the accepted writes durable, then acknowledge them.
-
-        If `reserve` is true, the sync may use the disk space that is reserved for a full disk.
-        """
-        if self._journal.background_sync:
-            self._journal.background_sync.finish()
+    def _fail(self, error: Exception) -> None:
         unsynced, self._unsynced = self._unsynced, []
-        if not unsynced:
-            return
-        began = self._monotonic()
-        try:
-            self._journal.sync(reserve=reserve)
-        except StorageFull as full:
-            self._roll_back(unsynced, full)
-            if reserve:
-                self._on_failure(full)
-            return
-        except JournalFailed as error:
-            for _, future in unsynced:
-                future.cancel()  # their outcome is unknown, and the node is about to stop
-            self._on_failure(error)
-            return
-        self._synced(self._monotonic() - began)
-        self._acknowledge(unsynced)
+        for _, future in unsynced:
+            future.cancel()  # their outcome is unknown, and the node is about to stop
+        self._on_failure(error)
+
+    def _flush_and_wait(self, *, reserve: bool = False) -> None:
+        """Block the event loop until the accepted writes are durable and acknowledged."""
+        self._executor.finish()
+        self._flush(reserve=reserve)
+        self._executor.finish()
 
     def _acknowledge(self, durable: list[tuple[Hint, "asyncio.Future[Hint]"]]) -> None:
         for hint, future in durable:
@@ -281,8 +281,9 @@ class HintLog:
                 future.set_result(hint)
         self._wake()
 
-    def _roll_back(self, unsynced: list[tuple[Hint, "asyncio.Future[Hint]"]], full: StorageFull) -> None:
+    def _roll_back(self, full: StorageFull) -> None:
         """Undo writes for which the disk had no room after all. None of them was written."""
+        unsynced, self._unsynced = self._unsynced, []
         self._journal.truncate(unsynced[0][0].position)
         self._sequence = unsynced[0][0].sequence - 1
         for hint, future in unsynced:
@@ -339,7 +340,7 @@ class HintLog:
             self._durable_position = self._settled.popleft()[1]
         self._journal.set_commit(self._durable_position)
         self.due = self.unsettled
-        if self._dropped_bytes > limits.HINT_SEGMENT_BYTES and not self._unsynced:
+        if self._dropped_bytes > limits.HINT_SEGMENT_BYTES:
             self._compact()
 
     def on_refused(self) -> None:
@@ -371,33 +372,27 @@ class HintLog:
     def _compact(self) -> None:
         """Drop the records of applied hints from disk and memory. The hybrid clock's value is saved first."""
         self._dropped_bytes = 0
-        if not self._journal.has_room(limits.HINT_OVERHEAD_BYTES):
-            return
-        try:
-            self._write_state_record()
-            self._journal.compact(self._durable_position, 0)
-        except JournalFailed as error:
-            self._on_failure(error)
+        if self._journal.has_room(limits.HINT_OVERHEAD_BYTES):
+            self._write_state_record(partial(self._journal.compact, self._durable_position, 0))
 
-    def _write_state_record(self) -> None:
-        """Durably write a record with the hybrid clock's value and the `retired` flag.
+    def _write_state_record(self, on_durable: Callable[[], None]) -> None:
+        """Write a record with the hybrid clock's value and the `retired` flag, and then call `on_durable`.
 
         Raises JournalFailed, or StorageFull, in which case nothing was written.
         """
         highest = self._clock.highest()
         record = msgpack.packb((highest.ms, highest.counter, int(self.retired), 0))
+        if not (self._journal.has_room(len(record)) or self._journal.fits_with_reserve(len(record), kept=True)):
+            raise StorageFull("this node has no room on disk for its hint log")
         position = self._journal.entries[-1][1] + 1
         self._journal.append(record, position, self._term)
-        try:
-            self._journal.sync(reserve=True)
-        except StorageFull:
-            self._journal.truncate(position)
-            raise
+        self._unsynced_states.append((position, on_durable))
+        self._flush()
 
     @property
-    def segments(self) -> tuple[Segment, ...]:
-        """The files of the log, oldest first."""
-        return self._journal.segments
+    def key_ids(self) -> list[int]:
+        """The encryption key of each file of the log."""
+        return self._journal.key_ids
 
     def switch_to_active_key(self, key_id: int) -> None:
         """Start a new segment that is encrypted with the active key `key_id`, and drop unneeded older segments.
@@ -405,34 +400,30 @@ class HintLog:
         Raises StorageFull and JournalFailed.
         """
         self._journal.switch_to_active_key()
+        self._flush()
         behind = last_index_before_key(self._journal.segments, key_id)
-        if behind and not self._unsynced and (self._durable_position >= behind or not self.unsettled):
+        if behind and not self._unsynced_states and (self._durable_position >= behind or not self.unsettled):
             self._durable_position = max(self._durable_position, behind)
             self._journal.set_commit(self._durable_position)
-            self._write_state_record()  # the clock's value may be stored nowhere else
-            self._journal.compact(behind, 0)
+            # The clock's value may be stored nowhere else.
+            self._write_state_record(partial(self._journal.compact, behind, 0))
 
-    def retire(self, retired: bool) -> None:
-        """Durably set the `retired` flag. While it is true, this node accepts no writes at level ONE.
+    def retire(self, retired: bool, on_durable: Callable[[], None] = lambda: None) -> None:
+        """Set the `retired` flag. While it is true, this node accepts no writes at level ONE.
 
-        Raises StorageFull and JournalFailed.
+        When `on_durable` is called, all earlier writes are acknowledged too. Raises StorageFull and JournalFailed.
         """
-        if retired != self.retired:
-            self._sync()
-            self.retired = retired
-            try:
-                self._write_state_record()
-            except JournalFailed as error:
-                self._on_failure(error)
-                raise
+        self.retired = retired
+        self._write_state_record(on_durable)
 
     def _start_new_epoch(self, above: int, since: int) -> None:
         """Start an epoch (a new series of sequence numbers) greater than `above`, and move pending writes into it.
 
         Only unapplied writes whose epoch is at least `since` are moved. Writes of older epochs were applied, or belong
-        to another copy of this data directory.
+        to another copy of this data directory. It waits for the disk, so that no hint is pending under two numbers.
+        Only a restored directory or a cluster that has lost hints leads here.
         """
-        self._sync()
+        self._flush_and_wait()
         applied = self._state.machine.hint_result
         own = [
             hint
@@ -450,7 +441,7 @@ class HintLog:
             self._moved[hint.epoch, hint.sequence] = (self.epoch, self._sequence)
             self._unsynced.append((moved, self._loop.create_future()))
             self._bytes += hint_bytes(moved.op)
-        self._sync(reserve=True)
+        self._flush_and_wait(reserve=True)
         while self._pending and self._pending[0].epoch != self.epoch:
             self._drop_hint(self._pending.popleft())
         while len(self._moved) > limits.HINTS_PENDING_MAX:

@@ -6,6 +6,7 @@ left. If it is not removed after all, it resumes when RETIREMENT_TIMEOUT_S has p
 member never has one. Retirement survives a restart, because the member may have been removed meanwhile.
 """
 
+import asyncio
 from contextlib import suppress
 from typing import Any, Final
 
@@ -59,7 +60,7 @@ class Retirement:
         """
         try:
             if name == self._context.engine.name:
-                return await self._retire_this_node()
+                return await self._retire_this_node(at)
             answer = await self._context.calls.call(name, CALL_RETIRE, [], at)
         except (Expired, NotSent, PeerGone, KvError):
             return None
@@ -68,9 +69,11 @@ class Retirement:
                 return left
         return None
 
-    async def _retire_this_node(self) -> int:
+    async def _retire_this_node(self, at: float) -> int:
         self._until = self._context.deadline_in(RETIREMENT_TIMEOUT_S)
-        self._hints.retire(True)
+        durable: asyncio.Future[None] = self._context.loop.create_future()
+        self._hints.retire(True, lambda: None if durable.done() else durable.set_result(None))
+        await self._context.deadlines.wait(durable, at)
         try:
             await self._drains.drain_local(self._context.deadline_in(DRAIN_S_MAX))
         except Expired:
@@ -80,4 +83,4 @@ class Retirement:
     async def _serve_retire_call(self, _peer: str, body: list[Any]) -> list[Any]:
         if body:
             raise BadRequest("a request to retire has no body")
-        return [await self._retire_this_node()]
+        return [await self._retire_this_node(self._context.deadline_in(RETIREMENT_TIMEOUT_S))]

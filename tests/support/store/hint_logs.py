@@ -78,6 +78,24 @@ class FakeMachine:
         return key in self.keys
 
 
+class ImmediateDisk:
+    """A disk executor whose work is complete when `start` returns."""
+
+    def start(self, work: Callable[[], None], done: Callable[[OSError | None], None]) -> None:
+        try:
+            work()
+        except OSError as error:
+            done(error)
+        else:
+            done(None)
+
+    def start_and_wait(self, work: Callable[[], None], done: Callable[[OSError | None], None], wait_s: float) -> None:
+        self.start(work, done)
+
+    def finish(self) -> None:
+        pass
+
+
 class HintLogFixture:
     """A hint log as one process of a node opens it.
 
@@ -115,6 +133,7 @@ class HintLogFixture:
             clock=self.clock,
             wake=self._count_wakeup,
             on_failure=self.failures.append,
+            executor=ImmediateDisk(),
         )
 
     def _count_wakeup(self) -> None:

@@ -327,8 +327,7 @@ def test_a_failed_write_of_a_member_that_retires_stops_the_node() -> None:
     disk = node_disk()
     node = HintLogFixture(disk)
     disk.failing["sync"] = errno.EIO
-    with pytest.raises(JournalFailed):
-        node.log.retire(True)
+    node.log.retire(True, lambda: pytest.fail("it is not durable"))
     assert [type(failure) for failure in node.failures] == [JournalFailed]
 
 

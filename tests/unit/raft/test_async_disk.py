@@ -63,8 +63,15 @@ def test_deposed_leader_completes_pending_fsync_before_replying(lab: Lab) -> Non
     index, term = leader.journal.entries[-1][1], leader.member.term
     assert leader.disk_job is not None
     other = wire.Append(term + 1, 1, before[1], before[2], before[1], False, False, [(term + 1, b"\x00y")])
+    replies = lab.wires[leader.name, first.name]
+    replies.clear()
     leader.member.peer_message(first.name, other)
+    for _ in ("the truncated entry", "the new term and its entry"):
+        leader.run()
+        assert (list(replies), leader.journal.durable_index) == ([], index - 1)
+        leader.finish()
     leader.run()
+    assert [(reply.term, reply.index) for reply in replies] == [(term + 1, index)]
     assert leader.disk_job is None
     assert leader.journal.entries[-1] == (b"\x00y", index, term + 1)
     assert leader.journal.durable_index == index
