@@ -431,8 +431,8 @@ class SimDiskExecutor:
         if work is None or done is None or timer is None:
             return
         timer.cancel()
-        blocked_until = self._loop.blocked_until
+        blocked_until, is_early = self._loop.blocked_until, timer.at > self._loop.now
         failed = _error_of(work)
         # The work ran in parallel: the loop blocks only for its remaining time.
-        self._loop.blocked_until = max(blocked_until, timer.at) if self._sync_s() else blocked_until
+        self._loop.blocked_until = timer.at if is_early and self._sync_s() else blocked_until
         done(failed)
