@@ -22,6 +22,8 @@ CERTIFICATES: Final = "certificates"
 DUPLICATE_PROCESS: Final = "runs_twice"
 DATA_NEARLY_FULL: Final = "data_nearly_full"
 DATA_FULL: Final = "data_full"
+DATABASE_NEARLY_FULL: Final = "database_nearly_full"
+DATABASE_FULL: Final = "database_full"
 CERTIFICATE_EXPIRED: Final = "certificate_expired"
 REMOVED: Final = "removed"
 CODES: Final = (
@@ -33,6 +35,8 @@ CODES: Final = (
     DUPLICATE_PROCESS,
     DATA_NEARLY_FULL,
     DATA_FULL,
+    DATABASE_NEARLY_FULL,
+    DATABASE_FULL,
     CERTIFICATE_EXPIRED,
     REMOVED,
 )

@@ -16,9 +16,11 @@ from kvstore.encryption.reloader import KeyReloader
 from kvstore.model.features import LEVEL
 from kvstore.model.membership import majority
 from kvstore.node.alarms import CERTIFICATE_EXPIRED, Alarm
+from kvstore.node.database_alarms import update_database_alarms
 from kvstore.node.node import Node
 from kvstore.node.recovery.backup_schedule import ScheduledBackups
 from kvstore.node.watches import Watches
+from kvstore.state.eviction.policies import DatabaseUsage
 from kvstore.storage.disk import OsDisk
 from kvstore.telemetry.audit import AuditLog
 from kvstore.telemetry.logging import dropped_lines
@@ -62,6 +64,7 @@ class Monitor:
     def _check(self) -> None:
         self.start()
         self._node.quota.update_alarms()
+        update_database_alarms(self._node.alarms, self._node.name, self._node.machine.database_usage())
         if self._tls is not None:
             self._check_certificate(self._tls.contexts.expires_s)
         if self._peer_check is None or self._peer_check.done():
@@ -124,6 +127,9 @@ def publish_node(metrics: Metrics, node: Node, transport: PeerTransport, cluster
         ("kv_store_keys", lambda: len(node.machine)),
         ("kv_data_bytes", lambda: node.machine.data_bytes),
         ("kv_data_limit_bytes", lambda: node.quota.bytes_max),
+        ("kv_database_bytes", lambda: _by_database(node, lambda usage: usage.size)),
+        ("kv_database_unevictable_bytes", lambda: _by_database(node, lambda usage: usage.unevictable)),
+        ("kv_database_limit_bytes", lambda: _by_database(node, lambda usage: usage.bytes_max)),
         ("kv_store_compacted_revision", lambda: node.machine.compacted),
         ("kv_streams", lambda: len(node.machine.streams)),
         ("kv_stream_events", lambda: node.machine.streams.events),
@@ -241,6 +247,10 @@ def publish_backups(metrics: Metrics, scheduled: ScheduledBackups) -> None:
     metrics.watch("kv_backup_failures_total", lambda: scheduled.failed_total)
     metrics.watch("kv_backup_last_seconds", lambda: scheduled.last_s)
     metrics.watch("kv_backup_interval_seconds", lambda: scheduled.schedule.every_s)
+
+
+def _by_database(node: Node, value: Callable[[DatabaseUsage], int]) -> dict[str, float]:
+    return {str(database): value(usage) for database, usage in node.machine.database_usage().items()}
 
 
 def _margin(node: Node) -> int:

@@ -266,6 +266,18 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
             _gauge_row("kv_store_keys", "Keys in the store."),
             _gauge_row("kv_data_bytes", "Estimated memory of the stored data.", unit="bytes"),
             _gauge_row("kv_data_limit_bytes", "This node's bound on stored data (`data_bytes_max`).", unit="bytes"),
+            _gauge_row(
+                "kv_database_bytes", "Memory of each Redis database that has a bound.", "database", unit="bytes"
+            ),
+            _gauge_row(
+                "kv_database_unevictable_bytes",
+                "Memory of such a database that eviction cannot free. At its bound, writes are refused.",
+                "database",
+                unit="bytes",
+            ),
+            _gauge_row(
+                "kv_database_limit_bytes", "The bound of a Redis database (`dbN_bytes_max`).", "database", unit="bytes"
+            ),
             _gauge_row("kv_store_compacted_revision", "Revision below which history is forgotten."),
             _gauge_row("kv_streams", "Streams of events."),
             _gauge_row("kv_stream_events", "Events in all streams."),

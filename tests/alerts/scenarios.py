@@ -135,6 +135,15 @@ def full_memory(lab: AlertCluster) -> Iterator[None]:
 
 
 @contextmanager
+def full_database(lab: AlertCluster) -> Iterator[None]:
+    with lab.client() as client:
+        client.change_setting("db2_bytes_max", 1_000)
+        client.put(b"__db2__:index", bytes(1_000))
+        yield
+        client.delete(b"__db2__:index")
+
+
+@contextmanager
 def corrupted_value(lab: AlertCluster) -> Iterator[None]:
     victim = lab.followers()[0]
     with lab.client() as client:
@@ -338,6 +347,7 @@ SCENARIOS: Final = (
     Scenario(("KvRequestsRefused",), "more leases are requested than the limit allows", too_many_leases),
     Scenario(("KvDiskNearlyFull", "KvStorageFull"), "a follower's disk has no room (ENOSPC)", full_disk),
     Scenario(("KvDataNearlyFull", "KvDataFull"), "a put takes the stored data beyond its bound", full_memory),
+    Scenario(("KvDatabaseNearlyFull", "KvDatabaseFull"), "a put takes a database beyond its bound", full_database),
     Scenario(("KvAuthRefused",), "auth is enabled, and requests come without a token", unauthenticated_requests),
     Scenario(
         ("KvCertificateExpires",),

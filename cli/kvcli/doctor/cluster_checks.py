@@ -12,6 +12,9 @@ from kvstore.model.membership import majority
 from kvstore.model.results import ClusterView, MemberView
 from kvstore.util.plurals import plural
 
+_DATABASE_ADVICE: Final = (
+    "delete keys ('kv du --database N'), raise the bound, or let it evict: docs/runbooks/store-full.md"
+)
 # The remedy for each alarm. Some alarms name their own.
 _ADVICE: Final = {
     "divergence": "keep the data directory of the member that differs, and replace that member: "
@@ -19,6 +22,8 @@ _ADVICE: Final = {
     "runs_twice": "stop the older process; the newer one has taken its place",
     "data_nearly_full": "delete keys ('kv du'), or raise 'data_bytes_max': docs/runbooks/store-full.md",
     "data_full": "stop the runaway client, and delete its keys ('kv du'): docs/runbooks/store-full.md",
+    "database_nearly_full": _DATABASE_ADVICE,
+    "database_full": _DATABASE_ADVICE,
     "clock_drift": "synchronize its clock with NTP or chrony",
     "backup_failed": "check that its backup directory is mounted, writable and not full",
     "certificates": "repair the files before the node restarts: docs/runbooks/expired-certificates.md",

@@ -158,6 +158,32 @@ groups:
             Puts are refused with 507; reads and deletes still work. Stop the client that writes too much and delete
             its keys. Writes resume as soon as the data is below the limit.
           runbook: docs/runbooks/store-full.md
+      - alert: KvDatabaseNearlyFull
+        expr: >-
+          max by (job, database) (kv_database_unevictable_bytes{job="kvstore"} / kv_database_limit_bytes{job="kvstore"})
+          > 0.8
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Keys that Redis database {{ $labels.database }} cannot evict take {{ $value | humanizePercentage }} of its bound'
+          description: >-
+            At 100% the database refuses writes. Find the keys with kv du --database, and delete them or give them
+            a time to live. Or raise the bound, or change the eviction policy.
+          runbook: docs/runbooks/store-full.md
+      - alert: KvDatabaseFull
+        expr: >-
+          max by (job, database) (kv_database_unevictable_bytes{job="kvstore"} / kv_database_limit_bytes{job="kvstore"})
+          >= 1
+        for: 0s
+        labels:
+          severity: critical
+        annotations:
+          summary: 'Redis database {{ $labels.database }} has reached its bound, and can evict no key'
+          description: >-
+            Its writes are refused with STORAGEFULL; other databases still work. Delete keys, raise the bound, or
+            change the eviction policy.
+          runbook: docs/runbooks/store-full.md
       - alert: KvIntentsStuck
         expr: >-
           kv_intents_oldest_seconds{job="kvstore"} > 10

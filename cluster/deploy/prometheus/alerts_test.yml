@@ -389,6 +389,70 @@ tests:
       - eval_time: 20m
         alertname: KvDataFull
         exp_alerts: []
+  - name: KvDatabaseNearlyFull fires
+    interval: 1m
+    input_series:
+      - series: 'kv_database_unevictable_bytes{job="kvstore",instance="n1",database="2"}'
+        values: '10x10 90x30'
+      - series: 'kv_database_limit_bytes{job="kvstore",instance="n1",database="2"}'
+        values: '100x40'
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: KvDatabaseNearlyFull
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              database: '2'
+              job: kvstore
+            exp_annotations:
+              summary: 'Keys that Redis database 2 cannot evict take 90% of its bound'
+              description: >-
+                At 100% the database refuses writes. Find the keys with kv du --database, and delete them or give them
+                a time to live. Or raise the bound, or change the eviction policy.
+              runbook: docs/runbooks/store-full.md
+  - name: KvDatabaseNearlyFull does not fire
+    interval: 1m
+    input_series:
+      - series: 'kv_database_unevictable_bytes{job="kvstore",instance="n1",database="2"}'
+        values: '10x10 70x30'
+      - series: 'kv_database_limit_bytes{job="kvstore",instance="n1",database="2"}'
+        values: '100x40'
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: KvDatabaseNearlyFull
+        exp_alerts: []
+  - name: KvDatabaseFull fires
+    interval: 1m
+    input_series:
+      - series: 'kv_database_unevictable_bytes{job="kvstore",instance="n1",database="2"}'
+        values: '10x10 101x30'
+      - series: 'kv_database_limit_bytes{job="kvstore",instance="n1",database="2"}'
+        values: '100x40'
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: KvDatabaseFull
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              database: '2'
+              job: kvstore
+            exp_annotations:
+              summary: 'Redis database 2 has reached its bound, and can evict no key'
+              description: >-
+                Its writes are refused with STORAGEFULL; other databases still work. Delete keys, raise the bound, or
+                change the eviction policy.
+              runbook: docs/runbooks/store-full.md
+  - name: KvDatabaseFull does not fire
+    interval: 1m
+    input_series:
+      - series: 'kv_database_unevictable_bytes{job="kvstore",instance="n1",database="2"}'
+        values: '10x10 90x30'
+      - series: 'kv_database_limit_bytes{job="kvstore",instance="n1",database="2"}'
+        values: '100x40'
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: KvDatabaseFull
+        exp_alerts: []
   - name: KvIntentsStuck fires
     interval: 1m
     input_series:

@@ -3,8 +3,10 @@
 from types import SimpleNamespace
 from typing import Any
 
+from kvstore.node.alarms import Alarms
 from kvstore.runtime import monitoring
 from kvstore.runtime.monitoring import Monitor
+from kvstore.state.machine import Machine
 
 
 class FakeLoop:
@@ -44,7 +46,9 @@ async def test_the_leader_compares_the_members_and_a_follower_checks_its_members
 
 def test_peer_checks_do_not_overlap() -> None:
     loop = FakeLoop()
-    node: Any = SimpleNamespace(quota=SimpleNamespace(update_alarms=lambda: None))
+    node: Any = SimpleNamespace(
+        quota=SimpleNamespace(update_alarms=lambda: None), name="n1", alarms=Alarms(), machine=Machine()
+    )
     monitor = Monitor(node, loop)  # type: ignore[arg-type]
     for _ in range(40):
         loop.now += monitoring.CHECK_EVERY_S

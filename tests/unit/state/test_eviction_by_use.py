@@ -8,6 +8,8 @@ from kvstore.model import commands, steps, stream_actions
 from kvstore.model.features import EVICTION_BY_USE, FEATURE_LEVEL
 from kvstore.model.settings import EVICT_ANY, EVICT_VOLATILE
 from kvstore.model.streams import pack_fields
+from kvstore.node.alarms import Alarms
+from kvstore.node.database_alarms import update_database_alarms
 from kvstore.state.eviction import policies
 from kvstore.state.machine import Machine
 from tests.support.store.machines import apply, load
@@ -201,3 +203,11 @@ def test_member_that_keeps_loading_snapshots_evicts_the_same_keys(monkeypatch, e
             assert usage.size < usage.bytes_max or len(index.evictable) <= 1
             assert len(index.evictable) or index.spared_bytes == usage.size
     assert machine.deadlines.evicted_total > entries // 10
+
+
+def test_alarms_count_only_what_cannot_be_evicted():
+    machine, alarms = cache(), Alarms()
+    for size, codes in ((0, []), (8_000, ["database_nearly_full"]), (10_000, ["database_full"]), (0, [])):
+        write(machine, page(b"index", ttl_ms=0, size=size), *(page(b"%d" % number) for number in range(12)))
+        update_database_alarms(alarms, "n1", machine.database_usage())
+        assert [alarm.code for alarm in alarms if "database 2" in alarm.detail] == codes
