@@ -41,6 +41,7 @@ from kvstore.model.dumps import (
     part_json,
     size_problem,
 )
+from kvstore.model.features import EVICTION_BY_USE
 from kvstore.model.primitives import Level, database_prefix, prefix_end, successor
 from kvstore.node import queries
 from kvstore.node.datatypes import keys
@@ -206,7 +207,10 @@ async def post_restore(services: Services, request: Request, raw_key: str, query
     await slices.take(limits.DUMP_ELEMENTS_MAX)
     parts = _checked_parts(body)
     of_parts = [restore.restore_steps(part) for part in parts]
-    op = commands.atomic_batch((), [step for each in of_parts for step in each], idempotency_token)
+    pins = restore.pin_steps(parts)
+    if pins and (await services.store.view(queries.settings(), timeout_s=_left_s(at)))[0] < EVICTION_BY_USE:
+        pins = []
+    op = commands.atomic_batch((), [step for each in (*of_parts, pins) for step in each], idempotency_token)
     written = await services.store.write(op, level=level, timeout_s=_left_s(at))
     results = iter(steps.unpack_results(written.result.detail))
     errors = [restore.first_error_message(each, [next(results) for _ in each]) for each in of_parts]

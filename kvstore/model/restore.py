@@ -13,6 +13,7 @@ from kvstore.model.dumps import (
     StreamLastId,
     StreamPending,
 )
+from kvstore.model.primitives import DATABASE_PREFIXES
 from kvstore.model.results import APPLIED, EVENT_ID_LOW, GROUP_EXISTS, STREAM_FULL, STREAM_NOT_FOUND, WRONG_TYPE
 from kvstore.model.steps import Step, StepResult
 from kvstore.model.streams import pack_fields, parse_id
@@ -42,6 +43,11 @@ def restore_steps(part: KeyPart) -> list[Step]:
     if part.ttl_ms:
         result.append(steps.Expire(names, part.ttl_ms, steps.ALWAYS))
     return result
+
+
+def pin_steps(parts: Sequence[KeyPart]) -> list[Step]:
+    """The steps that protect the restored keys from eviction if they may be locks. A dump does not say which are."""
+    return [steps.Pin((part.key,)) for part in parts if part.ttl_ms and part.key.startswith(DATABASE_PREFIXES)]
 
 
 def _write_steps(part: KeyPart) -> Iterator[Step]:

@@ -1,28 +1,14 @@
 """Protected keys, which cache traffic must not delete or crowd out: held locks, and keys under protected prefixes.
 
-FLUSHDB and FLUSHALL spare them, and a full store keeps a reserve for them (`kvstore.node.quota`). A prefix is protected
-by a marker key named `PROTECTION_MARKER_PREFIX` + prefix. The markers are replicated, backed up and exported like
-other keys.
+FLUSHDB and FLUSHALL spare them, and a full store keeps a reserve for them (`kvstore.node.quota`).
 """
 
 from collections.abc import Iterable
-from typing import Final
 
 from kvstore import limits
-from kvstore.model.primitives import DATABASE_PREFIXES, prefix_end
+from kvstore.model.primitives import DATABASE_PREFIXES
+from kvstore.state.eviction.protected_prefixes import protected_prefixes
 from kvstore.state.machine import Machine
-
-PROTECTION_MARKER_PREFIX: Final = b"__protected__/"
-_BUILT_IN_PROTECTED_PREFIXES: Final = (PROTECTION_MARKER_PREFIX, b"fleet/")
-
-
-def protected_prefixes(machine: Machine) -> tuple[bytes, ...]:
-    """The key prefixes that FLUSHDB and FLUSHALL do not delete: the built-in ones and the configured ones."""
-    markers = machine.names(PROTECTION_MARKER_PREFIX, prefix_end(PROTECTION_MARKER_PREFIX))
-    return (
-        *_BUILT_IN_PROTECTED_PREFIXES,
-        *filter(None, (marker.removeprefix(PROTECTION_MARKER_PREFIX) for marker in markers)),
-    )
 
 
 def unprotected(machine: Machine, names: Iterable[bytes]) -> list[bytes]:

@@ -26,8 +26,9 @@ from kvstore.model.operations import OPERATIONS, frees_room, op_bytes
 from kvstore.model.settings import database_bytes_max
 from kvstore.model.step_properties import STEPS, QuotaRole
 from kvstore.node.alarms import DATA_FULL, DATA_NEARLY_FULL, Alarm, Alarms
-from kvstore.node.protection import has_client_lease, protected_prefixes
+from kvstore.node.protection import has_client_lease
 from kvstore.state.databases import database_of
+from kvstore.state.eviction.protected_prefixes import protected_prefixes
 from kvstore.state.machine import MachineOwner
 from kvstore.state.records import KEY_OVERHEAD_BYTES
 

@@ -141,6 +141,8 @@ if HAS_DEADLINES:
     OPERATIONS += (log.expire_keys(1_000), log.checkpoint(4, [(2, 90_000)], convert=True))
 if features.LEVEL >= 8:
     OPERATIONS += (log.atomic_batch([], [steps.StringIncrement((b"k",), -2, 1)]),)
+if features.LEVEL >= 9:
+    OPERATIONS += (log.atomic_batch([], [steps.Pin((b"k",)), steps.Touch((b"k", b"l"))]),)
 
 HINTS = [
     log.HintedPut(b"k", b"v", STAMP.ms, 0, None),
