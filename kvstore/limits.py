@@ -249,6 +249,9 @@ REDIS_CHANNELS_MAX: Final = 10_000
 REDIS_CHANNEL_PATTERN_BYTES_MAX: Final = 256
 REDIS_SUBSCRIBER_BYTES_MAX: Final = 8 << 20
 REDIS_DATABASES: Final = 16
+# Reads of cached keys are collected for this long, and so many are reported at once (`kvstore.redis.cache_reads`).
+REDIS_TOUCH_DELAY_S: Final = 0.01
+REDIS_TOUCHED_KEYS_MAX: Final = 500
 # `kv jobs`: the queues that it lists, and the keys or fields that it examines to find or count those of one library.
 JOB_QUEUES_LISTED_MAX: Final = 10_000
 JOB_KEYS_EXAMINED_MAX: Final = 10_000

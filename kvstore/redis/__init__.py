@@ -12,6 +12,7 @@ From the top down; each part imports only those below it:
     channels.py     delivers published messages
     sentinel.py     tells Sentinel clients which node to use
     transactions/   computes commands on this node's state, and writes their changes with guards
+    cache_reads.py  reports reads of cached keys, so that they are evicted later
     lua/            the process that runs scripts
     patterns.py     patterns of keys and channels
     wire/           parses commands and encodes replies

@@ -132,6 +132,15 @@ class Command(NamedTuple):
         count = len(arguments)
         return range(first, min(last + 1 if last > 0 else count + last + 1, count), step) if first else ()
 
+    def add_key_prefix(self, arguments: list[bytes], prefix: bytes) -> None:
+        """Give the keys among `arguments` the prefix of a database. Raises CommandError for an invalid key.
+
+        The empty key cannot exist, but it can be read.
+        """
+        for position in self.key_positions(arguments):
+            if (key := prefix + arguments[position]) or self.writes:
+                arguments[position] = check_key(key)
+
     def keys_of(self, arguments: Sequence[bytes]) -> list[bytes]:
         """The arguments that are keys. Raises CommandError."""
         return [arguments[position] for position in self.key_positions(arguments)]

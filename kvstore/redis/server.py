@@ -113,6 +113,7 @@ class RedisServer:
                 connection.retire()
             await listener.drained(min(0.05, deadline - loop.time()))
         await listener.close()
+        services.executor.cache_reads.close()
         await services.lua.close()
         await services.handouts.close(limits.HANDOUT_WRITE_S_MAX)
 

@@ -95,6 +95,14 @@ class DeadlineIndex(Generic[N]):
                     return
                 yield deadlines[position], names[position]
 
+    def sample(self, start: int, end: int, stride: int) -> Iterator[int]:
+        """Every `stride`th of the deadlines in [start, end)."""
+        skip = stride // 2
+        for deadlines, _ in self._chunks[bisect_left(self._last, (start,)) : bisect_left(self._last, (end,)) + 1]:
+            first, stop = bisect_left(deadlines, start) + skip, bisect_left(deadlines, end)
+            yield from deadlines[first:stop:stride]
+            skip = (first - stop) % stride
+
     def groups(self, start: int, end: int, shift: int) -> Iterator[int]:
         """The distinct values of `deadline >> shift` among the deadlines from `start` up to `end`, ascending."""
         while (first := next(self.between(start, end), None)) is not None:

@@ -40,6 +40,7 @@ _DEADLINE_END: Final = 1 << DEADLINE_BITS
 DEADLINE_BYTES: Final = 96
 """The memory that a key's deadline takes, in bytes."""
 NEVER: Final = 1 << 63
+_SAMPLED_KEYS: Final = 200
 
 ExpiringKey = tuple[int, bytes, bool]
 """(reading after which a key is due, its name, whether it is a string)"""
@@ -191,6 +192,16 @@ class Deadlines:
         They are counted from `now_ms` or from the expiry clock's last reading, whichever is later.
         """
         return None if deadline is None else max(self._due_ms(deadline) - max(now_ms or 0, self.clock_ms), 0)
+
+    def mean_remaining_ms(self, database: int, now_ms: int) -> int:
+        """The mean time to live of a database's keys with a deadline, estimated from a sample; 0 if there are none."""
+        stride = self.key_count_in(database) // _SAMPLED_KEYS + 1
+        remaining = [
+            self.remaining_ms(deadline, now_ms) or 0
+            for index in (self.strings, self.others)
+            for deadline in index.sample(database << DATABASE_SHIFT, (database + 1) << DATABASE_SHIFT, stride)
+        ]
+        return sum(remaining) // max(len(remaining), 1)
 
     def has_passed(self, deadline: int) -> bool:
         """Whether a key with this stored deadline is due (D2)."""

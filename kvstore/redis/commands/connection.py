@@ -252,7 +252,7 @@ def line(session: Session, now_s: float) -> str:
 
 
 def _switch(client: Client, arguments: list[bytes]) -> Reply:
-    """Nothing is evicted here, and reading a key touches nothing."""
+    """NO-EVICT and NO-TOUCH are accepted, and change nothing."""
     _count(arguments, 3)
     if upper(arguments[2]) not in ("ON", "OFF"):
         raise syntax_error()

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from kvstore import __version__, limits
+from kvstore.model.settings import EVICT_ANY, EVICT_VOLATILE, database_bytes_max, eviction_setting_name
 from kvstore.redis.command import Client, upper
 from kvstore.redis.commands.connection import REDIS_VERSION
 from kvstore.redis.commands.databases import count_keys
@@ -66,13 +67,20 @@ def _resident() -> _Section:
         return {}
 
 
+def eviction_policy(client: Client) -> str:
+    """The policy of the selected database, by its name in Redis. Job libraries warn unless it is `noeviction`."""
+    settings, database = client.services.store.machine.settings, client.session.database
+    policy = settings.get(eviction_setting_name(database), 0) if settings.get(database_bytes_max(database)) else 0
+    return {EVICT_VOLATILE: "volatile-lru", EVICT_ANY: "allkeys-lru"}.get(policy, "noeviction")
+
+
 async def _memory(client: Client) -> _Section:
     store = client.services.store
     return {
         **_sizes("used_memory", store.machine.data_bytes),
         **_resident(),
         **_sizes("maxmemory", store.data_bytes_max),
-        "maxmemory_policy": "noeviction",
+        "maxmemory_policy": eviction_policy(client),
     }
 
 
@@ -134,10 +142,11 @@ async def _cluster(client: Client) -> _Section:
 
 
 async def _keyspace(client: Client) -> _Section:
-    """As this node has applied it."""
-    machine = client.services.store.machine
+    """As this node has applied it. redis_exporter reads the first three fields by their position."""
+    machine, now_ms = client.services.store.machine, client.services.store.clock_ms()
     return {
         f"db{database}": f"keys={count},expires={machine.deadlines.key_count_in(database)}"
+        + f",avg_ttl={machine.deadlines.mean_remaining_ms(database, now_ms)}"
         + (f",bytes={machine.database_bytes(database)}" if database else "")
         for database in range(limits.REDIS_DATABASES)
         if (count := count_keys(machine, database))

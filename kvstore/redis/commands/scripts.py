@@ -12,7 +12,7 @@ from typing import Final
 
 from kvstore import limits
 from kvstore.redis import lua
-from kvstore.redis.command import COLLECTION_GROUPS, Client, Command, check_key, integer, upper
+from kvstore.redis.command import COLLECTION_GROUPS, Client, Command, integer, upper
 from kvstore.redis.commands import databases, idioms, queue_purge, streams
 from kvstore.redis.commands.idioms import Idiom
 from kvstore.redis.transactions.view import Function, RemainingTtlNeeded, View
@@ -151,8 +151,7 @@ class _ScriptCommands:
             command = _command_of(client, words)
             if self._read_only and command.writes:
                 raise CommandError("Write commands are not allowed from read-only scripts.")
-            for position in command.key_positions(words):
-                words[position] = check_key(client.session.prefix + words[position])
+            command.add_key_prefix(words, client.session.prefix)
             call = client.call(command, words, nested=True)
             if command.name in _STREAM_CHANGES:
                 change = streams.xadd_in_script if command.name == "XADD" else call.function

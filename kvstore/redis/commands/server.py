@@ -6,7 +6,7 @@ from typing import Final
 from kvstore import limits
 from kvstore.redis.command import Client, Command, pattern, upper
 from kvstore.redis.commands.connection import REDIS_VERSION
-from kvstore.redis.commands.info import SECTIONS, info
+from kvstore.redis.commands.info import SECTIONS, eviction_policy, info
 from kvstore.redis.patterns import Glob
 from kvstore.redis.wire.error_replies import CommandError, syntax_error, too_large, wrong_number
 from kvstore.redis.wire.replies import Reply, Simple, Text
@@ -115,7 +115,11 @@ def config(client: Client, arguments: list[bytes]) -> Reply:
     if sum(map(len, arguments[2:])) > limits.REDIS_PATTERN_BYTES_MAX:
         raise too_large(f"patterns of settings have {limits.REDIS_PATTERN_BYTES_MAX:,} bytes at most together")
     globs = [Glob(each.lower()) for each in arguments[2:]]
-    values = _CONFIG | {"maxmemory": str(client.services.store.data_bytes_max), "port": str(client.services.port)}
+    values = _CONFIG | {
+        "maxmemory": str(client.services.store.data_bytes_max),
+        "maxmemory-policy": eviction_policy(client),
+        "port": str(client.services.port),
+    }
     return {key: values[key] for key in sorted(values) if any(each.matches(key.encode()) for each in globs)}
 
 
@@ -124,7 +128,6 @@ _CONFIG: Final = {
     "appendonly": "yes",
     "databases": str(limits.REDIS_DATABASES),
     "maxclients": str(limits.REDIS_CONNECTIONS_MAX),
-    "maxmemory-policy": "noeviction",
     "notify-keyspace-events": "KEg$",
     "proto-max-bulk-len": str(limits.VALUE_BYTES_MAX),
     "save": "",

@@ -5,7 +5,7 @@ from typing import Final
 from kvstore import limits
 from kvstore.model import permissions
 from kvstore.model.primitives import Level
-from kvstore.redis.command import Client, Command, Session, check_key
+from kvstore.redis.command import Client, Command
 from kvstore.redis.commands.unsupported import UNSUPPORTED
 from kvstore.redis.connections.access import need_of
 from kvstore.redis.wire.error_replies import CommandError, too_large, wrong_number
@@ -35,7 +35,7 @@ def check_command(client: Client, command: Command | None, arguments: list[bytes
             f"Can't execute '{command.name.lower()}': only (P)SUBSCRIBE / (P)UNSUBSCRIBE / PING / QUIT / RESET are "
             "allowed in this context"
         )
-    add_key_prefix(command, arguments, session)
+    command.add_key_prefix(arguments, session.prefix)
     if client.services.authenticator.enabled and command.needs != "open":
         client.permit(need_of(command, arguments))
     queued = session.queue is not None and command.name not in CONTROL
@@ -51,12 +51,6 @@ def check_command(client: Client, command: Command | None, arguments: list[bytes
             raise too_large(f"a transaction may have at most {limits.REDIS_QUEUED_COMMANDS_MAX:,} commands")
         if session.queued_bytes + sum(map(len, arguments)) > limits.REDIS_COMMAND_BYTES_MAX:
             raise too_large(f"a transaction may have at most {limits.REDIS_COMMAND_BYTES_MAX:,} bytes")
-
-
-def add_key_prefix(command: Command, arguments: list[bytes], session: Session) -> None:
-    """Give the keys among `arguments` the prefix of the selected database. Raises CommandError for an invalid key."""
-    for position in command.key_positions(arguments):
-        arguments[position] = check_key(session.prefix + arguments[position])
 
 
 def _unknown(arguments: list[bytes]) -> CommandError:

@@ -381,7 +381,7 @@ class Connection(asyncio.Protocol):
         0 if none is left.
         """
         keys, out, protocol = self._batch_keys, self._out, self.session.protocol
-        read, level = self.services.store.record_now, self.session.read_level
+        read, level = self.services.executor.cache_reads.reader(), self.session.read_level
         again = self.services.service.auth_revision != self._batch_auth_revision
         audited = self.services.service.audited
         for position, key in enumerate(keys):

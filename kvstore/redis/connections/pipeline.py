@@ -18,7 +18,6 @@ from kvstore.model.step_properties import STEPS
 from kvstore.redis.command import COLLECTION_GROUPS, Client, Command
 from kvstore.redis.commands import BY_NAME, find
 from kvstore.redis.connections.access import need_of
-from kvstore.redis.connections.checks import add_key_prefix
 from kvstore.redis.transactions.blind_view import BlindView
 from kvstore.redis.transactions.view import Deferred
 from kvstore.redis.wire.error_replies import CommandError, error_reply
@@ -73,7 +72,7 @@ class Pipeline:
             return False
         arguments = request.copy()
         try:
-            add_key_prefix(command, arguments, self._client.session)
+            command.add_key_prefix(arguments, self._client.session.prefix)
         except CommandError:
             return False
         return self.add(command, arguments)

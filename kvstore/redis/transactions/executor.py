@@ -41,6 +41,7 @@ from kvstore.model.steps import Guard, Step, StepResult
 from kvstore.node import queries
 from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
 from kvstore.node.store import NodeStore
+from kvstore.redis.cache_reads import CacheReads
 from kvstore.redis.lua import ScriptAborted
 from kvstore.redis.transactions.batching import Batcher, check_size
 from kvstore.redis.transactions.before_level_7 import TransactionWriter, needs_atomic_batch
@@ -113,6 +114,7 @@ class Executor:
         self._transaction_writer = TransactionWriter(store, loop, batcher)
         self.atomic_batches = AtomicBatchWriter(store, loop)
         self._claims = Claims(store, loop, self.atomic_batches)
+        self.cache_reads = CacheReads(store, loop)
         self.key_locks = KeyLocks(loop)
         self._waiting: dict[tuple[bytes, Level], deque[tuple[Call, asyncio.Future[Reply]]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -189,10 +191,11 @@ class Executor:
     def new_view(self, level: Level, remaining_ms: dict[int, int], kind: type[View] = View) -> View:
         """A view of the applied state."""
         store = self._store
+        read = self.cache_reads.reader()
         pending_keys = store.pending_keys if level is Level.ONE else None
         return kind(
             store.machine,
-            lambda key: store.record_now(key, level),
+            lambda key: read(key, level),
             remaining_ms,
             store.host_clock,
             store.clock_ms(),

@@ -239,10 +239,10 @@ async def test_info_and_metrics_report_true_values(node: RedisFixture) -> None:
     await conn.call("GET", "k")
     await conn.call("NONSENSE")
     text = (await conn.call("INFO")).decode()
-    assert "# Keyspace\r\ndb0:keys=1,expires=0\r\n" in text
+    assert "# Keyspace\r\ndb0:keys=1,expires=0,avg_ttl=0\r\n" in text
     assert "kv_leader:n1\r\n" in text
     assert "connected_clients:1\r\n" in text
-    assert (await conn.call("INFO", "keyspace")).decode() == "# Keyspace\r\ndb0:keys=1,expires=0\r\n"
+    assert (await conn.call("INFO", "keyspace")).decode() == "# Keyspace\r\ndb0:keys=1,expires=0,avg_ttl=0\r\n"
     exposition = node.metrics.exposition("")[0].decode()
     assert 'kv_redis_commands_total{command="SET",outcome="ok"} 1.0' in exposition
     assert 'kv_redis_commands_total{command="other",outcome="ERR"} 1.0' in exposition

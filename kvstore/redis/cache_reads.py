@@ -1,0 +1,56 @@
+"""Reports reads of cached keys through the log, so that every member counts them as uses (`kvstore.state.eviction`).
+
+Only a key that is halfway to its eviction is reported, so a popular key costs about two reports while the cache turns
+over once, and a cache without writes soon costs none. Reads never wait for a report, and a lost one is not repeated.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+
+from kvstore import limits
+from kvstore.errors import KvError
+from kvstore.model import commands, steps
+from kvstore.model.primitives import Level
+from kvstore.model.results import Record
+from kvstore.node.store import NodeStore
+from kvstore.state.databases import database_of
+
+
+class CacheReads:
+    """The reads of one process's Redis clients that have yet to be reported."""
+
+    def __init__(self, store: NodeStore, loop: asyncio.AbstractEventLoop) -> None:
+        self._store = store
+        self._loop = loop
+        self._keys: dict[bytes, None] = {}
+        self._reporting: asyncio.Task[None] | None = None
+
+    def reader(self) -> Callable[[bytes, Level], Record | None]:
+        """`NodeStore.record_now`, or, while any database evicts, a version of it that notes each read."""
+        return self._read if self._store.machine.caches else self._store.record_now
+
+    def close(self) -> None:
+        """Drop what has not been reported."""
+        if self._reporting is not None:
+            self._reporting.cancel()
+
+    def _read(self, key: bytes, level: Level) -> Record | None:
+        cache = self._store.machine.caches.get(database_of(key))
+        if cache is not None and cache.is_cold(key) and len(self._keys) < limits.REDIS_TOUCHED_KEYS_MAX:
+            self._keys[key] = None
+            if self._reporting is None:
+                self._reporting = self._loop.create_task(self._report())
+        return self._store.record_now(key, level)
+
+    async def _report(self) -> None:
+        try:
+            while self._keys:
+                await asyncio.sleep(limits.REDIS_TOUCH_DELAY_S)
+                keys, self._keys, auth = tuple(self._keys), {}, self._store.auth
+                batch = commands.atomic_batch((), [steps.Touch(keys)])
+                op = commands.checked(batch, auth.revision if auth.enabled else 0)
+                with suppress(KvError):
+                    await self._store.write(op, timeout_s=limits.REDIS_COMMAND_S_MAX)
+        finally:
+            self._reporting = None
