@@ -22,6 +22,7 @@ COMMANDS = {
     "encryption": ("--directory {out} --rounds 3 --frames 1", r"check a snapshot of 1 MiB, ms \| \d"),
     "fast_paths": ("http-reader tls-stream lean-steps --rounds 1 --seconds 0.2", r"full steps \| HTTP PUT.* \| [1-9]"),
     "fleet": ("--agents 3 --changes 2", r"15 at once.*: p50 \d"),
+    "pipelines": ("--rounds 1 --commands 2560", r"`XADD` \| [1-9]"),
     "scale": ("--out {out} --keys 500 --seconds 1", r"new member until it votes, s \| \d"),
     "startup": ("--rounds 1", r"`kv get` \| \d"),
     "sustained": ("--out {out} --minutes 0.02", r"\n\| \d+ \| [1-9]"),

@@ -3,6 +3,7 @@
 import csv
 import io
 import subprocess
+from collections.abc import Sequence
 from typing import Final
 
 from tests.bench.support.processes import NotAvailable, find_program
@@ -24,8 +25,8 @@ def estimate_operations(workload: Workload, address: str, seconds: float) -> int
     return max(_OPERATIONS_MIN, int(trial.operations / trial.seconds * seconds))
 
 
-def run(workload: Workload, address: str, operations: int) -> Result:
-    """Runs redis-benchmark once.
+def run(workload: Workload, address: str, operations: int, words: Sequence[str] = ()) -> Result:
+    """Runs redis-benchmark once, with the command `words` or else the workload's own.
 
     Raises NotAvailable if it is missing or fails, and ValueError for unexpected output.
     """
@@ -35,7 +36,7 @@ def run(workload: Workload, address: str, operations: int) -> Result:
     host, _, port = address.partition(":")
     command = [program, "-h", host, "-p", port, "-c", str(workload.clients), "-P", str(workload.pipeline), "--csv"]
     command += ["-n", str(operations), "-r", str(KEYS), "-d", str(VALUE_BYTES)]
-    command += ["-t", "set" if workload.operation == "put" else "get"]
+    command += words or ["-t", "set" if workload.operation == "put" else "get"]
     process = subprocess.run(command, capture_output=True, text=True, check=False)
     if process.returncode:
         raise NotAvailable(f"redis-benchmark exited with {process.returncode}: {process.stderr.strip()[-200:]}")

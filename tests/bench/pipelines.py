@@ -1,0 +1,64 @@
+"""What pipelined Redis writes cost, compared with a plain SET and with Redis.
+
+    python -m tests.bench.pipelines [--rounds 5] [--commands 20480]
+
+`redis-benchmark -c 4 -P 64` loads the leader of three nodes, and Redis with `appendfsync always` and one replica.
+"""
+
+import argparse
+import tempfile
+from collections import defaultdict
+from pathlib import Path
+from typing import Final
+
+from tests.bench.generators import redis_benchmark
+from tests.bench.jobs import kvstore, redis_with_replica
+from tests.bench.support import markdown
+from tests.bench.support.processes import Meter
+from tests.bench.support.workloads import VALUE_BYTES, WORKLOADS
+
+WORKLOAD: Final = WORKLOADS["put-64x16"]._replace(clients=4, pipeline=64)
+COMMANDS: Final = {
+    "SET": "SET string:__rand_int__ {value}",
+    "SET ... EX": "SET expiring:__rand_int__ {value} EX 3600",
+    "HSET": "HSET hash:__rand_int__ field {value}",
+    "RPUSH": "RPUSH list {value}",
+    "INCR": "INCR counter:__rand_int__",
+    "XADD": "XADD stream * field {value}",
+}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--commands", type=int, default=20_480, help="of each kind in each round")
+    markdown.add_page_option(parser)
+    options = parser.parse_args()
+    cpu_us: dict[tuple[str, str], list[float]] = defaultdict(list)
+    rates: dict[tuple[str, str], list[float]] = defaultdict(list)
+    with tempfile.TemporaryDirectory() as name, kvstore(Path(name)) as ours, redis_with_replica(Path(name)) as theirs:
+        for _ in range(options.rounds):
+            for title, command in COMMANDS.items():
+                words = command.format(value="v" * VALUE_BYTES).split()
+                for system in (ours, theirs):
+                    meter = Meter(system.pids)
+                    result = redis_benchmark.run(WORKLOAD, system.url.removeprefix("redis://"), options.commands, words)
+                    cpu_us[system.name, title].append(1e6 * meter.read().servers_s / result.operations)
+                    rates[system.name, title].append(result.operations / result.seconds)
+    header = ["", "commands/s", "CPU of all nodes, us", "times a plain SET", f"{theirs.name}: commands/s", "CPU, us"]
+    rows = [
+        [
+            f"`{title}`",
+            markdown.median(rates[ours.name, title]),
+            markdown.median(cpu_us[ours.name, title]),
+            markdown.ratio(cpu_us[ours.name, title], cpu_us[ours.name, "SET"]),
+            markdown.median(rates[theirs.name, title]),
+            markdown.median(cpu_us[theirs.name, title], 1),
+        ]
+        for title in COMMANDS
+    ]
+    markdown.publish(f"{markdown.caption(options.rounds)}\n\n{markdown.table(header, rows)}", options.page, "pipelines")
+
+
+if __name__ == "__main__":
+    main()
