@@ -6,7 +6,7 @@ Times are in lease time: loop time without the stalls of this process.
 
 import asyncio
 import heapq
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from typing import Final
 
 from kvstore import limits
@@ -21,7 +21,7 @@ class LeaseTimers:
     """Tracks when each lease expires.
 
     `on_due` is called with a batch of expired leases, and is not called again until `resume` has been called.
-    `clock_ms` returns the current value of the expiry clock.
+    `clock_ms` returns the current value of the expiry clock. Leases do not expire while they are in `renewing`.
     """
 
     def __init__(
@@ -30,7 +30,9 @@ class LeaseTimers:
         state: MachineOwner,
         clock_ms: Callable[[], int],
         on_due: Callable[[list[int]], None],
+        renewing: Container[int] = (),
     ) -> None:
+        self._renewing = renewing
         self._loop = loop
         self._state = state
         self._clock_ms = clock_ms
@@ -170,6 +172,8 @@ class LeaseTimers:
             end = self._expires_at.get(lease)
             if end is not None and end > now + 1e-6 and lease in leases:
                 heapq.heappush(heap, (end, lease))
+            elif lease in self._renewing:
+                heapq.heappush(heap, (now + limits.LEASE_CHECK_S, lease))
             elif self._expires_at.pop(lease, None) is not None and lease in leases:
                 due.append(lease)
                 keys += leases.count(lease)

@@ -13,9 +13,12 @@ LK3. The command that expires a lease names the leader's term, and is ignored in
 LK4. A stall of the leader does not count against leases, because no client could renew them.
 LK5. Long leases from before feature level 8 get their checkpoints in bounded entries, and those of Redis keys become
      deadlines.
+LK6. A keepalive does not wait for other writes to be applied, unless they could change its result. A lease does not
+     expire while its keepalive waits on the leader.
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
@@ -32,6 +35,7 @@ from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.context import NodeContext
 from kvstore.node.lease_timers import LeaseTimers
 from kvstore.node.proposals import NotProposed, Proposals
+from kvstore.node.read_index import confirm_leadership
 from kvstore.node.request_timeouts import Expired
 from kvstore.raft.interfaces import Engine
 from kvstore.util import slices
@@ -64,6 +68,7 @@ class LeaseKeeper:
         self._timers: LeaseTimers | None = None
         self._leader_task: asyncio.Task[None] | None = None
         self._expiring: dict[int, asyncio.Future[Any]] = {}
+        self._renewing: Counter[int] = Counter()
         self.expired_total = 0
         context.calls.serve(CALL_KEEP_ALIVE, self._serve_keep_alive_call)
 
@@ -135,8 +140,29 @@ class LeaseKeeper:
     # -- the leader
 
     async def _query_locally(self, leases: Sequence[int], at: float, *, renew: bool) -> list[tuple[int, int]]:
-        term = self._engine.status().term
-        await self._catch_up(at)
+        term, renewing = self._engine.status().term, leases if renew else ()
+        self._renewing.update(renewing)
+        try:
+            index = await confirm_leadership(self._context, at)
+            if self._state.machine.applied_index < index and self._may_be_outdated(leases):
+                await self._catch_up(at)
+            return await self._query_in_slices(leases, term, at, renew=renew)
+        finally:
+            for lease in renewing:
+                self._renewing[lease] -= 1
+                if not self._renewing[lease]:
+                    del self._renewing[lease]
+
+    def _may_be_outdated(self, leases: Sequence[int]) -> bool:
+        """Whether an entry that is not applied yet could grant or end one of `leases`, other than by its expiry."""
+        if self._timers is None or self._proposals.has_unapplied_revocation:
+            return True  # without timers, entries of former leaders may be unapplied
+        granted = self._state.machine.leases
+        return any(lease not in granted or granted.ends_with_last_key(lease) for lease in leases)
+
+    async def _query_in_slices(
+        self, leases: Sequence[int], term: int, at: float, *, renew: bool
+    ) -> list[tuple[int, int]]:
         size = limits.SLICE_ITEMS_MAX
         if len(leases) <= size:  # the renewal of a few locks waits for no other work
             return await self._query_lease_batch(leases, term, at, renew=renew)
@@ -230,7 +256,9 @@ class LeaseKeeper:
             with suppress(KvError):
                 await self._catch_up(self._context.deadline_in(limits.EXPIRY_RETRY_S))
                 await self._clock.settled()
-                self._timers = LeaseTimers(self._context.loop, self._state, self._clock.now_ms, self._expire)
+                self._timers = LeaseTimers(
+                    self._context.loop, self._state, self._clock.now_ms, self._expire, self._renewing
+                )
             if not self._engine.leads:
                 return
         timers = self._timers

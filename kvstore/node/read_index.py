@@ -105,14 +105,20 @@ class QuorumReads:
             self._requesting = None
 
     async def _serve_read_index_call(self, _peer: str, _body: list[Any]) -> list[Any]:
-        future: asyncio.Future[int] = self._context.loop.create_future()
-        self._engine.read_index(partial(_complete_future, future))
-        try:
-            index = await self._context.deadlines.wait(future, self._context.deadline_in(RETRY_S))
-        except Expired:
-            raise NoLeader("no majority confirmed the leader in time", read=True) from None
+        index = await confirm_leadership(self._context, self._context.deadline_in(RETRY_S))
         self._engine.send_commit()
         return [index]
+
+
+async def confirm_leadership(context: NodeContext, at: float) -> int:
+    """The read index of this node as leader. Raises NoLeader unless a majority confirms it by loop time `at`."""
+    future: asyncio.Future[int] = context.loop.create_future()
+    context.engine.read_index(partial(_complete_future, future))
+    try:
+        index: int = await context.deadlines.wait(future, at)
+    except Expired:
+        raise NoLeader(NOT_CONFIRMED_DETAIL, read=True) from None
+    return index
 
 
 def _complete_future(future: "asyncio.Future[int]", index: int, error: BaseException | None) -> None:

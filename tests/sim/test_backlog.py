@@ -1,0 +1,118 @@
+"""A backlog of expensive writes waits outside the log, and delays neither cheap writes nor the renewal of leases."""
+
+import asyncio
+
+import pytest
+
+from kvstore.errors import Overloaded
+from kvstore.model import commands, steps
+from kvstore.node import backlog, leases
+from kvstore.node.read_index import confirm_leadership
+from kvstore.raft.applier import Applier
+from kvstore.raft.node import RaftNode
+from tests.support.store.sim_deadlines import call
+from tests.support.store.sim_levels import leader_and_followers, new_lease, run_until, running, start_write
+
+LARGE = 600  # two of these are not forwarded together
+
+
+@pytest.fixture(autouse=True)
+def short_log(monkeypatch):
+    monkeypatch.setattr(backlog, "UNAPPLIED_CHANGES_MAX", LARGE)
+
+
+@pytest.fixture
+def busy(monkeypatch):
+    """The names of the nodes that apply nothing for now."""
+    names, apply_slice, schedule_step = set(), Applier.apply_slice, RaftNode._schedule_step
+
+    def schedule_later(self):  # virtual time would stand still while a node tries to apply
+        if self.name in names:
+            asyncio.get_running_loop().call_later(0.002, schedule_step, self)
+        else:
+            schedule_step(self)
+
+    monkeypatch.setattr(RaftNode, "_schedule_step", schedule_later)
+    monkeypatch.setattr(Applier, "apply_slice", lambda self: self._host.name in names or apply_slice(self))
+    return names
+
+
+def push(cluster, name, count, timeout_s=5.0):
+    """Start a push of `count` elements."""
+    op = commands.atomic_batch((), [steps.Push((b"list",), 0, (b"%d" % count,) * count, 0)])
+    return cluster.call(name, lambda node: node.write(op, timeout_s=timeout_s))
+
+
+def length(cluster):
+    return len(running(cluster, cluster.leader()).machine.collections.get(b"list"))
+
+
+@pytest.mark.parametrize("via", [0, 1], ids=["leader", "follower"])
+def test_cheaper_writes_pass_a_backlog(cluster, via):
+    name = leader_and_followers(cluster)[via]
+    large = [push(cluster, name, LARGE) for _ in range(30)]
+    cluster.run(start_write(cluster, name, b"key", b"value"))
+    cluster.run(push(cluster, name, 50))
+    assert sum(each.done() for each in large) < 10
+    cluster.run(asyncio.gather(*large))
+    assert length(cluster) == 30 * LARGE + 50
+
+
+def test_large_write_is_not_passed_forever(cluster):
+    leader = cluster.leader()
+    smaller = [push(cluster, leader, LARGE) for _ in range(4)]
+    large = push(cluster, leader, 2 * LARGE)
+    for _ in range(20):
+        cluster.run(smaller.pop(0))
+        smaller.append(push(cluster, leader, LARGE))
+    assert large.result().result.version == 1
+
+
+@pytest.mark.parametrize("via", [0, 1], ids=["leader", "follower"])
+def test_write_that_waits_too_long_is_refused_and_never_applied(cluster, via):
+    name = leader_and_followers(cluster)[via]
+    writes = [push(cluster, name, LARGE, timeout_s=0.2) for _ in range(200)]
+    run_until(cluster, lambda: all(each.done() for each in writes))
+    errors = [each.exception() for each in writes if each.exception()]
+    assert {(type(error), error.outcome) for error in errors} == {(Overloaded, "not_applied")}
+    cluster.run_for(1.0)
+    assert length(cluster) == (len(writes) - len(errors)) * LARGE
+    assert running(cluster, cluster.leader()).writes_pending == (0, 0)
+
+
+def test_waiting_writes_go_to_the_next_leader(cluster):
+    leader, follower, _ = leader_and_followers(cluster)
+    writes = [push(cluster, leader, LARGE) for _ in range(30)]
+    call(cluster, lambda node: node.transfer_leader(follower, timeout_s=5))
+    assert not all(each.done() for each in writes)
+    cluster.run(asyncio.gather(*writes))
+    assert length(cluster) == 30 * LARGE
+
+
+def test_lease_does_not_expire_while_its_renewal_waits(cluster, monkeypatch):
+    lease = call(cluster, lambda node: new_lease(node, 1_000, timeout_s=2))
+
+    async def confirm_slowly(context, at):
+        await asyncio.sleep(2)
+        return await confirm_leadership(context, at)
+
+    monkeypatch.setattr(leases, "confirm_leadership", confirm_slowly)
+    assert call(cluster, lambda node: node.keep_alive([lease], timeout_s=5)) == [1_000]
+    cluster.run_for(1.3)
+    assert lease not in running(cluster, cluster.leader()).machine.leases
+
+
+@pytest.mark.parametrize("via", [0, 1], ids=["leader", "follower"])
+@pytest.mark.parametrize("revoked", [False, True])
+def test_renewal_waits_only_for_entries_that_may_end_its_lease(cluster, busy, via, revoked):
+    names = leader_and_followers(cluster)
+    lease = call(cluster, lambda node: new_lease(node, 5_000, timeout_s=2))
+    busy.update(names)
+    op = commands.revoke(lease) if revoked else commands.put(b"key", b"value")
+    write = cluster.call(names[0], lambda node: node.write(op, timeout_s=5))
+    cluster.run_for(0.05)
+    renewal = cluster.call(names[via], lambda node: node.keep_alive([lease], timeout_s=5))
+    cluster.run_for(0.05)
+    assert (write.done(), renewal.done()) == (False, not revoked)
+    busy.clear()
+    assert cluster.run(renewal) == [0 if revoked else 5_000]
