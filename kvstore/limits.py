@@ -518,6 +518,9 @@ UNAVAILABLE_AFTER_S: Final = 3.0
 UNAVAILABLE_AFTER_ELECTIONS: Final = 3
 UNAVAILABLE_NOTICE_S: Final = 1.0
 QUEUE_CHECK_S: Final = UNAVAILABLE_NOTICE_S  # its name in earlier releases
+# systemd waits for a starting node this long while it has no leader, and this long in all.
+START_LEADERLESS_S_MAX: Final = 5.0
+START_CATCH_UP_S_MAX: Final = 300.0
 # Thrifty replication: the largest entry that is deferred for a follower, and for how long. None are deferred
 # for a while after a request from that follower's clients.
 THRIFTY_ENTRY_BYTES_MAX: Final = 32 << 10

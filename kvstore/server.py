@@ -45,7 +45,7 @@ from kvstore.node.recovery.directory import (
 from kvstore.node.recovery.foreign_data import refuse_foreign_data
 from kvstore.raft.context import RaftSettings
 from kvstore.redis import RedisServer
-from kvstore.runtime import garbage, memory, monitoring, protocols, reachability
+from kvstore.runtime import garbage, memory, monitoring, protocols, reachability, systemd
 from kvstore.runtime.keepalives import BusyKeepalives
 from kvstore.runtime.loop_lag import LoopLag
 from kvstore.runtime.monitoring import Monitor
@@ -204,6 +204,10 @@ class Server:
             self._start_key_reloads(key_source, vault, keys_digest)
         self._start_background_work(opened.identity, vault, tls)
         self._set_up_process()
+        engine, election_s = self._node.engine, config.election_ms_max / 1000
+        self._run_until_closed(
+            systemd.notify_when_started(authenticator.not_ready, lambda: engine.leader is not None, election_s)
+        )
         addresses = {name: str(Address(*server.address)) for name, server in self._protocols.items()}
         log.info(
             "serving",
@@ -328,6 +332,7 @@ class Server:
             keepalive=node.engine.keepalive,
         )
         monitoring.publish_node(self._metrics, node, transport, identity.cluster_id)
+        monitoring.publish_settings(self._metrics, config)
         monitoring.publish_disk(self._metrics, node, config)
         node.start(transport, http_url)
         if config.data_bytes_max:

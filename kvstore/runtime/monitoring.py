@@ -11,6 +11,7 @@ import structlog
 import kvstore
 from kvstore.auth import Authenticator
 from kvstore.config import ServerConfig
+from kvstore.config.summary import summarize
 from kvstore.encryption.envelope import Vault
 from kvstore.encryption.reloader import KeyReloader
 from kvstore.model.features import LEVEL
@@ -179,6 +180,12 @@ def publish_buffers(metrics: Metrics, budget: MemoryBudget) -> None:
     metrics.watch("kv_buffer_bytes", budget.usage)
     metrics.watch("kv_buffer_limit_bytes", lambda: budget.bytes_max)
     metrics.watch("kv_buffer_evictions_total", lambda: budget.evictions)
+
+
+def publish_settings(metrics: Metrics, config: ServerConfig) -> None:
+    """Publish the settings with which the node was started."""
+    rows: dict[tuple[str, ...], float] = dict.fromkeys(summarize(config).items(), 1.0)
+    metrics.watch("kv_setting_info", lambda: rows)
 
 
 def publish_disk(metrics: Metrics, node: Node, config: ServerConfig) -> None:

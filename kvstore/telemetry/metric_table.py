@@ -45,6 +45,12 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
                 "version",
                 "features",
             ),
+            _gauge_row(
+                "kv_setting_info",
+                "Always 1, for each node setting that is not the default, except peers and join. Secrets are hashed.",
+                "name",
+                "value",
+            ),
             _gauge_row("kv_feature_level", "The cluster's feature level, as this node has applied it."),
             _gauge_row("kv_feature_level_max", "The level at which this node holds the feature level; 0: no hold."),
             _gauge_row(

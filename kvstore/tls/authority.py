@@ -54,6 +54,36 @@ class IssuedCertificate(NamedTuple):
     hosts: tuple[str, ...] = ()
 
 
+class Certificate(NamedTuple):
+    """One certificate of a PEM file."""
+
+    subject: str
+    issuer: str
+    expires: datetime.datetime
+    pem: str
+
+
+def read_certificates(pem: str) -> list[Certificate]:
+    """The certificates in `pem`; none if it is empty or damaged. Raises CertError without the library."""
+    _require_library()
+    from cryptography import x509
+    from cryptography.hazmat.primitives.serialization import Encoding
+
+    try:
+        certificates = x509.load_pem_x509_certificates(pem.encode())
+    except ValueError:
+        return []
+    return [
+        Certificate(
+            each.subject.rfc4514_string(),
+            each.issuer.rfc4514_string(),
+            each.not_valid_after_utc,
+            each.public_bytes(Encoding.PEM).decode(),
+        )
+        for each in certificates
+    ]
+
+
 def make_ca(directory: Path, *, days: int = CA_DAYS, force: bool = False) -> IssuedCertificate:
     """Create a CA in `directory`, and the directory if needed. Raises CertError, OSError."""
     _require_library()
