@@ -1,7 +1,7 @@
 """Counters, with separate keys for each protocol.
 
 Over HTTP, an increment is a put that is retried until its deadline, and the count is the key's version. Over Redis, it
-is an INCR or INCRBY that is sent once, and the count is the value.
+is an INCR, INCRBY or INCRBYFLOAT that is sent once, and the count is the value.
 """
 
 from collections.abc import Iterable
@@ -59,7 +59,8 @@ class Counters(Workload):
             if reads:
                 await redis.read_counter(worker, key, "quorum")
             else:
-                await redis.increment(worker, key, rng.choice((1, 1, rng.randint(2, _AMOUNT_MAX))))
+                amount = rng.choice((1, 1, rng.randint(2, _AMOUNT_MAX)))
+                await redis.increment(worker, key, amount, guarded=rng.random() < 0.5)
             return
         key = self._key_pool[HTTP].pick(rng)
         raw = key.encode()

@@ -91,12 +91,15 @@ class RedisRegister:
             raise PreconditionFailed("it has changed since it was watched")
 
 
-async def increment(worker: Worker, key: str, amount: int) -> None:
-    """Send INCR, or INCRBY if `amount` is not 1, and record the new value from the reply."""
-    raw = key.encode()
-    command = (b"INCR", raw) if amount == 1 else (b"INCRBY", raw, b"%d" % amount)
+async def increment(worker: Worker, key: str, amount: int, *, guarded: bool = False) -> None:
+    """Send INCR, or INCRBY if `amount` is not 1, and record the new value from the reply.
+
+    If `guarded`, send INCRBYFLOAT, for which the node reads the value and writes the sum under a guard.
+    """
+    raw, name = key.encode(), b"INCRBYFLOAT" if guarded else b"INCRBY"
+    command = (b"INCR", raw) if amount == 1 and not guarded else (name, raw, b"%d" % amount)
     await worker.mutate(
-        "increment", key, amount, lambda: _send_command(worker, command), lambda new_value: {"stands": new_value}
+        "increment", key, amount, lambda: _send_command(worker, command), lambda new_value: {"stands": int(new_value)}
     )
 
 
