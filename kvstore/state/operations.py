@@ -366,7 +366,7 @@ _ROWS: Final = (
         _change_stream,
         changes=lambda contents, op: 1 + work.stream_changes(contents, op.stream, op.action),
     ),
-    Effect(commands.Consume, _consume_events, changes=_one),
+    Effect(commands.Consume, _consume_events, changes=work.delivered_events),
     Effect(
         commands.AtomicBatch,
         _atomic_batch,

@@ -691,7 +691,7 @@ class StepEffect(Generic[S]):
     """Its share of the batch's budget (AB6). Part of the log format."""
 
     changes: Callable[[Contents, S], int]
-    """About how many keys or elements it changes. It only decides which operations share a log entry."""
+    """About how many keys or elements it changes. It only decides when the leader appends it."""
 
 
 def _free(_estimator: Estimator, _step: Step) -> int:
@@ -707,8 +707,8 @@ _ROWS: Final = (
     StepEffect(steps.Put, _BatchExecutor.put, _free, _one),
     StepEffect(steps.Replace, _BatchExecutor.replace, _free, _one),
     StepEffect(steps.Delete, _BatchExecutor.delete, _free, _one),
-    StepEffect(steps.Expire, _BatchExecutor.expire, Estimator.rewrite_string, _one),
-    StepEffect(steps.Rename, _BatchExecutor.rename, Estimator.rename, _one),
+    StepEffect(steps.Expire, _BatchExecutor.expire, Estimator.rewrite_string, work.rehashed),
+    StepEffect(steps.Rename, _BatchExecutor.rename, Estimator.rename, work.rehashed),
     StepEffect(steps.StringIncrement, _BatchExecutor.string_increment, Estimator.rewrite_string, _one),
     StepEffect(steps.NextRevision, _BatchExecutor.next_revision, _free, _one),
     StepEffect(steps.Pin, _BatchExecutor.pin, _free, _one),
@@ -733,7 +733,7 @@ _ROWS: Final = (
         Estimator.stream,
         lambda contents, step: 1 + work.stream_changes(contents, step.name, step.action),
     ),
-    StepEffect(steps.Consume, _BatchExecutor.consume, Estimator.consume, _one),
+    StepEffect(steps.Consume, _BatchExecutor.consume, Estimator.consume, work.delivered_events),
     StepEffect(steps.Publish, _BatchExecutor.publish, _free, _one),
     StepEffect(steps.Release, _BatchExecutor.release_handouts, _free, work.settled_handouts),
     StepEffect(steps.Return, _BatchExecutor.return_handouts, _free, work.settled_handouts),

@@ -7,6 +7,7 @@ the changes are made, in the order of their keys, at one revision (rule H4 of `c
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, assert_never
 
+from kvstore import limits
 from kvstore.model import stream_actions
 from kvstore.model.results import APPLIED, LEASE_NOT_FOUND, TOO_LARGE, WRONG_TYPE, OpResult
 from kvstore.model.settings import CHANGES_MAX, LEASE_KEYS_MAX
@@ -146,8 +147,11 @@ def estimate_changes(contents: Contents, transaction: Transaction) -> int:
 
 def _step_changes(contents: Contents, step: Step) -> int:
     match step:
-        case Put() | Delete() | Get() | Range():
+        case Put() | Delete() | Get():
             return 1
+        case Range():  # reading a key takes about as long as changing an element, and the size of a result is bounded
+            count = contents.records.count(step.start, step.end)
+            return 1 + min(count, step.limit or count, limits.ENTRY_OPS_MAX)
         case DeleteRange():
             return 1 + contents.records.count(step.start, step.end)
         case ChangeStream():

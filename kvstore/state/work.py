@@ -6,7 +6,7 @@ the log's format. The unit is the comparison of two short elements.
 An element is charged for its removal at most once. Elements that the batch itself writes are charged when they are
 written; removing them again costs no more than that.
 
-The functions at the end estimate how many elements a step changes. They only decide which operations share a log entry.
+The functions at the end estimate how many elements a step changes. They only decide when the leader appends it.
 """
 
 from typing import Final, assert_never
@@ -14,12 +14,13 @@ from typing import Final, assert_never
 from msgspec.structs import replace
 
 from kvstore import limits
-from kvstore.model import steps
+from kvstore.model import commands, steps
 from kvstore.model import stream_actions as actions
 from kvstore.model.steps import EVENTS, HASH, LIST, SET, SORTED_SET
+from kvstore.model.streams import LAST_ID
 from kvstore.state.collection_types import Collection, List, SortedSet, index_range
 from kvstore.state.contents import Contents
-from kvstore.state.records import record_of
+from kvstore.state.records import record_of, value_bytes
 from kvstore.state.stream_types import Stream
 
 COMPARE_COST: Final = 1
@@ -30,6 +31,7 @@ CHANGE_COST: Final = 64
 
 _SORTED_CHANGE_COST: Final = 3 * CHANGE_COST
 _HASHED_BYTES_PER_UNIT: Final = 16
+_HASHED_BYTES_PER_CHANGE: Final = 4_096
 COMPARED_BYTES_PER_UNIT: Final = 256
 _SHIFTED_ELEMENTS_PER_UNIT: Final = 16
 _UNCOUNTED_MATCHES_MAX: Final = 16
@@ -287,6 +289,27 @@ def _consume_work(target: _SizeBounds, request: actions.Request) -> int:
 def named_elements(_: Contents, step: steps.Push | steps.HashSet | steps.SetAdd | steps.Score | steps.Remove) -> int:
     """The changes of a step that lists its elements."""
     return len(step.elements) or 1
+
+
+def rehashed(contents: Contents, step: steps.Expire | steps.Rename) -> int:
+    """Hashing a string or a renamed stream again, as a number of changes that would take as long."""
+    name = next(iter(step.names))
+    record = contents.records.get(name)
+    if record is not None:
+        return 1 + value_bytes(record) // _HASHED_BYTES_PER_CHANGE
+    return 1 + (len(contents.streams.get(name) or ()) if type(step) is steps.Rename else 0)
+
+
+def delivered_events(contents: Contents, request: steps.Consume | commands.Consume) -> int:
+    """The changes of a step or an operation that delivers or claims events."""
+    action = request.action
+    stream = contents.streams.get(request.name if isinstance(request, steps.Consume) else request.stream)
+    if stream is None or (group := stream.groups.get(action.group)) is None:
+        return 1
+    if isinstance(action, actions.Claim):
+        return 1 + len(action.ids)
+    available = stream.count(group.last_id, LAST_ID) if isinstance(action, actions.ReadNew) else len(group.pending)
+    return 1 + min(action.count, available)
 
 
 def settled_handouts(_: Contents, step: steps.Release | steps.Return) -> int:

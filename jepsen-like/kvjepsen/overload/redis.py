@@ -305,6 +305,31 @@ async def _concurrent_writes(target: Target, clients: int) -> AsyncIterator[Run]
 
 
 @asynccontextmanager
+async def _write_backlog(target: Target, clients: int) -> AsyncIterator[Run]:
+    """Many clients each send one short command that searches a long list. Some may be refused, but not all."""
+    async with _empty_database(target) as writer:
+        for commands in _fill_pipelines("RPUSH l m#", _ELEMENTS_MAX // 1_000 * clients):
+            await _pipeline(writer, commands)
+        with ExitStack() as stack:
+            searchers = [stack.enter_context(_connect(target)) for _ in range(clients)]
+            await run_in_batches(clients, lambda number: _pipeline(searchers[number], [(b"PING",)]))
+
+            async def is_applied(client: RedisClient) -> bool:
+                try:
+                    await _pipeline(client, [(b"LREM", b"l", b"1", b"mxxxxxxx")])
+                except KvError as error:
+                    if "OVERLOADED" not in error.detail:
+                        raise
+                    return False
+                return True
+
+            async def run() -> None:
+                expect_equal("any LREM was applied", any(await run_concurrently(map(is_applied, searchers))), True)
+
+            yield run
+
+
+@asynccontextmanager
 async def _large_values(target: Target, clients: int) -> AsyncIterator[Run]:
     """Many clients each read a value of 1 MB four times, in a pipeline."""
     async with _empty_database(target) as writer:
@@ -429,6 +454,7 @@ OPERATIONS: Final = (
     Operation("redis-script-replies", "redis", ("EVAL",), 10_000, 100_000, _script_replies),
     Operation("redis-blocked-workers", "redis", ("BLPOP",), 1_500, 3_000, _blocked_workers),
     Operation("redis-concurrent-writes", "redis", ("HSET",), 10, 100, _concurrent_writes),
+    Operation("redis-write-backlog", "redis", ("LREM",), 500, 1_000, _write_backlog),
     Operation("redis-large-values", "redis", ("GET",), 30, 300, _large_values),
     Operation("redis-expiry", "redis", ("PEXPIREAT",), 20_000, 200_000, _prepare_expiry),
     Operation("redis-publish", "redis", ("PUBLISH",), 300, 3_000, _prepare_publish),

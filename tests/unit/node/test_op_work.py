@@ -8,7 +8,7 @@ import pytest
 from kvstore import limits
 from kvstore.model import commands, steps, stream_actions, transactions, txn_steps
 from kvstore.model.primitives import ZERO_STAMP
-from kvstore.model.streams import pack_fields
+from kvstore.model.streams import FIRST_ID, pack_fields
 from kvstore.node.proposals import Proposals
 from kvstore.state.machine import Machine
 from tests.support.store.machines import apply
@@ -27,6 +27,8 @@ def machine():
     apply(machine, *[commands.stream(b"stream", stream_actions.Add(b"", pack_fields([b"f", b"v"]), None, 0))] * 100)
     scored = tuple(part for member in MEMBERS for part in (member, 1.0))
     apply(machine, batch_op(steps.Push, b"list", 0, MEMBERS, 0), batch_op(steps.Score, b"ranked", scored, 0))
+    group = stream_actions.CreateGroup(b"group", FIRST_ID, -1, 0)
+    apply(machine, commands.put(b"large", bytes(500_000)), commands.stream(b"stream", group))
     return machine
 
 
@@ -44,6 +46,13 @@ def machine():
         (batch_op(steps.Pop, b"list", steps.LIST, 1, 100, 0), 3),
         (batch_op(steps.RemoveScores, b"ranked", 0.0, 0, 6.0, 0), 3),
         (commands.stream(b"stream", stream_actions.Trim(stream_actions.KeepNewest(0, 0))), 3),
+        (batch_op(steps.Expire, b"m1", 1_000, steps.ALWAYS), 1),
+        (batch_op(steps.Expire, b"large", 1_000, steps.ALWAYS), 3),
+        (commands.atomic_batch((), [steps.Rename((b"stream", b"other"), 0)]), 3),
+        (commands.consume(b"stream", stream_actions.ReadNew(b"group", b"c", 1_000, 1_000, 0)), 3),
+        (commands.consume(b"stream", stream_actions.ReadOwn(b"group", b"c", 1_000, 1_000, FIRST_ID)), 1),
+        (transactions.transaction((), [txn_steps.Range(b"m", b"n", 0, 0)], ()), 3),
+        (transactions.transaction((), [txn_steps.Range(b"m", b"n", 1, 0)], ()), 1),
         (commands.checked(commands.delete_range(b"m", b"n"), 1), 3),
         (transactions.transaction((), (), [txn_steps.DeleteRange(b"m", b"n")]), 3),
     ],
