@@ -36,7 +36,7 @@ def kind_of(route: Route) -> str | None:
         return "auth"
     if route.permission.verb is not None:
         return NAMES[route.permission.verb]
-    return "write" if route.permission.of in ("each", "group") else None
+    return "write" if route.permission.of in ("each", "consumer", "group") else None
 
 
 def audit(service: Service, route: Route, request: Request, answer: Answer, caller: Caller | None) -> None:

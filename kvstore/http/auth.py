@@ -201,7 +201,7 @@ def name_of(raw_key: str, what: str) -> str:
 
 # Handlers of users and roles.
 
-Verb = Literal["read", "write", "delete", "watch", "lease", "admin"]
+Verb = Literal["read", "write", "delete", "watch", "lease", "admin", "publish", "subscribe", "consume"]
 
 
 class NewUserBody(msgspec.Struct, forbid_unknown_fields=True):

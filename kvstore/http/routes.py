@@ -22,11 +22,12 @@ class Permission(NamedTuple):
     `verb` is one of `kvstore.model.auth`, or None. `of` is its scope. open: no credentials. metrics: none either,
     unless a setting requires them. known: any user. own: any user for their own account, admin for others. any: the
     verb, on no particular key. key, range: the verb on the key, or on all keys of the range. each: for every key or
-    range in the body, the verb of its operation. group: the permission of a consumer.
+    range in the body, the verb of its operation. consumer, group: the permission to use, or to manage,
+    consumer groups. revoke: see `permissions.revoke`.
     """
 
     verb: int | None
-    of: Literal["open", "metrics", "known", "own", "any", "key", "range", "each", "group"]
+    of: Literal["open", "metrics", "known", "own", "any", "key", "range", "each", "consumer", "group", "revoke"]
 
     @property
     def about(self) -> str:
@@ -46,16 +47,24 @@ _ABOUT: Final = {
     "metrics": "open to all, unless metrics_private is set: then to every user",
     "known": "every user",
     "own": "any user for their own, admin for others",
+    "consumer": "read and consume (or watch) on the stream",
     "group": "read and watch on the stream",
     "each": "for each operation: read, write or delete on its key or range",
 }
-_ON: Final = {"any": "", "key": " on the key", "range": " on the whole range"}
+_ON: Final = {
+    "any": "",
+    "key": " on the key",
+    "range": " on the whole range",
+    "revoke": ", and delete on its keys; or its owner",
+}
 
 OPEN: Final = Permission(None, "open")
 METRICS: Final = Permission(None, "metrics")
 KNOWN: Final = Permission(None, "known")
 OWN: Final = Permission(None, "own")
 EACH: Final = Permission(None, "each")
+CONSUMER: Final = Permission(None, "consumer")
+REVOKE: Final = Permission(LEASE, "revoke")
 GROUP: Final = Permission(None, "group")
 
 
@@ -125,11 +134,11 @@ ROUTES: Final = (
     Route("POST", "/v1/compact", txn.compact, anywhere(ADMIN), txn.COMPACT),
     Route("GET", "/v1/watch", watch.get_watch, on_range(WATCH), watch.GET_WATCH),
     Route("GET", "/v1/streams", streams.get_streams, on_range(READ), streams.GET_STREAMS),
-    Route("POST", "/v1/streams/{stream}/groups", streams.add_group, GROUP, streams.ADD_GROUP),
+    Route("POST", "/v1/streams/{stream}/groups", streams.add_group, CONSUMER, streams.ADD_GROUP),
     Route("PUT", "/v1/streams/{stream}/groups", streams.move_group, GROUP, streams.MOVE_GROUP),
     Route("DELETE", "/v1/streams/{stream}/groups", streams.delete_group, GROUP, streams.DELETE_GROUP),
-    Route("POST", "/v1/streams/{stream}/consume", streams.consume, GROUP, streams.CONSUME),
-    Route("POST", "/v1/streams/{stream}/acknowledge", streams.acknowledge, GROUP, streams.ACKNOWLEDGE),
+    Route("POST", "/v1/streams/{stream}/consume", streams.consume, CONSUMER, streams.CONSUME),
+    Route("POST", "/v1/streams/{stream}/acknowledge", streams.acknowledge, CONSUMER, streams.ACKNOWLEDGE),
     Route("PUT", "/v1/streams/{stream}/bounds", streams.put_bounds, on_key(DELETE), streams.PUT_BOUNDS),
     Route("GET", "/v1/streams/{stream}/info", streams.get_stream, on_key(READ), streams.GET_STREAM),
     Route("POST", "/v1/streams/{stream}", streams.append, on_key(WRITE), streams.APPEND),
@@ -140,7 +149,7 @@ ROUTES: Final = (
     Route("GET", "/v1/leases", leases.get_leases, anywhere(LEASE), leases.GET_LEASES),
     Route("POST", "/v1/leases/keepalive", leases.keep_many_alive, anywhere(LEASE), leases.KEEP_MANY_ALIVE),
     Route("GET", "/v1/leases/{id}", leases.get_lease, anywhere(LEASE), leases.GET_LEASE),
-    Route("DELETE", "/v1/leases/{id}", leases.revoke, anywhere(LEASE), leases.REVOKE),
+    Route("DELETE", "/v1/leases/{id}", leases.revoke, REVOKE, leases.REVOKE),
     Route("POST", "/v1/leases/{id}/keepalive", leases.keep_alive, anywhere(LEASE), leases.KEEP_ALIVE),
     Route("GET", "/v1/receipts/{id}", kv.get_receipt, KNOWN, kv.GET_RECEIPT),
     Route("GET", "/v1/snapshot", cluster.get_snapshot, anywhere(ADMIN), cluster.GET_SNAPSHOT),

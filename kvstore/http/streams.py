@@ -63,6 +63,7 @@ from kvstore.model.streams import (
 )
 from kvstore.node import queries
 from kvstore.node.datatypes.streams import claim_idle_events, deliver_next_events
+from kvstore.service.groups import create_group
 from kvstore.state.stream_types import UNKNOWN, Group, Stream, event_of
 from kvstore.util import slices
 from kvstore.util.cloudevents import (
@@ -489,10 +490,12 @@ async def add_group(services: Services, request: Request, raw_key: str, query: s
     )
     body, took_s = await read_body_as(services, request, NewGroupBody, timeout_s=timeout_s)
     after = b"" if body.after is None else event_id_of(body.after)
-    op = commands.stream(
-        name, stream_actions.CreateGroup(body.group.encode(), after, UNKNOWN, 1), idempotency_token=idempotency_token
+    await create_group(
+        services.store,
+        name,
+        stream_actions.CreateGroup(body.group.encode(), after, UNKNOWN, 1),
+        lambda action: _change(services, commands.stream(name, action, idempotency_token), timeout_s - took_s),
     )
-    await _change(services, op, timeout_s - took_s)
     return structured_answer(services, request, 201, body)
 
 

@@ -12,6 +12,14 @@ bound).
     lease   grant, keep alive, list and end leases, and attach keys to them
     admin   users, roles, members, settings, compaction, backups: everything not tied to a key
 
+From feature level 9 on, parts of `write` and `watch` can be granted alone, as *narrow* verbs:
+
+    publish    of `write`: send messages to the Redis channel of that name
+    subscribe  of `watch`: receive them
+    consume    of `watch`: receive a key's changes and, with `read`, a stream's events through a consumer group
+
+What only `watch` itself allows, with `read`, is to remove and reset consumer groups, and to create a stream for one.
+
 An operation on users, roles or signing keys is `(OP_AUTH, action, arguments)`. The actions and their arguments:
 
     AUTH_ENABLE    (signing key, root's password record | b"")     b"": root has one already
@@ -45,6 +53,9 @@ DELETE: Final = 4
 WATCH: Final = 8
 LEASE: Final = 16
 ADMIN: Final = 32
+PUBLISH: Final = 64
+SUBSCRIBE: Final = 128
+CONSUME: Final = 256
 
 VERBS: Final[Mapping[str, int]] = {
     "read": READ,
@@ -53,9 +64,16 @@ VERBS: Final[Mapping[str, int]] = {
     "watch": WATCH,
     "lease": LEASE,
     "admin": ADMIN,
+    "publish": PUBLISH,
+    "subscribe": SUBSCRIBE,
+    "consume": CONSUME,
 }
 NAMES: Final[Mapping[int, str]] = {verb: name for name, verb in VERBS.items()}
-ALL_VERBS: Final = sum(VERBS.values())
+PART_OF: Final[Mapping[int, int]] = {PUBLISH: WRITE, SUBSCRIBE: WATCH, CONSUME: WATCH}
+"""For each narrow verb, the verb that includes it."""
+NARROW_VERBS: Final = sum(PART_OF)
+ALL_VERBS: Final = sum(VERBS.values()) - NARROW_VERBS
+"""The verbs that together allow everything, at every feature level."""
 
 Permission = tuple[int, bytes, bytes | None]
 
@@ -75,7 +93,7 @@ class Rights:
     def __init__(self, permissions: Iterable[Permission] = (), *, everything: bool = False) -> None:
         self.everything = everything
         granted = list(permissions)
-        self._spans = {verb: _merged_ranges(granted, verb) for verb in VERBS.values()}
+        self._spans = {verb: _merged_ranges(granted, verb | PART_OF.get(verb, 0)) for verb in VERBS.values()}
 
     def on_key(self, verb: int, key: bytes) -> bool:
         """Whether `verb` is allowed on `key`."""
@@ -104,11 +122,11 @@ class Rights:
         return self.everything or bool(self._spans[verb][0])
 
 
-def _merged_ranges(permissions: list[Permission], verb: int) -> tuple[list[bytes], list[bytes | None]]:
-    """Starts and ends of the ranges with `verb`, sorted and merged."""
+def _merged_ranges(permissions: list[Permission], verbs: int) -> tuple[list[bytes], list[bytes | None]]:
+    """Starts and ends of the ranges with any of `verbs`, sorted and merged."""
     starts: list[bytes] = []
     ends: list[bytes | None] = []
-    for _, start, end in sorted((each for each in permissions if each[0] & verb), key=_range_start):
+    for _, start, end in sorted((each for each in permissions if each[0] & verbs), key=_range_start):
         if ends:
             last = ends[-1]
             if last is None:
@@ -164,6 +182,11 @@ def is_well_formed_auth(action: Any, arguments: Any) -> bool:
         return False
 
 
+def has_narrow_verbs(action: int, arguments: tuple[Any, ...]) -> bool:
+    """Whether a well-formed OP_AUTH operation grants or revokes a narrow verb."""
+    return action in (ROLE_GRANT, ROLE_REVOKE) and bool(arguments[1] & NARROW_VERBS)
+
+
 def _is_password_record(record: Any) -> bool:
     return type(record) is bytes and len(record) <= PASSWORD_RECORD_BYTES_MAX
 
@@ -176,7 +199,7 @@ def _is_permission(role: Any, verbs: Any, start: Any, end: Any) -> bool:
     return (
         is_name(role)
         and type(verbs) is int
-        and 0 < verbs <= ALL_VERBS
+        and 0 < verbs <= ALL_VERBS | NARROW_VERBS
         and type(start) is bytes
         and len(start) <= KEY_BYTES_MAX
         and (end is None or (type(end) is bytes and start < end and len(end) <= KEY_BYTES_MAX + 1))

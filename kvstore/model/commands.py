@@ -69,6 +69,7 @@ OP_ATOMIC_BATCH: Final = 18
 OP_EXPIRE_KEYS: Final = 19
 OP_CHECKPOINT: Final = 22  # store the remaining time of leases
 OP_LARGE_TXN: Final = 30
+OP_GRANT_TO: Final = 35  # grant a lease that records its owner
 
 NO_LEASE: Final = 0
 KEEP_LEASE: Final = -1
@@ -171,6 +172,15 @@ class Grant(_WithToken, frozen=True, tag=OP_GRANT):
     """Grants a lease. The result's revision is its id."""
 
     ttl_ms: Positive
+    token: TrailingToken = None
+
+
+@final
+class GrantTo(_WithToken, frozen=True, tag=OP_GRANT_TO):
+    """Like `Grant`, for a lease that `owner` may always revoke."""
+
+    ttl_ms: Positive
+    owner: str
     token: TrailingToken = None
 
 
@@ -286,6 +296,7 @@ PlainOp = (
     | LargeTxn
     | Compact
     | Grant
+    | GrantTo
     | Revoke
     | ExpireLeases
     | Checkpoint
@@ -579,6 +590,8 @@ def op_digest(op: PlainOp) -> int:
         return request_digest(OP_PUT, op.key, op.value, op.condition)
     if type(op) is Delete:
         return request_digest(OP_DELETE, op.key, b"", op.condition)
+    if type(op) is GrantTo:
+        op = Grant(op.ttl_ms)  # the feature level may rise between a request and its retry
     return int.from_bytes(blake2b(_pack(without_token(op)), digest_size=8).digest(), "little")
 
 

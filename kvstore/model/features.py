@@ -22,6 +22,8 @@ that they can report which level they lack (`check_known`).
         sizes include the overhead of streams and collections (`kvstore.state.databases`);
         eviction by last use, the policy EVICT_ANY, pins of any type, and the steps `Pin` and `Touch`;
         a new leader asks the voters for the expiry clock;
+        OP_GRANT_TO: leases with an owner; the verbs publish, subscribe and consume;
+        members report their Redis subscriptions to each other;
         a popped element that is put back keeps its deadline;
         a step on a stream fails if its name holds a string, and names the limit that it has reached;
         a step that adds an event only to an existing stream needs no room if there is none;
@@ -52,6 +54,9 @@ COUNTERS: Final = 8
 SESSION_EVICTION: Final = 8
 EXPIRY_KEEPS_STAMP: Final = 9
 OVERHEAD_COUNTS: Final = 9
+LEASE_OWNERS: Final = 9
+NARROW_VERBS: Final = 9
+SUBSCRIBER_COUNTS: Final = 9
 REQUEUE_KEEPS_DEADLINE: Final = 9
 STREAM_STEPS_CHECK_TYPE: Final = 9
 STREAM_STEPS_NAME_BOUND: Final = 9

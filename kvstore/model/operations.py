@@ -11,7 +11,7 @@ from msgspec.structs import astuple
 
 from kvstore import limits
 from kvstore.model import commands, features, permissions, step_properties, stream_actions, transactions
-from kvstore.model.auth import DELETE, USER_PASSWORD, WRITE, is_name, is_well_formed_auth
+from kvstore.model.auth import DELETE, USER_PASSWORD, WRITE, has_narrow_verbs, is_name, is_well_formed_auth
 from kvstore.model.commands import (
     ANY_TYPE,
     KIND_CLOCK,
@@ -238,6 +238,18 @@ _ROWS: Final = (
         result_bytes=_small,
     ),
     Operation(
+        commands.GrantTo,
+        name="lease grant to a user",
+        well_formed=lambda op: is_name(op.owner),
+        permission=lambda op, subject: permissions.lease if op.owner == subject.user else permissions.never,
+        permission_reads_state=False,
+        within_limits=lambda op: _ttl_fits(op.ttl_ms),
+        frees_room=_never,
+        ignores_quota=True,
+        feature_level=lambda _: features.LEASE_OWNERS,
+        result_bytes=_small,
+    ),
+    Operation(
         commands.Revoke,
         name="lease revocation",
         well_formed=_always,
@@ -342,7 +354,7 @@ _ROWS: Final = (
         within_limits=_always,
         frees_room=_never,
         ignores_quota=True,
-        feature_level=lambda _: features.AUTH,
+        feature_level=lambda op: features.NARROW_VERBS if has_narrow_verbs(op.action, op.arguments) else features.AUTH,
         result_bytes=_small,
     ),
     Operation(

@@ -7,13 +7,15 @@ from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
 from kvstore.errors import Forbidden
-from kvstore.model.auth import ADMIN, DELETE, LEASE, NAMES, READ, WATCH, WRITE, Rights
+from kvstore.model.auth import ADMIN, CONSUME, DELETE, LEASE, NAMES, PUBLISH, READ, SUBSCRIBE, WATCH, WRITE, Rights
 from kvstore.model.primitives import prefix_end
 
 Need = Callable[[Rights], None]
 """A permission check: raises Forbidden unless the given rights suffice."""
 
 _MESSAGE_KEY_BYTES_MAX: Final = 200
+# A refusal names the verb that most roles have for watches.
+_REFUSED: Final = {**NAMES, CONSUME: NAMES[WATCH]}
 
 
 class Subject(Protocol):
@@ -29,6 +31,9 @@ class Subject(Protocol):
     def lease_keys(self, lease: int) -> Iterable[bytes]:
         """The keys that are attached to a lease; none if it does not exist."""
 
+    def lease_owner(self, lease: int) -> str | None:
+        """The user to whom a lease was granted, if that is recorded."""
+
     def session_owner(self, session: int) -> str | None:
         """The user who owns a session: "" for a shared session, None for an unknown one."""
 
@@ -38,7 +43,7 @@ def on_key(verb: int, key: bytes) -> Need:
 
     def need(rights: Rights) -> None:
         if not rights.on_key(verb, key):
-            raise Forbidden(f"{NAMES[verb]} is not allowed on the key {key_for_message(key)}")
+            raise Forbidden(f"{_REFUSED[verb]} is not allowed on the key {key_for_message(key)}")
 
     return need
 
@@ -49,7 +54,7 @@ def on_range(verb: int, start: bytes, end: bytes | None) -> Need:
     def need(rights: Rights) -> None:
         if not rights.on_range(verb, start, end):
             to = "the last one" if end is None else f"{key_for_message(end)} (exclusive)"
-            raise Forbidden(f"{NAMES[verb]} is not allowed on all keys from {key_for_message(start)} to {to}")
+            raise Forbidden(f"{_REFUSED[verb]} is not allowed on all keys from {key_for_message(start)} to {to}")
 
     return need
 
@@ -98,22 +103,59 @@ def put(key: bytes, lease_id: int) -> Need:
 
 
 def consumer(stream: bytes) -> Need:
-    """Require `read` and `watch` on `stream`: unlike a plain reader, a consumer changes what others receive."""
-    return all_of(on_key(READ, stream), on_key(WATCH, stream))
+    """Require `read` and `consume` on `stream`: unlike a plain reader, a consumer changes what others receive."""
+    return all_of(on_key(READ, stream), on_key(CONSUME, stream))
+
+
+def manage_groups(stream: bytes) -> Need:
+    """Require `read` and `watch` on `stream`, to remove or reset its consumer groups, or to create it for a group."""
+
+    def need(rights: Rights) -> None:
+        consumer(stream)(rights)
+        if not rights.on_key(WATCH, stream):
+            name = key_for_message(stream)
+            raise Forbidden(f"creating the stream {name}, and removing or resetting its groups, needs the verb watch")
+
+    return need
 
 
 def watch(key: bytes, *, prefix: bool) -> Need:
-    """Require the verb `watch` on `key` or, with `prefix`, on all keys that start with it."""
-    return on_prefix(WATCH, key) if prefix else on_key(WATCH, key)
+    """Require the permission to watch `key` or, with `prefix`, all keys that start with it."""
+    return on_prefix(CONSUME, key) if prefix else on_key(CONSUME, key)
+
+
+def publish(channel: bytes) -> Need:
+    """Require the verb `publish` on a Redis channel."""
+
+    def need(rights: Rights) -> None:
+        if not rights.on_key(PUBLISH, channel):
+            raise Forbidden(f"publish is not allowed on the channel {key_for_message(channel)}")
+
+    return need
+
+
+def subscribe(channel: bytes, *, prefix: bool) -> Need:
+    """Require the verb `subscribe` on a Redis channel or, with `prefix`, on all whose names start with it."""
+
+    def need(rights: Rights) -> None:
+        if prefix and not rights.on_range(SUBSCRIBE, channel, prefix_end(channel)):
+            raise Forbidden(f"subscribe is not allowed on all channels that start with {key_for_message(channel)}")
+        if not rights.on_key(SUBSCRIBE, channel):
+            raise Forbidden(f"subscribe is not allowed on the channel {key_for_message(channel)}")
+
+    return need
 
 
 def revoke(subject: Subject, lease_id: int) -> Need:
-    """Require the permissions to revoke a lease: the verb `lease`, and `delete` on every key attached to it.
+    """Require the permissions to revoke a lease. Its owner needs none: letting it expire would have the same effect.
+    Other users need the verb `lease`, and `delete` on every key attached to it.
 
     The error message does not reveal those keys.
     """
 
     def need(rights: Rights) -> None:
+        if subject.lease_owner(lease_id) == subject.user:
+            return
         lease(rights)
         if not all(rights.on_key(DELETE, key) for key in subject.lease_keys(lease_id)):
             raise Forbidden("delete is not allowed on all keys that end with the lease")
@@ -164,7 +206,7 @@ def may_read_everything(rights: Rights) -> bool:
 
 def may_read_any_key(rights: Rights) -> bool:
     """Whether the user may learn something about at least one key."""
-    return any(rights.anywhere(verb) for verb in (READ, WRITE, DELETE, WATCH, ADMIN))
+    return any(rights.anywhere(verb) for verb in (READ, WRITE, DELETE, CONSUME, ADMIN))
 
 
 def key_for_message(key: bytes) -> str:

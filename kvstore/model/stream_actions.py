@@ -269,6 +269,19 @@ def _as_consumer(name: bytes, _action: Action) -> Need:
     return permissions.consumer(name)
 
 
+def _as_group_manager(name: bytes, _action: Action) -> Need:
+    return permissions.manage_groups(name)
+
+
+def _create_group_permission(name: bytes, action: CreateGroup) -> Need:
+    return permissions.manage_groups(name) if action.create_stream else permissions.consumer(name)
+
+
+def _claim_permission(name: bytes, action: Claim) -> Need:
+    resets_group = action.options.force or action.options.last_id != FIRST_ID
+    return permissions.manage_groups(name) if resets_group else permissions.consumer(name)
+
+
 def _as_deleter(name: bytes, _action: Action) -> Need:
     return on_key(DELETE, name)
 
@@ -345,7 +358,7 @@ _ROWS: Final = (
         CreateGroup,
         number=5,
         well_formed=lambda action: len(action.after) in (0, 16),
-        permission=_as_consumer,
+        permission=_create_group_permission,
         within_limits=_group_fits,
         frees_room=False,
         in_transaction=_never,
@@ -355,7 +368,7 @@ _ROWS: Final = (
         SetGroupId,
         number=6,
         well_formed=lambda action: len(action.after) in (0, 16),
-        permission=_as_consumer,
+        permission=_as_group_manager,
         within_limits=_group_fits,
         frees_room=False,
         in_transaction=_never,
@@ -365,7 +378,7 @@ _ROWS: Final = (
         DestroyGroup,
         number=7,
         well_formed=_always,
-        permission=_as_consumer,
+        permission=_as_group_manager,
         within_limits=_group_fits,
         frees_room=True,
         in_transaction=_never,
@@ -395,7 +408,7 @@ _ROWS: Final = (
         DeleteConsumer,
         number=10,
         well_formed=_always,
-        permission=_as_consumer,
+        permission=_as_group_manager,
         within_limits=_names_fit,
         frees_room=False,
         in_transaction=_never,
@@ -426,7 +439,7 @@ _ROWS: Final = (
         Claim,
         number=2,
         well_formed=_always,
-        permission=_as_consumer,
+        permission=_claim_permission,
         within_limits=lambda action: _request_fits(action, len(action.ids)),
         frees_room=False,
         in_transaction=_never,

@@ -12,9 +12,19 @@ import structlog
 from kvstore import limits, write_failures
 from kvstore.auth import Authenticator, Caller
 from kvstore.errors import AuthChanged, KvError, UpgradeIncomplete
-from kvstore.model import permissions
+from kvstore.model import features, permissions
 from kvstore.model.auth import Rights
-from kvstore.model.commands import Checked, Op, OpenSession, open_session, plain, user_scoped_key, with_token
+from kvstore.model.commands import (
+    Checked,
+    Grant,
+    GrantTo,
+    Op,
+    OpenSession,
+    open_session,
+    plain,
+    user_scoped_key,
+    with_token,
+)
 from kvstore.model.operations import OPERATIONS
 from kvstore.model.permissions import Need
 from kvstore.model.primitives import Level
@@ -80,7 +90,8 @@ class Authorizer:
 
     def authorize(self, op: Op, *, scoped: bool = True, caught_up: bool = False) -> Op:
         """`op` as it goes into the log, with the auth revision of its check. `scoped`: its idempotency key, or the
-        session that it opens, becomes the caller's own. Raises like `check`, and NotCaughtUp.
+        session that it opens, becomes the caller's own. A new lease records the caller as its owner. Raises like
+        `check`, and NotCaughtUp.
         """
         row = OPERATIONS[type(op)]
         if row.permission_reads_state and not caught_up:
@@ -88,6 +99,8 @@ class Authorizer:
         revision = self.check(row.permission(op, self))
         if not revision:
             return op
+        if type(op) is Grant and self.node.machine.feature_level >= features.LEASE_OWNERS:
+            op = GrantTo(op.ttl_ms, self.user, op.token)
         if isinstance(op.token, tuple):
             session, _, _ = op.token
             self.check_session(session, caught_up=caught_up)
@@ -115,6 +128,10 @@ class Authorizer:
     def lease_keys(self, lease: int) -> Iterable[bytes]:
         """The keys that are attached to a lease."""
         return self.node.machine.lease_keys(lease)
+
+    def lease_owner(self, lease: int) -> str | None:
+        """The owner of a lease."""
+        return self.node.machine.leases.owner(lease)
 
     def session_owner(self, session: int) -> str | None:
         """The owner of a session."""

@@ -7,7 +7,7 @@ from typing import TypeVar
 from kvstore.auth import Authenticator, Caller
 from kvstore.errors import KvError
 from kvstore.model import permissions
-from kvstore.model.auth import READ, WATCH
+from kvstore.model.auth import CONSUME, READ
 from kvstore.model.commands import Op
 from kvstore.model.permissions import Need
 from kvstore.model.primitives import Level
@@ -121,7 +121,7 @@ class Store:
         timeout_s: float,
     ) -> Watch:
         """Opens a watch. One without a caller needs no guard: enabling auth ends all watches."""
-        need = permissions.watch(key, prefix=prefix) if within is None else permissions.on_range(WATCH, *within)
+        need = permissions.watch(key, prefix=prefix) if within is None else permissions.on_range(CONSUME, *within)
         opening = partial(self._node.watch, key, prefix=prefix, start=start, within=within, timeout_s=timeout_s)
         watch = await self._read(need, opening, lambda watch: watch.close())
         return watch if self.caller is None else GuardedWatch(watch, self._authenticator, partial(self.check, need))

@@ -8,12 +8,15 @@ L3. A lease ends when a client revokes it or the current leader expires it. All 
 L4. A put with a time to live creates a lease, called the key's *own* lease. Such a lease ends as soon as no key is
     attached to it. An explicitly granted lease can exist without keys.
 L5. The number of leases is limited. So is the number of keys per lease, so that one entry can delete them all.
+L6. From feature level 9 on, a lease that is granted to an authenticated user records that user as its *owner*.
 """
 
+import sys
 from collections.abc import Iterator
 from typing import Any, Final
 
 from kvstore import limits
+from kvstore.model.auth import is_name
 from kvstore.state.expiry_deadlines import Deadlines
 
 LEASE_BYTES: Final = 600
@@ -27,13 +30,14 @@ class Leases:
     cannot push the store over its size limit.
     """
 
-    __slots__ = ("_deadlines", "_keys", "_own", "_ttls", "next_id", "size_bytes")
+    __slots__ = ("_deadlines", "_keys", "_own", "_owners", "_ttls", "next_id", "size_bytes")
 
     def __init__(self, deadlines: Deadlines) -> None:
         self._deadlines = deadlines
         self._ttls: dict[int, int] = {}
         self._keys: dict[int, set[bytes]] = {}
         self._own: set[int] = set()
+        self._owners: dict[int, str] = {}
         self.next_id = 1
         self.size_bytes = 0
 
@@ -50,6 +54,10 @@ class Leases:
     def ttl_ms(self, lease: int) -> int | None:
         """The time to live of `lease`; None if there is no such lease."""
         return self._ttls.get(lease)
+
+    def owner(self, lease: int) -> str | None:
+        """The user to whom `lease` was granted, if that is recorded (L6)."""
+        return self._owners.get(lease)
 
     def keys(self, lease: int) -> list[bytes]:
         """The keys attached to `lease`, ascending."""
@@ -70,7 +78,7 @@ class Leases:
         """
         return lease in self._own and len(self._keys[lease]) == 1
 
-    def grant(self, ttl_ms: int, *, own: bool = False) -> int:
+    def grant(self, ttl_ms: int, *, own: bool = False, owner: str | None = None) -> int:
         """Create a lease and return its id. With `own`, it ends when its last key is detached."""
         lease = self.next_id
         self.next_id += 1
@@ -78,6 +86,8 @@ class Leases:
         self._ttls[lease] = ttl_ms
         if own:
             self._own.add(lease)
+        if owner is not None:
+            self._owners[lease] = sys.intern(owner)
         if ttl_ms > limits.LONG_LEASE_MS and self._deadlines.running:
             self._deadlines.leases.put(lease, self._deadlines.after(ttl_ms))
         return lease
@@ -88,6 +98,7 @@ class Leases:
         if self._ttls.pop(lease, None) is not None:
             self.size_bytes -= self.memory_bytes_of(lease)
         self._own.discard(lease)
+        self._owners.pop(lease, None)
         self._deadlines.leases.pop(lease)
 
     def attach(self, lease: int, key: bytes) -> None:
@@ -109,19 +120,20 @@ class Leases:
 
     # -- snapshots
 
-    def rows(self) -> list[tuple[int, ...]]:
+    def rows(self) -> list[tuple[int | str, ...]]:
         """Snapshot rows: (id, time to live) for each lease, ascending.
 
-        A lease created by a put with a time to live has a third field, 1. Attached keys are not listed, because each
-        record names its lease.
+        A lease created by a put with a time to live has a third field, 1. One with an owner has that name there
+        (snapshot format 5). Attached keys are not listed, because each record names its lease.
         """
-        own = self._own
-        return [(*row, 1) if row[0] in own else row for row in self._ttls.items()]
+        extra: dict[int, int | str] = {**dict.fromkeys(self._own, 1), **self._owners}
+        return [(*row, extra[row[0]]) if row[0] in extra else row for row in self._ttls.items()]
 
     def add_row(self, row: Any) -> None:
         """Load a snapshot row that `rows` produced. Raises ValueError or TypeError if it is malformed."""
-        lease, ttl_ms, *own = row
-        if type(lease) is not int or type(ttl_ms) is not int or ttl_ms <= 0 or own not in ([], [1]):
+        lease, ttl_ms, *extra = row
+        own, has_owner = extra == [1], len(extra) == 1 and is_name(extra[0])
+        if type(lease) is not int or type(ttl_ms) is not int or ttl_ms <= 0 or (extra and not own and not has_owner):
             raise ValueError("a lease is malformed")
         if not next(reversed(self._ttls), 0) < lease < self.next_id:
             raise ValueError("a lease is out of order, or its id was never issued")
@@ -129,3 +141,5 @@ class Leases:
         self._ttls[lease] = ttl_ms
         if own:
             self._own.add(lease)
+        elif has_owner:
+            self._owners[lease] = sys.intern(extra[0])

@@ -250,10 +250,11 @@ def _consume_events(contents: Contents, entry: EntryContext, _: str, op: command
     return contents.streams.consume(contents.stream_context(entry.stamp[0]), op.stream, op.action)
 
 
-def _grant_lease(contents: Contents, _entry: EntryContext, _: str, op: commands.Grant) -> OpResult:
+def _grant_lease(contents: Contents, _entry: EntryContext, _: str, op: commands.Grant | commands.GrantTo) -> OpResult:
     if len(contents.leases) >= contents.settings[LEASES_MAX]:
         return bound_reached(LEASES_MAX)
-    return OpResult(APPLIED, contents.leases.grant(op.ttl_ms), 0)
+    owner = op.owner if type(op) is commands.GrantTo else None
+    return OpResult(APPLIED, contents.leases.grant(op.ttl_ms, owner=owner), 0)
 
 
 def _revoke_lease(contents: Contents, entry: EntryContext, _: str, op: commands.Revoke) -> OpResult:
@@ -345,6 +346,7 @@ _ROWS: Final = (
     Effect(commands.LargeTxn, _transact_large, changes=transactions.estimate_changes),
     Effect(commands.Compact, _compact, changes=_one),
     Effect(commands.Grant, _grant_lease, changes=_one),
+    Effect(commands.GrantTo, _grant_lease, changes=_one),
     Effect(commands.Revoke, _revoke_lease, changes=lambda contents, op: 1 + contents.leases.count(op.lease)),
     Effect(
         commands.ExpireLeases,

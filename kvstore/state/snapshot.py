@@ -13,7 +13,8 @@ larger record travels alone). In this order:
     4 idempotency keys  [[key, ms, digest, status, revision, version, detail, 1 for a hint], ...], by age
     5 origins     [[node, epoch, mark], ...], by last use
     6 runs        [[node, epoch, start, count, status, revision], ...], results of hints
-    7 leases      [[id, ttl_ms], ...], rising; [id, ttl_ms, 1] for one that is its key's own
+    7 leases      [[id, ttl_ms], ...], rising; [id, ttl_ms, 1] for one that is its key's own;
+                  in format 5, [id, ttl_ms, user] for one with an owner
     8 history     [[revision, key, prior, record before | None], ...], in the order of the changes
     9 auth        rows of `auth`: users, roles, signing keys. These are secrets
    10 streams     rows of `stream_store`: each stream with its events and groups

@@ -18,7 +18,11 @@ from kvstore.model.primitives import prefix_end
 
 @group(short_help="Add and remove roles, give them permissions.")
 def role() -> None:
-    """Manage roles. A permission allows verbs on keys: read, write, delete, watch, lease and admin."""
+    """Manage roles. A permission allows verbs on keys: read, write, delete, watch, lease and admin.
+
+    Narrower verbs allow a part of write or watch: publish and subscribe only Redis channels, and consume only watches
+    and, with read, the use of consumer groups.
+    """
 
 
 @role.command("add", short_help="Add a role.")

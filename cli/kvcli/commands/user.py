@@ -14,14 +14,35 @@ from kvcli.help.pages import group
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode
 from kvstore import limits
-from kvstore.model.auth import ROOT, is_name
+from kvstore.model import features
+from kvstore.model.auth import (
+    CONSUME,
+    DELETE,
+    LEASE,
+    NARROW_VERBS,
+    PART_OF,
+    PUBLISH,
+    READ,
+    ROOT,
+    SUBSCRIBE,
+    WATCH,
+    WRITE,
+    is_name,
+    verb_names,
+)
 from kvstore.model.primitives import database_prefix
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient
 
-# Times to live and locks need leases, and a lock is released by a delete.
-_USE: Final = ("read", "write", "delete", "watch", "lease")
+_DATA: Final = READ | WRITE | DELETE | WATCH
+_VERBS_OF_OPTION: Final = {
+    # Times to live and locks need leases, and a lock is released by a delete.
+    "keys": _DATA | LEASE,
+    "locks": _DATA | LEASE,
+    "read": READ | CONSUME,
+    "channels": PUBLISH | SUBSCRIBE,
+}
 
 _new_password_file = click.option(
     "--new-password-file",
@@ -48,15 +69,30 @@ def add(name: str, no_password: bool, new_password_file: str | None) -> None:
 
 @user.command("admit", short_help="Create the user, role and profile of an application.")
 @click.argument("name")
-@click.option("--keys", metavar="PREFIX", multiple=True, help="Read, write, delete and watch these keys and streams.")
-@click.option("--read", metavar="PREFIX", multiple=True, help="Only read and watch these.")
-@click.option("--locks", metavar="PREFIX", multiple=True, help="Use the locks and elections with these names.")
+@click.option(
+    "--keys",
+    metavar="PREFIX",
+    multiple=True,
+    help="Read, write, delete and watch these keys, streams and Redis channels, and use leases.",
+)
+@click.option(
+    "--read",
+    metavar="PREFIX",
+    multiple=True,
+    help="Only read and watch these keys and streams, and create and consume from their consumer groups.",
+)
+@click.option(
+    "--locks",
+    metavar="PREFIX",
+    multiple=True,
+    help="Use the locks and elections with these names. They are keys, so this allows the same as --keys.",
+)
 @click.option(
     "--redis-db",
     metavar="N",
     type=click.IntRange(1, limits.REDIS_DATABASES - 1),
     multiple=True,
-    help="Use this Redis database. For database 0, give --keys.",
+    help="Use the keys of this Redis database, but no channels. For database 0, give --keys.",
 )
 @click.option("--channels", metavar="PREFIX", multiple=True, help="Publish and subscribe to these Redis channels.")
 @click.option(
@@ -76,9 +112,7 @@ def admit(name: str, out: Path | None, redis_db: tuple[int, ...], **prefixes: tu
     role, folder = f"app-{name}", out or Path(f"{name}-credentials")
     if not is_name(name) or not is_name(role) or name == ROOT:
         raise click.UsageError(f"{name!r} cannot be the name of an application's user.")
-    verbs = {"keys": _USE, "locks": _USE, "read": ("read", "watch"), "channels": ("write", "watch")}
-    grants = [(verbs[kind], key_bytes(prefix)) for kind, given in prefixes.items() for prefix in given]
-    grants += [(_USE, database_prefix(number)) for number in redis_db]
+    grants = grants_of(redis_db, **prefixes)
     if not grants:
         raise click.UsageError("Give at least one of --keys, --read, --locks, --redis-db and --channels.")
     application_profile.check_owner(folder, name)
@@ -86,8 +120,8 @@ def admit(name: str, out: Path | None, redis_db: tuple[int, ...], **prefixes: tu
     async def set_up(client: "AsyncClient") -> None:
         if all(each["name"] != role for each in await client.roles()):
             await client.add_role(role)
-        for allowed, prefix in grants:
-            await client.grant_permission(role, allowed, prefix=prefix)
+        for verbs, prefix in grants:
+            await client.grant_permission(role, verb_names(await _supported(client, verbs, prefix)), prefix=prefix)
         if all(each["name"] != name for each in await client.users()):
             await client.add_user(name, application_profile.new_password(folder))
         await client.grant_role(name, role)
@@ -105,6 +139,25 @@ def admit(name: str, out: Path | None, redis_db: tuple[int, ...], **prefixes: tu
         if redis_db:
             password_file = folder / application_profile.PASSWORD
             output.continued(f"Redis clients log in as {name}, with the password in {password_file}")
+
+
+def grants_of(redis_db: tuple[int, ...] = (), **prefixes: tuple[str, ...]) -> list[tuple[int, bytes]]:
+    """The (verbs, prefix) pairs for the options of `kv user admit`."""
+    grants = [(_VERBS_OF_OPTION[option], key_bytes(prefix)) for option, given in prefixes.items() for prefix in given]
+    return grants + [(_DATA, database_prefix(number)) for number in redis_db]
+
+
+async def _supported(client: "AsyncClient", verbs: int, prefix: bytes) -> int:
+    """`verbs` or, with a warning, the verbs that include them if the cluster has no narrow verbs yet."""
+    if not verbs & NARROW_VERBS or (await client.settings())["feature_level"] >= features.NARROW_VERBS:
+        return verbs
+    wider = verbs & ~NARROW_VERBS | sum({whole for part, whole in PART_OF.items() if verbs & part})
+    output.warn(
+        f"granting {','.join(verb_names(wider))} on the keys, consumer groups and channels that start with "
+        f"'{output.printable(prefix)}', because {','.join(verb_names(verbs))} needs feature level "
+        f"{features.NARROW_VERBS}. Narrow the role after the upgrade (kv role)"
+    )
+    return wider
 
 
 @user.command("delete", short_help="Remove a user.")

@@ -46,6 +46,7 @@ from kvstore.redis.commands.streams import (
 from kvstore.redis.transactions.view import View
 from kvstore.redis.wire.error_replies import CommandError, syntax_error, wrong_number
 from kvstore.redis.wire.replies import NIL_ARRAY, OK, Reply
+from kvstore.service.groups import create_group
 from kvstore.state.stream_types import UNKNOWN, Group, PendingEntry, Stream
 
 _COUNT_DEFAULT: Final = 100
@@ -329,14 +330,20 @@ async def _set_position(client: Client, action: str, arguments: list[bytes]) -> 
     ends = {b"$": b"", b"-": FIRST_ID, b"+": LAST_ID} if action == "SETID" else {b"$": b""}
     begin = ends[start] if start in ends else id_of(start)
     if action == "CREATE":
-        await change(client, commands.stream(key, stream_actions.CreateGroup(group, begin, read, make)))
+        creation = stream_actions.CreateGroup(group, begin, read, make)
+        await create_group(store_of(client), key, creation, lambda each: change(client, commands.stream(key, each)))
     else:
         await change(client, commands.stream(key, stream_actions.SetGroupId(group, begin, read)))
     return OK
 
 
-_NEEDS: Final = "read watch"
+_NEEDS: Final = "read consume"
 _CLAIM_DIFFERS: Final = f"Claims {limits.EVENTS_BYTES_AT_ONCE_MAX >> 20} MiB of events at most, or one event."
+
+
+def _claim_needs(arguments: Sequence[bytes]) -> str:
+    """FORCE and LASTID reset the group. In a transaction or script, this is their only check."""
+    return "read watch" if any(each.upper() in (b"FORCE", b"LASTID") for each in arguments[5:]) else _NEEDS
 
 
 def _claim_row(name: str, parse: Callable[[list[bytes]], _Claim], summary: str, since: str) -> Command:
@@ -359,7 +366,9 @@ def _claim_row(name: str, parse: Callable[[list[bytes]], _Claim], summary: str, 
 
         return as_step(view, op, reply)
 
-    return row(name, -6, served, summary, _NEEDS, since=since, differs=_CLAIM_DIFFERS, pure=pure)
+    return row(
+        name, -6, served, summary, _NEEDS, since=since, differs=_CLAIM_DIFFERS, needs_for=_claim_needs, pure=pure
+    )
 
 
 COMMANDS: Final = (

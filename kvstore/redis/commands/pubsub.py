@@ -199,7 +199,7 @@ def _channel_request(channel: bytes) -> _Request:
         return _Request(by_channel(channel), None)
     if channel == SWITCH_MASTER:
         return _Request(None, permissions.any_user)
-    return _Request(None, permissions.watch(check_key(channel), prefix=False))
+    return _Request(None, permissions.subscribe(check_key(channel), prefix=False))
 
 
 def _channel_glob(pattern: bytes) -> Glob:
@@ -213,7 +213,7 @@ def _pattern_request(pattern: bytes) -> _Request:
         return _Request(by_pattern(pattern), None)
     head = _channel_glob(pattern).prefix
     topic = by_pattern(pattern) if SPACE.startswith(head) or EVENT.startswith(head) else None
-    return _Request(topic, permissions.watch(head, prefix=True))
+    return _Request(topic, permissions.subscribe(head, prefix=True))
 
 
 def _check_count(session: Session, kind: str, new: Collection[bytes]) -> None:
@@ -314,12 +314,12 @@ async def pubsub(client: Client, arguments: list[bytes]) -> Reply:
     if action == "NUMPAT" and not given:
         return len(channels.by_pattern)
     if action == "NUMSUB":
-        client.permit(permissions.all_of(*(permissions.watch(channel, prefix=False) for channel in given)))
+        client.permit(permissions.all_of(*(permissions.subscribe(channel, prefix=False) for channel in given)))
         return [part for channel in given for part in (channel, len(channels.by_channel.get(channel, ())))]
     if action != "CHANNELS" or len(given) > 1:
         raise CommandError(f"PUBSUB {action} is not supported with these arguments")
     glob = _channel_glob(given[0] if given else b"*")
-    client.permit(permissions.watch(glob.prefix, prefix=True))
+    client.permit(permissions.subscribe(glob.prefix, prefix=True))
     names = list(channels.by_channel)
     return list(compress(names, await slices.each(glob.matches, names, size=match_size)))
 
@@ -399,7 +399,7 @@ COMMANDS: Final = (
         "Sends a message to a channel.",
         "Counts the subscribers at this node.",
         pure=publish,
-        needs="write",
+        needs="publish",
         blind=True,
     ),
     Command(

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 from kvstore.errors import KvError, Unauthenticated
 from kvstore.model import permissions
-from kvstore.model.auth import VERBS, WRITE
+from kvstore.model.auth import VERBS
 from kvstore.model.permissions import Need
 from kvstore.redis.command import Command, Session
 from kvstore.redis.transactions.script_keys import ScriptKeys
@@ -17,10 +17,10 @@ from kvstore.service import Service
 #
 # open            nothing: AUTH itself, and what ends a connection
 # known           to be authenticated
-# read, write, delete, or several of them
+# read, write, delete, consume, publish, or several of them
 #                 on each of its keys
 # keys            read on all keys that its pattern can match, or that it counts
-# channels        watch on all keys that its channels or patterns are about
+# channels        subscribe on its channels; for keyspace channels, the permission to watch their keys
 # database        delete on all keys of the selected database
 # each            what was queued was checked, and is checked again when it is executed (EXEC)
 #
@@ -33,7 +33,7 @@ def need_of(command: Command, arguments: Sequence[bytes]) -> Need:
     if command.name == "CLIENT" and len(arguments) > 1 and arguments[1].upper() == b"LIST":
         return permissions.admin
     if command.name == "PUBLISH":
-        return permissions.on_key(WRITE, arguments[1])
+        return permissions.publish(arguments[1])
     if command.needs in BY_ITSELF:
         return permissions.any_user
     needs = command.needs if command.needs_for is None else command.needs_for(arguments)
@@ -47,14 +47,15 @@ def need_of(command: Command, arguments: Sequence[bytes]) -> Need:
     )
 
 
-# The kind of a command in the audit log, by the last word of its `needs`. Consumers need `watch`; as over HTTP, their
-# changes of a group are writes.
+# The kind of a command in the audit log, by the last word of its `needs`. As over HTTP, a consumer's changes of its
+# group are writes.
 _KINDS: Final = {
     "read": "read",
     "keys": "read",
     "channels": "watch",
     "write": "write",
-    "watch": "write",
+    "publish": "write",
+    "consume": "write",
     "delete": "delete",
     "database": "delete",
 }

@@ -143,6 +143,7 @@ if features.LEVEL >= 8:
     OPERATIONS += (log.atomic_batch([], [steps.StringIncrement((b"k",), -2, 1)]),)
 if features.LEVEL >= 9:
     OPERATIONS += (log.atomic_batch([], [steps.Pin((b"k",)), steps.Touch((b"k", b"l"))]),)
+    OPERATIONS += (log.GrantTo(60_000, "alice"), log.auth(auth.ROLE_GRANT, "reader", auth.CONSUME, b"a", None))
 
 HINTS = [
     log.HintedPut(b"k", b"v", STAMP.ms, 0, None),

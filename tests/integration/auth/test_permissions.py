@@ -15,6 +15,7 @@ import hiredis
 import pytest
 from google.protobuf.json_format import MessageToJson
 
+from kvcli.commands.user import admit, grants_of
 from kvstore.etcd import gateway
 from kvstore.etcd.errors import PERMISSION_DENIED, USER_EMPTY
 from kvstore.etcd.members import Members
@@ -22,7 +23,8 @@ from kvstore.etcd.methods import METHODS
 from kvstore.etcd.server import EtcdServer
 from kvstore.http import HttpServer
 from kvstore.http.routes import ROUTES
-from kvstore.model.auth import VERBS
+from kvstore.model import commands, stream_actions
+from kvstore.model.auth import NAMES, PART_OF, VERBS, verb_names
 from kvstore.redis import RedisServer
 from kvstore.redis.commands import COMMANDS
 from kvstore.redis.connections.access import BY_ITSELF
@@ -160,11 +162,18 @@ def senders_for(request: Http | Redis | Etcd) -> list[Any]:
     return [http_sender if isinstance(request, Http) else redis_sender]
 
 
+def accounts_with_stream() -> Accounts:
+    accounts = Accounts()
+    op = commands.stream(b"a/s", stream_actions.CreateGroup(b"owners", b"", -1, 1))
+    assert accounts.store.apply(commands.checked(op, accounts.store.auth.revision)).status == 0
+    return accounts
+
+
 def grants_to_try(operation: Operation) -> Iterator[tuple[set[str], str]]:
     """(verbs, prefix) pairs: every kind of insufficient grant, and then an exactly sufficient one."""
     needed, prefix = set(operation.needs.split()), "a/" if operation.prefix is None else operation.prefix
     for verb in needed:
-        yield set(VERBS) - {verb, operation.instead}, ""
+        yield set(VERBS) - {verb, NAMES.get(PART_OF.get(VERBS[verb])), operation.instead}, ""
     if needed:
         yield set(), ""
     if operation.prefix is not None:
@@ -185,7 +194,7 @@ def grants_to_try(operation: Operation) -> Iterator[tuple[set[str], str]]:
 async def test_request_needs_exactly_its_permissions_on_its_keys(
     operation: Operation, sent: Any, protocol: Any
 ) -> None:
-    accounts = Accounts()
+    accounts = accounts_with_stream()
     *lacking, enough = users = {f"u{number}": role for number, role in enumerate(grants_to_try(operation))}
     for user, (verbs, prefix) in users.items():
         accounts.add_user(user, user, verbs, prefix.encode())
@@ -198,6 +207,41 @@ async def test_request_needs_exactly_its_permissions_on_its_keys(
         assert await send(sent, accounts.token(enough)) == ALLOWED, users[enough]
         assert await send(sent, accounts.token("root")) == ALLOWED
     accounts.gate.close()
+
+
+def needs_only(verbs: str, *prefixes: str | None) -> Callable[[Operation], bool]:
+    return lambda operation: operation.prefix in prefixes and set(operation.needs.split()) <= set(verbs.split())
+
+
+# For each option of `kv user admit`, with a value: the operations that its help names.
+USES_KEYS = needs_only("read write delete watch consume publish subscribe lease", "a/", None)
+NAMED_IN_HELP = {
+    ("keys", "a/"): USES_KEYS,
+    ("locks", "a/"): USES_KEYS,
+    ("read", "a/"): needs_only("read consume", "a/"),
+    ("channels", "a/"): needs_only("publish subscribe", "a/"),
+    ("channels", ""): needs_only("publish subscribe", "a/", ""),
+    ("redis_db", 1): lambda _: False,  # the table's keys are in database 0
+}
+
+
+@pytest.mark.parametrize("protocol", [http_sender, redis_sender, grpc_sender])
+@pytest.mark.parametrize(("option", "value"), NAMED_IN_HELP)
+async def test_option_of_user_admit_allows_only_what_its_help_names(option, value, protocol) -> None:
+    accounts = accounts_with_stream()
+    ((verbs, prefix),) = grants_of(**{option: (value,)})
+    accounts.add_user("app", "app", verb_names(verbs), prefix)
+    async with protocol(accounts) as send:
+        for operation in OPERATIONS:
+            expected = ALLOWED if NAMED_IN_HELP[option, value](operation) else FORBIDDEN
+            for request in operation.requests:
+                if operation.needs and protocol in senders_for(request):
+                    assert await send(request, accounts.token("app")) == expected, f"{operation.name}: {request}"
+    accounts.gate.close()
+
+
+def test_every_option_of_user_admit_is_tried() -> None:
+    assert {each.name for each in admit.params if each.multiple} == {option for option, _ in NAMED_IN_HELP}
 
 
 def requests_of_kind(kind: type) -> list[Any]:
@@ -225,7 +269,7 @@ def test_every_redis_command_is_in_the_table() -> None:
         has_keys = bool(command.keys[0] or command.keys_in or command.name == "PUBLISH")
         assert has_keys == (needs[0] in VERBS), command.name
         if command.writes:
-            assert {"write", "delete", "watch", "database"} & set(needs), command.name
+            assert {"write", "delete", "consume", "publish", "database"} & set(needs), command.name
 
 
 def test_every_etcd_method_is_in_the_table() -> None:

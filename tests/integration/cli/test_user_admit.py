@@ -6,6 +6,7 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.errors import Forbidden
+from kvstore.model import features
 from kvstore.testing import InProcessStore
 from tests.support.cli.kv_command import Kv
 
@@ -54,3 +55,15 @@ def test_invalid_request_changes_nothing(kv: Kv, arguments: tuple[str, ...]) -> 
     before = kv.json("auth", "status"), PASSWORD.read_text()
     kv("user", "admit", *arguments, code=2)
     assert (kv.json("auth", "status"), PASSWORD.read_text()) == before
+
+
+def test_narrow_verbs_are_widened_with_a_warning_below_their_feature_level(kv: Kv, monkeypatch) -> None:
+    def verbs_of(user):
+        kv("user", "admit", user, "--channels", "a/", "--read", "b/")
+        return [each["verbs"] for each in kv.json("role", "show", f"app-{user}")["permissions"]]
+
+    assert verbs_of("new") == [["publish", "subscribe"], ["read", "consume"]]
+    assert b"warning" not in b"".join(kv.output)
+    monkeypatch.setattr(features, "NARROW_VERBS", features.LEVEL + 1)
+    assert verbs_of("old") == [["write", "watch"], ["read", "watch"]]
+    assert b"warning: granting write,watch on the keys" in b"".join(kv.output)

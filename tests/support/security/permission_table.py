@@ -133,7 +133,7 @@ OPERATIONS = [
     Operation("restore a collection", "write delete", "a/", [
         restore("list", ["x"]), restore("stream", [{"id": "1-1", "fields": [["f", "v"]]}]),
     ]),
-    Operation("restore a group", "read watch delete", "a/", [restore("stream", [{"group": "g", "after": "0-0"}])]),
+    Operation("restore a group", "read consume delete", "a/", [restore("stream", [{"group": "g", "after": "0-0"}])]),
     Operation("delete and get", "read delete", "a/", [Redis("GETDEL a/1"), Etcd("DeleteRange", **ONE, prev_kv=True)]),
     Operation("delete range", "delete", "a/", [
         Http("DELETE /v1/kv?prefix=a/"), Http("DELETE /v1/keys?prefix=a/"),
@@ -152,14 +152,19 @@ OPERATIONS = [
     Operation("renew a lock", "read write", "a/", [
         Redis("EVALSHA 1 a/2 x 9000", sha1(Lock.LUA_REACQUIRE_SCRIPT.encode()).hexdigest()),
     ]),
-    Operation("watch", "watch", "a/", [
+    Operation("watch", "consume", "a/", [
         Http("GET /v1/watch?prefix=a/"), Http("GET /v1/watch?key=a/1"),
-        *redis("SUBSCRIBE __keyspace@0__:a/1, PSUBSCRIBE __keyspace@0__:a/*, PUBSUB NUMSUB a/c"),
+        *redis("SUBSCRIBE __keyspace@0__:a/1, PSUBSCRIBE __keyspace@0__:a/*"),
         Etcd("Watch", create_request=RANGE),
     ]),
-    Operation("watch of all", "watch", "", [
-        Http("GET /v1/watch?prefix="), *redis("SUBSCRIBE __keyevent@0__:set, PSUBSCRIBE __key*"),
+    Operation("watch of all", "consume", "", [
+        Http("GET /v1/watch?prefix="), *redis("SUBSCRIBE __keyevent@0__:set, PSUBSCRIBE __keyevent@0__:*"),
         Etcd("Watch", create_request={"key": b"\0", "range_end": b"\0"}),
+    ]),
+    Operation("watch and subscribe", "consume subscribe", "", [Redis("PSUBSCRIBE __key*")]),
+    Operation("publish", "publish", "a/", [Redis("PUBLISH a/c m")]),
+    Operation("subscribe", "subscribe", "a/", [
+        *redis("SUBSCRIBE a/c, PSUBSCRIBE a/*, PUBSUB NUMSUB a/c, PUBSUB CHANNELS a/*"),
     ]),
     Operation("leases", "lease", None, [
         Http("POST /v1/leases", {"ttl_seconds": 30}), Http("GET /v1/leases"), Http("GET /v1/leases/1"),
@@ -176,7 +181,7 @@ OPERATIONS = [
     Operation("leader", "read", "a/", [Etcd("Leader", name=b"a/e")]),
     Operation("observe", "read", "a/", [Etcd("Observe", name=b"a")]),
     Operation("add an event", "write", "a/", [
-        Http(f"POST {STREAM}", {"fields": {"f": "v"}}), *redis("XADD a/s * f v, PUBLISH a/c m"),
+        Http(f"POST {STREAM}", {"fields": {"f": "v"}}), Redis("XADD a/s * f v"),
     ]),
     Operation("read events", "read", "a/", [
         Http(f"GET {STREAM}"), Http(f"GET {STREAM}/info"), Http("GET /v1/streams?prefix=a/"),
@@ -185,9 +190,15 @@ OPERATIONS = [
     Operation("delete events", "delete", "a/", [
         Http(f"DELETE {STREAM}"), Http(f"PUT {STREAM}/bounds", {"events": 5}), *redis("XDEL a/s 1, XTRIM a/s MAXLEN 9"),
     ]),
-    Operation("consume", "read watch", "a/", [
-        Http(f"POST {STREAM}/groups", {"group": "g"}), Http(f"PUT {STREAM}/groups", {"group": "g"}),
-        Http(f"DELETE {STREAM}/groups?group=g"), Http(f"POST {STREAM}/consume", {"group": "g", "consumer": "c"}),
+    Operation("manage groups", "read watch", "a/", [
+        Http("POST /v1/streams/a%2Fnew/groups", {"group": "g"}), Http(f"PUT {STREAM}/groups", {"group": "g"}),
+        Http(f"DELETE {STREAM}/groups?group=g"),
+        *redis("XGROUP CREATE a/new g 0 MKSTREAM, XGROUP SETID a/s g 0, XGROUP DESTROY a/s g"),
+        *redis("XGROUP DELCONSUMER a/s g c, XCLAIM a/s g c 0 1 FORCE, XCLAIM a/s g c 0 1 LASTID 9"),
+    ]),
+    Operation("consume", "read consume", "a/", [
+        Http(f"POST {STREAM}/groups", {"group": "g"}), Http(f"POST {STREAM}/consume", {"group": "g", "consumer": "c"}),
+        *redis("XGROUP CREATE a/s g 0 MKSTREAM, XGROUP CREATECONSUMER a/s g c"),
         Http(f"POST {STREAM}/acknowledge", {"group": "g", "ids": ["1"]}),
         *redis("XGROUP CREATE a/s g 0, XREADGROUP GROUP g c STREAMS a/s >, XACK a/s g 1"),
         *redis("XCLAIM a/s g c 0 1, XAUTOCLAIM a/s g c 0 0"),

@@ -1,0 +1,68 @@
+"""A lease records its owner from feature level 9 on, and the owner can always revoke it."""
+
+import pytest
+
+from kvstore.errors import Forbidden
+from kvstore.model import commands, features
+from kvstore.model.auth import ALL_VERBS, CONSUME, ROLE_GRANT, USER_REVOKE
+from kvstore.model.operations import required_level
+from kvstore.service.store import Store
+from kvstore.state.machine import Machine
+from tests.support.servers.accounts import Accounts
+
+
+@pytest.fixture
+def accounts():
+    accounts = Accounts()
+    for user in ("shop", "mail"):
+        accounts.add_user(user, user, ["write", "delete", "lease"], user.encode())
+    yield accounts
+    accounts.gate.close()
+
+
+async def write(accounts, user, op):
+    store = Store(accounts.store, accounts.gate, accounts.gate.caller(accounts.token(user), None))
+    return (await store.write(op, timeout_s=60)).result
+
+
+async def lease_with_keys_of_both(accounts):
+    lease = (await write(accounts, "shop", commands.grant(60_000))).revision
+    for user in ("shop", "mail"):
+        await write(accounts, user, commands.put(user.encode(), b"", lease=lease))
+    return lease
+
+
+async def test_only_the_owner_revokes_a_lease_with_keys_of_others_also_after_a_snapshot(accounts):
+    accounts.store.at_level(features.LEASE_OWNERS)
+    lease = await lease_with_keys_of_both(accounts)
+    loader = Machine.loader()
+    for frame in accounts.store.machine.snapshot():
+        loader.add(frame)
+    accounts.store.machine = loader.finish()
+    with pytest.raises(Forbidden):
+        await write(accounts, "mail", commands.revoke(lease))
+    accounts.change(USER_REVOKE, "shop", "shop")
+    assert (await write(accounts, "shop", commands.revoke(lease))).version == 2
+    assert accounts.store.machine.leases.owner(lease) is None
+
+
+async def test_lease_from_before_the_upgrade_has_no_owner(accounts):
+    accounts.store.at_level(features.LEASE_OWNERS - 1)
+    lease = await lease_with_keys_of_both(accounts)
+    assert accounts.store.machine.leases.rows() == [(lease, 60_000)]
+    accounts.store.at_level(features.LEASE_OWNERS)
+    with pytest.raises(Forbidden):
+        await write(accounts, "shop", commands.revoke(lease))
+
+
+async def test_grant_that_is_repeated_after_the_upgrade_returns_the_same_lease(accounts):
+    accounts.store.at_level(features.LEASE_OWNERS - 1)
+    first = await write(accounts, "shop", commands.grant(60_000, b"once"))
+    accounts.store.at_level(features.LEASE_OWNERS)
+    assert (await write(accounts, "shop", commands.grant(60_000, b"once"))).revision == first.revision
+
+
+def test_owners_and_narrow_verbs_stay_out_of_the_log_of_older_clusters():
+    assert required_level(commands.GrantTo(60_000, "shop")) == 9
+    assert required_level(commands.auth(ROLE_GRANT, "shop", CONSUME, b"", None)) == 9
+    assert required_level(commands.auth(ROLE_GRANT, "shop", ALL_VERBS, b"", None)) == features.AUTH
