@@ -318,7 +318,9 @@ class Server:
             feature_level_max=node.announcements.own.feature_level_max,
         )
         if isinstance(redis := self._protocols.get("redis"), RedisServer):
-            hello = hello._replace(redis=str(redis.sentinel.address))
+            hello = hello._replace(
+                redis=str(redis.sentinel.address), sentinel=str(redis.sentinel.sentinel_address or "")
+            )
         transport = self._transport = PeerTransport(
             hello=hello,
             cluster_id=identity.cluster_id,

@@ -40,10 +40,12 @@ class ServerConfig:
     data_dir: str
     listen: Address
     listen_redis: Address | None
+    listen_sentinel: Address | None = None
     listen_etcd: Address | None
     listen_peer: Address
     advertise: Address | None = None
     advertise_redis: Address | None = None
+    advertise_sentinel: Address | None = None
     advertise_etcd: Address | None = None
     advertise_peer: Address | None = None
     peers: Mapping[str, Address]
@@ -130,11 +132,12 @@ class ServerConfig:
 
     @property
     def listeners(self) -> dict[str, Address]:
-        """The address of each port that is in use, by protocol: http, peer, redis, etcd."""
+        """The address of each port that is in use, by protocol: http, peer, redis, sentinel, etcd."""
         listeners = {
             "http": self.listen,
             "peer": self.listen_peer,
             "redis": self.listen_redis,
+            "sentinel": self.listen_sentinel,
             "etcd": self.listen_etcd,
         }
         return {protocol: address for protocol, address in listeners.items() if address is not None}
@@ -161,10 +164,13 @@ class ServerConfig:
             "http": self.advertise,
             "peer": self.advertise_peer,
             "redis": self.advertise_redis,
+            "sentinel": self.advertise_sentinel,
             "etcd": self.advertise_etcd,
         }
 
     def _check_advertised(self) -> None:
+        if self.listen_sentinel is not None and self.listen_redis is None:
+            raise ConfigError("listen_sentinel: has no effect without listen_redis")
         for protocol, address in self._advertise_settings().items():
             if address is not None and protocol not in self.listeners:
                 raise ConfigError(f"advertise_{protocol}: has no effect without listen_{protocol}")
@@ -176,7 +182,12 @@ class ServerConfig:
 
     def _client_listeners(self) -> list[tuple[str, Address]]:
         """The listeners that accept clients."""
-        listeners = (("listen", self.listen), ("listen_redis", self.listen_redis), ("listen_etcd", self.listen_etcd))
+        listeners = (
+            ("listen", self.listen),
+            ("listen_redis", self.listen_redis),
+            ("listen_sentinel", self.listen_sentinel),
+            ("listen_etcd", self.listen_etcd),
+        )
         return [(setting, at) for setting, at in listeners if at is not None]
 
     def _check_tls(self) -> None:
@@ -390,10 +401,10 @@ What must fit together:
 - `peers` gives each node an address of its own, and has at most {peers_max} other nodes.
 - The first members of a cluster have the same names in `peers`, and the same `cluster_token`. Without a token they need
   the same addresses, too, unless each has `peers_fixed` or advertises `0.0.0.0`.
-- `listen`, `listen_redis`, `listen_etcd` and the peer addresses are addresses of their own.
+- `listen`, `listen_redis`, `listen_sentinel`, `listen_etcd` and the peer addresses are addresses of their own.
 - `tls_cert`, `tls_key` and `tls_ca` are given together or not at all. They are read again when their content changes,
   and on SIGHUP ([TLS](../operations/tls.md)).
-- Without TLS, `listen`, `listen_redis`, `listen_etcd` and `listen_peer` are loopback addresses unless `insecure_bind`
+- Without TLS, `listen` and all `listen_*` settings are loopback addresses unless `insecure_bind`
   is true.
 
 ## As a file

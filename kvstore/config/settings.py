@@ -115,6 +115,14 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "Port 0 takes a free one; the log says which.",
     ),
     _setting(
+        "listen_sentinel",
+        "HOST:PORT",
+        "",
+        address_or_none,
+        "Address that is only a Redis Sentinel, for clients that need one (docs/guides/redis-failover.md); "
+        "off by default.",
+    ),
+    _setting(
         "listen_etcd",
         "HOST:PORT",
         "",
@@ -143,6 +151,13 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "",
         advertised_address,
         "Where other machines reach the Redis port, if not at `listen_redis`.",
+    ),
+    _setting(
+        "advertise_sentinel",
+        "HOST[:PORT]",
+        "",
+        advertised_address,
+        "Where other machines reach the Sentinel port, if not at `listen_sentinel`.",
     ),
     _setting(
         "advertise_etcd",

@@ -58,6 +58,7 @@ from kvstore.node.recovery.snapshot_load import IncrementalSnapshotLoad
 from kvstore.node.recovery.snapshots import Compaction, Offload
 from kvstore.node.request_timeouts import AppliedWaits, Expired, RequestTimeouts
 from kvstore.node.store import Written
+from kvstore.node.subscriber_reports import SubscriberReports
 from kvstore.node.watches import Watch, WatchTarget
 from kvstore.node.writes import Writes
 from kvstore.raft.context import RaftSettings
@@ -277,6 +278,8 @@ class Node(AppliedState):
         self.membership = Membership(
             context, self._applied_waits, self._retirement, self._feature_level, identity.identity
         )
+        self._subscriber_reports = SubscriberReports(context, self.subscriber_counts)
+        self.refresh_subscriber_counts = self._subscriber_reports.refresh
         self.removal = RemovalCheck(context)
         self._priority_handover = PriorityHandover(self._loop, self.engine, self.alarms, settings.priority)
         own = self.announcements.own._replace(priority=settings.priority)
@@ -368,6 +371,7 @@ class Node(AppliedState):
         self.forwarder.close()
         self._drains.close()
         self.health.close()
+        self._subscriber_reports.close()
         self.commit_watchdog.close()
         self.engine.stop()
         self.renewal.close()
@@ -682,6 +686,7 @@ class Node(AppliedState):
     def peer_gone(self, peer: str) -> None:
         """Fail the calls in flight to `peer`, because a connection has ended and their responses may never arrive."""
         self._calls.peer_gone(peer)
+        self._subscriber_reports.forget(peer)
 
     def peer_message(self, name: str, message: Message, more: bool = False) -> None:
         """Handle a message from a peer. A node that is fenced (barred from serving) takes no part in consensus."""

@@ -14,6 +14,7 @@ from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import ClusterView, LeaseAnswer, OpResult, ReadAnswer, Receipt, Record
 from kvstore.model.streams import EventId
 from kvstore.node.queries import Query
+from kvstore.node.subscriber_counts import SubscriberCounts
 from kvstore.node.watches import Event
 from kvstore.state.auth import Auth
 from kvstore.state.machine import Machine
@@ -234,6 +235,7 @@ class NodeStore(DataStore, Protocol):
     name: str
     budget: MemoryBudget
     """The memory budget for this process's client buffers."""
+    subscriber_counts: SubscriberCounts
 
     # -- the applied state
 
@@ -329,6 +331,9 @@ class NodeStore(DataStore, Protocol):
         A request that waits for changes ends then, so that its client moves to another node. The result is a context
         manager that unregisters the listener.
         """
+
+    async def refresh_subscriber_counts(self) -> None:
+        """Wait until `subscriber_counts` has every earlier change at the members that respond."""
 
     async def trace_lines(self, since: int, limit: int) -> bytes:
         """Up to `limit` events of the consensus trace as JSON lines, starting at the event number `since`."""

@@ -9,6 +9,7 @@ From the top down; each part imports only those below it:
     connections/    executes a client's commands in order, and has them authorized and audited
     commands/       the table of commands, and their functions
     command.py      the type of a row of that table, and the session and services that a command may use
+    sentinel_events.py  delivers Sentinel's events
     channels.py     delivers published messages
     sentinel.py     tells Sentinel clients which node to use
     transactions/   computes commands on this node's state, and writes their changes with guards

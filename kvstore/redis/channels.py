@@ -10,6 +10,7 @@ from kvstore import limits
 from kvstore.errors import Overloaded
 from kvstore.model.permissions import Need
 from kvstore.node.store import NodeStore
+from kvstore.node.subscriber_counts import THIS_PROCESS, Row, Source
 from kvstore.redis.patterns import Glob, match_size
 from kvstore.redis.transactions import claims
 from kvstore.redis.wire.error_replies import LAGGED, CommandError
@@ -50,6 +51,7 @@ class _Subscription(NamedTuple):
     need: Need
     first: int
     """The number of the first message that it gets."""
+    accepts: Callable[[bytes], bool] | None
 
 
 class Subscriber(Protocol):
@@ -73,7 +75,10 @@ class Channels:
         self._loop = loop
         self.by_channel: dict[bytes, dict[Subscriber, _Subscription]] = {}
         self.by_pattern: dict[bytes, dict[Subscriber, _Subscription]] = {}
-        self._globs: dict[bytes, Glob] = {}
+        self._counts = store.subscriber_counts
+        self._globs = {pattern: Glob(pattern) for pattern in self._counts.patterns()}
+        """The patterns of the whole cluster, and some that are no longer in use."""
+        self._counts.observers.append(self._compile_patterns)
         self._published = 0
         self._backlog: deque[_Published] = deque()
         self._account = store.budget.account("messages", self._drop_backlog)
@@ -81,29 +86,50 @@ class Channels:
         store.on_collections_changed(self._on_applied)
         self._listening = ExitStack()  # to the node's health, while there are subscribers
 
-    def subscribe(self, subscriber: Subscriber, name: bytes, need: Need, *, pattern: bool) -> Callable[[], None]:
-        """Subscribe to a channel or a pattern. Returns the function that unsubscribes; repeating it is harmless."""
+    def subscribe(
+        self,
+        subscriber: Subscriber,
+        name: bytes,
+        need: Need,
+        *,
+        pattern: bool,
+        accepts: Callable[[bytes], bool] | None = None,
+    ) -> Callable[[], None]:
+        """Subscribe to a channel or a pattern. Returns the function that unsubscribes; repeating it is harmless.
+
+        The subscriber is disconnected when it loses `need`. Channels that `accepts` rejects are skipped.
+        """
         if not (self.by_channel or self.by_pattern):
             self._listening.enter_context(self._store.on_unavailable(lambda _reason: self._disconnect_all()))
         table = self.by_pattern if pattern else self.by_channel
-        table.setdefault(name, {})[subscriber] = _Subscription(need, self._published)
-        if pattern and name not in self._globs:
-            self._globs[name] = Glob(name)
+        table.setdefault(name, {})[subscriber] = _Subscription(need, self._published, accepts)
+        self._counts.update(THIS_PROCESS, [(name, pattern, len(table[name]))])
 
         def unsubscribe() -> None:
-            if table.get(name, {}).pop(subscriber, None) is not None and not table[name]:
+            if table.get(name, {}).pop(subscriber, None) is None:
+                return
+            self._counts.update(THIS_PROCESS, [(name, pattern, len(table[name]))])
+            if not table[name]:
                 del table[name]
-                if pattern:
-                    del self._globs[name]
                 if not (self.by_channel or self.by_pattern):
                     self._listening.close()
 
         return unsubscribe
 
     def count(self, channel: bytes) -> int:
-        """The number of subscriptions at this node that match `channel`."""
-        patterns = (pattern for pattern, glob in self._globs.items() if glob.matches(channel))
-        return len(self.by_channel.get(channel, ())) + sum(len(self.by_pattern[pattern]) for pattern in patterns)
+        """The number of subscriptions in the cluster that match `channel`."""
+        total = 0
+        for table in self._counts.tables.values():
+            total += table.channels.get(channel, 0)
+            total += sum(count for pattern, count in table.patterns.items() if self._globs[pattern].matches(channel))
+        return total
+
+    def _compile_patterns(self, _source: Source, rows: Sequence[Row] | None) -> None:
+        if self._globs and len(self._globs) > 2 * sum(len(table.patterns) for table in self._counts.tables.values()):
+            self._globs = {pattern: self._globs[pattern] for pattern in self._counts.patterns()}
+        for name, is_pattern, count in rows or ():
+            if is_pattern and count and name not in self._globs:
+                self._globs[name] = Glob(name)
 
     def _on_applied(self, filled: Iterable[bytes] | None, published: Sequence[tuple[bytes, bytes]]) -> None:
         if filled is None:
@@ -124,7 +150,7 @@ class Channels:
                 await slices.take()
                 await self._deliver(published, [b"message"], self.by_channel.get(published.channel, {}))
                 weight = 1 + match_size(published.channel) // limits.SLICE_ITEM_BYTES
-                async for globs in slices.split(list(self._globs.items()), weight=weight):
+                async for globs in slices.split([(each, self._globs[each]) for each in self.by_pattern], weight=weight):
                     for pattern in [pattern for pattern, glob in globs if glob.matches(published.channel)]:
                         await self._deliver(published, [b"pmessage", pattern], self.by_pattern.get(pattern, {}))
                 account.add(-published.size)
@@ -146,7 +172,8 @@ class Channels:
                 except CommandError as error:
                     subscriber.end(error.reply)
                 else:
-                    subscriber.deliver(message)
+                    if subscription.accepts is None or subscription.accepts(published.channel):
+                        subscriber.deliver(message)
 
     async def _wait_for_room(self, size: int) -> None:
         """Give subscribers time to read large messages, unless the backlog grows meanwhile."""

@@ -18,6 +18,7 @@ from kvstore.redis.channels import Channels, Message
 from kvstore.redis.lua import Interpreter
 from kvstore.redis.patterns import Glob
 from kvstore.redis.sentinel import Sentinel
+from kvstore.redis.sentinel_events import SentinelEvents
 from kvstore.redis.transactions.batching import Batcher
 from kvstore.redis.transactions.executor import Executor, Watched
 from kvstore.redis.transactions.view import Call, Function
@@ -215,6 +216,7 @@ class Session:
         """(subscribe or psubscribe, channel or pattern) -> what listens."""
         self.watched_memory = self.subscribed_memory = 0
         """Of the names in `watched` and `subscriptions`: the sums of `name_memory`."""
+        self.on_sentinel_port = False
         self.plain = True
         self.database = 0
         self.prefix = b""
@@ -223,6 +225,11 @@ class Session:
         """Whether it has used collections or channels; see `Connection._send`."""
         self.command_uses_collections = False
         """The same for the current command, transaction or script."""
+
+    @property
+    def mode(self) -> str:
+        """What the server calls itself in INFO and HELLO."""
+        return "sentinel" if self.on_sentinel_port else "standalone"
 
     @property
     def listens_only(self) -> bool:
@@ -236,7 +243,7 @@ class Session:
 
     def settle(self) -> None:
         """Recompute `plain`; call it after any change of the state that it depends on."""
-        self.plain = self.queue is None and not self.listens_only
+        self.plain = self.queue is None and not self.listens_only and not self.on_sentinel_port
 
     def select(self, database: int) -> None:
         """Use another database."""
@@ -337,10 +344,11 @@ class Services:
         self.waiters = Waiters(store, loop)
         self.handouts = Handouts(self.executor.atomic_batches, loop)
         self.channels = Channels(store, loop)
+        self.sentinel_events = SentinelEvents(store)
         self.lua = Interpreter()
         self.cursors = Cursors()
         self.since_s = loop.time()
-        self.port = 0
+        self.port = self.sentinel_port = 0
         self.blocked_clients = 0
         self.connections_total = 0
         self.refused_total = 0

@@ -2,11 +2,18 @@
 
 The master is the leader's Redis address, which members exchange in their handshakes. Every node accepts writes, so an
 outdated answer costs one hop and never a write.
+
+The events, in the terms of consensus:
+
+    +sdown master, -sdown master        this node has lost the leader; it has found the same one again
+    +odown, +new-epoch, +switch-master  another member has been elected. +sdown always precedes them
+    +sentinel                           another member has connected for the first time
+    +sdown sentinel, -sdown sentinel    it has disconnected; it is back
 """
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple, Protocol
 
 from kvstore import limits
@@ -14,6 +21,8 @@ from kvstore.config import Address, parse_address
 from kvstore.model.membership import Configuration, Member
 from kvstore.transport.interfaces import Peer
 
+ODOWN: Final = b"+odown"
+NEW_EPOCH: Final = b"+new-epoch"
 SWITCH_MASTER: Final = b"+switch-master"
 DEFAULT_MASTER_NAMES: Final = ("mymaster",)
 
@@ -59,6 +68,26 @@ class Instance(NamedTuple):
     name: str
     address: Address
     connected: bool
+    sentinel_address: Address | None = None
+    """Its Sentinel port, if it has one."""
+
+
+class Event(NamedTuple):
+    """An event about `master` or, if there is one, about the other member `sentinel`."""
+
+    channel: bytes
+    master: Instance
+    sentinel: Instance | None = None
+    new_master: Instance | None = None
+
+
+def _advertised(written: str, member: Member) -> Address | None:
+    """An address from the handshake of `member`; None if it lacks that port, or is too old to advertise it."""
+    try:
+        address = parse_address(written)
+        return Address(parse_address(member.peer).host, address.port) if address.is_wildcard else address
+    except ValueError:
+        return None
 
 
 class Sentinel:
@@ -69,9 +98,12 @@ class Sentinel:
         self.names = names
         self.address = Address("", 0)
         """The advertised address of this node, once it listens."""
+        self.sentinel_address: Address | None = None
         self.last_master: Instance | None = None
         self._ready = ready
-        self._addresses: dict[str, Address] = {}
+        self._instances: dict[str, Instance] = {}
+        self._connected: dict[str, bool] = {}
+        self._master_is_down = False
         self._was_ready = False
         self._check_due_s = math.inf
         self._paused_until_s = -math.inf
@@ -80,7 +112,7 @@ class Sentinel:
     @property
     def myself(self) -> Instance:
         """This node."""
-        return Instance(self.consensus.name, self.address, True)
+        return Instance(self.consensus.name, self.address, True, self.sentinel_address)
 
     def others(self) -> list[Instance]:
         """The other members with a Redis address. A disconnected one is listed with the address that it had."""
@@ -89,15 +121,14 @@ class Sentinel:
 
     def _instance(self, member: Member) -> Instance | None:
         peer = self.consensus.peer(member.name)
-        if peer is not None:
-            try:
-                address = parse_address(peer.redis)
-                host = parse_address(member.peer).host if address.is_wildcard else address.host
-                self._addresses[member.name] = Address(host, address.port)
-            except ValueError:  # it has no Redis port, or is older than 0.11
-                self._addresses.pop(member.name, None)
-        known = self._addresses.get(member.name)
-        return None if known is None else Instance(member.name, known, peer is not None)
+        if peer is None:
+            known = self._instances.get(member.name)
+            return known and known._replace(connected=False)
+        if (address := _advertised(peer.redis, member)) is None:
+            self._instances.pop(member.name, None)
+        else:
+            self._instances[member.name] = Instance(member.name, address, True, _advertised(peer.sentinel, member))
+        return self._instances.get(member.name)
 
     def master(self) -> Instance | None:
         """The leader, or this node if the leader advertises no Redis address. None unless this node can serve."""
@@ -124,21 +155,44 @@ class Sentinel:
         paused = now_s > self._check_due_s or now_s < self._paused_until_s
         return paused and len(self.consensus.configuration.members) > 1
 
-    def monitor(self, on_switch: Callable[[Instance, Instance], None], on_cut_off: Callable[[], None]) -> None:
-        """Until `close`, report each change of master (old, new), and each time that this node stops serving."""
+    def monitor(self, on_event: Callable[[Event], None], on_cut_off: Callable[[], None]) -> None:
+        """Until `close`, report each event, and each time that this node stops serving."""
         loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(limits.SENTINEL_CHECK_S, self.monitor, on_switch, on_cut_off)
+        self._timer = loop.call_later(limits.SENTINEL_CHECK_S, self.monitor, on_event, on_cut_off)
         due_s, self._check_due_s = self._check_due_s, loop.time() + limits.SENTINEL_PAUSE_S_MIN
         if loop.time() > due_s:
             self._paused_until_s = self._check_due_s  # input from the pause is read over several turns
         was_ready, self._was_ready = self._was_ready, self._ready() is None
-        old, new = self.last_master, self.master()
-        if new is not None:
-            self.last_master = new
-            if old is not None and old.address != new.address:
-                on_switch(old, new)
-        elif was_ready and not self._was_ready:
+        if was_ready and not self._was_ready:
             on_cut_off()
+        for event in (*self._master_events(), *self._sentinel_events()):
+            on_event(event)
+
+    def _master_events(self) -> Iterator[Event]:
+        old, new, was_down = self.last_master, self.master(), self._master_is_down
+        self.last_master, self._master_is_down = new or old, new is None
+        if old is None:
+            return
+        if new is not None and new.address == old.address:
+            if was_down:
+                yield Event(b"-sdown", old)
+            return
+        if not was_down:
+            yield Event(b"+sdown", old)
+        if new is not None:
+            # node-redis ignores +switch-master, and discovers again at +odown. So that waits for the new master.
+            yield from (Event(channel, old, new_master=new) for channel in (ODOWN, NEW_EPOCH, SWITCH_MASTER))
+
+    def _sentinel_events(self) -> Iterator[Event]:
+        if self.last_master is None:
+            return
+        others, before = self.others(), self._connected
+        self._connected = {each.name: each.connected for each in others}
+        for each in others:
+            if each.name not in before:
+                yield Event(b"+sentinel", self.last_master, each)
+            elif each.connected != before[each.name]:
+                yield Event(b"-sdown" if each.connected else b"+sdown", self.last_master, each)
 
     def close(self) -> None:
         """Stop monitoring."""

@@ -13,7 +13,7 @@ from kvstore.net.listener import Listener
 from kvstore.node.store import NodeStore
 from kvstore.redis.command import Services, Session
 from kvstore.redis.commands import COMMANDS
-from kvstore.redis.commands.sentinel import publish_switch
+from kvstore.redis.commands.sentinel import publish_event
 from kvstore.redis.connections.connection import Connection
 from kvstore.redis.metrics import requests_of
 from kvstore.redis.sentinel import DEFAULT_MASTER_NAMES, Consensus, Sentinel, SingleNode
@@ -29,7 +29,8 @@ from kvstore.util.tcp_keepalive import enable_keepalive
 class RedisServer:
     """Serves `store` at `listen`, a host and a port (0 for a free one); by TLS and nothing else, if there is `tls`.
 
-    `consensus`, `master_names` and `advertised`, which maps the bound port to an address, are for Sentinel.
+    `consensus`, `master_names` and `advertised`, which maps the bound port to an address, are for Sentinel. So are
+    `listen_sentinel` and `advertised_sentinel`, of a second port that is only a Sentinel.
     """
 
     def __init__(
@@ -47,8 +48,12 @@ class RedisServer:
         consensus: Consensus | None = None,
         master_names: Sequence[str] = DEFAULT_MASTER_NAMES,
         advertised: Callable[[int], Address] | None = None,
+        listen_sentinel: tuple[str, int] | None = None,
+        advertised_sentinel: Callable[[int], Address] | None = None,
     ) -> None:
         self.listener = Listener("redis", self, listen, tls, per_address)
+        self.sentinel_listener = listen_sentinel and Listener("redis", self, listen_sentinel, tls, per_address)
+        self._advertised_sentinel = advertised_sentinel or partial(Address, (listen_sentinel or listen)[0])
         self.sentinel = Sentinel(consensus or SingleNode(store.name), store.ready, master_names)
         self._advertised = advertised or partial(Address, listen[0])
         self._closing = False
@@ -78,7 +83,11 @@ class RedisServer:
         await self.listener.start(lambda: _Admitted(services, self.listener, self._connections))
         services.port = self.address[1]
         self.sentinel.address = self._advertised(services.port)
-        self.sentinel.monitor(partial(publish_switch, services), self._on_cut_off)
+        if (listener := self.sentinel_listener) is not None:
+            await listener.start(lambda: _SentinelConnection(services, listener, self._connections))
+            services.sentinel_port = listener.address[1]
+            self.sentinel.sentinel_address = self._advertised_sentinel(services.sentinel_port)
+        self.sentinel.monitor(partial(publish_event, services), self._on_cut_off)
 
     def _on_cut_off(self) -> None:
         """Make clients discover the master again, except those that this node can still serve, at level ONE."""
@@ -103,7 +112,9 @@ class RedisServer:
         if services is None or not listener.started or self._closing:
             return
         self._closing = True
-        await listener.stop_accepting()
+        listeners = [each for each in (listener, self.sentinel_listener) if each is not None and each.started]
+        for each in listeners:
+            await each.stop_accepting()
         await listener.drained(self._drain_s)
         self.sentinel.close()
         loop = asyncio.get_running_loop()
@@ -111,8 +122,10 @@ class RedisServer:
         while self._connections and loop.time() < deadline:
             for connection in list(self._connections):
                 connection.retire()
-            await listener.drained(min(0.05, deadline - loop.time()))
-        await listener.close()
+            for each in listeners:
+                await each.drained(min(0.05, deadline - loop.time()))
+        for each in listeners:
+            await each.close()
         services.executor.cache_reads.close()
         await services.lua.close()
         await services.handouts.close(limits.HANDOUT_WRITE_S_MAX)
@@ -140,3 +153,13 @@ class _Admitted(Connection):
     def _release(self, connection: Connection) -> None:
         self._connections.pop(connection, None)
         self._listener.release(self._transport)
+
+
+class _SentinelConnection(_Admitted):
+    """A connection to the Sentinel port, which serves no data."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        if self in self._connections:
+            self.session.on_sentinel_port = True
+            self.session.settle()

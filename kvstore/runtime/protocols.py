@@ -42,8 +42,13 @@ def servers(
     gate: Authenticator,
     tls: CertificateReloader | None,
     slow: SlowRequests,
+    *,
+    in_worker: bool = False,
 ) -> dict[str, ProtocolServer]:
-    """The server of each configured protocol, not started. Only with etcd's are its protobuf messages imported."""
+    """The server of each configured protocol, not started. Only with etcd's are its protobuf messages imported.
+
+    The Sentinel port has little to do, so only the main process serves it.
+    """
     store.budget.bytes_max = memory.buffer_bytes_max(config, memory.memory_bytes())
     monitoring.publish_buffers(metrics, store.budget)
     common: dict[str, Any] = {"gate": gate, "tls": tls, "slow": slow}
@@ -65,6 +70,8 @@ def servers(
             consensus=cluster.consensus,
             master_names=config.redis_master_names,
             advertised=partial(config.advertised, "redis"),
+            listen_sentinel=None if in_worker else config.listen_sentinel,
+            advertised_sentinel=partial(config.advertised, "sentinel"),
             **common,
         )
     if config.listen_etcd is not None:

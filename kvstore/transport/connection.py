@@ -500,6 +500,7 @@ def peer_of(hello: framing.Hello) -> Peer:
         hello.start,
         etcd=hello.etcd,
         redis=hello.redis,
+        sentinel=hello.sentinel,
         priority=hello.priority,
         identity_position=hello.identity_position,
         feature_level_max=hello.features if hello.features_known else None,

@@ -70,6 +70,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag="hello"):
     priority: Index = limits.LEADER_PRIORITY_DEFAULT
     identity_position: tuple[Index, Index] | None = None
     features_known: Annotated[int, msgspec.Meta(ge=0, le=limits.FEATURE_LEVEL_MAX)] = 0
+    sentinel: _Text = ""
 
 
 class Refusal(msgspec.Struct, array_like=True, frozen=True, tag="refused"):

@@ -32,6 +32,8 @@ class Peer(NamedTuple):
     priority: int = limits.LEADER_PRIORITY_DEFAULT
     identity_position: tuple[int, int] | None = None
     feature_level_max: int | None = None
+    sentinel: str = ""
+    """Like `redis`, for its Sentinel port."""
 
     @property
     def announced_level(self) -> int:

@@ -88,6 +88,7 @@ class PeerTransport:
                 start=self._rng.getrandbits(62),
                 etcd=hello.etcd,
                 redis=hello.redis,
+                sentinel=hello.sentinel,
                 priority=hello.priority,
                 features_known=hello.features if hello.feature_level_max else 0,
             )

@@ -7,8 +7,8 @@ what the node applies meanwhile waits in a backlog. From then on changes are sen
 import asyncio
 from collections import deque
 from collections.abc import Iterator, Sequence
-from itertools import chain
-from typing import Any, NamedTuple
+from itertools import chain, count
+from typing import Any, Final, NamedTuple
 
 from kvstore import limits
 from kvstore.errors import AuthChanged, DeadlineExceeded, KvError
@@ -20,10 +20,15 @@ from kvstore.node.hinted.overlay import OverlayEntry
 from kvstore.node.node import Node
 from kvstore.node.queries import Query
 from kvstore.node.store import NO_ENTRY, Backup, Entry, Pending, Result
+from kvstore.node.subscriber_counts import THIS_PROCESS, Row, Source
 from kvstore.raft.interfaces import Status
 from kvstore.transport.interfaces import Peer
 from kvstore.util.request_context import RequestContext
 from kvstore.workers.link import Link, Respond
+
+# The sources of subscriber counts. In a worker, THIS_PROCESS is the worker itself.
+_MAIN_PROCESS: Final = -1
+_WORKER_NUMBERS: Final = count(1)
 
 
 class NodeStatus(NamedTuple):
@@ -80,6 +85,7 @@ class Feed:
         self._loop = loop
         self._unloaded: Iterator[bytes] | None = None
         self._loaded = False
+        self._number = next(_WORKER_NUMBERS)
         self._backlog: deque[bytes] = deque()
         self._backlog_bytes = 0
         self._unanswered = 0
@@ -98,6 +104,7 @@ class Feed:
             write=self._write,
             ensure_fresh=self._ensure_fresh,
             observe_stamp=lambda stamp: node.observe_stamp(Stamp(*stamp)),
+            subscribers=lambda rows: node.subscriber_counts.update(self._number, rows),
             close_backup=self._close_backup,
             open_backup=self._open_backup,
         )
@@ -109,6 +116,7 @@ class Feed:
             remaining_ms=lambda leases, timeout_s: node.remaining_ms(leases, timeout_s=timeout_s),
             receipt=lambda text, timeout_s: node.receipt(text, timeout_s=timeout_s),
             trace_lines=node.trace_lines,
+            refresh_subscriber_counts=node.refresh_subscriber_counts,
             cluster=node.cluster,
             add_member=self._add_member,
             remove_member=self._remove_member,
@@ -126,6 +134,9 @@ class Feed:
     def _release(self, _closed: object) -> None:
         self._timer.cancel()
         self._node.unsubscribe(self)
+        if self._loaded:
+            self._node.subscriber_counts.observers.remove(self._send_subscribers)
+            self._node.subscriber_counts.update(self._number, None)
         self._unloaded = None
         self._backlog.clear()
         for number in list(self._backups):
@@ -146,6 +157,9 @@ class Feed:
                 link.notify("chunk_ends")
                 return
         self._unloaded, self._loaded = None, True
+        self._node.subscriber_counts.observers.append(self._send_subscribers)
+        for source, table in self._node.subscriber_counts.tables.items():
+            self._send_subscribers(source, [*table.rows()])
         link.notify("loaded")
         self._send_heartbeat()
 
@@ -200,6 +214,10 @@ class Feed:
         self.link.close(reason)
 
     # -- what is not replicated
+
+    def _send_subscribers(self, source: Source, rows: Sequence[Row] | None) -> None:
+        if source != self._number:
+            self._send_change(self.link.pack("subscribers", _MAIN_PROCESS if source == THIS_PROCESS else source, rows))
 
     def _send_node_state(self) -> None:
         """Precedes the messages of each flush, so that responses show the present stamp and leader."""

@@ -159,7 +159,7 @@ class _Process:
             monitoring.publish_handshakes(metrics, tls)
             tls.start()
         cluster = protocols.ClusterInfo(cluster_id, replica.consensus, lambda: replica.consensus.journal_bytes)
-        self._servers = protocols.servers(config, replica, cluster, metrics, gate, tls, slow)
+        self._servers = protocols.servers(config, replica, cluster, metrics, gate, tls, slow, in_worker=True)
         for protocol, server in self._servers.items():
             server.listener.listens_elsewhere(addresses[protocol])
             await server.start()

@@ -28,6 +28,7 @@ from kvstore.node.hinted.overlay import Overlay, OverlayEntry
 from kvstore.node.queries import Query, State, execute
 from kvstore.node.reads import AwaitedFreshness
 from kvstore.node.store import NO_ENTRY, Entry, Pending, Result, Written
+from kvstore.node.subscriber_counts import THIS_PROCESS, Row, Source
 from kvstore.node.watches import Watch, WatchTarget
 from kvstore.node.writes import DEADLINE_TOLERANCE_S, parts
 from kvstore.raft.interfaces import Status
@@ -143,7 +144,9 @@ class Replica(AppliedState):
             status=self.consensus.update,
             expiry_clock=self.expiry_clock.on_reading,
             heartbeat=self._on_heartbeat,
+            subscribers=self.subscriber_counts.update,
         )
+        self.subscriber_counts.observers.append(self._send_subscribers)
         link.notify("load")
         self._timer = loop.call_later(limits.WORKER_HEARTBEAT_S, self._check_contact)
 
@@ -370,6 +373,14 @@ class Replica(AppliedState):
     async def receipt(self, text: str, *, timeout_s: float) -> Receipt:
         """See NodeStore."""
         return _parse(await self.link.call("receipt", text, timeout_s, timeout_s=timeout_s), Receipt)
+
+    def _send_subscribers(self, source: Source, rows: Sequence[Row] | None) -> None:
+        if source == THIS_PROCESS:
+            self.link.notify("subscribers", rows)
+
+    async def refresh_subscriber_counts(self) -> None:
+        """See NodeStore."""
+        await self.link.call("refresh_subscriber_counts", timeout_s=_DEFAULT_S)
 
     async def trace_lines(self, since: int, limit: int) -> bytes:
         """See NodeStore."""

@@ -15,7 +15,6 @@ from kvstore.auth.tokens import ShortToken
 from kvstore.errors import BadRequest
 from kvstore.model import commands
 from kvstore.model.auth import (
-    ALL_VERBS,
     AUTH_DISABLE,
     AUTH_ENABLE,
     READ,
@@ -43,7 +42,12 @@ KEYS = [bytes((a, b)) for a in b"abc" for b in b"xyz"]
 BOUNDS = st.sampled_from([b"", b"a", b"ax", b"ay", b"b", b"bz", b"c", b"cz\x00", b"d"])
 RANGES = st.tuples(BOUNDS, st.none() | BOUNDS).filter(lambda span: span[1] is None or span[0] < span[1])
 VERB = st.sampled_from(list(VERBS.values()))
-VERBSETS = st.integers(1, ALL_VERBS)
+VERBSETS = st.integers(1, sum(VERBS.values()))
+
+
+def includes(verbs: int, verb: int) -> bool:
+    parts = {"write": ["publish"], "watch": ["subscribe", "consume"]}
+    return any(verb == VERBS[each] for name in VERBS if verbs & VERBS[name] for each in (name, *parts.get(name, ())))
 
 
 def in_range(key: bytes, span: tuple[bytes, bytes | None]) -> bool:
@@ -56,7 +60,7 @@ def test_rights_match_a_key_by_key_check(
     permissions: list[tuple[int, tuple[bytes, bytes | None]]], verb: int, requested: tuple[bytes, bytes | None]
 ) -> None:
     rights = Rights((verbs, *span) for verbs, span in permissions)
-    held = [span for verbs, span in permissions if verbs & verb]
+    held = [span for verbs, span in permissions if includes(verbs, verb)]
     for key in KEYS:
         assert rights.on_key(verb, key) == any(in_range(key, span) for span in held)
     # Every bound there is, and one key behind each, decides about a range as all keys of it would.
@@ -185,7 +189,7 @@ class AuthAgainstModel(RuleBasedStateMachine):
             rights = auth.rights(name)
             for verb in (READ, 32):
                 for key in (b"ax", b"bz", b"cy"):
-                    spans = [span for role in held for span, verbs in self.roles[role].items() if verbs & verb]
+                    spans = [span for role in held for span, verbs in self.roles[role].items() if includes(verbs, verb)]
                     assert rights.on_key(verb, key) == (name == "root" or any(in_range(key, span) for span in spans))
 
 

@@ -137,8 +137,8 @@ async def hello(client: Client, arguments: list[bytes]) -> Reply:
         "version": REDIS_VERSION,
         "proto": protocol,
         "id": session.id,
-        "mode": "standalone",
-        "role": "master",
+        "mode": session.mode,
+        **({} if session.on_sentinel_port else {"role": "master"}),
         "modules": [],
     }
 

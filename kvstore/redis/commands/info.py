@@ -10,7 +10,7 @@ from kvstore.model.settings import EVICT_ANY, EVICT_VOLATILE, database_bytes_max
 from kvstore.redis.command import Client, upper
 from kvstore.redis.commands.connection import REDIS_VERSION
 from kvstore.redis.commands.databases import count_keys
-from kvstore.redis.commands.sentinel import run_id
+from kvstore.redis.commands.sentinel import info_section, run_id
 from kvstore.redis.wire.replies import Reply, Text
 
 _Section = dict[str, object]
@@ -22,7 +22,7 @@ async def info(client: Client, arguments: list[bytes]) -> Reply:
     every = not requested or not requested.isdisjoint(("default", "all", "everything"))
     sections = [
         f"# {title}\r\n" + "".join(f"{key}:{value}\r\n" for key, value in (await section(client)).items())
-        for title, section in SECTIONS.items()
+        for title, section in (_SENTINEL_SECTIONS if client.session.on_sentinel_port else SECTIONS).items()
         if every or title.lower() in requested
     ]
     return Text("\r\n".join(sections))
@@ -33,11 +33,11 @@ async def _server(client: Client) -> _Section:
     up_s = int(services.loop.time() - services.since_s)
     return {
         "redis_version": REDIS_VERSION,
-        "redis_mode": "standalone",
+        "redis_mode": client.session.mode,
         "kvstore_version": __version__,
         "process_id": os.getpid(),
         "run_id": run_id(services.store.name),
-        "tcp_port": services.port,
+        "tcp_port": services.sentinel_port if client.session.on_sentinel_port else services.port,
         "server_time_usec": services.store.host_clock.wall_us(),
         "uptime_in_seconds": up_s,
         "uptime_in_days": up_s // 86_400,
@@ -164,4 +164,8 @@ SECTIONS: Final[dict[str, Callable[[Client], Awaitable[_Section]]]] = {
     "Errorstats": _errorstats,
     "Cluster": _cluster,
     "Keyspace": _keyspace,
+}
+_SENTINEL_SECTIONS: Final = {
+    **{title: SECTIONS[title] for title in ("Server", "Clients", "Stats", "CPU")},
+    "Sentinel": info_section,
 }

@@ -14,9 +14,9 @@ from kvstore.model import permissions, steps
 from kvstore.model.permissions import Need
 from kvstore.model.primitives import Level
 from kvstore.model.results import Change
+from kvstore.redis import sentinel_events
 from kvstore.redis.command import Client, Command, Session, check_key, name_memory, upper
 from kvstore.redis.patterns import Glob, match_size
-from kvstore.redis.sentinel import SWITCH_MASTER
 from kvstore.redis.transactions.view import View
 from kvstore.redis.wire.error_replies import LAGGED, CommandError, error_reply, too_large
 from kvstore.redis.wire.replies import NO_REPLY, Error, Push, Reply, error
@@ -171,35 +171,42 @@ def _closing_error(why: str) -> Error | None:
 
 _CHANNEL: Final = "subscribe"
 _PATTERN: Final = "psubscribe"
+_MISSPELT_EVENT: Final = b"switch-master"  # node-redis subscribes to this pattern together with Sentinel's events
 
 
 class _Subscription:
-    """A subscription to keyspace notifications, to published messages, or, for a pattern, to both."""
+    """A subscription to keyspace notifications, published messages or Sentinel's events. A pattern may select all."""
 
     def __init__(self) -> None:
-        self.listener: Listener | None = None
-        self.unsubscribe: Callable[[], None] | None = None
+        self.on_end: list[Callable[[], None]] = []
 
     def end(self) -> None:
-        if self.listener is not None:
-            self.listener.end()
-        if self.unsubscribe is not None:
-            self.unsubscribe()
+        while self.on_end:
+            self.on_end.pop()()
 
 
 class _Request(NamedTuple):
-    """What a channel or pattern selects. `need` is the permission for published messages; None if it selects none."""
+    """What a channel or pattern selects."""
 
-    topic: Topic | None
-    need: Need | None
+    topic: Topic | None = None
+    need: Need | None = None
+    """The permission for published messages; None if it selects none."""
+    accepts: Callable[[bytes], bool] | None = None
+    """Whether the user may receive a channel, if `need` does not cover all that are selected."""
+    events: frozenset[bytes] = frozenset()
+    """Those of Sentinel, which are open to every user."""
 
 
-def _channel_request(channel: bytes) -> _Request:
+def _allows(client: Client, need: Need) -> bool:
+    return not client.services.authenticator.enabled or client.session.login.allows(need)
+
+
+def _channel_request(client: Client, channel: bytes) -> _Request:
+    if channel in sentinel_events.CHANNELS or client.session.on_sentinel_port:
+        return _Request(events=sentinel_events.CHANNELS & {check_key(channel)})
     if channel.startswith(_RESERVED):
-        return _Request(by_channel(channel), None)
-    if channel == SWITCH_MASTER:
-        return _Request(None, permissions.any_user)
-    return _Request(None, permissions.subscribe(check_key(channel), prefix=False))
+        return _Request(by_channel(channel))
+    return _Request(need=permissions.subscribe(check_key(channel), prefix=False))
 
 
 def _channel_glob(pattern: bytes) -> Glob:
@@ -208,12 +215,31 @@ def _channel_glob(pattern: bytes) -> Glob:
     return Glob(pattern)
 
 
-def _pattern_request(pattern: bytes) -> _Request:
-    if pattern.startswith(_RESERVED):
-        return _Request(by_pattern(pattern), None)
-    head = _channel_glob(pattern).prefix
-    topic = by_pattern(pattern) if SPACE.startswith(head) or EVENT.startswith(head) else None
-    return _Request(topic, permissions.subscribe(head, prefix=True))
+def _pattern_request(client: Client, pattern: bytes) -> _Request:
+    if pattern.startswith(_RESERVED) and not client.session.on_sentinel_port:
+        return _Request(by_pattern(pattern))
+    glob = _channel_glob(pattern)
+    events = sentinel_events.matching(glob)
+    if client.session.on_sentinel_port:
+        return _Request(events=events)
+    topic, need = _topic_of_wide_pattern(client, pattern, glob.prefix), permissions.subscribe(glob.prefix, prefix=True)
+    if not (events or pattern == _MISSPELT_EVENT) or _allows(client, need):
+        return _Request(topic, need, events=events)
+
+    def accepts(channel: bytes) -> bool:
+        return _allows(client, permissions.subscribe(channel, prefix=False))
+
+    return _Request(topic, permissions.any_user, accepts, events)
+
+
+def _topic_of_wide_pattern(client: Client, pattern: bytes, head: bytes) -> Topic | None:
+    """The keyspace notifications of a pattern that also selects other channels, and starts with the literal `head`."""
+    is_too_short = b"*" not in pattern and len(pattern) <= len(SPACE)
+    if is_too_short or not (SPACE.startswith(head) or EVENT.startswith(head)):
+        return None
+    topic = by_pattern(pattern)
+    # A user who has all channels but no keys may use a pattern that starts with a wildcard.
+    return topic if head or _allows(client, _need_of(topic)) else None
 
 
 def _check_count(session: Session, kind: str, new: Collection[bytes]) -> None:
@@ -231,33 +257,42 @@ def _check_count(session: Session, kind: str, new: Collection[bytes]) -> None:
         )
 
 
-async def _subscribe(client: Client, kind: str, names: list[bytes], parse: Callable[[bytes], _Request]) -> Reply:
+async def _subscribe(
+    client: Client, kind: str, names: list[bytes], parse: Callable[[Client, bytes], _Request]
+) -> Reply:
     session, services = client.session, client.services
     _check_count(session, kind, {name for name in names if (kind, name) not in session.subscriptions})
     # All are checked before one begins.
-    requests = await slices.each(parse, names, size=lambda name: _PATTERN_SIZE * match_size(name))
-    for topic, need in requests:
-        client.permit(permissions.all_of(need or permissions.any_user, _need_of(topic)))
-    if any(need is not None for _, need in requests):
+    requests = await slices.each(partial(parse, client), names, size=lambda name: _PATTERN_SIZE * match_size(name))
+    for request in requests:
+        client.permit(permissions.all_of(request.need or permissions.any_user, _need_of(request.topic)))
+    if any(request.need is not None for request in requests):
         session.uses_collections = True
         await services.executor.wait_until_fresh(Level.QUORUM, ())  # so that no earlier message is delivered
-    for name, (topic, need) in zip(names, requests, strict=True):
+    for name, request in zip(names, requests, strict=True):
         await slices.take(_CHANGE_ITEMS)
         if (kind, name) not in session.subscriptions:
-            subscription = _Subscription()
-            if topic is not None:
-                timeout_s = limits.REDIS_COMMAND_S_MAX
-                watch = await services.store.watch(topic.key, prefix=topic.prefix, start=None, timeout_s=timeout_s)
-                # The listener starts in a later turn of the loop: after the confirmation.
-                guarded = GuardedWatch(watch, services.authenticator, partial(client.permit, _need_of(topic)))
-                subscription.listener = Listener(client, guarded, topic.messages)
-            if need is not None:
-                subscription.unsubscribe = services.channels.subscribe(client, name, need, pattern=kind == _PATTERN)
-            session.subscriptions[kind, name] = subscription
+            session.subscriptions[kind, name] = await _begin(client, name, request, pattern=kind == _PATTERN)
             session.subscribed_memory += name_memory(name)
         session.settle()
         client.push(Push([kind.encode(), name, len(session.subscriptions)]))
     return NO_REPLY
+
+
+async def _begin(client: Client, name: bytes, request: _Request, *, pattern: bool) -> _Subscription:
+    services, subscription = client.services, _Subscription()
+    topic, need, accepts, events = request
+    if topic is not None:
+        timeout_s = limits.REDIS_COMMAND_S_MAX
+        watch = await services.store.watch(topic.key, prefix=topic.prefix, start=None, timeout_s=timeout_s)
+        # The listener starts in a later turn of the loop: after the confirmation.
+        guarded = GuardedWatch(watch, services.authenticator, partial(client.permit, _need_of(topic)))
+        subscription.on_end.append(Listener(client, guarded, topic.messages).end)
+    if need is not None:
+        subscription.on_end.append(services.channels.subscribe(client, name, need, pattern=pattern, accepts=accepts))
+    if events:
+        subscription.on_end.append(services.sentinel_events.subscribe(client, events, name if pattern else None))
+    return subscription
 
 
 def _need_of(topic: Topic | None) -> Need:
@@ -302,25 +337,27 @@ def punsubscribe(client: Client, arguments: list[bytes]) -> Reply:
 def publish(view: View, arguments: list[bytes]) -> Reply:
     """PUBLISH channel message"""
     _, channel, message = arguments
-    if check_key(channel).startswith(_RESERVED) or channel == SWITCH_MASTER:
-        raise CommandError("only the store publishes to keyspace channels and to +switch-master")
+    if check_key(channel).startswith(_RESERVED) or channel in sentinel_events.CHANNELS:
+        raise CommandError("only the store publishes to keyspace channels and to those of Sentinel's events")
     subscribers = view.context.subscribers
     return view.step(steps.Publish((channel,), message), shape=lambda _: subscribers(channel))
 
 
 async def pubsub(client: Client, arguments: list[bytes]) -> Reply:
     """PUBSUB CHANNELS [pattern] | NUMSUB channel... | NUMPAT"""
-    action, given, channels = upper(arguments[1]), arguments[2:], client.services.channels
+    action, given, store = upper(arguments[1]), arguments[2:], client.services.store
+    await store.refresh_subscriber_counts()
+    counts = store.subscriber_counts
     if action == "NUMPAT" and not given:
-        return len(channels.by_pattern)
+        return len(counts.patterns())
     if action == "NUMSUB":
         client.permit(permissions.all_of(*(permissions.subscribe(channel, prefix=False) for channel in given)))
-        return [part for channel in given for part in (channel, len(channels.by_channel.get(channel, ())))]
+        return [part for channel in given for part in (channel, counts.of_channel(channel))]
     if action != "CHANNELS" or len(given) > 1:
         raise CommandError(f"PUBSUB {action} is not supported with these arguments")
     glob = _channel_glob(given[0] if given else b"*")
     client.permit(permissions.subscribe(glob.prefix, prefix=True))
-    names = list(channels.by_channel)
+    names = list(counts.channels())
     return list(compress(names, await slices.each(glob.matches, names, size=match_size)))
 
 
@@ -397,7 +434,7 @@ COMMANDS: Final = (
         "pubsub",
         "2.0.0",
         "Sends a message to a channel.",
-        "Counts the subscribers at this node.",
+        _DIFFERS,
         pure=publish,
         needs="publish",
         blind=True,
@@ -410,7 +447,7 @@ COMMANDS: Final = (
         "pubsub",
         "2.8.0",
         "CHANNELS, NUMSUB, NUMPAT.",
-        "Of this node.",
+        _DIFFERS,
         served=pubsub,
         needs="channels",
     ),

@@ -1,15 +1,14 @@
-"""SENTINEL, ROLE and the channel +switch-master (https://redis.io/docs/latest/develop/reference/sentinel-clients/)."""
+"""SENTINEL, ROLE and the text of events (https://redis.io/docs/latest/develop/reference/sentinel-clients/)."""
 
 from collections.abc import Awaitable, Callable
 from hashlib import sha1
 from typing import Final, cast
 
 from kvstore.model.membership import majority
-from kvstore.redis.channels import Message
 from kvstore.redis.command import Client, Command, Services, Session, upper
-from kvstore.redis.sentinel import SWITCH_MASTER, Instance, Sentinel
+from kvstore.redis.sentinel import NEW_EPOCH, ODOWN, SWITCH_MASTER, Event, Instance, Sentinel
 from kvstore.redis.wire.error_replies import CommandError, wrong_number
-from kvstore.redis.wire.replies import NIL_ARRAY, Push, Reply, Simple
+from kvstore.redis.wire.replies import NIL_ARRAY, Reply, Simple
 
 
 def run_id(member: str) -> str:
@@ -21,6 +20,17 @@ def _host_and_port(session: Session, instance: Instance) -> list[str]:
     """For a node that listens on every interface, the host is the one at which this client has reached it."""
     host = session.local_address.rpartition(":")[0] if instance.address.is_wildcard else instance.address.host
     return [host, str(instance.address.port)]
+
+
+def _as_sentinel(session: Session, member: Instance) -> Instance | None:
+    """`member` at the kind of port that this client uses for discovery; None if it has no such port."""
+    if not session.on_sentinel_port:
+        return member
+    return None if member.sentinel_address is None else member._replace(address=member.sentinel_address)
+
+
+def _other_sentinels(client: Client) -> list[Instance]:
+    return [each for member in client.services.sentinel.others() if (each := _as_sentinel(client.session, member))]
 
 
 def _fields(client: Client, name: str, instance: Instance, flags: str) -> dict[str, str]:
@@ -35,7 +45,7 @@ def _master_fields(client: Client, name: str, master: Instance | None) -> dict[s
         "role-reported": "master",
         "config-epoch": str(sentinel.consensus.term),
         "num-slaves": "0",
-        "num-other-sentinels": str(len(sentinel.others())),
+        "num-other-sentinels": str(len(_other_sentinels(client))),
         "quorum": str(majority(len(sentinel.consensus.configuration.voters))),
     }
 
@@ -67,7 +77,7 @@ async def _sentinels(client: Client, name: bytes) -> Reply:
     _known_name(client.services.sentinel, name)
     return [
         _fields(client, run_id(each.name), each, "sentinel" if each.connected else "s_down,sentinel,disconnected")
-        for each in client.services.sentinel.others()
+        for each in _other_sentinels(client)
     ]
 
 
@@ -116,17 +126,53 @@ async def sentinel_(client: Client, arguments: list[bytes]) -> Reply:
 
 def role(client: Client, arguments: list[bytes]) -> Reply:
     """ROLE"""
+    if client.session.on_sentinel_port:
+        return ["sentinel", list(client.services.sentinel.names)]
     return ["master", client.services.store.machine.applied_index, []]
 
 
-def publish_switch(services: Services, old: Instance, new: Instance) -> None:
-    """Send +switch-master to this node's subscribers. Every node does so itself; nothing goes through the log."""
-    for subscriber in list(services.channels.by_channel.get(SWITCH_MASTER, ())):
-        session = cast(Client, subscriber).session
-        for name in services.sentinel.names:
-            message = " ".join((name, *_host_and_port(session, old), *_host_and_port(session, new)))
-            subscriber.deliver(Message(Push([b"message", SWITCH_MASTER, message])))
+async def info_section(client: Client) -> dict[str, object]:
+    """The section Sentinel of INFO."""
+    sentinel = client.services.sentinel
+    master = sentinel.master()
+    address = ":".join(_host_and_port(client.session, master or sentinel.last_master or sentinel.myself))
+    status, count = "odown" if master is None else "ok", len(_other_sentinels(client)) + 1
+    return {
+        "sentinel_masters": len(sentinel.names),
+        **{
+            f"master{number}": f"name={name},status={status},address={address},slaves=0,sentinels={count}"
+            for number, name in enumerate(sentinel.names)
+        },
+    }
 
+
+def publish_event(services: Services, event: Event) -> None:
+    """Send an event to the subscribers of this process."""
+    services.sentinel_events.publish(event.channel, lambda subscriber: _messages(cast(Client, subscriber), event))
+
+
+def _messages(client: Client, event: Event) -> list[str]:
+    """An event as Redis Sentinel writes it, once for each name of the master."""
+    names, consensus = client.services.sentinel.names, client.services.sentinel.consensus
+
+    def at(instance: Instance) -> str:
+        return " ".join(_host_and_port(client.session, instance))
+
+    if event.sentinel is not None:
+        other = _as_sentinel(client.session, event.sentinel)
+        return [f"sentinel {run_id(other.name)} {at(other)} @ {name} {at(event.master)}" for name in names if other]
+    if event.channel == NEW_EPOCH:
+        return [str(consensus.term)]
+    if event.channel == SWITCH_MASTER and event.new_master is not None:
+        return [f"{name} {at(event.master)} {at(event.new_master)}" for name in names]
+    quorum = majority(len(consensus.configuration.voters))
+    votes = f" #quorum {quorum}/{quorum}" if event.channel == ODOWN else ""
+    return [f"master {name} {at(event.master)}{votes}" for name in names]
+
+
+SENTINEL_PORT_COMMANDS: Final = frozenset(
+    ("AUTH", "CLIENT", "COMMAND", "ECHO", "HELLO", "INFO", "PING", "QUIT", "RESET", "ROLE", "SENTINEL")
+) | {"SUBSCRIBE", "PSUBSCRIBE", "UNSUBSCRIBE", "PUNSUBSCRIBE"}
 
 COMMANDS: Final = (
     Command(
@@ -149,7 +195,7 @@ COMMANDS: Final = (
         "server",
         "2.8.12",
         "The role, and the applied log index as the offset.",
-        "`master` at every node, because every node accepts writes.",
+        "`master` at every node, because every node accepts writes; `sentinel` on the Sentinel port.",
         local=role,
         needs="known",
     ),

@@ -6,6 +6,7 @@ from kvstore import limits
 from kvstore.model import permissions
 from kvstore.model.primitives import Level
 from kvstore.redis.command import Client, Command
+from kvstore.redis.commands.sentinel import SENTINEL_PORT_COMMANDS
 from kvstore.redis.commands.unsupported import UNSUPPORTED
 from kvstore.redis.connections.access import need_of
 from kvstore.redis.wire.error_replies import CommandError, too_large, wrong_number
@@ -30,6 +31,8 @@ def check_command(client: Client, command: Command | None, arguments: list[bytes
         raise CommandError(
             "Transaction discarded because of: wrong number of arguments for 'exec' command", "EXECABORT"
         )
+    if session.on_sentinel_port and command.name not in SENTINEL_PORT_COMMANDS:
+        raise CommandError(f"unknown command '{command.name}' on the Sentinel port; send it to the Redis port")
     if session.listens_only and not command.subscribed:
         raise CommandError(
             f"Can't execute '{command.name.lower()}': only (P)SUBSCRIBE / (P)UNSUBSCRIBE / PING / QUIT / RESET are "

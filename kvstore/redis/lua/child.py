@@ -258,6 +258,9 @@ def _guarded(function: Callable[..., Any]) -> Callable[..., tuple[Any, ...]]:
 
 def main(memory_bytes: str, cpu_s: str, *import_path: str) -> None:
     """Load, give up what is no longer needed, and serve."""
+    # systemd signals every process of a unit at once. The node ends this one, after its last script.
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        signal.signal(number, signal.SIG_IGN)
     sys.path += import_path
     sandbox = Sandbox(int(memory_bytes))
     for name in (resource.RLIMIT_NOFILE, resource.RLIMIT_NPROC, resource.RLIMIT_FSIZE, resource.RLIMIT_CORE):

@@ -1,6 +1,7 @@
 """The node's end of the process that runs Lua (`child`). Nothing that the process sends is trusted."""
 
 import asyncio
+import signal
 import sys
 from asyncio.subprocess import Process
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -54,13 +55,11 @@ class Commands(Protocol):
 class ScriptAborted(Exception):
     """A script was stopped before its end. None of its changes may be written."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, killed: bool = False) -> None:
         super().__init__()
-        self.reply = error(
-            "ERR",
-            f"the script was stopped: it may use {limits.LUA_CPU_S_MAX:g} s of processor time and "
-            f"{limits.LUA_MEMORY_BYTES_MAX >> 20} MiB; nothing of it was applied",
-        )
+        bounds = f"it may use {limits.LUA_CPU_S_MAX:g} s of processor time and {limits.LUA_MEMORY_BYTES_MAX >> 20} MiB"
+        why = "the process that runs Lua was killed" if killed else bounds
+        self.reply = error("ERR", f"the script was stopped: {why}; nothing of it was applied")
 
 
 @cache
@@ -107,7 +106,9 @@ class Interpreter:
             except BaseException as failure:
                 await self._end()  # it is in the middle of a script
                 if started and isinstance(failure, _BROKEN):
-                    raise ScriptAborted from failure
+                    # After other failures, the kill is that of `_end`.
+                    killed = isinstance(failure, EOFError) and process.returncode == -signal.SIGKILL
+                    raise ScriptAborted(killed=killed) from failure
                 raise
 
     async def close(self) -> None:
@@ -143,6 +144,8 @@ class Interpreter:
             try:
                 await asyncio.wait_for(_receive(self._process), limits.LUA_START_S_MAX)
             except (EOFError, TimeoutError) as failure:
+                if isinstance(failure, EOFError) and await self._process.wait() == -signal.SIGTERM:
+                    return await self._started()  # the signal arrived before the process could ignore it
                 raise RuntimeError("the process that runs Lua did not start") from failure
         return self._process
 

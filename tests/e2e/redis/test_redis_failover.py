@@ -277,7 +277,8 @@ def test_a_rolling_restart_shows_no_error_to_clients_that_retry_lost_connections
 def test_haproxy_moves_a_blocked_client_without_a_timeout_to_another_node(fault, steady_cluster, start_haproxy):
     cluster = steady_cluster(3, redis=True)
     other = Redis.from_url(f"redis://{cluster.topology.nodes[1].redis}", retry=RETRY)
-    port = start_haproxy(cluster).redis
+    haproxy = start_haproxy(cluster)
+    port = haproxy.redis
     with other, Redis(HOST, port, retry=RETRY, socket_timeout=None) as client, ThreadPoolExecutor() as pool:
         other.sadd("first", "collection")  # that needs all members
         popped = pool.submit(client.blpop, "queue", 60)
@@ -291,8 +292,8 @@ def test_haproxy_moves_a_blocked_client_without_a_timeout_to_another_node(fault,
         # During an election both survivors can fail their checks, and the client moves to the first that passes again.
         assert client.info("replication")["kv_node"] in ("n2", "n3")
 
-    def node_of_new_connection():
+        # When the first node is back, new connections still join the old ones.
+        (cluster.start if fault == "kill" else cluster.resume)("n1")
+        wait_for(haproxy.all_nodes_up)
         with Redis(HOST, port, retry=RETRY) as fresh:
-            return fresh.info("replication")["kv_node"]
-
-    wait_for(lambda: node_of_new_connection() == "n2")
+            assert fresh.info("replication")["kv_node"] == client.info("replication")["kv_node"]

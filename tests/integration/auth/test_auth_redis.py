@@ -288,3 +288,23 @@ async def test_flush_that_loses_its_permission_names_no_key(node: AuthRedisFixtu
     node.store.gate.set()
     assert (await reply).startswith("NOPERM")
     assert "a/1" not in await reply
+
+
+@pytest.mark.parametrize(("prefix", "pattern", "channels"), [(b"a/", "*", ["a/c"]), (b"", "*c", ["b/c", "a/c"])])
+async def test_wide_pattern_delivers_only_the_channels_of_the_user_and_no_keys(node, prefix, pattern, channels):
+    node.store.at_level()
+    node.add_user("listener", "listener", ["subscribe"], prefix)
+    listener, root = await node.connect("listener"), await node.connect("root")
+    assert await listener.call("PSUBSCRIBE", pattern) == ["psubscribe", pattern, 1]
+    for words in (("SET", "a/c"), ("PUBLISH", "b/c"), ("PUBLISH", "a/c")):
+        await root.call(*words, "text")
+    assert [(await listener.read())[2] for _ in channels] == channels
+    assert await listener.call("PING") == ["pong", ""]
+
+
+async def test_consumer_cannot_reset_a_group_in_a_transaction(node):
+    node.add_user("reports", "reports", ["read", "consume"], b"a/")
+    consumer, claim = await node.connect("reports"), ("XCLAIM", "a/s", "g", "c", 0, 1)
+    await consumer.call("MULTI")
+    assert await consumer.call(*claim) == "QUEUED"
+    assert (await consumer.call(*claim, "lastid", 9)).startswith("NOPERM")

@@ -233,10 +233,13 @@ async def test_option_of_user_admit_allows_only_what_its_help_names(option, valu
     accounts.add_user("app", "app", verb_names(verbs), prefix)
     async with protocol(accounts) as send:
         for operation in OPERATIONS:
+            # An earlier operation may have deleted the key for which Observe waits.
+            accounts.store.apply(commands.checked(commands.put(b"a/1", b"1"), accounts.store.auth.revision))
             expected = ALLOWED if NAMED_IN_HELP[option, value](operation) else FORBIDDEN
             for request in operation.requests:
                 if operation.needs and protocol in senders_for(request):
-                    assert await send(request, accounts.token("app")) == expected, f"{operation.name}: {request}"
+                    verdict = await asyncio.wait_for(send(request, accounts.token("app")), 20)
+                    assert verdict == expected, f"{operation.name}: {request}"
     accounts.gate.close()
 
 

@@ -98,8 +98,19 @@ async def test_script_stops_if_its_process_exits_between_calls(server, redis, mo
         return await execute(commands, words)
 
     monkeypatch.setattr(_ScriptCommands, "execute", execute_after_exit)
-    assert "the script was stopped" in await redis("EVAL", "return redis.call('set', 'k', 1)", 0)
+    assert "runs Lua was killed" in await redis("EVAL", "return redis.call('set', 'k', 1)", 0)
     assert [await redis("GET k"), await redis("EVAL", "return 1", 0)] == [None, 1]
+
+
+async def test_script_finishes_although_its_process_gets_the_signal_that_stops_the_node(server, redis, monkeypatch):
+    execute, lua = _ScriptCommands.execute, server.server._services.lua
+
+    async def execute_after_signal(commands, words):
+        lua._process.terminate()
+        return await execute(commands, words)
+
+    monkeypatch.setattr(_ScriptCommands, "execute", execute_after_signal)
+    assert await redis("EVAL", "return redis.call('incr', 'k') + redis.call('incr', 'k')", 0) == 3
 
 
 async def test_rq_script_that_empties_a_queue_runs_in_slices(redis, monkeypatch):

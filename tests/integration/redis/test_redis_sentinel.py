@@ -10,13 +10,14 @@ from kvstore import limits
 from kvstore.errors import DeadlineExceeded
 from kvstore.model.features import LEVEL
 from kvstore.model.membership import Configuration, Member
+from kvstore.redis.commands.sentinel import run_id
 from kvstore.transport.interfaces import Peer
-from tests.support.servers.redis_server import TextRedisFixture
+from tests.support.servers.redis_server import TextRedisConnection, TextRedisFixture
 from tests.support.steady import eventually
 
 
 class FakeClusterView:
-    """A cluster view in which n1 is this node, and n3 listens on every interface."""
+    """A cluster view in which n1 is this node, and n3 listens on every interface and has a Sentinel port."""
 
     name, term, leader = "n1", 7, "n2"
 
@@ -25,7 +26,8 @@ class FakeClusterView:
         self.addresses = {"n2": "redis2:6379", "n3": "0.0.0.0:6380"}
 
     def peer(self, name):
-        return Peer(name, "", 1, "", redis=self.addresses[name]) if name in self.addresses else None
+        sentinel = "0.0.0.0:26379" if name == "n3" else ""
+        return Peer(name, "", 1, "", redis=self.addresses[name], sentinel=sentinel) if name in self.addresses else None
 
 
 @pytest.fixture
@@ -37,13 +39,32 @@ def view():
 async def server(view, monkeypatch):
     monkeypatch.setattr(limits, "SENTINEL_CHECK_S", 0.005)
     monkeypatch.setattr(limits, "SENTINEL_ELECTION_POLL_S", 0.001)
-    async with TextRedisFixture(LEVEL, consensus=view, master_names=("mymaster", "Cache")) as server:
+    async with TextRedisFixture(
+        LEVEL, consensus=view, master_names=("mymaster", "Cache"), listen_sentinel=("127.0.0.1", 0)
+    ) as server:
         yield server
 
 
 @pytest.fixture
 async def client(server):
     return await server.connect()
+
+
+@pytest.fixture
+async def sentinel_port(server):
+    server.connections.append(
+        TextRedisConnection(*await asyncio.open_connection(*server.server.sentinel_listener.address))
+    )
+    return server.connections[-1]
+
+
+async def read_events(subscriber, count):
+    """The next messages as "CHANNEL TEXT", without their copies for the master's second name."""
+    events = []
+    while len(events) < count:
+        if "Cache" not in (event := " ".join((await subscriber.read())[-2:])):
+            events.append(event)
+    return events
 
 
 def to_dict(flat):
@@ -112,6 +133,61 @@ async def test_new_leader_is_announced_under_each_master_name(server, view, clie
     assert (await (await server.connect())("PUBLISH +switch-master elsewhere")).startswith("-ERR only the store")
 
 
+async def test_failover_is_announced_by_pattern_on_both_ports(view, client, sentinel_port):
+    for subscriber in (client, sentinel_port):
+        await subscriber("PSUBSCRIBE *")
+    view.leader = "n3"
+    for subscriber in (client, sentinel_port):
+        assert await read_events(subscriber, 4) == [
+            "+sdown master mymaster redis2 6379",
+            "+odown master mymaster redis2 6379 #quorum 2/2",
+            "+new-epoch 7",
+            "+switch-master mymaster redis2 6379 host3 6380",
+        ]
+
+
+async def test_members_that_return_are_announced_without_a_failover(view, client):
+    await client("PSUBSCRIBE [-+]?down")
+    subjects = ("master mymaster redis2 6379", f"sentinel {run_id('n2')} redis2 6379 @ mymaster redis2 6379")
+    address = view.addresses.pop("n2")
+    assert await read_events(client, 2) == [f"+sdown {subject}" for subject in subjects]
+    view.addresses["n2"] = address
+    assert await read_events(client, 2) == [f"-sdown {subject}" for subject in subjects]
+
+
+@pytest.mark.parametrize("channel", ["+sdown", "-odown", "+sentinel", "+slave", "+replica-reconf-done"])
+async def test_no_client_can_publish_an_event(client, channel):
+    assert (await client(f"PUBLISH {channel} forged")).startswith("-ERR only the store")
+    assert await client("PUBLISH +4912345 text") == 0
+
+
+async def test_sentinel_port_calls_itself_a_sentinel_and_lists_the_sentinel_ports_of_others(client, sentinel_port):
+    assert "redis_mode:standalone" in await client("INFO server")
+    info = await sentinel_port("INFO")
+    assert "redis_mode:sentinel" in info
+    assert "master0:name=mymaster,status=ok,address=redis2:6379,slaves=0,sentinels=2" in info
+    assert "role:" not in info
+    assert to_dict(await sentinel_port("HELLO 2"))["mode"] == "sentinel"
+    assert await sentinel_port("ROLE") == ["sentinel", ["mymaster", "Cache"]]
+    assert await sentinel_port("SENTINEL get-master-addr-by-name mymaster") == ["redis2", "6379"]
+    (other,) = map(to_dict, await sentinel_port("SENTINEL SENTINELS mymaster"))
+    assert (other["ip"], other["port"]) == ("host3", "26379")
+
+
+async def test_sentinel_port_serves_no_data(server, client, sentinel_port):
+    await sentinel_port("RESET")
+    refused = ("GET k", "SET k v", "RPUSH q a", "RPUSH q b", "INCR n", "MULTI", "PUBLISH news text")
+    for command in refused:
+        sentinel_port.write(command)
+    for _ in refused:
+        assert "on the Sentinel port" in await sentinel_port.read()
+    for command in ("SUBSCRIBE news", "SUBSCRIBE __keyspace@0__:k", "PSUBSCRIBE *"):
+        await sentinel_port(command)
+    await client("SET k v")
+    assert await client("PUBLISH news text") == 0
+    assert await sentinel_port("PING") == ["pong", ""]
+
+
 async def test_partitioned_node_closes_connections_except_at_level_one(server, client):
     blocked, local = await server.blocked("BLPOP queue 0"), await server.connect()
     await local("READONLY")
@@ -124,7 +200,14 @@ async def test_partitioned_node_closes_connections_except_at_level_one(server, c
 
 
 @pytest.mark.parametrize(
-    "command", ["BLPOP q 0", "XREADGROUP GROUP g c BLOCK 0 STREAMS s >", "SUBSCRIBE news", "SUBSCRIBE __keyspace@0__:k"]
+    "command",
+    [
+        "BLPOP q 0",
+        "XREADGROUP GROUP g c BLOCK 0 STREAMS s >",
+        "SUBSCRIBE news",
+        "SUBSCRIBE __keyspace@0__:k",
+        "SUBSCRIBE +sdown",
+    ],
 )
 async def test_node_that_cannot_serve_ends_waits_for_the_cluster_also_at_level_one(server, client, command):
     await client("XGROUP CREATE s g $ MKSTREAM")

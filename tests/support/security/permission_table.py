@@ -213,6 +213,7 @@ OPERATIONS = [
         Http("GET /v1/revision?at_ms=1"), Http("GET /v1/receipts/n1.e1.1"),
         Http("POST /v1/sessions"), Http("DELETE /v1/sessions/1"),
         *redis("WAIT 0 1, ECHO x, SELECT 0, CLIENT ID, CONFIG GET x, SCRIPT FLUSH"),
+        *redis("SUBSCRIBE +switch-master +replica-reconf-done -sdown, PSUBSCRIBE switch-master [-+]sdown +slave"),
         Etcd("AuthStatus"), Etcd("MemberList"), Etcd("Status"), Etcd("Alarm"),
     ]),
     Operation("without effect here", "", None, [

@@ -41,6 +41,7 @@ from kvstore.node.hinted.receipts import parse_receipt_id
 from kvstore.node.queries import Query, State
 from kvstore.node.request_timeouts import RequestTimeouts
 from kvstore.node.store import Entry, Pending, Result, Written
+from kvstore.node.subscriber_counts import SubscriberCounts
 from kvstore.node.watches import Watch, Watches, WatchTarget
 from kvstore.state.auth import Auth
 from kvstore.state.machine import Machine
@@ -86,6 +87,7 @@ class MemoryStore:
         self.machine = Machine()
         self.budget = MemoryBudget(time.monotonic)
         self.pending: list[commands.HintedWrite] = []
+        self.subscriber_counts = SubscriberCounts()
         self.committed_count = 0
         self.counter = 0
         self.now_ms = 0
@@ -211,6 +213,9 @@ class MemoryStore:
 
     def record_now(self, key: bytes, level: Level) -> Record | None:
         return self._state(level).record(key)
+
+    async def refresh_subscriber_counts(self) -> None:
+        """There are no other members."""
 
     async def keep_alive(self, leases: Sequence[int], *, timeout_s: float) -> list[int]:
         """Renew a lease. Leases never expire in this store."""

@@ -21,7 +21,7 @@ def accounts():
 
 
 async def write(accounts, user, op):
-    store = Store(accounts.store, accounts.gate, accounts.gate.caller(accounts.token(user), None))
+    store = Store(accounts.store, accounts.gate, accounts.gate.caller(f"Bearer {accounts.token(user)}", None))
     return (await store.write(op, timeout_s=60)).result
 
 

@@ -61,6 +61,7 @@ class Host:
             "tasks": sorted(code.co_qualname for code in coroutines if code.co_filename.startswith(_SERVER_SOURCES)),
             "waiters": services.waiters.blocked + self.node._stream_waits.waits,
             "subscriptions": [*services.channels.by_channel, *services.channels.by_pattern],
+            "counted subscribers": len(self.node.subscriber_counts.tables),
             "locked keys": len(services.executor.key_locks),
             **{f"bytes of {kind}": size for kind, size in self.node.budget.usage().items() if kind != "watches"},
         }

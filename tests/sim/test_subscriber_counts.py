@@ -1,0 +1,121 @@
+"""Every process of a cluster counts the Redis subscribers of all, through faults."""
+
+import random
+
+import pytest
+
+from kvstore import limits
+from kvstore.model import features
+from kvstore.node.calls import Calls
+from kvstore.node.subscriber_counts import THIS_PROCESS
+from kvstore.testing.cluster import silence_logs
+from kvstore.testing.workers import SimClusterWithWorkers
+from tests.support.store.sim_levels import NODES, heal, isolate
+
+PROCESSES = [(name, in_worker) for name in NODES for in_worker in (False, True)]
+DROPPED_WITHIN_S = limits.SUBSCRIBERS_SILENCE_S_MAX + limits.SUBSCRIBERS_REPORT_S + 0.1
+
+
+@pytest.fixture
+def cluster():
+    silence_logs()
+    cluster = SimClusterWithWorkers(NODES, seed=1)
+    cluster.start_all()
+    cluster.run_for(2.0)
+    yield cluster
+    cluster.close()
+
+
+def call(cluster, name, in_worker, request):
+    return cluster.run(
+        cluster.call_worker(cluster.workers[name], request) if in_worker else cluster.call(name, request)
+    )
+
+
+def subscribe(cluster, name, in_worker, count, channels=(b"news",)):
+    async def update(store):
+        store.subscriber_counts.update(THIS_PROCESS, [(channel, False, count) for channel in channels])
+        await store.trace_lines(0, 1)  # a worker's change has then reached the main process
+
+    call(cluster, name, in_worker, update)
+
+
+def counted(cluster, name, in_worker=True, refresh=False):
+    async def read(store):
+        if refresh:
+            await store.refresh_subscriber_counts()
+        return sum(map(store.subscriber_counts.of_channel, store.subscriber_counts.channels()))
+
+    return call(cluster, name, in_worker, read)
+
+
+def test_refreshed_counts_include_every_earlier_change(cluster):
+    rng, counts = random.Random(1), {}
+    for _ in range(40):
+        process = rng.choice(PROCESSES)
+        counts[process] = rng.randrange(3)
+        subscribe(cluster, *process, counts[process])
+        assert counted(cluster, *rng.choice(PROCESSES), refresh=True) == sum(counts.values())
+
+
+@pytest.mark.parametrize("fault", ["pause", "isolate"])
+def test_subscribers_of_a_silent_member_are_dropped_until_it_returns(cluster, fault):
+    for name, count in zip(NODES, (1, 10, 100), strict=True):
+        subscribe(cluster, name, False, count)
+    cluster.run_for(DROPPED_WITHIN_S)
+    assert counted(cluster, "n1") == 111
+    cluster.pause("n3") if fault == "pause" else isolate(cluster, "n3")
+    subscribe(cluster, "n2", False, 0)
+    cluster.run_for(DROPPED_WITHIN_S)
+    assert counted(cluster, "n1") == 1
+    cluster.resume("n3") if fault == "pause" else heal(cluster)
+    cluster.run_for(2 * DROPPED_WITHIN_S)
+    assert {counted(cluster, *process) for process in PROCESSES} == {101}
+
+
+def test_restarted_member_has_no_subscribers_and_learns_those_of_the_others(cluster):
+    subscribe(cluster, "n1", True, 1, [b"%d" % number for number in range(1_000)])
+    subscribe(cluster, "n3", False, 5)
+    assert counted(cluster, "n2", refresh=True) == 1_005
+    cluster.kill("n3")
+    cluster.run_for(0.5)
+    assert counted(cluster, "n2") == 1_000
+    cluster.start("n3")
+    cluster.run_for(3.0)
+    assert counted(cluster, "n3") == 1_000
+
+
+def test_subscribers_end_with_their_worker(cluster):
+    subscribe(cluster, "n1", True, 1)
+    subscribe(cluster, "n1", False, 10)
+    cluster.workers["n1"].feed.link.close("the test ends it")
+    cluster.run_for(2.0)
+    assert {counted(cluster, *process) for process in PROCESSES} == {10}
+
+
+def test_frozen_member_delays_only_the_first_refresh(cluster):
+    cluster.pause("n3")
+    counted(cluster, "n1", refresh=True)
+    cluster.run_for(DROPPED_WITHIN_S)
+    started_s = cluster.time.now
+    counted(cluster, "n1", refresh=True)
+    assert cluster.time.now - started_s < limits.SUBSCRIBERS_REFRESH_S_MAX
+
+
+def test_table_of_another_member_is_bounded(cluster, monkeypatch):
+    monkeypatch.setattr(limits, "SUBSCRIBERS_TABLE_BYTES_MAX", 1_000)
+    channels = [b"%d" % number for number in range(1_000)]
+    subscribe(cluster, "n1", False, 1, channels)
+    assert counted(cluster, "n2", refresh=True) == limits.SUBSCRIBERS_REPORT_ITEMS_MAX
+    subscribe(cluster, "n1", False, 0, channels)
+    assert counted(cluster, "n2", refresh=True) == 0
+
+
+def test_older_members_get_no_calls(cluster, monkeypatch):
+    methods, send = [], Calls.call
+    monkeypatch.setattr(Calls, "call", lambda *args, **options: methods.append(args[2]) or send(*args, **options))
+    monkeypatch.setattr(features, "SUBSCRIBER_COUNTS", features.LEVEL + 1)
+    subscribe(cluster, "n1", False, 1)
+    cluster.run_for(2.0)
+    assert [counted(cluster, name, refresh=True) for name in NODES] == [1, 0, 0]
+    assert not [method for method in methods if "subscribers" in method]
