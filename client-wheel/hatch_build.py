@@ -41,3 +41,4 @@ class ClientFiles(BuildHookInterface):
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         for file in sorted(client_files()):
             build_data["force_include"][str(file)] = file.relative_to(ROOT).as_posix()
+        build_data["force_include"][str(ROOT / "client-wheel" / "removed_files.py")] = "kvstore.py"

@@ -1,20 +1,41 @@
-"""Imported first by the test kit: `kvstore-testing` works only together with `kvstore-client` of the same version, and
-cannot declare that as a dependency (testing-wheel/pyproject.toml).
+"""Checks, when it is imported, that the installed wheels fit together. It imports nothing else of kvstore.
+
+`kvstore` has all files. `kvstore-client` and `kvstore-testing` divide them between them, and cannot declare each other
+as dependencies (testing-wheel/pyproject.toml). Installers let two wheels share a file, and remove it with either.
 """
 
+import warnings
+from contextlib import suppress
 from importlib import metadata
+from importlib.util import find_spec
+from typing import Final
+
+_FULL: Final = "kvstore"
+_CLIENT: Final = "kvstore-client"
+_KIT: Final = "kvstore-testing"
 
 
-def _version(distribution: str) -> str | None:
-    try:
-        return metadata.version(distribution)
-    except metadata.PackageNotFoundError:
-        return None
+def _installed_versions() -> dict[str, str]:
+    versions = {}
+    for name in (_FULL, _CLIENT, _KIT):
+        with suppress(metadata.PackageNotFoundError):
+            versions[name] = metadata.version(name)
+    return versions
 
 
-_kit = _version("kvstore-testing")
-if _kit is not None and (_client := _version("kvstore-client")) != _kit:
-    raise ImportError(
-        f"kvstore-testing {_kit} needs kvstore-client {_kit}, but {_client or 'none'} is installed. Install both from "
-        "the same copy of the repository: pip install ./client-wheel ./testing-wheel"
-    )
+def check(versions: dict[str, str], *, has_client_files: bool) -> None:
+    """Raises ImportError if these wheels cannot work, and warns if the next uninstall would break them."""
+    installed = " and ".join(f"{name} {version}" for name, version in versions.items())
+    wheels = "." if _FULL in versions else "./client-wheel ./testing-wheel"
+    repair = f"In a copy of the repository, run: pip uninstall -y {' '.join(versions)} && pip install {wheels}"
+    if versions.keys() == {_KIT}:
+        raise ImportError(f"{installed} needs {_CLIENT} of the same version. {repair}")
+    if len(set(versions.values())) > 1:
+        raise ImportError(f"{installed} are installed, but their versions must be equal. {repair}")
+    if versions and not has_client_files:
+        raise ImportError(f"files of {installed} were removed with another wheel that shared them. {repair}")
+    if _FULL in versions and len(versions) > 1:
+        warnings.warn(f"{installed} share files, so uninstalling one would break the rest. {repair}", stacklevel=2)
+
+
+check(_installed_versions(), has_client_files=find_spec("kvstore.errors") is not None)

@@ -9,6 +9,7 @@ import sys
 
 # More than a command's imports create.
 _FIRST_COLLECTION_OBJECTS = 150_000
+_EXIT_INTERNAL = 8  # `exit_codes` needs a complete installation
 
 
 def _postpone_first_collection() -> None:
@@ -26,6 +27,18 @@ def _postpone_first_collection() -> None:
 
 def main() -> None:
     """The console script."""
+    try:
+        _run()
+    except ImportError:
+        try:
+            import kvstore.installation  # noqa: F401 - too slow for every start
+        except ImportError as cause:
+            print(f"kv: {cause}", file=sys.stderr)
+            sys.exit(_EXIT_INTERNAL)
+        raise
+
+
+def _run() -> None:
     if sys.argv[1:2] == ["serve"]:
         from kvcli.process import stop_signals
 

@@ -12,6 +12,7 @@ import concurrent.futures
 import functools
 import inspect
 import threading
+import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import nullcontext
@@ -35,6 +36,7 @@ class LoopThread:
     def __init__(self) -> None:
         green = greenlets.threads_are_greenlets()
         self._loop = loop = greenlets.new_event_loop() if green else asyncio.new_event_loop()
+        _ignore_frozen_time(loop)
         self._binding = LoopBinding(loop)
         self._lock = threading.Lock()
         self._open: set[concurrent.futures.Future[Any]] = set()
@@ -121,6 +123,12 @@ class LoopThread:
         finally:
             self._finalizer()
             self._thread.join(limits.CLIENT_CLOSE_S_MAX)
+
+
+def _ignore_frozen_time(loop: asyncio.AbstractEventLoop) -> None:
+    """Tests freeze `time.monotonic` in all threads, as freezegun does. No timeout or retry of the loop would fire."""
+    if type(loop).time is asyncio.BaseEventLoop.time:
+        loop.time = functools.partial(time.clock_gettime, time.CLOCK_MONOTONIC)  # type: ignore[method-assign]
 
 
 def _serve(loop: asyncio.AbstractEventLoop, green: bool) -> None:

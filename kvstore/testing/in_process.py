@@ -47,6 +47,8 @@ _NAME: Final = "n1"
 _SEGMENT_BYTES: Final = 64 << 10
 _TIMEOUT_S: Final = 60.0
 _POLL_S: Final = 0.001
+# TCP may delay an acknowledgement by up to 0.5 s.
+_POP_POLLS_MAX: Final = 1_000
 
 
 class InProcessStore:
@@ -144,7 +146,7 @@ class InProcessStore:
         self._exit_stack.callback(authenticator.close)
         metrics = Metrics()
         options: dict[str, Any] = {"listen": (_HOST, 0), "gate": authenticator, "shutdown_s": 0.0, "drain_s": 0.0}
-        self._http, self._redis = FaultyHttpServer(node, metrics, **options), RedisServer(node, metrics, **options)
+        self._http, self._redis = FaultyHttpServer(node, metrics, **options), _RedisServer(node, metrics, **options)
         for server in (self._http, self._redis):
             await server.start()
             self._exit_stack.push_async_callback(server.close)
@@ -153,6 +155,7 @@ class InProcessStore:
 
     async def _advance(self, duration_s: float) -> None:
         node = self._node
+        await self._settle_pops()
         self._clock.offset_s += duration_s
         node.leases.advance(duration_s)
         node.expiry.check()
@@ -160,32 +163,60 @@ class InProcessStore:
         with suppress(LeaseNotFound):  # any entry will do: sessions and idempotency keys age when one is applied
             await self._write(commands.revoke(limits.REVISION_MAX))
 
+    async def _settle_pops(self) -> None:
+        """On a cluster, a pop is settled long before its element would return to the queue. Only a reply that its
+        client does not accept stays unsettled.
+        """
+        for _ in range(_POP_POLLS_MAX):
+            if not self._node.machine.collections.handouts:
+                return
+            await asyncio.sleep(_POLL_S)
+            self._redis.confirm_pops()
+
     async def _clear(self) -> None:
         machine = self._node.machine
-        while names := list(islice(machine.names(b"", None), limits.REDIS_FLUSHED_KEYS_MAX)):
-            await self._write(commands.atomic_batch((), [steps.Delete((name,)) for name in dict.fromkeys(names)]))
+        await self._delete_keys()  # so that nothing more is popped
+        while popped := tuple(islice(machine.collections.handouts, limits.REDIS_FLUSHED_KEYS_MAX)):
+            await self._write(commands.atomic_batch((), [steps.Release((), popped)]))
+        await self._delete_keys()  # elements that have returned meanwhile
         for lease in list(machine.leases):
             with suppress(LeaseNotFound):
                 await self._write(commands.revoke(lease))
+
+    async def _delete_keys(self) -> None:
+        machine = self._node.machine
+        while names := list(islice(machine.names(b"", None), limits.REDIS_FLUSHED_KEYS_MAX)):
+            await self._write(commands.atomic_batch((), [steps.Delete((name,)) for name in dict.fromkeys(names)]))
 
     async def _write(self, op: commands.Op) -> None:
         auth = self._node.auth
         await self._node.write(commands.checked(op, auth.revision if auth.enabled else 0), timeout_s=_TIMEOUT_S)
 
 
-class _AdjustableClock(SystemClock):
-    """The system's monotonic and wall clocks, both advanced by `offset_s` seconds."""
+class _AdjustableClock:
+    """The system's clocks, advanced by `offset_s` seconds. The time of day is read only once, so that it neither stops
+    nor jumps when a test freezes the application's time.
+    """
 
-    offset_s = 0.0
+    def __init__(self) -> None:
+        self.offset_s = 0.0
+        self._wall_offset_us = max(SystemClock().wall_us(), 0) - int(self.monotonic() * 1e6)
 
     def monotonic(self) -> float:
         return SystemClock.monotonic() + self.offset_s
 
     def wall_ms(self) -> int:
-        return super().wall_ms() + round(self.offset_s * 1000)
+        return self.wall_us() // 1000
 
     def wall_us(self) -> int:
-        return super().wall_us() + round(self.offset_s * 1e6)
+        return self._wall_offset_us + int(self.monotonic() * 1e6)
+
+
+class _RedisServer(RedisServer):
+    def confirm_pops(self) -> None:
+        """See `Connection.confirm_pops`."""
+        for connection in list(self._connections):
+            connection.confirm_pops()
 
 
 class _NoPeers:

@@ -3,7 +3,9 @@
 import asyncio
 import copy
 from collections import deque
-from typing import Any, Final, NamedTuple
+from collections.abc import Sequence
+from contextvars import ContextVar
+from typing import Any, Final, NamedTuple, cast
 
 from kvstore import limits
 from kvstore.errors import DeadlineExceeded, KvError, NoQuorum, Outcome
@@ -11,6 +13,9 @@ from kvstore.http.answer import Answer, problem
 from kvstore.http.connection import Connections
 from kvstore.http.request import Request
 from kvstore.http.server import HttpServer
+from kvstore.model.commands import Op
+from kvstore.model.primitives import Level
+from kvstore.node.store import NO_ENTRY, NodeStore, Pending
 
 # Background requests of the client, whose timing a test does not control.
 _BACKGROUND_PATHS: Final = ("/v1/sessions", "/v1/auth/token", "/v1/leases/keepalive")
@@ -41,14 +46,18 @@ class WriteFault(NamedTuple):
         return cls(NoQuorum(_ERROR_DETAIL), False)
 
 
+# The fault of the current request, once it has one. None in a request that must not fail.
+_taken_by_request: Final[ContextVar[list[WriteFault] | None]] = ContextVar("fault", default=None)
+
+
 class FaultyHttpServer(HttpServer):
     """An HTTP server that fails the next writes, one for each item of `faults`. Other threads may
     append to `faults`.
     """
 
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        super().__init__(*arguments, **options)
+    def __init__(self, node: NodeStore, *arguments: Any, **options: Any) -> None:
         self.faults: deque[WriteFault] = deque()
+        super().__init__(cast(NodeStore, _FaultyNode(node, self.faults)), *arguments, **options)
 
     async def start(self) -> None:
         """Start listening, with the fast path for simple requests disabled, so that every request passes through
@@ -60,13 +69,35 @@ class FaultyHttpServer(HttpServer):
 
     async def serve(self, request: Request) -> Answer:
         """See HttpServer."""
-        if not self.faults or not _is_write(request):
+        if request.raw_path.startswith(_BACKGROUND_PATHS):
             return await super().serve(request)
-        fault = self.faults.popleft()
-        if fault.applied:
-            await super().serve(request)
-        return problem(copy.copy(fault.error), request_id="", read=False, level=None, headers=_NO_RETRY_HEADER)
+        taken: list[WriteFault] = []
+        token = _taken_by_request.set(taken)
+        try:
+            answer = await super().serve(request)
+        finally:
+            _taken_by_request.reset(token)
+        if not taken:
+            return answer
+        return problem(copy.copy(taken[0].error), request_id="", read=False, level=None, headers=_NO_RETRY_HEADER)
 
 
-def _is_write(request: Request) -> bool:
-    return request.method not in ("GET", "HEAD", "OPTIONS") and not request.raw_path.startswith(_BACKGROUND_PATHS)
+class _FaultyNode:
+    """A node at which a request takes a fault with its first write. A request that writes nothing takes none."""
+
+    def __init__(self, node: NodeStore, faults: deque[WriteFault]) -> None:
+        self._node = node
+        self._faults = faults
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._node, name)
+
+    def submit(self, pending: Pending, ops: Sequence[Op], level: Level, at: float) -> None:
+        taken = _taken_by_request.get()
+        if taken is not None and not taken and self._faults:
+            taken.append(self._faults.popleft())
+        if taken and not taken[0].applied:
+            pending.count = len(ops)
+            pending.on_result([copy.copy(taken[0].error)] * len(ops), 0, NO_ENTRY)
+        else:
+            self._node.submit(pending, ops, level, at)

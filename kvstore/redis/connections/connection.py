@@ -231,6 +231,11 @@ class Connection(asyncio.Protocol):
 
     # -- for the server
 
+    def confirm_pops(self) -> None:
+        """Makes the pops final whose replies have arrived, as the passing of time would. For the test kit."""
+        if self._deliveries.sent and not self._tcp.was_reset():
+            self._deliveries.on_sign_of_life()
+
     def retire(self) -> None:
         """Close once the commands received so far are answered. Clients retry a lost connection, but not an error."""
         self._retiring = True

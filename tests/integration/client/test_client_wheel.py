@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from kvstore import installation
 from tests.support.commands import CA_VARIABLES, ROOT
 from tests.support.servers.http_server import ThreadedHttpServer
 
@@ -71,7 +72,7 @@ def test_wheels_share_no_file_and_require_no_project_package(tmp_path: Path) -> 
             metadata = archive.read(next(name for name in archive.namelist() if name.endswith("/METADATA")))
         assert b"Requires-Dist: kv" not in metadata
     full, client, kit = files
-    assert (client & kit, client | kit) == (set(), full)
+    assert (client & kit, client | kit) == (set(), full | {"kvstore.py"})
 
 
 APPLICATION_TEST = """
@@ -132,4 +133,54 @@ def test_pip_installs_and_removes_the_wheels_in_any_order(tmp_path: Path) -> Non
     run(tmp_path, *pip, "install", ROOT / "client-wheel")
     check_installation(tmp_path, with_kit=True)
     run(tmp_path, *pip, "uninstall", "--yes", "kvstore-testing")
+    check_installation(tmp_path, with_kit=False)
+
+
+def test_wheels_of_different_versions_are_refused_without_advising_the_third() -> None:
+    for other, wheels in (("kvstore", r"\.$"), ("kvstore-client", "./client-wheel ./testing-wheel$")):
+        with pytest.raises(ImportError, match=f"must be equal.* pip install {wheels}"):
+            installation.check({other: "1", "kvstore-testing": "2"}, has_client_files=True)
+
+
+@pytest.mark.long
+def test_each_mixture_of_wheels_works_or_names_its_repair(tmp_path: Path) -> None:
+    folders = (".", "./client-wheel", "./testing-wheel")
+    wheels = {folder: build(ROOT / folder, tmp_path / f"dist-{number}") for number, folder in enumerate(folders)}
+    run(tmp_path, sys.executable, "-m", "venv", "--without-pip", ".venv")
+    python, kv = tmp_path / ".venv/bin/python", (tmp_path / ".venv/bin/kv", "--version")
+    use_kit = (python, "-c", "from kvstore.testing import InProcessStore; InProcessStore().close()")
+
+    def pip(text: str) -> None:
+        """Runs the pip commands in `text`."""
+        commands = re.findall(r"pip ([^&(\n]+)", text)
+        assert commands, text
+        for command in commands:
+            words = [wheels.get(word, word) for word in command.split()]
+            run(
+                tmp_path,
+                sys.executable,
+                "-m",
+                "pip",
+                "--python",
+                python,
+                *words,
+                *["--no-compile"] * ("install" in words),
+            )
+
+    def repair_kv() -> None:
+        message = run(tmp_path, *kv, succeeds=False)
+        assert "Traceback" not in message
+        pip(message)
+        run(tmp_path, *kv)
+
+    pip("pip install ./testing-wheel")
+    repair_kv()
+    for mixture in (".", "./testing-wheel"):
+        pip(f"pip install {mixture}")
+        pip(run(tmp_path, *use_kit))  # it works, and warns
+        assert run(tmp_path, *use_kit) == ""
+    pip("pip install ./client-wheel && pip uninstall -y kvstore-client")
+    repair_kv()
+    pip("pip install ./client-wheel && pip uninstall -y kvstore")
+    pip(run(tmp_path, python, "-c", "import kvstore.client", succeeds=False).splitlines()[-1])
     check_installation(tmp_path, with_kit=False)

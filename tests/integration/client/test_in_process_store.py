@@ -2,12 +2,13 @@
 
 import math
 import threading
+import time
 from datetime import timedelta
 
 import pytest
 import redis
 
-from kvstore.client import Client, DeadlineExceeded, Put, txn
+from kvstore.client import Client, DeadlineExceeded, Get, LockTimeout, Put, txn
 from kvstore.client.http_transport import HttpTransport
 from kvstore.errors import NoQuorum
 from kvstore.testing import InProcessStore
@@ -68,6 +69,53 @@ def test_next_write_fails_with_the_chosen_outcome(
             write(f"k{number}")
         assert (raised.value.outcome, client.get(f"k{number}") is not None) == (outcome, exists)
     assert client.put("later", "").version == 1
+
+
+def test_requests_that_write_nothing_leave_the_failure_for_a_write(kv_store: InProcessStore, client: Client) -> None:
+    client.add_group("orders", "billing")
+    lease = client.grant(600)
+    kv_store.fail_next_write()
+    assert client.consume("orders", "billing", "idle", idle_s=60, wait_s=0.01) == []
+    assert client.batch([Get("k")]) == [None]
+    client.keep_alive([lease])
+    with pytest.raises(NoQuorum):
+        client.publish("orders", {"n": "1"})
+    client.publish("orders", {"n": "2"})
+    writes = [
+        lambda: client.consume("orders", "billing", "busy"),
+        lambda: client.put("k", "", level="one"),
+        lambda: client.revoke(lease),
+        client.lock("l").acquire,
+    ]
+    for write in writes:
+        kv_store.fail_next_write()
+        with pytest.raises(NoQuorum):
+            write()
+    assert len(client.consume("orders", "billing", "busy")) == 1
+
+
+def test_clear_discards_a_job_that_was_just_popped(kv_store: InProcessStore) -> None:
+    with redis.Redis.from_url(kv_store.redis_url) as worker:
+        worker.rpush("jobs", "one")
+        assert worker.lpop("jobs") == b"one"
+        kv_store.clear()
+        assert worker.llen("jobs") == 0
+
+
+def test_store_works_while_time_is_frozen(kv_store: InProcessStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The functions that freezegun replaces stand still, for a store that runs and for a new one."""
+    with monkeypatch.context() as frozen:
+        for name in ("time", "monotonic", "perf_counter"):
+            frozen.setattr(time, name, lambda: 1e9)
+            frozen.setattr(time, f"{name}_ns", lambda: 10**18)
+        with InProcessStore() as new:
+            for store in (kv_store, new):
+                client = store.client(timeout_s=PATIENCE_S)
+                client.put("code", "4711", ttl=600)
+                with client.lock("l", ttl=600), pytest.raises(LockTimeout):
+                    client.lock("l", wait_s=0.01).acquire()
+                store.advance(601)
+                assert client.get("code") is None
 
 
 def test_impossible_requests_are_refused(kv_store: InProcessStore) -> None:
