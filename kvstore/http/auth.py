@@ -54,12 +54,15 @@ Password = Annotated[str, Meta(min_length=limits.PASSWORD_BYTES_MIN, max_length=
 
 
 class AuthBody(msgspec.Struct):
-    """Whether auth is enabled, and the caller (null without one). `auth_revision` counts changes of users and roles."""
+    """Whether auth is enabled, and the caller (null without one). `auth_revision` counts changes of users and roles.
+    `permissions` are those of the caller's roles, and left out if everything is allowed.
+    """
 
     enabled: bool
     auth_revision: int
     user: str | None
     roles: list[str]
+    permissions: "list[GrantedBody] | UnsetType" = UNSET
 
 
 class AuthChangedBody(msgspec.Struct):
@@ -124,6 +127,8 @@ async def get_auth(services: Services, request: Request, raw_key: str, query: st
     user = None if services.caller is None else services.caller.user
     known = None if user is None else auth.users.get(user)
     body = AuthBody(auth.enabled, auth.revision, user, [] if known is None else list(known.roles))
+    if user not in (None, ROOT):
+        body.permissions = [_granted(each) for role in body.roles for each in auth.permissions(role)]
     return structured_answer(services, request, 200, body)
 
 

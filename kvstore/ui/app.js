@@ -1,5 +1,6 @@
 // Puts the page together: navigation, the state of the cluster in the head, login, and one view at a time.
-import { requestJson, onUnauthenticated } from "./api.js";
+import { loadAccess, readsOnlySomeKeys } from "./access.js";
+import { onUnauthenticated } from "./api.js";
 import { el } from "./dom.js";
 import { follow, live, refreshLive } from "./live.js";
 import { showLogin } from "./login.js";
@@ -45,6 +46,7 @@ const logout = document.getElementById("logout");
 
 let close = () => {};
 let shown = null;
+let startedFor;
 
 const linkTo = ([path, label]) => el("a", { href: `#/${path}` }, label);
 const more = el("details", { class: "more" }, el("summary", {}, "More"), el("div", {}, MORE_VIEWS.map(linkTo)));
@@ -107,25 +109,21 @@ logout.addEventListener("click", () => {
   session.logout();
 });
 onUnauthenticated(showLogin);
-session.onChange(() => {
+session.onChange(start);
+
+// Shows the page for the current user. One who may read only some keys begins there, instead of at the overview.
+async function start() {
   showUser();
+  await loadAccess();
+  const isNewUser = startedFor !== session.user;
+  startedFor = session.user;
+  if (isNewUser && readsOnlySomeKeys() && /^#?\/?$/.test(location.hash)) history.replaceState(null, "", "#/keys");
   route();
   refreshLive();
-  if (session.user === null) checkLogin();
-});
-
-async function checkLogin() {
-  try {
-    await requestJson("GET", "/v1/auth");
-  } catch {
-    // A 401 has opened the login dialog; the views report other errors.
-  }
 }
 
 setUpTheme(document.getElementById("theme"));
 follow(showStatus);
 showStatus();
-showUser();
 addEventListener("hashchange", route);
-route();
-refreshLive();
+start();

@@ -1,6 +1,7 @@
 // Calls about keys. Keys and values are byte strings (bytes.js).
+import { readableRanges } from "./access.js";
 import { requestJson, request } from "./api.js";
-import { encoded, fromBase64, member, toArray } from "./bytes.js";
+import { encoded, fromBase64, member, prefixEnd, toArray } from "./bytes.js";
 
 export const keyPath = (key) => `/v1/kv/${encoded(key)}`;
 
@@ -17,13 +18,19 @@ export async function get(key, { level = "quorum", revision, signal } = {}) {
 const infoOf = (body) => ({ ...body, key: member(body, "key") });
 const totalOf = (body) => body.strings + body.collections + body.streams;
 
-// A page of the keys of all types in [start, end): {count, cursor, records: [{key, type, length, memory_bytes, ttl_ms}]}.
+// A page of the keys of all types in [start, end) that the user may read:
+// {count, more, records: [{key, type, length, memory_bytes, ttl_ms}]}.
 // Of a stream and a string that share a name, only the string is listed.
 export async function page(start, end, { level, limit, signal }) {
-  const query = `start=${encoded(start)}&end=${encoded(end)}&level=${level}&limit=${limit}`;
-  const body = await requestJson("GET", `/v1/keys?${query}`, { signal });
-  const records = body.keys.map(infoOf).filter((info, at, all) => all[at + 1]?.key !== info.key);
-  return { count: totalOf(body), cursor: body.cursor, records };
+  const result = { count: 0, more: false, records: [] };
+  for (const [from, to] of readableRanges(start, end)) {
+    const query = `start=${encoded(from)}&end=${encoded(to)}&level=${level}&limit=${result.more ? 0 : limit}`;
+    const body = await requestJson("GET", `/v1/keys?${query}`, { signal });
+    result.records.push(...body.keys.map(infoOf).filter((info, at, all) => all[at + 1]?.key !== info.key));
+    result.count += totalOf(body);
+    result.more ||= body.cursor !== null;
+  }
+  return result;
 }
 
 // The type, size and time to live of one key; null if it does not exist.
@@ -48,7 +55,7 @@ export async function usage(prefix, { largest, cursor, signal }) {
 }
 
 export async function countOf(prefix, { level, signal }) {
-  return totalOf(await requestJson("GET", `/v1/keys?prefix=${encoded(prefix)}&level=${level}&limit=0`, { signal }));
+  return (await page(prefix, prefixEnd(prefix), { level, limit: 0, signal })).count;
 }
 
 function conditionOf(condition) {

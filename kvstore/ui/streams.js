@@ -1,4 +1,5 @@
 // Event streams with their backlog.
+import { prefixesFor } from "./access.js";
 import { requestJson } from "./api.js";
 import { encoded, fromText, shown } from "./bytes.js";
 
@@ -20,7 +21,8 @@ async function addBacklog(stream) {
 
 // [{key, name, events, bytes, groups, waiting, pending}], largest backlog first. The last three are null if unknown.
 export async function loadStreams() {
-  const streams = (await requestJson("GET", "/v1/streams")).streams.map(({ stream, events, bytes }) => {
+  const lists = await Promise.all(prefixesFor("read").map((prefix) => requestJson("GET", `/v1/streams?prefix=${encoded(prefix)}`)));
+  const streams = lists.flatMap((list) => list.streams).map(({ stream, events, bytes }) => {
     const key = fromText(stream);
     return { key, name: shown(key), events, bytes, groups: null, waiting: null, pending: null };
   });

@@ -132,7 +132,7 @@ export class Tree {
     const before = items.length;
     if (this.text) {
       items.push(...result.records.filter((record) => folded(record.key).includes(this.text)));
-      folder.done = result.cursor === null;
+      folder.done = !result.more;
       if (!folder.done) folder.next = `${result.records.at(-1).key}\0`;
       return items.length - before;
     }
@@ -142,7 +142,7 @@ export class Tree {
       else if (items[items.length - 1]?.prefix !== inner) items.push(new Folder(inner, folder.depth + 1));
     }
     const last = items[items.length - 1];
-    if (result.cursor === null || last === undefined) folder.done = true;
+    if (!result.more || last === undefined) folder.done = true;
     else {
       folder.next = last instanceof Folder ? prefixEnd(last.prefix) : `${last.key}\0`;
       if (folder.next === "") folder.done = true;

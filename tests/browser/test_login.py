@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from kvcluster.supervisor import Cluster
-from kvstore.client import Client
+from kvstore.client import Client, Put
 from tests.support.web_page import MonitoredPage
 
 PASSWORD = "long enough"
@@ -14,10 +14,14 @@ PASSWORD = "long enough"
 
 @pytest.fixture
 def root_client(cluster: Cluster, kv: Client) -> Iterator[Client]:
-    """Enables auth, and provides a client logged in as root. The user app may only read and write below app/."""
+    """Enables auth, and provides a client logged in as root. The user app may use app/, and read shared/motd."""
     kv.put(b"app/a", b"1")
     kv.add_role("apps")
     kv.grant_permission("apps", ["read", "write"], start=b"app/", end=b"app0")
+    kv.grant_permission("apps", ["read"], prefix=b"app/many/")
+    kv.grant_permission("apps", ["read"], key=b"shared/motd")
+    kv.batch([Put(key, "") for key in ("shared/motd", "shared/secret", *(f"app/many/{n}" for n in range(350)))])
+    kv.publish("app/events", {"a": "b"})
     kv.add_user("app", PASSWORD)
     kv.grant_role("app", "apps")
     kv.enable_auth(PASSWORD)
@@ -26,6 +30,8 @@ def root_client(cluster: Cluster, kv: Client) -> Iterator[Client]:
         root.put(b"app/a", b"1", level="all")
         yield root
         root.disable_auth()
+        for prefix in ("app/", "shared/"):
+            root.delete_keys(prefix)
         root.put(b"app/a", b"1", level="all")
 
 
@@ -42,9 +48,19 @@ def test_logged_in_user_determines_what_is_visible(page: MonitoredPage, root_cli
     dialog.get_by_role("alert").filter(has_text="password").wait_for()
     log_in(tab, "app", PASSWORD)
     dialog.wait_for(state="detached")
+    # The page opens on the keys of all the user's ranges, each key once.
+    tab.get_by_text("353 keys", exact=True).wait_for()
+    assert tab.get_by_role("treeitem").locator(".name").all_inner_texts() == ["app/", "shared/"]
+    tab.get_by_role("treeitem").filter(has_text="shared/").click()
+    tab.get_by_role("treeitem").filter(has_text="motd").wait_for()
+    assert tab.get_by_role("treeitem").count() == 3
+    for view, text in (("streams", "app/events"), ("usage", "with the prefix app/"), ("", "Healthy")):
+        page.go(view).get_by_text(text).first.wait_for()
+        assert tab.get_by_role("alert").count() == 0
+    tab.get_by_role("region", name="Services").get_by_text("No access").wait_for()
     tab.get_by_text("The cluster can lose 1 node.").wait_for()
     # A forbidden action names the missing permission; a permitted one works.
-    page.go("keys")
+    page.go("keys?prefix=other")
     tab.get_by_role("alert").filter(has_text="read is not allowed").wait_for()
     page.go("keys?prefix=app%2f&key=app%2fa")
     tab.get_by_role("button", name="Edit", exact=True).click()

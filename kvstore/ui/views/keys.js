@@ -1,4 +1,5 @@
 // Keys: a tree on one side, the chosen key on the other.
+import { prefixesFor, readsOnlySomeKeys } from "../access.js";
 import { decoded, encoded, fromText, shown, textOf } from "../bytes.js";
 import { choice, el, field, tag } from "../dom.js";
 import { editor } from "../editor.js";
@@ -14,7 +15,7 @@ export function mount(host, parameters) {
   const start = parameters.prefix === undefined ? "" : decoded(parameters.prefix);
   const prefix = el("input", {
     value: textOf(start) ?? "",
-    placeholder: "all keys",
+    placeholder: readsOnlySomeKeys() ? "all your keys" : "all keys",
     spellcheck: "false",
     autocapitalize: "none",
     type: "search",
@@ -189,7 +190,7 @@ export function mount(host, parameters) {
     split.classList.add("has-detail");
     const form = editor({
       record: null,
-      prefix: fromText(prefix.value),
+      prefix: fromText(prefix.value) || prefixesFor("write")[0],
       written: (key, _response, notice) => {
         changed(key, true);
         open(key, { notice });

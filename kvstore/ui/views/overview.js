@@ -11,6 +11,7 @@ import { LATENCY, mountCharts, REQUESTS } from "./activity.js";
 
 const CARDS_EVERY_MS = 5000;
 const CARD_LINES_MAX = 5;
+const REFUSALS = { 401: "Not logged in", 403: "No access" };
 
 // Title, view, loader, and the function that summarizes its result as {kind, headline, note, items}.
 const CARDS = [
@@ -110,7 +111,8 @@ function mountCard(host, title, view, load, summarize) {
       items.length > fitting && el("p", { class: "soft" }, `and ${count(items.length - fitting)} more`),
     );
   }
-  return poll(load, CARDS_EVERY_MS, (result) => show(summarize(result)), (error) => show({ headline: "Unavailable", note: error.message }));
+  const showError = (error) => show({ headline: REFUSALS[error.status] ?? "Unavailable", note: error.message });
+  return poll(load, CARDS_EVERY_MS, (result) => show(summarize(result)), showError);
 }
 
 function summarizeServices(entries) {

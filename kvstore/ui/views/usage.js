@@ -1,4 +1,5 @@
 // What fills the store: memory by Redis database and by prefix, and the largest keys. Read from this node, page by page.
+import { prefixesFor } from "../access.js";
 import { decoded, encoded, shown } from "../bytes.js";
 import { el, table, update } from "../dom.js";
 import { bytes, count, plural } from "../format.js";
@@ -25,10 +26,12 @@ function sum(rows) {
 }
 
 export function mount(host, parameters) {
-  const prefix = decoded(parameters.prefix ?? "");
+  const tops = prefixesFor("read");
+  const prefix = decoded(parameters.prefix ?? "") || tops[0];
   const place = el("div", {}, loading());
   const aborting = new AbortController();
-  if (prefix) host.append(el("a", { href: "#/usage" }, "‹ All keys"));
+  const linkTo = (top) => el("a", { href: `#/usage?prefix=${encoded(top)}` }, `‹ ${shown(top) || "All keys"}`);
+  for (const top of tops) if (top !== prefix) host.append(linkTo(top), " ");
   host.append(place);
 
   async function load() {

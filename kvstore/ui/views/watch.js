@@ -1,4 +1,5 @@
 // A live watch: the last ten thousand changes, newest first.
+import { prefixesFor } from "../access.js";
 import { decoded, fromBase64, fromText, encoded, member, shown, textOf } from "../bytes.js";
 import { choice, el, field } from "../dom.js";
 import { clock, count, plural } from "../format.js";
@@ -14,7 +15,7 @@ const AGAIN_MS = 1000;
 
 export function mount(host, parameters) {
   const onKey = parameters.key !== undefined;
-  const given = decoded(parameters.key ?? parameters.prefix ?? "");
+  const given = decoded(parameters.key ?? parameters.prefix ?? "") || prefixesFor("watch", "consume")[0];
   const kind = choice([["prefix", "Prefix"], ["key", "Single key"]], onKey ? "key" : "prefix");
   const what = el("input", { value: textOf(given) ?? "", placeholder: "all keys", spellcheck: "false", autocapitalize: "none" });
   const from = el("input", { inputmode: "numeric", pattern: "[0-9]*", placeholder: "now" });

@@ -1,0 +1,47 @@
+// Which keys the user may use, so that views request only those. The node checks each request regardless.
+import { requestJson } from "./api.js";
+import { member, prefixEnd } from "./bytes.js";
+
+const TIMEOUT_MS = 5000;
+
+// [{verbs, start, end}], ascending. An `end` of "" is no bound. null: all is allowed, or nothing is known.
+let permissions = null;
+
+export async function loadAccess() {
+  try {
+    const body = await requestJson("GET", "/v1/auth", { signal: AbortSignal.timeout(TIMEOUT_MS) });
+    permissions = body.permissions?.map((each) => ({ ...each, start: member(each, "start"), end: member(each, "end") })) ?? null;
+    permissions?.sort((one, other) => (one.start < other.start ? -1 : 1));
+  } catch {
+    // A 401 has opened the login dialog; the views report other errors.
+    permissions = null;
+  }
+}
+
+const granted = (...wanted) => permissions?.filter(({ verbs }) => verbs.some((verb) => wanted.includes(verb))) ?? [];
+const isBelow = (key, end) => end === "" || key < end;
+
+// The parts of [start, end) that the user may read, ascending and disjoint. Without any it is the whole range, so that
+// the node's refusal is shown.
+export function readableRanges(start, end) {
+  const ranges = [];
+  let next = start;
+  for (const each of granted("read")) {
+    const from = each.start > next ? each.start : next;
+    const to = each.end !== "" && isBelow(each.end, end) ? each.end : end;
+    if (!isBelow(from, to)) continue;
+    ranges.push([from, to]);
+    if (to === end) break;
+    next = to;
+  }
+  return ranges.length > 0 ? ranges : [[start, end]];
+}
+
+// The shortest prefixes on which the user has one of `verbs`. Without any, or without a restriction, it is [""].
+export function prefixesFor(...verbs) {
+  const all = [...new Set(granted(...verbs).filter(({ start, end }) => prefixEnd(start) === end).map(({ start }) => start))];
+  const shortest = all.filter((prefix) => !all.some((other) => other !== prefix && prefix.startsWith(other)));
+  return shortest.length > 0 ? shortest : [""];
+}
+
+export const readsOnlySomeKeys = () => granted("read").length > 0 && granted("read").every(({ start, end }) => start || end);
