@@ -286,6 +286,7 @@ REDIS_SCAN_COUNT_MAX: Final = RANGE_LIMIT_MAX
 REDIS_SCAN_CURSORS_MAX: Final = 4_096
 REDIS_KEYS_MAX: Final = 100_000
 REDIS_KEYS_PAGE_KEYS_MAX: Final = 2_000
+REDIS_KEYS_EXTRA_PER_KEY_S: Final = 20e-6  # KEYS may take so much longer for each key that it has examined
 REDIS_PATTERN_BYTES_MAX: Final = KEY_BYTES_MAX
 REDIS_CLIENT_NAME_BYTES_MAX: Final = 256
 REDIS_CLIENTS_LISTED_MAX: Final = REDIS_CONNECTIONS_MAX  # a released name; CLIENT LIST has every connection
@@ -568,10 +569,21 @@ DATA_INITIAL_GROWTH: Final = 1.25
 # Above a bound on stored data, locks and consumers each have a reserve of this share of it.
 RESERVE_SHARE: Final = 0.03
 RESERVE_BYTES_MIN: Final = 4 << 20
+RESERVE_JOB_RECORDS_FACTOR: Final = 1.5  # records of jobs that were popped already may exceed it
 # The largest value that counts as a lock there: of a leased key, and of a Redis key.
 LOCK_VALUE_BYTES_MAX: Final = 4_096
 REDIS_LOCK_VALUE_BYTES_MAX: Final = 128
 DATA_ALARM_SHARE: Final = 0.8
+# The memory guard (`kvstore.runtime.memory_guard`). The margin is a share of the limit, and a step one of the margin.
+MEMORY_MARGIN_SHARE: Final = 0.15
+MEMORY_MARGIN_BYTES_MAX: Final = 512 << 20
+MEMORY_MARGIN_STEP_SHARE: Final = 0.25
+MEMORY_OWN_SHARE_MIN: Final = 0.15
+MEMORY_CHECK_S: Final = 0.1
+MEMORY_LIMITS_REREAD_S: Final = 5.0
+# While memory is low: how often free pages are returned, and for how long a report to the other members holds.
+LOW_MEMORY_TRIM_S: Final = 2.0
+LOW_MEMORY_REPORT_S: Final = 5.0
 
 # Encryption of what is on the disk.
 ENCRYPTION_KEYS_MAX: Final = 32

@@ -48,6 +48,7 @@ from kvstore.redis import RedisServer
 from kvstore.runtime import garbage, memory, monitoring, protocols, reachability, systemd
 from kvstore.runtime.keepalives import BusyKeepalives
 from kvstore.runtime.loop_lag import LoopLag
+from kvstore.runtime.memory_guard import MemoryGuard
 from kvstore.runtime.monitoring import Monitor
 from kvstore.runtime.open_files import raise_limit
 from kvstore.storage.disk import DiskThread, OsDisk
@@ -357,6 +358,9 @@ class Server:
             job.start()
             self._closers.append(job.close)
         self._run_until_closed(memory.return_free_memory(self._used_bytes))
+        guard = MemoryGuard(node, self._config.memory_bytes_max, self._workers.process_ids if self._workers else list)
+        monitoring.publish_memory(self._metrics, guard)
+        self._run_until_closed(guard.run())
         if "etcd" in self._protocols:
             from kvstore.etcd.history import raise_history_bounds
 
@@ -373,7 +377,7 @@ class Server:
 
     def _memory_bytes(self) -> int:
         """The memory for one copy of the state. Each worker has its own."""
-        return memory.memory_bytes() // (1 + self._config.workers)
+        return memory.node_memory_bytes(self._config) // (1 + self._config.workers)
 
     def _run_until_closed(self, work: Coroutine[Any, Any, None]) -> None:
         self._closers.append(self._loop.create_task(work).cancel)

@@ -45,7 +45,10 @@ STORAGE_FULL: Final = WriteFailure(
     StorageFull, "not_applied", "a majority of the voters has no room on disk", "it is refused before it is appended"
 )
 DATA_FULL: Final = WriteFailure(
-    StorageFull, "not_applied", "stored data has reached `data_bytes_max`", "it is refused before it is appended"
+    StorageFull,
+    "not_applied",
+    "stored data has reached its bound, or a voter is low on memory",
+    "it is refused before it is appended",
 )
 NOT_TAKEN: Final = WriteFailure(
     Overloaded,

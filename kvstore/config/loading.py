@@ -84,6 +84,7 @@ class ServerConfig:
     feature_level_max: int
     snapshot_log_bytes: int
     log_keep_bytes: int
+    memory_bytes_max: int
     data_bytes_max: int
     buffer_bytes_max: int
     backup_dir: str

@@ -424,12 +424,18 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "Log that is kept after a snapshot covers it, so that a slightly lagging node needs no snapshot.",
     ),
     _bytes(
+        "memory_bytes_max",
+        0,
+        0,
+        "Memory that the node and its workers may use; close to it, writes that add data are refused. 0 is that of the "
+        "machine or control group, which always applies too.",
+    ),
+    _bytes(
         "data_bytes_max",
         0,
         0,
         "Memory that stored data may take; beyond it puts are refused with 507, while reads and deletes still work. "
-        "0 is a quarter of the memory of the machine or control group, divided by 1 + `workers`. Use the same value "
-        "on all nodes.",
+        "0 is a quarter of `memory_bytes_max`, divided by 1 + `workers`. Use the same value on all nodes.",
     ),
     _bytes(
         "buffer_bytes_max",

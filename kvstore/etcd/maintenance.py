@@ -50,7 +50,7 @@ from kvstore.etcd.proto.rpc_pb2 import (
 )
 from kvstore.etcd.service import Call, Service
 from kvstore.model.primitives import Level
-from kvstore.node.alarms import DATA_FULL, DIVERGENCE
+from kvstore.node.alarms import DATA_FULL, DIVERGENCE, MEMORY_LOW
 from kvstore.storage.backup_files import BackupTrailer
 
 VERSION: Final = "3.5.24"
@@ -141,7 +141,9 @@ class Maintenance(Service):
             raise unimplemented("activating or deactivating alarms")
         view = await self.store(call).cluster()
         found = [(CORRUPT, number_of(alarm["node"])) for alarm in view.alarms if alarm["code"] == DIVERGENCE]
-        found += [(NOSPACE, number_of(alarm["node"])) for alarm in view.alarms if alarm["code"] == DATA_FULL]
+        found += [
+            (NOSPACE, number_of(alarm["node"])) for alarm in view.alarms if alarm["code"] in (DATA_FULL, MEMORY_LOW)
+        ]
         if self.members.consensus.full and (NOSPACE, self.members.member_id) not in found:
             found.append((NOSPACE, self.members.member_id))
         alarms = [AlarmMember(memberID=member, alarm=kind) for kind, member in found if request.alarm in (NONE, kind)]

@@ -20,6 +20,7 @@ that they can report which level they lack (`check_known`).
         the step `StringIncrement`; claims of Redis clients
     9   the tombstone of an expired key takes the stamp of its value (snapshot format 5);
         sizes include the overhead of streams and collections (`kvstore.state.databases`);
+        tombstones are bounded in bytes; members report low memory; guards on pending events;
         eviction by last use, the policy EVICT_ANY, pins of any type, and the steps `Pin` and `Touch`;
         a new leader asks the voters for the expiry clock;
         OP_GRANT_TO: leases with an owner; the verbs publish, subscribe and consume;
@@ -54,6 +55,9 @@ COUNTERS: Final = 8
 SESSION_EVICTION: Final = 8
 EXPIRY_KEEPS_STAMP: Final = 9
 OVERHEAD_COUNTS: Final = 9
+TOMBSTONE_BYTES_BOUND: Final = 9
+LOW_MEMORY_REPORTS: Final = 9
+PENDING_GUARDS: Final = 9
 LEASE_OWNERS: Final = 9
 NARROW_VERBS: Final = 9
 SUBSCRIBER_COUNTS: Final = 9

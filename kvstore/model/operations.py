@@ -66,7 +66,7 @@ class Operation(Generic[T]):
 
     ignores_quota: bool
     """Whether it is accepted above the storage quota although it frees nothing. Such a kind has a replicated bound of
-    its own, and recovery needs it: to log in, to revoke the permissions of a runaway client, to drain a stream."""
+    its own, and recovery needs it: to log in, and to revoke the permissions of a runaway client."""
 
     feature_level: Callable[[T], int]
     """The level that every member must know before it enters the log (`kvstore.model.features`)."""
@@ -233,7 +233,7 @@ _ROWS: Final = (
         permission_reads_state=False,
         within_limits=lambda op: _ttl_fits(op.ttl_ms),
         frees_room=_never,
-        ignores_quota=True,
+        ignores_quota=False,
         feature_level=_first_level,
         result_bytes=_small,
     ),
@@ -245,7 +245,7 @@ _ROWS: Final = (
         permission_reads_state=False,
         within_limits=lambda op: _ttl_fits(op.ttl_ms),
         frees_room=_never,
-        ignores_quota=True,
+        ignores_quota=False,
         feature_level=lambda _: features.LEASE_OWNERS,
         result_bytes=_small,
     ),
@@ -377,7 +377,7 @@ _ROWS: Final = (
         permission_reads_state=False,
         within_limits=lambda op: stream_actions.within_limits(op.stream, op.action),
         frees_room=_never,
-        ignores_quota=True,
+        ignores_quota=False,
         feature_level=lambda op: stream_actions.feature_level(op.action),
         result_bytes=lambda op: op.action.bytes_max,
     ),

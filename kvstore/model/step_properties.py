@@ -27,6 +27,8 @@ class QuotaRole(Enum):
     """Like WRITE, but a job library may use it to record a job that it has popped."""
     POP = auto()
     """It is accepted until the reserve of consumers is used up."""
+    STREAM = auto()
+    """Its action decides."""
     EXEMPT = auto()
     """It is accepted."""
 
@@ -309,7 +311,7 @@ _ROWS: Final = (
         permission=lambda step: stream_actions.permission(step.name, step.action),
         within_limits=lambda step: stream_actions.within_limits(step.name, step.action),
         frees_room=lambda step: stream_actions.frees_room(step.action),
-        quota_role=QuotaRole.WRITE,
+        quota_role=QuotaRole.STREAM,
         feature_level=lambda step: stream_actions.feature_level(step.action),
         returns_elements=False,
     ),
@@ -319,7 +321,7 @@ _ROWS: Final = (
         permission=lambda step: stream_actions.permission(step.name, step.action),
         within_limits=lambda step: stream_actions.within_limits(step.name, step.action),
         frees_room=_never,
-        quota_role=QuotaRole.EXEMPT,
+        quota_role=QuotaRole.STREAM,
         feature_level=lambda step: stream_actions.feature_level(step.action),
         returns_elements=True,
     ),
@@ -414,6 +416,9 @@ def frees_room(batch: AtomicBatch) -> bool:
 def feature_level(batch: AtomicBatch) -> int:
     """The feature level that the batch needs."""
     level = features.COLLECTIONS
+    for guard in batch.guards:
+        if guard.revision == steps.PENDING_GUARD:
+            level = features.PENDING_GUARDS
     for step in batch.steps:
         level = max(level, STEPS[type(step)].feature_level(step))
     return level

@@ -74,12 +74,22 @@ class Guard(Fields, frozen=True):
     """A precondition of a batch: the key `name` is unchanged (`kvstore.state.steps`).
 
     `revision` is that of the string's last change, `version` that of all collections, and `mark` describes the stream.
+    For the other form of a guard, see `pending_guard`.
     """
 
     name: bytes
     revision: int
     version: int
     mark: bytes
+
+
+PENDING_GUARD: Final = -1
+"""In place of a guard's revision."""
+
+
+def pending_guard(name: bytes, group: bytes, event: bytes, *, is_pending: bool) -> Guard:
+    """A guard that holds while `event` is, or is not, pending in a group of the stream `name`. Feature level 9."""
+    return Guard(name, PENDING_GUARD, int(is_pending), event + group)
 
 
 class _OnOneName(Tagged, frozen=True):

@@ -410,7 +410,7 @@ _ROWS: Final = (
         well_formed=_always,
         permission=_as_group_manager,
         within_limits=_names_fit,
-        frees_room=False,
+        frees_room=True,
         in_transaction=_never,
         feature_level=features.STREAMS,
     ),

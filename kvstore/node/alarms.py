@@ -22,6 +22,7 @@ CERTIFICATES: Final = "certificates"
 DUPLICATE_PROCESS: Final = "runs_twice"
 DATA_NEARLY_FULL: Final = "data_nearly_full"
 DATA_FULL: Final = "data_full"
+MEMORY_LOW: Final = "memory_low"
 DATABASE_NEARLY_FULL: Final = "database_nearly_full"
 DATABASE_FULL: Final = "database_full"
 CERTIFICATE_EXPIRED: Final = "certificate_expired"
@@ -35,6 +36,7 @@ CODES: Final = (
     DUPLICATE_PROCESS,
     DATA_NEARLY_FULL,
     DATA_FULL,
+    MEMORY_LOW,
     DATABASE_NEARLY_FULL,
     DATABASE_FULL,
     CERTIFICATE_EXPIRED,

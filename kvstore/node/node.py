@@ -42,6 +42,7 @@ from kvstore.node.hinted.receipts import Receipts
 from kvstore.node.hinted.retirement import Retirement
 from kvstore.node.leader_tracker import LeaderTracker
 from kvstore.node.leases import LeaseKeeper
+from kvstore.node.low_memory import LowMemory
 from kvstore.node.membership.members import Membership
 from kvstore.node.membership.overview import DIGEST_EVERY_ENTRIES, Overview
 from kvstore.node.membership.priority import PriorityHandover
@@ -185,10 +186,11 @@ class Node(AppliedState):
             loop, deadlines, engine.send, first_id=rng.getrandbits(60), traces=self._peer_accepts_traces, slow=slow
         )
         self.alarms = Alarms()
-        self.quota = Quota(self.name, self, self.alarms)
         self.fence = Fence(self.name, loop, self.alarms)
         self._leaders = LeaderTracker(loop, deadlines, engine, self.fence, patience_s=2 * settings.election_s_max)
         self._context = NodeContext(loop, deadlines, engine, self._calls, self._leaders, self.fence, self)
+        self.low_memory = LowMemory(self._context, self.alarms)
+        self.quota = Quota(self.name, self, self.alarms, self.low_memory.member)
 
     def _init_clocks(self, opened: DataDirectory, clock: Clock) -> None:
         self.clock = SteadyClock(clock, lambda: self.machine.clock_drift_ms_max)

@@ -7,6 +7,8 @@
 
 import asyncio
 from collections.abc import Callable, Sized
+from functools import partial
+from itertools import chain, islice
 from typing import Generic, NamedTuple, TypeVar
 
 from kvstore import limits
@@ -14,7 +16,7 @@ from kvstore.errors import Compacted, DeadlineExceeded
 from kvstore.model import permissions
 from kvstore.model.auth import READ
 from kvstore.model.permissions import Need
-from kvstore.model.primitives import Stamp
+from kvstore.model.primitives import Stamp, successor
 from kvstore.model.results import RangeAnswer, ReadAnswer, Record
 from kvstore.model.settings import with_defaults
 from kvstore.node.hinted.overlay import Overlay
@@ -133,15 +135,7 @@ def key_range(
     """
 
     def run(state: State) -> RangeAnswer:
-        machine = state.machine
-        overrides: Overrides | PastOverrides = NO_OVERRIDES
-        if revision is not None:
-            try:
-                overrides = machine.overrides_at(revision, continued=after is not None)
-            except NotKept as error:
-                raise _compacted_error(error) from None
-        elif state.overlay:
-            overrides = state.overlay.overrides(machine, start, end)
+        machine, overrides = state.machine, _overrides(state, start, end, revision, continued=after is not None)
         size = bytes_max or limits.RANGE_PAGE_BYTES_MAX
         records, total, next_key = machine.range(
             start, end, limit=limit, after=after, bytes_max=size, reverse=reverse, overrides=overrides, count=count
@@ -149,11 +143,50 @@ def key_range(
         read_at = machine.revision if revision is None else revision
         return RangeAnswer(read_at, total, records, next_key, machine.applied_index, state.leader, state.stamp)
 
-    def prepare(machine: Machine) -> bool:
-        return revision is None or machine.prepare_past_read(revision, limits.SLICE_ITEMS_MAX)
-
-    need = permissions.on_range(READ, start, end)
+    need, prepare = permissions.on_range(READ, start, end), partial(_prepare_past_read, revision)
     return Query("range", need, run, min_revision=revision, items=lambda page: len(page.records), prepare=prepare)
+
+
+class NamePage(NamedTuple):
+    """Names of keys, ascending; `last` is the one after which the next page begins, or None at the end."""
+
+    revision: int
+    names: list[bytes]
+    last: bytes | None
+
+
+def key_names(
+    start: bytes, end: bytes | None, *, limit: int, after: bytes | None, revision: int | None
+) -> Query[NamePage]:
+    """Like `key_range`, but for keys of every type, and without values. Only strings are read at `revision`."""
+
+    def run(state: State) -> NamePage:
+        machine, overrides = state.machine, _overrides(state, start, end, revision, continued=after is not None)
+        first = start if after is None else max(start, successor(after))
+        tables = (partial(machine.string_names, overrides=overrides), machine.collections.names, machine.streams.names)
+        found = chain.from_iterable(islice(names(first, end), limit + 1) for names in tables)
+        names = list(dict.fromkeys(sorted(found)))  # a string and a stream can share a name
+        last = names[limit - 1] if len(names) > limit else None
+        return NamePage(machine.revision if revision is None else revision, names[:limit], last)
+
+    need, prepare = permissions.on_range(READ, start, end), partial(_prepare_past_read, revision)
+    return Query("range", need, run, min_revision=revision, items=lambda page: len(page.names), prepare=prepare)
+
+
+def _overrides(
+    state: State, start: bytes, end: bytes | None, revision: int | None, *, continued: bool
+) -> Overrides | PastOverrides:
+    """The records that a read sees in place of the applied ones: those of `revision`, or pending writes."""
+    if revision is None:
+        return state.overlay.overrides(state.machine, start, end) if state.overlay else NO_OVERRIDES
+    try:
+        return state.machine.overrides_at(revision, continued=continued)
+    except NotKept as error:
+        raise _compacted_error(error) from None
+
+
+def _prepare_past_read(revision: int | None, machine: Machine) -> bool:
+    return revision is None or machine.prepare_past_read(revision, limits.SLICE_ITEMS_MAX)
 
 
 def _compacted_error(not_kept: NotKept) -> Compacted:

@@ -7,16 +7,18 @@ diverge. Writes that were admitted together can exceed a bound by what the queue
 Q1. At a bound, writes that add data are refused. A database that evicts is at its bound only when it has nothing left
     to evict.
 Q2. Locks and protected keys (`protection`) are still accepted, until they have used up a reserve above the bound.
-Q3. Consumers continue, with a reserve of their own. A library records a job after it has popped it, often on another
-    connection. So while a database has hand-outs (popped elements whose delivery is unconfirmed), it accepts changes of
-    hashes, sets and sorted sets other than the queues themselves.
-Q4. When the consumers' reserve is used up, pops are refused. The writes that record a popped job never are, because the
-    job would be lost.
+Q3. Consumers continue, with a reserve of their own. When it is used up, pops and new deliveries of events are refused.
+    Acknowledgements never are, nor are rereads and claims of pending events by an existing consumer.
+Q4. A library records a job after it has popped it, often on another connection. So while a database has hand-outs
+    (popped elements whose delivery is unconfirmed), it accepts changes of hashes, sets and sorted sets other than the
+    queues themselves. Refusing such a record can lose the job. So records may exceed the consumers' reserve by a half,
+    plus the size of the hand-outs. So may a new consumer that takes over pending events.
+Q5. While a member is low on memory (`low_memory`), the whole store counts as being at its bound.
 """
 
-from collections import Counter
-from collections.abc import Iterator, Sequence
-from typing import Final
+from collections.abc import Callable, Iterator, Sequence
+from enum import Flag, auto
+from typing import Final, NamedTuple
 
 from kvstore import limits, write_failures
 from kvstore.errors import KvError
@@ -29,14 +31,33 @@ from kvstore.node.alarms import DATA_FULL, DATA_NEARLY_FULL, Alarm, Alarms
 from kvstore.node.protection import has_client_lease
 from kvstore.state.databases import database_of
 from kvstore.state.eviction.protected_prefixes import protected_prefixes
+from kvstore.state.leases import LEASE_BYTES
 from kvstore.state.machine import MachineOwner
 from kvstore.state.records import KEY_OVERHEAD_BYTES
+from kvstore.state.stream_types import CONSUMER_BYTES, PENDING_EVENT_BYTES
 
 _WHOLE_STORE_SCOPE: Final = 0
 """The scope of the bound on the whole store; other scopes are database numbers."""
-# What the reserve above a reached limit is used for. Each purpose has its own allowance.
-_PURPOSE_LOCKS: Final = "locks"
-_PURPOSE_CONSUMERS: Final = "consumers"
+# Upper estimates of what a step adds beyond its own bytes: for a new collection, and for each of its elements.
+_COLLECTION_BYTES: Final = 1_300
+_ELEMENT_BYTES: Final = 120
+
+
+class _Exemption(Flag):
+    """The reasons for which a write may exceed a bound, in the order in which they are tried."""
+
+    NONE = 0
+    JOB_RECORD = auto()
+    DELIVERY = auto()
+    LOCK = auto()
+
+
+class _Addition(NamedTuple):
+    """A write that may add data under `name`: at most `overhead_bytes` more than its own size."""
+
+    name: bytes
+    exemptions: _Exemption = _Exemption.NONE
+    overhead_bytes: int = KEY_OVERHEAD_BYTES
 
 
 class _ReserveSpace:
@@ -47,27 +68,49 @@ class _ReserveSpace:
     """
 
     def __init__(self, size: int, bytes_max: int) -> None:
-        self.admitted: Counter[str] = Counter()
+        self._lock_bytes = self._consumer_bytes = 0  # admitted
         self._lowest = size
         self._growth = 0
+        self._new_record_bytes = 0  # admitted since `observe`
         self._bytes_max = max(int(bytes_max * limits.RESERVE_SHARE), limits.RESERVE_BYTES_MIN)
+        self._record_bytes_max = 0
 
-    def observe(self, size: int) -> None:
+    def observe(self, size: int, handout_bytes: int) -> None:
         self._lowest = min(self._lowest, size)
-        self._growth = size - self._lowest
+        self._growth, self._new_record_bytes = size - self._lowest, 0
+        self._record_bytes_max = int(self._bytes_max * limits.RESERVE_JOB_RECORDS_FACTOR) + handout_bytes
 
-    def is_used_up(self, purpose: str) -> bool:
-        return min(self.admitted[purpose], self._growth) >= self._bytes_max
+    def admits(self, exemption: _Exemption, size: int) -> bool:
+        if exemption is _Exemption.LOCK:
+            # Growth that consumers may have caused does not count against locks.
+            growth = self._growth - min(self._consumer_bytes, self._record_bytes_max)
+            return min(self._lock_bytes, growth) < self._bytes_max
+        used = min(self._consumer_bytes, self._growth + self._new_record_bytes)
+        return used < self._bytes_max if exemption is _Exemption.DELIVERY else used + size <= self._record_bytes_max
+
+    def add(self, exemption: _Exemption, size: int) -> None:
+        if exemption is _Exemption.LOCK:
+            self._lock_bytes += size
+        else:
+            self._consumer_bytes += size
+        if exemption is _Exemption.JOB_RECORD:
+            self._new_record_bytes += size
 
 
 class Quota:
-    """Enforces the storage bounds on one node. The whole store is unbounded until `bytes_max` is set."""
+    """Enforces the storage bounds on one node. The whole store is unbounded until `bytes_max` is set.
 
-    def __init__(self, node: str, state: MachineOwner, alarms: Alarms) -> None:
+    `low_on_memory` returns the name of a member that is, or None.
+    """
+
+    def __init__(
+        self, node: str, state: MachineOwner, alarms: Alarms, low_on_memory: Callable[[], str | None] = lambda: None
+    ) -> None:
         self.bytes_max = limits.DATA_BYTES_MAX
         self._node = node
         self._state = state
         self._alarms = alarms
+        self._low_on_memory = low_on_memory
         self._reserves: dict[int, _ReserveSpace] = {}  # of the bounds that are reached
         self._protected: tuple[bytes, ...] = ()
 
@@ -77,7 +120,7 @@ class Quota:
         `pending_bytes` is the size of this node's unapplied writes, which counts toward the limit of the whole store.
         """
         machine = self._state.machine
-        if machine.data_bytes + pending_bytes >= self.bytes_max:
+        if machine.data_bytes + pending_bytes >= self.bytes_max or self._low_on_memory():
             return self._limit_error(_WHOLE_STORE_SCOPE)
         database = database_of(key)
         return self._limit_error(database) if database and database in machine.full_databases() else None
@@ -86,92 +129,109 @@ class Quota:
         """Whether any storage limit is reached. Call it before `refusal`, and again after entries were applied."""
         machine = self._state.machine
         reached = machine.full_databases()
-        if (size := machine.data_bytes) >= self.bytes_max:
-            reached[_WHOLE_STORE_SCOPE] = (size, self.bytes_max)
+        if (size := machine.data_bytes) >= self.bytes_max or self._low_on_memory():
+            reached[_WHOLE_STORE_SCOPE] = (size, min(size, self.bytes_max))
         if reached or self._reserves:
             self._reserves = {
                 scope: self._reserves.get(scope) or _ReserveSpace(*sizes) for scope, sizes in reached.items()
             }
+            handouts = machine.collections.handout_bytes
             for scope, reserve in self._reserves.items():
-                reserve.observe(reached[scope][0])
+                reserve.observe(reached[scope][0], sum(handouts) if scope == _WHOLE_STORE_SCOPE else handouts[scope])
             self._protected = protected_prefixes(machine)
         return bool(reached)
 
     def refusal(self, op: Op) -> KvError | None:
         """The error with which to refuse `op` because a storage limit is reached; None if `op` may proceed."""
         op = commands.plain(op)
-        pops = isinstance(op, AtomicBatch) and any(_role(step) is QuotaRole.POP for step in op.steps)
-        if OPERATIONS[type(op)].ignores_quota or (frees_room(op) and not pops):
+        if OPERATIONS[type(op)].ignores_quota:
             return None
-        is_bookkeeping = is_consuming = False
-        if isinstance(op, AtomicBatch):
-            added = [step for step in op.steps if _adds_or_pops(step)]
-            additions = [(_target(step), _is_redis_lock(step, op.guards)) for step in added]
-            is_bookkeeping = not pops and all(map(self._is_job_bookkeeping, added))
-            is_consuming = pops and all(_role(step) in (QuotaRole.POP, QuotaRole.BOOKKEEPING) for step in added)
-        else:
-            additions = list(self._additions(op))
-        databases = {database_of(name) for name, _ in additions}
+        additions = list(self._batch_additions(op) if isinstance(op, AtomicBatch) else self._additions(op))
+        databases = {database_of(addition.name) for addition in additions}
         scopes = [scope for scope in self._reserves if scope == _WHOLE_STORE_SCOPE or scope in databases]
         if not scopes or not additions:
             return None
-        if is_bookkeeping or is_consuming:
-            purpose = _PURPOSE_CONSUMERS
-        elif all(is_lock or name.startswith(self._protected) for name, is_lock in additions):
-            purpose = _PURPOSE_LOCKS
-        else:
-            return self._limit_error(scopes[0])
-        for scope in scopes:
-            if not is_bookkeeping and self._reserves[scope].is_used_up(purpose):
-                return self._limit_error(scope, f", and the reserve for {purpose} is used up")
-        for scope in () if frees_room(op) else scopes:
-            self._reserves[scope].admitted[purpose] += op_bytes(op) + KEY_OVERHEAD_BYTES * len(additions)
-        return None
+        exemptions = ~_Exemption.NONE
+        for name, own, _ in additions:
+            exemptions &= own | _Exemption.LOCK if name.startswith(self._protected) else own
+        size = op_bytes(op) + sum(addition.overhead_bytes for addition in additions)
+        full, more = scopes, ""
+        for exemption in exemptions:
+            full = [scope for scope in scopes if not self._reserves[scope].admits(exemption, size)]
+            if not full:
+                for scope in scopes:
+                    self._reserves[scope].add(exemption, size)
+                return None
+            more = f", and the reserve for {'locks' if exemption is _Exemption.LOCK else 'consumers'} is used up"
+        return self._limit_error(full[0], more)
 
-    def _is_job_bookkeeping(self, step: steps.Step) -> bool:
-        """Whether `step` looks like a job library recording a job that it has just popped (rule Q3).
+    def _batch_additions(self, batch: AtomicBatch) -> Iterator[_Addition]:
+        pops = any(_role(step) is QuotaRole.POP for step in batch.steps)
+        for step in batch.steps:
+            if isinstance(step, steps.ChangeStream | steps.Consume):
+                yield from self._stream_additions(step.name, step.action)
+            elif _role(step) is QuotaRole.POP:
+                yield _Addition(_target(step), _Exemption.DELIVERY, _COLLECTION_BYTES)
+            elif _role(step) is not QuotaRole.EXEMPT and not STEPS[type(step)].frees_room(step):
+                exemptions = _Exemption.LOCK if _is_redis_lock(step, batch.guards) else _Exemption.NONE
+                if _role(step) is QuotaRole.BOOKKEEPING and (pops or self._may_record_job(_target(step))):
+                    exemptions |= _Exemption.DELIVERY if pops else _Exemption.JOB_RECORD
+                yield _Addition(_target(step), exemptions, self._overhead_bytes(step))
 
-        Such a step changes a key that is not a queue, while the delivery of a popped element in the same
-        database is still unconfirmed.
-        """
-        name, queues = _target(step), self._state.machine.collections.handed_out
-        return (
-            _role(step) is QuotaRole.BOOKKEEPING
-            and name not in queues
-            and database_of(name) in map(database_of, queues)
-        )
+    def _overhead_bytes(self, step: steps.Step) -> int:
+        is_new = self._state.machine.kind_of(_target(step)) is None
+        elements = len(getattr(step, "elements", ()))
+        return (_COLLECTION_BYTES if is_new else KEY_OVERHEAD_BYTES) + _ELEMENT_BYTES * elements
 
-    def _additions(self, op: PlainOp) -> Iterator[tuple[bytes, bool]]:
-        """Yield (key name, whether it is a lock) for each write of `op` that may add data (Q2).
+    def _may_record_job(self, name: bytes) -> bool:
+        """Whether `name` is not a queue, while a pop in its database is still unconfirmed (Q4)."""
+        collections = self._state.machine.collections
+        return name not in collections.handed_out and collections.handout_bytes[database_of(name)] > 0
 
-        `op` is not an atomic batch, and neither frees room nor ignores the quota.
-        """
+    def _additions(self, op: PlainOp) -> Iterator[_Addition]:
+        """The writes of `op`, which is not an atomic batch, that may add data."""
         for part in transactions.innermost_steps(op) if isinstance(op, commands.Txn | commands.LargeTxn) else (op,):
             if isinstance(part, commands.PutLeased | txn_steps.Put):
                 kept = part.lease == KEEP_LEASE and has_client_lease(self._state.machine, part.key)
-                yield part.key, (part.lease > 0 or kept) and len(part.value) <= limits.LOCK_VALUE_BYTES_MAX
+                is_lock = (part.lease > 0 or kept) and len(part.value) <= limits.LOCK_VALUE_BYTES_MAX
+                yield _Addition(part.key, _Exemption.LOCK if is_lock else _Exemption.NONE)
             elif isinstance(part, commands.Put | commands.PutTtl):
-                yield part.key, False
-            elif isinstance(part, commands.ChangeStream | txn_steps.ChangeStream):
-                if not stream_actions.frees_room(part.action):
-                    yield part.stream, False
+                yield _Addition(part.key)
+            elif isinstance(part, commands.Grant | commands.GrantTo):
+                yield _Addition(b"", _Exemption.LOCK, LEASE_BYTES)
+            elif isinstance(part, commands.ChangeStream | commands.Consume | txn_steps.ChangeStream):
+                yield from self._stream_additions(part.stream, part.action)
             else:
-                assert part is not op, f"the quota does not know what {type(op).__name__} adds"
+                assert part is not op or frees_room(op), f"the quota does not know what {type(op).__name__} adds"
+
+    def _stream_additions(self, name: bytes, action: stream_actions.Action) -> Iterator[_Addition]:
+        stream = self._state.machine.streams.get(name)
+        if not isinstance(action, stream_actions.Request):
+            creates_stream = stream is None and isinstance(action, stream_actions.SetBounds)
+            if creates_stream or not stream_actions.frees_room(action):
+                yield _Addition(name)
+        elif events := _new_pending_events_max(action):
+            yield _Addition(name, _Exemption.DELIVERY, CONSUMER_BYTES + PENDING_EVENT_BYTES * events)
+        else:
+            group = None if stream is None else stream.groups.get(action.group)
+            if group is not None and action.consumer not in group.consumers:
+                yield _Addition(name, _Exemption.JOB_RECORD | _Exemption.DELIVERY, CONSUMER_BYTES)
 
     def _limit_error(self, scope: int, more: str = "") -> KvError:
+        if scope == _WHOLE_STORE_SCOPE and (member := self._low_on_memory()):
+            detail = f"{member} is close to its memory limit{more}; delete keys or give it more memory"
+            return write_failures.error(write_failures.DATA_FULL, detail)
         if scope == _WHOLE_STORE_SCOPE:
-            reached = f"stored data has reached 'data_bytes_max' of {self._node} ({_format_mib(self.bytes_max)})"
+            reached = f"stored data has reached 'data_bytes_max' of {self._node} ({format_mib(self.bytes_max)})"
         else:
             setting = database_bytes_max(scope)
-            reached = f"database {scope} has reached {setting!r} ({_format_mib(self._state.machine.settings[setting])})"
+            reached = f"database {scope} has reached {setting!r} ({format_mib(self._state.machine.settings[setting])})"
         return write_failures.error(write_failures.DATA_FULL, f"{reached}{more}; delete keys or raise the setting")
 
     def update_alarms(self) -> None:
         """Raise or clear the alarms DATA_NEARLY_FULL and DATA_FULL, according to the size of the stored data."""
         size = self._state.machine.data_bytes
-        usage = (
-            f"stored data takes {_format_mib(size)} of memory, and 'data_bytes_max' is {_format_mib(self.bytes_max)}"
-        )
+        usage = f"stored data takes {format_mib(size)} of memory, and 'data_bytes_max' is {format_mib(self.bytes_max)}"
         full = size >= self.bytes_max
         for code, active, detail in (
             (DATA_NEARLY_FULL, not full and size >= limits.DATA_ALARM_SHARE * self.bytes_max, usage),
@@ -192,8 +252,11 @@ def _target(step: steps.Step) -> bytes:
     return [*step.names].pop()
 
 
-def _adds_or_pops(step: steps.Step) -> bool:
-    return _role(step) is QuotaRole.POP or not (_role(step) is QuotaRole.EXEMPT or STEPS[type(step)].frees_room(step))
+def _new_pending_events_max(request: stream_actions.Request) -> int:
+    """By how many events `request` can lengthen its group's pending list."""
+    if isinstance(request, stream_actions.ReadNew):
+        return 0 if request.no_ack else request.count
+    return len(request.ids) if isinstance(request, stream_actions.Claim) and request.options.force else 0
 
 
 def _is_redis_lock(step: steps.Step, guards: Sequence[steps.Guard]) -> bool:
@@ -204,5 +267,6 @@ def _is_redis_lock(step: steps.Step, guards: Sequence[steps.Guard]) -> bool:
     return isinstance(step, steps.Expire)
 
 
-def _format_mib(size: int) -> str:
+def format_mib(size: int) -> str:
+    """`size` bytes as text for a message."""
     return f"{size / (1 << 20):,.1f} MiB"

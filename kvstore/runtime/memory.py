@@ -10,7 +10,7 @@ import ctypes
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import structlog
 
@@ -25,21 +25,55 @@ log = structlog.get_logger("kvstore.server")
 INITIAL_SIZE_FILE: Final = "initial_data_bytes"
 _FILE_BYTES_MAX: Final = 32
 _POLL_S: Final = 0.05
+_PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
+# (mount point, file with the limit, fields of memory.stat that the kernel cannot reclaim)
+_CGROUP_V1: Final = ("memory", "memory.limit_in_bytes", ("total_rss", "total_shmem"))
+_CGROUP_V2: Final = ("", "memory.max", ("anon", "shmem", "sock", "pagetables", "kernel_stack", "slab_unreclaimable"))
 
 
-def memory_bytes(root: Path = Path("/")) -> int:
-    """The machine's memory, or the lowest limit of this process's control group and its parents (v1 or v2)."""
-    bounds = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
+class MemoryLimit(NamedTuple):
+    """A limit on memory, and how much of it is free or can be reclaimed. `source` names it in messages."""
+
+    source: str
+    total_bytes: int
+    available_bytes: int
+
+
+def system_limits(root: Path = Path("/")) -> list[MemoryLimit]:
+    """The machine's memory, and the lower limits of this process's control group and its parents (v1 or v2)."""
+    machine = _PAGE_BYTES * os.sysconf("SC_PHYS_PAGES")
+    available_kib = _counters(root / "proc/meminfo").get("MemAvailable:", machine >> 10)
+    found = [MemoryLimit("the machine", machine, available_kib << 10)]
     for line in _text(root / "proc/self/cgroup").splitlines():
         _, controllers, group = line.split(":", 2)
         if controllers and "memory" not in controllers.split(","):
             continue
-        mount, name = ("memory", "memory.limit_in_bytes") if controllers else ("", "memory.max")
+        mount, limit_file, used_fields = _CGROUP_V1 if controllers else _CGROUP_V2
         # In a container the process's own group may be mounted as the root.
         path = Path(group.lstrip("/"))
-        values = (_text(root / "sys/fs/cgroup" / mount / each / name) for each in (path, *path.parents))
-        bounds += [int(value) for value in values if value.isdecimal()]
-    return min(bounds)
+        for directory in (root / "sys/fs/cgroup" / mount / each for each in (path, *path.parents)):
+            if (limit := _text(directory / limit_file)).isdecimal() and int(limit) < machine:
+                counters = _counters(directory / "memory.stat")
+                used = sum(counters.get(field, 0) for field in used_fields)
+                found.append(MemoryLimit("its control group", int(limit), max(int(limit) - used, 0)))
+    return found
+
+
+def memory_bytes(root: Path = Path("/")) -> int:
+    """The lowest of the `system_limits`."""
+    return min(limit.total_bytes for limit in system_limits(root))
+
+
+def node_memory_bytes(config: ServerConfig) -> int:
+    """The memory that all processes of a node may use together."""
+    system = memory_bytes()
+    return min(system, config.memory_bytes_max or system)
+
+
+def resident_bytes(pid: int) -> int:
+    """The resident memory of a process; 0 if it has ended, or if the system has no /proc."""
+    fields = _text(Path(f"/proc/{pid}/statm")).split()
+    return int(fields[1]) * _PAGE_BYTES if fields else 0
 
 
 def buffer_bytes_max(config: ServerConfig, memory: int) -> int:
@@ -73,20 +107,25 @@ async def set_default_bound(node: Node, disk: Disk, directory: str, memory: int)
         )
 
 
-async def return_free_memory(used_bytes: Callable[[], int]) -> None:
-    """Returns free pages to the system whenever `used_bytes` has shrunk. By itself, glibc returns only the end of its
-    heap. The call holds the allocator's lock, so it stalls the event loop too. Other C libraries have no such call.
+async def trim_heap() -> None:
+    """Returns free pages to the system. By itself, glibc returns only the end of its heap.
+
+    The call holds the allocator's lock, so it stalls the event loop too. Other C libraries have no such call.
     """
     malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
-    if malloc_trim is None:
-        return
+    if malloc_trim is not None:
+        await asyncio.to_thread(malloc_trim, ctypes.c_size_t(0))
+
+
+async def return_free_memory(used_bytes: Callable[[], int]) -> None:
+    """Calls `trim_heap` whenever `used_bytes` has shrunk."""
     shrinkage = ShrinkDetector(limits.RECLAIM_MEMORY_BYTES_MIN, used_bytes())
     while True:
         await asyncio.sleep(limits.RECLAIM_MEMORY_CHECK_S)
         due = shrinkage.has_shrunk(used_bytes()) or shrinkage.freed_bytes >= limits.RECLAIM_MEMORY_STEP_BYTES
         if due and shrinkage.freed_bytes <= limits.RECLAIM_MEMORY_BYTES_MAX:
             shrinkage.reset(used_bytes())
-            await asyncio.to_thread(malloc_trim, ctypes.c_size_t(0))
+            await trim_heap()
 
 
 def _recorded_size(disk: Disk, directory: str) -> int | None:
@@ -94,6 +133,12 @@ def _recorded_size(disk: Disk, directory: str) -> int | None:
         return int(read_file(disk, os.path.join(directory, INITIAL_SIZE_FILE), _FILE_BYTES_MAX))
     except (OSError, ValueError):
         return None
+
+
+def _counters(path: Path) -> dict[str, int]:
+    """The numbers in a file whose lines begin with a name and a number."""
+    rows = map(str.split, _text(path).splitlines())
+    return {row[0]: int(row[1]) for row in rows if len(row) > 1 and row[1].isdecimal()}
 
 
 def _text(path: Path) -> str:

@@ -21,6 +21,7 @@ from kvstore.node.database_alarms import update_database_alarms
 from kvstore.node.node import Node
 from kvstore.node.recovery.backup_schedule import ScheduledBackups
 from kvstore.node.watches import Watches
+from kvstore.runtime.memory_guard import MemoryGuard
 from kvstore.state.eviction.policies import DatabaseUsage
 from kvstore.storage.disk import OsDisk
 from kvstore.telemetry.audit import AuditLog
@@ -127,6 +128,8 @@ def publish_node(metrics: Metrics, node: Node, transport: PeerTransport, cluster
         ("kv_store_revision", lambda: node.machine.revision),
         ("kv_store_keys", lambda: len(node.machine)),
         ("kv_data_bytes", lambda: node.machine.data_bytes),
+        ("kv_data_uncounted_bytes", lambda: node.machine.uncounted_bytes),
+        ("kv_state_bytes", lambda: {table: float(size) for table, size in node.machine.memory_by_table().items()}),
         ("kv_data_limit_bytes", lambda: node.quota.bytes_max),
         ("kv_database_bytes", lambda: _by_database(node, lambda usage: usage.size)),
         ("kv_database_unevictable_bytes", lambda: _by_database(node, lambda usage: usage.unevictable)),
@@ -186,6 +189,12 @@ def publish_settings(metrics: Metrics, config: ServerConfig) -> None:
     """Publish the settings with which the node was started."""
     rows: dict[tuple[str, ...], float] = dict.fromkeys(summarize(config).items(), 1.0)
     metrics.watch("kv_setting_info", lambda: rows)
+
+
+def publish_memory(metrics: Metrics, guard: MemoryGuard) -> None:
+    """Publish the node's limits on memory."""
+    metrics.watch("kv_memory_limit_bytes", lambda: min(limit.total_bytes for limit in guard.current_limits()))
+    metrics.watch("kv_memory_available_bytes", lambda: min(limit.available_bytes for limit in guard.current_limits()))
 
 
 def publish_disk(metrics: Metrics, node: Node, config: ServerConfig) -> None:

@@ -49,7 +49,7 @@ def servers(
 
     The Sentinel port has little to do, so only the main process serves it.
     """
-    store.budget.bytes_max = memory.buffer_bytes_max(config, memory.memory_bytes())
+    store.budget.bytes_max = memory.buffer_bytes_max(config, memory.node_memory_bytes(config))
     monitoring.publish_buffers(metrics, store.budget)
     common: dict[str, Any] = {"gate": gate, "tls": tls, "slow": slow}
     web: dict[str, Any] = {

@@ -23,6 +23,7 @@ from kvstore.model.results import APPLIED, GAP, IDEMPOTENCY_CONFLICT, NOT_FOUND,
 from kvstore.model.settings import ORIGINS_MAX, RECEIPT_RUNS_MAX
 
 _HINT_RESULT_STATUSES: Final = frozenset({APPLIED, SUPERSEDED, IDEMPOTENCY_CONFLICT, NOT_FOUND})
+_RUN_BYTES: Final = 80
 
 
 class _ResultRuns:
@@ -139,6 +140,11 @@ class AppliedHints:
     def runs_total(self) -> int:
         """The number of run-length encoded result ranges that are stored for all nodes."""
         return sum(node.count for node in self._nodes.values())
+
+    @property
+    def memory_bytes(self) -> int:
+        """The estimated memory of the stored results."""
+        return _RUN_BYTES * self.runs_total
 
     def hint_progress(self, node: str) -> tuple[int, int]:
         """(current epoch, sequence number of the last applied hint) of `node`; (0, 0) if it has none."""

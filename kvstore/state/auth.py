@@ -49,6 +49,9 @@ _SIGNING_KEY_ROW: Final = 2
 NO_RIGHTS: Final = Rights()
 _ALL_RIGHTS: Final = Rights(everything=True)
 _SIGNING_KEYS_KEPT: Final = 2
+# The memory of a user, role or permission, and of a user's role, without their names and keys.
+_ROW_BYTES: Final = 200
+_USER_ROLE_BYTES: Final = 64
 
 KeyRange = tuple[bytes, bytes | None]
 
@@ -74,7 +77,7 @@ class _Refused(Exception):
 class Auth:
     """The replicated users, roles and signing keys."""
 
-    __slots__ = ("_digest", "_rights", "enabled", "keys", "revision", "roles", "users")
+    __slots__ = ("_digest", "_memory_bytes", "_rights", "enabled", "keys", "revision", "roles", "users")
 
     def __init__(self) -> None:
         self.enabled = False
@@ -84,6 +87,7 @@ class Auth:
         self.keys: list[tuple[int, bytes]] = []
         """(number, secret), the newest last."""
         self._digest: int | None = 0
+        self._memory_bytes: int | None = 0
         self._rights: dict[str, Rights] = {}
 
     # -- queries
@@ -95,6 +99,17 @@ class Auth:
             packed = msgpack.packb((self.enabled, self.revision, [*self.rows()]))
             self._digest = int.from_bytes(blake2b(packed, digest_size=8).digest(), "little")
         return self._digest
+
+    @property
+    def memory_bytes(self) -> int:
+        """The estimated memory of users and roles. It is computed on demand."""
+        if self._memory_bytes is None:
+            sizes = [*map(len, self.roles)]
+            sizes += (len(start) + len(end or b"") for ranges in self.roles.values() for start, end in ranges)
+            for name, user in self.users.items():
+                sizes.append(len(name) + len(user.password) + sum(_USER_ROLE_BYTES + len(role) for role in user.roles))
+            self._memory_bytes = _ROW_BYTES * len(sizes) + sum(sizes)
+        return self._memory_bytes
 
     def rights(self, user: str) -> Rights:
         """What `user` may do now; nothing if there is no such user."""
@@ -134,7 +149,7 @@ class Auth:
 
     def _clear_caches(self) -> None:
         self._rights = {}
-        self._digest = None
+        self._digest = self._memory_bytes = None
 
     def _enable(self, settings: Mapping[str, int], secret: bytes, record: bytes) -> bool:
         if self.enabled:

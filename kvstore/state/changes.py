@@ -14,13 +14,15 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final
 
 from kvstore.model.commands import KEEP_LEASE, NO_LEASE
-from kvstore.model.features import EXPIRY_KEEPS_STAMP, FEATURE_LEVEL
+from kvstore.model.features import EXPIRY_KEEPS_STAMP, FEATURE_LEVEL, TOMBSTONE_BYTES_BOUND
 from kvstore.model.primitives import ZERO_STAMP
 from kvstore.model.settings import HISTORY_BYTES_MAX, HISTORY_REVISIONS_MAX, TOMBSTONES_MAX
 from kvstore.state.digest import DIGEST_MASK, RawStamp, raw_stamp, tombstone_hasher
+from kvstore.state.keyspace import Keyspace
 from kvstore.state.records import (
     KEY_OVERHEAD_BYTES,
     PackedRecord,
+    RawTombstone,
     RecordPacker,
     metadata,
     record_stamp,
@@ -39,6 +41,49 @@ The new record is None for a delete. The old one is None if the key was absent.
 
 _CHANGE_OVERHEAD_BYTES: Final = 256
 _COMPACTED_CHANGE: Final[RawChange] = (0, b"", None, None, 0)
+
+_TOMBSTONE_BYTES: Final = 300
+# Part of the format. Keys may take so much for each tombstone that `tombstones_max` allows, and at least this in all.
+_TOMBSTONE_KEY_BYTES: Final = 256
+_TOMBSTONE_KEYS_BYTES_MIN: Final = 32 << 20
+_TOMBSTONES_DROPPED_FOR_SIZE: Final = 16
+
+
+class Tombstones(Keyspace[RawTombstone]):
+    """The tombstones by key and by age, with the total size of their keys."""
+
+    __slots__ = ("_key_bytes",)
+
+    def __init__(self) -> None:
+        super().__init__(by_age=True)
+        self._key_bytes = 0
+
+    @property
+    def memory_bytes(self) -> int:
+        """Their estimated memory."""
+        return _TOMBSTONE_BYTES * len(self) + self._key_bytes
+
+    def put(self, key: bytes, value: RawTombstone) -> None:
+        """Add a tombstone for `key`, which has none."""
+        self._key_bytes += len(key)
+        super().put(key, value)
+
+    def remove(self, key: bytes) -> RawTombstone:
+        """Remove and return the tombstone of `key`, which has one."""
+        self._key_bytes -= len(key)
+        return super().remove(key)
+
+    def excess(self, settings: Mapping[str, int]) -> int:
+        """How many to drop after one was added."""
+        count_max = settings[TOMBSTONES_MAX]
+        is_too_large = self._key_bytes > max(_TOMBSTONE_KEY_BYTES * count_max, _TOMBSTONE_KEYS_BYTES_MIN)
+        # A few at a time: dropping all that an older version has kept would take too long for one entry.
+        least = (
+            _TOMBSTONES_DROPPED_FOR_SIZE
+            if is_too_large and settings.get(FEATURE_LEVEL, 1) >= TOMBSTONE_BYTES_BOUND
+            else 0
+        )
+        return max(len(self) - count_max, least)
 
 
 class History:
@@ -101,7 +146,7 @@ class History:
         self._changes[self._first : end] = [_COMPACTED_CHANGE] * (end - self._first)  # release their values at once
         self._first = end
         # Trim in batches, because each trim moves all remaining changes.
-        if end > 1024 and 8 * end > len(self._changes):
+        if 8 * end > len(self._changes):
             del self._changes[:end], self._sizes[:end]
             self._first = 0
         self.compacted = max(self.compacted, revision)
@@ -193,7 +238,7 @@ def write(
         if lease == KEEP_LEASE:
             lease = old_lease
         else:
-            _move_to_lease(contents, key, old_lease, lease)
+            _move_to_lease(contents, key if old is None else contents.records.interned(key), old_lease, lease)
     record, added = pack(key, value, create, revision, version, lease)
     contents.records.put(key, record)
     contents.history.append(revision, key, record, old, prior)
@@ -221,7 +266,7 @@ def write_tombstone(
     contents.history.append(revision, key, None, old, prior)
     contents.revision = revision
     contents.digest = (contents.digest + added - replaced) & DIGEST_MASK
-    while len(contents.tombstones) > contents.settings[TOMBSTONES_MAX]:
+    for _ in range(contents.tombstones.excess(contents.settings)):
         _drop_tombstone(contents)
 
 

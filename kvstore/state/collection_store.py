@@ -20,10 +20,11 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from kvstore.limits import REDIS_DATABASES
 from kvstore.model.packing import pack
 from kvstore.model.steps import LIST, SORTED_SET
 from kvstore.state.collection_types import TYPES, Collection
-from kvstore.state.databases import DatabaseSizes
+from kvstore.state.databases import DatabaseSizes, database_of
 from kvstore.state.digest import DIGEST_MASK
 from kvstore.state.expiry_deadlines import Deadlines
 from kvstore.state.keyspace import FrozenIteration, Keyspace
@@ -34,6 +35,7 @@ from kvstore.util.shrinkage import shrink
 _DELETED_NAMES_MAX: Final = 16_384
 
 _NAME_OVERHEAD_BYTES: Final = 600
+_DELETED_NAME_BYTES: Final = 150
 _HANDOUT_PART_BYTES: Final = 48
 _ROW_PARTS_MAX: Final = 100
 _ROW_BYTES: Final = 256 << 10
@@ -95,6 +97,8 @@ class Collections:
         self.handouts: dict[int, Handout] = {}
         self.handed_out = self._handouts_of.keys()
         """The names that have hand-outs."""
+        self.handout_bytes = [0] * REDIS_DATABASES
+        """The size of the hand-outs of each database."""
         self.get = self._table.get
         self.names = self._table.keys
         self.count = self._table.count
@@ -104,6 +108,11 @@ class Collections:
 
     def __len__(self) -> int:
         return len(self._table)
+
+    @property
+    def deleted_names_bytes(self) -> int:
+        """The estimated memory of the recently deleted names (C2)."""
+        return _DELETED_NAME_BYTES * len(self._deleted) + sum(map(len, self._deleted))
 
     def changed_at(self, name: bytes) -> int:
         """The version at which the collection `name` last changed.
@@ -149,6 +158,7 @@ class Collections:
             collection.counted_digest = collection.counted_size = collection.counted_overhead = 0
             self._table.put(name, collection)
             self._deleted.pop(name, None)
+            shrink(self._deleted)
             if collection.lease:
                 self._expiring[collection.lease] = name
         content = collection.content_digest() & DIGEST_MASK
@@ -243,6 +253,8 @@ class Collections:
     def _set_lease(self, name: bytes, old: int, new: int) -> None:
         if old:
             del self._expiring[old]
+            shrink(self._expiring)
+            shrink(self._stream_leases)
             self._end_lease(old)
         if new:
             self._expiring[new] = name
@@ -266,6 +278,7 @@ class Collections:
         """Keep the popped elements in `handout` until `lease` ends."""
         self.handouts[lease] = handout
         self._handouts_of.setdefault(handout.name, {})[lease] = None
+        self.handout_bytes[database_of(handout.name)] += handout.size
         self._add_to_totals(handout.name, _digest(lease, *handout), handout.size, handout.overhead_bytes)
 
     def leave_deadline_to_handouts(self, name: bytes) -> None:
@@ -283,6 +296,7 @@ class Collections:
         if handout is not None:
             siblings = self._handouts_of[handout.name]
             del siblings[lease]
+            self.handout_bytes[database_of(handout.name)] -= handout.size
             if not siblings:
                 del self._handouts_of[handout.name]
                 self._emptied_deadlines.pop(handout.name)

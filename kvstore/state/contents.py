@@ -7,7 +7,7 @@ from typing import Final
 from kvstore.limits import REDIS_DATABASES
 from kvstore.model.commands import ClockReading
 from kvstore.model.features import CLOCK_STEPS, DEADLINES, EVICTION_BY_USE, FEATURE_LEVEL, OVERHEAD_COUNTS
-from kvstore.model.primitives import ZERO_STAMP
+from kvstore.model.primitives import ZERO_STAMP, successor
 from kvstore.model.settings import (
     CLOCK_DRIFT_MS_MAX,
     HISTORY_BYTES_MAX,
@@ -18,7 +18,7 @@ from kvstore.model.settings import (
 )
 from kvstore.state.applied_hints import AppliedHints
 from kvstore.state.auth import Auth
-from kvstore.state.changes import History
+from kvstore.state.changes import History, Tombstones
 from kvstore.state.clock_steps import ClockSteps
 from kvstore.state.collection_store import Collections
 from kvstore.state.databases import DatabaseSizes
@@ -29,7 +29,7 @@ from kvstore.state.expiry_deadlines import DEADLINE_BYTES, Deadlines
 from kvstore.state.idempotency_keys import IdempotencyKeys
 from kvstore.state.keyspace import Keyspace
 from kvstore.state.leases import Leases
-from kvstore.state.records import PackedRecord, RawTombstone
+from kvstore.state.records import PackedRecord
 from kvstore.state.sessions import Sessions
 from kvstore.state.stream_store import StreamContext, Streams
 
@@ -82,7 +82,7 @@ class Contents:
         self.expires_ms = 0  # nothing expires before this log time
         self.records: Keyspace[PackedRecord] = Keyspace()
         self.records_bytes = 0
-        self.tombstones: Keyspace[RawTombstone] = Keyspace(by_age=True)
+        self.tombstones = Tombstones()
         self.databases = DatabaseSizes()
         self.caches: dict[int, Cache] = {}  # by database
         self.deadlines = Deadlines()
@@ -105,8 +105,11 @@ class Contents:
         return merge(*(names(start, end) for names in (self.records.keys, self.collections.names, self.streams.names)))
 
     def interned(self, name: bytes) -> bytes:
-        """`name` for use in an index: for a string, the object that is stored already."""
-        return name if self.records.get(name) is None else self.records.interned(name)
+        """`name` for use in an index: the object that is stored already, if the key exists."""
+        if self.records.get(name) is not None:
+            return self.records.interned(name)
+        table = self.streams if self.collections.get(name) is None else self.collections
+        return next(table.names(name, successor(name)), name)
 
     def expire(self, now_ms: int) -> None:
         """Drop the events, sessions and idempotency keys that have expired at `now_ms`, the next entry's log time."""
@@ -153,6 +156,18 @@ class Contents:
         history_bytes = max(0, self.history.size_bytes - _DEFAULT_HISTORY_BYTES)
         return self.stored_bytes() - self.uncounted_bytes() + history_bytes
 
+    def memory_by_table(self) -> dict[str, int]:
+        """See `Machine.memory_by_table`."""
+        return {
+            "data": self.stored_bytes(),
+            "history": self.history.size_bytes,
+            "tombstones": self.tombstones.memory_bytes + self.collections.deleted_names_bytes,
+            "sessions": self.sessions.memory_bytes,
+            "idempotency_keys": self.idempotency_keys.memory_bytes,
+            "hint_results": self.origins.memory_bytes,
+            "auth": self.auth.memory_bytes,
+        }
+
     def uncounted_bytes(self) -> int:
         """The part of `stored_bytes` that counts against no bound, because it predates feature level 9."""
         return sum(self.databases.uncounted.values() if self._overhead_counts() else self.databases.overhead)
@@ -164,8 +179,6 @@ class Contents:
         """An estimate of the memory that the stored data takes, in bytes, excluding the history of changes."""
         expiry_bytes = DEADLINE_BYTES * self.deadlines.key_count + self.leases.size_bytes
         overhead = sum(self.databases.overhead)
-        for cache in self.caches.values():
-            overhead += cache.index_bytes
         return self.records_bytes + self.streams.bytes + self.collections.bytes + expiry_bytes + overhead
 
     def raise_feature_level(self, level: int) -> None:
@@ -192,6 +205,8 @@ class Contents:
                 if cache.policy != policy:
                     cache.policy = policy
                     cache.rescan()
+        for database in before.keys() - self.caches.keys():
+            self.databases.add_index_bytes(database, -before[database].index_bytes)
         prefixes = [cache.prefix for cache in self.caches.values()]
         self.databases.tracked = (*prefixes, PROTECTION_MARKER_PREFIX) if prefixes else ()
         if not prefixes:
@@ -210,8 +225,6 @@ class Contents:
     def database_bytes(self, database: int) -> int:
         """The part of `data_bytes` that one of the Redis databases 1 to 15 takes."""
         overhead = self.databases.counted_overhead(database) if self._overhead_counts() else 0
-        if database in self.caches:
-            overhead += self.caches[database].index_bytes
         return self.databases.bytes[database] + overhead + DEADLINE_BYTES * self.deadlines.key_count_in(database)
 
     def total_digest(self) -> int:

@@ -18,8 +18,9 @@ class DatabaseSizes:
     """The estimated memory in bytes of each Redis database, in two parts.
 
     `bytes` counts at every feature level, and is not kept for database 0. `overhead` counts from level 9 on: streams
-    apart from their events, and the containers of collections. The overhead that a database had when it reached that
-    level stays `uncounted` until it is freed, so that an upgrade never takes a database or the store over its bound.
+    apart from their events, the containers of collections, and the order of eviction. The overhead that a database had
+    when it reached that level stays `uncounted` until it is freed, so that an upgrade never takes a database or the
+    store over its bound.
 
     `changed` collects the keys with one of the `tracked` prefixes that the current entry changes, for eviction.
     """
@@ -51,6 +52,12 @@ class DatabaseSizes:
         self.overhead[database_of(name)] += size
         if self.tracked:
             self.note_change(name)
+
+    def add_index_bytes(self, database: int, size: int, *, is_upgrading: bool = False) -> None:
+        """Add to the overhead for the order of eviction. After an upgrade that is built gradually, and is exempt."""
+        self.overhead[database] += size
+        if is_upgrading and size > 0:
+            self.uncounted[database] = self.uncounted.get(database, 0) + size
 
     def counted_overhead(self, database: int) -> int:
         """The overhead that counts against the bound of `database` at level 9."""

@@ -12,6 +12,7 @@ from hashlib import blake2b
 from typing import Final, Generic, TypeVar
 
 from kvstore.state.digest import DIGEST_MASK
+from kvstore.util.shrinkage import shrink
 
 N = TypeVar("N", bytes, int)
 
@@ -67,11 +68,14 @@ class DeadlineIndex(Generic[N]):
         deadline = self._deadlines.pop(name, None)
         if deadline is None:
             return None
+        shrink(self._deadlines)
         self.counts[deadline >> DATABASE_SHIFT] -= 1
         self.digest = (self.digest - self._hash(name, deadline)) & DIGEST_MASK
         chunk, position = self._locate(name, deadline)
         deadlines, names = self._chunks[chunk]
         del deadlines[position], names[position]
+        if deadlines.__sizeof__() > 2 * names.__sizeof__():  # unlike a list, an array keeps its room
+            self._chunks[chunk] = (deadlines[:], names)
         if names:
             self._last[chunk] = (deadlines[-1], names[-1])
         else:

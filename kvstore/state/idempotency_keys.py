@@ -21,17 +21,25 @@ from kvstore.model.settings import (
     IDEMPOTENCY_WINDOW_MS,
     KEPT_ANSWERS_BYTES_MAX,
 )
+from kvstore.util.shrinkage import shrink
 
 _CONFLICT: Final = OpResult(IDEMPOTENCY_CONFLICT, 0, 0)
+_RESULT_BYTES: Final = 280
+_SCOPE_BYTES: Final = 80
 
 StoredResult = tuple[int, int, int, int, int, bytes, int]
 """(ms, request digest, status, revision, version, detail, 1 for a write at level ONE)"""
 
 
+def _key_bytes(key: bytes) -> int:
+    """A key that is scoped to a user is also stored without its scope."""
+    return 2 * len(key) + _SCOPE_BYTES if key[:1] == b"\0" else len(key)
+
+
 class IdempotencyKeys:
     """The stored result for each idempotency key, in order of arrival."""
 
-    __slots__ = ("_bytes", "_first", "_order", "_results", "_scoped_keys", "hint_count")
+    __slots__ = ("_bytes", "_first", "_key_bytes", "_order", "_results", "_scoped_keys", "hint_count")
 
     def __init__(self) -> None:
         self._results: dict[bytes, StoredResult] = {}
@@ -41,6 +49,7 @@ class IdempotencyKeys:
         self._order: list[bytes] = []
         self._first = 0
         self._bytes = 0  # of details
+        self._key_bytes = 0
         self.hint_count = 0
 
     def __contains__(self, key: bytes) -> bool:
@@ -48,6 +57,11 @@ class IdempotencyKeys:
 
     def __len__(self) -> int:
         return len(self._results)
+
+    @property
+    def memory_bytes(self) -> int:
+        """The estimated memory of the keys and their results."""
+        return _RESULT_BYTES * len(self) + self._key_bytes + self._bytes
 
     def expire(self, now_ms: int, settings: Mapping[str, int]) -> int:
         """Drop the idempotency keys that have expired at log time `now_ms` (I1).
@@ -58,14 +72,17 @@ class IdempotencyKeys:
         due = now_ms - window_ms
         order, first = self._order, self._first
         while first < len(order) and self._results[order[first]][0] <= due:
-            key = order[first]
+            key, order[first] = order[first], b""
+            self._key_bytes -= _key_bytes(key)
             *_, detail, hint = self._results.pop(key)
             if key[:1] == b"\0" and self._scoped_keys.get(bare := unscoped_key(key)) == key:
                 del self._scoped_keys[bare]
             self.hint_count -= hint
             self._bytes -= len(detail)
             first += 1
-        if first > 1024 and 2 * first > len(order):
+        shrink(self._results)
+        shrink(self._scoped_keys)
+        if 2 * first > len(order):
             del order[:first]
             first = 0
         self._first = first
@@ -101,6 +118,7 @@ class IdempotencyKeys:
     def _add(self, key: bytes, kept: StoredResult) -> None:
         self._results[key] = kept
         self._order.append(key)
+        self._key_bytes += _key_bytes(key)
         self._bytes += len(kept[5])
         self.hint_count += kept[6]
         if key[:1] == b"\0":

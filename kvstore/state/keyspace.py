@@ -17,6 +17,7 @@ from typing import Final, Generic, TypeVar
 from sortedcontainers import SortedList
 
 from kvstore.model.primitives import successor
+from kvstore.util.shrinkage import shrink
 
 V = TypeVar("V")
 
@@ -154,6 +155,7 @@ class Keyspace(Generic[V]):
         if self._iteration is not None:
             self._iteration.before_remove(key)
         value = self._values.pop(key)
+        shrink(self._values)
         self._keys.remove(key)
         return value
 

@@ -18,6 +18,7 @@ from typing import Any, Final
 from kvstore import limits
 from kvstore.model.auth import is_name
 from kvstore.state.expiry_deadlines import Deadlines
+from kvstore.util.shrinkage import shrink
 
 LEASE_BYTES: Final = 600
 """The memory that a lease with one key takes, including its checkpoint and the leader's timer."""
@@ -100,6 +101,8 @@ class Leases:
         self._own.discard(lease)
         self._owners.pop(lease, None)
         self._deadlines.leases.pop(lease)
+        for table in (self._ttls, self._keys, self._own, self._owners):
+            shrink(table)
 
     def attach(self, lease: int, key: bytes) -> None:
         """Attach `key` to `lease`."""
@@ -109,6 +112,7 @@ class Leases:
         """Detach `key` from `lease`. A lease created by a put with a time to live ends with its last key (L4)."""
         keys = self._keys[lease]
         keys.remove(key)
+        shrink(keys)
         if not keys:
             del self._keys[lease]
             if lease in self._own:

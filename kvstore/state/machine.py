@@ -235,6 +235,10 @@ class Machine:
         """The memory of the stored data that `data_bytes` leaves out, because it predates feature level 9."""
         return self._contents.uncounted_bytes()
 
+    def memory_by_table(self) -> dict[str, int]:
+        """The estimated memory of the whole state. All tables but "data" have replicated bounds of their own."""
+        return self._contents.memory_by_table()
+
     @property
     def size_bytes(self) -> int:
         """The size of the stored data plus the whole history, which estimates a snapshot's size before compression."""
@@ -338,15 +342,8 @@ class Machine:
         if not limit:
             return page, count, None
         first, last = span(start, end, after=after, reverse=reverse)
-        keys = records.keys(first, last, reverse=reverse)
-        if isinstance(overrides, PastOverrides):
-            keys = overrides.past_keys(records, first, last, reverse=reverse)
-        elif overrides:
-            others = filterfalse(overrides.__contains__, keys)
-            added = filter(overrides.get, overrides.irange(first, last, inclusive=(True, False), reverse=reverse))
-            keys = merge(others, added, reverse=reverse)
         room = bytes_max
-        for key in keys:
+        for key in self.string_names(first, last, reverse=reverse, overrides=overrides):
             if key in overrides:
                 record = overrides[key]
             else:
@@ -522,9 +519,23 @@ class Machine:
         """
         return self._contents.names(start, end)
 
-    def string_names(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
-        """Like `names`, but only the names that hold a string."""
-        return self._contents.records.keys(start, end)
+    def string_names(
+        self,
+        start: bytes,
+        end: bytes | None,
+        *,
+        reverse: bool = False,
+        overrides: Overrides | PastOverrides = NO_OVERRIDES,
+    ) -> Iterator[bytes]:
+        """Like `names`, but only the names that hold a string. For `overrides`, see `range`."""
+        records = self._contents.records
+        keys = records.keys(start, end, reverse=reverse)
+        if not overrides:
+            return keys
+        if isinstance(overrides, PastOverrides):
+            return overrides.past_keys(records, start, end, reverse=reverse)
+        added = filter(overrides.get, overrides.irange(start, end, inclusive=(True, False), reverse=reverse))
+        return merge(filterfalse(overrides.__contains__, keys), added, reverse=reverse)
 
     def guard_of(self, name: bytes) -> Guard:
         """A guard for an atomic batch: a precondition that holds until the key `name` changes."""

@@ -35,6 +35,7 @@ from kvstore.model.settings import (
     SESSION_WINDOW_MS,
     SESSIONS_MAX,
 )
+from kvstore.util.shrinkage import shrink
 
 NODE_USER: Final = "kvstore.runs"
 """The user of the sessions in which nodes write for Redis clients, so that no client can use or close them."""
@@ -44,6 +45,9 @@ RawAnswer = tuple[int, int, int, int, bytes]
 
 _CONFLICT: Final = OpResult(IDEMPOTENCY_CONFLICT, 0, 0)
 _EXPIRED: Final = OpResult(EXPIRED, 0, 0)
+
+_SESSION_BYTES: Final = 400
+_ANSWER_BYTES: Final = 220
 
 _SESSION_ANSWERS_NEAR_LIMIT_MAX: Final = 16
 _EVICTION_CANDIDATES_MAX: Final = 64
@@ -76,6 +80,11 @@ class Sessions:
 
     def __len__(self) -> int:
         return len(self._sessions)
+
+    @property
+    def memory_bytes(self) -> int:
+        """The estimated memory of all sessions."""
+        return _SESSION_BYTES * len(self) + _ANSWER_BYTES * self.answers + self.bytes
 
     def expire(self, now_ms: int, settings: Mapping[str, int]) -> int:
         """Close the sessions that have expired at log time `now_ms` (S2).
@@ -134,6 +143,7 @@ class Sessions:
         removed = self._sessions.pop(number, None)
         if removed is None:
             return False
+        shrink(self._sessions)
         self.answers -= len(removed.answers)
         self.bytes -= _detail_bytes(removed.answers)
         return True
@@ -181,6 +191,7 @@ class Sessions:
         answers = session.answers
         if floor - session.floor <= len(answers):
             removed = [answers.pop(each) for each in range(session.floor, floor) if each in answers]
+            shrink(answers)
         else:
             removed = [kept for each, kept in answers.items() if each < floor]
             session.answers = {each: kept for each, kept in answers.items() if each >= floor}

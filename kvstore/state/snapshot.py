@@ -398,6 +398,8 @@ class SnapshotLoader:
         for lease, key in self._attached:
             _check(lease in contents.leases, f"lease {lease}, which a key is attached to, but which does not exist")
             contents.leases.attach(lease, key)
+        for database, cache in contents.caches.items():
+            contents.databases.add_index_bytes(database, cache.index_bytes)
         self._restore_history()
         actual = _header(contents)
         if auth_header != actual.get("auth"):
@@ -426,7 +428,7 @@ class SnapshotLoader:
             deadlines.load(deadlines.strings, contents.records.interned(name), deadline)
         elif kind == 1:
             _check(contents.collections.get(name) is not None or contents.streams.get(name) is not None, "deadline")
-            deadlines.load(deadlines.others, name, deadline)
+            deadlines.load(deadlines.others, contents.interned(name), deadline)
         elif kind == 3:
             _check(name in contents.collections.handed_out, "deadline")
             deadlines.load(deadlines.emptied, name, deadline)

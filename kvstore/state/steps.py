@@ -23,6 +23,7 @@ from kvstore.model.features import (
 from kvstore.model.results import APPLIED, STREAM_FULL, TOO_LARGE, WRONG_TYPE, OpResult, bound_reached
 from kvstore.model.settings import LEASES_MAX
 from kvstore.model.steps import EVENTS, LIST, STRING, Guard, Step, StepResult
+from kvstore.model.streams import FIRST_ID
 from kvstore.state import changes, work
 from kvstore.state.collection_store import Handout
 from kvstore.state.collection_types import TYPES, Collection, Hash, List, Set, SortedSet, index_range
@@ -88,6 +89,9 @@ def guard_of(contents: Contents, name: bytes) -> Guard:
 
 def holds(contents: Contents, guard: Guard) -> bool:
     """Whether the key of `guard` is unchanged since the guard was made."""
+    if guard.revision == steps.PENDING_GUARD:
+        event, group = guard.mark[: len(FIRST_ID)], guard.mark[len(FIRST_ID) :]
+        return contents.streams.is_pending(guard.name, group, event) == guard.version
     now = guard_of(contents, guard.name)
     unchanged = guard.revision == now.revision and guard.mark == now.mark
     return unchanged and contents.collections.changed_at(guard.name) <= guard.version
@@ -363,7 +367,8 @@ class _BatchExecutor:
             self._collections.expire(name)
         elif self._deadlines.running:
             pinned = is_pinned(self._deadlines.others.get(name))
-            self._collections.expire(name, deadline=self._deadlines.after(step.ttl_ms, name, pinned=pinned))
+            deadline = self._deadlines.after(step.ttl_ms, name, pinned=pinned)
+            self._collections.expire(self._contents.interned(name), deadline=deadline)
         else:
             self._collections.expire(name, self._contents.leases.grant(step.ttl_ms))
         return 1

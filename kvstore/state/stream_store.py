@@ -102,6 +102,11 @@ class Streams:
         high = len(self._streams) if end is None else self._streams.bisect_left(end)
         return max(0, high - self._streams.bisect_left(start))
 
+    def is_pending(self, name: bytes, group: bytes, event: EventId) -> bool:
+        """Whether the stream `name` has this group, and `event` is pending in it."""
+        stream = self._streams.get(name)
+        return stream is not None and group in stream.groups and event in stream.groups[group].pending
+
     def rename_cost(self, name: bytes) -> int:
         """The cost of renaming a stream: the number of its events, consumers and pending events."""
         stream = self._streams[name]

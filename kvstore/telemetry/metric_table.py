@@ -271,6 +271,20 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
             _gauge_row("kv_store_revision", "Revision of the store."),
             _gauge_row("kv_store_keys", "Keys in the store."),
             _gauge_row("kv_data_bytes", "Estimated memory of the stored data.", unit="bytes"),
+            _gauge_row(
+                "kv_data_uncounted_bytes",
+                "What `kv_data_bytes` omits because it predates feature level 9.",
+                unit="bytes",
+            ),
+            _gauge_row(
+                "kv_state_bytes", "Estimated memory of each table of the replicated state.", "table", unit="bytes"
+            ),
+            _gauge_row(
+                "kv_memory_limit_bytes",
+                "The lowest memory limit: of the machine, the control group or `memory_bytes_max`.",
+                unit="bytes",
+            ),
+            _gauge_row("kv_memory_available_bytes", "Memory that is left before one of these limits.", unit="bytes"),
             _gauge_row("kv_data_limit_bytes", "This node's bound on stored data (`data_bytes_max`).", unit="bytes"),
             _gauge_row(
                 "kv_database_bytes", "Memory of each Redis database that has a bound.", "database", unit="bytes"

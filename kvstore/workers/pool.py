@@ -135,6 +135,10 @@ class Pool:
         """Starts the processes."""
         self._tasks = [self._loop.create_task(self._keep_running(number)) for number in sorted(self._starting)]
 
+    def process_ids(self) -> list[int]:
+        """Those of the running workers."""
+        return [worker.process.pid for worker in self._workers.values()]
+
     def reload(self) -> None:
         """Lets the workers read their certificates again."""
         for worker in self._workers.values():

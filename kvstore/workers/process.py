@@ -180,7 +180,7 @@ class _Process:
 
     def _set_up_process(self, config: ServerConfig, replica: Replica) -> None:
         self._loop.add_signal_handler(signal.SIGTERM, self._link.notify, "terminate")
-        memory_bytes = memory.memory_bytes() // (1 + config.workers)
+        memory_bytes = memory.node_memory_bytes(config) // (1 + config.workers)
         collector = garbage.GarbageCollector(
             memory_bytes, lambda: replica.machine.size_bytes, lambda: replica.failed_write_bytes
         )

@@ -144,6 +144,14 @@ def full_database(lab: AlertCluster) -> Iterator[None]:
 
 
 @contextmanager
+def low_memory(lab: AlertCluster) -> Iterator[None]:
+    victim = lab.followers()[0]
+    lab.inject(victim, memory_low=True)
+    yield
+    lab.inject(victim, memory_low=False)
+
+
+@contextmanager
 def corrupted_value(lab: AlertCluster) -> Iterator[None]:
     victim = lab.followers()[0]
     with lab.client() as client:
@@ -347,6 +355,7 @@ SCENARIOS: Final = (
     Scenario(("KvRequestsRefused",), "more leases are requested than the limit allows", too_many_leases),
     Scenario(("KvDiskNearlyFull", "KvStorageFull"), "a follower's disk has no room (ENOSPC)", full_disk),
     Scenario(("KvDataNearlyFull", "KvDataFull"), "a put takes the stored data beyond its bound", full_memory),
+    Scenario(("KvMemoryLow",), "a follower has no memory left", low_memory),
     Scenario(("KvDatabaseNearlyFull", "KvDatabaseFull"), "a put takes a database beyond its bound", full_database),
     Scenario(("KvAuthRefused",), "auth is enabled, and requests come without a token", unauthenticated_requests),
     Scenario(

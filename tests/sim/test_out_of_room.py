@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from kvstore import limits
 from kvstore.errors import KvError, StorageFull
 from kvstore.model import commands, transactions, txn_steps
 from kvstore.node import awaited_writes
@@ -108,6 +109,31 @@ def test_alarm_fires_before_the_quota_is_reached_and_clears_afterwards(cluster):
         node.quota.bytes_max = int(node.machine.data_bytes / share)
         node.quota.update_alarms()
         assert alarms(cluster, "n2") == {(code, "n1") for code in expected}
+
+
+@pytest.mark.parametrize("end", ["recovers", "falls silent"])
+def test_follower_that_is_low_on_memory_stops_all_growth_but_no_delete_or_lock(cluster, end):
+    leader, low, other = leader_and_followers(cluster)
+    write(cluster, leader, b"old", VALUE, ALL)
+    cluster.run(cluster.call(low, lambda node: node.low_memory.report("little is left")))
+    assert alarms(cluster, other) == {("memory_low", low)}
+    for name in NODES:
+        for level in (ONE, QUORUM):
+            with pytest.raises(StorageFull, match=f"{low} is close to its memory limit"):
+                write(cluster, name, b"new", VALUE, level)
+    write(cluster, low, b"old", None)
+
+    async def lock(node):
+        lease = (await node.write(commands.grant(5_000), timeout_s=2)).result.revision
+        await node.write(commands.put(b"lock", b"holder", lease=lease), timeout_s=2)
+
+    cluster.run(cluster.call(low, lock))
+    if end == "recovers":
+        cluster.run(cluster.call(low, lambda node: node.low_memory.report(None)))
+        assert alarms(cluster, other) == set()
+    else:
+        cluster.run_for(limits.LOW_MEMORY_REPORT_S)
+    write(cluster, other, b"new", VALUE)
 
 
 def test_data_size_is_unchanged_by_restart(cluster):

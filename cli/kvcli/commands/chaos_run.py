@@ -129,6 +129,7 @@ _LINE_S: Final = 5.0
     help="Enable TLS, authentication and encryption at rest.",
 )
 @click.option("--workers", type=click.IntRange(0), help="Worker processes of each node.  [default: 0]")
+@click.option("--memory-mib", type=click.IntRange(0), help="Memory limit of each node, for the nemesis overload.")
 @click.option("--scenario", metavar="NAME|FILE", help="Take defaults from a scenario.  ['help' lists them]")
 @click.option("--mutant", metavar="NAME", help="Inject a bug that the checks must detect.  ['help' lists them]")
 @click.option(

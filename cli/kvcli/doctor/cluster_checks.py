@@ -21,6 +21,7 @@ _ADVICE: Final = {
     "docs/runbooks/diverged-member.md",
     "runs_twice": "stop the older process; the newer one has taken its place",
     "data_nearly_full": "delete keys ('kv du'), or raise 'data_bytes_max': docs/runbooks/store-full.md",
+    "memory_low": "delete keys ('kv du'), or give the node more memory: docs/runbooks/store-full.md",
     "data_full": "stop the runaway client, and delete its keys ('kv du'): docs/runbooks/store-full.md",
     "database_nearly_full": _DATABASE_ADVICE,
     "database_full": _DATABASE_ADVICE,

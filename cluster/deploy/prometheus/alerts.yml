@@ -184,6 +184,18 @@ groups:
             Its writes are refused with STORAGEFULL; other databases still work. Delete keys, raise the bound, or
             change the eviction policy.
           runbook: docs/runbooks/store-full.md
+      - alert: KvMemoryLow
+        expr: >-
+          max by (job, instance) (kv_alarms{job="kvstore", code="memory_low"}) > 0
+        for: 0s
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.instance }} is close to its memory limit'
+          description: >-
+            All members refuse writes that add data; reads, deletes and locks still work. Delete keys, or give the
+            node more memory.
+          runbook: docs/runbooks/store-full.md
       - alert: KvIntentsStuck
         expr: >-
           kv_intents_oldest_seconds{job="kvstore"} > 10

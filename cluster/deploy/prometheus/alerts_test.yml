@@ -453,6 +453,34 @@ tests:
       - eval_time: 20m
         alertname: KvDatabaseFull
         exp_alerts: []
+  - name: KvMemoryLow fires
+    interval: 1m
+    input_series:
+      - series: 'kv_alarms{job="kvstore",instance="n1",code="memory_low"}'
+        values: '0x10 1x30'
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: KvMemoryLow
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              instance: n1
+              job: kvstore
+            exp_annotations:
+              summary: 'n1 is close to its memory limit'
+              description: >-
+                All members refuse writes that add data; reads, deletes and locks still work. Delete keys, or give the
+                node more memory.
+              runbook: docs/runbooks/store-full.md
+  - name: KvMemoryLow does not fire
+    interval: 1m
+    input_series:
+      - series: 'kv_alarms{job="kvstore",instance="n1",code="memory_low"}'
+        values: '0x40'
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: KvMemoryLow
+        exp_alerts: []
   - name: KvIntentsStuck fires
     interval: 1m
     input_series:

@@ -15,6 +15,7 @@ OVERLOAD: Final = "overload"
 EXITED: Final = "exited"
 LOST_LEASE: Final = "lost_lease"
 FAILED_OPERATION: Final = "failed_operation"
+EXCESS_MEMORY: Final = "excess_memory"
 
 SETTLE_NS: Final = 3_000_000_000
 
@@ -77,5 +78,7 @@ def _check_observation(observation: Observation, term: int | None, load: str, fi
         findings.add("lost lease", f"a lease that was renewed at {node} expired under {load}", observation.i)
     if EXITED in view:
         findings.add("exit", f"{node} exited under {load}", observation.i)
+    if EXCESS_MEMORY in view:
+        findings.add("memory", f"{node} has used {view[EXCESS_MEMORY]:,} MiB under {load}", observation.i)
     if FAILED_OPERATION in view:
         findings.add("failed operation", f"{load}: {view[FAILED_OPERATION]}", observation.i)

@@ -61,6 +61,7 @@ class FaultContext:
     - `access`: the clients' credentials.
     - `observe`: records an observation about a node.
     - `overloads`: the upcoming heavy operations, with their sizes.
+    - `memory_mib`: the memory limit of each node; 0 for none.
     """
 
     def __init__(self, cluster: Cluster, rng: random.Random, progress: Progress = lambda line: None) -> None:
@@ -70,6 +71,7 @@ class FaultContext:
         self.observe: Callable[[str, dict[str, Any]], object] = lambda name, view: None
         self.access = NO_CREDENTIALS
         self.overloads: Iterator[tuple[Operation, int]] = iter(())
+        self.memory_mib = 0
         self.held_disks = False
         self.can_drop_packets = False
         self.loss: privileged.PacketLoss | None = None

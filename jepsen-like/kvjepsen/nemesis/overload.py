@@ -5,15 +5,17 @@ While an operation runs, the nemesis keeps a lease alive. A lost lease or a node
 """
 
 import asyncio
+import re
 import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from kvcluster import faults
-from kvjepsen.checking.stability import EXITED, FAILED_OPERATION, LOST_LEASE, OVERLOAD
+from kvjepsen.checking.stability import EXCESS_MEMORY, EXITED, FAILED_OPERATION, LOST_LEASE, OVERLOAD
 from kvjepsen.nemesis.fault import Fault, FaultContext, Injection
 from kvjepsen.overload import OPERATIONS, Operation, Target
 from kvjepsen.overload.operation import Job
@@ -60,7 +62,9 @@ class Overload(Fault):
                 await context.in_thread(faults.throttle, context.cluster.topology, None, operation.link_mbit)
             stack.callback(asyncio.create_task(_keep_lease_alive(context, node.name)).cancel)
             target = Target(node.http, node.redis, node.etcd, context.access)
-            served, message = await _run_in_subprocess(Job(operation.name, size, target))
+            served, message = await _run_in_subprocess(
+                Job(operation.name, size, target, may_be_refused=context.memory_mib > 0)
+            )
         injection.effects.append(message)
         if not served:
             context.observe(node.name, {FAILED_OPERATION: message})
@@ -68,6 +72,20 @@ class Overload(Fault):
             if context.cluster.state(name) == "dead":
                 context.observe(name, {"role": None, EXITED: True})
                 await context.in_thread(context.cluster.start, name)
+        if context.memory_mib:
+            peaks = {name: _peak_mib(each.pid) for name in context.names if (each := context.cluster.process(name))}
+            injection.effects.append(f"peak so far {max(peaks.values(), default=0):,} MiB")
+            for name, peak in peaks.items():
+                if peak > context.memory_mib:
+                    context.observe(name, {EXCESS_MEMORY: peak})
+
+
+def _peak_mib(pid: int) -> int:
+    """The kernel's record of the highest resident memory of a process; 0 if it has ended."""
+    with suppress(FileNotFoundError, ProcessLookupError):
+        if peak := re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text()):
+            return int(peak[1]) >> 10
+    return 0
 
 
 def _operation_schedule(context: FaultContext) -> Iterator[tuple[Operation, int]]:

@@ -26,6 +26,7 @@ from kvjepsen.overload.operation import (
     run_in_batches,
 )
 from kvstore import limits
+from kvstore.errors import from_problem
 from kvstore.http.answer import JSON, MSGPACK, NDJSON
 
 _STREAM_KEY: Final = "overload-stream"
@@ -43,7 +44,8 @@ class _Api:
         path += f"{'&' if '?' in path else '?'}timeout_ms={TIMEOUT_S * 1000:.0f}" if path.startswith("/v1/") else ""
         response = await self._session.request(method, path, json=body, headers={"Accept": accept})
         if not response.ok:
-            raise WrongReply(f"{method} {path}: {response.status} {await response.text():.300}")
+            cause = from_problem(await response.json()) if response.content_type == "application/problem+json" else None
+            raise WrongReply(f"{method} {path}: {response.status} {await response.text():.300}") from cause
         return response
 
     async def read(self, method: str, path: str, body: Any = None, accept: str = JSON) -> bytes:

@@ -65,6 +65,8 @@ class Job(NamedTuple):
     operation: str
     size: int
     target: Target
+    may_be_refused: bool = False
+    """Whether the nodes are so small that a refusal for lack of room is no failure."""
 
 
 class WrongReply(Exception):
@@ -119,9 +121,11 @@ async def client_with_keys(target: Target, count: int = 0) -> AsyncIterator[Asyn
     """Yield a client after writing the first `count` test keys. All test keys are deleted on exit."""
     async with target.client() as client:
         await _delete_keys(client)  # a failed operation may have left keys behind
-        await put_keys(client, range(count))
-        yield client
-        await _delete_keys(client)
+        try:
+            await put_keys(client, range(count))
+            yield client
+        finally:
+            await _delete_keys(client)
 
 
 async def _delete_keys(client: AsyncClient) -> None:

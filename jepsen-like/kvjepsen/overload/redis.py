@@ -47,8 +47,10 @@ async def _empty_database(target: Target) -> AsyncIterator[RedisClient]:
     """Yield a client of the Redis database that is reserved for these operations."""
     with _connect(target) as client:
         await client.one(b"FLUSHDB", timeout_s=TIMEOUT_S)
-        yield client
-        await client.one(b"FLUSHDB", timeout_s=TIMEOUT_S)
+        try:
+            yield client
+        finally:
+            await client.one(b"FLUSHDB", timeout_s=TIMEOUT_S)
 
 
 async def _pipeline(client: RedisClient, commands: Sequence[Command]) -> list[Any]:

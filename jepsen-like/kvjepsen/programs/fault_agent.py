@@ -12,6 +12,7 @@ followed by SIGUSR1. It confirms by writing the command's number to `done.json`.
                                                 (null: any index); heartbeats continue; "entries": null ends it
     {"number": 7, "data_room": 65536}           let stored data grow by this many bytes; null restores the limit
     {"number": 8, "workers": "pause"}           kill, pause or resume all workers, or cut, heal or break their links
+    {"number": 9, "memory_low": true}           show the memory guard a limit that is used up
 
 The wall clock is patched in the module `time`, because under libfaketime 0.9.10 `time.sleep` of Python 3.11 fails with
 EINVAL. `set_boot_clocks` sets both clocks of a stopped node for its next start.
@@ -36,6 +37,8 @@ from kvcluster.supervisor import Cluster, NotReady
 from kvjepsen import held_disk
 from kvstore.node.node import Node
 from kvstore.raft.leader import Leadership
+from kvstore.runtime.memory import MemoryLimit
+from kvstore.runtime.memory_guard import MemoryGuard
 from kvstore.state.records import metadata, record_of
 from kvstore.storage.disk import OsDisk, OsFile
 from kvstore.util.atomic_file import write_atomically
@@ -85,6 +88,7 @@ class _ActiveFaults:
         self.full = False
         self.nodes: list[Node] = []
         self.pools: list[Pool] = []
+        self.memory_low = False
         self.entries: tuple[list[str], int | None] | None = None
         self._clock = (0.0, 1.0, time.monotonic())
         self._data_bytes_max: int | None = None
@@ -109,6 +113,8 @@ class _ActiveFaults:
             self.entries = command["entries"]
         if "data_room" in command:
             self._limit_data(command["data_room"])
+        if "memory_low" in command:
+            self.memory_low = command["memory_low"]
         if "workers" in command:
             for worker in self.pools[-1]._workers.values():
                 worker._loop.call_soon_threadsafe(_inject_worker_fault, worker, command["workers"])
@@ -200,6 +206,10 @@ def main() -> None:
 
     real_start, real_sync, real_allocate = Node.start, OsFile.sync, OsFile.allocate
     real_free_bytes, real_start_pool = OsDisk.free_bytes, Pool.start
+    real_limits = MemoryGuard.current_limits
+
+    def current_limits(guard: MemoryGuard) -> list[MemoryLimit]:
+        return real_limits(guard) + [MemoryLimit("the harness", guard.resident_bytes() // 2, 0)] * faults.memory_low
 
     def start_pool(pool: Pool) -> None:
         faults.pools.append(pool)
@@ -226,6 +236,7 @@ def main() -> None:
 
     for owner, replacement in (
         (Leadership, _send_entries),
+        (MemoryGuard, current_limits),
         (Node, start),
         (OsFile, sync),
         (OsFile, allocate),

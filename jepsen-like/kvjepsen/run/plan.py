@@ -61,6 +61,7 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     - `sealed`: every listener uses TLS, auth is enabled, and the nodes encrypt their data at rest.
     - `scenario`: the name of the selected scenario, or "".
     - `workers`: worker processes per node.
+    - `memory_mib`: the memory limit of each node, which the nemesis `overload` checks; 0 for none.
     """
 
     title: str = ""
@@ -76,6 +77,7 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     sealed: bool = False
     scenario: str = ""
     workers: int = 0
+    memory_mib: int = 0
 
     def validate(self) -> "Plan":
         """Validate the plan and return it. Raises BadPlan."""
@@ -107,6 +109,8 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             raise BadPlan(f"{', '.join(need_auth)}: needs auth; add --sealed")
         if not 0 <= self.workers <= store_limits.WORKERS_MAX:
             raise BadPlan(f"{self.workers} workers: 0 to {store_limits.WORKERS_MAX} are possible")
+        if self.memory_mib < 0 or (self.memory_mib and "overload" not in kinds):
+            raise BadPlan("--memory-mib needs a positive size, and the nemesis overload, which checks it")
         if not 1 <= self.nodes <= store_limits.MEMBERS_MAX:
             raise BadPlan(f"{self.nodes} nodes: 1 to {store_limits.MEMBERS_MAX} are possible")
         if not 1 <= self.seconds <= limits.CHAOS_RUN_S_MAX:
@@ -128,11 +132,12 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         protocols = "" if self.protocols == (HTTP,) else f" --protocol {','.join(self.protocols)}"
         sealed = " --sealed" if self.sealed else ""
         workers = f" --workers {self.workers}" if self.workers else ""
+        memory = f" --memory-mib {self.memory_mib}" if self.memory_mib else ""
         at_endpoints = f" --endpoints {shlex.quote(','.join(endpoints))}" if endpoints else ""
         return (
             f"kv chaos run --nodes {self.nodes} --workload {','.join(self.workloads)} --nemesis {faults} "
             f"--time {self.seconds:g} --seed {self.seed} --rate {self.rate_hz:g}"
-            f"{held}{protocols}{sealed}{workers}{at_endpoints}"
+            f"{held}{protocols}{sealed}{workers}{memory}{at_endpoints}"
         )
 
 

@@ -161,6 +161,7 @@ def run(
             env |= {held_disk.ENV_VARIABLE: "1"} if plan.held_disks else {}
             env |= {} if mutant is None else {mutant_server.ENV_VARIABLE: mutant}
             env |= {"KV_WORKERS": str(plan.workers)} if plan.workers else {}
+            env |= {"KV_MEMORY_BYTES_MAX": str(plan.memory_mib << 20)} if plan.memory_mib else {}
             if plan.sealed:
                 key_file = EncryptionKeyFile(home)
                 env |= key_file.env
@@ -399,6 +400,7 @@ class _PhaseRunner:
         context.observe = self._recorder.observe
         context.access = self._connectivity.access
         context.held_disks = self._plan.held_disks
+        context.memory_mib = self._plan.memory_mib
         context.vault = self._connectivity.vault
         context.can_drop_packets = not capabilities.why_unavailable(
             self._record.capabilities, frozenset({Requirement.PACKETS})

@@ -3,17 +3,14 @@
 Databases share the store's keyspace (`database_prefix`). Database 0 is everything that belongs to no other.
 """
 
-from collections.abc import Iterator
 from functools import partial
-from heapq import merge
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final, TypeVar
 
 from kvstore import limits
 from kvstore.model import permissions, steps
 from kvstore.model.auth import DELETE, READ
 from kvstore.model.primitives import DATABASE_PREFIXES, Level, database_prefix, prefix_end, successor
-from kvstore.model.results import RangeAnswer
 from kvstore.node import queries
 from kvstore.node.protection import unprotected
 from kvstore.redis.command import Client, Command, Cursors, integer, options, pattern, upper, value_of
@@ -27,46 +24,36 @@ from kvstore.state import work
 from kvstore.state.machine import Machine
 from kvstore.util import slices
 
-
-class _Page(NamedTuple):
-    """Names of all types, ascending, and the one after which the next page begins; None at the end."""
-
-    names: list[bytes]
-    last: bytes | None
-    strings: RangeAnswer
-
-
-def _other_names(machine: Machine, start: bytes, end: bytes | None) -> Iterator[bytes]:
-    """The names of collections and streams."""
-    return merge(machine.collections.names(start, end), machine.streams.names(start, end))
+T = TypeVar("T")
 
 
 def _is_visible(name: bytes, database: bytes) -> bool:
     return bool(database) or not name.startswith(DATABASE_PREFIXES)
 
 
-async def _page(client: Client, prefix: bytes, after: bytes | None, limit: int, previous: _Page | None = None) -> _Page:
-    """The names with `prefix` that follow `after`. Strings are read at the revision of `previous`."""
-    level, store = client.session.read_level, client.services.store
+async def _read(client: Client, prefix: bytes, query: queries.Query[T]) -> T:
+    """Run a query on the keys with `prefix`, at the client's level."""
+    level, need = client.session.read_level, permissions.on_prefix(READ, prefix)
     if level is Level.ALL:
         raise CommandError("keys are listed at level one or quorum, not all")
-    need, end = permissions.on_prefix(READ, prefix), prefix_end(prefix)
     client.permit(need)
-    revision, count = (None, None) if previous is None else (previous.strings.revision, previous.strings.count)
-    query = queries.key_range(prefix, end, limit=limit, after=after, revision=revision, count=count)
-    strings = await store.view(query, level=level, timeout_s=limits.REDIS_COMMAND_S_MAX)
+    result = await client.services.store.view(query, level=level, timeout_s=limits.REDIS_COMMAND_S_MAX)
     client.permit(need)
-    start = prefix if after is None else max(prefix, successor(after))
-    others = _other_names(store.machine, start, end if strings.next_key is None else successor(strings.next_key))
-    names = sorted({*(key for key, _ in strings.records), *islice(others, limit + 1)})
-    slices.spend(len(names))
-    return _Page(names[:limit], names[limit - 1] if len(names) > limit else strings.next_key, strings)
+    return result
+
+
+async def _page(
+    client: Client, prefix: bytes, after: bytes | None, limit: int, revision: int | None = None
+) -> queries.NamePage:
+    """The names with `prefix` that follow `after`. Strings are read at `revision`."""
+    query = queries.key_names(prefix, prefix_end(prefix), limit=limit, after=after, revision=revision)
+    return await _read(client, prefix, query)
 
 
 async def _matching(client: Client, glob: Glob, names: list[bytes], until: float) -> list[bytes]:
     """Those of the selected database that match, without its prefix. Raises KvError, CommandError."""
     database = client.session.prefix
-    keys = [name.removeprefix(database) for name in names if _is_visible(name, database)]
+    keys = [name.removeprefix(database) for name in glob.candidates(names) if _is_visible(name, database)]
     matches = await slices.each(glob.matches, keys, size=match_size, until=until)
     client.permit(permissions.on_prefix(READ, database + glob.prefix))
     return [key for key, match in zip(keys, matches, strict=True) if match]
@@ -117,11 +104,12 @@ async def keys(client: Client, arguments: list[bytes]) -> Reply:
     prefix = client.session.prefix + glob.prefix
     pinned = client.session.read_level is not Level.ONE  # pending writes belong to no revision
     matching: list[bytes] = []
-    page: _Page | None = None
+    page: queries.NamePage | None = None
     while page is None or page.last is not None:
-        after = None if page is None else page.last
-        page = await _page(client, prefix, after, limits.REDIS_KEYS_PAGE_KEYS_MAX, page if pinned else None)
+        after, revision = (None, None) if page is None else (page.last, page.revision)
+        page = await _page(client, prefix, after, limits.REDIS_KEYS_PAGE_KEYS_MAX, revision if pinned else None)
         matching += await _matching(client, glob, page.names, until)
+        until += limits.REDIS_KEYS_EXTRA_PER_KEY_S * len(page.names)  # only an expensive pattern times out
         if len(matching) > limits.REDIS_KEYS_MAX:
             raise too_large(f"more than {limits.REDIS_KEYS_MAX:,} keys match; use SCAN")
     return matching
@@ -155,7 +143,7 @@ def count_keys(machine: Machine, database: int) -> int:
 async def dbsize(client: Client, arguments: list[bytes]) -> Reply:
     """DBSIZE"""
     prefix = client.session.prefix
-    strings = (await _page(client, prefix, None, 1)).strings
+    strings = await _read(client, prefix, queries.key_range(prefix, prefix_end(prefix), limit=0))
     machine = client.services.store.machine
     pending = strings.count - machine.range(prefix, prefix_end(prefix), limit=0, bytes_max=0)[1]
     return count_keys(machine, client.session.database) + (pending if client.session.read_level is Level.ONE else 0)

@@ -6,7 +6,7 @@ from typing import Any, Final, NoReturn
 
 from kvstore import limits
 from kvstore.errors import GroupExists, StreamNotFound
-from kvstore.model import commands, stream_actions
+from kvstore.model import commands, steps, stream_actions
 from kvstore.model.commands import ChangeStream, Consume, Op
 from kvstore.model.results import STREAM_NOT_FOUND, OpResult
 from kvstore.model.streams import (
@@ -148,6 +148,45 @@ def _queued_xack(view: View, arguments: list[bytes]) -> Reply:
     return view.acknowledge(arguments[1], arguments[2], ids_of(arguments[3:]))
 
 
+class ScriptAcks:
+    """XACK in one run of a script, which needs the reply before the step is applied.
+
+    A draft has no groups. So the reply follows from the applied state and from the view's earlier steps.
+    """
+
+    def __init__(self) -> None:
+        self._steps_seen = 0
+        self._acknowledged: set[tuple[bytes, bytes, EventId]] = set()
+        self._unpredictable: set[bytes] = set()  # streams whose pending events other steps may have changed
+
+    def xack(self, view: View, arguments: list[bytes]) -> Reply:
+        """XACK key group id..."""
+        name, group, events = arguments[1], arguments[2], dict.fromkeys(ids_of(arguments[3:]))
+        self._note_steps(view)
+        if name in self._unpredictable:
+            if view.stream(name) is None:
+                return 0
+            raise CommandError(
+                "a script cannot call XACK after its transaction has replaced the stream or claimed events"
+            )
+        view.charge(len(events))
+        remaining = (event for event in events if (name, group, event) not in self._acknowledged)
+        pending = tuple(event for event in remaining if view.was_pending(name, group, event))
+        if pending:
+            view.step(steps.change_stream(name, stream_actions.Ack(group, pending)))
+        else:
+            view.stream(name)  # raises if the name holds another type
+        return len(pending)
+
+    def _note_steps(self, view: View) -> None:
+        for step in view.steps[self._steps_seen :]:
+            if isinstance(step, steps.ChangeStream) and isinstance(step.action, stream_actions.Ack):
+                self._acknowledged.update((step.name, step.action.group, event) for event in step.action.ids)
+            elif isinstance(step, steps.Delete | steps.Rename | steps.Replace | steps.Consume):
+                self._unpredictable.update(step.names)
+        self._steps_seen = len(view.steps)
+
+
 def _no_group_error(key: bytes, group: bytes) -> CommandError:
     return CommandError(f"No such key '{shown(key)}' or consumer group '{shown(group)}'", "NOGROUP")
 
@@ -171,12 +210,10 @@ async def xpending(client: Client, arguments: list[bytes]) -> Reply:
         return [show_id(event), owner, max(at_ms - ms, 0), times]
 
     def listed(stream: Stream | None) -> Reply:
-        pending = _group(stream, key, name).pending
-        wanted = (
-            (event, entry)
-            for event in pending.irange(start, end)
-            if at_ms - (entry := pending[event])[1] >= idle_ms and consumer in (None, entry[0])
-        )
+        group = _group(stream, key, name)
+        owner = group if consumer is None else group.consumers.get(consumer)
+        events = () if owner is None else owner.pending.irange(start, end)
+        wanted = ((event, entry) for event in events if at_ms - (entry := group.pending[event])[1] >= idle_ms)
         return rows_reply([*islice(wanted, count)], row_of)
 
     return await read_stream(client, key, listed)

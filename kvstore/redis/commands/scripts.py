@@ -11,9 +11,11 @@ from hashlib import sha1
 from typing import Final
 
 from kvstore import limits
+from kvstore.model.features import PENDING_GUARDS
 from kvstore.redis import lua
 from kvstore.redis.command import COLLECTION_GROUPS, Client, Command, integer, upper
 from kvstore.redis.commands import databases, idioms, queue_purge, streams
+from kvstore.redis.commands.groups import ScriptAcks
 from kvstore.redis.commands.idioms import Idiom
 from kvstore.redis.transactions.view import Function, RemainingTtlNeeded, View
 from kvstore.redis.wire.error_replies import CommandError, is_refusal, too_large, wrong_number
@@ -141,6 +143,7 @@ class _ScriptCommands:
         self._view = view
         self._read_only = b"no-writes" in _flags(script)
         self._repeated: Counter[bytes] = Counter()
+        self._acks = ScriptAcks()
         self._keys = view.context.script_keys
         if self._keys is not None:
             self._keys.clear()
@@ -156,6 +159,8 @@ class _ScriptCommands:
             if command.name in _STREAM_CHANGES:
                 change = streams.xadd_in_script if command.name == "XADD" else call.function
                 call = call._replace(function=partial(_change_stream, change))
+            elif command.name == "XACK":
+                call = call._replace(function=self._acks.xack)
             while True:
                 try:
                     reply = view.resolve(view.run(call))
@@ -214,7 +219,9 @@ def _command_of(client: Client, words: list[bytes]) -> Command:
         raise CommandError("Wrong number of args calling Redis command from script")
     if command.name == "SCAN":
         return command._replace(pure=partial(databases.scan_in_script, client.services.cursors))
-    changes_group = command.group == "stream" and command.writes and command.name not in _STREAM_CHANGES
+    if command.name == "XACK" and client.services.store.machine.feature_level < PENDING_GUARDS:
+        raise CommandError(f"XACK in a script needs feature level {PENDING_GUARDS}: finish the upgrade of the cluster")
+    changes_group = command.group == "stream" and command.writes and command.name not in (*_STREAM_CHANGES, "XACK")
     if command.pure is None or command.group in ("scripting", "transactions") or changes_group:
         raise CommandError("This Redis command is not allowed from script")
     if any(len(word) > limits.VALUE_BYTES_MAX for word in words):

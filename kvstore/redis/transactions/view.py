@@ -168,7 +168,7 @@ class View:
         self._read_work = 0  # of the current command
         self._total_work = 0
         self._records: dict[bytes, Record | None] = {}
-        self._guards: dict[bytes, Guard] = {}
+        self._guards: dict[bytes | tuple[bytes, bytes], Guard] = {}  # by name; by (name, mark) for pending events
         self._unguarded: list[bytes] = []
         self._draft: Draft | None = None
         self._drafted: dict[int, StepResult] = {}
@@ -369,6 +369,11 @@ class View:
             raise CommandError("a transaction cannot read a stream after XADD with the id *")
         return stream
 
+    def was_pending(self, name: bytes, group: bytes, event: EventId) -> bool:
+        """Whether `event` was pending before all steps. The write depends on that, but not on the whole stream."""
+        guard = steps.pending_guard(name, group, event, is_pending=self._machine.streams.is_pending(name, group, event))
+        return bool(self._guards.setdefault((name, guard.mark), guard).version)
+
     def counted(self, elements: Iterable[bytes]) -> list[bytes]:
         """`elements`, counted against the bound on a reply. Raises CommandError."""
         listed = list(elements)
@@ -463,12 +468,10 @@ class View:
 
     def acknowledge(self, stream: bytes, group: bytes, events: Iterable[EventId]) -> int:
         """Acknowledge events without a step, and return how many of them were pending."""
-        existing = self._machine.streams.get(stream)
-        pending = existing.groups[group].pending if existing is not None and group in existing.groups else ()
         done = self.acknowledged.setdefault((stream, group), {})
         before = len(done)
         for event in events:
-            if event in pending:
+            if self._machine.streams.is_pending(stream, group, event):
                 done[event] = None
             else:
                 self.maybe_stale = True

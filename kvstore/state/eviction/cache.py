@@ -9,7 +9,7 @@ from kvstore.model.settings import EVICT_ANY, EVICT_VOLATILE
 from kvstore.state.deadline_index import DEADLINE_BITS, DeadlineIndex
 
 INDEX_BYTES: Final = 96
-"""The memory that a key takes in `Cache.evictable` or `Cache.spared`, in bytes. Part of the format."""
+"""The memory that a key takes in one index of a `Cache`, in bytes. Part of the format."""
 
 _VALUE_END: Final = 1 << DEADLINE_BITS
 
@@ -48,10 +48,13 @@ class Cache:
         self.protected: tuple[bytes, ...] | None = None
         """The protected prefixes that overlap the database. Computed on demand, and not in snapshots."""
 
+    def __contains__(self, name: bytes) -> bool:
+        return self.evictable.get(name) is not None or self.spared.get(name) is not None
+
     @property
     def index_bytes(self) -> int:
         """The memory of this object, in bytes."""
-        return INDEX_BYTES * (len(self.evictable) + len(self.spared))
+        return INDEX_BYTES * (len(self.evictable) + len(self.spared) + len(self.unpinned_locks))
 
     @property
     def digest(self) -> int:

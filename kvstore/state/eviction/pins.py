@@ -45,7 +45,8 @@ def pin(contents: Contents, names: Iterable[bytes]) -> None:
             index.put(contents.interned(name), with_pin(deadline))
             contents.databases.note_change(name)
         elif (cache := contents.caches.get(database)) is not None:
-            locks = cache.unpinned_locks
-            locks.put(name, contents.revision + contents.collections.version)
+            locks, before = cache.unpinned_locks, cache.index_bytes
+            locks.put(contents.interned(name), contents.revision + contents.collections.version)
             if len(locks) > _UNPINNED_LOCKS_MAX:
                 locks.pop(locks.first()[1])
+            contents.databases.add_index_bytes(database, cache.index_bytes - before)

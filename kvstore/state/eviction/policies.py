@@ -116,6 +116,7 @@ def _record_changes(contents: Contents) -> None:
         if (cache := contents.caches.get(database_of(name))) is not None:
             if cache.unpinned_locks.get(name) is not None and (_has_deadline(contents, name) or not contents.has(name)):
                 cache.unpinned_locks.pop(name)
+                contents.databases.add_index_bytes(database_of(name), -INDEX_BYTES)
                 pins.pin(contents, (name,))
             _classify(contents, cache, name, is_use=True)
     changed.clear()
@@ -138,8 +139,11 @@ def _continue_scan(contents: Contents, cache: Cache, start: bytes, bytes_max: in
 
 
 def _classify(contents: Contents, cache: Cache, name: bytes, *, is_use: bool) -> None:
+    exists = contents.has(name)
+    if growth := exists - (name in cache):
+        contents.databases.add_index_bytes(database_of(name), growth * INDEX_BYTES, is_upgrading=cache.is_upgrading)
     used = cache.remove(name)
-    if not contents.has(name):
+    if not exists:
         return
     name = contents.interned(name)
     if _is_spared(contents, cache, name):

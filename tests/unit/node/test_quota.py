@@ -6,8 +6,10 @@ Locks, protected keys and job consumers each have a reserve.
 import pytest
 
 from kvstore import limits
-from kvstore.model import commands, steps, txn_steps
+from kvstore.model import commands, steps, stream_actions, txn_steps
 from kvstore.model.commands import KEEP_LEASE
+from kvstore.model.features import FEATURE_LEVEL, LEVEL
+from kvstore.model.streams import FIRST_ID, event_id
 from kvstore.model.transactions import transaction
 from kvstore.node.alarms import Alarms
 from kvstore.node.quota import Quota
@@ -33,6 +35,7 @@ class FullStore:
         self.machine = Machine()
         jobs = batch_op(steps.Push((QUEUE,), 1, (b"job",) * 10, 0))
         setup = (
+            commands.set_setting(FEATURE_LEVEL, LEVEL),
             commands.grant(5_000),
             commands.put(b"held", b"", lease=1),
             commands.put(b"__protected__/config/", b""),
@@ -97,10 +100,10 @@ def test_full_store_admits_job_records_after_a_pop_and_pops_within_a_reserve(sto
     assert store.refusal(record_job(b"0")) is not None
     taken = 0
     while (refused := store.refusal(batch_op(POP))) is None:
-        assert store.refusal(record_job(b"%d" % taken, 3_000)) is None
+        assert store.refusal(record_job(b"%d" % taken, 2_000)) is None
         taken += 1
     assert (taken, "the reserve for consumers is used up" in refused) == (3, True)
-    assert store.refusal(record_job(b"late", 3_000)) is None
+    assert store.refusal(record_job(b"late")) is None
     assert store.refusal(commands.put(b"lock", b"", lease=1)) is None
     assert store.refusal(batch_op(steps.Delete((b"__db1__:unacked",)))) is None
     assert store.refusal(batch_op(POP)) is None
@@ -125,3 +128,91 @@ def test_full_database_refuses_only_its_own_writes(store):
     assert store.quota.level_one_put_refusal(b"k", 0) is None
     assert store.refusal(commands.delete(CACHE_KEY)) is None
     assert store.refusal(commands.put(b"__db2__:more", b"")) is None
+
+
+def admitted(store, make_op):
+    """How many of the operations `make_op(0)`, `make_op(1)`, ... are admitted before a reserve is used up."""
+    for number in range(200):
+        if (refused := store.refusal(make_op(number))) is not None:
+            assert "is used up" in refused
+            return number
+    raise AssertionError("the exemption has no bound")
+
+
+def read_new(consumer=b"c", no_ack=0):
+    return stream_actions.ReadNew(b"g", consumer, 2, 1_000, no_ack)
+
+
+def claim(number, consumer=b"c", force=0):
+    options = stream_actions.DEFAULT_CLAIM._replace(force=force)
+    return commands.consume(b"s", stream_actions.Claim(b"g", consumer, 0, (event_id(1, number),), options, 1_000))
+
+
+def reread(consumer):
+    return commands.consume(b"s", stream_actions.ReadOwn(b"g", consumer, 1, 1_000, FIRST_ID))
+
+
+@pytest.fixture
+def busy_store(store):
+    """A full store with the stream `s`, its group `g`, and one unconfirmed pop."""
+    events = [commands.stream(b"s", stream_actions.Add(event_id(1, n), b"", None, 0)) for n in range(400)]
+    group = commands.stream(b"s", stream_actions.CreateGroup(b"g", FIRST_ID, 0, 0))
+    apply(store.machine, *events, group, batch_op(steps.Push((QUEUE,), 1, (b"job",) * 200, 0), POP), clock_ms=0)
+    return store
+
+
+@pytest.mark.parametrize(
+    "make_op",
+    [
+        pytest.param(lambda n: record_job(b"%d" % n, 5_000), id="large job records"),
+        pytest.param(
+            lambda n: batch_op(steps.SetAdd((b"__db1__:set",), tuple(b"%d.%d" % (n, m) for m in range(20)))),
+            id="small members",
+        ),
+        pytest.param(lambda n: batch_op(steps.Move((QUEUE, b"__db1__:%d" % n), 0, 1)), id="moves to new lists"),
+        pytest.param(lambda n: batch_op(POP), id="unconfirmed pops"),
+        pytest.param(lambda n: commands.grant(5_000), id="leases"),
+        pytest.param(lambda n: commands.put(b"config/%d" % n, b""), id="protected keys"),
+        pytest.param(lambda n: commands.consume(b"s", read_new()), id="deliveries"),
+        pytest.param(lambda n: batch_op(steps.consume(b"s", read_new())), id="deliveries in batches"),
+        pytest.param(lambda n: claim(n, force=1), id="forced claims"),
+        pytest.param(lambda n: reread(b"%d" % n), id="new consumers"),
+    ],
+)
+def test_every_exemption_has_a_bound(busy_store, make_op):
+    before = busy_store.machine.data_bytes
+    assert admitted(busy_store, make_op) > 0
+    assert busy_store.machine.data_bytes - before < 1.6 * limits.RESERVE_BYTES_MIN
+
+
+def test_setting_bounds_creates_no_stream_in_a_full_store(busy_store):
+    bounds = stream_actions.SetBounds(10, 0, 0, 1)
+    assert busy_store.refusal(commands.stream(b"s", bounds)) is None
+    assert busy_store.refusal(commands.stream(b"new", bounds)) is not None
+
+
+def test_pending_events_can_be_finished_when_deliveries_are_refused(busy_store):
+    delivered = 2 * admitted(busy_store, lambda _: commands.consume(b"s", read_new()))
+    for op in (
+        reread(b"c"),
+        claim(0, b"successor"),
+        commands.consume(b"s", read_new(no_ack=1)),
+        commands.stream(b"s", stream_actions.DeleteConsumer(b"g", b"successor")),
+        commands.stream(b"s", stream_actions.Ack(b"g", tuple(event_id(1, n) for n in range(delivered)))),
+        commands.consume(b"s", read_new()),
+    ):
+        assert busy_store.refusal(op) is None
+
+
+def test_consumers_cannot_use_up_the_reserve_for_locks(busy_store):
+    admitted(busy_store, lambda n: record_job(b"%d" % n))
+    for _ in range(50):
+        assert busy_store.refusal(commands.put(b"lock", bytes(1_000), lease=1)) is None
+        assert busy_store.refusal(commands.delete(b"lock")) is None
+
+
+def test_popped_job_larger_than_the_reserve_can_be_recorded(store):
+    apply(store.machine, batch_op(steps.Push((QUEUE,), 0, (bytes(40_000),), 0)), clock_ms=0)
+    assert store.refusal(batch_op(POP)) is None
+    assert store.refusal(record_job(b"job", 40_000)) is None
+    assert store.refusal(record_job(b"other", 40_000)) is not None

@@ -1,0 +1,100 @@
+"""The last guard against the kernel's out-of-memory killer. The quota uses estimates; this uses the kernel's figures.
+
+MG1. A node is low on memory when less than a margin is available under one of its limits: `memory_bytes_max`, a control
+     group's, or the machine's. Writes that add data are then refused (`kvstore.node.low_memory`).
+MG2. A limit is ignored while the node itself uses only a small share of it. Other programs have caused the shortage,
+     and stopping the cluster's writes would not end it.
+MG3. A process keeps much of the memory that deletes have freed, and reuses it. So writes also resume while the data is
+     clearly smaller than when memory ran low, unless the available memory falls further or is almost gone.
+"""
+
+import asyncio
+import math
+import os
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
+
+from kvstore import limits
+from kvstore.node.node import Node
+from kvstore.node.quota import format_mib
+from kvstore.runtime import memory
+from kvstore.runtime.memory import MemoryLimit
+
+
+class _Shortage(NamedTuple):
+    """The figures at the last significant fall of the available memory."""
+
+    available_bytes: int
+    data_bytes: int
+
+
+def _margin_bytes(limit: MemoryLimit) -> int:
+    return min(int(limit.total_bytes * limits.MEMORY_MARGIN_SHARE), limits.MEMORY_MARGIN_BYTES_MAX)
+
+
+def tightest_limit(candidates: Iterable[MemoryLimit], resident_bytes: int) -> MemoryLimit | None:
+    """The limit that is nearest to its margin, among those that apply to a node of `resident_bytes` (MG2)."""
+    relevant = (each for each in candidates if resident_bytes >= each.total_bytes * limits.MEMORY_OWN_SHARE_MIN)
+    return min(relevant, key=lambda limit: limit.available_bytes - _margin_bytes(limit), default=None)
+
+
+class ShortageDetector:
+    """Decides from periodic measurements whether the data may grow (MG1, MG3)."""
+
+    def __init__(self) -> None:
+        self._shortage: _Shortage | None = None
+
+    def is_low(self, limit: MemoryLimit | None, data_bytes: int) -> bool:
+        """Record a measurement, and return whether writes that add data must be refused."""
+        if limit is None or limit.available_bytes >= _margin_bytes(limit):
+            self._shortage = None
+            return False
+        step_bytes = _margin_bytes(limit) * limits.MEMORY_MARGIN_STEP_SHARE
+        if self._shortage is None or limit.available_bytes < self._shortage.available_bytes - step_bytes:
+            self._shortage = _Shortage(limit.available_bytes, data_bytes)
+        return limit.available_bytes < step_bytes or data_bytes > self._shortage.data_bytes - step_bytes
+
+
+class MemoryGuard:
+    """Measures a node's memory. `bytes_max` is its setting `memory_bytes_max`; `workers` returns their process ids."""
+
+    def __init__(self, node: Node, bytes_max: int, workers: Callable[[], Iterable[int]]) -> None:
+        self._node = node
+        self._bytes_max = bytes_max
+        self._workers = workers
+
+    def resident_bytes(self) -> int:
+        """The memory of the node and its workers."""
+        return sum(map(memory.resident_bytes, (os.getpid(), *self._workers())))
+
+    def current_limits(self) -> list[MemoryLimit]:
+        """All limits of the node, as they are now."""
+        found = memory.system_limits()
+        if self._bytes_max:
+            available = max(self._bytes_max - self.resident_bytes(), 0)
+            found.append(MemoryLimit("'memory_bytes_max'", self._bytes_max, available))
+        return found
+
+    async def run(self) -> None:
+        """Measure and report until cancelled."""
+        detector, now = ShortageDetector(), asyncio.get_running_loop().time
+        lowest_bytes, read_at, trim_at = 0, -math.inf, -math.inf
+        while True:
+            await asyncio.sleep(limits.MEMORY_CHECK_S)
+            resident, limit = self.resident_bytes(), None
+            # A small node reads the system's figures rarely, only to notice that a limit was lowered.
+            if resident >= lowest_bytes * limits.MEMORY_OWN_SHARE_MIN or now() >= read_at:
+                found, read_at = self.current_limits(), now() + limits.MEMORY_LIMITS_REREAD_S
+                lowest_bytes, limit = min(each.total_bytes for each in found), tightest_limit(found, resident)
+            is_low = detector.is_low(limit, self._node.machine.data_bytes)
+            await self._node.low_memory.report(_describe(limit, resident) if is_low and limit else None)
+            if is_low and now() >= trim_at:  # freed buffers may be all that is missing
+                await memory.trim_heap()
+                trim_at = now() + limits.LOW_MEMORY_TRIM_S
+
+
+def _describe(limit: MemoryLimit, resident_bytes: int) -> str:
+    return (
+        f"the node uses {format_mib(resident_bytes)} of memory; {limit.source} allows {format_mib(limit.total_bytes)}, "
+        f"of which {format_mib(limit.available_bytes)} are available"
+    )

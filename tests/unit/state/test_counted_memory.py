@@ -1,0 +1,165 @@
+"""The bytes that the state counts agree with the memory that its objects take, and an upgrade changes no count."""
+
+import gc
+import sys
+from array import array
+from collections import Counter, deque
+from types import FunctionType, ModuleType
+
+import pytest
+from sortedcontainers import SortedList
+
+from kvstore.model import commands
+from kvstore.model.features import FEATURE_LEVEL, OVERHEAD_COUNTS
+from kvstore.state import changes, scan_index
+from tests.support.store.growth import GROWTH, add_event, cache, create_group, delete, deliver, expire, key, push, run
+from tests.support.store.machines import load, with_settings
+
+FACTOR = 1.5
+# Empty containers keep some room, and a few objects exist once.
+TOLERANCE_BYTES = 4_000
+CONTAINERS = (dict, list, set, deque, array, bytearray, SortedList)
+
+# Containers that no row of GROWTH fills, and why they need none.
+BOUNDED = {
+    "Auth.keys": "two signing keys",
+    "Auth._rights": "a cache with one entry for each user, emptied by every change",
+    "Collections.filled": "emptied after each entry",
+    "Collections.published": "emptied after each entry",
+    "Streams.appended": "emptied after each entry",
+    "DatabaseSizes.changed": "emptied after each entry",
+    "Streams._changed": "emptied whenever the digest is read",
+    "Collections.handout_bytes": "one number for each database",
+    "DatabaseSizes.bytes": "one number for each database",
+    "DatabaseSizes.overhead": "one number for each database",
+    "DatabaseSizes.uncounted": "one number for each database",
+    "DeadlineIndex.counts": "one number for each database",
+    "Contents._bounds": "one row for each database",
+    "Contents.caches": "one for each database",
+    "Contents.settings": "a fixed set of names",
+    "ClockSteps.back": "the last 64 corrections of the clock",
+    "Deadlines._ended": "one row for each outage of the cluster",
+}
+
+
+def reachable(roots, seen):
+    """The objects that `roots` keep alive, except those whose ids are in `seen`. Adds their ids to it."""
+    stack = list(roots)
+    while stack:
+        each = stack.pop()
+        if id(each) not in seen and not isinstance(each, type | ModuleType | FunctionType):
+            seen.add(id(each))
+            yield each
+            stack += gc.get_referents(each)
+            if isinstance(each, dict):
+                stack += dict.keys(each)  # the collector skips keys that are strings
+
+
+def measured(machine, table):
+    """The memory of a table's objects, in the allocator's units. "data" is whatever belongs to no other table."""
+    contents = machine._contents
+    roots = {
+        "history": [contents.history],
+        "tombstones": [contents.tombstones, contents.collections._deleted],
+        "sessions": [contents.sessions],
+        "idempotency_keys": [contents.idempotency_keys],
+        "hint_results": [contents.origins],
+        "auth": [contents.auth],
+    }
+    assert {"data", *roots} == set(machine.memory_by_table())
+    others = {id(root) for name in roots if name != table for root in roots[name]}
+    return sum(-(-sys.getsizeof(each) // 16) * 16 for each in reachable(roots.get(table, [contents]), others))
+
+
+@pytest.mark.parametrize("count", [300, *(pytest.param(count, marks=pytest.mark.long) for count in (450, 700, 1_000))])
+@pytest.mark.parametrize("name", GROWTH)
+def test_counted_bytes_agree_with_measured_memory(name, count):
+    row = GROWTH[name]
+    machine = row.start()
+    counted_before, measured_before = machine.memory_by_table()[row.table], measured(machine, row.table)
+
+    def compare(state, phase):
+        counted = state.memory_by_table()[row.table] - counted_before
+        actual = measured(state, row.table) - measured_before
+        assert actual <= FACTOR * counted + TOLERANCE_BYTES, phase
+        assert counted <= (row.overestimate or FACTOR) * actual + TOLERANCE_BYTES, phase
+        return actual
+
+    run(machine, map(row.add, range(count)))
+    assert compare(machine, "grown") > 4 * TOLERANCE_BYTES
+    loaded = load(machine.snapshot())
+    assert loaded.memory_by_table() == machine.memory_by_table()
+    assert loaded.database_bytes(1) == machine.database_bytes(1)
+    compare(loaded, "loaded")
+    if row.remove is not None:
+        run(machine, map(row.remove, range(count * 9 // 10)))
+        compare(machine, "trimmed")
+        run(machine, map(row.remove, range(count * 9 // 10, count)))
+        assert compare(machine, "deleted") < 2 * TOLERANCE_BYTES
+
+
+def table_lengths(machine):
+    """The total length of each attribute of the state's classes that holds a container or another sized table."""
+    lengths = Counter()
+    for each in reachable([machine._contents], set()):
+        if type(each).__module__.startswith("kvstore.") and not isinstance(each, (*CONTAINERS, tuple)):
+            slots = [slot for cls in type(each).__mro__ for slot in getattr(cls, "__slots__", ())]
+            for attribute in (*slots, *getattr(each, "__dict__", ())):
+                value = getattr(each, attribute, None)
+                is_table = type(value).__module__.startswith("kvstore.") and hasattr(value, "__len__")
+                if isinstance(value, CONTAINERS) or (is_table and not isinstance(value, tuple)):
+                    lengths[f"{type(each).__name__}.{attribute}"] += len(value)
+    return lengths
+
+
+def test_every_table_of_the_state_has_a_row():
+    tables, grown = set(), set()
+    for name, row in GROWTH.items():
+        machine = row.start()
+        before = table_lengths(machine)
+        run(machine, map(row.add, range(scan_index.UNINDEXED_MEMBERS_MAX + 1 if name == "members of a set" else 3)))
+        after = table_lengths(machine)
+        tables |= set(after)
+        grown |= set(after - before)
+    assert tables - grown == set(BOUNDED), "add a row to GROWTH that fills the new table"
+
+
+def test_tombstones_of_long_keys_are_bounded_in_bytes_from_level_9(monkeypatch):
+    monkeypatch.setattr(changes, "_TOMBSTONE_KEYS_BYTES_MIN", 0)
+    machine = with_settings(GROWTH["strings"]._replace(level=8).start(), tombstones_max=300)
+    run(machine, ([commands.put(key(n, 2_552), b""), delete(n, 2_552)] for n in range(50)))
+    assert machine.tombstone_count == 50
+    run(machine, [commands.set_setting(FEATURE_LEVEL, 9)])
+    run(machine, ([commands.put(key(n, 2_552), b""), delete(n, 2_552)] for n in range(50, 100)))
+    assert 15 <= machine.tombstone_count <= 30
+
+
+@pytest.fixture
+def nearly_full():
+    """A state at level 8 whose database 1 evicts, and is one byte below its bound."""
+    machine = GROWTH["lists"]._replace(level=8, setup=cache(1)).start()
+    run(machine, [create_group(), add_event(b"in database 0")])
+    run(machine, ([push(key(n), bytes(200)), expire(key(n)), *deliver(n, b"c")] for n in range(50)))
+    run(machine, [commands.set_setting("db1_bytes_max", machine.database_bytes(1) + 1)])
+    return machine
+
+
+def test_upgrade_neither_raises_a_count_nor_evicts(nearly_full):
+    machine = nearly_full
+    sizes = (50 * 973 + 80, 50 * 973)  # as release 0.11.0 counts
+    assert (machine.data_bytes, machine.database_bytes(1)) == sizes
+    run(machine, [commands.set_setting(FEATURE_LEVEL, OVERHEAD_COUNTS)])
+    for state in (load(machine.snapshot()), machine):
+        run(state, [commands.open_session()] * 30)
+        assert (state.data_bytes, state.database_bytes(1)) == sizes
+        assert (len(state.collections), state.full_databases()) == (50, {})
+        assert state.data_bytes + state.uncounted_bytes == state.memory_by_table()["data"] > 1.8 * state.data_bytes
+
+
+def test_overhead_from_before_the_upgrade_is_exempt_only_until_it_is_freed(nearly_full):
+    machine = nearly_full
+    run(machine, [commands.set_setting(FEATURE_LEVEL, OVERHEAD_COUNTS), commands.set_setting("db1_bytes_max", 0)])
+    exempt = machine.uncounted_bytes
+    run(machine, map(delete, range(50)))
+    run(machine, (push(key(n), b"") for n in range(50)))
+    assert exempt - machine.uncounted_bytes == 50 * machine.collections.get(key(0)).overhead_bytes
