@@ -1,11 +1,12 @@
 """Every way in which a write can go unacknowledged, with the outcome to report and the reason for it.
-The only place where a cause is mapped to an outcome. `python -m kvstore.write_failures` prints the table as
+`python -m kvstore.write_failures` prints the table as
 docs/internals/consistency.md shows it.
 """
 
 from typing import Any, Final, NamedTuple
 
 from kvstore.errors import (
+    AuthChanged,
     DeadlineExceeded,
     Discarded,
     InternalError,
@@ -13,9 +14,11 @@ from kvstore.errors import (
     MembersUnreachable,
     NoLeader,
     NoQuorum,
+    NotAVoter,
     Outcome,
     Overloaded,
     StorageFull,
+    UpgradeIncomplete,
 )
 
 
@@ -56,7 +59,22 @@ NOT_TAKEN: Final = WriteFailure(
     "the leader did not take it into its log in time",
     "it was withdrawn before any leader appended it",
 )
+LEVEL_TOO_LOW: Final = WriteFailure(
+    UpgradeIncomplete,
+    "not_applied",
+    "it needs a higher feature level, and a member is too old, holds the level or cannot be reached",
+    "it is refused before it is appended",
+)
+NOT_A_VOTER: Final = WriteFailure(
+    NotAVoter, "not_applied", "level one, and the node is a learner or was removed", "it is refused before it is stored"
+)
 # Appended by a leader.
+AUTH_CHANGED: Final = WriteFailure(
+    AuthChanged,
+    "not_applied",
+    "users or roles kept changing, or auth was enabled meanwhile",
+    "every member skips a write that was authorized by outdated permissions",
+)
 REPLACED: Final = WriteFailure(
     Discarded,
     "not_applied",
@@ -131,6 +149,9 @@ FAILURES: Final = (
     STORAGE_FULL,
     DATA_FULL,
     NOT_TAKEN,
+    LEVEL_TOO_LOW,
+    NOT_A_VOTER,
+    AUTH_CHANGED,
     REPLACED,
     OVERWRITTEN,
     COVERED,

@@ -57,12 +57,10 @@ COMMANDS: Final[dict[str, Entry]] = {
     "token": Entry("kvcli.commands.auth:token", "Get a token for a user and a password.", "Access"),
     "cert": Entry("kvcli.commands.cert:cert", "Create certificates for nodes and clients.", "Access"),
     "keyring": Entry("kvcli.commands.keyring:keyring", "Create and rotate keys for encryption at rest.", "Access"),
-    "demo": Entry("kvcli.commands.demo:demo", "Demonstrate rolling deployments under load.", "Try out"),
+    "demo": Entry("kvcli.commands.demo:demo", "Demonstrate rolling deployments under load.", "Try out", brief=True),
     "bench": Entry("kvcli.commands.bench:bench", "Measure the speed of a running cluster.", "Try out", brief=True),
     "chaos": Entry("kvcli.commands.chaos:chaos", "Inject faults and check the guarantees.", "Try out"),
-    "odds": Entry(
-        "kvcli.commands.odds:odds", "Estimate the availability of a cluster of n nodes.", "Try out", brief=True
-    ),
+    "odds": Entry("kvcli.commands.odds:odds", "Estimate the availability of a cluster of n nodes.", "Try out"),
     "completion": Entry(
         "kvcli.commands.completion:completion", "Print a completion script for bash, zsh or fish.", "This tool"
     ),

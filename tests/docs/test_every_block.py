@@ -23,6 +23,7 @@ NOTHING_TO_RUN = {"text", "diagram"}
 # (page, language) -> the test that runs such blocks of it
 TEST_FILE_BY_PAGE = {
     ("README.md", "sh"): "tests/e2e/manual/test_readme.py",
+    ("README.md", "console"): "tests/e2e/manual/test_readme.py",
     ("README.md", "python"): "tests/e2e/manual/test_readme.py",
     ("docs/internals/availability.md", "python"): "tests/docs/test_pages.py",
     ("docs/internals/availability.md", "console"): "tests/docs/test_pages.py",
@@ -63,6 +64,7 @@ TEST_FILE_BY_PAGE = {
     ("docs/guides/python-client.md", "python"): "tests/e2e/manual/test_python_client_pages.py",
     ("docs/guides/python-coordination.md", "python"): "tests/e2e/manual/test_python_client_pages.py",
     ("docs/guides/python-connections.md", "python"): "tests/e2e/manual/test_python_client_pages.py",
+    ("docs/guides/python-tables.md", "python"): "tests/e2e/manual/test_python_client_pages.py",
     ("docs/reference/python-api.md", "python"): "tests/docs/test_client_reference.py",
     ("docs/guides/django.md", "python"): "tests/e2e/manual/test_application_guides.py",
     ("docs/guides/fastapi.md", "python"): "tests/e2e/manual/test_application_guides.py",

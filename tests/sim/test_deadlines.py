@@ -110,6 +110,22 @@ def test_wall_clocks_that_are_wrong_at_a_restart_can_be_corrected(cluster):
     assert 0 <= remaining_s(cluster, b"k") - (due - cluster.time.now) < 3
 
 
+@pytest.mark.parametrize(("corrected_while_running", "early_s"), [(False, 1_800), (True, 0)])
+def test_slow_wall_clocks_shorten_ttls_only_if_a_restart_corrects_them(cluster, corrected_while_running, early_s):
+    def set_clocks(by_ms):
+        for name in NODES:
+            cluster.jump_clock(name, by_ms)
+        cluster.run_for(limits.EXPIRY_CLOCK_LOG_S + 5)
+
+    set_clocks(-HOUR_MS // 2)
+    due = set_keys(cluster, HOUR_MS, b"k")
+    if corrected_while_running:
+        set_clocks(HOUR_MS // 2)
+    restart_all(cluster, wall_ms=0 if corrected_while_running else HOUR_MS // 2)
+    cluster.run_for(limits.EXPIRY_CLOCK_LOG_S + 1)
+    assert remaining_s(cluster, b"k") == pytest.approx(due - cluster.time.now - early_s, abs=3)
+
+
 def test_surviving_node_follows_clock_of_restarted_majority(cluster):
     """The surviving node's estimate of the expiry clock is ahead by the downtime.
 

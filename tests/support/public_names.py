@@ -2,7 +2,8 @@
 
 Each kind of name is a table that maps a name to words describing its use (see
 `tests/unit/project/test_public_names.py`). The released tables are in `tests/golden/public/`. `python -m
-tests.support.public_names` adds new names to them and keeps the existing ones. Run it only when a version is released.
+tests.support.public_names` adds the names that the manual documents, and keeps the existing ones. Run it only when a
+version is released.
 """
 
 import ast
@@ -30,11 +31,12 @@ from kvcli.reference import walk
 from kvstore.client import config as client_config
 from kvstore.config.settings import SETTINGS
 from kvstore.http import openapi
-from kvstore.model.settings import CLUSTER_SETTING_BOUNDS
+from kvstore.model.settings import ALL_SETTING_BOUNDS
 from kvstore.redis import RedisServer
 from kvstore.redis.commands import COMMANDS
 from kvstore.telemetry.metric_table import ROWS
 from kvstore.telemetry.metrics import Metrics
+from tests.support import pages
 from tests.support.servers.memory_store import MemoryStore
 
 GOLDEN = Path(__file__).resolve().parents[1] / "golden" / "public"
@@ -391,7 +393,7 @@ def settings() -> Table:
         words |= {"many"} if row.repeatable else {"switch"} if row.is_switch else set()
         found[f"[serve] {row.name}"] = frozenset(words | {f"takes {choice}" for choice in row.choices})
     found |= {f"[client] {name}": frozenset() for name in client_config.NAMES}
-    return found | {f"cluster {name}": frozenset() for name in CLUSTER_SETTING_BOUNDS}
+    return found | {f"cluster {name}": frozenset() for name in ALL_SETTING_BOUNDS}
 
 
 def metrics() -> Table:
@@ -490,13 +492,27 @@ def _with_variants(table: Table) -> Table:
     return dict.fromkeys(found, frozenset()) | table
 
 
+def documented(table: Table, manual: str) -> Table:
+    """The Python names of which every part occurs in the code spans or blocks of `manual`, or in its headings. Of the
+    constants in `kvstore.limits`, none is added: the manual gives their values, not their names.
+    """
+    code = re.findall(r"(?ms)^```.*?^```|`[^`\n]+`|^#+ [\w.]+$", manual)
+    words = set(re.findall(r"\w+", " ".join(code))) | SPECIAL_METHODS
+    return {
+        name: use
+        for name, use in table.items()
+        if set(re.findall(r"\w+", name)) <= words and not name.startswith("kvstore.limits.")
+    }
+
+
 def main() -> None:
     """Add new names to the released tables, leaving the existing ones unchanged."""
-    GOLDEN.mkdir(exist_ok=True)
+    manual = "\n".join(pages.read(name) for name in pages.names() if name.startswith("docs/"))
     for kind, read in TABLES.items():
-        path = GOLDEN / f"{kind}.txt"
-        now = python(everything=False) if read is python else read()
-        path.write_text(text(now | (released(kind) if path.exists() else {})), encoding="utf-8")
+        # The reference pages of the other kinds are generated, and so have every name.
+        now = documented(python(everything=False), manual) if read is python else read()
+        (GOLDEN / f"{kind}.txt").write_text(text(now | released(kind)), encoding="utf-8")
+    (GOLDEN / "VERSION").write_text(f"{kvstore.__version__}\n", encoding="utf-8")
 
 
 if __name__ == "__main__":

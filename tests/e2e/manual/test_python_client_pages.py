@@ -16,7 +16,7 @@ from kvstore.errors import KvError, LocalError
 from tests.support.commands import ROOT
 from tests.support.pages import blocks, read
 
-PAGES = [f"docs/guides/python-{topic}.md" for topic in ("client", "coordination", "connections")]
+PAGES = [f"docs/guides/python-{topic}.md" for topic in ("client", "coordination", "connections", "tables")]
 ADDRESS = '"http://127.0.0.1:8480"'
 
 

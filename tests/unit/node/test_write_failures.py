@@ -20,6 +20,11 @@ def test_every_failure_of_the_module_is_in_the_table() -> None:
     assert {failure.what for failure in FAILURES} == {failure.what for failure in named}
 
 
+def test_every_kind_of_unavailability_is_in_the_table() -> None:
+    kinds = {kind for kind in Unavailable.__subclasses__() if kind.__module__ == Unavailable.__module__}
+    assert kinds <= {failure.error for failure in FAILURES}
+
+
 @pytest.mark.parametrize("failure", FAILURES, ids=lambda failure: failure.what)
 def test_each_outcome_has_its_matching_status(failure: WriteFailure) -> None:
     """503, 507 and 429 promise that nothing was applied, so the write may be sent again. 500 and 504 do not."""

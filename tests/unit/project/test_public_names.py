@@ -13,9 +13,10 @@ from pathlib import Path
 
 import pytest
 
+from kvstore import __version__
 from tests.support import pages
 from tests.support.commands import ROOT
-from tests.support.public_names import MODULES, TABLES, Table, parse, released, text
+from tests.support.public_names import GOLDEN, MODULES, TABLES, Table, documented, parse, released, text
 
 FAILURE_ADVICE = (
     "A released name must stay as an alias, and be used as before; do not change tests/golden/public/ instead."
@@ -190,7 +191,17 @@ def test_responses_may_only_gain_fields() -> None:
     )
 
 
+def test_only_documented_names_are_added() -> None:
+    names = ["kvstore.client.Client.put", "kvstore.client.Client.inner", "kvstore.client.Pool.put", "kvstore.limits.A"]
+    manual = "The inner Pool of `kvstore.client`, and `limits.A`.\n### Client.put\n"
+    assert list(documented(dict.fromkeys(names, frozenset()), manual)) == names[:1]
+
+
 # -- the product
+
+
+def test_the_names_of_this_version_are_recorded() -> None:
+    assert (GOLDEN / "VERSION").read_text().strip() == __version__, "run: python -m tests.support.public_names"
 
 
 @pytest.mark.parametrize("kind", TABLES)
