@@ -122,9 +122,12 @@ TURN_ITEMS_MAX: Final = 2_048
 SLICE_ITEMS_MAX: Final = 512
 SLICE_SMALL_ITEMS_MAX: Final = 64
 SLICE_ITEM_BYTES: Final = 1_024
-# During a long turn a node sends keepalives: the CPU time between two checks, and the turn after which it stops.
-BUSY_CHECK_CPU_S: Final = 0.01
+# Busy reports: how long after a peer's last Raft message they count, and how often they are sent.
 BUSY_TURN_S_MAX: Final = 30.0
+BUSY_REPORTS_PER_TIMEOUT_MIN: Final = 6
+BUSY_REPORT_INTERVAL_S_MAX: Final = 0.05
+BUSY_REPORTER_RESTART_S: Final = 1.0
+BUSY_REPORTER_MESSAGE_BYTES_MAX: Final = 65_536
 # The cycle collector's scans of new objects.
 GC_INTERVAL_S: Final = 0.2
 GC_NEW_OBJECTS_MIN: Final = 2_000  # fewer are not scanned yet
@@ -408,9 +411,8 @@ PEER_NEXT_ADDRESS_S: Final = 0.25
 PEER_REDIAL_S_MIN: Final = 0.02
 PEER_REDIAL_S_MAX: Final = 0.5
 PEER_SILENCE_S_MAX: Final = 5
-# An announced stall of a peer: how long it counts as alive, and how long it waits for the announcement to be sent.
+# How long a member of release 0.11 counts as alive after it has announced a pause.
 PEER_PAUSE_S_MAX: Final = 10.0
-PEER_PAUSE_FLUSH_S_MAX: Final = 1.0
 INBOX_MESSAGES_MAX: Final = 8_192
 CALLS_SERVED_MAX: Final = 8_192
 
@@ -418,6 +420,7 @@ CALLS_SERVED_MAX: Final = 8_192
 TLS_HANDSHAKE_S_MAX: Final = 5.0
 TLS_HANDSHAKE_BYTES_MAX: Final = 256 << 10
 TLS_HANDSHAKES_PENDING_MAX: Final = 256
+TLS_HANDSHAKE_ITEMS: Final = 512  # its share of TURN_ITEMS_MAX: a signature takes up to 10 ms
 TLS_REFUSAL_S_MAX: Final = 1.0
 TLS_CLOSE_S_MAX: Final = 1.0
 TLS_RECORD_BYTES: Final = 16 << 10

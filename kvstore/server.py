@@ -46,7 +46,7 @@ from kvstore.node.recovery.foreign_data import refuse_foreign_data
 from kvstore.raft.context import RaftSettings
 from kvstore.redis import RedisServer
 from kvstore.runtime import garbage, memory, monitoring, protocols, reachability, systemd
-from kvstore.runtime.keepalives import BusyKeepalives
+from kvstore.runtime.busy_reporter import BusyReporter
 from kvstore.runtime.loop_lag import LoopLag
 from kvstore.runtime.memory_guard import MemoryGuard
 from kvstore.runtime.monitoring import Monitor
@@ -167,7 +167,6 @@ class Server:
         self._protocols: dict[str, protocols.ProtocolServer] = {}
         self._workers: Pool | None = None
         self._node: Node
-        self._transport: PeerTransport
 
     async def start(self) -> None:
         """Opens the data directory, listens, and joins the peers. Raises CorruptData or OSError."""
@@ -322,7 +321,7 @@ class Server:
             hello = hello._replace(
                 redis=str(redis.sentinel.address), sentinel=str(redis.sentinel.sentinel_address or "")
             )
-        transport = self._transport = PeerTransport(
+        transport = PeerTransport(
             hello=hello,
             cluster_id=identity.cluster_id,
             events=node,
@@ -345,6 +344,14 @@ class Server:
         self._closers.append(transport.close)
         await peers.start(transport)
         self._closers.append(peers.close)
+        self._start_busy_reporter(transport, tls)
+
+    def _start_busy_reporter(self, transport: PeerTransport, tls: CertificateReloader | None) -> None:
+        reports, files = self._node.engine.busy_reports, None if tls is None else tls.files
+        reporter = BusyReporter(reports, transport, files, self._config.election_ms_min / 1000)
+        reporter.start()
+        self._closers.append(reporter.close)
+        monitoring.publish_busy_reports(self._metrics, reporter, reports)
 
     def _start_background_work(self, identity: Identity, vault: Vault, tls: CertificateReloader | None) -> None:
         node = self._node
@@ -387,21 +394,11 @@ class Server:
             self._loop.add_signal_handler(number, self._stop, EXIT_OK)
         self._loop.add_signal_handler(signal.SIGHUP, self._reload)
         sys.setswitchinterval(SWITCH_S)
-        heartbeat_s = self._config.heartbeat_ms / 1000
         garbage.raise_threshold()
         collector = garbage.GarbageCollector(
             self._memory_bytes(), self._used_bytes, lambda: self._node.failed_write_bytes
         )
-        self._run_until_closed(collector.run(lambda: self._transport.paused(heartbeat_s / 2)))
-        keepalives = BusyKeepalives(self._loop, SystemClock().monotonic, heartbeat_s, self._on_long_turn)
-        keepalives.start()
-        self._closers.append(keepalives.close)
-
-    def _on_long_turn(self) -> None:
-        """A leader also sends its commit index, so that its followers apply a long entry with it, and not after it."""
-        for name in self._node.engine.configuration.names:
-            self._node.engine.send_commit(name)
-        self._transport.send_keepalives()
+        self._run_until_closed(collector.run())
 
     def _reload(self) -> None:
         log.info("reads_files_anew", advice="certificates and keys alone; for other settings restart the node")

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from typing import Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
-from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
 from kvstore.etcd.errors import Code
@@ -57,9 +56,7 @@ class EtcdMetrics(Collector):
 
     async def exposition(self, accept: str) -> tuple[bytes, str]:
         """All samples in the text format that `accept` prefers, and its content type."""
-        await self._metrics.refresh()
-        encode, content_type = choose_encoder(accept)
-        return encode(self), content_type
+        return await self._metrics.scrape(accept, self)
 
     def collect(self) -> Iterator[Metric]:
         for family in self._metrics.registry.collect():

@@ -178,8 +178,7 @@ METRICS: Final = Operation(
 async def metrics(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """All metrics, as Prometheus reads them."""
     parse.no_options(query)
-    await services.metrics.refresh()
-    body, kind = services.metrics.exposition(request.headers.get(hdrs.ACCEPT, ""))
+    body, kind = await services.metrics.scrape(request.headers.get(hdrs.ACCEPT, ""))
     return Answer(200, content_type(kind), body)
 
 
@@ -204,9 +203,12 @@ RECENT_METRICS: Final = Operation(
 async def recent_metrics(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """This node's metrics for the charts of the web page, every ten seconds for fifteen minutes."""
     parse.no_options(query)
-    samples = [MetricsSample(*each) for each in await services.metrics.recent_samples()]
     offer = structured_offer(request)
-    return Answer(200, content_type(offer), encode(RecentMetrics(samples), offer))
+
+    async def render() -> bytes:
+        return encode(RecentMetrics([MetricsSample(*each) for each in await services.metrics.recent_samples()]), offer)
+
+    return Answer(200, content_type(offer), await services.metrics.pages.get((RecentMetrics, offer), render))
 
 
 # Handlers of the replicated settings.

@@ -73,7 +73,7 @@ from kvstore.storage.snapshots import SnapshotInfo
 from kvstore.telemetry.protocol_trace import ProtocolTrace
 from kvstore.telemetry.slow_requests import SlowRequests
 from kvstore.transport.interfaces import Peer, Transport
-from kvstore.transport.messages import CALLS, Call, Message, Return
+from kvstore.transport.messages import CALLS, Busy, Call, Message, Return
 from kvstore.util.clock import Clock
 
 log = structlog.get_logger()
@@ -525,6 +525,8 @@ class Node(AppliedState):
 
     def apply(self, index: int, term: int, command: bytes) -> Any:
         """Applies one log entry."""
+        if self._proposals.has_long_entry and (lead := self.engine.leadership) is not None:
+            lead.flush_commit()  # so that the followers apply it at the same time, and not afterwards
         try:
             decoded = commands.decode(command)
             results = self.machine.apply(index, term, decoded)
@@ -694,5 +696,6 @@ class Node(AppliedState):
         """Handle a message from a peer. A node that is fenced (barred from serving) takes no part in consensus."""
         if self.fence.reason is not None and not isinstance(message, Call | Return):
             return
-        self._leaders.on_message(name)
+        if type(message) is not Busy:  # a report must not count for readiness
+            self._leaders.on_message(name)
         self.engine.peer_message(name, message, more)

@@ -83,7 +83,8 @@ class Elections:
     def __init__(self, context: Context, first_election: FirstElection) -> None:
         self._context = context
         self._first_election = first_election
-        self._leader_contact_s = float("-inf")
+        self.leader_message_s = float("-inf")
+        self._leader_contact_s = float("-inf")  # the same, or a later busy report
         self._pre_votes: set[str] = set()
         self._pre_term = 0
         self._pre_vote_won = False
@@ -97,13 +98,18 @@ class Elections:
 
     def on_leader_message(self) -> None:
         """Record contact with the current leader, and abandon any pre-vote (R7, R8)."""
-        self._leader_contact_s = self._context.now_s
+        self._leader_contact_s = self.leader_message_s = self._context.now_s
         self._pre_votes.clear()
         self._pre_vote_won = self._deferred = False
 
+    def on_leader_busy(self) -> None:
+        """Neither campaign nor vote for another election timeout, because the leader is in a long turn (R17)."""
+        self._leader_contact_s = self._context.now_s
+        self._context.core.postpone_election()
+
     def on_leader_disconnected(self) -> None:
         """Handle the leader closing its connection: campaign soon, without waiting for the election timeout."""
-        self._leader_contact_s = float("-inf")
+        self._leader_contact_s = self.leader_message_s = float("-inf")
         self._context.core.hasten_election(2 * self._context.settings.heartbeat_s)
 
     def on_founders_connected(self) -> None:

@@ -13,6 +13,7 @@ from kvstore import limits
 from kvstore.errors import NoLeader
 from kvstore.raft import rules
 from kvstore.raft.context import Context
+from kvstore.raft.core import LEADER
 from kvstore.raft.interfaces import Backlog, DoneCallback, ReadCallback
 from kvstore.raft.progress import Progress, SnapshotTransfer
 from kvstore.raft.reads import ReadRounds
@@ -165,8 +166,13 @@ class Leadership:
         return self._context.now_s - self.progress[peer].last_reply_s
 
     def silence_s(self, peer: str) -> float:
-        """Seconds since the last reply or keepalive from `peer`, not counting time in which this leader was stalled."""
+        """Seconds since the last reply or keepalive from `peer`, not counting time in which either node was busy."""
         return self._context.now_s - self.progress[peer].silent_since_s
+
+    def busy_followers(self) -> list[str]:
+        """The followers that are in a long turn: their latest busy report is recent, and newer than their replies."""
+        since_s = self._context.now_s - self._context.settings.election_s_min
+        return [peer for peer, each in self._followers if each.busy_s > max(since_s, each.last_message_s)]
 
     def has_replied_since(self, peer: str, since_s: float) -> bool:
         """Whether the member `peer` has replied to an append that was sent after the monotonic time `since_s`.
@@ -179,12 +185,12 @@ class Leadership:
     def has_late_replies(self, late_s: float) -> bool:
         """Whether a majority has answered no message of the last `late_s`, although the load is light.
 
-        It is not light if much is uncommitted, or if keepalives show bulk data or a busy follower (R15).
+        It is not light if much is uncommitted, if keepalives show bulk data (R15), or if a voter is busy (R17).
         """
         context = self._context
         since_s = context.now_s - late_s
         confirmed_s = self._majority_contact_time_s(map(_get_confirmed_s, self._voters))
-        if max(confirmed_s, self._keepalive_received_s) >= since_s:
+        if max(confirmed_s, self._keepalive_received_s, *(each.busy_s for each in self._voters)) >= since_s:
             return False
         return context.journal.bytes_since(context.core.commit_index) <= limits.LIGHT_LOAD_BYTES_MAX
 
@@ -370,6 +376,14 @@ class Leadership:
             self.send_commit_at = 0.0
             return True
         return False
+
+    def flush_commit(self) -> None:
+        """Send every follower the commit index before this call returns, because a long turn may follow."""
+        core = self._context.core
+        if core.role == LEADER and core.term == self.term:  # it may have been deposed earlier in this step
+            for peer, _ in self._followers:
+                self._send_commit_notice(peer)
+                self._context.transport.flush(peer)
 
     def _send_commit_notice(self, peer: str) -> None:
         """Send `peer` an empty append with the current commit index, unless that index was already sent to it.

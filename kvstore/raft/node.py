@@ -1,6 +1,6 @@
 """One member of the Raft group. It connects PySyncObj, the journal and the network, and does its work in steps.
 
-A step is one pass over all pending events. It does the following, in this order (R1 to R16 are listed in `rules`):
+A step is one pass over all pending events. It does the following, in this order (R1 to R17 are listed in `rules`):
 
 1. Process received messages (filtered by `rules`) and connection events.
 2. Start an election if one is due (R8, R14). A leader advances its commit index (R13), steps down if it has lost its
@@ -34,6 +34,7 @@ from kvstore.errors import NoLeader, StorageFull
 from kvstore.model.membership import Configuration, Member
 from kvstore.raft.admission import ProposalAppender
 from kvstore.raft.applier import Applier
+from kvstore.raft.busy_reports import BusyReports
 from kvstore.raft.compaction import LogCompaction
 from kvstore.raft.context import Context, RaftSettings
 from kvstore.raft.core import LEADER, ROLE_NAMES, Core
@@ -91,6 +92,7 @@ class RaftNode:
         context.trace = trace
         self._first_election = FirstElection(context, incomplete=settings.bootstrap_incomplete)
         self._elections = Elections(context, self._first_election)
+        self.busy_reports = BusyReports(context, self._elections)
         self._journal_sync = JournalSync(context, clock, executor, synced, self._on_synced)
         self._configuration_tracker = ActiveConfiguration(context, initial, self._members_changed)
         self._pending = PendingProposals()
@@ -269,11 +271,16 @@ class RaftNode:
         )
 
     def has_contact_within(self, name: str, seconds: float) -> bool:
-        """Whether this node leads and has received a message from its follower `name` within `seconds`."""
+        """Whether this node leads and has had a message or busy report from its follower `name` within `seconds`."""
         progress = None if self.leadership is None else self.leadership.progress.get(name)
         if progress is None or progress.confirmed_s == -math.inf:  # until it replies, the time is that of the election
             return False
-        return self._clock.monotonic() - progress.last_message_s < seconds
+        return self._clock.monotonic() - max(progress.last_message_s, progress.busy_s) < seconds
+
+    def busy_peers(self) -> list[str]:
+        """The followers that are in a long turn of their event loop; empty unless this node leads."""
+        self._read_clock()
+        return [] if self.leadership is None else self.leadership.busy_followers()
 
     def backlogs(self) -> dict[str, Backlog]:
         """The followers that are catching up, by name; empty unless this node leads."""
@@ -399,6 +406,10 @@ class RaftNode:
         if isinstance(message, _RPC_MESSAGE_TYPES):
             self._host.call(name, message)
             return
+        if type(message) is wire.Busy:
+            self._read_clock()
+            self.busy_reports.receive(name, message, self.leadership)
+            return
         self._inbox.append((name, message))
         if not (more or self._scheduled) or len(self._inbox) >= limits.INBOX_MESSAGES_MAX:
             self._step()
@@ -425,6 +436,7 @@ class RaftNode:
         """Stop running Raft. Journal records that are not synced yet are lost, as in a crash."""
         self._stopped = True
         self._timer.cancel()
+        self.busy_reports.set_leader(None)
         self._follower.abort_snapshot()
         if self.leadership is not None:
             self._end_leadership(self.leadership)
@@ -612,6 +624,7 @@ class RaftNode:
         if leads and self.leadership is None:
             self.leadership = Leadership(self._context)
             self._append_due = True
+        self.busy_reports.set_leader(core.leader)
         seen = (core.role, core.term, self.leader)
         if seen != self._last_role_state:
             if seen[2] is not None and core.term != self._last_leader_term:  # not the same leader, found again

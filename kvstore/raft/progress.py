@@ -65,7 +65,9 @@ class Progress:
         self.last_reply_s = last_reply_s
         """When it last replied to an append or a snapshot chunk; never after `last_message_s`."""
         self.excused_until_s = last_reply_s
-        """`last_message_s`, moved forward by the leader's own stalls since then; never in the future."""
+        """`last_message_s`, moved forward by the leader's own stalls and by busy reports; never in the future."""
+        self.busy_s = float("-inf")
+        """When its latest busy report arrived (R17)."""
         self._in_flight: deque[tuple[int, int]] = deque()
         """(sequence number, bytes) of each unanswered append with entries, oldest first."""
         self._in_flight_bytes = 0
@@ -104,7 +106,7 @@ class Progress:
 
     @property
     def silent_since_s(self) -> float:
-        """The time of the follower's last message, plus any time since then in which the leader was stalled (R14)."""
+        """The time of the follower's last message, plus any later time in which either node was busy (R14, R17)."""
         return max(self.last_message_s, self.excused_until_s)
 
     def may_send(self) -> bool:

@@ -37,11 +37,13 @@ R14 A node must not mistake its own stall for a silent peer. A follower reads it
     and a leader does not count the time in which it sent no heartbeat.
 R15 Bulk data between a leader and its follower carries keepalives of the term in which it was sent, and its arrival
     counts as contact for R7, R8 and R10. It never counts for reads, staleness or changes of members. A former leader
-    sends no keepalives, so its traffic prevents no election. A node whose event loop is busy for long also sends them,
-    or announces a pause of bounded length, during which its peers repeat them.
+    sends no keepalives, so its traffic prevents no election.
 R16 Contact is not progress. A leader that cannot commit steps down if another majority could, and does not campaign for
     a while (`kvstore.node.commit_watchdog`). A node whose disk hangs can make nothing durable: unless it leads, it
     ignores all Raft messages until the sync returns.
+R17 A node that computes for long without a turn of its event loop is reported as busy by a process of its own. Between
+    a leader and its follower of the same term, a report counts as contact for R7, R8, R10 and R16, for at most
+    BUSY_TURN_S_MAX after the last Raft message. It never counts for reads, staleness, readiness or changes of members.
 """
 
 from collections.abc import Collection, Sequence

@@ -3,7 +3,6 @@
 A full collection visits every element of every container: about 0.1 s for a million keys. So each object is scanned
 while it is young, and then frozen. Reference counting still frees frozen objects; only a cycle that outlives its first
 scan stays. A full collection finds those, and runs only when the process has grown by more than its data explains.
-It cannot be interrupted, so a node announces it to its peers as a pause.
 
 A process reuses what a collection has freed before it grows again. So once a full collection has found much garbage,
 the next one is also due when as many blocks have been allocated again. Otherwise each would start at a higher peak.
@@ -15,7 +14,6 @@ import resource
 import sys
 import time
 from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager, nullcontext
 from itertools import chain, starmap
 
 import structlog
@@ -72,15 +70,14 @@ class GarbageCollector:
         self._freed_blocks_max = 0  # by one full collection
         self._due_at_blocks: int | None = None
 
-    async def run(self, paused: Callable[[], AbstractAsyncContextManager[None]] = nullcontext) -> None:
-        """Collect until cancelled. Each full collection runs inside `paused()`."""
+    async def run(self) -> None:
+        """Collect until cancelled."""
         gc.freeze()  # everything that is loaded by now stays
         while True:
             await asyncio.sleep(limits.GC_INTERVAL_S)
             await slices.take(limits.TURN_ITEMS_MAX)  # a turn without other long work
             if self.is_full_collection_due():
-                async with paused():
-                    self.collect_all()
+                self.collect_all()
             else:
                 collect_new_objects()
 

@@ -21,6 +21,8 @@ from kvstore.node.database_alarms import update_database_alarms
 from kvstore.node.node import Node
 from kvstore.node.recovery.backup_schedule import ScheduledBackups
 from kvstore.node.watches import Watches
+from kvstore.raft.busy_reports import BusyReports
+from kvstore.runtime.busy_reporter import BusyReporter
 from kvstore.runtime.memory_guard import MemoryGuard
 from kvstore.state.eviction.policies import DatabaseUsage
 from kvstore.storage.disk import OsDisk
@@ -255,6 +257,14 @@ def publish_keys(metrics: Metrics, vault: Vault, keys: KeyReloader, node: Node) 
         lambda: {str(number): node.renewal.in_use().get(number, 0) for number in (0, *vault.numbers)},
     )
     metrics.watch("kv_encryption_reloads_total", lambda: keys.reloads)
+
+
+def publish_busy_reports(metrics: Metrics, reporter: BusyReporter, reports: BusyReports) -> None:
+    """Publish the state of this node's busy reporter, and the number of its peers' reports."""
+    metrics.watch("kv_busy_reporter_supported", lambda: reporter.is_supported)
+    metrics.watch("kv_busy_reporter_connected", reporter.connections)
+    metrics.watch("kv_busy_reporter_failures_total", lambda: reporter.failures_total)
+    metrics.watch("kv_busy_reports_total", lambda: reports.accepted_total)
 
 
 def publish_backups(metrics: Metrics, scheduled: ScheduledBackups) -> None:

@@ -2,9 +2,6 @@
 
 Python's `set` is never used: its order differs between processes. Hashes and sets keep the order of insertion, and so
 do snapshots.
-
-Long passes are written as Python loops although a chain of builtins would be a little faster, because a builtin cannot
-be interrupted to send keepalives (`kvstore.runtime.keepalives`).
 """
 
 import math

@@ -38,11 +38,6 @@ class ScanIndex:
             self._buckets[position].sort()
             self._split(position)
 
-    def __del__(self) -> None:
-        """Free the buckets in a Python loop, which can be interrupted to send keepalives to peers."""
-        while self._buckets:
-            self._buckets.pop()
-
     def copy(self) -> "ScanIndex":
         """An independent copy."""
         copied = ScanIndex()

@@ -376,6 +376,10 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
                 "The highest event loop lag of the last five minutes.",
                 unit="seconds",
             ),
+            _gauge_row("kv_busy_reporter_supported", "1 if this platform can run the busy reporter."),
+            _gauge_row("kv_busy_reporter_connected", "1 if the busy reporter is connected to this member.", "member"),
+            _counter_row("kv_busy_reporter_failures_total", "Exits, hangs and failed starts of the busy reporter."),
+            _counter_row("kv_busy_reports_total", "Peers' busy reports that postponed an election or check-quorum."),
             _gauge_row("process_virtual_memory_bytes", "Virtual memory size.", unit="bytes"),
             _gauge_row("process_resident_memory_bytes", "Resident memory size.", unit="bytes"),
             _gauge_row(

@@ -25,6 +25,7 @@ from prometheus_client.utils import floatToGoString
 from kvstore import limits
 from kvstore.telemetry.metric_table import AGENT_ROWS, ROWS, Row
 from kvstore.telemetry.requests import RequestCounts, Requests, is_monitoring, outcome_of
+from kvstore.telemetry.shared_pages import SharedPages
 from kvstore.util.reloader import Reloader
 
 _log = structlog.get_logger("kvstore.telemetry")
@@ -259,6 +260,7 @@ class Metrics:
 
     def __init__(self) -> None:
         self.registry = CollectorRegistry()
+        self.pages = SharedPages()
         self.recent: deque[Sample] = deque(maxlen=limits.METRICS_RECENT_SAMPLES_MAX)
         """Samples of the last few minutes, so that a newly opened chart shows history; see `Recording`."""
         ProcessCollector(registry=self.registry)
@@ -315,6 +317,16 @@ class Metrics:
         """All samples in the text format that `accept` prefers, and the content type of that format."""
         encode, content_type = choose_encoder(accept)
         return encode(self.registry), content_type
+
+    async def scrape(self, accept: str, collector: Collector | None = None) -> tuple[bytes, str]:
+        """`refresh`, then the `exposition` of `collector` or of all metrics; shared by concurrent requests."""
+        encode, content_type = choose_encoder(accept)
+
+        async def render() -> bytes:
+            await self.refresh()
+            return encode(collector or self.registry)
+
+        return await self.pages.get((collector, content_type), render), content_type
 
     def record(self) -> None:
         """Record the current values of `CHARTED`, without comments and empty buckets."""

@@ -90,6 +90,7 @@ class SimStream(asyncio.Transport):
         self.network = network
         self.loop = loop
         self.host = host
+        self.owner = network.hosts.get(host)  # the loop of the node; `loop` may be that of its child process
         self.protocol: asyncio.Protocol | None = None  # None until the connection is accepted
         self.in_flight: deque[tuple[float, bytes | None]] = deque()  # None: the end of the stream
         self.in_flight_bytes = 0
@@ -101,7 +102,7 @@ class SimStream(asyncio.Transport):
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self.closed:
             return
-        if self.other.loop is not self.network.hosts.get(self.other.host):
+        if self.other.owner is not self.network.hosts.get(self.other.host):
             self.network.reset_later(self)  # the process at the other end is not there any more
             return
         if (rate := self.network.bytes_per_s.get(self.host)) is None:
@@ -135,7 +136,7 @@ class SimStream(asyncio.Transport):
         return self.closed
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        return _SOCKET if name == "socket" else default
+        return {"socket": _SOCKET, "peername": (self.other.host, 0)}.get(name, default)
 
     def close(self) -> None:
         """Close after delivering the data already written."""
@@ -398,7 +399,7 @@ class SimNetwork:
         return (
             (here, there) in self._blocked
             or (there, here) in self._blocked
-            or self.hosts.get(there) is not stream.other.loop
+            or self.hosts.get(there) is not stream.other.owner
         )
 
     def _watch_silence(self, stream: SimStream) -> None:

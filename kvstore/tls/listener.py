@@ -1,7 +1,8 @@
 """TLS handshakes: those that a listener accepts, and those that this process starts.
 
 While too many are in progress, the oldest is dropped: slow clients cannot lock others out,
-because an honest handshake takes milliseconds.
+because an honest handshake takes milliseconds. Clients' handshakes share the budget of a turn of the event loop
+(`kvstore.util.slices`). One that waits for it is not slow, so it neither counts nor is dropped meanwhile.
 """
 
 import asyncio
@@ -13,6 +14,7 @@ from kvstore.errors import LocalError
 from kvstore.tls.counts import ListenerName, TlsCounts
 from kvstore.tls.reasons import CROWDED
 from kvstore.tls.stream import TlsStream
+from kvstore.util import slices
 
 
 class HandshakeFailed(LocalError):
@@ -43,6 +45,7 @@ class TlsListener:
         self._counts = counts
         self._plain_answer = plain_answer
         self._pending: dict[TlsStream, None] = {}  # oldest first; refused ones too, until they are closed
+        self._queued: set[TlsStream] = set()  # those of them that wait for a turn
         self._idle = asyncio.Event()
 
     def __call__(self) -> TlsStream:
@@ -55,13 +58,28 @@ class TlsListener:
             stream.refuse(CROWDED)
             stream.abort()
             return
-        if len(self._pending) >= limits.TLS_HANDSHAKES_PENDING_MAX:
-            oldest = next(iter(self._pending))
+        while len(self._pending) - len(self._queued) >= limits.TLS_HANDSHAKES_PENDING_MAX:
+            oldest = next(each for each in self._pending if each not in self._queued)
             oldest.refuse(CROWDED)
             oldest.abort()
             self._pending.pop(oldest, None)
         self._pending[stream] = None
         self._counts.pending[self._listener] = len(self._pending)
+
+    def schedule(self, stream: TlsStream, respond: Callable[[], None]) -> None:
+        """See Handshakes."""
+
+        def dequeue() -> None:
+            if stream in self._queued:
+                self._queued.remove(stream)
+                self._pending[stream] = self._pending.pop(stream)  # its wait does not make it the oldest
+                respond()
+
+        if self._listener == "peer":  # consensus must not wait behind clients
+            respond()
+        else:
+            self._queued.add(stream)
+            slices.call(dequeue, limits.TLS_HANDSHAKE_ITEMS)
 
     def done(self, stream: TlsStream) -> asyncio.BaseProtocol:
         """See Handshakes."""
@@ -79,6 +97,7 @@ class TlsListener:
 
     def _forget(self, stream: TlsStream) -> None:
         self._pending.pop(stream, None)
+        self._queued.discard(stream)
         self._counts.pending[self._listener] = len(self._pending)
         if not self._pending:
             self._idle.set()
@@ -117,6 +136,10 @@ class ClientHandshake:
 
     def started(self, stream: TlsStream) -> None:
         """See Handshakes."""
+
+    def schedule(self, stream: TlsStream, respond: Callable[[], None]) -> None:
+        """See Handshakes."""
+        respond()
 
     def done(self, stream: TlsStream) -> asyncio.BaseProtocol:
         """See Handshakes."""

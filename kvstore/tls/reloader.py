@@ -35,7 +35,7 @@ class CertificateReloader(Reloader):
         """Reads the files. Raises BadCertificates."""
         super().__init__(check_s)
         self.counts = TlsCounts()
-        self._files = files
+        self.files = files
         self._node = node
         self._settle_s = settle_s
         self._contexts = load(files, node)
@@ -92,13 +92,13 @@ class CertificateReloader(Reloader):
         """Load the files if they have changed. Returns None on success, otherwise their content and the problem."""
         content: bytes | str = ""
         try:
-            content = await asyncio.to_thread(self._files.read)
+            content = await asyncio.to_thread(self.files.read)
             if content == self._contexts.content:
                 self._clear_problem()
                 return None
             if content == self._refused:
                 return content, ""
-            loaded = await asyncio.to_thread(load, self._files, self._node)
+            loaded = await asyncio.to_thread(load, self.files, self._node)
         except BadCertificates as error:
             return content or str(error), str(error)
         self._contexts = loaded
@@ -116,8 +116,8 @@ class CertificateReloader(Reloader):
     def _log_warnings(self) -> None:
         if expires_soon(self._contexts):
             _log.warning("certificate_ends_soon", node=self._node, valid=_validity_text(self._contexts.expires_s))
-        if read_by_everybody(self._files.key):
-            _log.warning("key_readable_by_everybody", key=self._files.key, advice="chmod 600")
+        if read_by_everybody(self.files.key):
+            _log.warning("key_readable_by_everybody", key=self.files.key, advice="chmod 600")
 
 
 def _validity_text(expires_s: float) -> str:

@@ -33,6 +33,9 @@ class Handshakes(Protocol):
     def started(self, stream: "TlsStream") -> None:
         """A handshake has started."""
 
+    def schedule(self, stream: "TlsStream", respond: Callable[[], None]) -> None:
+        """Call `respond` now or in a later turn. It answers the other side's hello, which is the expensive step."""
+
     def done(self, stream: "TlsStream") -> asyncio.BaseProtocol:
         """The handshake has succeeded. Returns the application protocol for the connection."""
 
@@ -65,6 +68,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         self._protocol: asyncio.Protocol | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._bytes = 0  # that have come before the handshake was done
+        self._has_sent = False
         self._aborted = False  # or refused; further input is discarded
         self._closing = False
         self._paused = False
@@ -98,7 +102,12 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             return
         self._bytes += len(data)
         self._in.write(data)
-        self._continue_handshake()
+        # No real hello is larger than a record. Larger ones do not queue, which bounds the memory of the queue.
+        if self._has_sent or self._bytes > limits.TLS_RECORD_BYTES:
+            self._continue_handshake()
+        else:
+            self._raw.pause_reading()
+            self._handshakes.schedule(self, self._respond_to_hello)
 
     def eof_received(self) -> bool:
         if self._protocol is None or self._closing:
@@ -130,6 +139,11 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             self._handshakes.closed(self)
 
     # -- the handshake
+
+    def _respond_to_hello(self) -> None:
+        if not self._aborted and not self.is_closing():
+            self._raw.resume_reading()
+            self._continue_handshake()
 
     def _continue_handshake(self) -> None:
         try:
@@ -329,4 +343,5 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
 
     def _flush(self) -> None:
         if self._out.pending:
+            self._has_sent = True
             self._raw.write(self._out.read())

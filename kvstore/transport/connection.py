@@ -5,6 +5,9 @@
       | <------ Hello or Refusal --- |   the dialer judges the acceptor's Hello in the same way
       | -- message, message, ... --> |   nothing else ever goes the other way
 
+A node's busy reporter dials the same port, with a ReporterHello. Its connection belongs to the one that its node has
+dialed, ends with it, and carries only busy reports.
+
 With TLS, both sides have presented a certificate before the first frame, and it must contain the name that was
 dialed, or the name in the Hello. Without TLS peers are not authenticated: then a peer port is only for this machine,
 or for a trusted network.
@@ -326,6 +329,8 @@ class Incoming(Link):
         self._keepalive: messages.Message | None = None  # the last message, if it was one
         self._repeated_at_bytes = 0  # of the frame that follows it
         self._pause_timer: Timer | None = None
+        self._reporter: Incoming | None = None  # the connection of this peer's busy reporter
+        self._is_reporter = False
 
     def opened(self) -> None:
         self.registry.limit_pending_handshakes()
@@ -333,6 +338,9 @@ class Incoming(Link):
     def on_greeting(self, greeting: framing.Greeting) -> None:
         if isinstance(greeting, framing.Refusal):
             self.on_bad_frame("received a refusal instead of a hello")
+            return
+        if isinstance(greeting, framing.ReporterHello):
+            self._on_reporter_hello(greeting)
             return
         peer = peer_of(greeting)
         reason = self.registry.certificate_mismatch(self, peer.name, dialed=False) or self.registry.objection(greeting)
@@ -350,6 +358,30 @@ class Incoming(Link):
         # Flushes the refusal and closes. The handshake's deadline still applies if the peer does not read.
         self.transport.close()
 
+    def _on_reporter_hello(self, hello: framing.ReporterHello) -> None:
+        """Accept a busy reporter if its node's process is connected, and so has passed all other checks."""
+        registry = self.registry
+        main = registry.incoming.get(hello.name)
+        if (
+            registry.certificate_mismatch(self, hello.name, dialed=False)
+            or main is None
+            or main.ended
+            or main.peer is None
+            or (hello.cluster_id, hello.start) != (registry.hello.cluster_id, main.peer.start)
+        ):
+            self.abort()  # not counted as a refusal: it happens whenever the node's own connection has just ended
+            return
+        main.abort_reporter()
+        main._reporter, self._is_reporter = self, True
+        self.send_greeting(hello)
+        self.complete_handshake(main.peer)
+
+    def abort_reporter(self) -> None:
+        """End the connection of this peer's busy reporter, if there is one."""
+        if self._reporter is not None and not self._reporter.ended:
+            self._reporter.abort()
+        self._reporter = None
+
     def read_messages(self, peer: Peer) -> None:
         name, deliver, decoder = peer.name, self.registry.events.peer_message, self._decoder
         more = True
@@ -362,6 +394,9 @@ class Incoming(Link):
                 message = framing.decode_message(payload)
             except BadMessage as error:
                 self.on_bad_frame(str(error))
+                return
+            if self._is_reporter and type(message) is not messages.Busy:
+                self.on_bad_frame("a busy reporter has sent another message than a report")
                 return
             self.registry.stats.frames_in += 1
             more = decoder.more
@@ -388,6 +423,7 @@ class Incoming(Link):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._end_pause()
+        self.abort_reporter()
         super().connection_lost(exc)
 
     def _repeat_keepalive(self) -> None:
@@ -412,6 +448,7 @@ class Outgoing(Link):
         super().__init__(registry, dialer.name)
         self._dialer = dialer
         self._deferred: list[bytes] = []
+        self.remote: tuple[str, int] | None = None  # the numeric address of the other end
         self.bulk_bytes = 0  # sent since the last keepalive, append or response to one
 
     def write(self, frame: bytes) -> None:
@@ -423,10 +460,11 @@ class Outgoing(Link):
     def defer(self, frame: bytes) -> None:
         """Send `frame` in one write with the next frame, or in the next turn of the event loop."""
         if not self._deferred:
-            asyncio.get_running_loop().call_soon(self._flush)
+            asyncio.get_running_loop().call_soon(self.flush)
         self._deferred.append(frame)
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
+        """Send what was deferred."""
         if self._deferred and not self.transport.is_closing():
             self.write(b"")
 
@@ -442,6 +480,9 @@ class Outgoing(Link):
             self.send_greeting(self.registry.greeting())
 
     def on_greeting(self, greeting: framing.Greeting) -> None:
+        if isinstance(greeting, framing.ReporterHello):
+            self.on_bad_frame("received a busy reporter's handshake instead of a hello")
+            return
         if isinstance(greeting, framing.Refusal):
             self.registry.log.warn("peer_refuses_us", self.name, reason=greeting.reason)
             self.abort()
@@ -457,6 +498,8 @@ class Outgoing(Link):
         if peer.address == str(Address(*self._dialer.address)):
             peer = peer._replace(found=True)
         self.complete_handshake(peer)
+        if remote := self.transport.get_extra_info("peername"):
+            self.remote = remote[:2]
         self.registry.ready[self.name] = self
         self._dialer.connected(self, peer)
 

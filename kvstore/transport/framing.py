@@ -5,7 +5,7 @@ A frame is
     u32 length | u32 CRC32C | u8 flags | payload          (big endian)
 
 `length` counts flags and payload, the checksum covers both, bit 0 of flags says that the payload is an LZ4 frame. The
-payload is one msgpack array: a message (kvstore.transport.messages), or on a new connection a Hello or a Refusal.
+payload is one msgpack array: a message (kvstore.transport.messages), or on a new connection a `Greeting`.
 
 What arrives is hostile until proved otherwise. A length is checked before anything is kept for it, a decompressed
 size before anything is allocated for it. The decoder of msgspec is used, which builds the declared types straight
@@ -83,7 +83,15 @@ class Refusal(msgspec.Struct, array_like=True, frozen=True, tag="refused"):
     outdated: bool = False
 
 
-Greeting = Hello | Refusal
+class ReporterHello(msgspec.Struct, array_like=True, frozen=True, tag="reporter"):
+    """The handshake of a node's busy reporter, with these fields of the node's Hello. The acceptor echoes it."""
+
+    cluster_id: _Text
+    name: _NodeName
+    start: Index
+
+
+Greeting = Hello | Refusal | ReporterHello
 
 
 def with_log_state(hello: Hello, *, has_log: bool, identity_position: tuple[int, int]) -> Hello:

@@ -54,6 +54,9 @@ class Transport(Protocol):
     def send(self, peer: str, message: Message) -> bool:
         """Queue `message`. Returns False if there is no connection, or if its buffer is full, which aborts it."""
 
+    def flush(self, peer: str) -> None:
+        """Write the messages for `peer` that would otherwise wait for the next turn of the event loop."""
+
     def peer(self, name: str) -> Peer | None:
         """The handshake of the present outgoing connection to `name`, or None while there is none."""
 

@@ -18,7 +18,7 @@ Name = Annotated[str, msgspec.Meta(max_length=64)]
 # its own messages. Leaders number from 1.
 NO_MESSAGE: Final = 0
 COMMIT_NOTICES: Final = 7
-PAUSES: Final = 8
+BUSY_REPORTS: Final = 9
 # The `round` of a ReadRound or ReadRoundReply that only shows that its sender leads or follows (rule R15).
 # Rounds are numbered from 1, so versions before 0.11.0 ignore it.
 KEEPALIVE: Final = 0
@@ -165,7 +165,7 @@ class Return(_Message, frozen=True, tag=11):
 class Pause(_Message, frozen=True, tag=13):
     """The sender is about to stall. The receiving transport delivers its keepalive every `interval_ms` meanwhile.
 
-    An interval of 0 ends the pause. Only for peers at feature level PAUSES or above.
+    An interval of 0 ends the pause. Only release 0.11 sends it.
     """
 
     term: Index
@@ -176,6 +176,16 @@ class Pause(_Message, frozen=True, tag=13):
     def keepalive(self) -> ReadRound | ReadRoundReply:
         """The keepalive that the sender would send."""
         return (ReadRound if self.is_leader else ReadRoundReply)(self.term, KEEPALIVE)
+
+
+class Busy(_Message, frozen=True, tag=14):
+    """The sender is in a long turn of its event loop, as the leader of `term` or as a follower (rule R17).
+
+    It travels on the connection of the sender's busy reporter. Only for peers that know feature level BUSY_REPORTS.
+    """
+
+    term: Index
+    is_leader: bool
 
 
 Message = (
@@ -192,6 +202,7 @@ Message = (
     | TracedCall
     | Return
     | Pause
+    | Busy
 )
 
 

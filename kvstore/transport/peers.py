@@ -10,18 +10,17 @@ this node dialed; a peer's messages arrive on the one that the peer dialed (kvst
 5. `TransportEvents` run on the event loop, never inside `send`, and not at all once `close` has begun.
 6. On a slow link, bulk data delays the heartbeats and responses behind it. So a keepalive precedes each large frame,
    and each KEEPALIVE_EVERY_BYTES of small ones. The receiver delivers it again while the large frame keeps arriving.
-7. A node can announce a stall (`paused`). Its peers' transports then deliver its keepalive until the stall is over,
-   the connection closes, or PEER_PAUSE_S_MAX has passed.
+7. A peer's busy reports arrive on a further connection, and only while the one that its node dialed is open.
+8. A member of release 0.11 announces a pause instead. Its keepalive is then delivered until the pause is over, the
+   connection closes, or PEER_PAUSE_S_MAX has passed.
 
 Protocols and callbacks, not streams and tasks: tens of thousands of messages a second pass through here.
 """
 
 import asyncio
-import math
 import random
 import ssl
-from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Any, Final
 
@@ -240,33 +239,23 @@ class PeerTransport:
         stats.bytes_out += size
         return True
 
-    def send_keepalives(self) -> None:
-        """Send each connected peer its keepalive, if it has one now."""
-        for peer in list(self._ready):
-            if (keepalive := self._keepalive(peer)) is not None:
-                self.send(peer, keepalive)
+    def flush(self, peer: str) -> None:
+        if (link := self._ready.get(peer)) is not None:
+            link.flush()
 
-    @asynccontextmanager
-    async def paused(self, interval_s: float) -> AsyncIterator[None]:
-        """Announce a block that stalls this process, so that its peers deliver its keepalives every `interval_s`."""
-        links = {
-            name: link for name, link in self._ready.items() if link.peer and link.peer.features >= messages.PAUSES
+    @property
+    def reporter_hello(self) -> framing.ReporterHello:
+        """The handshake of this node's busy reporter."""
+        hello = self._registry.hello
+        return framing.ReporterHello(hello.cluster_id, hello.name, hello.start)
+
+    def reporter_addresses(self) -> dict[str, Address]:
+        """The numeric address of each connected peer that understands busy reports."""
+        return {
+            name: link.remote
+            for name, link in self._ready.items()
+            if link.remote and link.peer and link.peer.features >= messages.BUSY_REPORTS
         }
-        for name in links:
-            if isinstance(keepalive := self._keepalive(name), messages.ReadRound | messages.ReadRoundReply):
-                is_leader = type(keepalive) is messages.ReadRound
-                self.send(name, messages.Pause(keepalive.term, is_leader, math.ceil(1000 * interval_s)))
-        try:
-            # The announcement must leave the process before the stall. Under load the buffers may never be empty.
-            for _ in range(math.ceil(limits.PEER_PAUSE_FLUSH_S_MAX / interval_s)):
-                if all(link.ended or not link.transport.get_write_buffer_size() for link in links.values()):
-                    break
-                await asyncio.sleep(interval_s)
-            yield
-        finally:
-            for name, link in links.items():
-                if not link.ended:
-                    self.send(name, messages.Pause(term=0, is_leader=False, interval_ms=0))
 
     def peer(self, name: str) -> Peer | None:
         link = self._ready.get(name)

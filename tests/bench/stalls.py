@@ -21,8 +21,6 @@ from kvstore.runtime.open_files import raise_limit
 from tests.bench.support.metered_node import PROGRAM, REPORT_VARIABLE, Longest, longest
 
 TURN_MS_MAX = 50
-SILENCE_MS_MAX = 100
-"""A third of the shortest election timeout."""
 
 _ROOT = Path(__file__).parents[2]
 
@@ -37,7 +35,7 @@ async def _run(operation: Operation, size: int, target: Target, pid: int, direct
 def measure(operation: Operation, sizes: list[int]) -> list[Longest]:
     """Runs `operation` at each size on a new node.
 
-    Returns the longest loop iteration, log entry and time without a heartbeat for each size.
+    Returns the longest loop iteration and log entry for each size.
     """
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kv-stalls-")))
@@ -51,15 +49,12 @@ def measure(operation: Operation, sizes: list[int]) -> list[Longest]:
 
 
 def meets_goals(result: Longest) -> bool:
-    return result.turn_ms < TURN_MS_MAX and result.silence_ms < SILENCE_MS_MAX
+    return result.turn_ms < TURN_MS_MAX
 
 
 def _cells(size: int, result: Longest) -> list[str]:
-    def marked(ms: float, goal: int) -> str:
-        return f"{ms:.0f}" if ms < goal else f"**{ms:.0f}**"
-
-    turn, silence = marked(result.turn_ms, TURN_MS_MAX), marked(result.silence_ms, SILENCE_MS_MAX)
-    return [f"{size:,}", turn, f"{result.entry_ms:,.0f}", silence]
+    turn = f"{result.turn_ms:.0f}" if meets_goals(result) else f"**{result.turn_ms:.0f}**"
+    return [f"{size:,}", turn, f"{result.entry_ms:,.0f}"]
 
 
 def _print_row(cells: list[str]) -> None:
@@ -80,7 +75,7 @@ def main(arguments: list[str] | None = None) -> int:
     columns = {"both": slice(2), "usual": slice(1), "largest": slice(1, 2)}[options.sizes]
     head = [
         "operation",
-        *(cell for size in ("usual size", "largest size")[columns] for cell in (size, "turn", "entry", "silence")),
+        *(cell for size in ("usual size", "largest size")[columns] for cell in (size, "turn", "entry")),
     ]
     _print_row(head + ["where"] * options.where)
     _print_row(["---", *["---:"] * (len(head) - 1)] + ["---"] * options.where)
@@ -96,7 +91,7 @@ def main(arguments: list[str] | None = None) -> int:
         cells = [cell for size, result in zip(sizes, results, strict=True) for cell in _cells(size, result)]
         _print_row([operation.name, *cells] + ["; ".join(result.where for result in results)] * options.where)
         missed += not all(map(meets_goals, results))
-    print(f"\nMilliseconds of CPU. Goals: turn {TURN_MS_MAX}, silence {SILENCE_MS_MAX}. Rows that miss one: {missed}.")
+    print(f"\nMilliseconds of CPU. Goal: turn {TURN_MS_MAX}. Rows that miss it: {missed}.")
     return 1 if missed else 0
 
 

@@ -11,4 +11,3 @@ def test_meter_reports_a_longer_apply_time_for_a_larger_write():
     small, large = stalls.measure(OPERATIONS["redis-set-store"], [100, 30_000])
     assert 0 < small.entry_ms < large.entry_ms
     assert large.turn_ms > 0
-    assert large.silence_ms > 0

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from kvjepsen.mutants.events import EVENT_MUTANTS
 from kvjepsen.mutants.expiry import EXPIRY_MUTANTS
 from kvjepsen.mutants.levels import LEVEL_MUTANTS
-from kvjepsen.simulator.plan import HOLD, OUTAGE, Schedule, make_schedule
+from kvjepsen.simulator.plan import HOLD, LONG_TURN, OUTAGE, Schedule, make_schedule
 from kvjepsen.simulator.run import deferred_gc, run
 
 PINNED = Path(__file__).parents[1] / "golden" / "mutant_seeds.json"
@@ -65,6 +65,8 @@ _SEARCHES = {
     "ready-on-contact": Search({}, ("Violation: ready without serving",), _has_gray_faults, 200),
     "never-ready-again": Search({}, ("Violation: not ready without cause",), _has_gray_faults, 200),
     "no-step-down": Search({}, ("Violation: a healthy majority does not serve",), _has_gray_faults, 200),
+    "busy-reports-ignored": Search({}, ("Violation: a long turn has deposed",), partial(_has_fault, LONG_TURN), 200),
+    "frozen-reported-busy": Search({}, ("Violation: a failed leader is not",), partial(_has_fault, LONG_TURN), 200),
     "hold-ignored": Search({}, ("Violation: the held level has risen",), partial(_has_fault, HOLD), 200),
     "outage-forgotten": Search({}, ("Violation: expired late",), partial(_has_fault, OUTAGE), 200),
     **{

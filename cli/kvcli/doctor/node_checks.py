@@ -131,7 +131,7 @@ def sync(evidence: Evidence) -> Outcome:
 
 
 def event_loop(evidence: Evidence) -> Outcome:
-    """The largest lag of the event loop in the last five minutes."""
+    """The largest lag of the event loop in the last five minutes, and whether long turns are reported."""
     lags = evidence.values("kv_event_loop_lag_recent_max_seconds")
     findings = [
         Finding(
@@ -143,7 +143,22 @@ def event_loop(evidence: Evidence) -> Outcome:
         for name, seconds in lags.items()
         if seconds >= LOOP_LAG_S_LONG
     ]
-    return _by_node(lags, lambda name: f"lag {duration(lags[name])}", findings)
+    return _by_node(lags, lambda name: f"lag {duration(lags[name])}", findings + _unreported_turns(evidence))
+
+
+def _unreported_turns(evidence: Evidence) -> list[Finding]:
+    findings = []
+    for name, samples in evidence.nodes("kv_busy_reporter_supported").items():
+        missing = sorted(labels["member"] for labels, value in samples.rows("kv_busy_reporter_connected") if not value)
+        if not samples.get("kv_busy_reporter_supported"):
+            problem, advice = "cannot run on its platform", "run the node on Linux, with /proc mounted"
+        elif missing:
+            problem, advice = f"is not connected to {', '.join(missing)}", "look for busy_reporter in the node's log"
+        else:
+            continue
+        detail = f"the busy reporter of {name} {problem}, so a large write can cause an election"
+        findings.append(Finding("no_busy_reports", detail, f"{advice}: docs/operations/load.md#busy-reports", Exit.OK))
+    return findings
 
 
 def clocks(evidence: Evidence) -> Outcome:

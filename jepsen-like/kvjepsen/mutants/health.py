@@ -1,6 +1,6 @@
 """Mutants that misjudge a node's health, or leave a healthy majority without a leader that can commit.
 
-Only gray faults show them (`kvjepsen.simulator.liveness`).
+Only gray faults and long turns show them (`kvjepsen.simulator.liveness`, `kvjepsen.simulator.long_turns`).
 """
 
 from collections.abc import Iterator
@@ -8,7 +8,9 @@ from contextlib import contextmanager
 from unittest import mock
 
 from kvstore.node.health import Health
+from kvstore.raft.busy_reports import BusyReports
 from kvstore.raft.node import RaftNode
+from kvstore.runtime.busy_reporter_child import LongTurnDetector
 
 
 @contextmanager
@@ -38,7 +40,23 @@ def no_step_down() -> Iterator[None]:
         yield
 
 
+@contextmanager
+def busy_reports_ignored() -> Iterator[None]:
+    """A node in a long turn is taken for dead."""
+    with mock.patch.object(BusyReports, "receive", return_value=None):
+        yield
+
+
+@contextmanager
+def frozen_reported_busy() -> Iterator[None]:
+    """The busy reporter does not check that its node is computing, so a frozen leader stays."""
+    with mock.patch.object(LongTurnDetector, "is_busy", lambda _self, has_ticked: not has_ticked):
+        yield
+
+
 HEALTH_MUTANTS = {
+    "busy-reports-ignored": busy_reports_ignored,
+    "frozen-reported-busy": frozen_reported_busy,
     "ready-on-contact": ready_on_contact,
     "never-ready-again": never_ready_again,
     "no-step-down": no_step_down,

@@ -46,7 +46,7 @@ from kvstore.redis.transactions.batching import Batcher
 from kvstore.redis.transactions.executor import Executor
 from kvstore.redis.transactions.view import Call, View
 from kvstore.redis.wire.replies import Reply
-from kvstore.runtime.keepalives import BusyKeepalives
+from kvstore.runtime.busy_reporter import BusyReporter
 from kvstore.state import changes, operations, transactions
 from kvstore.state.collection_types import List
 from kvstore.state.contents import Contents
@@ -266,10 +266,10 @@ def watch_events_dropped() -> Iterator[None]:
 
 @contextmanager
 def long_work_not_sliced() -> Iterator[None]:
-    """Long tasks delay heartbeats: they neither yield nor send keepalives, and events are encoded once per watcher."""
+    """Long tasks delay heartbeats: they neither yield nor are reported, and events are encoded once per watcher."""
     with (
         mock.patch.object(Budget, "admits", return_value=True),
-        mock.patch.object(BusyKeepalives, "start", return_value=None),
+        mock.patch.object(BusyReporter, "start", return_value=None),
         mock.patch.object(Event, "encoded", lambda event, encode: encode(event)),
     ):
         yield

@@ -18,6 +18,8 @@ from kvjepsen.simulator.plan import (
     FALLS_BEHIND,
     HOLD,
     HUNG_DISK,
+    LONG_TURN,
+    LOSES_OWN_CONNECTIONS,
     OUTAGE,
     ROLES,
     SET_CLOCK,
@@ -35,6 +37,7 @@ from kvstore.node.request_timeouts import Expired
 from kvstore.raft.core import CONFIGURATION, REGULAR_ENTRY
 from kvstore.raft.membership import decode_configuration
 from kvstore.testing import SimCluster
+from kvstore.testing.busy_reporter import LongTurn
 from kvstore.testing.cluster import PORT
 from kvstore.testing.disk import SimDisk
 
@@ -186,6 +189,14 @@ class SimNemesis:
         for name in fault.nodes:
             self._sync_ms[name] += sign * fault.amount
             self.cluster.sync_s[name] = self._sync_ms[name] / 1000
+
+    def _start_long_turns(self, fault: Fault) -> None:
+        seconds = fault.until_s - fault.at_s
+        for name in fault.nodes:
+            turn = LongTurn(self.cluster, name, seconds)
+            if fault.amount:
+                disconnect = turn.disconnect_node if fault.amount == LOSES_OWN_CONNECTIONS else turn.disconnect_reporter
+                self.cluster.loop.call_later(seconds / 2, disconnect)
 
     def _limit_links(self, fault: Fault) -> None:
         self.cluster.network.bytes_per_s.update(dict.fromkeys(fault.nodes, fault.amount))
@@ -424,6 +435,7 @@ _INJECTORS: dict[str, Callable[[SimNemesis, Fault], Any]] = {
     "clock-jump": SimNemesis._jump_clock,
     SET_CLOCK: lambda faults, fault: faults.clocks.jump(fault),
     SLOW_SYNC: lambda faults, fault: faults._slow_syncs(fault, 1),
+    LONG_TURN: SimNemesis._start_long_turns,
     SLOW_LINK: SimNemesis._limit_links,
     HUNG_DISK: lambda faults, fault: faults.cluster.hang_disk(fault.nodes[0], fault.until_s - fault.at_s),
     STAYS_FULL: SimNemesis._keep_disk_full,
@@ -457,6 +469,7 @@ _HEALERS: dict[str, Callable[[SimNemesis, Fault], Any]] = {
     "clock-jump": lambda faults, fault: faults._jump_clock(fault._replace(amount=-fault.amount)),
     SET_CLOCK: lambda faults, fault: faults.clocks.jump_back(fault),
     SLOW_SYNC: lambda faults, fault: faults._slow_syncs(fault, -1),
+    LONG_TURN: lambda faults, fault: None,
     SLOW_LINK: lambda faults, fault: faults.cluster.network.bytes_per_s.clear(),
     HUNG_DISK: lambda faults, fault: None,
     STAYS_FULL: SimNemesis._heal_disk,

@@ -137,6 +137,10 @@ SET_CLOCK: Final = "set-clock"
 SLOW_SYNC: Final = "slow-sync"
 # Limits bandwidth so that one append takes about as long as an election timeout.
 SLOW_LINK: Final = "slow-link"
+# Nodes compute without a turn of their event loops. Halfway through, they may lose one kind of connection (`amount`).
+LONG_TURN: Final = "long-turn"
+LOSES_OWN_CONNECTIONS: Final = 1
+LOSES_REPORTER_CONNECTIONS: Final = 2
 _CLOCK_OFFSETS_MS: Final = (10_000, 45_000, 660_000, 6 * 3_600_000, 400 * 86_400_000)
 # From its first start, a member holds the feature level at `amount`. It is restarted without the hold at the end.
 HOLD: Final = "hold"
@@ -202,7 +206,7 @@ def make_schedule(
     - `ttls`: some puts have a time to live (a third).
     - `copies`: a data directory is restored from a copy, or runs twice (a quarter of those without membership changes).
     - `events`: more clients share an event stream (a third).
-    - `timing`: wall clocks are set far off, or disks or links are slow.
+    - `timing`: wall clocks are set far off, disks or links are slow, or nodes have long turns.
     - `expiry`: expiry is checked, and the whole cluster may be down for seconds (a third of those without copies).
     - `redis`: the nodes serve Redis clients too (half of those without copies).
     - `queues`: Redis clients push and pop jobs (a third of those with Redis clients).
@@ -329,6 +333,10 @@ def _draw_timing_faults(rng: random.Random, nodes: tuple[str, ...], seconds: flo
         faults += [fault(SLOW_SYNC, rng.choice((30, 80, 200, 350, 600))) for _ in range(rng.randint(1, 2))]
     if rng.random() < 0.15:
         faults.append(fault(SLOW_LINK, rng.choice((8_000, 16_000, 40_000))))
+    if rng.random() < 0.2:
+        losses = (0, 0, LOSES_OWN_CONNECTIONS, LOSES_REPORTER_CONNECTIONS)
+        turns = [fault(LONG_TURN, rng.choice(losses)) for _ in range(rng.randint(1, 3))]
+        faults += [each._replace(until_s=round(each.at_s + rng.uniform(0.2, 1.5), 4)) for each in turns]
     return faults
 
 

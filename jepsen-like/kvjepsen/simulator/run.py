@@ -27,7 +27,8 @@ from kvjepsen.simulator.events import StreamCall
 from kvjepsen.simulator.expiry import CREDIT_DELAY_MS, LONG_LEASE_MS, ExpiryWorkload
 from kvjepsen.simulator.faults import SimNemesis
 from kvjepsen.simulator.liveness import LivenessChecks
-from kvjepsen.simulator.plan import PUT, SET_CLOCK, SLOW_LINK, Operation, Schedule, make_schedule
+from kvjepsen.simulator.long_turns import check_long_turns
+from kvjepsen.simulator.plan import LONG_TURN, PUT, SET_CLOCK, SLOW_LINK, Operation, Schedule, make_schedule
 from kvjepsen.simulator.redis.linearizable import outlives_run
 from kvjepsen.simulator.redis.run import RedisRun
 from kvjepsen.simulator.shrink import shrink
@@ -245,6 +246,8 @@ class Run:
         index, digest = max(cluster.digests().values())
         if (machine.applied_index, machine.digest) != (index, digest):
             raise NotRecovered(f"the nodes hold digest {digest:x} at {index}, the log gives {machine.digest:x}")
+        if any(fault.kind == LONG_TURN for fault in self.schedule.faults):
+            check_long_turns(cluster, self._voters())
 
     def _voters(self) -> tuple[str, ...]:
         """Return the voters according to the leader, because a removed node may still list itself."""

@@ -1,9 +1,8 @@
 """A `kv` that measures how long its event loop is blocked, for `tests.bench.stalls`.
 
 A timer fires in every iteration ("turn") of the loop, like those of heartbeats and elections. The length of a turn is
-the CPU time of the loop's thread between two firings. A "silence" is a time without a chance to send a heartbeat. It
-ends when the timer fires, or when a long turn sends keepalives. At SIGUSR1, the longest turn and silence since the last
-signal are written to a file in the directory named by REPORT_VARIABLE.
+the CPU time of the loop's thread between two firings. At SIGUSR1, the longest turn since the last signal is written to
+a file in the directory named by REPORT_VARIABLE.
 """
 
 import asyncio
@@ -21,7 +20,6 @@ import kvstore
 from kvcluster.supervisor import PROGRAM as KV
 from kvstore.node.node import Node
 from kvstore.state.machine import Machine
-from kvstore.transport.peers import PeerTransport
 from kvstore.util.atomic_file import write_atomically
 from tests.support.steady import wait_for
 
@@ -37,13 +35,11 @@ class Longest(NamedTuple):
     """The longest durations that a node has measured.
 
     `turn_ms` is an event loop iteration, not counting the slowest log entry that it applied; `entry_ms` is the
-    application of one log entry; `silence_ms` is a time without a chance to send a heartbeat or keepalive. `where`
-    names the functions in which the longest iteration spent most time.
+    application of one log entry. `where` names the functions in which the longest iteration spent most time.
     """
 
     turn_ms: float = 0.0
     entry_ms: float = 0.0
-    silence_ms: float = 0.0
     where: str = ""
 
 
@@ -60,21 +56,12 @@ class Meter:
     def __init__(self):
         self.longest = Longest()
         self._turn_began_s = None
-        self._silence_began_s = None
         self._entry_s = 0.0
         self._collection_began_s = 0.0
         self._places_s = Counter()
         self._sampled_s = 0.0
 
-    def end_silence(self):
-        now_s = time.thread_time()
-        silence_ms = 1_000 * (now_s - (self._silence_began_s or now_s))
-        self._silence_began_s = now_s
-        if silence_ms > self.longest.silence_ms:
-            self.longest = self.longest._replace(silence_ms=silence_ms)
-
     def tick(self):
-        self.end_silence()
         now_s = time.thread_time()
         if self._turn_began_s is not None:
             turn_ms = 1_000 * (now_s - self._turn_began_s - self._entry_s)
@@ -121,11 +108,7 @@ class Meter:
 
 
 def main():
-    meter, start, send_keepalives = Meter(), Node.start, PeerTransport.send_keepalives
-
-    def metered_keepalives(transport):
-        send_keepalives(transport)
-        meter.end_silence()
+    meter, start = Meter(), Node.start
 
     def metered_start(node, *arguments):
         meter.tick()
@@ -137,7 +120,6 @@ def main():
         return start(node, *arguments)
 
     Node.start, Machine.apply = metered_start, meter.timed(Machine.apply)
-    PeerTransport.send_keepalives = metered_keepalives
     try:
         runpy.run_module(KV, run_name="__main__")
     finally:

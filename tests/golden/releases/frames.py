@@ -43,6 +43,8 @@ MESSAGES = (
 )
 if features.LEVEL >= 8:
     MESSAGES += (messages.Pause(5, True, 25),)
+if features.LEVEL >= 9:
+    MESSAGES += (messages.Busy(5, True),)
 
 EVENT = streams.event_id(1_795_472_243_071, 2)
 

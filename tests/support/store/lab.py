@@ -114,6 +114,9 @@ class LabNode:
         self.lab.wires[self.name, peer].append(message)
         return True
 
+    def flush(self, peer: str) -> None:
+        pass
+
     def peer(self, name: str) -> Peer | None:
         return Peer(name, "", 1, "")
 
