@@ -3,7 +3,7 @@
 import json
 import random
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, Final
 
 import aiohttp
@@ -30,6 +30,7 @@ from kvstore.errors import from_problem
 from kvstore.http.answer import JSON, MSGPACK, NDJSON
 
 _STREAM_KEY: Final = "overload-stream"
+_POOL_CONNECTIONS: Final = 10
 _LEASE_TTL_S: Final = 600
 
 
@@ -136,7 +137,7 @@ async def _watched_delete(target: Target, count: int) -> AsyncIterator[Run]:
 
 
 @asynccontextmanager
-async def _large_values(target: Target, count: int) -> AsyncIterator[Run]:
+async def large_values(target: Target, count: int) -> AsyncIterator[Run]:
     """Eight clients write values of 1 MB that do not compress."""
     async with client_with_keys(target) as client:
 
@@ -304,6 +305,31 @@ async def _prepare_maintenance_requests(target: Target, count: int) -> AsyncIter
         yield run
 
 
+@asynccontextmanager
+async def _new_connections(target: Target, count: int) -> AsyncIterator[Run]:
+    """Many clients connect at once, with TLS if the node has it."""
+    async with _open_api(target) as api:
+
+        async def run() -> None:
+            await run_concurrently(api.get_without_timeout("/livez") for _ in range(count))
+
+        yield run
+
+
+@asynccontextmanager
+async def _scrapes(target: Target, count: int) -> AsyncIterator[Run]:
+    """Many clients, which are already connected, request the metrics at once."""
+    async with AsyncExitStack() as stack:
+        clients = [await stack.enter_async_context(_open_api(target)) for _ in range(count // _POOL_CONNECTIONS)]
+        for api in clients:
+            await run_concurrently(api.get_without_timeout("/livez") for _ in range(_POOL_CONNECTIONS))
+
+        async def run() -> None:
+            await run_concurrently(api.get_without_timeout("/metrics") for api in clients * _POOL_CONNECTIONS)
+
+        yield run
+
+
 _WATCH_ROUTE: Final = "GET /v1/watch"
 _STREAM_ROUTES: Final = tuple(
     f"{method} /v1/streams/{{stream}}{rest}"
@@ -324,7 +350,9 @@ OPERATIONS: Final = (
     Operation("http-watch-fanout", "http", (_WATCH_ROUTE,), 3_000, 6_000, _watch_fanout),
     Operation("http-watch-resume", "http", (_WATCH_ROUTE,), 600, 6_000, _watch_resume),
     Operation("http-watched-delete", "http", (_WATCH_ROUTE, "DELETE /v1/kv"), 1_000, CHANGES_MAX, _watched_delete),
-    Operation("http-large-values", "http", ("PUT /v1/kv/{key}",), 80, 800, _large_values, link_mbit=100),
+    Operation("http-large-values", "http", ("PUT /v1/kv/{key}",), 80, 800, large_values, link_mbit=100),
+    Operation("http-connections", "http", ("GET /livez",), 200, limits.TLS_HANDSHAKES_PENDING_MAX, _new_connections),
+    Operation("http-metrics", "http", ("GET /metrics",), 500, 5_000, _scrapes),
     Operation("http-range", "http", ("GET /v1/kv",), 10_000, 100_000, _prepare_range),
     Operation("http-batch", "http", ("POST /v1/batch",), 1_000, limits.BATCH_OPS_MAX, _prepare_batch),
     Operation("http-transaction", "http", ("POST /v1/txn",), 1_000, CHANGES_MAX, _prepare_transaction),

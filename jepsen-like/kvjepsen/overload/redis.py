@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import hiredis
 
+from kvjepsen.overload.http import large_values
 from kvjepsen.overload.operation import (
     PREFIX,
     TIMEOUT_S,
@@ -440,7 +441,23 @@ async def _prepare_subscriptions(target: Target, count: int) -> AsyncIterator[Ru
 
 _SUBSCRIPTION_COMMANDS: Final = ("SUBSCRIBE", "UNSUBSCRIBE", "PSUBSCRIBE", "PUNSUBSCRIBE", "PUBSUB")
 
+
 # One address may have 3,072 connections.
+@asynccontextmanager
+async def _removal_behind_values(target: Target, size: int) -> AsyncIterator[Run]:
+    """A large removal, while values of 1 MB keep the leader's buffers for its peers full."""
+    async with _LARGE_REMOVAL.load(target, size) as remove, large_values(target, 60) as write:
+
+        async def remove_later() -> None:
+            await asyncio.sleep(1.0)
+            await remove()
+
+        async def run() -> None:
+            await asyncio.gather(write(), remove_later())
+
+        yield run
+
+
 OPERATIONS: Final = (
     _HASH_OPERATION,
     Operation("redis-scan-pages", "redis", ("HSCAN",), 200_000, _ELEMENTS_MAX, _scan_pages),
@@ -449,6 +466,7 @@ OPERATIONS: Final = (
     _SET_STORE_OPERATION,
     _SORTED_SET_OPERATION,
     _LARGE_REMOVAL,
+    _LARGE_REMOVAL._replace(name="redis-removal-slow-link", size=400_000, load=_removal_behind_values, link_mbit=100),
     _STRING_OPERATION,
     _BITMAP_OPERATION,
     _STREAM_OPERATION,

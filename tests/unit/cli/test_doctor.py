@@ -401,6 +401,16 @@ def test_recent_stall_of_the_event_loop_is_reported() -> None:
     assert (finding.code, finding.detail.startswith("n2 stalled for 400")) == ("event_loop_lags", True)
 
 
+@pytest.mark.parametrize(
+    ("supported", "connected", "problem"), [(0, 0, "cannot run"), (1, 0, "is not connected to n3"), (1, 1, None)]
+)
+def test_node_without_busy_reports_is_reported(supported, connected, problem) -> None:
+    samples = metrics(kv_busy_reporter_supported=supported, **{'kv_busy_reporter_connected{member="n3"}': connected})
+    findings = diagnose(*cluster({"n2": samples})).findings
+    assert [each.code for each in findings] == ["no_busy_reports"] * bool(problem)
+    assert all(f"of n2 {problem}" in each.detail for each in findings)
+
+
 def test_disk_speed_check_uses_recent_syncs() -> None:
     recovered = metrics(sync_s=0.2, kv_journal_sync_recent_p99_seconds=0.001)
     degraded = metrics(sync_s=0.002, kv_journal_sync_recent_p99_seconds=0.25)

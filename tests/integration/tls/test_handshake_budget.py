@@ -1,0 +1,38 @@
+"""Clients' TLS handshakes share the budget of a turn of the event loop."""
+
+import asyncio
+import ssl
+from itertools import pairwise
+from unittest.mock import Mock
+
+import pytest
+
+from kvstore import limits
+from kvstore.tls.listener import TlsListener
+from tests.support.security.pki import Pki
+
+CLIENTS = 20
+
+
+@pytest.mark.parametrize(
+    ("port", "at_once"), [("http", limits.TURN_ITEMS_MAX // limits.TLS_HANDSHAKE_ITEMS), ("peer", CLIENTS)]
+)
+async def test_simultaneous_hellos_of_clients_are_answered_in_turns(tmp_path, monkeypatch, port, at_once):
+    monkeypatch.setattr(limits, "TLS_HANDSHAKES_PENDING_MAX", at_once + 1)  # waiting for a turn does not count
+    pki, sent = Pki(tmp_path), ssl.MemoryBIO()
+    with pytest.raises(ssl.SSLWantReadError):
+        pki.context().wrap_bio(ssl.MemoryBIO(), sent, server_hostname="n1").do_handshake()
+    hello, reloader = sent.read(), pki.reloader("n1")
+    listener = TlsListener(port, reloader.clients, asyncio.Protocol, reloader.counts)
+    sockets = [Mock(is_closing=lambda: False) for _ in range(CLIENTS)]
+    for each in sockets:
+        stream = listener()
+        stream.connection_made(each)
+        stream.data_received(hello)
+    answered = [0]
+    for _ in range(CLIENTS):
+        answered.append(sum(each.write.called for each in sockets))
+        await asyncio.sleep(0)
+    assert max(after - before for before, after in pairwise(answered)) == at_once
+    assert answered[-1] == CLIENTS
+    assert not any(each.abort.called for each in sockets)
