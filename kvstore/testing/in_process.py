@@ -225,6 +225,9 @@ class _NoPeers:
     def send(self, peer: str, message: Message) -> bool:
         return False
 
+    def flush(self, peer: str) -> None:
+        pass
+
     def peer(self, name: str) -> Peer | None:
         return None
 

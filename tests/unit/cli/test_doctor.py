@@ -72,7 +72,9 @@ def metrics(
 ) -> Samples:
     """The metrics of a healthy node, with `changes` applied; None omits a metric."""
     values = {**HEALTHY_METRICS, **changes}
-    lines = [f"# TYPE {name} gauge\n{name} {value}" for name, value in values.items() if value is not None]
+    lines = [
+        f"# TYPE {name.partition('{')[0]} gauge\n{name} {value}" for name, value in values.items() if value is not None
+    ]
     lines.append(f'# TYPE kv_node_info gauge\nkv_node_info{{version="{version}",features="{features}"}} 1')
     lines.append("# TYPE kv_clock_offset_seconds gauge")
     lines += [f'kv_clock_offset_seconds{{member="{name}"}} {offset}' for name, offset in (clocks or {}).items()]
