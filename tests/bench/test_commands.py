@@ -24,6 +24,7 @@ COMMANDS = {
     "fleet": ("--agents 3 --changes 2", r"15 at once.*: p50 \d"),
     "pipelines": ("--rounds 1 --commands 2560", r"`XADD` \| [1-9]"),
     "scale": ("--out {out} --keys 500 --seconds 1", r"new member until it votes, s \| \d"),
+    "size": ("--data-sets 100x100000,requests --systems kvstore", r"B: kvstore \| [1-9](?s:.*)\| kvstore \| \d"),
     "startup": ("--rounds 1", r"`kv get` \| \d"),
     "sustained": ("--out {out} --minutes 0.02", r"\n\| \d+ \| [1-9]"),
     "tls": ("--rounds 1 --seconds 0.3", r"HTTP GET/s, 64 clients \| [1-9][\d,]* \| [1-9]"),
