@@ -496,6 +496,27 @@ SEGMENT_BYTES_MAX: Final = 1 << 30
 SEGMENT_HEADER_BYTES: Final = 8 << 10
 JOURNAL_KEPT_BYTES: Final = 64 << 10
 JOURNAL_FREED_ENTRIES_MAX: Final = 1_024
+# As shares of a segment: the committed log that stays in memory, and the blocks in which the rest is read from disk.
+LOG_TAIL_SEGMENT_SHARE: Final = 1 / 4
+LOG_BLOCK_SEGMENT_SHARE: Final = 1 / 64
+LOG_CACHED_BLOCKS_MAX: Final = 2
+# The log between two snapshots grows to these shares of the last snapshot or of the state, whichever is more. The disk
+# must hold so many intervals: the log, its growth during the next snapshot, the growth of that snapshot, and a margin.
+LOG_SNAPSHOT_SHARE: Final = 1 / 3
+LOG_STATE_SHARE: Final = 1 / 16
+DISK_SNAPSHOT_INTERVALS: Final = 4
+# The pace of a snapshot under load, and its work in one turn of the event loop.
+SNAPSHOT_BYTES_PER_LOG_BYTE: Final = 3
+SNAPSHOT_BATCH_FRAMES_MAX: Final = 32
+SNAPSHOT_BATCH_BYTES_MAX: Final = 16 << 20
+SNAPSHOT_WRITE_DELAY_S_MAX: Final = 0.1
+# A stopping node takes a snapshot if the log exceeds this share of the interval, within these bounds.
+FINAL_SNAPSHOT_INTERVAL_SHARE_MIN: Final = 1 / 32
+FINAL_SNAPSHOT_STATE_BYTES_MAX: Final = 1 << 30
+FINAL_SNAPSHOT_S_MAX: Final = 5.0
+RECORD_CHECK_KEYS_MAX: Final = 500  # whose hashes are verified in one slice, after a start
+RECORD_CHECK_BYTES_MAX: Final = 1 << 20
+RECORD_CHECK_PAUSE_S: Final = 0.005
 SNAPSHOT_UNSYNCED_BYTES_MAX: Final = 4 << 20  # of a snapshot that is being written
 SNAPSHOT_CHUNK_BYTES: Final = 256 << 10
 SNAPSHOT_CHUNKS_AHEAD_MAX: Final = 4

@@ -27,7 +27,7 @@ from kvstore.config import Address, ConfigError, ServerConfig
 from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.encryption.keys import KeySource
 from kvstore.encryption.reloader import KeyReloader, open_vault
-from kvstore.errors import KvError, LocalError, StorageFull, UnknownFeatureLevel
+from kvstore.errors import CorruptData, KvError, LocalError, StorageFull, UnknownFeatureLevel
 from kvstore.http.server import HttpServer
 from kvstore.node.alarms import CERTIFICATES, ENCRYPTION_KEYS, Alarm
 from kvstore.node.membership.connections import Connections
@@ -43,6 +43,7 @@ from kvstore.node.recovery.directory import (
     open_directory,
 )
 from kvstore.node.recovery.foreign_data import refuse_foreign_data
+from kvstore.node.recovery.record_check import verify_records
 from kvstore.raft.context import RaftSettings
 from kvstore.redis import RedisServer
 from kvstore.runtime import garbage, memory, monitoring, protocols, reachability, systemd
@@ -191,6 +192,8 @@ class Server:
             feature_level=lambda: self._node.machine.feature_level,
         )
         self._create_node(opened, peers)
+        if (snapshot := opened.snapshots.latest()) is not None:
+            self._run_until_closed(self._verify_records(snapshot.path))
         authenticator = self._start_auth()
         if tls is not None:
             self._start_certificate_reloads(tls)
@@ -242,7 +245,7 @@ class Server:
             committed=metrics.commit_seconds.observe,
             on_members=peers.follow,
             on_failure=lambda error: self._stop(
-                error.exit_code if isinstance(error, UnknownFeatureLevel) else EXIT_INTERNAL
+                error.exit_code if isinstance(error, UnknownFeatureLevel | CorruptData) else EXIT_INTERNAL
             ),
             feature_level_max=self._config.feature_level_max or None,
         )
@@ -380,7 +383,7 @@ class Server:
 
     def _used_bytes(self) -> int:
         """An estimate of the memory that the state and the log take."""
-        return self._node.machine.size_bytes + self._node.journal_bytes
+        return self._node.machine.size_bytes + self._node.raft_log.memory_bytes
 
     def _memory_bytes(self) -> int:
         """The memory for one copy of the state. Each worker has its own."""
@@ -404,6 +407,12 @@ class Server:
         log.info("reads_files_anew", advice="certificates and keys alone; for other settings restart the node")
         for reload in self._reloaders:
             reload()
+
+    async def _verify_records(self, snapshot_path: str) -> None:
+        try:
+            await verify_records(self._node, snapshot_path)
+        except CorruptData as error:
+            self._node.failed(error)
 
     async def _join(self) -> None:
         """Polls the members of the cluster until the log names them: they may change before this node is added."""
@@ -474,6 +483,7 @@ def _raft_settings(config: ServerConfig) -> RaftSettings:
         election_s_min=config.election_ms_min / 1000,
         election_s_max=config.election_ms_max / 1000,
         snapshot_log_bytes=config.snapshot_log_bytes,
+        snapshot_log_grows=config.snapshot_log_grows,
         log_keep_bytes=config.log_keep_bytes,
         bootstrap_incomplete=config.bootstrap_incomplete,
         priority=config.leader_priority,

@@ -28,7 +28,7 @@ def write(node: DataDirectory, last: int, value: bytes = b"v") -> None:
 
 def apply(node: DataDirectory, last: int) -> None:
     """Apply the log up to index `last`."""
-    for command, index, term in node.journal.entries:
+    for command, index, term in node.journal.log:
         if node.machine.applied_index < index <= last:
             node.machine.apply(index, term, commands.decode(command[1:]))
 

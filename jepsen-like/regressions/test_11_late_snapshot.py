@@ -72,7 +72,7 @@ def test_kvstore_refuses_to_start_without_its_snapshot() -> None:
     node.journal.compact(info.index, keep_bytes=0)
     for _ in range(10):
         node.journal.sync()
-    assert node.journal.entries[0][1] > 1, "nothing was cut: the test shows nothing"
+    assert node.journal.log.first_index > 1, "nothing was cut: the test shows nothing"
     assert directories.open_node(disk.copy()).machine.applied_index == 45
     disk.remove(info.path)
     with pytest.raises(CorruptData, match="there is no snapshot"):

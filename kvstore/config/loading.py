@@ -10,7 +10,7 @@ from types import MappingProxyType
 from typing import Any, ClassVar, Final, Literal
 
 from kvstore import limits
-from kvstore.config.settings import SETTINGS, Setting
+from kvstore.config.settings import SETTINGS, GrowingDefault, Setting
 from kvstore.config.values import Address, token
 from kvstore.errors import LocalError
 from kvstore.util.text_files import NotText, first_line, text_of
@@ -119,6 +119,11 @@ class ServerConfig:
                 "tls_ca; kv cert makes some); or set insecure_bind (--insecure-bind) on a network in which everyone is "
                 "trusted"
             )
+
+    @property
+    def snapshot_log_grows(self) -> bool:
+        """Whether `snapshot_log_bytes` is not set, and so grows with the store."""
+        return isinstance(self.snapshot_log_bytes, GrowingDefault)
 
     @property
     def tls(self) -> bool:
@@ -470,6 +475,8 @@ def _shown(row: Setting) -> str:
 def _example(row: Setting) -> str:
     if row.repeatable:
         return f'{row.name} = ["n2=127.0.0.1:8581", "n3=127.0.0.1:8681"]'
+    if isinstance(row.default, GrowingDefault):
+        return f"# {row.name} = {row.default}"
     if isinstance(row.default, str):
         return f'{row.name} = "{row.default}"'
     return f"{row.name} = {str(row.default).lower()}"

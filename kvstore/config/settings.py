@@ -82,6 +82,10 @@ def _ms(name: str, default: int, low: int, high: int, help: str) -> Setting:
     return _setting(name, "N", default, whole("milliseconds", low, high), help, unit="ms")
 
 
+class GrowingDefault(int):
+    """A default that a node raises as its store grows. The same number, if it is set explicitly, stays fixed."""
+
+
 def _bytes(name: str, default: int, low: int, help: str) -> Setting:
     return _setting(name, "SIZE", default, whole("bytes", low, limits.LOG_BYTES_MAX), help, unit="bytes")
 
@@ -413,9 +417,10 @@ SETTINGS: Final[tuple[Setting, ...]] = (
     ),
     _bytes(
         "snapshot_log_bytes",
-        32 << 20,
+        GrowingDefault(32 << 20),
         limits.SNAPSHOT_LOG_BYTES_MIN,
-        "A snapshot is taken when the log since the last one is longer than this.",
+        "A snapshot is taken when the log since the last one is longer than this. Unless it is set, it grows to a "
+        "third of the last snapshot, as far as the disk has room.",
     ),
     _bytes(
         "log_keep_bytes",

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol
 
 import structlog
 
-from kvstore.errors import KvError, StorageFull, UnknownFeatureLevel
+from kvstore.errors import CorruptData, KvError, StorageFull, UnknownFeatureLevel
 from kvstore.model import commands
 from kvstore.model.commands import Op
 from kvstore.model.membership import Configuration
@@ -146,6 +146,7 @@ class Node(AppliedState):
         self.trace = ProtocolTrace(self.name, clock.wall_ms)
         self.host_clock = clock
         self._on_failure = on_failure
+        self._stops_gracefully = self._has_failed = False
         self._on_members = on_members
         self._applied_waits = AppliedWaits()
         self._revision_waits = AppliedWaits()
@@ -167,6 +168,7 @@ class Node(AppliedState):
             trace=self.trace.note,
         )
         self._journal = opened.journal
+        self.raft_log = opened.journal.log
         self._snapshots = opened.snapshots
         self._init_context(settings, rng, slow)
         self.announcements = Announcements(self._context, feature_level_max)
@@ -196,7 +198,7 @@ class Node(AppliedState):
         self.clock = SteadyClock(clock, lambda: self.machine.clock_drift_ms_max)
         self._clock = HybridClock(self.clock, self.name, self.clock.drift_ms_max)
         resume_clock(self._clock, opened)
-        self._log_clock = LogClock(self._context, self.clock, self._clock, self.announcements, opened.journal.entries)
+        self._log_clock = LogClock(self._context, self.clock, self._clock, self.announcements, opened.journal.log)
         self.stamp = self._clock.highest
         self.observe_stamp = self._clock.observe
 
@@ -296,11 +298,12 @@ class Node(AppliedState):
             deadlines=self.deadlines,
             journal=opened.journal,
             snapshots=opened.snapshots,
-            log_bytes=settings.snapshot_log_bytes,
+            settings=settings,
             state_bytes=self.machine.size_bytes,
             offload=offload,
             configuration_at=self.engine.configuration_at,
             done=self._on_compacted,
+            resume_writes=self.engine.notify_proposals,
         )
         self._compaction_step_bytes = self._bytes_applied = settings.snapshot_log_bytes // 64
         self.renewal = KeyRotation(
@@ -348,6 +351,7 @@ class Node(AppliedState):
 
     async def hand_over(self, timeout_s: float) -> None:
         """Before a stop, transfer leadership if this node leads and another voter can take over within `timeout_s`."""
+        self._stops_gracefully = True
         await self.expiry.persist_clock(timeout_s / 4)
         if not self.engine.leads:
             return
@@ -378,6 +382,8 @@ class Node(AppliedState):
         self.engine.stop()
         self.renewal.close()
         self._disk_recovery.close()
+        if self._stops_gracefully and not self._has_failed:
+            await self.compaction.take_final_snapshot(self.machine)
         await self.compaction.close()
         self._calls.close()
         self.deadlines.close()
@@ -408,9 +414,8 @@ class Node(AppliedState):
 
         This writes nothing to disk, so it also works when the disk is full. Raises OSError, CorruptData.
         """
-        snapshot, entries = self._snapshots.latest(), self._journal.entries
-        first, last = (1 if snapshot is None else snapshot.index) + 1, self.machine.applied_index
-        after = entries[first - entries[0][1] : last + 1 - entries[0][1]]
+        snapshot = self._snapshots.latest()
+        after = self.raft_log.entries_after(1 if snapshot is None else snapshot.index, self.machine.applied_index)
         frames = None if snapshot is None else self._snapshots.frames(snapshot)
         self._subscribers += (subscriber,)
         self._hints.overlay.subscribers = self._subscribers
@@ -585,6 +590,8 @@ class Node(AppliedState):
         """Take the log entries that the Raft engine should append next. `full` says whether the disks are full."""
         if self._log_clock.holding:
             return self._log_clock.take_clock_step()
+        if self.compaction.pacing.delays_writes():
+            return []
         return self._proposals.take(full=full, quota=self.quota)
 
     def load_snapshot(self, frames: Generator[bytes, None, None]) -> IncrementalSnapshotLoad:
@@ -640,6 +647,7 @@ class Node(AppliedState):
         If the error is that this node's log has diverged, the process keeps running but refuses requests. A restart
         would not help, and a running node can report what happened.
         """
+        self._has_failed = True
         if isinstance(error, Diverged):
             self.fence.on_diverged(str(error))
             with suppress(StorageFull):
@@ -649,7 +657,7 @@ class Node(AppliedState):
             for subscriber in self._subscribers:
                 subscriber.on_state_discarded("the node has diverged from the cluster")
             return
-        if isinstance(error, UnknownFeatureLevel):
+        if isinstance(error, UnknownFeatureLevel | CorruptData):
             log.error("stopped", error=str(error))
         else:
             log.error("stopped", error=repr(error), exc_info=error)

@@ -19,7 +19,7 @@ class Applier:
 
     def apply_slice(self) -> None:
         """Apply the next committed entries, up to a limit on their number and on the time spent."""
-        core, host, entries = self._context.core, self._host, self._context.journal.entries
+        core, host = self._context.core, self._host
         first, last = (
             core.applied_index + 1,
             min(core.commit_index, core.applied_index + limits.APPLY_SLICE_ENTRIES_MAX),
@@ -27,8 +27,7 @@ class Applier:
         if last < first:
             return
         until = self._clock.monotonic() + limits.APPLY_SLICE_S_MAX if last > first else 0.0
-        base = entries[0][1]
-        for command, index, term in entries[first - base : last + 1 - base]:
+        for command, index, term in self._context.journal.log.read(first, last + 1 - first):
             result = None
             if command[:1] == REGULAR_ENTRY:
                 result = host.apply(index, term, command[1:])

@@ -25,9 +25,7 @@ class LogCompaction:
     def install(self, info: SnapshotInfo, replace_state: Callable[[], None]) -> None:
         """Install a received snapshot. The log is replaced too, unless it contains the snapshot's last entry."""
         core, journal = self._context.core, self._context.journal
-        offset = info.index - journal.entries[0][1]
-        log_matches = 0 <= offset < len(journal.entries) and journal.entries[offset][2] == info.term
-        if not log_matches:
+        if journal.log.term_at(info.index) != info.term:
             journal.reset(info.index, info.term, info.configuration)
             self._configuration.on_configuration_replaced()
         self._pending.fail_with_unknown_outcome(write_failures.COVERED, up_to=info.index)

@@ -18,7 +18,7 @@ class RaftSettings(NamedTuple):
 
     Times are in seconds, sizes in bytes. `bootstrap_incomplete` lets a new cluster hold its first election while some
     initial members are missing. `lean_steps` enables the fast path of `kvstore.raft.node`; it is turned off only to
-    compare the two paths.
+    compare the two paths. With `snapshot_log_grows`, `snapshot_log_bytes` is only the minimum for a small state.
     """
 
     heartbeat_s: float = 0.05
@@ -29,6 +29,7 @@ class RaftSettings(NamedTuple):
     bootstrap_incomplete: bool = False
     lean_steps: bool = True
     priority: int = limits.LEADER_PRIORITY_DEFAULT
+    snapshot_log_grows: bool = False
 
 
 class Context:

@@ -107,7 +107,7 @@ class Follower:
 
     def _check_divergence(self, peer: str, index: int, term: int, entries: Sequence[tuple[int, bytes]] = ()) -> None:
         """Raise Diverged if the given part of the leader's log contradicts the entries committed on this node (R12)."""
-        core, log = self._context.core, self._context.journal.entries
+        core, log = self._context.core, self._context.journal.log
         at = rules.find_divergence(log, core.commit_index, index, term, entries)
         if at is not None:
             raise Diverged(

@@ -263,7 +263,7 @@ class Leadership:
             index = progress.match if sending is None else sending.info.index
             patience_s = context.election_s_min if sending is None else limits.SNAPSHOT_LOAD_S_MAX
             live = progress.room and context.transport.peer(peer) is not None and self.silence_s(peer) <= patience_s
-            if live and index >= journal.entries[0][1] and journal.bytes_since(index) <= bytes_max:
+            if live and index >= journal.log.first_index and journal.bytes_since(index) <= bytes_max:
                 needed.append(index)
         return min(needed, default=None)
 
@@ -284,7 +284,7 @@ class Leadership:
     def _is_caught_up(self, progress: Progress) -> bool:
         context, journal = self._context, self._context.journal
         committed_bytes = journal.bytes_since(progress.match) - journal.bytes_since(context.core.commit_index)
-        return progress.match >= journal.entries[0][1] and committed_bytes <= context.settings.log_keep_bytes
+        return progress.match >= journal.log.first_index and committed_bytes <= context.settings.log_keep_bytes
 
     # -- committing
 
@@ -350,7 +350,7 @@ class Leadership:
     def _replicate_to(self, peer: str, progress: Progress, due: bool) -> bool:
         """Send `peer` entries, snapshot chunks or a heartbeat. Returns whether entries were sent."""
         sent = False
-        if progress.snapshot is None and progress.next <= self._context.journal.entries[0][1]:
+        if progress.snapshot is None and progress.next <= self._context.journal.log.first_index:
             self._begin_snapshot(peer, progress)
         elif progress.snapshot is None:
             sent = self._send_entries(peer, progress, due)
@@ -396,7 +396,7 @@ class Leadership:
         if progress is None or handshake is None or progress.commit_sent >= commit:
             return
         prev = progress.next - 1
-        prev_term = rules.term_at(context.journal.entries, prev)
+        prev_term = context.journal.log.term_at(prev)
         if prev_term is None or progress.snapshot is not None:
             return
         age_us = UNKNOWN_MAJORITY_AGE_US  # the age computed for earlier appends is out of date
@@ -411,16 +411,15 @@ class Leadership:
             context.send(peer, Append(self.term, NO_MESSAGE, prev, prev_term, commit, False, False, [], 0, age_us))
 
     def _send_entries(self, peer: str, progress: Progress, due: bool) -> bool:
-        log = self._context.journal.entries
-        first, last = log[0][1], log[-1][1]
+        log = self._context.journal.log
+        last = log.tail[-1][1]
         sent = False
         if not progress.room and not (self.storage_full and due):
             return False  # retried at a heartbeat: retrying at once would repeat the same refusal endlessly
         while progress.next <= last and progress.may_send():
-            start = progress.next - first
             size = 0
             entries: list[tuple[int, bytes]] = []
-            for command, _, term in log[start : start + limits.APPEND_ENTRIES_MAX]:
+            for command, _, term in log.read(progress.next, limits.APPEND_ENTRIES_MAX):
                 if entries and size + len(command) > limits.APPEND_BYTES_MAX:
                     break
                 entries.append((term, command))
@@ -428,15 +427,17 @@ class Leadership:
             self._send_append(peer, progress, entries, size)
             self._sent_commit, self.send_commit_at = self._context.core.commit_index, _NEVER
             sent = True
-            if not progress.room:
+            # Entries from disk take longer to read, so each step sends only one message of them.
+            if not progress.room or progress.next < log.tail[0][1]:
                 break
         return sent
 
     def _send_append(self, peer: str, progress: Progress, entries: list[tuple[int, bytes]], size: int) -> None:
         context = self._context
-        log = context.journal.entries
-        first = log[0][1]
-        prev = progress.next - 1 if progress.next > first else first
+        log = context.journal.log
+        prev = progress.next - 1 if progress.next > log.first_index else log.first_index
+        prev_term = log.term_at(prev)
+        assert prev_term is not None
         self._seq += 1
         progress.on_sent(self._seq, context.now_s, len(entries), size)
         age_us = UNKNOWN_MAJORITY_AGE_US
@@ -448,7 +449,7 @@ class Leadership:
                 self.term,
                 self._seq,
                 prev,
-                log[prev - first][2],
+                prev_term,
                 progress.commit_sent,
                 bool(self.level_all_waiters),
                 self._frees_room,
@@ -479,9 +480,9 @@ class Leadership:
 
     def on_append_reply(self, peer: str, message: AppendReply) -> None:
         """Handle a follower's reply to an append. The caller has checked that it belongs to this term (R4)."""
-        log = self._context.journal.entries
+        log = self._context.journal.log
         progress = self.progress.get(peer)
-        if progress is None or message.seq < progress.first_connection_seq or message.index > log[-1][1]:
+        if progress is None or message.seq < progress.first_connection_seq or message.index > log.tail[-1][1]:
             self._context.count_dropped_message()
             return
         progress.on_reply(message, self._context.now_s)
@@ -489,7 +490,7 @@ class Leadership:
             if not message.room:
                 # The follower accepted nothing: resend the pipelined entries once it has room.
                 progress.restart(progress.match + 1, self._seq + 1)
-            elif progress.snapshot is not None and message.index >= log[0][1]:
+            elif progress.snapshot is not None and message.index >= log.first_index:
                 progress.drop_snapshot()
             elif progress.snapshots_installed and self._is_caught_up(progress):
                 progress.snapshots_installed = 0

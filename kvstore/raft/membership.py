@@ -154,11 +154,12 @@ class ActiveConfiguration:
 
     def recompute(self) -> None:
         """Recompute the configuration from the log, after a configuration entry was appended or truncated (M1)."""
-        self.adopt(latest_configuration(self._context.journal.entries, self._configuration_before_log()))
+        self.adopt(self.configuration_at(self._context.journal.entries[-1][1]))
 
     def configuration_at(self, index: int) -> Configuration:
         """The configuration that was in effect at log index `index`, for a snapshot that ends there."""
-        return latest_configuration(self._context.journal.entries, self._configuration_before_log(), index)
+        entries = self._context.journal.log.configuration_candidates()
+        return latest_configuration(entries, self._configuration_before_log(), index)
 
     def change(
         self, members: tuple[Member, ...], pending: PendingProposals, done: ProposalCallback, *, leads: bool

@@ -46,7 +46,9 @@ R17 A node that computes for long without a turn of its event loop is reported a
     BUSY_TURN_S_MAX after the last Raft message. It never counts for reads, staleness, readiness or changes of members.
 """
 
+from bisect import bisect_right
 from collections.abc import Collection, Sequence
+from operator import itemgetter
 from typing import NamedTuple
 
 LogEntry = tuple[bytes, int, int]
@@ -84,10 +86,8 @@ def last_entry_up_to_term(log: Sequence[LogEntry], index: int, term: int) -> tup
 
     If there is no such entry, returns those of the log's first entry.
     """
-    offset = min(index - log[0][1], len(log) - 1)
-    while offset > 0 and log[offset][2] > term:
-        offset -= 1
-    return log[max(offset, 0)][1], log[max(offset, 0)][2]
+    end = max(1, min(index - log[0][1] + 1, len(log)))
+    return log[bisect_right(log, term, 1, end, key=itemgetter(2)) - 1][1:]
 
 
 def normalise_append(

@@ -2,7 +2,7 @@
 
 Mutating calls only change memory and buffer records. `sync` writes all buffered records as one *group*, with a single
 write and a single fdatasync. No change may be acknowledged before `sync` returns. `journal_format` describes the bytes
-and crash recovery, `segments` the files.
+and crash recovery, `segments` the files, `log` which entries are in memory.
 
 **A full disk.** Space is preallocated, so `sync` raises StorageFull only before it writes any of the group; the records
 stay buffered and the next `sync` retries. `has_room` predicts this: call it before accepting a put. One segment is held
@@ -20,7 +20,6 @@ Reopen the journal to continue; the recovered state is made durable before it is
 """
 
 import os
-from array import array
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -34,7 +33,7 @@ from kvstore.errors import LocalError, StorageFull
 from kvstore.model.membership import Configuration
 from kvstore.storage import journal_format as form
 from kvstore.storage.disk import Disk, DiskExecutor
-from kvstore.storage.journal_format import ENCRYPTION_OVERHEAD_BYTES, NOOP, Entry, sealed_group
+from kvstore.storage.journal_format import ENCRYPTION_OVERHEAD_BYTES, Entry, sealed_group
 from kvstore.storage.segments import (
     RESERVE_FILE,
     RecoveredJournal,
@@ -126,8 +125,9 @@ class JournalFailed(LocalError):
 class Journal:
     """Stores the Raft log, term, vote, configuration and commit index. Changes are durable only after `sync`.
 
-    `entries` is the log, as (command, index, term) tuples. `entries[0]` is either an entry that a snapshot covers, or
-    the no-op with which every log begins. The list is never empty, and is always modified in place.
+    `log` is the whole log, as (command, index, term) tuples. `log[0]` is either an entry that a snapshot covers, or the
+    no-op with which every log begins. `entries` is its end, which is in memory: at least everything from the commit
+    index on. That list is never empty, and is always modified in place.
     """
 
     term: int = _read_only_property("_term")
@@ -155,6 +155,7 @@ class Journal:
     """Why the journal rejects all calls, or None."""
 
     _written: RaftState
+    _durable_commit: int
 
     background_sync: DiskExecutor | None = _read_only_property("_executor")
     """The executor of the background sync in progress, or None."""
@@ -171,17 +172,16 @@ class Journal:
         self._removed: list[Segment] = []  # of an encrypted journal, until their removal is durable
         self._file = found.file
         self._salt = found.salt
+        self._start = found.start  # the offset of the first record in `_file`
         self._capacity = found.file.size()
         self._offset = self._durable_offset = found.end
         self._unmarked = found.end > found.last_group + form.GROUP_RECORD_BYTES
 
-        self.entries: list[Entry] = state.entries
+        self.log = found.log
+        self.entries = found.log.tail
+        self.bytes_since = found.log.bytes_since
         self._term, self._voted_for = state.term, state.voted_for
         self._commit_index, self._configuration = state.commit_index, state.configuration
-        # The cumulative log size at each entry, so that the size of any range is one subtraction.
-        self._bytes = array("Q", [0])
-        for command, _, _ in self.entries[1:]:
-            self._bytes.append(self._bytes[-1] + form.ENTRY_OVERHEAD_BYTES + len(command))
 
         # Freeing 10^5 entries takes 20 ms, so it is done a slice at a time.
         self._dropped: list[Entry] = []
@@ -211,14 +211,17 @@ class Journal:
         segment_bytes: int = limits.SEGMENT_BYTES,
         entropy: Callable[[int], bytes] = os.urandom,
         vault: Vault = NO_KEYS,
+        evicts: bool = False,
     ) -> "Journal":
         """Recover the journal in `directory`, or create one there. Its whole content is durable on return.
 
-        The caller must refuse to start if `entries[0]` is neither covered by a snapshot nor the initial entry (index 1,
+        The caller must refuse to start if `log[0]` is neither covered by a snapshot nor the initial entry (index 1,
         term 0). The parent of `directory` must already be durable, or a power loss may lose the journal.
 
         `entropy(n)` returns n random bytes, for the salt of each segment. New data is encrypted with the active key of
-        `vault`, if any. Raises CorruptData, WrongKey, StorageFull (a new journal only) and OSError.
+        `vault`, if any. With `evicts`, older entries leave `entries`, and `log` reads them from disk.
+
+        Raises CorruptData, WrongKey, StorageFull (a new journal only) and OSError.
         """
         if not disk.exists(directory):
             disk.mkdir(directory)
@@ -226,11 +229,11 @@ class Journal:
         files = SegmentFiles(disk, directory, segment_bytes, vault)
         sequences = files.sequences()
         if sequences:
-            found = recover(disk, files, sequences)
+            found = recover(disk, files, sequences, evicts=evicts)
             files.open_preallocated()
         else:
             files.open_preallocated()
-            found = create_first_segment(files, entropy)
+            found = create_first_segment(disk, files, entropy, evicts=evicts)
         found.make_durable(segment_bytes)
         disk.sync_dir(directory)
         journal = cls(files, found, entropy)
@@ -299,18 +302,16 @@ class Journal:
         group.indices.append(index)
         group.size += size
         group.any = True
-        self._bytes.append(self._bytes[-1] + size)
-        entries.append((command, index, term))
+        self.log.append((command, index, term))
 
     def truncate(self, index: int) -> None:
         """Drop the log entries from `index` on, if there are any. Raises ValueError if entry `index` is committed."""
         self.check()
         if index <= self._commit_index:
             raise ValueError(f"entry {index} is committed (up to {self._commit_index}) and can never be dropped")
-        keep = index - self.entries[0][1]
-        if keep >= len(self.entries):
+        if index > self.entries[-1][1]:
             return
-        del self.entries[keep:], self._bytes[keep:]
+        self.log.truncate(index)
         self._group.drop_entries_from(index)
         if index <= self._written_index:
             _, last_index, last_term = self.entries[-1]
@@ -466,7 +467,7 @@ class Journal:
         same time, so that the log in memory matches the log on disk. Raises JournalFailed.
         """
         self.check()
-        covered = min(index, self._durable_index)
+        covered = min(index, self._durable_index, *self.log.pinned)
         for successor in self._segments[1:]:
             before = successor.before_index
             if before > covered or self.bytes_since(before) - self.bytes_since(index) < keep_bytes:
@@ -492,19 +493,12 @@ class Journal:
             _run_all(steps)
         obsolete, self._segments = self._segments, [self._current]
         self._dropped += self.entries
-        self.entries[:] = [(NOOP, index, term)]
-        self._bytes = array("Q", [0])
+        self.log.reset(index, term)
+        self._index_current_segment()
         self._commit_index, self._configuration = index, configuration
         self._mark_all_durable()
         self._drop_below = 0
         self._remove_segments(obsolete)
-
-    def bytes_since(self, index: int) -> int:
-        """The total size in bytes of the log entries after `index`, not counting entries that were compacted."""
-        place, known = index - self.entries[0][1], self._bytes
-        if place <= 0:
-            return known[-1] - known[0]
-        return known[-1] - known[place] if place < len(known) else 0
 
     def close(self) -> None:
         """Close the journal's files without writing the buffered records.
@@ -565,17 +559,26 @@ class Journal:
         return work, (self._offset, last, state, group.truncations, new_segment, len(self._removed))
 
     def _mark_durable(self, written: WrittenBatch) -> None:
+        earlier_commit = self._durable_commit
         self._durable_offset, self._written_last, self._written, truncations, new_segment, removed = written
         self._durable_index, self._durable_commit = self._written_index, self._written[2]
         if removed:
             del self._removed[:removed]
         if new_segment:
             self._segments.append(self._current)  # only now may compaction drop the segments before it
+            self._index_current_segment()
             with self._fail_journal_on_os_error():
                 self._files.preallocate_missing_files()
         for cut in truncations:
             for segment in self._segments:
                 segment.on_log_truncated(*cut)
+            self.log.on_truncation_written(cut[0])
+        if self.log.on_group_written(self._durable_offset, self._written_last[0]):
+            self.log.evict(earlier_commit)  # what this group has committed is about to be applied
+
+    def _index_current_segment(self) -> None:
+        segment = self._current
+        self.log.begin_segment(segment.path, segment.cipher, self._start, segment.base_index)
 
     def _mark_all_durable(self) -> None:
         """Record that the whole in-memory state is durable, and clear the buffer."""
@@ -609,7 +612,7 @@ class Journal:
         steps: list[DiskWork] = [self._file.sync] if self._offset > self._durable_offset else []
         steps += (self._file.close, partial(self._files.publish, new))
         self._current, self._file, self._salt = new.segment, new.file, salt
-        self._offset = self._durable_offset = len(new.head)
+        self._start = self._offset = self._durable_offset = len(new.head)
         return steps
 
     def _free_dropped_entries(self) -> None:
@@ -623,9 +626,7 @@ class Journal:
         segments, obsolete = self._segments, []
         if segments[0].sequence < self._drop_below:
             obsolete.append(segments.pop(0))
-            gone = segments[0].base_index - self.entries[0][1]
-            self._dropped += self.entries[:gone]
-            del self.entries[:gone], self._bytes[:gone]
+            self._dropped += self.log.drop_first_segment()
         if segments[0].sequence >= self._drop_below:
             self._drop_below = 0
         self._remove_segments(obsolete)

@@ -65,7 +65,9 @@ from kvstore.encryption.envelope import WRAPPED_BYTES, Vault
 from kvstore.errors import CorruptData
 from kvstore.model.membership import Configuration
 
+# The first bytes of the commands that storage has to know; `kvstore.raft.core` lists them all.
 NOOP: Final = b"\x01"
+CONFIGURATION: Final = b"\x04"
 
 # The line ending in the magic reveals a file that went through a text conversion.
 MAGIC: Final = b"kvjrnl\r\n"
@@ -268,7 +270,9 @@ def _record(kind: int, body: bytes) -> bytes:
 class LogState:
     """The state of the journal, rebuilt record by record during recovery.
 
-    `entries[0]` is a placeholder for the log entry that precedes the first replayed entry.
+    `entries[0]` is a placeholder for the log entry that precedes the first replayed entry. For an index of the
+    log, `on_group` gets the offset of each group and the last log index before it, and `on_truncation` the last index
+    that each truncation keeps.
     """
 
     def __init__(self, header: SegmentHeader) -> None:
@@ -278,6 +282,8 @@ class LogState:
         self.commit_index = header.commit_index
         self.configuration = header.configuration
         self.truncations: list[tuple[int, int]] = []
+        self.on_group: Callable[[int, int], object] = lambda _offset, _index: None
+        self.on_truncation: Callable[[int], None] = lambda _index: None
 
     def truncate(self, last_index: int, last_term: int) -> bool:
         """Drop the entries after (`last_index`, `last_term`). False if the log does not hold that entry."""
@@ -291,6 +297,7 @@ class LogState:
             if entries[-1][1:] != (last_index, last_term):
                 return False
         self.truncations.append((last_index, last_term))
+        self.on_truncation(last_index)
         return True
 
 
@@ -334,6 +341,7 @@ def replay(data: bytes, start: int, salt: bytes, state: LogState, path: str) -> 
         elif kind == KIND_GROUP:
             last_group = position
             mark = read_durable_offset(data[position:after], salt, position, path)
+            state.on_group(position, index)
         else:
             problem = _apply_record(state, kind, data[position + body_at : after])
             if problem:
@@ -459,6 +467,7 @@ def replay_sealed(data: bytes, start: int, salt: bytes, state: LogState, path: s
         if kind == KIND_GROUP:
             group, last_group = data[position:after], position
             mark = read_durable_offset(group, salt, position, path)
+            state.on_group(position, state.entries[-1][1])
         elif kind == KIND_SEALED and group:
             _decrypt_and_replay_group(cipher, data[position + _RECORD.size : after], group, state, path, position)
             group = b""
@@ -484,3 +493,30 @@ def _decrypt_and_replay_group(
         raise CorruptData(path, position, f"within an encrypted group: {error.problem}", CORRUPTION_ADVICE) from error
     if found.end != len(records):
         raise CorruptData(path, position, "an encrypted group does not end with a record", CORRUPTION_ADVICE)
+
+
+def decode_entries(data: bytes, cipher: Cipher | None) -> dict[int, Entry]:
+    """The log entries in `data`, which are whole groups, by index. Of entries with one index, the last counts.
+
+    Raises ValueError if a record is damaged.
+    """
+    entries: dict[int, Entry] = {}
+    position, size = 0, len(data)
+    unpack_record, unpack_two, body_at = _RECORD.unpack_from, _TWO_INTEGERS.unpack_from, _RECORD.size
+    try:
+        while position < size:
+            crc, length, kind = unpack_record(data, position)
+            after = position + 8 + length
+            if not length or _crc32c(data[position + 4 : after]) != crc:
+                raise ValueError("a wrong checksum")
+            if kind == KIND_ENTRY and cipher is None:
+                index, term = unpack_two(data, position + body_at)
+                entries[index] = (data[position + ENTRY_OVERHEAD_BYTES : after], index, term)
+            elif kind == KIND_SEALED and cipher is not None:
+                group, sealed_at = data[position - GROUP_RECORD_BYTES : position], position + body_at + NONCE_BYTES
+                records = cipher.open(data[position + body_at : sealed_at], data[sealed_at:after], group)
+                entries |= decode_entries(records, None)
+            position = after
+    except (struct.error, BrokenSeal) as error:
+        raise ValueError("a malformed record") from error
+    return entries

@@ -23,6 +23,7 @@ from kvstore.model.membership import Configuration
 from kvstore.storage import journal_format as form
 from kvstore.storage.disk import Disk, File
 from kvstore.storage.journal_format import replay_sealed
+from kvstore.storage.log import Log
 
 SPARE_FILE: Final = "spare"
 RESERVE_FILE: Final = "reserve"
@@ -221,8 +222,9 @@ class RecoveredJournal:
     only in the page cache, followed by zeros that overwrite any torn write.
     """
 
-    def __init__(self, state: form.LogState, segments: list[Segment], file: File, salt: bytes) -> None:
+    def __init__(self, state: form.LogState, log: Log, segments: list[Segment], file: File, salt: bytes) -> None:
         self.state = state
+        self.log = log
         self.segments = segments
         self.file = file
         self.salt = salt
@@ -265,22 +267,29 @@ def state_header(
     return form.SegmentHeader(flags, 1, bytes(form.SALT_BYTES), 0, *base, term, voted_for, commit_index, configuration)
 
 
-def create_first_segment(files: SegmentFiles, entropy: Callable[[int], bytes]) -> RecoveredJournal:
+def create_first_segment(
+    disk: Disk, files: SegmentFiles, entropy: Callable[[int], bytes], *, evicts: bool
+) -> RecoveredJournal:
     """Create the first segment of a new, empty journal. Raises StorageFull."""
     salt = entropy(form.SALT_BYTES)
     header = state_header(form.FLAG_STARTS_LOG, (1, 0), 0, None, 1, Configuration(0, ()))._replace(salt=salt)
     new = files.prepare(header, 0, reserve=True)
     files.publish(new)
-    found = RecoveredJournal(form.LogState(header), [new.segment], new.file, salt)
+    state = form.LogState(header)
+    log = Log(disk, state.entries, files.segment_bytes, evicts=evicts)
+    log.begin_segment(new.segment.path, new.segment.cipher, len(new.head), header.base_index)
+    found = RecoveredJournal(state, log, [new.segment], new.file, salt)
     found.start = found.end = found.mark = found.last_group = len(new.head)
     return found
 
 
-def recover(disk: Disk, files: SegmentFiles, sequences: list[int]) -> RecoveredJournal:
+def recover(disk: Disk, files: SegmentFiles, sequences: list[int], *, evicts: bool) -> RecoveredJournal:
     """Read the journal by the recovery rules of `journal_format`, without writing. Raises CorruptData and WrongKey."""
     heads = _read_live_headers(disk, files, sequences)
     ciphers = [files.cipher_of(head) for head in heads]
     state = form.LogState(heads[0])
+    log = Log(disk, state.entries, files.segment_bytes, evicts=evicts)
+    state.on_group, state.on_truncation = log.on_group_written, log.on_truncation_written
     segments: list[Segment] = []
     for place, head in enumerate(heads):
         path = files.path(head.sequence)
@@ -300,19 +309,25 @@ def recover(disk: Disk, files: SegmentFiles, sequences: list[int]) -> RecoveredJ
                     path, file.size(), "the file is larger than any segment can be", form.CORRUPTION_ADVICE
                 )
             data = file.pread(file.size(), 0)
+            log.begin_segment(path, cipher, form.decode_header(data, path)[1], head.base_index)
         except (OSError, CorruptData):
             file.close()
             raise
         if place + 1 < len(heads):
             file.close()
-            _replay_closed_segment(data, heads[place + 1].previous_end, state, path, cipher)
+            end = heads[place + 1].previous_end
+            _replay_closed_segment(data, end, state, path, cipher)
         else:
-            recovered = RecoveredJournal(state, segments, file, head.salt)
+            recovered = RecoveredJournal(state, log, segments, file, head.salt)
             try:
                 _replay_last_segment(data, recovered, path, cipher)
             except CorruptData:
                 file.close()
                 raise
+            end = recovered.end
+        log.on_group_written(end, state.entries[-1][1])
+        log.on_tail_replayed()
+        log.evict(min(state.commit_index, state.entries[-1][1]))
         for cut in state.truncations:
             for segment in segments:
                 segment.on_log_truncated(*cut)

@@ -243,6 +243,16 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
                 "The log size at which a snapshot is due (`snapshot_log_bytes`).",
                 unit="bytes",
             ),
+            _gauge_row("kv_journal_memory_bytes", "Log that is in memory; the rest is read from disk.", unit="bytes"),
+            _counter_row(
+                "kv_snapshot_write_delays_total",
+                "Times that this leader delayed writes, because its snapshot fell behind them.",
+            ),
+            _gauge_row(
+                "kv_disk_free_wanted_bytes",
+                "Free space for the log and the next snapshot. With less, snapshots are more frequent or fail.",
+                unit="bytes",
+            ),
             _gauge_row("kv_disk_free_bytes", "Free space on the file system of the data directory.", unit="bytes"),
             _gauge_row("kv_disk_size_bytes", "Size of the file system of the data directory.", unit="bytes"),
             _gauge_row("kv_storage_full", "1 while this node has no room for new entries."),

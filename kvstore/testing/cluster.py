@@ -34,7 +34,6 @@ from kvstore.node.node import Node
 from kvstore.node.recovery.directory import Bootstrap, DataDirectory, cluster_id_of, open_directory
 from kvstore.node.store import DataStore
 from kvstore.raft.context import RaftSettings
-from kvstore.raft.rules import term_at
 from kvstore.testing.disk import KEPT, Fate, PowerLoss, SimDisk
 from kvstore.testing.invariants import InvariantBroken, Invariants, NodeMonitor
 from kvstore.testing.loop import DEAD, PAUSED, SimClock, SimDiskExecutor, SimLoop, VirtualTime
@@ -52,7 +51,7 @@ JOIN_RETRY_S: Final = 0.5
 HAND_OVER_S_MAX: Final = 1.0
 
 # Production timeouts, but sizes so small that segments roll and snapshots are taken and sent all the time.
-SIM_SETTINGS: Final = RaftSettings(snapshot_log_bytes=6_000, log_keep_bytes=2_000)
+SIM_SETTINGS: Final = RaftSettings(snapshot_log_bytes=6_000, log_keep_bytes=2_000, snapshot_log_grows=True)
 SIM_SEGMENT_BYTES: Final = 12 << 10
 
 
@@ -399,7 +398,7 @@ class SimCluster:
             journal.term,
             journal.voted_for,
             journal.entries[-1][1],
-            lambda index: term_at(journal.entries, index),
+            journal.log.term_at,
         )
 
     def _offload(self, loop: SimLoop, work: Callable[[], Any]) -> "asyncio.Future[Any]":

@@ -27,7 +27,6 @@ from typing import NamedTuple
 
 from kvstore.raft.core import LEADER, Core
 from kvstore.raft.node import RaftNode
-from kvstore.raft.rules import term_at
 from kvstore.storage.journal import Journal
 
 Entry = tuple[bytes, int, int]
@@ -344,15 +343,14 @@ class NodeMonitor:
         self._disks = disks
         self._on_elected = on_elected
         self._seen: tuple[int | str | None, ...] = ()
-        self._committed = journal.entries[0][1] - 1  # the snapshot's last entry is checked too
-        self._checked: Entry = journal.entries[0]
+        self._committed = journal.log.first_index - 1  # the snapshot's last entry is checked too
+        self._checked: Entry = journal.log[0]
         invariants.record_start(name)
 
     def check(self) -> None:
         """Check what has changed since the last check. Raises InvariantBroken."""
         core, journal = self._core, self.journal
-        entries = journal.entries
-        last = entries[-1]
+        entries, last = journal.log, journal.entries[-1]
         role, term, commit, applied = core.role, core.term, core.commit_index, core.applied_index
         vote = journal.durable_vote
         seen = (role, term, commit, applied, last[1], last[2], vote)
@@ -370,7 +368,7 @@ class NodeMonitor:
             invariants.check_committed_entries(self.name, entries, self._committed + 1, commit)
         self._committed = max(self._committed, commit)
         if role == LEADER and invariants.record_leader(self.name, self.incarnation, term, self.identity):
-            invariants.check_leader_completeness(self.name, term, last[1], lambda index: term_at(entries, index))
+            invariants.check_leader_completeness(self.name, term, last[1], entries.term_at)
             self._on_elected(term)
         invariants.check_monotonic(RaftPosition(self.name, self.incarnation, term, commit, applied))
 
@@ -379,7 +377,7 @@ class NodeMonitor:
         journal = self.journal
         index = journal.durable_index
         term, voted_for = journal._written[:2]
-        return term, voted_for, index, term_at(journal.entries, index) or 0
+        return term, voted_for, index, journal.log.term_at(index) or 0
 
     def has_durably(self, entry: Entry) -> bool:
         """Whether this process's journal has reported `entry` as durable. For an ended process, its
@@ -388,12 +386,12 @@ class NodeMonitor:
         journal = self.journal
         if journal.durable_index < entry[1]:
             return False
-        here = term_at(journal.entries, entry[1])
+        here = journal.log.term_at(entry[1])
         return here is None or here == entry[2]
 
     def _check_log(self) -> None:
-        entries = self.journal.entries
-        first = entries[0][1]
+        entries = self.journal.log
+        first = entries.first_index
         _, index, _ = self._checked
         position = index - first
         if not (0 <= position < len(entries) and entries[position] is self._checked):

@@ -153,7 +153,7 @@ class Replica(AppliedState):
     # -- messages of the main process
 
     def _add_frame(self, frame: bytes) -> None:
-        self._loader = self._loader or Machine.loader()
+        self._loader = self._loader or Machine.loader(rehash=False)  # the main process verifies the hashes
         self._loader.add(frame)
 
     def _install_snapshot(self) -> None:

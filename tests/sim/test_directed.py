@@ -524,7 +524,7 @@ def deliver_early_commit() -> None:
     """Deliver a heartbeat that matches the logs' common prefix but carries a commit index beyond it."""
     divergence = DivergedLogsScenario()
     member, leader = divergence.cluster.node(divergence.follower).engine, divergence.cluster.node(divergence.new).engine
-    term = rules.term_at(member._journal.entries, divergence.common)
+    term = rules.term_at(member._journal.log, divergence.common)
     commit = leader.status().commit_index
     assert commit > divergence.common
     sample = Append(leader.term, 1, divergence.common, term, commit, sync_commit=False, reserve=False, entries=[])

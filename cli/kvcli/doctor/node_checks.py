@@ -86,6 +86,9 @@ def disk(evidence: Evidence) -> Outcome:
             findings.append(Finding("disk_full", detail, todo))
         elif room < ROOM_BYTES_MIN or share < ROOM_SHARE_MIN:
             findings.append(Finding("disk_room", detail, todo, Exit.OK))
+        elif room < (wanted := evidence.values("kv_disk_free_wanted_bytes").get(name, 0)):
+            detail += f"; with less than {human_bytes(int(wanted))}, snapshots are more frequent or fail"
+            findings.append(Finding("disk_room", detail, todo, Exit.OK))
     return _by_node(free, lambda name: f"{human_bytes(int(free[name]))} free", findings)
 
 

@@ -169,7 +169,7 @@ def cleared_log() -> Iterator[None]:
     original = directory._continue_log_from
 
     def continue_from_snapshot(log: Journal, info: Any) -> None:
-        if info.index > log.entries[0][1]:
+        if info.index > log.log.first_index:
             log._commit_index = min(log.commit_index, info.index)
             log.reset(info.index, info.term, info.configuration)
         original(log, info)

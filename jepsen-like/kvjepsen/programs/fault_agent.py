@@ -154,7 +154,7 @@ class _ActiveFaults:
         if self.entries is None:
             return _REAL_SEND_ENTRIES(leadership, peer, progress, due)
         names, upto = self.entries
-        log, next_index = leadership._context.journal.entries, progress.next
+        log, next_index = leadership._context.journal.log, progress.next
         stop = None if upto is None else max(0, upto + 1 - log[0][1])
         entries = [(term, command) for command, _, term in log[next_index - log[0][1] : stop]]
         if peer not in names or not entries:

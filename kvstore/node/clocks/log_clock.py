@@ -15,7 +15,8 @@ announced level 7; the step then raises the level itself. Otherwise the gap coun
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
 from typing import Any, Final
 
 import structlog
@@ -145,9 +146,9 @@ class LogClock:
         """
         return [self._state.machine.applied_index if self._is_log_time_final else 0, self.now_ms()]
 
-    def unapplied(self) -> Sequence[tuple[bytes, int, int]]:
+    def unapplied(self) -> Iterator[tuple[bytes, int, int]]:
         """The entries of the log that are not applied yet, last first."""
-        return self._entries[max(self._state.machine.applied_index + 1 - self._entries[0][1], 0) :][::-1]
+        return islice(reversed(self._entries), max(0, self._entries[-1][1] - self._state.machine.applied_index))
 
     def begin(self) -> None:
         """Start keeping log time, because this node has become the leader.

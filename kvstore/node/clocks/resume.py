@@ -15,8 +15,7 @@ def resume_clock(clock: HybridClock, opened: DataDirectory) -> None:
     """
     machine = opened.machine
     last = machine.last_stamp[:2]
-    first = machine.applied_index + 1 - opened.journal.entries[0][1]
-    for command, _, _ in opened.journal.entries[max(first, 0) :]:
+    for command, _, _ in opened.journal.log.entries_after(machine.applied_index):
         if command[:1] != REGULAR_ENTRY:
             continue
         entry = commands.decode_envelope(command[1:])

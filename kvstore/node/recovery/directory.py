@@ -136,7 +136,12 @@ def open_directory(
             "Restore it from a backup, or replace this member by a new one.",
         )
     journal = Journal.open(
-        disk, os.path.join(directory, "journal"), segment_bytes=segment_bytes, entropy=rng.randbytes, vault=vault
+        disk,
+        os.path.join(directory, "journal"),
+        segment_bytes=segment_bytes,
+        entropy=rng.randbytes,
+        vault=vault,
+        evicts=True,
     )
     if journal_exists and not _has_files(disk, os.path.join(directory, "intents")):
         raise CorruptData(
@@ -151,7 +156,7 @@ def open_directory(
     if info is None and (journal.term, journal.entries[-1][1]) == (0, 1):
         identity, initial = _adopt_current_settings(disk, directory, identity, initial, bootstrap, rng)
     below_log = initial if info is None else info.configuration
-    journal.set_configuration(membership.latest_configuration(journal.entries, below_log))
+    journal.set_configuration(membership.latest_configuration(journal.log.configuration_candidates(), below_log))
     journal.sync()
     hints = Journal.open(
         disk,
@@ -276,7 +281,7 @@ def _load_state(directory: str, journal: Journal, snapshots: SnapshotStore) -> M
     This avoids the faults that jepsen-like/regressions lists as facts 10 and 11.
     """
     info = snapshots.latest()
-    base = journal.entries[0][1]
+    base = journal.log.first_index
     if info is None:
         if base > 1:
             raise CorruptData(
@@ -294,7 +299,7 @@ def _load_state(directory: str, journal: Journal, snapshots: SnapshotStore) -> M
             "Restore the newer snapshot from a backup, or replace this member by a new one.",
         )
     _continue_log_from(journal, info)
-    loader = Machine.loader()
+    loader = Machine.loader(rehash=False)  # see `record_check`
     for frame in snapshots.frames(info):
         loader.add(frame)
     return loader.finish()
@@ -309,8 +314,7 @@ def _continue_log_from(journal: Journal, info: SnapshotInfo) -> None:
     if journal.term < info.term:
         # Happens only in a restored directory (new_cluster): a node that received a snapshot knows its term.
         journal.set_term(info.term, None)
-    offset = info.index - journal.entries[0][1]
-    if not (offset < len(journal.entries) and journal.entries[offset][2] == info.term):
+    if journal.log.term_at(info.index) != info.term:
         journal.reset(info.index, info.term, info.configuration)
     elif journal.commit_index < info.index:
         journal.set_commit(info.index)

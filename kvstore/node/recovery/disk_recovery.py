@@ -60,6 +60,7 @@ class DiskRecovery:
             await asyncio.sleep(limits.DISK_RECOVERY_CHECK_S)
             if not self._engine.full:
                 self._compaction.snapshot_if_state_shrank(self._state.machine)
+                self._compaction.snapshot_if_log_grew(self._state.machine)  # less free space shortens the interval
             elif self._state.machine.applied_index > attempted_index:
                 attempted_index = self._state.machine.applied_index
                 # A failed snapshot is logged and counted by `Compaction`.

@@ -254,8 +254,8 @@ def _close(opened: DataDirectory) -> None:
 
 def _apply_whole_log(opened: DataDirectory) -> None:
     """Apply the whole log, including entries that are not known to be committed."""
-    entries, machine = opened.journal.entries, opened.machine
-    for command, index, term in entries[machine.applied_index + 1 - entries[0][1] :]:
+    machine = opened.machine
+    for command, index, term in opened.journal.log.entries_after(machine.applied_index):
         if command[:1] == REGULAR_ENTRY:
             machine.apply(index, term, commands.decode(command[1:]))
         else:

@@ -1,12 +1,13 @@
 """Log compaction.
 
 Snapshots are taken while the node serves. The state yields small frames on the event loop, a thread compresses and
-writes them, and the log is truncated only once the file is durable.
+writes them, and the log is truncated only once the file is durable. `snapshot_interval` decides when one is due, and
+`snapshot_pacing` how fast it proceeds.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any
 
@@ -15,11 +16,14 @@ import structlog
 from kvstore import limits
 from kvstore.errors import InternalError, StorageFull
 from kvstore.model.membership import Configuration
+from kvstore.node.recovery.snapshot_interval import SnapshotInterval
+from kvstore.node.recovery.snapshot_pacing import SnapshotPacing
 from kvstore.node.request_timeouts import RequestTimeouts
+from kvstore.raft.context import RaftSettings
 from kvstore.state.machine import Machine, MachineOwner
 from kvstore.storage.disk import File
 from kvstore.storage.journal import Journal
-from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore
+from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, SnapshotWriter
 from kvstore.util.shrinkage import ShrinkDetector
 
 log = structlog.get_logger()
@@ -30,7 +34,7 @@ Offload = Callable[[Callable[[], Any]], Awaitable[Any]]
 
 
 class Compaction:
-    """Takes a snapshot when the log has grown by `log_bytes`, or when the state has shrunk.
+    """Takes a snapshot when the log has grown by `interval`, when the state has shrunk, and when the node stops.
 
     At most one snapshot is in progress at a time. `state_bytes` is the size of the state in the newest snapshot.
     """
@@ -42,17 +46,22 @@ class Compaction:
         deadlines: RequestTimeouts,
         journal: Journal,
         snapshots: SnapshotStore,
-        log_bytes: int,
+        settings: RaftSettings,
         state_bytes: int,
         offload: Offload,
         configuration_at: Callable[[int], Configuration],
         done: Callable[[SnapshotInfo], None],
+        resume_writes: Callable[[], None],
     ) -> None:
         self._loop = loop
         self._deadlines = deadlines
         self._journal = journal
         self._snapshots = snapshots
-        self._log_bytes = log_bytes
+        self._log_keep_bytes = settings.log_keep_bytes
+        log_bytes = settings.snapshot_log_bytes
+        self.interval = SnapshotInterval(snapshots, log_bytes, grows=settings.snapshot_log_grows)
+        self.interval.update(state_bytes, self.log_bytes_since_snapshot)
+        self.pacing = SnapshotPacing(loop, journal, resume_writes)
         self._shrinkage = ShrinkDetector(int(log_bytes * limits.RECLAIM_SNAPSHOT_INTERVAL_SHARE_MIN), state_bytes)
         self._offload = offload
         self._configuration_at = configuration_at
@@ -73,8 +82,14 @@ class Compaction:
 
     def snapshot_if_log_grew(self, machine: Machine) -> None:
         """Begin a snapshot of `machine` as it is now, if the log has grown enough."""
-        if self._task is None and self._journal.bytes_since(self._last_snapshot_index) >= self._log_bytes:
-            self._start_snapshot_task(machine)
+        if self._task is None:
+            self.interval.update(machine.size_bytes, self.log_bytes_since_snapshot)
+            if self._log_bytes_to_cover(machine) >= self.interval.bytes:
+                self._start_snapshot_task(machine)
+
+    def _log_bytes_to_cover(self, machine: Machine) -> int:
+        """The size of the log that a snapshot of `machine` would replace."""
+        return self._journal.bytes_since(self._last_snapshot_index) - self._journal.bytes_since(machine.applied_index)
 
     def snapshot_if_state_shrank(self, machine: Machine) -> None:
         """Called periodically: begin a snapshot if it would be much smaller than the one that it replaces."""
@@ -101,10 +116,11 @@ class Compaction:
             self._waiting.append(ended)
             await self._deadlines.wait(ended, at)
 
-    def _start_snapshot_task(self, machine: Machine) -> None:
+    def _start_snapshot_task(self, machine: Machine) -> asyncio.Task[None]:
         self._abandoned = False
         self._shrinkage.reset(machine.size_bytes)
         self._task = self._loop.create_task(self._take_snapshot(machine))
+        return self._task
 
     def on_snapshot_installed(self, machine: Machine) -> None:
         """Abandon any local snapshot in progress, because a snapshot from the leader has replaced the state."""
@@ -148,9 +164,9 @@ class Compaction:
             machine.applied_index, machine.applied_term, self._configuration_at(machine.applied_index)
         )
         try:
-            with closing(machine.snapshot()) as frames:
-                for frame in frames:
-                    await self._offload(partial(writer.add, frame))
+            with closing(machine.snapshot()) as frames, self.pacing.running():
+                while batch := self.pacing.next_batch(frames):
+                    await self._offload(partial(_add_frames, writer, batch))
                     if self._abandoned:
                         return None
             info: SnapshotInfo = await self._offload(writer.commit)
@@ -158,8 +174,35 @@ class Compaction:
         finally:
             writer.abort()
 
+    async def take_final_snapshot(self, machine: Machine) -> None:
+        """Take a snapshot of a stopped node, so that its next start replays no log. `close` must follow.
+
+        It is left out if the log is short, or if it would delay the stop for too long.
+        """
+        if machine.size_bytes > limits.FINAL_SNAPSHOT_STATE_BYTES_MAX:
+            return
+        self.pacing.full_speed = True
+        until = self._loop.time() + limits.FINAL_SNAPSHOT_S_MAX
+        while self._log_bytes_to_cover(machine) > self.interval.bytes * limits.FINAL_SNAPSHOT_INTERVAL_SHARE_MIN:
+            task = self._task or self._start_snapshot_task(machine)
+            await asyncio.wait([task], timeout=until - self._loop.time())
+            if not task.done():
+                return
+        # A start verifies all segments, including those that the snapshot covers.
+        while (newest := self._snapshots.latest()) is not None and not self._journal.failed:
+            self._journal.compact(min(newest.index, machine.applied_index), self._log_keep_bytes)
+            if not self._journal.compacting:
+                with suppress(StorageFull):
+                    self._journal.sync()  # compaction may buffer a record, and `Journal.close` writes none
+                return
+
     async def close(self) -> None:
-        """Abandon a snapshot in progress, after its current frame."""
+        """Abandon a snapshot in progress, after its current batch of frames."""
         self._abandoned = True
         if self._task is not None:
             await asyncio.gather(self._task, return_exceptions=True)
+
+
+def _add_frames(writer: SnapshotWriter, frames: list[bytes]) -> None:
+    for frame in frames:
+        writer.add(frame)

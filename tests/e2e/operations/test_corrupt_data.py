@@ -8,6 +8,8 @@ from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
 from kvstore.client import AsyncClient
 from kvstore.limits import SEGMENT_BYTES, VALUE_BYTES_MAX
+from kvstore.storage.disk import OsDisk
+from kvstore.storage.snapshots import SnapshotStore, read_snapshot
 from tests.support.cluster.nodes import serve_until_refused
 from tests.support.steady import eventually
 
@@ -55,6 +57,24 @@ async def test_flipped_bit_in_a_snapshot_stops_the_start(kv_cluster: ClusterFact
     (snapshot,) = (cluster.topology.data_dir("n1") / "snapshots").glob("*.snap*")
     flip_bit(snapshot, snapshot.stat().st_size // 2)
     assert_refused_start(serve_until_refused(cluster, "n1"), snapshot)
+
+
+async def test_value_that_changed_before_its_snapshot_was_written_stops_the_node(kv_cluster: ClusterFactory) -> None:
+    cluster = kv_cluster(1)
+    await put_keys(cluster, 3, 1_000 * VALUE)
+    cluster.down()
+    directory = str(cluster.topology.data_dir("n1") / "snapshots")
+    info = SnapshotStore(OsDisk(), directory).latest()
+    frames = list(read_snapshot(OsDisk(), info.path))
+    Path(info.path).unlink()
+    writer = SnapshotStore(OsDisk(), directory).writer(info.index, info.term, info.configuration)
+    for frame in frames:
+        writer.add(b"vvvw".join(frame.rsplit(b"vvvv", 1)))
+    writer.commit()
+    result = serve_until_refused(cluster, "n1")
+    assert result.returncode == 7
+    assert info.path in result.stderr
+    assert "does not match its hash" in result.stderr
 
 
 async def test_missing_snapshot_of_a_compacted_log_stops_the_start(kv_cluster: ClusterFactory) -> None:

@@ -64,7 +64,7 @@ class JournalModel:
         self.votes: list[tuple[int, str | None]] = [(0, None)]
         self.configurations = [Configuration(0, ())]
         self.commits = [1]
-        self.journal = Journal.open(disk, DIRECTORY, segment_bytes=segment_bytes, vault=vault)
+        self.journal = Journal.open(disk, DIRECTORY, segment_bytes=segment_bytes, vault=vault, evicts=True)
 
     @property
     def log(self) -> Log:
@@ -114,18 +114,20 @@ class JournalModel:
 
     def reopen(self, disk: Disk) -> None:
         """Open the journal after a crash, check it against the guarantee, and continue from there."""
-        self.journal = journal = Journal.open(disk, DIRECTORY, segment_bytes=self.segment_bytes, vault=self.vault)
-        matching = [log for log in self.logs if log.matches(journal.entries)]
-        assert matching, (
-            f"{_summarize_entries(journal.entries)} is none of {[_summarize_entries(log.entries) for log in self.logs]}"
+        self.journal = journal = Journal.open(
+            disk, DIRECTORY, segment_bytes=self.segment_bytes, vault=self.vault, evicts=True
         )
-        assert journal.entries[0][1] <= max(self.covered, matching[-1].entries[0][1]), (
+        matching = [log for log in self.logs if log.matches(journal.log[:])]
+        assert matching, (
+            f"{_summarize_entries(journal.log[:])} is none of {[_summarize_entries(log.entries) for log in self.logs]}"
+        )
+        assert journal.log.first_index <= max(self.covered, matching[-1].entries[0][1]), (
             "the log begins behind its snapshot"
         )
         assert (journal.term, journal.voted_for) in self.votes
         assert journal.configuration in self.configurations
-        assert journal.commit_index in self.commits or journal.commit_index == journal.entries[0][1]
-        assert max(self.commits[0], journal.entries[0][1]) <= journal.commit_index <= journal.entries[-1][1]
+        assert journal.commit_index in self.commits or journal.commit_index == journal.log.first_index
+        assert max(self.commits[0], journal.log.first_index) <= journal.commit_index <= journal.entries[-1][1]
         assert not journal.dirty
         assert (journal.durable_index, journal.durable_term) == (journal.entries[-1][1], journal.term)
         assert journal.durable_commit == journal.commit_index
@@ -144,7 +146,7 @@ class JournalModel:
     def check_memory(self) -> None:
         """Assert that the journal's in-memory state reflects all calls so far."""
         journal = self.journal
-        assert self.log.matches(journal.entries)
+        assert self.log.matches(journal.log[:])
         assert (journal.term, journal.voted_for) == self.votes[-1]
         assert journal.configuration == self.configurations[-1]
         assert journal.commit_index == self.commits[-1]

@@ -324,6 +324,7 @@ class TestNodes:
         [
             ({"kv_disk_free_bytes": 100.0 * (1 << 20)}, "disk_full", Exit.ABSENT),
             ({"kv_disk_free_bytes": 5.0 * GIB}, "disk_room", Exit.OK),
+            ({"kv_disk_free_wanted_bytes": 90.0 * GIB}, "disk_room", Exit.OK),
             ({"sync_s": 0.2}, "disk_slow", Exit.OK),
             ({"clocks": {"n1": 0.0, "n2": 0.7, "n3": 0.0}}, "clock_off", Exit.OK),
             ({"version": "1.1"}, "versions_differ", Exit.OK),

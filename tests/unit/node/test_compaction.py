@@ -10,6 +10,7 @@ from kvstore.errors import InternalError
 from kvstore.model.membership import Configuration
 from kvstore.node.recovery.snapshots import Compaction
 from kvstore.node.request_timeouts import RequestTimeouts
+from kvstore.raft.context import RaftSettings
 from kvstore.state.machine import Machine
 
 
@@ -41,11 +42,12 @@ async def test_snapshot_waiter_gets_the_error_and_starts_no_second_snapshot() ->
         deadlines=RequestTimeouts(loop, bucket_s=0.001),
         journal=journal,
         snapshots=snapshots,  # type: ignore[arg-type]
-        log_bytes=1,
+        settings=RaftSettings(snapshot_log_bytes=1),
         state_bytes=0,
         offload=run_inline,
         configuration_at=lambda index: Configuration(index, ()),
         done=lambda _: None,
+        resume_writes=lambda: None,
     )
     with pytest.raises(InternalError):
         await compaction.open_current_snapshot(SimpleNamespace(machine=Machine()), loop.time() + 60)

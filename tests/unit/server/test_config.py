@@ -41,6 +41,12 @@ def test_default_is_a_single_node_on_loopback():
     assert (config.log_level, config.log_format) == ("info", "auto")
 
 
+def test_snapshot_interval_grows_only_if_it_is_not_set():
+    assert load().snapshot_log_grows
+    assert not load({"snapshot_log_bytes": "32MiB"}).snapshot_log_grows
+    assert not load(env={"KV_SNAPSHOT_LOG_BYTES": str(32 << 20)}).snapshot_log_grows
+
+
 def test_settings_table_and_config_fields_match_one_to_one():
     assert [row.name for row in SETTINGS] == [each.name for each in dataclasses.fields(ServerConfig)]
 
@@ -346,7 +352,8 @@ def test_config_is_immutable():
 
 def test_the_example_file_of_the_page_is_accepted_and_holds_the_defaults(file):
     example = render_markdown().split("```toml\n")[1].split("```")[0]
-    assert set(tomllib.loads(example)["serve"]) == {row.name for row in SETTINGS}
+    assert set(tomllib.loads(example.replace("\n# ", "\n"))["serve"]) == {row.name for row in SETTINGS}
+    assert load(path=file(example)).snapshot_log_grows
     assert dataclasses.replace(load(path=file(example)), peers={}) == load()
 
 

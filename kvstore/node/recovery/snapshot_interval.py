@@ -1,0 +1,52 @@
+"""How much log lies between two snapshots.
+
+A snapshot rewrites the whole state. So the interval grows with the state, which keeps the cost of snapshots in
+proportion to the writes. It grows only into disk space that the next snapshot does not need.
+"""
+
+import structlog
+
+from kvstore import limits
+from kvstore.storage.snapshots import SnapshotStore
+
+log = structlog.get_logger()
+
+
+class SnapshotInterval:
+    """The log size at which a snapshot is due: `bytes_min`, or more if the interval `grows`.
+
+    `bytes` is that size as of the last `update`. `free_bytes_wanted` is the free disk space that the next snapshot and
+    the log before it need, if the interval is not to be shortened.
+    """
+
+    def __init__(self, snapshots: SnapshotStore, bytes_min: int, *, grows: bool) -> None:
+        self._snapshots = snapshots
+        self._grows = grows
+        self._is_shortened = False
+        self.bytes = self.bytes_min = bytes_min
+        self.free_bytes_wanted = 0
+
+    def update(self, state_bytes: int, log_bytes: int) -> None:
+        """Recompute the interval for a state of `state_bytes`, with `log_bytes` of log after the newest snapshot."""
+        newest = self._snapshots.latest()
+        snapshot_bytes = 0 if newest is None else newest.size
+        # A state that compresses well has a small snapshot, but takes as long to serialize.
+        wanted = int(max(snapshot_bytes * limits.LOG_SNAPSHOT_SHARE, state_bytes * limits.LOG_STATE_SHARE))
+        if not self._grows or wanted <= self.bytes_min:
+            self.bytes, self.free_bytes_wanted = self.bytes_min, snapshot_bytes
+            return
+        try:
+            free_bytes = self._snapshots.free_bytes()
+        except OSError:  # the next snapshot reports it
+            free_bytes = 0
+        fitting = (free_bytes + log_bytes - snapshot_bytes) // limits.DISK_SNAPSHOT_INTERVALS
+        self.bytes = max(self.bytes_min, min(wanted, fitting))
+        self.free_bytes_wanted = snapshot_bytes + max(0, limits.DISK_SNAPSHOT_INTERVALS * wanted - log_bytes)
+        if fitting < wanted and not self._is_shortened:
+            log.warning(
+                "snapshot_interval_shortened",
+                free_bytes=free_bytes,
+                free_bytes_wanted=self.free_bytes_wanted,
+                advice="snapshots are taken more often, to keep the log short; enlarge the disk",
+            )
+        self._is_shortened = fitting < wanted

@@ -1,0 +1,235 @@
+"""The entries of a journal: the newest are in memory, and the others are read from their segments on demand.
+
+Segments are indexed in *blocks*, which are runs of whole groups (`journal_format`). The index is not stored; recovery
+rebuilds it. Entries are evicted from memory a block at a time, and only once they are durable and committed. So an
+evicted entry never changes. Its size (8 bytes) and its term stay in memory, and so do configuration entries.
+"""
+
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from itertools import accumulate, islice
+from operator import attrgetter, itemgetter
+from typing import Final, overload
+
+from kvstore import limits
+from kvstore.encryption.cipher import Cipher
+from kvstore.errors import CorruptData
+from kvstore.storage import journal_format as form
+from kvstore.storage.disk import Disk
+from kvstore.storage.journal_format import CONFIGURATION, ENTRY_OVERHEAD_BYTES, NOOP, Entry
+
+_get_base_index: Final = attrgetter("base_index")
+
+
+@dataclass(slots=True)
+class _Block:
+    """The bytes from `start` to `end` of a segment. They hold the entries after `base_index`, up to the next block's.
+
+    They may also hold entries that were truncated later.
+    """
+
+    path: str
+    cipher: Cipher | None
+    start: int
+    end: int
+    base_index: int
+
+
+class Log(Sequence[Entry]):
+    """The whole log as a sequence of (command, index, term). Only its journal changes it.
+
+    The first entry, at `first_index`, is covered by a snapshot, and its command may be missing. `tail` is the part in
+    memory: a list that is changed in place, and begins at or before the commit index. Without `evicts`, that is the
+    whole log. Reading an evicted entry raises OSError and CorruptData.
+    """
+
+    def __init__(self, disk: Disk, tail: list[Entry], segment_bytes: int, *, evicts: bool) -> None:
+        self._disk = disk
+        self.tail = tail
+        self.first_index = tail[0][1]
+        self._evicts = evicts
+        self._tail_bytes_min = int(segment_bytes * limits.LOG_TAIL_SEGMENT_SHARE)
+        self._block_bytes_min = int(segment_bytes * limits.LOG_BLOCK_SEGMENT_SHARE)
+        # The cumulative log size at each entry, so that the size of any range is one subtraction.
+        self._sizes = array("Q", [0])
+        self._blocks: list[_Block] = []
+        self._evicted_terms: list[tuple[int, int]] = []  # (first index, term)
+        self._evicted_configurations: list[Entry] = []
+        self._cached_blocks: dict[int, list[Entry]] = {}  # by base index, least recently used first
+        self.pinned: list[int] = []
+        """The indices after which open readers need the log."""
+        self.read_bytes_total = 0
+
+    # -- reading
+
+    def __len__(self) -> int:
+        return len(self._sizes)
+
+    @overload
+    def __getitem__(self, position: int) -> Entry: ...
+    @overload
+    def __getitem__(self, position: slice) -> list[Entry]: ...
+    def __getitem__(self, position: int | slice) -> Entry | list[Entry]:
+        indices = range(self.first_index, self.tail[-1][1] + 1)[position]
+        return self._entry(indices) if isinstance(indices, int) else list(map(self._entry, indices))
+
+    def term_at(self, index: int) -> int | None:
+        """The term of the entry at `index`, or None if the log does not hold it. This never reads the disk."""
+        offset = index - self.tail[0][1]
+        if offset >= 0:
+            return self.tail[offset][2] if offset < len(self.tail) else None
+        return self._evicted_term(index) if index >= self.first_index else None
+
+    def read(self, index: int, count_max: int) -> list[Entry]:
+        """Up to `count_max` entries from `index` on, which must be above `first_index`. Reads one block at most."""
+        entries = self.tail if index >= self.tail[0][1] else self._block_entries(index)
+        offset = index - entries[0][1]
+        return entries[offset : offset + count_max]
+
+    def entries_after(self, index: int, last: int | None = None) -> Iterator[Entry]:
+        """Iterate over the entries after `index`, up to `last` or the present end of the log.
+
+        Compaction keeps them until the iterator is exhausted or dropped.
+        """
+        batches = self._pinned_batches(index, self.tail[-1][1] if last is None else last)
+        next(batches)  # an unstarted generator would pin nothing
+        return (entry for batch in batches for entry in batch)
+
+    def configuration_candidates(self) -> list[Entry]:
+        """A part of the log, in order, that includes all its configuration entries. This never reads the disk."""
+        return self._evicted_configurations + self.tail
+
+    def bytes_since(self, index: int) -> int:
+        """The total size in bytes of the entries after `index`, not counting entries that were compacted."""
+        place, sizes = index - self.first_index, self._sizes
+        if place <= 0:
+            return sizes[-1] - sizes[0]
+        return sizes[-1] - sizes[place] if place < len(sizes) else 0
+
+    @property
+    def memory_bytes(self) -> int:
+        """The size of the entries that are in memory."""
+        return self.bytes_since(self.tail[0][1])
+
+    def _entry(self, index: int) -> Entry:
+        if index == self.first_index < self.tail[0][1]:
+            return NOOP, index, self._evicted_term(index)
+        return self.read(index, 1)[0]
+
+    def _evicted_term(self, index: int) -> int:
+        return self._evicted_terms[bisect_right(self._evicted_terms, index, key=itemgetter(0)) - 1][1]
+
+    def _pinned_batches(self, after: int, last: int) -> Generator[list[Entry], None, None]:
+        self.pinned.append(after)
+        try:
+            yield []
+            index = after
+            while index < last:
+                batch = self.read(index + 1, last - index)
+                index = batch[-1][1]
+                yield batch
+        finally:
+            self.pinned.remove(after)
+
+    def _block_entries(self, index: int) -> list[Entry]:
+        """The entries of the block that holds the evicted entry `index`."""
+        if index <= self.first_index:
+            raise IndexError(f"entry {index} is compacted")
+        following = bisect_left(self._blocks, index, key=_get_base_index)
+        block, cached = self._blocks[following - 1], self._cached_blocks
+        entries = cached.pop(block.base_index, None) or self._read_block(block, self._blocks[following].base_index)
+        cached[block.base_index] = entries
+        if len(cached) > limits.LOG_CACHED_BLOCKS_MAX:
+            del cached[next(iter(cached))]
+        return entries
+
+    def _read_block(self, block: _Block, last_index: int) -> list[Entry]:
+        with closing(self._disk.open(block.path)) as file:
+            data = file.pread(block.end - block.start, block.start)
+        self.read_bytes_total += len(data)
+        try:
+            if len(data) < block.end - block.start:
+                raise ValueError("the file was cut short")
+            found = form.decode_entries(data, block.cipher)
+            return [found[index] for index in range(block.base_index + 1, last_index + 1)]
+        except (ValueError, KeyError) as error:
+            problem = f"a record between here and offset {block.end} has changed since it was written"
+            raise CorruptData(block.path, block.start, problem, form.CORRUPTION_ADVICE) from error
+
+    # -- changes of the entries
+
+    def append(self, entry: Entry) -> None:
+        """Add the next entry."""
+        self._sizes.append(self._sizes[-1] + ENTRY_OVERHEAD_BYTES + len(entry[0]))
+        self.tail.append(entry)
+
+    def truncate(self, index: int) -> None:
+        """Drop the uncommitted entries from `index` on. `on_truncation_written` follows if any of them is on disk."""
+        del self.tail[index - self.tail[0][1] :], self._sizes[index - self.first_index :]
+
+    def on_tail_replayed(self) -> None:
+        """Account for the changes that recovery has made to `tail`."""
+        self.first_index = min(self.first_index, self.tail[0][1])
+        start = self.tail[0][1] - self.first_index
+        sizes = (ENTRY_OVERHEAD_BYTES + len(entry[0]) for entry in islice(self.tail, 1, None))
+        self._sizes[start:] = array("Q", accumulate(sizes, initial=self._sizes[start]))
+
+    def reset(self, index: int, term: int) -> None:
+        """Replace the log by the single entry (NOOP, index, term). `begin_segment` must follow."""
+        self.tail[:] = [(NOOP, index, term)]
+        self.first_index, self._sizes = index, array("Q", [0])
+        self._blocks, self._evicted_terms, self._evicted_configurations, self._cached_blocks = [], [], [], {}
+
+    def drop_first_segment(self) -> list[Entry]:
+        """Forget the entries of the oldest segment, and return those that were still in memory."""
+        path = self._blocks[0].path
+        self._blocks = [block for block in self._blocks if block.path != path]
+        first = self._blocks[0].base_index
+        dropped = self.tail[: max(0, first - self.tail[0][1])]
+        del self.tail[: len(dropped)], self._sizes[: first - self.first_index]
+        self.first_index = first
+        del self._evicted_terms[: max(0, bisect_right(self._evicted_terms, first, key=itemgetter(0)) - 1)]
+        self._evicted_configurations = [entry for entry in self._evicted_configurations if entry[1] >= first]
+        self._cached_blocks.clear()
+        return dropped
+
+    def evict(self, commit_index: int) -> None:
+        """Free the oldest entries, by whole blocks. The log must be durable and committed up to `commit_index`."""
+        if not self._evicts or commit_index <= self.first_index:
+            return
+        # The latest committed entries stay, because they may still have to be applied, or sent to a follower.
+        size = self._sizes[commit_index - self.first_index] - self._tail_bytes_min
+        last = self.first_index + max(0, bisect_right(self._sizes, size) - 1)
+        block = self._blocks[bisect_right(self._blocks, last, key=_get_base_index) - 1]
+        count, terms = max(0, block.base_index - self.tail[0][1]), self._evicted_terms
+        for command, index, term in islice(self.tail, count):
+            if not terms or term != terms[-1][1]:
+                terms.append((index, term))
+            if command[:1] == CONFIGURATION:
+                self._evicted_configurations.append((command, index, term))
+        del self.tail[:count]
+
+    # -- the index, which follows the order of the records on disk
+
+    def begin_segment(self, path: str, cipher: Cipher | None, start: int, base_index: int) -> None:
+        """The following groups are in the segment `path` from offset `start` on, and follow the entry `base_index`."""
+        self._blocks.append(_Block(path, cipher, start, start, base_index))
+
+    def on_truncation_written(self, last_index: int) -> None:
+        """A record has truncated the log after `last_index`, so the next entries are in the newest block."""
+        for block in reversed(self._blocks):
+            if block.base_index <= last_index:
+                break
+            block.base_index = last_index
+
+    def on_group_written(self, end: int, last_index: int) -> bool:
+        """A group ends at offset `end`, with the log at `last_index`. Returns whether that has completed a block."""
+        block = self._blocks[-1]
+        block.end = end
+        if end - block.start < self._block_bytes_min:
+            return False
+        self._blocks.append(_Block(block.path, block.cipher, end, end, last_index))
+        return True

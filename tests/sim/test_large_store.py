@@ -1,0 +1,183 @@
+"""A store that is large for its segments: snapshots are rare, and most of the log is only on disk."""
+
+import asyncio
+import random
+from unittest import mock
+
+import pytest
+
+from kvstore import limits
+from kvstore.encryption.envelope import Vault
+from kvstore.model import commands
+from kvstore.model.settings import HISTORY_BYTES_MAX
+from kvstore.node.recovery import snapshot_interval
+from kvstore.raft.context import RaftSettings
+from kvstore.state import contents, snapshot
+from kvstore.testing import SimCluster
+from kvstore.testing.cluster import silence_logs
+from kvstore.testing.disk import SimFile
+from tests.support.store.sim_levels import NODES, leader_and_followers, running, start_write, write
+from tests.support.store.vaults import ring
+
+SEGMENT_BYTES = 64 << 10
+SETTINGS = RaftSettings(snapshot_log_bytes=2 * SEGMENT_BYTES, log_keep_bytes=SEGMENT_BYTES // 2)  # as in production
+KEYS, VALUE_BYTES = 200, 12_000
+STATE_BYTES = KEYS * VALUE_BYTES
+
+
+@pytest.fixture
+def filled_cluster(monkeypatch):
+    """Makes a cluster with KEYS values, all in a snapshot."""
+    silence_logs()
+    settings = contents.default_settings() | {HISTORY_BYTES_MAX: 2 * SEGMENT_BYTES}
+    monkeypatch.setattr(contents, "default_settings", settings.copy)
+    monkeypatch.setattr(limits, "ENTRY_BYTES_MAX", SEGMENT_BYTES // 4)
+    clusters = []
+
+    def make(names=("n1",), *, grows=True, vaults=()):
+        cluster = SimCluster(names, settings=SETTINGS._replace(snapshot_log_grows=grows), segment_bytes=SEGMENT_BYTES)
+        clusters.append(cluster)
+        cluster.vaults.update(vaults)
+        cluster.start_all()
+        cluster.run_for(2.0)
+        overwrite(cluster, KEYS)
+        for name in names:
+            cluster.run(start_snapshot(cluster, name))
+        return cluster
+
+    yield make
+    for cluster in clusters:
+        cluster.close()
+
+
+def overwrite(cluster, count):
+    noise = random.Random(cluster.time.now)
+    for number in range(count):
+        write(cluster, cluster.leader(), b"key%03d" % (number % KEYS), noise.randbytes(VALUE_BYTES))
+        cluster.run_for(0.005)  # a single node commits in no virtual time
+    cluster.run_for(0.1)
+
+
+def start_snapshot(cluster, name="n1"):
+    return cluster.call(name, lambda node: node.compaction.open_current_snapshot(node, node._loop.time() + 60))
+
+
+def used_bytes(disk):
+    return disk.capacity_bytes - disk.free_bytes("")
+
+
+def test_at_most_five_bytes_are_written_for_each_byte_overwritten(filled_cluster):
+    cluster = filled_cluster()
+    with mock.patch.object(SimFile, "pwrite", autospec=True, side_effect=SimFile.pwrite) as pwrite:
+        overwrite(cluster, 2 * KEYS)
+    assert 3 < sum(len(call.args[1]) for call in pwrite.call_args_list) / (2 * STATE_BYTES) < 5
+
+
+@pytest.mark.parametrize("grows", [False, True])
+def test_explicit_interval_does_not_grow(filled_cluster, grows):
+    cluster = filled_cluster(grows=grows)
+    compaction = running(cluster, "n1").compaction
+    before = compaction.taken_total
+    overwrite(cluster, 12)
+    assert compaction.taken_total - before == (0 if grows else 1)
+
+
+def test_follower_catches_up_from_the_disk_of_a_restarted_leader(filled_cluster):
+    cluster = filled_cluster(NODES)
+    *others, behind = leader_and_followers(cluster)
+    cluster.kill(behind)
+    overwrite(cluster, KEYS // 4)
+    for name in others:
+        cluster.power_off(name)
+        cluster.start(name)
+    cluster.run_for(2.0)
+    log = running(cluster, cluster.leader()).raft_log
+    before = log.read_bytes_total
+    cluster.start(behind)
+    cluster.run_for(2.0)
+    assert cluster.converged()
+    assert running(cluster, behind).compaction.installed_total == 0
+    assert log.memory_bytes < SEGMENT_BYTES < STATE_BYTES // 5 < log.read_bytes_total - before
+
+
+def test_subscriber_gets_the_whole_log_although_a_newer_snapshot_covers_it(filled_cluster):
+    cluster = filled_cluster()
+    node = running(cluster, "n1")
+    first = node.machine.applied_index + 1
+    overwrite(cluster, 40)
+    initial, last = node.subscribe(mock.Mock()), node.machine.applied_index
+    cluster.run(start_snapshot(cluster))
+    cluster.run_for(2.0)
+    assert [index for index, _, _ in initial.entries] == list(range(first, last + 1))
+    cluster.run_for(2.0)
+    assert node.raft_log.first_index > first
+
+
+def test_graceful_stop_leaves_no_log_to_replay(filled_cluster):
+    cluster = filled_cluster()
+    overwrite(cluster, 40)
+    digest = running(cluster, "n1").machine.digest
+    cluster.run(cluster.stop("n1"))
+    assert used_bytes(cluster.disks["n1"]) < STATE_BYTES + 8 * SEGMENT_BYTES
+    cluster.start("n1")
+    cluster.run_for(1.0)
+    node = running(cluster, "n1")
+    assert node.compaction.log_bytes_since_snapshot < VALUE_BYTES
+    assert node.machine.digest == digest
+
+
+def test_slow_snapshot_delays_writes_so_that_the_log_stays_short(filled_cluster, monkeypatch):
+    cluster = filled_cluster()
+    monkeypatch.setattr(snapshot, "SNAPSHOT_FRAME_RECORDS", 1)
+    monkeypatch.setattr(limits, "SNAPSHOT_BATCH_FRAMES_MAX", 1)
+    overwrite(cluster, 1)
+    taken, compaction = start_snapshot(cluster), running(cluster, "n1").compaction
+    while not taken.done():
+        cluster.run(asyncio.gather(*(start_write(cluster, "n1", b"hot", bytes(VALUE_BYTES)) for _ in range(4))))
+        cluster.run_for(0.002)
+    assert taken.result()
+    assert compaction.pacing.delays_total
+    assert STATE_BYTES / 4 < compaction.log_bytes_since_snapshot < STATE_BYTES * 2 / 3
+
+
+def test_writes_continue_while_a_snapshot_hangs(filled_cluster):
+    cluster = filled_cluster()
+    node = running(cluster, "n1")
+    never = node._loop.create_future()
+    node.compaction._offload = lambda _work: never
+    overwrite(cluster, KEYS // 2)
+    assert node.compaction.pacing.delays_total > 10
+
+
+def test_disk_that_suffices_for_frequent_snapshots_stays_sufficient(filled_cluster):
+    cluster = filled_cluster()
+    cluster.run_for(2.0)
+    cluster.disks["n1"].fill(STATE_BYTES + 10 * SEGMENT_BYTES)
+    compaction = running(cluster, "n1").compaction
+    with mock.patch.object(snapshot_interval, "log") as log:
+        for _ in range(20):
+            overwrite(cluster, 4)
+    assert compaction.failed_total == 0
+    assert [call.args for call in log.warning.call_args_list] == [("snapshot_interval_shortened",)]
+    assert compaction.interval.free_bytes_wanted > cluster.disks["n1"].free_bytes("")
+
+
+def test_deleting_a_quarter_frees_its_space_and_the_log_within_seconds(filled_cluster):
+    cluster = filled_cluster()
+    overwrite(cluster, 40)
+    delete = commands.delete_range(b"key000", b"key050")
+    cluster.run(cluster.call("n1", lambda node: node.write(delete, timeout_s=2)))
+    cluster.run_for(4.0)
+    assert used_bytes(cluster.disks["n1"]) < 0.75 * STATE_BYTES + 8 * SEGMENT_BYTES
+
+
+def test_old_encryption_key_is_unused_within_seconds(filled_cluster):
+    keys = Vault(ring(1, 2), random.Random(1).randbytes)
+    cluster = filled_cluster(vaults={"n1": keys})
+    overwrite(cluster, 60)
+    renewal = running(cluster, "n1").renewal
+    assert renewal.in_use()[1] > 12
+    keys.replace(ring(2, 1))
+    renewal.on_key_rotated()
+    cluster.run_for(6.0)
+    assert set(renewal.in_use()) == {2}
