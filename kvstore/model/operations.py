@@ -27,6 +27,7 @@ from kvstore.model.commands import (
 )
 from kvstore.model.features import FEATURE_LEVEL
 from kvstore.model.fields import INT64_MAX, Fields, Tagged
+from kvstore.model.lineage import RESTORED_MS
 from kvstore.model.permissions import Need, Subject, all_of, on_key, on_range
 from kvstore.model.settings import ALL_SETTING_BOUNDS, DATABASE_SETTINGS, STREAMS_BYTES_MAX
 
@@ -95,7 +96,9 @@ def _is_known_setting(op: commands.SetSetting) -> bool:
     """Whether this build can apply the setting. It cannot apply a feature level above its own."""
     if op.value < (0 if op.name in DATABASE_SETTINGS else 1):
         return False
-    return op.value <= features.LEVEL if op.name == FEATURE_LEVEL else op.name in ALL_SETTING_BOUNDS
+    if op.name == FEATURE_LEVEL:
+        return op.value <= features.LEVEL
+    return op.name in ALL_SETTING_BOUNDS or op.name == RESTORED_MS
 
 
 # -- limits
@@ -124,7 +127,11 @@ def _auth_permission(op: commands.ChangeAuth, subject: Subject) -> Need:
 
 
 # Settings that were added after OP_SET itself.
-_SETTING_LEVELS: Final = {STREAMS_BYTES_MAX: features.STREAMS, **dict.fromkeys(DATABASE_SETTINGS, features.DEADLINES)}
+_SETTING_LEVELS: Final = {
+    STREAMS_BYTES_MAX: features.STREAMS,
+    RESTORED_MS: features.LINEAGE,
+    **dict.fromkeys(DATABASE_SETTINGS, features.DEADLINES),
+}
 
 
 # Not annotated, so that the type checker infers the kind of each row and checks its functions against it.

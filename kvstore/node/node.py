@@ -55,6 +55,7 @@ from kvstore.node.recovery.backups import Backup, Backups
 from kvstore.node.recovery.directory import Bootstrap, DataDirectory, first_configuration
 from kvstore.node.recovery.disk_recovery import DiskRecovery
 from kvstore.node.recovery.key_rotation import KeyRotation
+from kvstore.node.recovery.revision_base import RevisionBase
 from kvstore.node.recovery.snapshot_load import IncrementalSnapshotLoad
 from kvstore.node.recovery.snapshots import Compaction, Offload
 from kvstore.node.request_timeouts import AppliedWaits, Expired, RequestTimeouts
@@ -238,6 +239,7 @@ class Node(AppliedState):
             lambda op: self.machine.estimate_changes(op),
         )
         self._feature_level = FeatureLevel(self._context, self.announcements, self._proposals)
+        self._revision_base = RevisionBase(self._context, self.announcements, self._proposals, self.host_clock.wall_ms)
         self.forwarder: Forwarder = Forwarder(self._context, self._proposals, self._hints, self._applied_waits)
         self._writes = Writes(
             self._context,
@@ -251,7 +253,7 @@ class Node(AppliedState):
         self.submit = self._writes.submit
 
     def _init_reads(self) -> None:
-        self.read_index = QuorumReads(self._context)
+        self.read_index = QuorumReads(self._context, self._revision_base)
         self.reads = reads = Reads(
             self._context,
             self._hints,
@@ -628,6 +630,7 @@ class Node(AppliedState):
             self._proposals.leadership_lost()
         self.clock_monitor.leadership_changed()
         self._feature_level.raise_if_announced()
+        self._revision_base.propose_if_due()
         self.leases.leadership_changed()
         self.commit_watchdog.on_leadership_changed()
         self.expiry.check()

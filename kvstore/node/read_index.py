@@ -17,6 +17,7 @@ from kvstore.errors import (
 )
 from kvstore.node.calls import NotSent, PeerGone
 from kvstore.node.context import NodeContext
+from kvstore.node.recovery.revision_base import RevisionBase
 from kvstore.node.request_timeouts import Expired
 from kvstore.raft.interfaces import ReadCallback
 
@@ -32,7 +33,8 @@ NODE_FAULT_DETAIL: Final = "the node has failed; see its log"
 class QuorumReads:
     """Finds the index that a linearizable read must wait for."""
 
-    def __init__(self, context: NodeContext) -> None:
+    def __init__(self, context: NodeContext, revision_base: RevisionBase) -> None:
+        self._revision_base = revision_base
         self._context = context
         self._engine = context.engine
         self._waiting: list[ReadCallback] = []
@@ -48,7 +50,7 @@ class QuorumReads:
         is the number of reads that share the request, for metrics.
         """
         if self._engine.leads:
-            self._engine.read_index(done, count)
+            self._read_as_leader(done, count)
         elif self._engine.leader not in (None, self._engine.name):
             self._waiting.append(done)
             self.forwarded_total += count
@@ -57,6 +59,13 @@ class QuorumReads:
         else:
             return False
         return True
+
+    def _read_as_leader(self, done: ReadCallback, count: int = 1) -> None:
+        proposal = self._revision_base.proposal
+        if proposal is None:
+            self._engine.read_index(done, count)
+        else:  # the revision is still that of the backup, below those that clients have seen
+            proposal.add_done_callback(lambda _: self._read_as_leader(done, count))
 
     async def index(self, at: float) -> int:
         """The read index, with retries until loop time `at`. Raises KvError."""
@@ -105,6 +114,8 @@ class QuorumReads:
             self._requesting = None
 
     async def _serve_read_index_call(self, _peer: str, _body: list[Any]) -> list[Any]:
+        if self._revision_base.proposal is not None:  # the follower retries
+            raise NoLeader("the restored cluster has not committed its first entry yet", read=True)
         index = await confirm_leadership(self._context, self._context.deadline_in(RETRY_S))
         self._engine.send_commit()
         return [index]

@@ -45,6 +45,7 @@ from typing import Any, Protocol
 
 from kvstore.model.commands import KIND_CLOCK, Command, Op
 from kvstore.model.features import FEATURE_LEVEL
+from kvstore.model.lineage import RESTORED_MS
 from kvstore.model.operations import check_command
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import OpResult, Record
@@ -133,6 +134,11 @@ class Machine:
     def feature_level(self) -> int:
         """The feature level that every member supports; see `kvstore.model.features`."""
         return self._contents.settings.get(FEATURE_LEVEL, 1)
+
+    @property
+    def restored_ms(self) -> int:
+        """When this cluster was restored (`kvstore.model.lineage`), or 0."""
+        return self._contents.settings.get(RESTORED_MS, 0)
 
     @property
     def digest(self) -> int:

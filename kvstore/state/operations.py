@@ -24,6 +24,7 @@ from kvstore.model.commands import (
     request_digest,
 )
 from kvstore.model.features import FEATURE_LEVEL
+from kvstore.model.lineage import RESTORED_MS
 from kvstore.model.operations import AUTH_EXEMPT_KINDS
 from kvstore.model.results import (
     APPLIED,
@@ -56,6 +57,7 @@ from kvstore.model.settings import (
 from kvstore.state import changes, expiry, steps, transactions, work
 from kvstore.state.contents import Contents
 from kvstore.state.digest import RawStamp
+from kvstore.state.new_cluster import complete_restore, record_founding
 from kvstore.state.records import PackedRecord, RecordPacker, metadata, record_packer
 
 _new_tuple: Final = tuple.__new__
@@ -291,8 +293,11 @@ def _compact(contents: Contents, _entry: EntryContext, _: str, op: commands.Comp
     return OpResult(APPLIED, op.revision, 0)
 
 
-def _change_setting(contents: Contents, _entry: EntryContext, _: str, op: commands.SetSetting) -> OpResult:
-    if op.name == FEATURE_LEVEL:
+def _change_setting(contents: Contents, entry: EntryContext, _: str, op: commands.SetSetting) -> OpResult:
+    if op.name == RESTORED_MS:
+        complete_restore(contents, op.value)
+    elif op.name == FEATURE_LEVEL:
+        record_founding(contents, op.value, entry.stamp[0])
         contents.raise_feature_level(op.value)
     else:
         contents.change_setting(op.name, op.value)

@@ -159,7 +159,7 @@ def restore(file: str, without_auth: bool, config_path: str | None, **flags: Any
     again; no node starts from an incomplete directory.
 
     Run it once per member, with the same FILE and token and the settings that 'kv serve' will use. The new cluster
-    rejects members of the old one. Revisions continue 1,000,000,000 above the backup's, so they never go backwards;
+    rejects members of the old one. Revisions continue from the wall clock, so they never go backwards;
     older watches get 410 compacted.
     """
     from kvstore.config import load

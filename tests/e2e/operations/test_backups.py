@@ -126,7 +126,7 @@ async def test_a_backup_under_load_restores_to_the_state_at_its_revision(
                 async with client.watch(prefix=b"", start=backup_info.revision) as watch:
                     await anext(watch)
             first = await client.put(b"first", b"write", level="all")
-            assert first.revision == backup_info.revision + REVISIONS_SKIPPED + 1
+            assert first.revision > backup_info.revision + REVISIONS_SKIPPED
         assert len({view["cluster_id"] for view in new.views().values() if view} - {None}) == 1
         assert {view["cluster_id"] for view in new.views().values() if view} != {
             view["cluster_id"] for view in cluster.views().values() if view

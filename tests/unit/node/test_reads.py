@@ -56,7 +56,7 @@ async def reads() -> Reads:
         context,
         unused,
         cast(Any, status),
-        QuorumReads(context),
+        QuorumReads(context, SimpleNamespace(proposal=None)),
         unused,
         unused,
         AppliedWaits(),
