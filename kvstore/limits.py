@@ -687,6 +687,9 @@ BACKUP_EVERY_S_MIN: Final = 1
 BACKUP_EVERY_S_MAX: Final = 366 * 86_400
 BACKUP_KEEP_MAX: Final = 100_000
 FENCE_TOKENS_MAX: Final = 32
+# How often a restored cluster dials its former members, and how long after the last contact their alarm ends.
+FENCE_CHECK_S: Final = 1.0
+FORMER_MEMBER_SILENCE_S: Final = 5.0
 
 # The metrics of one node, as the client reads them.
 METRICS_BYTES_MAX: Final = 4 << 20

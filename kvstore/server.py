@@ -43,6 +43,7 @@ from kvstore.node.recovery.directory import (
     open_directory,
 )
 from kvstore.node.recovery.foreign_data import refuse_foreign_data
+from kvstore.node.recovery.lineage import LineageGuard
 from kvstore.node.recovery.record_check import verify_records
 from kvstore.raft.context import RaftSettings
 from kvstore.redis import RedisServer
@@ -168,6 +169,7 @@ class Server:
         self._protocols: dict[str, protocols.ProtocolServer] = {}
         self._workers: Pool | None = None
         self._node: Node
+        self._lineage: LineageGuard
 
     async def start(self) -> None:
         """Opens the data directory, listens, and joins the peers. Raises CorruptData or OSError."""
@@ -194,6 +196,7 @@ class Server:
         self._create_node(opened, peers)
         if (snapshot := opened.snapshots.latest()) is not None:
             self._run_until_closed(self._verify_records(snapshot.path))
+        self._lineage = LineageGuard(self._node, opened.identity.cluster_id, config, OsDisk())
         authenticator = self._start_auth()
         if tls is not None:
             self._start_certificate_reloads(tls)
@@ -333,6 +336,7 @@ class Server:
             has_log=lambda: node.engine.has_log,
             identity_position=node.membership.identity_position,
             tls=None if tls is None else PeerTls(tls),
+            other_clusters=self._lineage,
             on_incoming=peers.peer_connected,
             keepalive=node.engine.keepalive,
         )
@@ -347,6 +351,7 @@ class Server:
         self._closers.append(transport.close)
         await peers.start(transport)
         self._closers.append(peers.close)
+        self._run_until_closed(self._lineage.run(transport.probe))
         self._start_busy_reporter(transport, tls)
 
     def _start_busy_reporter(self, transport: PeerTransport, tls: CertificateReloader | None) -> None:

@@ -70,6 +70,7 @@ COMMANDS: Final[dict[str, Entry]] = {
 # Commands that make a change and exit. Their exit code says whether the change happened, even if the output fails.
 CHANGES: Final = frozenset(
     """put, delete, txn, lease grant, lease revoke, member add, member recover, member remove, member transfer,
+    member unfence,
     settings set, import, snapshot restore, compact, auth disable, auth enable, auth rotate, user add, user delete,
     user grant, user passwd, user revoke, role add, role delete, role grant, role revoke, cert ca, cert client,
     cert node, keyring add, keyring move, cluster down, cluster heal, cluster kill, cluster partition, cluster pause,

@@ -16,6 +16,7 @@ from kvstore.client.batches import key_problem
 from kvstore.client.data import Data, as_bytes, maybe_bytes
 from kvstore.client.discovery import DiscoveringTransport, Members
 from kvstore.client.endpoints import DEFAULT_ENDPOINT, DEFAULT_PORT, parse_endpoints
+from kvstore.client.lineage import LastRestore
 from kvstore.client.retry import Choice, Failover, Pacing, needs_no_name
 from kvstore.client.sessions import Sessions
 from kvstore.client.transport import AuthorizedTransport, NotSent, Reply, Request, StampedTransport, Stream, Transport
@@ -105,9 +106,10 @@ class Calls:
         self._timeout_s = seconds("timeout_s", timeout_s)
         self._use_sessions = sessions
         self._members = members = Members(given)
+        last_restore = LastRestore()  # outside the transport, which a fork replaces
 
         def new_transport() -> Transport:
-            carrier = _http_transport(tls) if transport is None else transport
+            carrier = _http_transport(tls, last_restore) if transport is None else transport
             if by_default:
                 carrier = _DefaultEndpointTransport(carrier)
             if token is not None or user is not None:
@@ -194,10 +196,10 @@ class Calls:
         return self._timeout_s if timeout_s is None else seconds("timeout_s", timeout_s)
 
 
-def _http_transport(tls: Tls | None) -> Transport:
+def _http_transport(tls: Tls | None, last_restore: LastRestore) -> Transport:
     from kvstore.client.http_transport import HttpTransport
 
-    return HttpTransport(tls)
+    return HttpTransport(tls, last_restore)
 
 
 def _credentials(sources: list[config.Source]) -> tuple[str | None, str | None, str | None]:

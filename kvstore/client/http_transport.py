@@ -10,6 +10,7 @@
 5. Short requests, requests that wait (streams and long polls) and keepalives have separate budgets of connections.
 6. A node that leaves a movable request unanswered and sends nothing else is probed on another connection. A slow node
    responds to the probe and keeps its requests; those at a frozen node time out at once.
+7. No connection to the predecessor of a restored cluster is used (lineage.py).
 """
 
 import asyncio
@@ -26,6 +27,7 @@ from typing import Any, Final, NamedTuple, cast
 import httptools
 
 from kvstore import limits
+from kvstore.client.lineage import PREDECESSOR, LastRestore, header_ms
 from kvstore.client.transport import (
     AttemptFailed,
     Broken,
@@ -58,9 +60,10 @@ _ENDPOINT: Final = re.compile(r"(https?)://(\[([^\]]+)\]|([^:/]+))(?::([0-9]+))?
 class HttpTransport:
     """A connection pool. It belongs to the event loop of its first request."""
 
-    def __init__(self, tls: Tls | None = None) -> None:
+    def __init__(self, tls: Tls | None = None, last_restore: LastRestore | None = None) -> None:
         """`tls`: for https endpoints. Raises BadCertificates for files that cannot be used."""
         self._tls = None if tls is None else ClientContext(tls)
+        self._last_restore = last_restore or LastRestore()
         self._parsed: dict[str, _Address] = {}
         self._context: ssl.SSLContext | None = None  # for new TLS connections
         self._idle: dict[str, list[_Connection]] = {}  # by endpoint
@@ -82,11 +85,14 @@ class HttpTransport:
         try:
             connection = await self._connection(endpoint, min(idle_s, ends - loop.time()))
             try:
+                if connection.began_ms < self._last_restore.ms:
+                    await self._refuse_predecessor(connection, request, ends, idle_s)
                 started = loop.time()
                 on_silence = self._probe_if_silent if request.movable else None
                 await connection.exchange(request, ends, idle_s, whole=True, on_silence=on_silence)
                 if not request.waits_s:
                     connection.contact.response_s = loop.time() - started
+                self._check_lineage(connection)
                 return connection.reply()
             finally:
                 self._release(connection)
@@ -102,7 +108,10 @@ class HttpTransport:
         connection: _Connection | None = None
         try:
             connection = await self._connection(endpoint, ends - loop.time())
+            if connection.began_ms < self._last_restore.ms:
+                await self._refuse_predecessor(connection, request, ends, idle_s)
             await connection.exchange(request, ends, idle_s, whole=False)
+            self._check_lineage(connection)
         except BaseException:
             self._free_streams.release()
             if connection is not None:
@@ -142,6 +151,34 @@ class HttpTransport:
                 self._finalizer.detach()  # the error explains it; no warning is needed
             raise
         return self._binding
+
+    async def _refuse_predecessor(
+        self, connection: "_Connection", request: Request, ends: float, idle_s: float
+    ) -> None:
+        """Rule 7, before `request` is sent. Raises NotSent."""
+        on_silence = self._probe_if_silent if request.movable else None
+        try:
+            await connection.exchange(_PROBE, ends, idle_s, whole=True, on_silence=on_silence)
+        except AttemptFailed as error:
+            raise NotSent(str(error)) from error
+        # A proxy may not serve /livez. Then only the responses are checked.
+        began_ms = header_ms(connection.headers, "KV-Began") if connection.status == 200 else self._last_restore.ms
+        if began_ms < self._last_restore.ms:
+            raise NotSent(PREDECESSOR)
+        connection.began_ms = began_ms
+
+    def _check_lineage(self, connection: "_Connection") -> None:
+        """Rule 7, after the head of a response. Raises Broken."""
+        restored_ms, last = header_ms(connection.headers, "KV-Restored"), self._last_restore
+        if restored_ms > last.ms:
+            connection.began_ms = last.ms = restored_ms
+            for other in self._open:
+                if other.is_streaming and header_ms(other.headers, "KV-Restored") < restored_ms:
+                    other.abort(PREDECESSOR)
+        # A cluster that was founded after the restore sends no such header, and nor does a proxy with an error.
+        elif restored_ms < last.ms and connection.began_ms <= last.ms and "X-Request-Id" in connection.headers:
+            connection.began_ms = 0
+            raise Broken(PREDECESSOR)
 
     def _probe_if_silent(self, connection: "_Connection") -> None:
         """Rule 6."""
@@ -278,6 +315,7 @@ class _Connection(asyncio.Protocol):
         self.context = context
         self.contact = _Contact()
         self.idle_since = 0.0
+        self.began_ms = 0  # of the cluster at the other end, once that has been checked
         self.status = 0
         self.headers = _Headers()
         self._authority = authority
@@ -299,6 +337,11 @@ class _Connection(asyncio.Protocol):
     def reusable(self) -> bool:
         """Whether another request may follow: the last response was complete, and the connection is still open."""
         return self._done and self._keep_alive and self._failure is None
+
+    @property
+    def is_streaming(self) -> bool:
+        """Whether a streamed response is in progress."""
+        return self._head_received and not self._whole and not self._done
 
     def reply(self) -> Reply:
         """The complete response."""

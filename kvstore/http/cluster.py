@@ -27,6 +27,7 @@ from kvstore.http.operations import (
 from kvstore.http.parse import Opaque, Parameter
 from kvstore.http.request import Request, Services, read_body_as, structured_answer, structured_offer
 from kvstore.model import commands
+from kvstore.model.lineage import began_ms
 from kvstore.model.results import ClusterView, MemberView
 from kvstore.model.settings import ALL_SETTING_BOUNDS, CLUSTER_SETTING_BOUNDS
 from kvstore.node import queries
@@ -128,7 +129,7 @@ LIVEZ: Final = Operation(parse.NOTHING, {200: _OK})
 async def livez(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """200 as long as the event loop runs."""
     parse.no_options(query)
-    return Answer(200, _PLAIN, b"ok\n")
+    return Answer(200, _PLAIN + b"KV-Began: %d\r\n" % began_ms(services.gate.store.machine.settings), b"ok\n")
 
 
 READYZ: Final = Operation(parse.NOTHING, {200: _OK}, (Unavailable,))

@@ -59,6 +59,7 @@ from kvstore.util.request_context import REQUEST, context_of
 
 _log = structlog.get_logger("kvstore.http")
 
+_RESTORED_LINE: Final = b"KV-Restored: %d\r\n"  # see kvstore.client.lineage
 _KNOWN_METHODS: Final = frozenset({"GET", "HEAD", "PUT", "POST", "DELETE", "PATCH", "OPTIONS", "TRACE", "CONNECT"})
 
 
@@ -261,6 +262,8 @@ class HttpServer:
             answer = outcome
             answer.request_id = call.request_id
             answer.keep_alive = True
+            if restored_ms := self._node.machine.restored_ms:
+                answer.headers += _RESTORED_LINE % restored_ms
         else:
             services = call.services
             if (
@@ -379,6 +382,8 @@ class HttpServer:
     def _add_common_headers(self, request: Request, answer: Answer, request_id: str, *, ok: bool) -> None:
         answer.request_id = request_id.encode()
         answer.headers += self._cross_origin.shared(request)
+        if restored_ms := self._node.machine.restored_ms:
+            answer.headers += _RESTORED_LINE % restored_ms
         # After a refusal the rest of the body may still arrive, and must not be read as a request.
         answer.keep_alive = request.keep_alive and not self._closing and (ok or request.content.is_eof())
 
@@ -430,6 +435,8 @@ class HttpServer:
         request_id = self._service.new_request_id()
         answer = problem(error, request_id=request_id.decode(), read=False, level=None)
         answer.request_id = request_id
+        if restored_ms := self._node.machine.restored_ms:
+            answer.headers += _RESTORED_LINE % restored_ms
         if counted:
             self._unrouted_meter("OTHER").done(answer.status, "", 0.0)
         return answer

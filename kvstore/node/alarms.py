@@ -27,6 +27,8 @@ DATABASE_NEARLY_FULL: Final = "database_nearly_full"
 DATABASE_FULL: Final = "database_full"
 CERTIFICATE_EXPIRED: Final = "certificate_expired"
 REMOVED: Final = "removed"
+FORMER_MEMBER: Final = "former_member"
+FENCED: Final = "fenced"
 CODES: Final = (
     DIVERGENCE,
     CLOCK_DRIFT,
@@ -41,6 +43,8 @@ CODES: Final = (
     DATABASE_FULL,
     CERTIFICATE_EXPIRED,
     REMOVED,
+    FORMER_MEMBER,
+    FENCED,
 )
 
 

@@ -1,11 +1,12 @@
 """The fence keeps a node from serving its data directory. Clients are then sent to another node, and an alarm gives the
-reason. There are three reasons:
+reason. There are four reasons:
 
 - It has committed entries that the cluster has not (rule R12 of `kvstore.raft.rules`): the others continued without
   it, from an older copy of a directory. Its data is kept for inspection but not served, until the member is replaced.
 - A copy of its directory was started later, and peers that are connected to that process refuse this one. The fence
   lasts as long as they refuse it.
 - It was removed from the cluster (`kvstore.node.membership.removal`), until it is added again.
+- A restored cluster has replaced its cluster (`kvstore.node.recovery.lineage`), until an operator lifts the fence.
 """
 
 import asyncio
@@ -16,7 +17,7 @@ import structlog
 from kvstore.errors import NotAVoter
 from kvstore.limits import PEER_SILENCE_S_MAX
 from kvstore.model.primitives import Level
-from kvstore.node.alarms import DIVERGENCE, DUPLICATE_PROCESS, REMOVED, Alarm, Alarms
+from kvstore.node.alarms import DIVERGENCE, DUPLICATE_PROCESS, FENCED, REMOVED, Alarm, Alarms
 
 log = structlog.get_logger()
 
@@ -41,13 +42,14 @@ class Fence:
         self._diverged: str | None = None
         self._duplicates: dict[str, tuple[str, asyncio.TimerHandle]] = {}
         self._refused_by = ""
+        self._replaced: str | None = None
         self.removed: str | None = None
         self.reason: str | None = None
         """Why this node must not serve, or None."""
 
     def _update_reason(self) -> None:
         duplicate = self._duplicates.get(self._name)
-        self.reason = self._diverged or self.removed or (None if duplicate is None else duplicate[0])
+        self.reason = self._replaced or self._diverged or self.removed or (None if duplicate is None else duplicate[0])
 
     def refusal(self, *, read: bool, level: Level | None = None) -> NotAVoter | None:
         """The error with which to refuse a request if this node is fenced (barred from serving); otherwise None."""
@@ -74,6 +76,15 @@ class Fence:
             self._alarms.set(Alarm(REMOVED, self._name, f"{self.removed}; stop it, and take it out of all endpoints"))
         else:
             self._alarms.clear(REMOVED, self._name)
+
+    def set_replaced(self, detail: str | None) -> None:
+        """Fence this node because a restored cluster has replaced its own; None lifts that fence."""
+        self._replaced = detail
+        self._update_reason()
+        if detail is None:
+            self._alarms.clear(FENCED, self._name)
+        else:
+            self._alarms.set(Alarm(FENCED, self._name, detail))
 
     def on_refused(self, peer: str, reason: str) -> None:
         """Fence this node: `peer` is connected to a newer process that uses a copy of this data directory."""

@@ -18,7 +18,7 @@ from kvstore.model.commands import Op
 from kvstore.model.membership import Configuration
 from kvstore.model.primitives import HybridClock, Level
 from kvstore.model.results import ClusterView, Receipt
-from kvstore.node.alarms import Alarms
+from kvstore.node.alarms import FORMER_MEMBER, Alarms
 from kvstore.node.all_reads import ReplicaComparison
 from kvstore.node.applied import AppliedState
 from kvstore.node.awaited_writes import write_one
@@ -676,6 +676,7 @@ class Node(AppliedState):
     def peer_connected(self, peer: Peer) -> None:
         """A connection to `peer` is up."""
         self.fence.on_accepted_by_peer(peer.name)
+        self.alarms.clear(FORMER_MEMBER, peer.name)  # its host has been restored too
         self.announcements.on_handshake(peer)
         self._leaders.on_message(peer.name)
         self.engine.peer_connected(peer)

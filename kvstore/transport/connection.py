@@ -25,12 +25,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, Protocol, cast
 
+import msgspec
 import structlog
 
 from kvstore import limits
 from kvstore.config import Address
 from kvstore.transport import framing, messages
-from kvstore.transport.interfaces import Peer, TransportEvents
+from kvstore.transport.interfaces import OtherClusters, Peer, TransportEvents
 from kvstore.transport.messages import BadMessage
 from kvstore.transport.peer_tls import PeerTls
 from kvstore.util.tcp_keepalive import enable_keepalive
@@ -127,6 +128,7 @@ class Registry:
     log: RepeatLog
     on_incoming: Callable[[Peer], None]
     tls: PeerTls | None = None
+    other_clusters: OtherClusters | None = None
     stats: TransportStats = field(default_factory=TransportStats)
     known: set[str] = field(default_factory=set)
     ready: dict[str, "Outgoing"] = field(default_factory=dict)
@@ -137,7 +139,18 @@ class Registry:
 
     def greeting(self) -> framing.Hello:
         """This node's current Hello."""
-        return framing.with_log_state(self.hello, has_log=self.has_log(), identity_position=self.identity_position())
+        return msgspec.structs.replace(
+            self.hello, has_log=self.has_log(), identity_position=self.identity_position(), lineage=self.lineage()
+        )
+
+    def lineage(self) -> framing.Lineage | None:
+        """This node's current lineage."""
+        return None if self.other_clusters is None else self.other_clusters.lineage()
+
+    def report_other_cluster(self, name: str, greeting: framing.Hello | framing.Refusal) -> None:
+        """`name` belongs to another cluster. With TLS, the caller has checked its certificate."""
+        if self.other_clusters is not None:
+            self.other_clusters.on_contact(name, greeting.lineage, authenticated=self.tls is not None)
 
     def objection(self, hello: framing.Hello, expected: str | None = None) -> str | None:
         """Why the sender of `hello` is refused, or None. `expected` is the name that was dialed."""
@@ -354,7 +367,11 @@ class Incoming(Link):
         self.ended = True
         if outdated is not None:
             self.registry.events.peer_runs_twice(peer.name, outdated)
-        self.send_greeting(framing.Refusal(reason[: limits.HANDSHAKE_TEXT_CHARS_MAX], outdated is not None))
+        lineage = None
+        if reason == ANOTHER_CLUSTER:
+            self.registry.report_other_cluster(peer.name, greeting)
+            lineage = self.registry.lineage()
+        self.send_greeting(framing.Refusal(reason[: limits.HANDSHAKE_TEXT_CHARS_MAX], outdated is not None, lineage))
         # Flushes the refusal and closes. The handshake's deadline still applies if the peer does not read.
         self.transport.close()
 
@@ -488,6 +505,8 @@ class Outgoing(Link):
             self.abort()
             if greeting.outdated:
                 self.registry.events.peer_refuses_start(self.name, greeting.reason)
+            elif greeting.reason == ANOTHER_CLUSTER:
+                self.registry.report_other_cluster(self.name, greeting)
             return
         peer = peer_of(greeting)
         reason = self.registry.objection(greeting, expected=self.name) or self.registry.outdated(peer)
@@ -527,6 +546,24 @@ class Outgoing(Link):
     def _not_ready(self) -> None:
         if self.registry.ready.get(self.name) is self:
             del self.registry.ready[self.name]
+
+
+class Probe(Link):
+    """A connection that only exchanges lineages. Its Hello has no cluster id, so that every node refuses it."""
+
+    def opened(self) -> None:
+        if self.registry.certificate_mismatch(self, self.name, dialed=True):
+            self.abort()
+        else:
+            self.send_greeting(msgspec.structs.replace(self.registry.greeting(), cluster_id=""))
+
+    def on_greeting(self, greeting: framing.Greeting) -> None:
+        self.abort()
+        if isinstance(greeting, framing.Refusal) and greeting.reason == ANOTHER_CLUSTER:
+            self.registry.report_other_cluster(self.name, greeting)
+
+    def lost(self, exc: Exception | None, unexpected: bool) -> None:
+        pass
 
 
 def peer_of(hello: framing.Hello) -> Peer:

@@ -47,6 +47,19 @@ class FrameTooLong(ValueError):
     """An outgoing message is larger than any peer accepts. It was not sent."""
 
 
+class Lineage(msgspec.Struct, array_like=True, frozen=True):
+    """What a node tells the members of other clusters about its own (`kvstore.node.recovery.lineage`).
+
+    `began_ms`: when it was founded or restored; 0 if that was not recorded, None if it has not begun yet. `replaces`:
+    the token digests of the clusters whose members must stop serving. `fenced`: this node has stopped for that reason.
+    """
+
+    cluster_id: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{1,64}\Z")]
+    began_ms: Index | None
+    replaces: Annotated[tuple[_Text, ...], msgspec.Meta(max_length=limits.FENCE_TOKENS_MAX)] = ()
+    fenced: bool = False
+
+
 class Hello(msgspec.Struct, array_like=True, frozen=True, tag="hello"):
     """The handshake of a peer. `protocol` is the highest version that it knows, `features` the feature level that it
     announces, `calls` the version of its calls (CALLS), `start` a random number of this start, 0 from older versions.
@@ -71,16 +84,18 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag="hello"):
     identity_position: tuple[Index, Index] | None = None
     features_known: Annotated[int, msgspec.Meta(ge=0, le=limits.FEATURE_LEVEL_MAX)] = 0
     sentinel: _Text = ""
+    lineage: Lineage | None = None
 
 
 class Refusal(msgspec.Struct, array_like=True, frozen=True, tag="refused"):
     """The acceptor's reply to a Hello that it rejects, with the reason.
 
-    `outdated`: a later start of the same data directory is already connected.
+    `outdated`: a later start of the same data directory is already connected. `lineage`: for a node of another cluster.
     """
 
     reason: _Text
     outdated: bool = False
+    lineage: Lineage | None = None
 
 
 class ReporterHello(msgspec.Struct, array_like=True, frozen=True, tag="reporter"):
@@ -92,11 +107,6 @@ class ReporterHello(msgspec.Struct, array_like=True, frozen=True, tag="reporter"
 
 
 Greeting = Hello | Refusal | ReporterHello
-
-
-def with_log_state(hello: Hello, *, has_log: bool, identity_position: tuple[int, int]) -> Hello:
-    """A copy of `hello` with the current `has_log` and `identity_position`, which may change between handshakes."""
-    return msgspec.structs.replace(hello, has_log=has_log, identity_position=identity_position)
 
 
 def _reject_extension(code: int, data: memoryview) -> NoReturn:

@@ -4,6 +4,7 @@ from typing import NamedTuple, Protocol
 
 from kvstore import limits
 from kvstore.model.features import LEVEL
+from kvstore.transport.framing import Lineage
 from kvstore.transport.messages import CALLS, Message
 
 
@@ -62,6 +63,16 @@ class Transport(Protocol):
 
     def refusal(self, name: str) -> str | None:
         """Why the handshake with `name` was rejected by either side, or None."""
+
+
+class OtherClusters(Protocol):
+    """A node's part in handshakes with members of other clusters, which are always refused."""
+
+    def lineage(self) -> Lineage:
+        """What to send them now."""
+
+    def on_contact(self, name: str, theirs: Lineage | None, *, authenticated: bool) -> None:
+        """`name` has sent `theirs`, or None before 0.12. `authenticated`: it has shown a certificate for that name."""
 
 
 class TransportEvents(Protocol):

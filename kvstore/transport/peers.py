@@ -21,13 +21,24 @@ import asyncio
 import random
 import ssl
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final
 
 from kvstore import config, limits
+from kvstore.tls.listener import HandshakeFailed
 from kvstore.transport import framing, messages
-from kvstore.transport.connection import CallLater, Incoming, Outgoing, Registry, RepeatLog, Timer, TransportStats
-from kvstore.transport.interfaces import Peer, TransportEvents
+from kvstore.transport.connection import (
+    CallLater,
+    Incoming,
+    Outgoing,
+    Probe,
+    Registry,
+    RepeatLog,
+    Timer,
+    TransportStats,
+)
+from kvstore.transport.interfaces import OtherClusters, Peer, TransportEvents
 from kvstore.transport.messages import Message
 from kvstore.transport.peer_tls import PeerTls
 from kvstore.transport.resolver import Connector, connector_for
@@ -55,6 +66,7 @@ class PeerTransport:
         call_later: CallLater | None = None,
         rng: random.Random | None = None,
         tls: PeerTls | None = None,
+        other_clusters: OtherClusters | None = None,
         on_incoming: Callable[[Peer], None] = lambda _peer: None,
         connector: Callable[[str, int], Connector] = connector_for,
         keepalive: Callable[[str], Message | None] = lambda _peer: None,
@@ -95,7 +107,17 @@ class PeerTransport:
         later = call_later or _loop_call_later
         log = RepeatLog(hello.name)
         self._registry = Registry(
-            greeting, events, authorize, admits_unknown, has_log, identity_position, later, log, on_incoming, tls
+            greeting,
+            events,
+            authorize,
+            admits_unknown,
+            has_log,
+            identity_position,
+            later,
+            log,
+            on_incoming,
+            tls,
+            other_clusters,
         )
         self._tls_listener = None if tls is None else tls.listener(self._accept)
         self._ready = self._registry.ready
@@ -187,6 +209,15 @@ class PeerTransport:
         """Dial `name` without waiting for the backoff: it has just connected, so it is up."""
         if (dialer := self._dialers.get(name)) is not None:
             dialer.dial_now()
+
+    async def probe(self, name: str, address: config.Address) -> None:
+        """Exchange lineages with `name`, which is not a peer, if it runs at `address`. Does nothing without TLS."""
+        registry, connector = self._registry, self._connector(*address)
+        if registry.tls is not None:
+            with suppress(OSError, HandshakeFailed):
+                async with asyncio.timeout(limits.HANDSHAKE_S_MAX):
+                    await connector.resolve()
+                    await registry.tls.dial(connector, address, lambda: Probe(registry, name), lambda: None, name)
 
     def drop_peer(self, name: str) -> None:
         """Abort both connections with `name`, and stop admitting it."""

@@ -166,6 +166,30 @@ def recover(old: str, yes: bool, without_auth: bool, config_path: str | None, **
     return Exit.OK
 
 
+@member.command("unfence", short_help="Let a fenced node serve again.")
+@click.argument("directory", metavar="DATA_DIR", type=click.Path(exists=True, file_okay=False))
+@global_options
+def unfence(directory: str) -> int:
+    """Lift the fence that a restored cluster has put on the node with DATA_DIR. Run it on that node's host; a running
+    node notices it within a second. That cluster never fences the node again, so stop it first, or two clusters serve.
+
+    Exit code 1 if the node is not fenced.
+    """
+    from kvstore.node.recovery.directory import has_identity
+    from kvstore.node.recovery.lineage import lift_fence
+    from kvstore.storage.disk import OsDisk
+
+    if not has_identity(OsDisk(), directory):
+        raise click.UsageError(f"{directory} is not the data directory of a node.")
+    clusters = lift_fence(OsDisk(), directory)
+    _print_json({"fenced_by": clusters})
+    if not clusters:
+        output.message(f"{directory} is not fenced")
+        return Exit.ABSENT
+    output.message(f"lifted the fence of cluster {' and '.join(clusters)}; do the same for the other members")
+    return Exit.OK
+
+
 def _warn(old: str, left: "SurvivorSummary") -> None:
     output.message(
         f"{old}: node {left.identity.name} of cluster {left.identity.cluster_id}, voters {', '.join(left.voters)}"

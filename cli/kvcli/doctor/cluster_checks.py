@@ -25,6 +25,8 @@ _ADVICE: Final = {
     "data_full": "stop the runaway client, and delete its keys ('kv du'): docs/runbooks/store-full.md",
     "database_nearly_full": _DATABASE_ADVICE,
     "database_full": _DATABASE_ADVICE,
+    "former_member": "stop it, and wipe its data directory: docs/operations/backups.md#former-members",
+    "fenced": "use the restored cluster, and wipe this node; to go back instead: kv member unfence --help",
     "clock_drift": "synchronize its clock with NTP or chrony",
     "backup_failed": "check that its backup directory is mounted, writable and not full",
     "certificates": "repair the files before the node restarts: docs/runbooks/expired-certificates.md",
@@ -35,7 +37,7 @@ ANOTHER_DIRECTORY: Final = "remove the member and add it again"
 _ANOTHER_CLUSTER: Final = "another cluster id"
 _UNKNOWN_FEATURE_LEVEL: Final = "the cluster uses feature level"
 _EXPIRED: Final = "expired"
-_FENCED: Final = ("divergence", "runs_twice", "removed")
+_FENCED: Final = ("divergence", "runs_twice", "removed", "fenced")
 # Parts of the reasons for which a node cannot serve, each with its remedy and exit code.
 _NOT_READY_REMEDIES: Final = {
     "is full": ("make room on its disk: docs/runbooks/disk-full.md", Exit.ABSENT),

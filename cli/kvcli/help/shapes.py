@@ -121,6 +121,7 @@ SHAPES: Final[dict[str, str]] = {
 
 # Commands that inject faults or take long. Their own tests check these fields.
 ELSEWHERE: Final[dict[str, str]] = {
+    "member unfence": "{fenced_by: []}",
     "member transfer": "{leader}",
     "elect": "{key, value, token}",
     "events publish": "{id}",

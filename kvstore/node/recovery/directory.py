@@ -7,6 +7,7 @@ lock              held while a process uses the directory
 journal/          segments of the log
 intents/          the hint log: segments of this node's own writes at level ONE
 snapshots/        the latest snapshot
+fenced-by-*, unfenced-from-*  see kvstore.node.recovery.lineage
 initial_data_bytes  the size of the data at the first start with a bound (kvstore.runtime.memory)
 """
 

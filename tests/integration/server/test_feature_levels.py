@@ -3,14 +3,11 @@
 import asyncio
 import random
 import re
-from contextlib import asynccontextmanager
 
 import pytest
 from structlog.testing import capture_logs
 
-from kvcluster.topology import free_ports
 from kvstore.client import AsyncClient
-from kvstore.config import load
 from kvstore.errors import UnknownFeatureLevel
 from kvstore.model import commands, features
 from kvstore.model.features import DEADLINES, FEATURE_LEVEL, LEVEL
@@ -22,6 +19,7 @@ from kvstore.storage.backup_files import BackupDisk
 from kvstore.storage.disk import OsDisk
 from tests.support.commands import ROOT
 from tests.support.servers.http_server import HttpConnection
+from tests.support.servers.whole_nodes import configs_of, serving
 from tests.support.steady import PATIENCE_S, eventually
 
 OLD_BACKUP = str(ROOT / "tests" / "golden" / "releases" / "0.1.0" / "snapshot.kvsnap")
@@ -30,23 +28,6 @@ OLD_BACKUP = str(ROOT / "tests" / "golden" / "releases" / "0.1.0" / "snapshot.kv
 @pytest.fixture(autouse=True)
 def _leave_signals_and_garbage_collection_alone(monkeypatch):
     monkeypatch.setattr(Server, "_set_up_process", lambda _: None)
-
-
-def configs_of(directory, names, **settings):
-    peers = {name: f"127.0.0.1:{port}" for name, port in zip(names, free_ports(len(names)), strict=True)}
-    common = {"listen": "127.0.0.1:0", "peers": [*map("=".join, peers.items())], **settings}
-    return [load(common | {"name": n, "data_dir": str(directory / n), "listen_peer": peers[n]}) for n in names]
-
-
-@asynccontextmanager
-async def serving(*configs):
-    servers = [Server(config) for config in configs]
-    try:
-        for each in servers:
-            await each.start()
-        yield servers
-    finally:
-        await asyncio.gather(*(each.close() for each in servers))
 
 
 @pytest.mark.parametrize("hold", [None, DEADLINES])
