@@ -111,6 +111,8 @@ class Authenticator:
         self._clock = clock or SystemClock()
         self.monotonic = self._clock.monotonic
         self._tries = LoginThrottle(self.monotonic)
+        self._wrong_guesses: dict[bytes, dict[int, bytes]] = {}
+        """The records that each recent wrong password was checked against, by its fingerprint."""
         self.known: dict[str, Caller] = {}
         """The caller of each verified Authorization header. The token may have expired since."""
         store.on_auth_changed(self._on_auth_changed)
@@ -192,7 +194,9 @@ class Authenticator:
         """Returns `caller` if its credentials are still valid."""
         auth = self.store.auth
         known = auth.users.get(caller.user)
-        if known is None or (caller.since is not None and caller.since != known.since):
+        if known is None or (
+            caller.since not in (None, known.since) and caller.since not in self._valid_records(caller.user)
+        ):
             # The message must not reveal whether the user exists.
             raise Unauthenticated("the credentials are invalid or were revoked; log in again")
         if caller.expires_s <= self.now_s():
@@ -239,28 +243,53 @@ class Authenticator:
             self.audit.note(user=shown, source="password", address=address, kind="auth", what="login", code=code)
 
     async def _throttled_check(self, user: str, password: str, address: str) -> Caller:
+        """A wrong password counts once, or a program with an outdated one would lock out the others on its host."""
+        guess = self.passwords.fingerprint(repr((user, address, password)))
         await self._tries.acquire(user, address)
-        valid = False
+        since = None
         try:
-            caller = await self._check_password(user, password)
-            valid = True
-            return caller
+            records = self._valid_records(user)
+            matched = None if self._wrong_guesses.get(guess) == records else await self._match(records, password)
+            if matched not in self._valid_records(user):
+                # The password may be a new one that this node has not applied yet.
+                with suppress(KvError):
+                    await self.store.view(queries.revision(), timeout_s=_CATCH_UP_S)
+                if records != self._valid_records(user):
+                    records = self._valid_records(user)
+                    matched = await self._match(records, password)
+            since = matched if matched in self._valid_records(user) else None
         finally:
-            self._tries.end(user, address, counts=not valid)
+            if since is None and guess in self._wrong_guesses:
+                self._tries.refund(user, address)
+            self._tries.end(user, address, counts=since is None)
+        if since is not None:
+            return Caller(user, "password", _FOREVER, since)
+        self._wrong_guesses[guess] = records
+        if len(self._wrong_guesses) > limits.LOGIN_TRIES_KEPT_MAX:
+            del self._wrong_guesses[next(iter(self._wrong_guesses))]
+        raise Unauthenticated("the user or the password is wrong")
 
-    async def _check_password(self, user: str, password: str) -> Caller:
-        record, since = self._record(user)
-        valid = await self.passwords.verify_password(record, password)
-        if not valid or self._record(user) != (record, since):
-            # The password may be a new one that this node has not applied yet.
-            with suppress(KvError):
-                await self.store.view(queries.revision(), timeout_s=_CATCH_UP_S)
-            newer = self._record(user)
-            valid = newer != (record, since) and await self.passwords.verify_password(newer[0], password)
-            record, since = newer
-        if not valid or self._record(user) != (record, since):
-            raise Unauthenticated("the user or the password is wrong")
-        return Caller(user, "password", _FOREVER, since)
+    def _valid_records(self, user: str) -> dict[int, bytes]:
+        """The records of the passwords that `user` may log in with now, by version (`since`). Never empty."""
+        known = self.store.auth.users.get(user)
+        if known is None:
+            return {0: b""}
+        return {each.since: each.password for each in (known, known.old_password_at(self.now_s())) if each}
+
+    async def _match(self, records: dict[int, bytes], password: str) -> int | None:
+        """The version of the record that `password` matches, or None."""
+        for since, record in records.items():
+            if self.passwords.has_matched(record, password):
+                return since
+        for since, record in records.items():
+            if await self.passwords.verify_password(record, password):
+                return since
+        return None
+
+    async def current_record(self, user: str, password: str) -> bytes | None:
+        """The record of `user` if `password` is the current one. Only for a caller that may change it."""
+        record = self._record(user)
+        return record if await self.passwords.verify_password(record, password) else None
 
     async def new_record(self, caller: Caller | None, user: str, password: str | None, address: str) -> bytes:
         """The record of a new password that `caller` gives `user`. Hashing competes with logins, so the permission is
@@ -287,11 +316,11 @@ class Authenticator:
 
     def permission_to_set_password(self, caller: Caller, user: str, *, given: bool) -> Need:
         """The permission that `caller` needs to set or remove the password of `user`."""
-        return permissions.set_password(caller.user, user, has_password=bool(self._record(user)[0]), removing=not given)
+        return permissions.set_password(caller.user, user, has_password=bool(self._record(user)), removing=not given)
 
-    def _record(self, user: str) -> tuple[bytes, int]:
+    def _record(self, user: str) -> bytes:
         known = self.store.auth.users.get(user)
-        return (b"", 0) if known is None else (known.password, known.since)
+        return b"" if known is None else known.password
 
     async def login(self, user: str, password: str, address: str, timeout_s: float) -> tuple[str, float]:
         """A token for a password, and its lifetime in seconds. Raises AuthRefused if auth is disabled."""

@@ -81,6 +81,12 @@ class LoginThrottle:
         if ("", address) in self._full_at:
             self._full_at["", address] -= _ADDRESS.every_s
 
+    def refund(self, user: str, address: str) -> None:
+        """Do not count a failed attempt that was no new guess. Earlier failures still count."""
+        for key, bucket in (((user, address), _PAIR), (("", address), _ADDRESS)):
+            if key in self._full_at:
+                self._full_at[key] -= bucket.every_s
+
     def __len__(self) -> int:
         return len(self._full_at)
 

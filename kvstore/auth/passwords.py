@@ -71,15 +71,22 @@ class Passwords:
         Redis clients log in on every connection, and all at once after a failover. So a password that has matched is
         recognized by its HMAC under a key of this process. Any other one is hashed.
         """
-        digest = hmac.digest(self._key, password.encode("utf-8", "surrogatepass"), "sha256")
-        if hmac.compare_digest(self._verified.get(record, b""), digest):
+        if self.has_matched(record, password):
             return True
         if not await self._run(lambda: verify_password(record, password)):
             return False
-        self._verified[record] = digest
+        self._verified[record] = self.fingerprint(password)
         if len(self._verified) > limits.TOKENS_CACHED_MAX:
             del self._verified[next(iter(self._verified))]
         return True
+
+    def has_matched(self, record: bytes, password: str) -> bool:
+        """Whether `password` is known to match `record`, without hashing it."""
+        return hmac.compare_digest(self._verified.get(record, b""), self.fingerprint(password))
+
+    def fingerprint(self, secret: str) -> bytes:
+        """A value by which this process can recognize `secret` without keeping it."""
+        return hmac.digest(self._key, secret.encode("utf-8", "surrogatepass"), "sha256")
 
     async def _run(self, work: Callable[[], T]) -> T:
         if self._waiting >= limits.PASSWORDS_WAITING_MAX:

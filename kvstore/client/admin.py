@@ -6,7 +6,7 @@ from typing import Any, Final, Protocol
 from urllib.parse import quote
 
 from kvstore import limits
-from kvstore.client.arguments import Duration, LevelName
+from kvstore.client.arguments import Duration, LevelName, seconds
 from kvstore.client.calls import JSON, Calls, query
 from kvstore.client.data import Data
 from kvstore.client.results import decode_json, foreign, parse_cluster, text_json
@@ -65,10 +65,17 @@ class AuthCalls(Calls):
         """Deletes a user."""
         return await self._change_auth("DELETE", f"/v1/auth/users/{quote(name, safe='')}", None, timeout_s)
 
-    async def set_password(self, name: str, password: str | None, *, timeout_s: Duration | None = None) -> int:
-        """Changes the password, or removes it (None). Tokens issued for the old one become invalid."""
+    async def set_password(
+        self, name: str, password: str | None, *, keep_old: Duration | None = None, timeout_s: Duration | None = None
+    ) -> int:
+        """Changes the password, or removes it (None). The old one and its tokens become invalid at once, or after
+        `keep_old`.
+        """
         path = f"/v1/auth/users/{quote(name, safe='')}/password"
-        return await self._change_auth("PUT", path, {"password": password}, timeout_s, named=True)
+        body: dict[str, Any] = {"password": password}
+        if keep_old:
+            body["keep_old_seconds"] = seconds("keep_old", keep_old)
+        return await self._change_auth("PUT", path, body, timeout_s, named=not keep_old)
 
     async def grant_role(self, user: str, role: str, *, timeout_s: Duration | None = None) -> int:
         """Grants a role to a user. Can be repeated safely."""

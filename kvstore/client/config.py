@@ -155,14 +155,33 @@ def _first(sources: Sequence[Source], *names: str) -> dict[str, Setting]:
     return next(({name: source[name]} for source in sources for name in names if name in source), {})
 
 
+class FileSecret(str):
+    """A secret that remembers its file, so that a client can read its password again when it is refused."""
+
+    path: str
+
+
+def changed_secret(secret: str) -> str | None:
+    """The new content of the file that `secret` came from; None if there is none."""
+    if not isinstance(secret, FileSecret) or not os.path.isfile(secret.path):  # a pipe could block
+        return None
+    try:
+        current = read_secret(secret.path)
+    except ValueError:
+        return None
+    return None if current == secret else current
+
+
 def read_secret(path: str) -> str:
     """The first line of a file. Raises ValueError."""
     try:
         with open(path, "rb") as file:
-            return secret_in(file.read(SECRET_BYTES_MAX), path)
+            secret = FileSecret(secret_in(file.read(SECRET_BYTES_MAX), path))
     except OSError as error:
         # The name is not repeated: it may be the secret itself.
         raise ValueError(f"{error.strerror}; it takes the name of a file") from None
+    secret.path = os.path.abspath(path)
+    return secret
 
 
 def secret_in(data: bytes, path: str) -> str:

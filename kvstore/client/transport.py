@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from typing import Final, NamedTuple, Protocol
 
 from kvstore import limits
+from kvstore.client.config import changed_secret
 from kvstore.util.request_context import REQUEST, REQUEST_ID, current_context
 from kvstore.util.request_context import traceparent as valid
 
@@ -108,6 +109,7 @@ class Transport(Protocol):
 #     lifetime. While no node can issue one, the old token is used until it expires.
 # A3. A request that is refused with 401 had no effect: it is retried once, with a new token.
 # A4. If auth is not enabled, no token is requested again until a response is 401.
+# A5. If a password from a file is refused, the file is read again, and a changed password is tried at once.
 
 _PATH: Final = "/v1/auth/token"
 _JSON: Final = {"Accept": "application/json", "Content-Type": "application/json"}
@@ -131,7 +133,7 @@ class AuthorizedTransport:
         self._now = now
         self._given = token is not None
         self._token = token
-        self._login = None if user is None or password is None else json.dumps({"user": user, "password": password})
+        self._login = None if user is None or password is None else {"user": user, "password": password}
         self._renew_at = float("inf") if token is not None else 0.0
         self._expires_at = float("inf")
         self._login_lock = asyncio.Lock()
@@ -204,8 +206,12 @@ class AuthorizedTransport:
 
     async def _log_in(self, endpoint: str, total_s: float, idle_s: float) -> Reply | None:
         assert self._login is not None
-        request = Request("POST", _PATH, "", _JSON, self._login.encode(), write=False)
+        started = self._now()
+        request = Request("POST", _PATH, "", _JSON, json.dumps(self._login).encode(), write=False)
         reply = await self._transport.send(endpoint, request, total_s=total_s, idle_s=idle_s)
+        if reply.status == 401 and (password := changed_secret(self._login["password"])) is not None:
+            self._login["password"] = password
+            return await self._log_in(endpoint, self._left(total_s, started), idle_s)
         now = self._now()
         if reply.status == 409:
             self._token, self._renew_at = None, float("inf")  # auth is not enabled

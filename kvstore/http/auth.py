@@ -38,6 +38,7 @@ from kvstore.model.auth import (
     USER_GRANT,
     USER_PASSWORD,
     USER_REVOKE,
+    USER_ROTATE,
     VERBS,
     Permission,
     single_key_range,
@@ -46,6 +47,7 @@ from kvstore.model.auth import (
 from kvstore.model.primitives import prefix_end
 from kvstore.net.listener import client_address
 from kvstore.node import queries
+from kvstore.state.auth import User
 
 # Enabling auth, tokens, and signing keys.
 
@@ -217,9 +219,12 @@ class NewUserBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class PasswordBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Body of `PUT /v1/auth/users/{name}/password`; null removes the password."""
+    """Body of `PUT /v1/auth/users/{name}/password`; null removes the password. The old password and its tokens stay
+    valid for `keep_old_seconds`.
+    """
 
     password: Password | None
+    keep_old_seconds: Annotated[float, Meta(ge=0, le=limits.OLD_PASSWORD_S_MAX)] = 0
 
 
 class RoleNameBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -278,11 +283,19 @@ class PermissionBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class UserBody(msgspec.Struct):
-    """A user. `password`: whether there is one."""
+    """A user. `password`: whether there is one. `old_password_seconds`: how long the previous one is still valid."""
 
     name: str
     password: bool
     roles: list[str]
+    old_password_seconds: int | msgspec.UnsetType = msgspec.UNSET
+
+    @classmethod
+    def of(cls, name: str, user: User, now_s: float) -> "UserBody":
+        """The body for `user`."""
+        old = user.old_password_at(now_s)
+        left_s = msgspec.UNSET if old is None else round(old.until_ms / 1000 - now_s)
+        return cls(name, bool(user.password), list(user.roles), left_s)
 
 
 class UsersBody(msgspec.Struct):
@@ -323,7 +336,7 @@ async def get_users(services: Services, request: Request, raw_key: str, query: s
     """All users, with their roles."""
     timeout_s = parse.timeout_option(query)
     auth = await services.store.view(queries.users_and_roles(), timeout_s=timeout_s)
-    users = [UserBody(name, bool(user.password), list(user.roles)) for name, user in sorted(auth.users.items())]
+    users = [UserBody.of(name, user, services.gate.now_s()) for name, user in sorted(auth.users.items())]
     return structured_answer(services, request, 200, UsersBody(auth.revision, users))
 
 
@@ -339,7 +352,7 @@ async def get_user(services: Services, request: Request, raw_key: str, query: st
     user = (await services.store.view(queries.users_and_roles(), timeout_s=timeout_s)).users.get(name)
     if user is None:
         raise AuthNotFound(f"there is no user {name}")
-    return structured_answer(services, request, 200, UserBody(name, bool(user.password), list(user.roles)))
+    return structured_answer(services, request, 200, UserBody.of(name, user, services.gate.now_s()))
 
 
 ADD_USER: Final = _change(NewUserBody)
@@ -366,12 +379,17 @@ SET_PASSWORD: Final = _change(PasswordBody, _USER)
 
 
 async def set_password(services: Services, request: Request, raw_key: str, query: str) -> Answer:
-    """Change one's own password or, with admin, any user's. Tokens issued for the old one become invalid."""
+    """Change one's own password or, with admin, any user's. The old one and its tokens end now, or later."""
     timeout_s = parse.timeout_option(query)
     name = name_of(raw_key, "user")
     body, took_s = await read_body_as(services, request, PasswordBody, timeout_s=timeout_s)
     record = await new_record(services, request, name, body.password)
-    return await changed(services, request, USER_PASSWORD, (name, record), timeout_s - took_s)
+    if not body.keep_old_seconds:
+        return await changed(services, request, USER_PASSWORD, (name, record), timeout_s - took_s)
+    if body.password is not None:  # a repeated request must not make the new password the old one
+        record = await services.gate.current_record(name, body.password) or record
+    until_ms = int((services.gate.now_s() + body.keep_old_seconds) * 1000)
+    return await changed(services, request, USER_ROTATE, (name, record, until_ms), timeout_s - took_s)
 
 
 GRANT_ROLE_TO_USER: Final = _change(RoleNameBody, _USER)

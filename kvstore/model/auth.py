@@ -27,6 +27,7 @@ An operation on users, roles or signing keys is `(OP_AUTH, action, arguments)`. 
     USER_ADD       (user, password record | b"")                   b"": the user is known by other means only
     USER_DELETE    (user,)
     USER_PASSWORD  (user, password record | b"")
+    USER_ROTATE    (user, password record, time)                   the old one is valid until then (ms since 1970)
     USER_GRANT     (user, role)
     USER_REVOKE    (user, role)
     ROLE_ADD       (role,)
@@ -160,6 +161,7 @@ ROLE_DELETE: Final = 8
 ROLE_GRANT: Final = 9
 ROLE_REVOKE: Final = 10
 KEY_ADD: Final = 11
+USER_ROTATE: Final = 12
 
 ROOT: Final = "root"
 
@@ -212,6 +214,7 @@ _VALIDATORS: Final[dict[int, Callable[..., bool]]] = {
     USER_ADD: lambda user, record: is_name(user) and _is_password_record(record),
     USER_DELETE: lambda user: is_name(user),
     USER_PASSWORD: lambda user, record: is_name(user) and _is_password_record(record),
+    USER_ROTATE: lambda user, record, ms: is_name(user) and _is_password_record(record) and type(ms) is int and ms > 0,
     USER_GRANT: lambda user, role: is_name(user) and is_name(role),
     USER_REVOKE: lambda user, role: is_name(user) and is_name(role),
     ROLE_ADD: lambda role: is_name(role),

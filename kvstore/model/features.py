@@ -26,6 +26,7 @@ that they can report which level they lack (`check_known`).
         OP_GRANT_TO: leases with an owner; the verbs publish, subscribe and consume;
         members report their Redis subscriptions to each other;
         a cluster records when it was founded or restored, and a restored one takes its revisions from the clock;
+        USER_ROTATE: a user's old password stays valid for a while;
         a popped element that is put back keeps its deadline;
         a step on a stream fails if its name holds a string, and names the limit that it has reached;
         a step that adds an event only to an existing stream needs no room if there is none;
@@ -56,6 +57,7 @@ COUNTERS: Final = 8
 SESSION_EVICTION: Final = 8
 EXPIRY_KEEPS_STAMP: Final = 9
 LINEAGE: Final = 9
+PASSWORD_ROTATION: Final = 9
 OVERHEAD_COUNTS: Final = 9
 TOMBSTONE_BYTES_BOUND: Final = 9
 LOW_MEMORY_REPORTS: Final = 9

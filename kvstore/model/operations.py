@@ -11,7 +11,7 @@ from msgspec.structs import astuple
 
 from kvstore import limits
 from kvstore.model import commands, features, permissions, step_properties, stream_actions, transactions
-from kvstore.model.auth import DELETE, USER_PASSWORD, WRITE, has_narrow_verbs, is_name, is_well_formed_auth
+from kvstore.model.auth import DELETE, USER_PASSWORD, USER_ROTATE, WRITE, has_narrow_verbs, is_name, is_well_formed_auth
 from kvstore.model.commands import (
     ANY_TYPE,
     KIND_CLOCK,
@@ -119,10 +119,16 @@ def _put_fits(op: commands.AnyPut) -> bool:
 # -- permissions and feature levels that depend on the content
 
 
+def _auth_level(op: commands.ChangeAuth) -> int:
+    if op.action == USER_ROTATE:
+        return features.PASSWORD_ROTATION
+    return features.NARROW_VERBS if has_narrow_verbs(op.action, op.arguments) else features.AUTH
+
+
 def _auth_permission(op: commands.ChangeAuth, subject: Subject) -> Need:
-    if op.action != USER_PASSWORD:
+    if op.action not in (USER_PASSWORD, USER_ROTATE):
         return permissions.admin
-    of_user, record = op.arguments
+    of_user, record = op.arguments[:2]
     return permissions.set_password(subject.user, of_user, has_password=subject.has_password(), removing=not record)
 
 
@@ -361,7 +367,7 @@ _ROWS: Final = (
         within_limits=_always,
         frees_room=_never,
         ignores_quota=True,
-        feature_level=lambda op: features.NARROW_VERBS if has_narrow_verbs(op.action, op.arguments) else features.AUTH,
+        feature_level=_auth_level,
         result_bytes=_small,
     ),
     Operation(

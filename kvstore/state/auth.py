@@ -10,7 +10,8 @@ AU4. A retry of an applied write (same session sequence or idempotency key) stil
      authorized then, and its caller must learn that it took effect.
 AU5. `root` may do everything. It cannot be deleted, nor lose its password, while auth is enabled.
 AU6. A user's `since` is the auth revision of the user's creation or last password change. Tokens carry this value, so
-     changing the password or re-creating the user invalidates older tokens.
+     changing the password or re-creating the user invalidates older tokens. After a rotation, the old password and
+     its tokens stay valid until a stated time, which each node compares with its own clock.
 AU7. The newest signing key signs new tokens. Tokens signed with the previous key remain valid.
 """
 
@@ -34,6 +35,7 @@ from kvstore.model.auth import (
     USER_GRANT,
     USER_PASSWORD,
     USER_REVOKE,
+    USER_ROTATE,
     Permission,
     Rights,
     is_well_formed_auth,
@@ -56,6 +58,14 @@ _USER_ROLE_BYTES: Final = 64
 KeyRange = tuple[bytes, bytes | None]
 
 
+class OldPassword(NamedTuple):
+    """A user's `password` and `since` before a rotation. They are valid until `until_ms`, in Unix time."""
+
+    password: bytes
+    since: int
+    until_ms: int
+
+
 class User(NamedTuple):
     """A user. `password` is a salted hash (`kvstore.auth.passwords`), empty if there is none.
 
@@ -66,6 +76,11 @@ class User(NamedTuple):
     password: bytes
     since: int
     roles: tuple[str, ...]
+    old: OldPassword | None = None
+
+    def old_password_at(self, now_s: float) -> OldPassword | None:
+        """The old password, if it is still valid."""
+        return self.old if self.old is not None and now_s * 1000 < self.old.until_ms else None
 
 
 class _Refused(Exception):
@@ -187,6 +202,16 @@ class Auth:
         self.users[user] = User(record, self.revision + 1, known.roles)
         return True
 
+    def _rotate_password(self, settings: Mapping[str, int], user: str, record: bytes, until_ms: int) -> bool:
+        known = self._user(user)
+        if record == known.password:  # a repeated rotation only moves the deadline
+            old = known.old and known.old._replace(until_ms=until_ms)
+        else:
+            old = OldPassword(known.password, known.since, until_ms) if known.password else None
+            self._set_password(settings, user, record)
+        self.users[user] = self.users[user]._replace(old=old)
+        return True
+
     def _grant_role_to_user(self, settings: Mapping[str, int], user: str, role: str) -> bool:
         known = self._user(user)
         self._role(role)
@@ -278,7 +303,7 @@ class Auth:
     def rows(self) -> Iterator[tuple[Any, ...]]:
         """Snapshot rows, in an order that depends only on the content."""
         for name, user in sorted(self.users.items()):
-            yield (_USER_ROW, name, user.password, user.since, user.roles)
+            yield (_USER_ROW, name, user.password, user.since, user.roles, *(user.old or ()))
         for role in sorted(self.roles):
             yield (_ROLE_ROW, role, [*self.permissions(role)])
         for number, secret in self.keys:
@@ -288,10 +313,15 @@ class Auth:
         """Load a snapshot row that `rows` produced. Raises ValueError or TypeError if it is malformed."""
         kind, *rest = row
         if kind == _USER_ROW:
-            name, password, since, roles = rest
+            name, password, since, roles, *more = rest
+            old = OldPassword(*more) if more else None
+            if old is not None:
+                _check_row(
+                    is_well_formed_auth(USER_ROTATE, (name, old.password, old.until_ms)) and 0 < old.since < since
+                )
             _check_row(is_well_formed_auth(USER_ADD, (name, password)) and name not in self.users)
             _check_row(type(since) is int and since > 0 and type(roles) is tuple)
-            self.users[name] = User(password, since, roles)
+            self.users[name] = User(password, since, roles, old)
         elif kind == _ROLE_ROW:
             role, permissions = rest
             _check_row(is_well_formed_auth(ROLE_ADD, (role,)) and role not in self.roles)
@@ -334,6 +364,7 @@ _ACTION_HANDLERS: Final[dict[int, Callable[..., bool]]] = {
     USER_ADD: Auth._add_user,
     USER_DELETE: Auth._delete_user,
     USER_PASSWORD: Auth._set_password,
+    USER_ROTATE: Auth._rotate_password,
     USER_GRANT: Auth._grant_role_to_user,
     USER_REVOKE: Auth._revoke_role_from_user,
     ROLE_ADD: Auth._add_role,

@@ -11,6 +11,7 @@ from kvcli.commands.auth import report_change
 from kvcli.connection.credentials import new_password
 from kvcli.help import completing
 from kvcli.help.pages import group
+from kvcli.help.sizes import duration
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode
 from kvstore import limits
@@ -183,14 +184,22 @@ def list_() -> None:
 @user.command("passwd", short_help="Change a password.")
 @click.argument("name", shell_complete=completing.users)
 @click.option("--no-password", is_flag=True, help="Remove the password.")
+@click.option(
+    "--keep-old",
+    type=click.IntRange(0, limits.OLD_PASSWORD_S_MAX),
+    metavar="SECONDS",
+    help="Keep the old password and its tokens valid this long.",
+)
 @_new_password_file
 @global_options
-def passwd(name: str, no_password: bool, new_password_file: str | None) -> None:
+def passwd(name: str, no_password: bool, keep_old: int | None, new_password_file: str | None) -> None:
     """Change the password of NAME and invalidate its tokens. Changing another user's password needs the admin
     permission.
     """
     password = None if no_password else new_password(name, new_password_file)
-    report_change(run_with_client(lambda client: client.set_password(name, password)), f"password of {name!r} changed")
+    revision = run_with_client(lambda client: client.set_password(name, password, keep_old=keep_old))
+    kept = f"; the old one ends in {duration(keep_old)}" if keep_old else ""
+    report_change(revision, f"password of {name!r} changed{kept}")
 
 
 @user.command("grant", short_help="Give a user a role.")
@@ -214,4 +223,7 @@ def revoke(name: str, role: str) -> None:
 
 
 def _row(entry: dict[str, Any]) -> list[str]:
-    return [entry["name"], "yes" if entry["password"] else "no", ", ".join(entry["roles"]) or "-"]
+    password = "yes" if entry["password"] else "no"
+    if left_s := entry.get("old_password_seconds"):
+        password += f" (old one: {duration(left_s)} left)"
+    return [entry["name"], password, ", ".join(entry["roles"]) or "-"]
