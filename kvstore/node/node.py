@@ -290,6 +290,7 @@ class Node(AppliedState):
         self._priority_handover = PriorityHandover(self._loop, self.engine, self.alarms, settings.priority)
         own = self.announcements.own._replace(priority=settings.priority)
         self._overview = Overview(context, identity.cluster_id, self._hints, self.alarms, own, self.ready)
+        self.peer_poll = self._overview.peer_poll
         self.commit_watchdog = CommitWatchdog(
             self._loop, self.engine, settings, self.trace.note, self._overview.writable_from
         )

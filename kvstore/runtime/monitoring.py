@@ -15,7 +15,7 @@ from kvstore.config.summary import summarize
 from kvstore.encryption.envelope import Vault
 from kvstore.encryption.reloader import KeyReloader
 from kvstore.model.features import LEVEL
-from kvstore.model.membership import majority
+from kvstore.model.lineage import BACKUP_REVISION
 from kvstore.node.alarms import CERTIFICATE_EXPIRED, Alarm
 from kvstore.node.database_alarms import update_database_alarms
 from kvstore.node.node import Node
@@ -44,7 +44,7 @@ COMPARE_EVERY_S: Final = 15.0
 
 class Monitor:
     """Periodic checks for conditions that no request would reveal: stored data near its bound, an expired certificate,
-    the node's removal, and on the leader replicas that differ.
+    the node's removal, members that are stuck or distant, and on the leader replicas that differ.
     """
 
     def __init__(self, node: Node, loop: asyncio.AbstractEventLoop, tls: CertificateReloader | None = None) -> None:
@@ -53,6 +53,7 @@ class Monitor:
         self._tls = tls
         self._timer: asyncio.TimerHandle | None = None
         self._peer_check: asyncio.Task[None] | None = None
+        self._peer_poll: asyncio.Task[None] | None = None
         self._compared_s = loop.time()
 
     def start(self) -> None:
@@ -61,7 +62,7 @@ class Monitor:
 
     def close(self) -> None:
         """Stop."""
-        for running in (self._timer, self._peer_check):
+        for running in (self._timer, self._peer_check, self._peer_poll):
             if running is not None:
                 running.cancel()
 
@@ -73,6 +74,8 @@ class Monitor:
             self._check_certificate(self._tls.contexts.expires_s)
         if self._peer_check is None or self._peer_check.done():
             self._peer_check = self._loop.create_task(self._check_peers())
+        if self._peer_poll is None or self._peer_poll.done():
+            self._peer_poll = self._loop.create_task(self._node.peer_poll.run_once())
 
     def _check_certificate(self, expires_s: float) -> None:
         name, alarms = self._node.name, self._node.alarms
@@ -108,7 +111,10 @@ def publish_node(metrics: Metrics, node: Node, transport: PeerTransport, cluster
         ("kv_ready", lambda: int(node.ready() is None)),
         ("kv_raft_commit_stalled_seconds", lambda: node.commit_watchdog.stalled_s),
         ("kv_raft_voters", lambda: len(engine.configuration.voters)),
-        ("kv_raft_quorum_margin", lambda: _margin(node)),
+        ("kv_raft_quorum_margin", lambda: node.peer_poll.quorum_margin(self_serves=node.ready() is None)),
+        ("kv_peer_round_trip_seconds", node.peer_poll.round_trips_s),
+        ("kv_restored_seconds", lambda: node.machine.restored_ms / 1000),
+        ("kv_restored_from_revision", lambda: node.machine.settings.get(BACKUP_REVISION, 0)),
         ("kv_raft_member_reachable", lambda: _reachable(node)),
         ("kv_raft_member_lag_entries", lambda: _lag(node)),
         ("kv_raft_member_backlog_bytes", lambda: _backlogs(node)),
@@ -188,7 +194,8 @@ def publish_buffers(metrics: Metrics, budget: MemoryBudget) -> None:
 
 
 def publish_settings(metrics: Metrics, config: ServerConfig) -> None:
-    """Publish the settings with which the node was started."""
+    """Publish the metrics of the settings with which the node runs."""
+    metrics.watch("kv_raft_election_timeout_seconds", lambda: config.election_ms_min / 1000)
     rows: dict[tuple[str, ...], float] = dict.fromkeys(summarize(config).items(), 1.0)
     metrics.watch("kv_setting_info", lambda: rows)
 
@@ -250,6 +257,7 @@ def publish_tls(metrics: Metrics, tls: CertificateReloader) -> None:
     publish_handshakes(metrics, tls)
     metrics.watch("kv_tls_reloads_total", lambda: tls.counts.reloads)
     metrics.watch("kv_tls_certificate_expires_seconds", lambda: tls.contexts.expires_s)
+    metrics.watch("kv_tls_ca_expires_seconds", lambda: tls.contexts.ca_expires_s)
 
 
 def publish_keys(metrics: Metrics, vault: Vault, keys: KeyReloader, node: Node) -> None:
@@ -280,11 +288,6 @@ def publish_backups(metrics: Metrics, scheduled: ScheduledBackups) -> None:
 
 def _by_database(node: Node, value: Callable[[DatabaseUsage], int]) -> dict[str, float]:
     return {str(database): value(usage) for database, usage in node.machine.database_usage().items()}
-
-
-def _margin(node: Node) -> int:
-    voters = node.engine.configuration.voters
-    return len(voters) - len(node.unreachable()) - majority(len(voters))
 
 
 def _reachable(node: Node) -> dict[str, float]:

@@ -169,8 +169,15 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
             _gauge_row("kv_raft_voters", "Voters of the configuration in effect."),
             _gauge_row(
                 "kv_raft_quorum_margin",
-                "How many more voters may fail, as this node sees it: reachable voters minus a majority; negative "
-                "without a quorum.",
+                "How many more voters may fail, as this node sees it: voters that it reaches and that can serve, "
+                "minus a majority; negative without a quorum.",
+            ),
+            _gauge_row("kv_raft_election_timeout_seconds", "This node's `election_ms_min`.", unit="seconds"),
+            _gauge_row(
+                "kv_peer_round_trip_seconds",
+                "The shortest of the last ten round trips to that member, measured once a second.",
+                "member",
+                unit="seconds",
             ),
             _gauge_row("kv_raft_member_reachable", "1 while this node reaches that member.", "member"),
             _gauge_row(
@@ -260,6 +267,8 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
             _counter_row("kv_snapshot_failures_total", "Snapshots that this node failed to write."),
             _counter_row("kv_snapshots_sent_total", "Snapshots sent whole to another member."),
             _counter_row("kv_snapshots_installed_total", "Snapshots of a leader installed."),
+            _gauge_row("kv_restored_seconds", "Unix time at which this cluster was restored, or 0.", unit="seconds"),
+            _gauge_row("kv_restored_from_revision", "The revision of the backup from which it was restored."),
             _counter_row("kv_backups_total", "Scheduled backups made."),
             _counter_row("kv_backup_failures_total", "Scheduled backups that failed."),
             _gauge_row("kv_backup_last_seconds", "Unix time of the last scheduled backup.", unit="seconds"),
@@ -354,6 +363,11 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
             _gauge_row(
                 "kv_tls_certificate_expires_seconds",
                 "Unix time at which this node's certificate expires.",
+                unit="seconds",
+            ),
+            _gauge_row(
+                "kv_tls_ca_expires_seconds",
+                "Unix time at which the CA of this node's certificate expires; of a chain, the first to expire.",
                 unit="seconds",
             ),
             _gauge_row("kv_auth_enabled", "1 while auth is enabled."),

@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Final, Literal, NamedTuple
 
 from kvstore import limits
 from kvstore.errors import LocalError
-from kvstore.tls.expiry import explain_pem
+from kvstore.tls.expiry import ca_expiry, explain_pem
 from kvstore.tls.reasons import EXPIRED, REASONS, reason_of
 from kvstore.util.text_files import NotText, ascii_of, without_mark
 
@@ -79,6 +79,7 @@ class Contexts(NamedTuple):
     expires_s: float
     """The expiry of the node's own certificate, as Unix time."""
     content: bytes
+    ca_expires_s: float
 
 
 def load(files: ServerFiles, node: str) -> Contexts:
@@ -96,9 +97,12 @@ def load(files: ServerFiles, node: str) -> Contexts:
             f"{files.cert}: the certificate is for {', '.join(names) or 'no name'}, and this node is {node}. "
             f"A node's certificate needs its name as a DNS name: kv cert node {node}"
         )
+    ca_expires_s = ca_expiry(read_file(files.cert).decode(errors="replace") + ascii_of(read_file(files.ca)))
     if files.read() != before:
         raise BadCertificates(f"{files.cert}, {files.key}, {files.ca}: the files changed while they were being read")
-    return Contexts(clients, http2, peers, dialing, names, ssl.cert_time_to_seconds(str(shown["notAfter"])), before)
+    return Contexts(
+        clients, http2, peers, dialing, names, ssl.cert_time_to_seconds(str(shown["notAfter"])), before, ca_expires_s
+    )
 
 
 def client_context(ca: str, cert: str, key: str, *, version_min: str = "1.3") -> ssl.SSLContext:

@@ -5,12 +5,14 @@ without sending anything, and its name and expiry are taken from the DER encodin
 """
 
 import asyncio
+import math
 import re
 import ssl
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvstore import limits
 
@@ -37,7 +39,7 @@ def expired_message(node: str, expires_s: float) -> str:
 def explain_der(der: bytes) -> str | None:
     """Why a chain that starts with this certificate counts as expired; None if it cannot be parsed."""
     try:
-        name, expires_s = _name_and_expiry(der)
+        name, expires_s, _, _ = _parse(der)
     except (ValueError, IndexError):
         return None
     return expired_message(name, expires_s) if expires_s <= time.time() else CA_EXPIRED
@@ -64,10 +66,33 @@ async def explain_server(host: str, port: int) -> str | None:
     return explain_der(der or b"")
 
 
-def _name_and_expiry(der: bytes) -> tuple[str, float]:
+def ca_expiry(pem: str) -> float:
+    """When the first CA above the first certificate in `pem` expires, as Unix time; infinity if none is found.
+
+    Other CAs in `pem` do not count, such as one that is being replaced. Of a CA that was reissued, the later one does.
+    """
+    certificates = []
+    for text in _PEM.findall(pem):
+        with suppress(ValueError, IndexError):
+            certificates.append(_parse(ssl.PEM_cert_to_DER_cert(text)))
+    by_subject = {each.subject: each for each in sorted(certificates[1:], key=lambda each: each.expires_s)}
+    chain = certificates[:1]
+    while chain and chain[-1].issuer in by_subject:
+        chain.append(by_subject.pop(chain[-1].issuer))
+    return min((each.expires_s for each in chain[1:]), default=math.inf)
+
+
+class _Certificate(NamedTuple):
+    name: str
+    expires_s: float
+    subject: bytes
+    issuer: bytes
+
+
+def _parse(der: bytes) -> _Certificate:
     ((_, certificate),) = _elements(der)
     (_, signed_part), *_ = _elements(certificate)
-    _serial, _algorithm, _issuer, validity, subject, *_ = (
+    _serial, _algorithm, issuer, validity, subject, *_ = (
         content for tag, content in _elements(signed_part) if tag != _VERSION_TAG
     )
     _, (tag, not_after) = _elements(validity)
@@ -79,7 +104,7 @@ def _name_and_expiry(der: bytes) -> tuple[str, float]:
             (_, oid), (_, value) = _elements(attribute)
             if oid == _COMMON_NAME_OID and _PLAIN_NAME.fullmatch(value):
                 name = value.decode()
-    return name, expires.timestamp()
+    return _Certificate(name, expires.timestamp(), subject, issuer)
 
 
 def _elements(data: bytes) -> Iterator[tuple[int, bytes]]:

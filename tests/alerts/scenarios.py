@@ -9,10 +9,18 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from cryptography import x509
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
+
 from kvcluster.topology import HOST, free_ports
+from kvstore.node.recovery.directory import Bootstrap
+from kvstore.node.recovery.new_cluster import restore
+from kvstore.storage.disk import OsDisk
 from kvstore.tls import authority
 from tests.alerts.lab import AlertCluster
 from tests.support.commands import environment
@@ -75,6 +83,34 @@ def majority_killed(lab: AlertCluster) -> Iterator[None]:
     with lab.repeating(lambda: lab.request(survivor, "GET", "/v1/kv/one?timeout_ms=200")):
         yield
     lab.cluster.up()
+
+
+@contextmanager
+def all_killed(lab: AlertCluster) -> Iterator[None]:
+    for name in lab.names:
+        lab.cluster.kill(name)
+    yield
+    lab.cluster.up()
+
+
+@contextmanager
+def restore_of_two_members(lab: AlertCluster) -> Iterator[None]:
+    topology = lab.cluster.topology
+    backup, members = topology.directory / "backup.kvsnap", {node.name: node.peer for node in topology.nodes}
+    with lab.client() as client, backup.open("wb") as file:
+        client.backup(file)
+
+    def restore_members(names: list[str]) -> None:
+        for name in names:
+            lab.cluster.kill(name)
+            directory = str(topology.data_dir(name))
+            shutil.rmtree(directory)
+            restore(OsDisk(), str(backup), directory, Bootstrap(name, members, topology.token), random.Random())
+            lab.cluster.restart(name)
+
+    restore_members(lab.names[:2])
+    yield
+    restore_members(lab.names[2:])
 
 
 @contextmanager
@@ -253,6 +289,23 @@ def certificate_expires_in_a_week(lab: AlertCluster) -> Iterator[None]:
 
 
 @contextmanager
+def ca_expires_in_a_month(lab: AlertCluster) -> Iterator[None]:
+    tls = lab.cluster.topology.tls
+    assert tls is not None
+    path, key_path = authority.paths(tls.directory, "ca")
+    original = path.read_bytes()
+    ca = x509.load_pem_x509_certificate(original)
+    validity = ca.not_valid_before_utc, ca.not_valid_before_utc + timedelta(days=30)
+    builder = x509.CertificateBuilder(
+        ca.issuer, ca.subject, ca.public_key(), ca.serial_number, *validity, [*ca.extensions]
+    )
+    key: Any = load_pem_private_key(key_path.read_bytes(), None)
+    _replace_file(path, builder.sign(key, SHA256()).public_bytes(Encoding.PEM))
+    yield
+    _replace_file(path, original)
+
+
+@contextmanager
 def certificate_expires_now(lab: AlertCluster) -> Iterator[None]:
     tls = lab.cluster.topology.tls
     assert tls is not None
@@ -358,6 +411,9 @@ SCENARIOS: Final = (
     Scenario(("KvMemoryLow",), "a follower has no memory left", low_memory),
     Scenario(("KvDatabaseNearlyFull", "KvDatabaseFull"), "a put takes a database beyond its bound", full_database),
     Scenario(("KvAuthRefused",), "auth is enabled, and requests come without a token", unauthenticated_requests),
+    Scenario(("KvMajorityDown",), "kill -9 of all three", all_killed),
+    Scenario(("KvFormerMember",), "two of three are restored, and the third keeps running", restore_of_two_members),
+    Scenario(("KvCaExpires",), "the CA is reissued for 30 days", ca_expires_in_a_month, cluster_kind="one"),
     Scenario(
         ("KvCertificateExpires",),
         "a certificate that expires in a week",

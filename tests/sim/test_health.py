@@ -328,3 +328,39 @@ def test_leader_stays_while_its_majority_receives_a_snapshot():
         write(cluster, behind[0], b"k", b"v")
     finally:
         cluster.close()
+
+
+# -- what the members know of each other
+
+
+def poll_peers(cluster):
+    """The quorum margin of each node after one more poll."""
+    for name in NODES:
+        cluster.processes[name].loop.create_task(running(cluster, name).peer_poll.run_once())
+    cluster.run_for(3.1)
+    nodes = [running(cluster, name) for name in NODES]
+    return [node.peer_poll.quorum_margin(self_serves=node.ready() is None) for node in nodes]
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_no_node_counts_a_stuck_follower_in_its_quorum_margin(cluster, fault):
+    leader, follower, _ = leader_and_followers(cluster)
+    cluster.run_for(0.5)
+    assert poll_peers(cluster) == [1, 1, 1]
+    running(cluster, follower).on_unavailable(lambda _reason: None)
+    FAULTS[fault][0](cluster, follower)
+    write(cluster, leader, b"k", b"v")
+    cluster.run_for(4.5)
+    assert max(poll_peers(cluster)) == 0
+
+
+def test_distant_members_are_shown_with_their_round_trip_and_not_as_unreachable(cluster):
+    _, follower, _ = leader_and_followers(cluster)
+    cluster.network.delay_s = (0.175, 0.175)
+    for _ in range(3):
+        poll_peers(cluster)
+    view = cluster.processes[follower].loop.create_task(running(cluster, follower).cluster())
+    cluster.run_for(1.0)
+    assert [(each.reachable, each.round_trip_ms) for each in view.result().members if each.name != follower] == [
+        (True, 350)
+    ] * 2

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
     from kvstore.client import AsyncClient
 
+_ROUND_TRIP_MS_SHOWN = 20
 _COLUMNS: Final = ["NAME", "ROLE", "VOTER", "UP", "ENDPOINT", "MATCH", "APPLIED", "PENDING"]
 
 
@@ -131,6 +132,8 @@ def _alarms(document: dict[str, Any]) -> list[str]:
             lines.append(f"{member['name']} is running but cannot be reached: {member['refusal']}")
         if member.get("not_ready"):
             lines.append(f"{member['name']} cannot serve: {member['not_ready']}")
+        if (member.get("round_trip_ms") or 0) >= _ROUND_TRIP_MS_SHOWN:
+            lines.append(f"a round trip to {member['name']} takes {member['round_trip_ms']} ms")
         if member.get("catch_up"):
             lines.append(catch_up_progress(member["name"], member["catch_up"]))
     holds = {each["name"]: hold for each in document.get("members", []) if (hold := each.get("feature_level_max"))}

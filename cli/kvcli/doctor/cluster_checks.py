@@ -1,5 +1,6 @@
 """Checks of the cluster as its nodes see it, by `/v1/cluster`."""
 
+import time
 from collections import defaultdict
 from collections.abc import Iterable
 from typing import Final
@@ -75,7 +76,13 @@ def identity(evidence: Evidence) -> Outcome:
         return _NO_RESPONSE
     detail = f"the endpoints belong to different clusters: {', '.join(ids)}"
     todo = "use the endpoints of only one of them; a restore or a recovery makes a new cluster"
-    return Outcome(f"cluster {', '.join(ids)}", [Finding("different_clusters", detail, todo)] if len(ids) > 1 else [])
+    seen = f"cluster {', '.join(ids)}"
+    if len(ids) == 1 and (restored_s := max(evidence.values("kv_restored_seconds").values(), default=0)):
+        revision = max(evidence.values("kv_restored_from_revision").values())
+        seen += (
+            f", restored on {time.strftime('%Y-%m-%d %H:%M UTC', time.gmtime(restored_s))} from revision {revision:.0f}"
+        )
+    return Outcome(seen, [Finding("different_clusters", detail, todo)] if len(ids) > 1 else [])
 
 
 def leader(evidence: Evidence) -> Outcome:

@@ -2,6 +2,8 @@
 left out; if all are, the check is skipped.
 """
 
+import math
+import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from statistics import median
@@ -24,6 +26,10 @@ SYNC_SHARE: Final = 0.99
 LOOP_LAG_S_LONG: Final = 0.25
 CLOCK_SHARE_MAX: Final = 0.5
 CERTIFICATE_S_SOON: Final = 14 * 86_400.0
+CA_S_SOON: Final = 90 * 86_400.0
+# Shares of the election timeout.
+ROUND_TRIP_SHARE_ADVISED: Final = 0.2
+ROUND_TRIP_SHARE_MAX: Final = 0.5
 FILES_SHARE_MAX: Final = 0.8
 FILES_MIN: Final = 1_024
 LAG_ENTRIES_MANY: Final = 10_000
@@ -206,6 +212,8 @@ def certificates(evidence: Evidence) -> Outcome:
     for name, end_s in ends.items():
         left_s = end_s - evidence.now_s
         todo = f"kv cluster renew, or kv cert node {name} --host HOST --force; the node reloads the new files"
+        if end_s >= evidence.values("kv_tls_ca_expires_seconds").get(name, math.inf):
+            todo = "it ends with its CA, so renewing it does not help: docs/operations/tls.md#replace-the-ca"
         if left_s <= 0:
             detail, _, remedy = expired_message(name, end_s).partition("; ")
             findings.append(Finding("certificate_expired", detail, remedy))
@@ -213,6 +221,49 @@ def certificates(evidence: Evidence) -> Outcome:
             detail = f"the certificate of {name} expires in {duration(left_s)}"
             findings.append(Finding("certificate_expires", detail, todo, Exit.OK))
     return _by_node(ends, lambda name: f"{duration(max(0.0, ends[name] - evidence.now_s))} left", findings)
+
+
+def certificate_authority(evidence: Evidence) -> Outcome:
+    """The remaining validity of the CA. Replacing it involves every client, so the advice comes early."""
+    end_s = min(evidence.values("kv_tls_ca_expires_seconds").values(), default=math.inf)
+    if end_s == math.inf:
+        return Outcome(None, skipped="no node reports it")
+    left_s, date = end_s - evidence.now_s, time.strftime("%Y-%m-%d", time.gmtime(end_s))
+    seen = f"expires on {date}, in {duration(left_s)}" if left_s > 0 else f"expired on {date}"
+    if left_s >= CA_S_SOON:
+        return Outcome(seen)
+    detail, todo = (
+        f"the CA {seen}, and all its certificates with it",
+        "replace it: docs/operations/tls.md#replace-the-ca",
+    )
+    return Outcome(
+        seen, [Finding("ca_expires", detail, todo, Exit.OK if left_s >= CERTIFICATE_S_SOON else Exit.ABSENT)]
+    )
+
+
+def network(evidence: Evidence) -> Outcome:
+    """The longest round trip between two members, against the election timeout."""
+    round_trips = [
+        (seconds, name, labels.get("member", "?"))
+        for name, samples in evidence.nodes("kv_peer_round_trip_seconds").items()
+        for labels, seconds in samples.rows("kv_peer_round_trip_seconds")
+    ]
+    timeouts = evidence.values("kv_raft_election_timeout_seconds")
+    if not round_trips or not timeouts:
+        return Outcome(None, skipped="no node has measured a round trip")
+    (seconds, source, target), timeout_s = max(round_trips), min(timeouts.values())
+    seen = f"round trips take up to {max(1, round(1000 * seconds))} ms ({source} to {target})"
+    if seconds <= ROUND_TRIP_SHARE_ADVISED * timeout_s:
+        return Outcome(seen)
+    heartbeat_ms = 10 * math.ceil(round(100 * seconds, 1))
+    finding = Finding(
+        "round_trip_long",
+        f"{seen}, and election_ms_min is {1000 * timeout_s:.0f}: a failover may need several elections",
+        f"set on all nodes: heartbeat_ms={heartbeat_ms} election_ms_min={6 * heartbeat_ms} "
+        f"election_ms_max={10 * heartbeat_ms}",
+        Exit.ABSENT if seconds > ROUND_TRIP_SHARE_MAX * timeout_s else Exit.OK,
+    )
+    return Outcome(seen, [finding])
 
 
 def files(evidence: Evidence) -> Outcome:

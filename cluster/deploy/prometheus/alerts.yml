@@ -20,6 +20,18 @@ groups:
             The node's process has ended, hangs, or cannot be reached. Check its log and its machine, and start it
             again with the same settings. If its disk is lost, replace the member instead.
           runbook: docs/runbooks/node-down.md
+      - alert: KvMajorityDown
+        expr: >-
+          (avg by (job) (up{job="kvstore"}) <= 0.5) unless on (job) (kv_raft_has_leader{job="kvstore"} == 1)
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: 'No majority of the nodes responds'
+          description: >-
+            The cluster is down, or Prometheus cannot reach it. Start the nodes again with their disks. Once a
+            majority runs, every write that was acknowledged at level quorum is available again.
+          runbook: docs/runbooks/alerts.md#kvmajoritydown
       - alert: KvNoLeader
         expr: >-
           max by (job) (kv_raft_has_leader{job="kvstore"}) == 0
@@ -247,6 +259,18 @@ groups:
             member and both addresses. The process that started later now acts as the member. Stop the earlier one,
             which serves no requests.
           runbook: docs/runbooks/diverged-member.md
+      - alert: KvFormerMember
+        expr: >-
+          max by (job) (kv_alarms{job="kvstore", code=~"former_member|fenced"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'A member from before a restore is still running'
+          description: >-
+            Unless it is fenced, it may accept writes that the restored cluster never sees. kv status names it. Stop
+            it, and wipe its data directory.
+          runbook: docs/runbooks/alerts.md#kvformermember
       - alert: KvClockDrift
         expr: >-
           max by (job) (kv_alarms{job="kvstore", code="clock_drift"}) > 0
@@ -259,6 +283,18 @@ groups:
             GET /v1/cluster names the member and its clock offset. Leases and writes at level one depend on clocks.
             Repair time synchronisation on its machine. A leader with a wrong clock transfers leadership by itself.
           runbook: docs/runbooks/alerts.md#kvclockdrift
+      - alert: KvCaExpires
+        expr: >-
+          min by (job) (kv_tls_ca_expires_seconds{job="kvstore"}) < time() + 90 * 86400
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The CA expires on {{ $value | humanizeTimestamp }}'
+          description: >-
+            Every certificate of nodes and clients ends with it, so renewing them does not help. Replace the CA. All
+            clients must trust the new one first, so begin now.
+          runbook: docs/runbooks/alerts.md#kvcaexpires
       - alert: KvCertificateExpires
         expr: >-
           (last_over_time(kv_tls_certificate_expires_seconds{job="kvstore"}[7d]) < time() + 14 * 86400 >= time())

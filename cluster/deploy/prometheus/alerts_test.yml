@@ -41,6 +41,43 @@ tests:
       - eval_time: 20m
         alertname: KvNodeDown
         exp_alerts: []
+  - name: KvMajorityDown fires
+    interval: 1m
+    input_series:
+      - series: 'up{job="kvstore",instance="n1"}'
+        values: '1x11 0x30'
+      - series: 'up{job="kvstore",instance="n2"}'
+        values: '1x5 0x30'
+      - series: 'up{job="kvstore",instance="n3"}'
+        values: '1x5 0x30'
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: KvMajorityDown
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              job: kvstore
+            exp_annotations:
+              summary: 'No majority of the nodes responds'
+              description: >-
+                The cluster is down, or Prometheus cannot reach it. Start the nodes again with their disks. Once a
+                majority runs, every write that was acknowledged at level quorum is available again.
+              runbook: docs/runbooks/alerts.md#kvmajoritydown
+  - name: KvMajorityDown does not fire
+    interval: 1m
+    input_series:
+      - series: 'up{job="kvstore",instance="n1"}'
+        values: '1x40'
+      - series: 'kv_raft_has_leader{job="kvstore",instance="n1"}'
+        values: '1x40'
+      - series: 'up{job="kvstore",instance="n2"}'
+        values: '0x40'
+      - series: 'up{job="kvstore",instance="n3"}'
+        values: '0x40'
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: KvMajorityDown
+        exp_alerts: []
   - name: KvNoLeader fires
     interval: 1m
     input_series:
@@ -613,6 +650,33 @@ tests:
       - eval_time: 12m
         alertname: KvRunsTwice
         exp_alerts: []
+  - name: KvFormerMember fires
+    interval: 1m
+    input_series:
+      - series: 'kv_alarms{job="kvstore",instance="n1",code="former_member"}'
+        values: '1x40'
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: KvFormerMember
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              job: kvstore
+            exp_annotations:
+              summary: 'A member from before a restore is still running'
+              description: >-
+                Unless it is fenced, it may accept writes that the restored cluster never sees. kv status names it.
+                Stop it, and wipe its data directory.
+              runbook: docs/runbooks/alerts.md#kvformermember
+  - name: KvFormerMember does not fire
+    interval: 1m
+    input_series:
+      - series: 'kv_alarms{job="kvstore",instance="n1",code="former_member"}'
+        values: '0x40'
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: KvFormerMember
+        exp_alerts: []
   - name: KvClockDrift fires
     interval: 1m
     input_series:
@@ -640,6 +704,33 @@ tests:
     alert_rule_test:
       - eval_time: 12m
         alertname: KvClockDrift
+        exp_alerts: []
+  - name: KvCaExpires fires
+    interval: 1m
+    input_series:
+      - series: 'kv_tls_ca_expires_seconds{job="kvstore",instance="n1"}'
+        values: '2592000x40'
+    alert_rule_test:
+      - eval_time: 35m
+        alertname: KvCaExpires
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              job: kvstore
+            exp_annotations:
+              summary: 'The CA expires on 1970-01-31 00:00:00 +0000 UTC'
+              description: >-
+                Every certificate of nodes and clients ends with it, so renewing them does not help. Replace the CA.
+                All clients must trust the new one first, so begin now.
+              runbook: docs/runbooks/alerts.md#kvcaexpires
+  - name: KvCaExpires does not fire
+    interval: 1m
+    input_series:
+      - series: 'kv_tls_ca_expires_seconds{job="kvstore",instance="n1"}'
+        values: '99999999x40'
+    alert_rule_test:
+      - eval_time: 35m
+        alertname: KvCaExpires
         exp_alerts: []
   - name: KvCertificateExpires fires
     interval: 1m

@@ -17,6 +17,7 @@ from kvstore.node.alarms import DIVERGENCE, Alarm, Alarms, minority_nodes
 from kvstore.node.calls import NotSent, PeerGone
 from kvstore.node.context import NodeContext
 from kvstore.node.hinted.hints import HintLog
+from kvstore.node.membership.peer_poll import PeerPoll
 from kvstore.node.request_timeouts import Expired
 from kvstore.raft.interfaces import Backlog
 from kvstore.state.machine import Machine
@@ -101,6 +102,7 @@ class Overview:
         self._alarms = alarms
         self.http = ""
         self.digests = Digests()
+        self.peer_poll = PeerPoll(context, self._can_serve)
         self._state = context.state
         context.calls.serve(CALL_STATUS, self._serve_status_call)
 
@@ -131,13 +133,22 @@ class Overview:
             response.append(await self._writable_members())
         return response
 
-    async def _query_member_status(self, name: str, poll: _StatusPoll) -> list[Any] | None:
+    async def _can_serve(self, name: str, timeout_s: float) -> bool | None:
+        """Whether `name` can serve, or is too old to say; None if it does not respond."""
+        poll = _StatusPoll({}, set(), {})
+        if await self._query_member_status(name, poll, timeout_s) is None:
+            return None
+        return name not in poll.health or poll.health[name].not_ready is None
+
+    async def _query_member_status(
+        self, name: str, poll: _StatusPoll, timeout_s: float = STATUS_TIMEOUT_S
+    ) -> list[Any] | None:
         if name == self._engine.name:
             poll.backlogs.update(self._engine.backlogs())
             poll.health[name] = self._local_health()
             return self._local_status()
         try:
-            at = self._context.deadline_in(STATUS_TIMEOUT_S)
+            at = self._context.deadline_in(timeout_s)
             response = await self._context.calls.call(
                 name, CALL_STATUS, [INCLUDE_BACKLOGS_OPTION, INCLUDE_HEALTH_OPTION], at
             )
@@ -175,11 +186,12 @@ class Overview:
             return []
 
     async def view(self) -> ClusterView:
-        """Query all members, and return the cluster's status. Waits at most STATUS_TIMEOUT_S for their responses."""
+        """Query all members, and return the cluster's status. Waits a round trip and STATUS_TIMEOUT_S for them."""
         status = self._engine.status()
         members = self._engine.configuration.members
         poll = _StatusPoll({}, set(), {})
-        answers = await asyncio.gather(*(self._query_member_status(member.name, poll) for member in members))
+        timeout_s = STATUS_TIMEOUT_S + max(self.peer_poll.round_trips_s().values(), default=0.0)
+        answers = await asyncio.gather(*(self._query_member_status(member.name, poll, timeout_s) for member in members))
         digests = [dict(response[4]) for response in answers if response is not None]
         common = set.intersection(*(set(shown) for shown in digests)) if digests else set()
         self._compare_digests([member.name for member in members], answers)
@@ -235,6 +247,7 @@ class Overview:
         role = "follower" if member.voter else "learner"
         catch_up = poll.backlogs[name]._asdict() if name in poll.backlogs else None
         handshake = self._own if name == self._engine.name else peer
+        round_trip_s = self.peer_poll.round_trips_s().get(name)
         view = MemberView(
             name,
             role,
@@ -247,6 +260,7 @@ class Overview:
             0,
             None,
             catch_up=catch_up,
+            round_trip_ms=None if round_trip_s is None else round(1000 * round_trip_s),
             priority=handshake.priority if handshake else None,
             feature_level_known=handshake.features if handshake else None,
             feature_level_max=handshake.feature_level_max if handshake else None,

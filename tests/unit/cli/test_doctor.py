@@ -40,6 +40,8 @@ HEALTHY_METRICS: dict[str, float] = {
     "kv_auth_enabled": 1,
     "kv_backup_interval_seconds": 3_600,
     "kv_leases": 3,
+    "kv_raft_election_timeout_seconds": 0.3,
+    "kv_tls_ca_expires_seconds": NOW_S + 900 * DAY_S,
     "kv_sessions_open": 4,
     "kv_answers_kept": 5,
     "kv_watches": 6,
@@ -67,6 +69,7 @@ def metrics(
     version: str = "1.0",
     features: int = 3,
     sync_s: float = 0.002,
+    round_trip_s: float = 0.001,
     clocks: Mapping[str, float] | None = None,
     **changes: float | None,
 ) -> Samples:
@@ -78,6 +81,7 @@ def metrics(
     lines.append(f'# TYPE kv_node_info gauge\nkv_node_info{{version="{version}",features="{features}"}} 1')
     lines.append("# TYPE kv_clock_offset_seconds gauge")
     lines += [f'kv_clock_offset_seconds{{member="{name}"}} {offset}' for name, offset in (clocks or {}).items()]
+    lines.append(f'# TYPE kv_peer_round_trip_seconds gauge\nkv_peer_round_trip_seconds{{member="n1"}} {round_trip_s}')
     edges = (0.001, 0.005, 0.05, 0.25, 1.0)
     counts = [f'kv_journal_sync_seconds_bucket{{le="{edge}"}} {100 if edge >= sync_s else 0}' for edge in edges]
     lines += ["# TYPE kv_journal_sync_seconds histogram", *counts, 'kv_journal_sync_seconds_bucket{le="+Inf"} 100']
@@ -370,6 +374,8 @@ class TestNodes:
         assert (report.exit_code, finding_codes(report)) == (Exit.OK, [])
         skipped = {result.name for result in report.results if result.verdict == "skipped"}
         assert skipped == {
+            "network",
+            "ca",
             "disk",
             "memory",
             "sync",
@@ -459,3 +465,23 @@ async def test_a_member_that_stalled_for_a_moment_is_scraped_again(monkeypatch: 
     monkeypatch.setattr(Settings, "client", Mock(side_effect=errors.CannotConnect("no settings")))
     evidence = await gather(Settings(("http://n1:1",), None, 1.0))
     assert all(each.reachable for seen in evidence.views.values() for each in seen.members)
+
+
+@pytest.mark.parametrize(("seconds", "verdict"), [(0.05, "ok"), (0.1, "warn"), (0.35, "fail")])
+def test_round_trips_are_judged_and_the_advised_timeout_passes(seconds, verdict):
+    report = diagnose(*cluster({"n2": metrics(round_trip_s=seconds)}))
+    assert [each.verdict for each in report.results if each.name == "network"] == [verdict]
+    for finding in report.findings:
+        advised_s = int(finding.todo.split("election_ms_min=")[1].split()[0]) / 1000
+        tuned = metrics(round_trip_s=seconds, kv_raft_election_timeout_seconds=advised_s)
+        assert not diagnose(*cluster(dict.fromkeys(NAMES, tuned))).findings
+
+
+@pytest.mark.parametrize(("days", "code"), [(60, Exit.OK), (5, Exit.ABSENT)])
+def test_expiring_ca_is_named_and_renewal_is_not_advised(days, code):
+    end_s = NOW_S + days * DAY_S
+    report = diagnose(
+        *cluster({"n2": metrics(kv_tls_ca_expires_seconds=end_s, kv_tls_certificate_expires_seconds=end_s)})
+    )
+    assert (finding_codes(report)[-1], report.exit_code) == ("ca_expires", code)
+    assert all("replace-the-ca" in finding.todo for finding in report.findings)
