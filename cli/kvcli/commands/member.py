@@ -167,7 +167,7 @@ def recover(old: str, yes: bool, without_auth: bool, config_path: str | None, **
 
 
 @member.command("unfence", short_help="Let a fenced node serve again.")
-@click.argument("directory", metavar="DATA_DIR", type=click.Path(exists=True, file_okay=False))
+@click.argument("directory", metavar="DATA_DIR", type=click.Path(file_okay=False))
 @global_options
 def unfence(directory: str) -> int:
     """Lift the fence that a restored cluster has put on the node with DATA_DIR. Run it on that node's host; a running
@@ -180,7 +180,7 @@ def unfence(directory: str) -> int:
     from kvstore.storage.disk import OsDisk
 
     if not has_identity(OsDisk(), directory):
-        raise click.UsageError(f"{directory} is not the data directory of a node.")
+        raise click.UsageError(f"{directory} is not the data directory of a node, or you may not read it.")
     clusters = lift_fence(OsDisk(), directory)
     _print_json({"fenced_by": clusters})
     if not clusters:

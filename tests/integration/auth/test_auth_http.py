@@ -130,8 +130,8 @@ async def test_password_is_not_verified_after_the_deadline(
 
 
 async def test_password_guessing_is_throttled(node: AuthHttpFixture) -> None:
-    wrong_password = json_body(user="root", password="wrong wrong")
-    responses = [await node.request("POST", "/v1/auth/token", body=wrong_password) for _ in range(6)]
+    guesses = [json_body(user="root", password=f"wrong guess {number}") for number in range(6)]
+    responses = [await node.request("POST", "/v1/auth/token", body=guess) for guess in guesses]
     assert [each.status for each in responses] == [401] * 5 + [429]
     assert responses[-1].json["code"] == "too_many_tries"
     assert int(responses[-1].headers["Retry-After"]) >= 1

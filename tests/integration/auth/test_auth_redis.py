@@ -110,13 +110,13 @@ async def test_only_the_first_login_with_a_password_is_hashed(
     conn = await node.connect()
     replies = [await conn.call("AUTH", "root", text) for text in (ROOT_PASSWORD, "wrong wrong") * 2]
     assert [reply[:9] for reply in replies] == ["OK", "WRONGPASS"] * 2
-    assert hashed == [ROOT_PASSWORD, "wrong wrong", "wrong wrong"]
+    assert hashed == [ROOT_PASSWORD, "wrong wrong"]
     assert (await conn.call("AUTH", "r-read", ROOT_PASSWORD)).startswith("WRONGPASS")
 
 
 async def test_password_attempts_are_limited(node: AuthRedisFixture) -> None:
     conn = await node.connect()
-    replies = [str(await conn.call("AUTH", "root", "wrong wrong"))[:5] for _ in range(6)]
+    replies = [str(await conn.call("AUTH", "root", f"wrong guess {number}"))[:5] for number in range(6)]
     assert replies == ["WRONG"] * 5 + ["OVERL"]
 
 

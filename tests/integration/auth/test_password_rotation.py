@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from kvstore import limits
+from kvstore.auth.login_throttle import LoginThrottle
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, Forbidden, TooManyTries, Unauthenticated, UpgradeIncomplete
 from tests.support.servers.whole_nodes import configs_of, serving
@@ -91,10 +92,11 @@ async def test_client_rereads_its_password_file_when_it_is_refused(root, tmp_pat
 
 
 async def test_one_wrong_password_counts_once_and_different_ones_each(server, root, monkeypatch):
-    monkeypatch.setattr(server._protocols["http"]._authenticator._tries, "_now", lambda: 1_000.0)
+    monkeypatch.setattr(server._protocols["http"]._authenticator, "_tries", LoginThrottle(lambda: 0.0))
 
     async def errors_of(passwords):
-        errors = await asyncio.gather(*(root.get_token("app", each) for each in passwords), return_exceptions=True)
+        async with AsyncClient(root.endpoints, timeout_s=PATIENCE_S) as app:
+            errors = await asyncio.gather(*(app.get_token("app", each) for each in passwords), return_exceptions=True)
         return {type(error) for error in errors}
 
     assert await errors_of([NEW] * (limits.LOGIN_ADDRESS_TRIES_MAX + 10)) == {Unauthenticated}

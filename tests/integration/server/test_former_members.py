@@ -94,7 +94,7 @@ async def test_former_members_stay_fenced_until_the_fence_is_lifted(site, monkey
         await ready(*former)
         async with serving(*new) as (successor,):
             await eventually(lambda: "not fenced" in alarms(successor, "former_member").get("a1", ""))
-            assert await client.get("k", level="one") == b"kept"
+            assert (await client.get("k", level="one")).value == b"kept"
             await asyncio.gather(*(each.close() for each in former))
             monkeypatch.setattr("kvstore.limits.FORMER_MEMBER_SILENCE_S", 0.1)
             await eventually(lambda: not alarms(successor, "former_member"))

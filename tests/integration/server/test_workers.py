@@ -173,10 +173,10 @@ async def test_login_attempts_are_limited_and_audited_for_the_node(start, tmp_pa
     node = await start(audit_log=str(tmp_path / "audit"))
     conns = await node.connect_to_both()
     assert (await conns[0].request("POST", "/v1/auth/enable", body=b'{"password":"long enough"}')).status == 200
-    right, wrong = (json.dumps({"user": "root", "password": each}).encode() for each in ("long enough", "wrong"))
-    assert (await conns[0].request("POST", "/v1/auth/token", body=right)).status == 200
     tries = range(limits.LOGIN_TRIES_MAX + 2)
-    statuses = [(await conns[each % 2].request("POST", "/v1/auth/token", body=wrong)).status for each in tries]
+    right, *wrong = (json.dumps({"user": "root", "password": str(each)}).encode() for each in ("long enough", *tries))
+    assert (await conns[0].request("POST", "/v1/auth/token", body=right)).status == 200
+    statuses = [(await conns[each % 2].request("POST", "/v1/auth/token", body=wrong[each])).status for each in tries]
     assert statuses == [401] * limits.LOGIN_TRIES_MAX + [429, 429]
     assert (await conns[0].request("GET", "/v1/kv/k")).status == 401
     await eventually(lambda: '"keys": ["k"]' in (tmp_path / "audit").read_text())

@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 from kvstore.node.alarms import Alarms
 from kvstore.runtime import monitoring
@@ -49,9 +50,11 @@ def test_peer_checks_do_not_overlap() -> None:
     node: Any = SimpleNamespace(
         quota=SimpleNamespace(update_alarms=lambda: None), name="n1", alarms=Alarms(), machine=Machine()
     )
+    node.peer_poll = SimpleNamespace(run_once=AsyncMock())
     monitor = Monitor(node, loop)  # type: ignore[arg-type]
     for _ in range(40):
         loop.now += monitoring.CHECK_EVERY_S
         monitor._check()
-    (task,) = loop.tasks
-    task.close()
+    check, poll = loop.tasks
+    check.close()
+    poll.close()
