@@ -136,8 +136,8 @@ def _check_auth_revision(contents: Contents, entry: EntryContext, op: Op) -> tup
     AUTH_OLD, or the stored result of a retry.
     """
     at, op = (op.auth_revision, op.op) if type(op) is Checked else (0, op)
-    raises_level = type(op) is commands.SetSetting and op.name == FEATURE_LEVEL
-    if at == contents.auth.revision or type(op) in AUTH_EXEMPT_KINDS or raises_level:
+    from_leader = type(op) is commands.SetSetting and op.name in (FEATURE_LEVEL, RESTORED_MS)
+    if at == contents.auth.revision or type(op) in AUTH_EXEMPT_KINDS or from_leader:
         return op, None
     stored = None if op.token is None else _stored_result(contents, entry, op_digest(op), op.token)
     return op, stored or OpResult(AUTH_OLD, contents.auth.revision, 0)

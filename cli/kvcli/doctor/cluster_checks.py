@@ -87,7 +87,7 @@ def identity(evidence: Evidence) -> Outcome:
 
 def leader(evidence: Evidence) -> Outcome:
     """Whether there is a leader, and all members follow it."""
-    views = evidence.views.values()
+    views = _views_of_one_cluster(evidence)
     if not views:
         return _NO_RESPONSE
     by_term: dict[int, set[str]] = defaultdict(set)
@@ -104,9 +104,9 @@ def leader(evidence: Evidence) -> Outcome:
         todo = "start nodes that are down; if all run, check that they reach each other at their peer addresses"
         return Outcome("none", [Finding("no_leader", detail, todo, Exit.REFUSED)])
     newest = by_term[max(by_term)]
-    leading = best(list(views))
+    leading = best(views)
     members = {member.name: member for member in leading.members}
-    for name in sorted({view.node for view in views if view.cluster_id == leading.cluster_id} - members.keys()):
+    for name in sorted({view.node for view in views} - members.keys()):
         detail, _, todo = NO_MEMBER.partition(": ")
         findings.append(Finding("no_member", f"{name} runs, and is {detail}", todo))
     fenced = _fenced(views)
@@ -147,7 +147,7 @@ def _not_ready(evidence: Evidence, view: ClusterView) -> list[Finding]:
     """The members that say that they cannot serve. Without a leader none can, and the leader check reports that."""
     if view.leader is None:
         return []
-    views = [each for each in evidence.views.values() if each.cluster_id == view.cluster_id]
+    views = _views_of_one_cluster(evidence)
     names = {member.name for member in view.members} - _fenced(views)
     reasons = {member.name: member.not_ready for member in _members(views) if member.not_ready and member.name in names}
     findings = []
@@ -195,10 +195,13 @@ def _refusal_remedy(view: ClusterView, name: str, refusal: str) -> str:
         return replace
     if _ANOTHER_CLUSTER in refusal and view.commit_index <= 1:  # this cluster has never had a leader
         return "give all first members the same --peer list of all of them and the same --cluster-token; restart them"
+    if _ANOTHER_CLUSTER in refusal and any(alarm.get("code") == "fenced" for alarm in view.alarms):
+        return f"leave {name} as it is: it belongs to the restored cluster"
     if _ANOTHER_CLUSTER in refusal:
         return (
             f"if {name} alone was restored, start it on its old directory, or on an empty one: {replace}. To go back "
-            "to a backup, restore every member from the same file with the same --cluster-token"
+            "to a backup, restore every member from the same file with the same --cluster-token. If the cluster of "
+            f"{name} has replaced this one, stop this one instead"
         )
     if _UNKNOWN_FEATURE_LEVEL in refusal:
         return "install the version of the other members on the outdated node: docs/operations/upgrades.md"
@@ -241,7 +244,7 @@ def handover(evidence: Evidence) -> Outcome:
 def contents(evidence: Evidence) -> Outcome:
     """Digests are compared at equal indices only: nodes are rarely at the same index at the same moment."""
     values: dict[int, dict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
-    for member in _members(evidence.views.values()):
+    for member in _members(_views_of_one_cluster(evidence)):
         if member.digest is not None:
             values[int(member.digest["index"])][str(member.digest["value"])].add(member.name)
     if not values:
@@ -287,6 +290,12 @@ def summary(evidence: Evidence) -> str:
         f"leader {view.leader or 'none'}, term {view.term}, revision {view.revision}, "
         f"{alive} of {voters} voters reachable, {max(0, margin)} more may fail"
     )
+
+
+def _views_of_one_cluster(evidence: Evidence) -> list[ClusterView]:
+    """Terms and indices mean nothing across clusters, and a restored one has the same ones as its predecessor."""
+    views = list(evidence.views.values())
+    return [view for view in views if view.cluster_id == best(views).cluster_id]
 
 
 def _members(views: Iterable[ClusterView]) -> list[MemberView]:

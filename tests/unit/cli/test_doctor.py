@@ -485,3 +485,15 @@ def test_expiring_ca_is_named_and_renewal_is_not_advised(days, code):
     )
     assert (finding_codes(report)[-1], report.exit_code) == ("ca_expires", code)
     assert all("replace-the-ca" in finding.todo for finding in report.findings)
+
+
+def test_former_member_among_the_endpoints_is_no_divergence_and_no_second_leader():
+    former = view("old", "old", [member("old", "leader", digest=(9, 6))], cluster_id="c0", commit_index=8)
+    assert finding_codes(diagnose(*cluster(), scrape_of(former))) == ["different_clusters"]
+
+
+def test_fenced_cluster_is_not_advised_to_replace_the_restored_member():
+    members = [member("n1", reachable=False)._replace(refusal=ANOTHER_CLUSTER), member("n2"), member("n3")]
+    report = diagnose(scrape_of(view("n2", None, members, alarms=[{"code": "fenced", "node": "n2", "detail": ""}])))
+    (todo,) = [finding.todo for finding in report.findings if finding.code == "member_unreachable"]
+    assert todo.startswith("leave n1 as it is")

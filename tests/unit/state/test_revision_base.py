@@ -2,9 +2,11 @@
 
 import pytest
 
-from kvstore.model.commands import grant, open_session, put, set_setting
+from kvstore.model.auth import AUTH_ENABLE
+from kvstore.model.commands import auth, grant, open_session, put, set_setting
 from kvstore.model.features import FEATURE_LEVEL, LINEAGE
 from kvstore.model.lineage import RESTORED_MS, began_ms
+from kvstore.model.operations import OPERATIONS
 from kvstore.state.machine import Machine
 from kvstore.state.new_cluster import REVISIONS_SKIPPED
 from tests.support.store.machines import apply, load
@@ -67,3 +69,11 @@ def test_upgrade_is_not_taken_for_the_founding():
     upgraded = cluster_at(LINEAGE - 1)
     apply(upgraded, set_setting(FEATURE_LEVEL, LINEAGE), at=9)
     assert (began_ms(cluster_at(LINEAGE).settings), began_ms(upgraded.settings)) == (7, 0)
+
+
+def test_leader_needs_no_user_to_commit_its_clock_and_no_client_may():
+    backup = cluster_at(LINEAGE)
+    apply(backup, auth(AUTH_ENABLE, bytes(32), b"record"))
+    assert restored(backup, NOW_MS).revision > REVISIONS_SKIPPED
+    op = set_setting(RESTORED_MS, NOW_MS)
+    assert not OPERATIONS[type(op)].within_limits(op)
