@@ -86,13 +86,13 @@ class HttpTransport:
             connection = await self._connection(endpoint, min(idle_s, ends - loop.time()))
             try:
                 if connection.began_ms < self._last_restore.ms:
-                    await self._refuse_predecessor(connection, request, ends, idle_s)
+                    connection = await self._check_before_use(connection, request, ends, idle_s)
                 started = loop.time()
                 on_silence = self._probe_if_silent if request.movable else None
                 await connection.exchange(request, ends, idle_s, whole=True, on_silence=on_silence)
                 if not request.waits_s:
                     connection.contact.response_s = loop.time() - started
-                self._check_lineage(connection)
+                self._check_response(connection)
                 return connection.reply()
             finally:
                 self._release(connection)
@@ -109,9 +109,9 @@ class HttpTransport:
         try:
             connection = await self._connection(endpoint, ends - loop.time())
             if connection.began_ms < self._last_restore.ms:
-                await self._refuse_predecessor(connection, request, ends, idle_s)
+                connection = await self._check_before_use(connection, request, ends, idle_s)
             await connection.exchange(request, ends, idle_s, whole=False)
-            self._check_lineage(connection)
+            self._check_response(connection)
         except BaseException:
             self._free_streams.release()
             if connection is not None:
@@ -152,10 +152,10 @@ class HttpTransport:
             raise
         return self._binding
 
-    async def _refuse_predecessor(
+    async def _check_before_use(
         self, connection: "_Connection", request: Request, ends: float, idle_s: float
-    ) -> None:
-        """Rule 7, before `request` is sent. Raises NotSent."""
+    ) -> "_Connection":
+        """Rule 7, before `request` is sent. Returns the connection to send it on. Raises NotSent."""
         on_silence = self._probe_if_silent if request.movable else None
         try:
             await connection.exchange(_PROBE, ends, idle_s, whole=True, on_silence=on_silence)
@@ -165,9 +165,13 @@ class HttpTransport:
         began_ms = header_ms(connection.headers, "KV-Began") if connection.status == 200 else self._last_restore.ms
         if began_ms < self._last_restore.ms:
             raise NotSent(PREDECESSOR)
+        if not connection.reusable:  # a proxy may allow only one request per connection
+            self._discard(connection)
+            connection = await self._connection(connection.endpoint, min(idle_s, ends - connection.loop.time()))
         connection.began_ms = began_ms
+        return connection
 
-    def _check_lineage(self, connection: "_Connection") -> None:
+    def _check_response(self, connection: "_Connection") -> None:
         """Rule 7, after the head of a response. Raises Broken."""
         restored_ms, last = header_ms(connection.headers, "KV-Restored"), self._last_restore
         if restored_ms > last.ms:

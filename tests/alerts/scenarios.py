@@ -106,7 +106,7 @@ def restore_of_two_members(lab: AlertCluster) -> Iterator[None]:
             directory = str(topology.data_dir(name))
             shutil.rmtree(directory)
             restore(OsDisk(), str(backup), directory, Bootstrap(name, members, topology.token), random.Random())
-            lab.cluster.restart(name)
+        lab.cluster.up()
 
     restore_members(lab.names[:2])
     yield

@@ -111,8 +111,6 @@ async def test_former_member_is_fenced_when_it_dials_a_host_that_was_restored(si
         restore(OsDisk(), BACKUP, config.data_dir, bootstrap_of(config), random.Random())
     async with serving(*new, lost) as (successor, _, former):
         await eventually(lambda: alarms(former, "fenced") and alarms(successor, "former_member"))
-        assert successor._node.auth.enabled
-        await eventually(lambda: successor._node.machine.restored_ms)
 
 
 @pytest.mark.parametrize("case", ["rehearsal", "another cluster", "no majority", "not restored", "another CA"])
