@@ -29,7 +29,7 @@ from kvstore.model.features import FEATURE_LEVEL
 from kvstore.model.fields import INT64_MAX, Fields, Tagged
 from kvstore.model.lineage import RESTORED_MS
 from kvstore.model.permissions import Need, Subject, all_of, on_key, on_range
-from kvstore.model.settings import ALL_SETTING_BOUNDS, DATABASE_SETTINGS, STREAMS_BYTES_MAX
+from kvstore.model.settings import ALL_SETTING_BOUNDS, DATABASE_SETTINGS, EVICT_ANY, STREAMS_BYTES_MAX
 
 _OP_OVERHEAD_BYTES: Final = 32
 _FIELD_OVERHEAD_BYTES: Final = 12
@@ -138,6 +138,12 @@ _SETTING_LEVELS: Final = {
     RESTORED_MS: features.LINEAGE,
     **dict.fromkeys(DATABASE_SETTINGS, features.DEADLINES),
 }
+
+
+def _setting_level(op: commands.SetSetting) -> int:
+    if op.name.endswith("_evict") and op.value == EVICT_ANY:
+        return features.EVICTION_BY_USE
+    return _SETTING_LEVELS.get(op.name, features.SETTINGS)
 
 
 # Not annotated, so that the type checker infers the kind of each row and checks its functions against it.
@@ -355,7 +361,7 @@ _ROWS: Final = (
         within_limits=lambda op: op.name in ALL_SETTING_BOUNDS and ALL_SETTING_BOUNDS[op.name].allow(op.value),
         frees_room=_always,
         ignores_quota=False,
-        feature_level=lambda op: _SETTING_LEVELS.get(op.name, features.SETTINGS),
+        feature_level=_setting_level,
         result_bytes=_small,
     ),
     Operation(

@@ -162,7 +162,7 @@ DATABASE_SETTINGS: Final = {
     for database in range(1, limits.REDIS_DATABASES)
     for name, bounds in (
         (database_bytes_max(database), Bounds(0, 1 << 40, "bytes")),
-        (eviction_setting_name(database), Bounds(0, EVICT_VOLATILE, "policy")),
+        (eviction_setting_name(database), Bounds(0, EVICT_ANY, "policy")),
     )
 }
 """The settings of the Redis databases. They are absent from the state until set; 0 turns one off."""

@@ -98,7 +98,9 @@ class Contents:
 
     def has(self, name: bytes) -> bool:
         """Whether a key of any type has this name."""
-        return not (self.records.get(name) is self.collections.get(name) is self.streams.get(name) is None)
+        return not (
+            self.records.get(name) is None and self.collections.get(name) is None and self.streams.get(name) is None
+        )
 
     def names(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
         """See `Machine.names`."""

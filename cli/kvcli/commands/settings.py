@@ -12,6 +12,7 @@ from kvcli.options import global_options, run_with_client
 from kvcli.options import settings as chosen
 from kvcli.output import Mode
 from kvstore import limits
+from kvstore.config.values import whole
 from kvstore.errors import BadRequest
 
 if TYPE_CHECKING:
@@ -30,14 +31,27 @@ def list_() -> None:
     _show(run_with_client(lambda client: client.settings()))
 
 
+def _parse_value(context: click.Context, parameter: click.Parameter, written: str) -> int:
+    """A number, which for a size may have a unit."""
+    if context.resilient_parsing:  # shell completion, where both arguments may be missing
+        return 0
+    if not context.params["name"].endswith("_bytes_max"):
+        return int(click.IntRange(0, limits.REVISION_MAX).convert(written, parameter, context))
+    try:
+        return whole("bytes", 0, limits.REVISION_MAX)(written)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+
+
 @settings.command("set", short_help="Change a setting.")
 @click.argument("name", shell_complete=completing.replicated)
-@click.argument("value", type=click.IntRange(0, limits.REVISION_MAX))
+@click.argument("value", callback=_parse_value)
 @global_options
 def set_(name: str, value: int) -> None:
     """Set NAME to VALUE on all nodes.
 
-    db1_bytes_max to db15_bytes_max bound a Redis database, and db1_evict to db15_evict (1 or 0) let it evict keys.
+    A size may end in KiB, MiB or GiB. db1_bytes_max to db15_bytes_max bound a Redis database. db1_evict to db15_evict
+    say what it evicts at its bound: 0 nothing, 1 keys with a time to live that are no locks, 2 any key.
     Exit code 4 if a member's version does not support this.
     """
     result = run_with_client(lambda client: _change(client, name, value))

@@ -238,7 +238,7 @@ async def test_du_shows_databases_prefixes_and_the_largest_keys(kv, store: Memor
         json.loads((await kv("du -o json"))[0])["memory_bytes"]
         == store.machine.data_bytes + store.machine.uncounted_bytes
     )
-    await kv(f"settings set db1_bytes_max {8 << 20}")
+    await kv("settings set db1_bytes_max 8MiB")
     assert ["1", "1", "1.0", "MiB", "99%", "8.0", "MiB"] in [line.split() for line in (await kv("du"))[0].splitlines()]
 
 

@@ -4,6 +4,7 @@ import pytest
 from redis import Redis, ResponseError
 
 from kvstore.errors import BadRequest, StorageFull
+from kvstore.model.dumps import part_from_json
 from kvstore.testing import InProcessStore
 from tests.support.steady import wait_for
 
@@ -23,6 +24,11 @@ def cache(store):
 def fill(cache, count=30):
     for number in range(count):
         cache.set(f"page:{number:02}", bytes(10_000), ex=3_600 + number)
+
+
+def bound(store, policy=1):
+    store.client().change_setting("db2_bytes_max", 100_000)
+    store.client().change_setting("db2_evict", policy)
 
 
 def test_keys_expire_and_are_counted(store, cache):
@@ -47,9 +53,8 @@ def test_full_database_refuses_writes_until_its_bound_is_removed(store, cache):
     fill(cache)
 
 
-def test_evicting_database_keeps_the_latest_deadlines_and_its_locks(store, cache):
-    store.client().change_setting("db2_bytes_max", 100_000)
-    store.client().change_setting("db2_evict", 1)
+def test_evicting_database_keeps_the_newest_keys_and_its_locks(store, cache):
+    bound(store)
     lock = cache.lock("mutex", timeout=600)
     assert lock.acquire(blocking=False)
     lock.extend(60)
@@ -59,7 +64,49 @@ def test_evicting_database_keeps_the_latest_deadlines_and_its_locks(store, cache
     assert cache.info("keyspace")["db2"]["bytes"] < 100_000
 
 
-@pytest.mark.parametrize(("name", "value"), [("db0_evict", 1), ("db16_evict", 1), ("db2_evict", 2), ("leases_max", 0)])
+@pytest.mark.parametrize(("name", "value"), [("db0_evict", 1), ("db16_evict", 1), ("db2_evict", 3), ("leases_max", 0)])
 def test_bad_setting_is_refused(store, name, value):
     with pytest.raises(BadRequest):
         store.client().change_setting(name, value)
+
+
+def test_pure_cache_evicts_any_key(store, cache):
+    assert cache.info("memory")["maxmemory_policy"] == "noeviction"
+    bound(store, 2)
+    cache.pipeline().set("persistent", 1).set("lock", 1, nx=True, ex=600).execute()
+    fill(cache)
+    assert (cache.exists("persistent", "lock"), cache.info("memory")["maxmemory_policy"]) == (0, "allkeys-lru")
+
+
+def test_imported_lock_and_one_with_a_separate_expire_are_spared(store, cache):
+    store.client().restore(
+        [part_from_json({"key": "__db2__:imported", "type": "set", "value": ["owner"], "ttl_ms": 600_000})]
+    )
+    bound(store)
+    assert cache.setnx("separate", "owner")
+    assert cache.expire("separate", 600)
+    cache.pipeline().delete("row").hset("row", "name", "tea").expire("row", 600).execute()
+    fill(cache)
+    assert [cache.exists(key) for key in ("imported", "separate", "row")] == [1, 1, 0]
+
+
+def test_keyspace_has_the_mean_time_to_live_as_its_third_field(cache):
+    with cache.pipeline() as writes:
+        for number in range(1, 1_500):
+            writes.set(number, 1, ex=1_000 * number)
+        writes.set("persistent", 1).execute()
+    fields = cache.info("keyspace")["db2"]
+    assert list(fields) == ["keys", "expires", "avg_ttl", "bytes"]
+    assert fields["avg_ttl"] == pytest.approx(750_000_000, rel=0.01)
+
+
+@pytest.mark.parametrize("level", ["one", "quorum", "all"])
+def test_empty_key_is_read_like_an_absent_one(store, level):
+    reads = "GET {}; MGET a {}; EXISTS {}; TTL {}; HGETALL {}; XLEN {}; XRANGE {} - +; XREAD STREAMS {} 0; WATCH {}"
+    with Redis.from_url(store.redis_url) as redis:
+        commands = redis.pipeline(transaction=False).execute_command("KV.LEVEL", level)
+        for key in ("", "absent"):
+            for read in reads.split("; "):
+                commands.pipeline_execute_command(*read.format(key).split(" "))
+        _, *replies = map(repr, commands.execute(raise_on_error=False))
+    assert replies[: len(replies) // 2] == replies[len(replies) // 2 :]
