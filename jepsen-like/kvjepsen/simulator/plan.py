@@ -67,7 +67,7 @@ class Schedule(NamedTuple):
     - `sessions`: the number of clients that use a session, and so retry writes with an unknown outcome.
     - `expiry`: also check that keys and leases expire on time (`kvjepsen.simulator.expiry`).
     - `redis`: the names of the workloads of Redis clients (`kvjepsen.simulator.redis`).
-    - `cache`: also write at level ONE to keys that expire or are evicted (`kvjepsen.simulator.cache`).
+    - `cache`: also fill a cache, and write at level ONE to keys about to be removed (`kvjepsen.simulator.cache`).
     """
 
     seed: int
@@ -213,7 +213,7 @@ def make_schedule(
     - `gray`: gray faults (a quarter of those without copies or membership changes); a held feature level (a fifth of
       those without membership changes); and a leader that loses its followers just after its election (half of those
       with `expiry` and no downtime).
-    - `cache`: writes at level ONE go to keys that expire or are evicted (a quarter).
+    - `cache`: a cache is filled, and writes at level ONE go to keys that expire or are evicted (a quarter).
     """
     rng = random.Random(f"{seed} schedule")
     nodes = tuple(f"n{number + 1}" for number in range(rng.choice((3, 3, 3, 5))))

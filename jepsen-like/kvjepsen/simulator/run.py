@@ -19,7 +19,7 @@ from typing import Any, ClassVar, Final, NoReturn
 from unittest import mock
 
 from kvjepsen.mutants.rules import MUTANTS, TRIGGERS
-from kvjepsen.simulator.cache import CacheWorkload
+from kvjepsen.simulator.cache import CacheWorkload, EvictionWorkload
 from kvjepsen.simulator.checks import History, RecordedOperation, Violation
 from kvjepsen.simulator.clients import Clients
 from kvjepsen.simulator.clocks import JUMP_ACCEPTED_S
@@ -225,8 +225,9 @@ class Run:
         expiring = cluster.loop.create_task(self.expiry.run()) if self.schedule.expiry else None
         self.redis.start()
         workloads = [self.clients.run(), self.liveness.run()]
+        eviction = EvictionWorkload(cluster, self.schedule.seed)
         if self.schedule.cache:
-            workloads.append(CacheWorkload(cluster, self.clients, self.schedule.seed).run())
+            workloads += [CacheWorkload(cluster, self.clients, self.schedule.seed).run(), eviction.run()]
         cluster.run(asyncio.gather(*map(cluster.loop.create_task, workloads)), timeout_s=600.0)
         if preparing is not None:
             preparing.cancel()
@@ -241,6 +242,7 @@ class Run:
         cluster.run(self._converge(), timeout_s=2 * HEAL_S_MAX)
         machine = self.history.check(cluster.invariants.committed, cluster.wiped, self.faults.rollbacks)
         self._evicted = machine.deadlines.evicted_total
+        eviction.check(machine)
         self.clients.events.check(machine)
         self.redis.check(cluster.invariants.committed)
         index, digest = max(cluster.digests().values())

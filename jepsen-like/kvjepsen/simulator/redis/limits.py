@@ -28,7 +28,7 @@ def _error(code: str) -> Failure:
 _ODD_INPUT: Final[tuple[tuple[bytes, list[Reply]], ...]] = (
     (b"PING\r\n\r\nECHO \"a b\\x21\\n\"\nECHO 'it\\'s'\r\n", [b"PONG", b"a b!\n", b"it's"]),
     (b"*0\r\n*1\r\n$4\r\nPING\r\n", [b"PONG"]),
-    (encode(("NOSUCH", "a"), ("CLUSTER", "INFO"), ("GET",), ("GET", ""), ("PING",)), [*[_error("ERR")] * 4, b"PONG"]),
+    (encode(("NOSUCH", "a"), ("CLUSTER", "INFO"), ("GET",), ("INCR", ""), ("PING",)), [*[_error("ERR")] * 4, b"PONG"]),
     (encode(("ECHO", b"*12345 >12345")), [b"*12345 >12345"]),
     (encode(("MULTI",), ("SUBSCRIBE", "f"), ("EXEC",)), [b"OK", _error("ERR"), _error("EXECABORT")]),
     (encode(("MULTI",), ("EXEC", "now"), ("RESET",)), [b"OK", _error("EXECABORT"), b"RESET"]),
