@@ -50,6 +50,10 @@ class Glob:
         required = self._required
         return [text for text in texts if len(text) > _SEARCHED_BYTES_MAX or text.find(required) >= 0]
 
+    def may_extend(self, head: bytes) -> bool:
+        """Whether it can match a text that begins with `head` and is longer."""
+        return (self._last is not None or self._length > len(head)) and self._first.agrees_with(head)
+
     def matches(self, text: bytes) -> bool:
         """Whether the whole of `text` fits."""
         if self.exact:
@@ -78,6 +82,10 @@ class _Piece:
         self.length = len(members)
         self._bytes = members
         self._literal = b"".join(members) if all(len(each) == 1 for each in members) else None
+
+    def agrees_with(self, text: bytes) -> bool:
+        """Whether it matches `text` as far as both go."""
+        return all(map(contains, self._bytes, text))
 
     def matches_at(self, text: bytes, at: int) -> bool:
         """Whether it matches `text` at offset `at`. The text must be long enough."""

@@ -1,16 +1,19 @@
 """The operations on deadlines (`expiry_deadlines`): expiry of keys, and checkpoints of leases."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import islice, takewhile
 from typing import Final
 
 from kvstore import limits
-from kvstore.model.primitives import DATABASE_PREFIXES
+from kvstore.model.primitives import DATABASE_PREFIXES, database_prefix
 from kvstore.state import changes, steps
 from kvstore.state.contents import Contents
+from kvstore.state.databases import database_of
 from kvstore.state.digest import DIGEST_MASK, RawStamp
 from kvstore.state.eviction import pins
 from kvstore.state.records import metadata, record_of, record_packer, record_stamp
+
+EXPIRED_CHANNELS: Final = [b"__keyevent@%d__:expired" % database for database in range(limits.REDIS_DATABASES)]
 
 # Part of the format. Freeing a collection takes time in proportion to its length.
 _ELEMENTS_DELETED_AT_ONCE_MAX: Final = 100_000
@@ -21,8 +24,25 @@ def expire_keys(contents: Contents, count_max: int, stamp: RawStamp) -> int:
     deadlines = contents.deadlines
     due = takewhile(lambda key: key[0] < deadlines.clock_ms, deadlines.ascending())
     expired = delete_keys(contents, [key[1:] for key in islice(due, count_max)], stamp)
-    deadlines.expired_total += expired
-    return expired
+    deadlines.expired_total += len(expired)
+    _publish_expired(contents, expired)
+    return len(expired)
+
+
+def expire_lease(contents: Contents, lease: int, stamp: RawStamp) -> int:
+    """End a lease whose time has run out, and return the number of keys that this deletes."""
+    name = None if lease in contents.collections.handouts else contents.collections.name_of(lease)
+    _publish_expired(contents, contents.leases.keys(lease) + ([] if name is None else [name]))
+    return steps.end_lease(contents, lease, stamp)
+
+
+def _publish_expired(contents: Contents, names: Iterable[bytes]) -> None:
+    """Notify Redis subscribers. Messages are not part of the state, so this needs no feature level."""
+    for name in names:
+        database = database_of(name)
+        contents.collections.published.append(
+            (EXPIRED_CHANNELS[database], name.removeprefix(database_prefix(database)))
+        )
 
 
 def non_string_size(contents: Contents, name: bytes) -> tuple[int, int]:
@@ -33,21 +53,21 @@ def non_string_size(contents: Contents, name: bytes) -> tuple[int, int]:
     return (0, 0) if stream is None else (len(stream), stream.bytes)
 
 
-def delete_keys(contents: Contents, keys: Sequence[tuple[bytes, bool]], stamp: RawStamp) -> int:
-    """Delete `keys`, given as (name, whether it is a string), and return how many were deleted.
+def delete_keys(contents: Contents, keys: Sequence[tuple[bytes, bool]], stamp: RawStamp) -> list[bytes]:
+    """Delete `keys`, given as (name, whether it is a string), and return the names of those that were deleted.
 
     All strings are deleted at one revision. Collections that would exceed the work limit are left for a later entry.
     """
-    others = elements = 0
+    others, elements = [], 0
     for name, is_string in keys:
         if not is_string and elements < _ELEMENTS_DELETED_AT_ONCE_MAX:
             elements += non_string_size(contents, name)[0]
             steps.delete_non_string(contents, name, stamp[0])
-            others += 1
+            others.append(name)
     strings, revision = sorted(name for name, is_string in keys if is_string), contents.revision + 1
     for key in strings:
         changes.expire(contents, revision, key, stamp)
-    return len(strings) + others
+    return strings + others
 
 
 def checkpoint(contents: Contents, leases: Sequence[tuple[int, int]], *, convert: bool) -> None:

@@ -269,7 +269,7 @@ def _revoke_lease(contents: Contents, entry: EntryContext, _: str, op: commands.
 def _expire_leases(contents: Contents, entry: EntryContext, _: str, op: commands.ExpireLeases) -> OpResult:
     if op.term != entry.term:
         return OpResult(STALE_TERM, 0, 0)
-    ended = [steps.end_lease(contents, lease, entry.stamp) for lease in op.leases if lease in contents.leases]
+    ended = [expiry.expire_lease(contents, lease, entry.stamp) for lease in op.leases if lease in contents.leases]
     return OpResult(APPLIED, contents.revision, len(ended))
 
 

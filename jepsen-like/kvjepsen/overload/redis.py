@@ -426,7 +426,7 @@ async def _prepare_subscriptions(target: Target, count: int) -> AsyncIterator[Ru
         async def run() -> None:
             assert target.redis is not None
             with ExitStack() as stack:
-                writer = stack.enter_context(closing(target.access.redis(target.redis)))  # only database 0 notifies
+                writer = stack.enter_context(closing(target.access.redis(target.redis)))
                 subscriber = await _Subscriber.open(target, stack)
                 await subscriber.send(_expand_template("SUBSCRIBE c#", count), count)
                 await _pipeline(writer, [(b"PUBSUB", b"CHANNELS", b"*7*")])

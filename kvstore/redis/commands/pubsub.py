@@ -1,174 +1,26 @@
-"""Publish and subscribe, and notices of changed keys."""
+"""Publish and subscribe. Published messages are delivered by `kvstore.redis.channels`."""
 
-import asyncio
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
-from itertools import chain, compress
+from itertools import compress
 from typing import Final, NamedTuple
 
-import structlog
-
 from kvstore import limits
-from kvstore.errors import KvError
 from kvstore.model import permissions, steps
 from kvstore.model.permissions import Need
 from kvstore.model.primitives import Level
-from kvstore.model.results import Change
 from kvstore.redis import sentinel_events
 from kvstore.redis.command import Client, Command, Session, check_key, name_memory, upper
+from kvstore.redis.commands.notifications import RESERVED, Listener, Topic, by_channel, by_pattern
 from kvstore.redis.patterns import Glob, match_size
 from kvstore.redis.transactions.view import View
-from kvstore.redis.wire.error_replies import LAGGED, CommandError, error_reply, too_large
-from kvstore.redis.wire.replies import NO_REPLY, Error, Push, Reply, error
+from kvstore.redis.wire.error_replies import CommandError, too_large
+from kvstore.redis.wire.replies import NO_REPLY, Push, Reply
 from kvstore.service.guards import GuardedWatch
 from kvstore.util import slices
 
-# Keyspace notifications, built on the store's watches.
-#
-#     __keyspace@0__:KEY      the message is what happened: set, or del
-#     __keyevent@0__:EVENT    the message is the key
-#
-# Nothing is left out: a subscriber that is too slow gets LAGGED, and its connection is closed.
-
-_log = structlog.get_logger("kvstore.redis")
-
-SPACE: Final = b"__keyspace@0__:"
-EVENT: Final = b"__keyevent@0__:"
-_RESERVED: Final = (b"__keyspace@", b"__keyevent@")
-SET: Final = b"set"
-DEL: Final = b"del"
-
-Messages = Callable[[Change], list[Push]]
-
-_CHANGE_ITEMS: Final = 4
+_SUBSCRIPTION_ITEMS: Final = 4
 _PATTERN_SIZE: Final = 8  # compiling a pattern costs so many times as much as matching a text of its length
-
-
-def _change_size(change: Change) -> int:
-    return match_size(change.key)
-
-
-def channels_of(change: Change) -> tuple[tuple[bytes, bytes], tuple[bytes, bytes]]:
-    """(channel, message) of both channels on which `change` is published."""
-    event = DEL if change.record is None else SET
-    return (SPACE + change.key, event), (EVENT + event, change.key)
-
-
-class Topic(NamedTuple):
-    """A keyspace subscription: its watch, and the messages for a change."""
-
-    key: bytes
-    prefix: bool
-    messages: Messages
-
-
-def _watched_by_channel(channel: bytes) -> tuple[bytes, bool]:
-    """The key, or the prefix of all keys, that a channel is about. Raises CommandError for an unknown channel."""
-    if channel.startswith(SPACE) and len(channel) > len(SPACE):
-        key = channel[len(SPACE) :]
-        if len(key) > limits.KEY_BYTES_MAX:
-            raise too_large(f"a key may have at most {limits.KEY_BYTES_MAX:,} bytes")
-        return key, False
-    if channel in (EVENT + SET, EVENT + DEL):
-        return b"", True
-    raise _unknown_channel_error(channel)
-
-
-def _watched_by_pattern(pattern: bytes, head: bytes) -> bytes:
-    """The prefix of all keys that a pattern of channels is about, which begins with `head`. Raises CommandError."""
-    if head.startswith(SPACE):
-        return head[len(SPACE) :]
-    # It may begin with a star in the place of more: then all keys are watched, and the channel decides.
-    if any(channel.startswith(head) for channel in (SPACE, EVENT + SET, EVENT + DEL)):
-        return b""
-    raise _unknown_channel_error(pattern)
-
-
-def _unknown_channel_error(channel: bytes) -> CommandError:
-    shown = channel[:64].decode("ascii", "backslashreplace")
-    return CommandError(
-        f"'{shown}' is not a keyspace channel of this store; "
-        f"there are {SPACE.decode()}KEY, {EVENT.decode()}set and {EVENT.decode()}del"
-    )
-
-
-def by_channel(channel: bytes) -> Topic:
-    """The topic of a keyspace channel. Raises CommandError."""
-
-    def messages(change: Change) -> list[Push]:
-        return [Push([b"message", name, message]) for name, message in channels_of(change) if name == channel]
-
-    return Topic(*_watched_by_channel(channel), messages)
-
-
-def by_pattern(pattern: bytes) -> Topic:
-    """The topic of a pattern of keyspace channels. Raises CommandError."""
-    if len(pattern) > len(SPACE) + limits.REDIS_PATTERN_BYTES_MAX:
-        raise too_large(f"a pattern may have at most {limits.REDIS_PATTERN_BYTES_MAX:,} bytes")
-    glob = Glob(pattern)
-
-    def messages(change: Change) -> list[Push]:
-        events = channels_of(change)
-        return [Push([b"pmessage", pattern, name, message]) for name, message in events if glob.matches(name)]
-
-    return Topic(_watched_by_pattern(pattern, glob.prefix), True, messages)
-
-
-class Listener:
-    """One subscription of one connection: forwards the changes of its watch, until either ends."""
-
-    def __init__(self, client: Client, watch: GuardedWatch, messages: Messages) -> None:
-        self._client = client
-        self._watch = watch
-        self._messages = messages
-        self._task: asyncio.Task[None] | None = client.services.loop.create_task(self._forward())
-
-    def end(self) -> None:
-        """Unsubscribe."""
-        self._watch.close()
-        if self._task is not None and self._task is not asyncio.current_task():
-            self._task.cancel()
-            self._task = None  # its traceback will refer to this listener, which would be a reference cycle
-
-    def _refusal(self) -> Error | None:
-        """The error, if the client has lost its permission."""
-        refused = self._watch.refused
-        return refused.reply if isinstance(refused, CommandError) else None
-
-    async def _forward_changes(self) -> None:
-        client = self._client
-        loop = client.services.loop
-        while isinstance(changes := await self._watch.changes(loop.time() + limits.WATCH_PROGRESS_S), list):
-            async for part in slices.split(changes, weight=_CHANGE_ITEMS, size=_change_size):
-                if not self._watch.allowed():
-                    client.end(self._refusal())
-                    return
-                client.push(*chain.from_iterable(map(self._messages, part)))
-                if not await client.writable():
-                    return
-        client.end(self._refusal() or _closing_error(changes.why))
-
-    async def _forward(self) -> None:
-        client = self._client
-        try:
-            with client.services.store.on_unavailable(lambda _reason: self._watch.close()):
-                await self._forward_changes()
-        except KvError as exc:
-            client.end(error_reply(exc))
-        except Exception as exc:
-            _log.error("redis_subscription_failed", exc_info=exc)
-            client.end(error("INTERNAL", "the server failed; see its log"))
-        finally:
-            self._watch.close()
-
-
-def _closing_error(why: str) -> Error | None:
-    """Client libraries subscribe again after a lost connection, but not after an error."""
-    return None if why == "closed" else LAGGED
-
-
-# The commands. Published messages are delivered by `kvstore.redis.channels`.
-
 _CHANNEL: Final = "subscribe"
 _PATTERN: Final = "psubscribe"
 _MISSPELT_EVENT: Final = b"switch-master"  # node-redis subscribes to this pattern together with Sentinel's events
@@ -204,8 +56,8 @@ def _allows(client: Client, need: Need) -> bool:
 def _channel_request(client: Client, channel: bytes) -> _Request:
     if channel in sentinel_events.CHANNELS or client.session.on_sentinel_port:
         return _Request(events=sentinel_events.CHANNELS & {check_key(channel)})
-    if channel.startswith(_RESERVED):
-        return _Request(by_channel(channel))
+    if channel.startswith(RESERVED):
+        return _notifications_request(by_channel(channel))
     return _Request(need=permissions.subscribe(check_key(channel), prefix=False))
 
 
@@ -215,31 +67,32 @@ def _channel_glob(pattern: bytes) -> Glob:
     return Glob(pattern)
 
 
+def _notifications_request(topic: Topic | None) -> _Request:
+    return _Request(topic, topic.need if topic is not None and topic.has_expired else None)
+
+
 def _pattern_request(client: Client, pattern: bytes) -> _Request:
-    if pattern.startswith(_RESERVED) and not client.session.on_sentinel_port:
-        return _Request(by_pattern(pattern))
+    if pattern.startswith(RESERVED) and not client.session.on_sentinel_port:
+        request = _notifications_request(by_pattern(pattern))
+        if request.need is not None:
+            _channel_glob(pattern)  # it is matched with published messages, so their bound applies
+        return request
     glob = _channel_glob(pattern)
     events = sentinel_events.matching(glob)
     if client.session.on_sentinel_port:
         return _Request(events=events)
-    topic, need = _topic_of_wide_pattern(client, pattern, glob.prefix), permissions.subscribe(glob.prefix, prefix=True)
-    if not (events or pattern == _MISSPELT_EVENT) or _allows(client, need):
-        return _Request(topic, need, events=events)
+    topic, need = by_pattern(pattern), permissions.subscribe(glob.prefix, prefix=True)
+    # A user who has all channels but no keys may use a pattern that starts with a wildcard.
+    if not glob.prefix and not _allows(client, _need_of(topic)):
+        topic = None
+    checks_each_channel = (events or pattern == _MISSPELT_EVENT) and not _allows(client, need)
 
     def accepts(channel: bytes) -> bool:
-        return _allows(client, permissions.subscribe(channel, prefix=False))
+        if channel.startswith(RESERVED):  # its messages are the names of keys
+            return topic is not None and _allows(client, topic.need)
+        return not checks_each_channel or _allows(client, permissions.subscribe(channel, prefix=False))
 
-    return _Request(topic, permissions.any_user, accepts, events)
-
-
-def _topic_of_wide_pattern(client: Client, pattern: bytes, head: bytes) -> Topic | None:
-    """The keyspace notifications of a pattern that also selects other channels, and starts with the literal `head`."""
-    is_too_short = b"*" not in pattern and len(pattern) <= len(SPACE)
-    if is_too_short or not (SPACE.startswith(head) or EVENT.startswith(head)):
-        return None
-    topic = by_pattern(pattern)
-    # A user who has all channels but no keys may use a pattern that starts with a wildcard.
-    return topic if head or _allows(client, _need_of(topic)) else None
+    return _Request(topic, permissions.any_user if checks_each_channel else need, accepts, events)
 
 
 def _check_count(session: Session, kind: str, new: Collection[bytes]) -> None:
@@ -247,7 +100,7 @@ def _check_count(session: Session, kind: str, new: Collection[bytes]) -> None:
         raise too_large(f"a connection may have at most {limits.REDIS_CHANNELS_MAX:,} channels")
 
     def costly(subscriptions: Iterable[tuple[str, bytes]]) -> int:
-        return sum(each == _PATTERN or name.startswith(_RESERVED) for each, name in subscriptions)
+        return sum(each == _PATTERN or name.startswith(RESERVED) for each, name in subscriptions)
 
     added = costly((kind, name) for name in new)
     if added and costly(session.subscriptions) + added > limits.REDIS_SUBSCRIPTIONS_MAX:
@@ -270,7 +123,7 @@ async def _subscribe(
         session.uses_collections = True
         await services.executor.wait_until_fresh(Level.QUORUM, ())  # so that no earlier message is delivered
     for name, request in zip(names, requests, strict=True):
-        await slices.take(_CHANGE_ITEMS)
+        await slices.take(_SUBSCRIPTION_ITEMS)
         if (kind, name) not in session.subscriptions:
             session.subscriptions[kind, name] = await _begin(client, name, request, pattern=kind == _PATTERN)
             session.subscribed_memory += name_memory(name)
@@ -282,7 +135,7 @@ async def _subscribe(
 async def _begin(client: Client, name: bytes, request: _Request, *, pattern: bool) -> _Subscription:
     services, subscription = client.services, _Subscription()
     topic, need, accepts, events = request
-    if topic is not None:
+    if topic is not None and topic.messages is not None:
         timeout_s = limits.REDIS_COMMAND_S_MAX
         watch = await services.store.watch(topic.key, prefix=topic.prefix, start=None, timeout_s=timeout_s)
         # The listener starts in a later turn of the loop: after the confirmation.
@@ -296,7 +149,7 @@ async def _begin(client: Client, name: bytes, request: _Request, *, pattern: boo
 
 
 def _need_of(topic: Topic | None) -> Need:
-    return permissions.any_user if topic is None else permissions.watch(topic.key, prefix=topic.prefix)
+    return permissions.any_user if topic is None else topic.need
 
 
 async def subscribe(client: Client, arguments: list[bytes]) -> Reply:
@@ -337,7 +190,7 @@ def punsubscribe(client: Client, arguments: list[bytes]) -> Reply:
 def publish(view: View, arguments: list[bytes]) -> Reply:
     """PUBLISH channel message"""
     _, channel, message = arguments
-    if check_key(channel).startswith(_RESERVED) or channel in sentinel_events.CHANNELS:
+    if check_key(channel).startswith(RESERVED) or channel in sentinel_events.CHANNELS:
         raise CommandError("only the store publishes to keyspace channels and to those of Sentinel's events")
     subscribers = view.context.subscribers
     return view.step(steps.Publish((channel,), message), shape=lambda _: subscribers(channel))

@@ -128,7 +128,7 @@ _CONFIG: Final = {
     "appendonly": "yes",
     "databases": str(limits.REDIS_DATABASES),
     "maxclients": str(limits.REDIS_CONNECTIONS_MAX),
-    "notify-keyspace-events": "KEg$",
+    "notify-keyspace-events": "KEg$x",
     "proto-max-bulk-len": str(limits.VALUE_BYTES_MAX),
     "save": "",
     "timeout": "0",

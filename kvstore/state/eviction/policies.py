@@ -55,7 +55,7 @@ def evict(contents: Contents, stamp: RawStamp) -> None:
     """Record the uses of the entry that was just applied, and evict keys. Call it if any database has a bound."""
     if not _evicts_by_use(contents):
         keys = islice(_victims_by_deadline(contents), _KEYS_EVICTED_AT_ONCE_MAX)
-        contents.deadlines.evicted_total += expiry.delete_keys(contents, list(keys), stamp)
+        contents.deadlines.evicted_total += len(expiry.delete_keys(contents, list(keys), stamp))
         return
     # An entry may evict as many more keys as it has written, so that eviction keeps up with any load.
     budget = _KEYS_EVICTED_AT_ONCE_MAX + len(contents.databases.changed)
@@ -228,7 +228,7 @@ def _evict_keys(contents: Contents, cache: Cache, names: list[bytes], stamp: Raw
         keys.append((name, is_string))
         if is_string and contents.streams.get(name) is not None:
             keys.append((name, False))
-    contents.deadlines.evicted_total += expiry.delete_keys(contents, keys, stamp)
+    contents.deadlines.evicted_total += len(expiry.delete_keys(contents, keys, stamp))
 
 
 def _victims_by_deadline(contents: Contents) -> Iterator[tuple[bytes, bool]]:

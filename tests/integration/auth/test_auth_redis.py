@@ -9,6 +9,7 @@ import pytest
 
 from kvstore.auth import passwords
 from kvstore.model.auth import AUTH_DISABLE, AUTH_ENABLE, KEY_ADD, ROLE_GRANT, USER_ADD, USER_GRANT, USER_REVOKE, VERBS
+from kvstore.model.commands import expire_keys
 from kvstore.model.primitives import prefix_end
 from kvstore.redis import RedisServer
 from kvstore.telemetry.metrics import Metrics
@@ -308,3 +309,19 @@ async def test_consumer_cannot_reset_a_group_in_a_transaction(node):
     await consumer.call("MULTI")
     assert await consumer.call(*claim) == "QUEUED"
     assert (await consumer.call(*claim, "lastid", 9)).startswith("NOPERM")
+
+
+async def test_expired_keys_are_named_only_to_users_who_may_watch_their_database(node: AuthRedisFixture) -> None:
+    node.store.at_level()
+    node.add_user("cache", "cache", ["watch"], b"__db1__:")
+    node.add_user("channels", "channels", ["subscribe"], b"")
+    root, cache, channels = [await node.connect(user) for user in ("root", "cache", "channels")]
+    assert (await cache.call("SUBSCRIBE", "__keyevent@2__:expired")).startswith("NOPERM")
+    assert (await channels.call("PSUBSCRIBE", "__keyevent@*__:expired")).startswith("NOPERM")
+    await cache.call("SUBSCRIBE", "__keyevent@1__:expired")
+    await channels.call("PSUBSCRIBE", "*")
+    await root.call("SET", "__db1__:k", "v", "PX", 1)
+    node.store.now_ms += 10
+    node.store.apply(expire_keys(1))
+    await root.call("PUBLISH", "news", "hello")
+    assert [(await conn.read())[-1] for conn in (cache, channels)] == ["k", "hello"]

@@ -110,3 +110,24 @@ def test_empty_key_is_read_like_an_absent_one(store, level):
                 commands.pipeline_execute_command(*read.format(key).split(" "))
         _, *replies = map(repr, commands.execute(raise_on_error=False))
     assert replies[: len(replies) // 2] == replies[len(replies) // 2 :]
+
+
+def next_message(subscriber):
+    message = subscriber.get_message(timeout=30)
+    return message["channel"], message["data"]
+
+
+def test_expiry_of_any_type_is_published_but_no_delete_or_eviction(store, cache):
+    bound(store)
+    with cache.pubsub() as subscriber:
+        subscriber.psubscribe("__keyevent@*__:expired")
+        next_message(subscriber)
+        fill(cache)
+        cache.delete("page:29")
+        cache.pipeline().set("string", 1, px=1).hset("hash", "f", 1).pexpire("hash", 1).execute()
+        assert {next_message(subscriber) for _ in range(2)} == {
+            (b"__keyevent@2__:expired", key) for key in (b"string", b"hash")
+        }
+        store.client().put("leased", "v", ttl=60)
+        store.advance(61)
+        assert next_message(subscriber) == (b"__keyevent@0__:expired", b"leased")

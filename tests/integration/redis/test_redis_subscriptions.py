@@ -1,5 +1,6 @@
 """Subscriptions to keyspace channels, over a real socket with a store in memory."""
 
+import pytest
 from hiredis import ReplyError
 
 from kvstore import limits
@@ -59,9 +60,10 @@ async def test_pattern_subscriptions_and_push_messages_work(node: RedisFixture) 
 async def test_unsupported_channels_and_too_many_subscriptions_are_refused(node: RedisFixture) -> None:
     conn = await node.connect()
     assert "is not a keyspace channel" in error_text(
-        await conn.call("SUBSCRIBE", "__keyspace@0__:k", "__keyevent@0__:expired")
+        await conn.call("SUBSCRIBE", "__keyspace@0__:k", "__keyevent@0__:evicted")
     )
-    assert "is not a keyspace channel" in error_text(await conn.call("PSUBSCRIBE", "__keyspace@1__:*"))
+    for pattern in ("__keyspace@16__:*", "__keyevent@*__:evicted", "__keyevent@0__:h*", "__keyspace@?__"):
+        assert "is not a keyspace channel" in error_text(await conn.call("PSUBSCRIBE", pattern))
     names = [f"__keyspace@0__:{number}" for number in range(limits.REDIS_SUBSCRIPTIONS_MAX + 1)]
     assert error_text(await conn.call("SUBSCRIBE", *names)).startswith("TOOLARGE ")
     assert await conn.call("GET", "k") is None
@@ -93,3 +95,23 @@ async def test_subscriptions_end_with_their_connection(node: RedisFixture) -> No
     other = await node.connect()
     while len(node.store.watches):
         await other.call("PING")
+
+
+@pytest.mark.parametrize(
+    ("command", "name", "channel", "message"),
+    [
+        ("SUBSCRIBE", "__keyspace@12__:k", b"__keyspace@12__:k", b"set"),
+        ("SUBSCRIBE", "__keyevent@12__:set", b"__keyevent@12__:set", b"k"),
+        ("PSUBSCRIBE", "__keyspace@1?__:*", b"__keyspace@12__:k", b"set"),
+        ("PSUBSCRIBE", "__keyevent@*", b"__keyevent@1__:set", b"first"),
+        ("SUBSCRIBE", "__keyevent@0__:set", b"__keyevent@0__:set", b"last"),
+        ("PSUBSCRIBE", "__keyspace@0__:__db12__:*", b"__keyspace@0__:__db12__:k", b"set"),
+    ],
+)
+async def test_each_database_has_its_own_channels(node, command, name, channel, message):
+    subscriber, writer = await node.connect(), await node.connect()
+    await subscriber.call(command, name)
+    for database, key in ((1, "first"), (12, "k"), (0, "last")):
+        await writer.call("SELECT", database)
+        await writer.call("SET", key, 1)
+    assert (await subscriber.read())[-2:] == [channel, message]

@@ -158,7 +158,8 @@ OPERATIONS = [
         Etcd("Watch", create_request=RANGE),
     ]),
     Operation("watch of all", "consume", "", [
-        Http("GET /v1/watch?prefix="), *redis("SUBSCRIBE __keyevent@0__:set, PSUBSCRIBE __keyevent@0__:*"),
+        Http("GET /v1/watch?prefix="),
+        *redis("SUBSCRIBE __keyevent@0__:set, SUBSCRIBE __keyevent@0__:expired, PSUBSCRIBE __keyevent@0__:*"),
         Etcd("Watch", create_request={"key": b"\0", "range_end": b"\0"}),
     ]),
     Operation("watch and subscribe", "consume subscribe", "", [Redis("PSUBSCRIBE __key*")]),

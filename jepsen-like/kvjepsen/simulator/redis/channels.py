@@ -41,7 +41,7 @@ _TOPICS: Final = (
     _Topic(("SUBSCRIBE", _NOTES), (_NOTES,)),
     _Topic(("PSUBSCRIBE", "e:n*s"), (_NEWS, _NOTES)),
     _Topic(("PSUBSCRIBE", "?:*[^a-v]*s"), (_NEWS,)),
-    _Topic(("PSUBSCRIBE", r"*\:*ot*"), (_NOTES,)),
+    _Topic(("PSUBSCRIBE", r"*\:*otes*"), (_NOTES,)),  # it must match no keyspace channel of other workloads
     _Topic(("PSUBSCRIBE", _KEYSPACE + _KEYS + b"*"), (_KEYS,)),
 )
 

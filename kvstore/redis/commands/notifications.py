@@ -1,0 +1,182 @@
+"""Keyspace notifications: their channels, and what a subscription to them needs.
+
+    __keyspace@N__:KEY          the message is what happened to the string KEY of database N: set, or del
+    __keyevent@N__:set, :del    the message is the key
+    __keyevent@N__:expired      the message is the key, of any type
+
+The first two are built on the store's watches. The state machine publishes the last, like any other message.
+Nothing is left out: a subscriber that is too slow gets LAGGED, and its connection is closed.
+"""
+
+import asyncio
+from collections.abc import Callable
+from itertools import chain
+from typing import Final, NamedTuple
+
+import structlog
+
+from kvstore import limits
+from kvstore.errors import KvError
+from kvstore.model import permissions
+from kvstore.model.permissions import Need
+from kvstore.model.primitives import database_prefix
+from kvstore.model.results import Change
+from kvstore.redis.command import Client
+from kvstore.redis.patterns import Glob, match_size
+from kvstore.redis.wire.error_replies import LAGGED, CommandError, error_reply, too_large
+from kvstore.redis.wire.replies import Error, Push, error
+from kvstore.service.guards import GuardedWatch
+from kvstore.state.databases import database_of
+from kvstore.state.expiry import EXPIRED_CHANNELS
+from kvstore.util import slices
+
+_log = structlog.get_logger("kvstore.redis")
+
+RESERVED: Final = (b"__keyspace@", b"__keyevent@")
+_DATABASES: Final = range(limits.REDIS_DATABASES)
+_SPACES: Final = [b"__keyspace@%d__:" % database for database in _DATABASES]
+_EVENTS: Final = [b"__keyevent@%d__:" % database for database in _DATABASES]
+_SET: Final = b"set"
+_DEL: Final = b"del"
+_CHANGE_ITEMS: Final = 4
+
+Messages = Callable[[Change], list[Push]]
+
+
+class Topic(NamedTuple):
+    """The notifications that a channel or pattern selects. They are about `key`, or all keys with that `prefix`.
+
+    `messages` makes those of a change, and is None if there are none. `has_expired`: it selects an `expired` channel.
+    """
+
+    key: bytes
+    prefix: bool
+    messages: Messages | None
+    has_expired: bool
+
+    @property
+    def need(self) -> Need:
+        """The permission to subscribe."""
+        return permissions.watch(self.key, prefix=self.prefix)
+
+
+def by_channel(channel: bytes) -> Topic:
+    """The topic of a channel with a RESERVED prefix. Raises CommandError."""
+    messages = _messages([b"message"], channel, channel.__eq__)
+    for database in _DATABASES:
+        prefix = database_prefix(database)
+        if channel.startswith(_SPACES[database]) and (key := prefix + channel.removeprefix(_SPACES[database])):
+            if len(key) > limits.KEY_BYTES_MAX:
+                raise too_large(f"a key may have at most {limits.KEY_BYTES_MAX:,} bytes")
+            return Topic(key, False, messages, False)
+        if channel in (_EVENTS[database] + _SET, _EVENTS[database] + _DEL):
+            return Topic(prefix, True, messages, False)
+        if channel == EXPIRED_CHANNELS[database]:
+            return Topic(prefix, True, None, True)
+    raise _unknown_channel_error(channel)
+
+
+def by_pattern(pattern: bytes) -> Topic | None:
+    """The topic of a pattern; None if it matches only other channels. Raises CommandError if it can match none."""
+    if len(pattern) > len(_SPACES[0]) + limits.REDIS_PATTERN_BYTES_MAX:
+        raise too_large(f"a pattern may have at most {limits.REDIS_PATTERN_BYTES_MAX:,} bytes")
+    glob = Glob(pattern)
+    changed, expired = [], []  # the prefixes of the keys whose changes, or whose expiry, it may select
+    for database in _DATABASES if any(map(glob.may_extend, RESERVED)) else ():
+        prefix = database_prefix(database)
+        if glob.matches(_EVENTS[database] + _SET) or glob.matches(_EVENTS[database] + _DEL):
+            changed.append(prefix)
+        elif glob.may_extend(_SPACES[database]):
+            changed.append(prefix + glob.prefix[len(_SPACES[database]) :])
+        if glob.matches(EXPIRED_CHANNELS[database]):
+            expired.append(prefix)
+    if changed or expired:
+        messages = _messages([b"pmessage", pattern], glob.prefix, glob.matches) if changed else None
+        return Topic(_common_prefix(changed + expired), True, messages, bool(expired))
+    if glob.prefix.startswith(RESERVED):
+        raise _unknown_channel_error(pattern)
+    return None
+
+
+def _common_prefix(prefixes: list[bytes]) -> bytes:
+    first, last = min(prefixes), max(prefixes)
+    return next((first[:at] for at, byte in enumerate(first) if byte != last[at]), first)
+
+
+def _messages(head: list[bytes], literal: bytes, matches: Callable[[bytes], bool]) -> Messages:
+    """The messages of a subscription whose channels all begin with `literal`."""
+    # Before 0.12.0, the keys of other databases could be selected only by their stored names, in database 0.
+    uses_stored_names = literal.startswith(_SPACES[0] + b"__db")
+
+    def messages(change: Change) -> list[Push]:
+        database = 0 if uses_stored_names else database_of(change.key)
+        key, event = change.key.removeprefix(database_prefix(database)), _DEL if change.record is None else _SET
+        both = (_SPACES[database] + key, event), (_EVENTS[database] + event, key)
+        return [Push([*head, channel, message]) for channel, message in both if matches(channel)]
+
+    return messages
+
+
+def _unknown_channel_error(channel: bytes) -> CommandError:
+    shown = channel[:64].decode("ascii", "backslashreplace")
+    return CommandError(
+        f"'{shown}' is not a keyspace channel of this store; there are __keyspace@N__:KEY, and __keyevent@N__:set, "
+        f"del and expired, for the databases 0 to {_DATABASES[-1]}"
+    )
+
+
+def _change_size(change: Change) -> int:
+    return match_size(change.key)
+
+
+class Listener:
+    """One subscription of one connection: forwards the changes of its watch, until either ends."""
+
+    def __init__(self, client: Client, watch: GuardedWatch, messages: Messages) -> None:
+        self._client = client
+        self._watch = watch
+        self._messages = messages
+        self._task: asyncio.Task[None] | None = client.services.loop.create_task(self._forward())
+
+    def end(self) -> None:
+        """Unsubscribe."""
+        self._watch.close()
+        if self._task is not None and self._task is not asyncio.current_task():
+            self._task.cancel()
+            self._task = None  # its traceback will refer to this listener, which would be a reference cycle
+
+    def _refusal(self) -> Error | None:
+        """The error, if the client has lost its permission."""
+        refused = self._watch.refused
+        return refused.reply if isinstance(refused, CommandError) else None
+
+    async def _forward_changes(self) -> None:
+        client = self._client
+        loop = client.services.loop
+        while isinstance(changes := await self._watch.changes(loop.time() + limits.WATCH_PROGRESS_S), list):
+            async for part in slices.split(changes, weight=_CHANGE_ITEMS, size=_change_size):
+                if not self._watch.allowed():
+                    client.end(self._refusal())
+                    return
+                client.push(*chain.from_iterable(map(self._messages, part)))
+                if not await client.writable():
+                    return
+        client.end(self._refusal() or _closing_error(changes.why))
+
+    async def _forward(self) -> None:
+        client = self._client
+        try:
+            with client.services.store.on_unavailable(lambda _reason: self._watch.close()):
+                await self._forward_changes()
+        except KvError as exc:
+            client.end(error_reply(exc))
+        except Exception as exc:
+            _log.error("redis_subscription_failed", exc_info=exc)
+            client.end(error("INTERNAL", "the server failed; see its log"))
+        finally:
+            self._watch.close()
+
+
+def _closing_error(why: str) -> Error | None:
+    """Client libraries subscribe again after a lost connection, but not after an error."""
+    return None if why == "closed" else LAGGED
