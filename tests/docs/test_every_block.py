@@ -47,7 +47,7 @@ TEST_FILE_BY_PAGE = {
             "start/production",
             "operations/members",
             "operations/backups",
-            "operations/upgrades",
+            "runbooks/lost-directory",
             "runbooks/node-down",
             "runbooks/lost-disk",
             "runbooks/disk-full",
@@ -57,6 +57,8 @@ TEST_FILE_BY_PAGE = {
             "runbooks/expired-certificates",
         )
     },
+    ("docs/operations/hosts.md", "sh"): "tests/e2e/operations/test_apply.py",
+    ("docs/operations/upgrades.md", "sh"): "tests/e2e/operations/test_apply.py",
     ("docs/runbooks/deleted-prefix.md", "sh"): "tests/e2e/manual/test_incident_runbooks.py",
     ("docs/runbooks/leaked-password.md", "sh"): "tests/e2e/manual/test_incident_runbooks.py",
     ("docs/guides/redis-failover.md", "python"): "tests/e2e/redis/test_redis_failover.py",

@@ -1,15 +1,16 @@
 """The commands of `kv cluster` for a cluster on separate hosts (docs/start/production.md)."""
 
-import os
 import shlex
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, get_args
 
 import click
 
 from kvcli import output
+from kvcli.connection.profile import cluster_directory
 from kvcli.help.pages import command
 from kvcli.help.sizes import even_size
 from kvcli.options import global_options, output_mode, settings
@@ -22,6 +23,7 @@ from kvstore.util.plurals import plural
 
 if TYPE_CHECKING:
     from kvcluster.production.directory import Directory
+    from kvcluster.production.ssh import Hosts
     from kvstore.client import AsyncClient
 
 T = TypeVar("T")
@@ -30,13 +32,16 @@ _DEFAULT_DIRECTORY: Final = Path("kv-production")
 _PROTOCOLS: Final = ("http", "peer", "redis", "etcd")
 # A change of members may have to wait for an election.
 _CHANGE_S_MIN: Final = 30.0
-_ONE_AT_A_TIME: Final = "copy and install the bundles, one host after the other:"
+_NEXT: Final = "next: kv cluster apply"
 
 _dir_option = click.option(
     "--dir",
     "path",
     type=click.Path(path_type=Path, file_okay=False),
     help=f"The directory of 'kv cluster init'. [default: that of KV_CONFIG, or {_DEFAULT_DIRECTORY}]",
+)
+_password_option = click.option(
+    "--sudo-password-file", metavar="FILE", help="The password for sudo, in place of a prompt; - is standard input."
 )
 
 
@@ -95,23 +100,84 @@ def init(
     protocols = [protocol for protocol, wanted in (("redis", redis), ("etcd", etcd)) if wanted]
     directory = Directory.create(path, new_plan(hosts, protocols, ports, assignments))
     directory.write()
-    _print_bundles(directory, [*directory.plan.members], "copy each bundle to its host and install it:")
-    output.message("then check the cluster, and watch it:")
-    output.continued(f"export KV_CONFIG={shlex.quote(str(directory.profile.absolute()))}")
+    _print_bundles(directory, [*directory.plan.members], f"wrote {path}; install the cluster, and check it:")
+    _print_export(directory)
+    output.continued("kv cluster apply")
     output.continued("kv doctor --production")
-    flags = [f"--config.file={directory.prometheus}", f"--storage.tsdb.path={path / 'metrics'}"]
-    output.continued(shlex.join(["prometheus", *flags]))
     _warn_if_even_size(directory)
+
+
+@command(short_help="Hosts: make them match the directory, over ssh.")
+@click.option("--dry-run", is_flag=True, help="Only show the differences.")
+@click.option("--hold", is_flag=True, help="Upgrade, but hold the feature level, so that --rollback stays possible.")
+@click.option("--finalize", is_flag=True, help="Release the feature level. This cannot be undone.")
+@click.option("--rollback", is_flag=True, help="Go back to the version before the upgrade, and stay there.")
+@click.option("--upgrade", is_flag=True, help="Upgrade again after --rollback.")
+@click.option("--replace-data", is_flag=True, help="Also replace another cluster; its data is moved aside.")
+@click.option("--force", is_flag=True, help="Go on even if that takes the majority away.")
+@_password_option
+@_dir_option
+def apply(
+    dry_run: bool, replace_data: bool, force: bool, sudo_password_file: str | None, path: Path | None, **requests: bool
+) -> None:
+    """Compare each host with the directory, show the differences, and remove them. This carries out init, set, renew,
+    add, replace, remove and restore, and upgrades the hosts to the version of this kv. It uses your ssh configuration,
+    and sudo.
+
+    Nodes restart one at a time, the leader last, and only while the others are a majority. If a node does not come
+    back, its host gets its previous software and settings, and the command stops. It can be interrupted and repeated.
+    """
+    from kvcluster.production.apply import Options, apply
+    from kvcluster.production.upgrade import Request
+
+    chosen = [request for request in get_args(Request) if requests[request]]
+    if len(chosen) > 1:
+        raise click.UsageError(f"--{chosen[0]} and --{chosen[1]} cannot be combined.")
+    directory = _open(path)
+    with _sessions(sudo_password_file) as hosts:
+        apply(directory, hosts, Options(dry_run, force, replace_data, *chosen), _print_progress)
+
+
+@command(short_help="Hosts: rebuild a lost directory, over ssh.")
+@click.argument("addresses", metavar="HOST...", nargs=-1, required=True)
+@_password_option
+@click.option(
+    "--dir",
+    "path",
+    type=click.Path(path_type=Path, file_okay=False),
+    default=_DEFAULT_DIRECTORY,
+    show_default=True,
+    help="A new directory, or an outdated one of this cluster.",
+)
+def adopt(addresses: tuple[str, ...], sudo_password_file: str | None, path: Path) -> None:
+    """Rebuild the directory of 'kv cluster init' from the cluster that runs on HOST; its other hosts are discovered.
+    Needs ssh and sudo on each.
+
+    The directory gets a new CA, which the nodes then trust in addition to the old one. Nothing else changes, and no
+    node restarts. Can be repeated.
+    """
+    from kvcluster.production.adopt import adopt
+
+    with _sessions(sudo_password_file) as hosts:
+        directory = adopt(path, addresses, hosts, _print_progress)
+    output.message(f"wrote {path}. First give {directory.ca_file} to every application, then move to the new CA:")
+    _print_export(directory)
+    for line in ("kv cluster apply", "kv cluster renew --drop-old-ca", "kv cluster apply"):
+        output.continued(line)
 
 
 @command(short_help="Hosts: install a bundle with this kv, without pip.")
 @click.argument("bundle", type=click.Path(path_type=Path, dir_okay=False))
 @click.option("--dry-run", is_flag=True, help="Only print what would be done.")
 @click.option("--replace-data", is_flag=True, help="Move the data of an earlier member or cluster aside.")
+@click.option("--force", is_flag=True, help="Accept an outage, an older bundle, or another CA.")
+@click.option(
+    "--uninstall", is_flag=False, flag_value="", metavar="[NAME]", help="Remove the node, or NAME, but not its data."
+)
 @click.option(
     "--root", type=click.Path(path_type=Path, file_okay=False), help="Write below DIR; leave users and systemd alone."
 )
-def install(bundle: Path, dry_run: bool, replace_data: bool, root: Path | None) -> int:
+def install(bundle: Path, **flags: Any) -> None:
     """Install the node of BUNDLE on this host and start it: user, folders, settings, systemd unit. Can be repeated.
     Without systemd, prints the command that starts the node.
 
@@ -120,13 +186,8 @@ def install(bundle: Path, dry_run: bool, replace_data: bool, root: Path | None) 
     """
     from kvcluster.production import installer
 
-    options = installer.Options(dry_run, replace_data, root, [sys.executable, "-m", "kvcli"])
-    try:
-        installer.install(bundle, options, output.write_line)
-    except installer.InstallError as error:
-        output.message(str(error))
-        return error.exit_code
-    return 0
+    with _exit_on_install_error():
+        installer.install(bundle, installer.Options(kv=[sys.executable, "-m", "kvcli"], **flags), _print_progress)
 
 
 @command(short_help="Hosts: add a member, and write its bundle.")
@@ -141,7 +202,7 @@ def add(host: str, path: Path | None) -> None:
 
     directory = _open(path)
     name = _change(directory, lambda client: members.add(directory, client, host))
-    _print_bundles(directory, [name], f"added {name}; copy its bundle and install it:")
+    _print_bundles(directory, [name], f"added {name}; {_NEXT}")
     _warn_if_even_size(directory)
 
 
@@ -159,7 +220,7 @@ def remove(name: str, force: bool, path: Path | None) -> None:
 
     directory = _open(path)
     _change(directory, lambda client: members.remove(directory, client, name, force=force))
-    _print_bundles(directory, [], f"removed {name}; stop it on its host: sudo systemctl disable --now kvstore@{name}")
+    _print_bundles(directory, [], f"removed {name}; to uninstall it: kv cluster apply")
     _warn_if_even_size(directory)
 
 
@@ -178,11 +239,10 @@ def replace(name: str, host: str | None, path: Path | None) -> None:
 
     directory = _open(path)
     new = _change(directory, lambda client: members.replace(directory, client, name, host))
-    flags = " --replace-data" if new == name else ""
-    _print_bundles(directory, [new], f"replaced {name}; copy the new bundle and install it:", flags)
+    _print_bundles(directory, [new], f"replaced {name}; {_NEXT}")
 
 
-@command(short_help="Hosts: renew certificates; upgrade to this version.")
+@command(short_help="Hosts: renew certificates.")
 @click.option(
     "--days",
     type=click.IntRange(1, limits.CERT_DAYS_MAX),
@@ -190,9 +250,10 @@ def replace(name: str, host: str | None, path: Path | None) -> None:
     show_default=True,
     help="Validity; never longer than the CA's.",
 )
+@click.option("--drop-old-ca", is_flag=True, help="Trust only the CA that issues the certificates.")
 @_dir_option
 @global_options
-def renew(days: int, path: Path | None) -> None:
+def renew(days: int, drop_old_ca: bool, path: Path | None) -> None:
     """Issue new certificates for the nodes, the administrator and Prometheus, and write new bundles. Works also after
     the old certificates have expired.
 
@@ -200,8 +261,15 @@ def renew(days: int, path: Path | None) -> None:
     stay the same is not restarted.
     """
     directory = _open(path)
+    if drop_old_ca:
+        directory.drop_old_authorities()
     directory.write(renew_days=days)
-    _print_bundles(directory, [*directory.plan.members], _ONE_AT_A_TIME)
+    names = [*directory.plan.members]
+    expires, ca_expires = directory.certificate(names[0]).expires, directory.authorities()[0].expires
+    validity = f"the certificates expire on {expires:%Y-%m-%d}, the CA on {ca_expires:%Y-%m-%d}"
+    _print_bundles(directory, names, f"{validity}; {_NEXT}")
+    if expires == ca_expires:
+        output.warn(f"they expire with the CA, not after {plural(days, 'day')}: replace it (docs/operations/tls.md)")
     output.message(f"if Prometheus has a copy of {directory.prometheus.parent}, copy that again")
 
 
@@ -211,7 +279,7 @@ def renew(days: int, path: Path | None) -> None:
 @global_options
 def set_(assignments: tuple[str, ...], path: Path | None) -> None:
     """Change settings of all nodes, or of one MEMBER, and write new bundles. 'kv help settings' lists the settings. An
-    empty VALUE restores the default. Installing a bundle restarts its node.
+    empty VALUE restores the default. 'kv cluster apply' then restarts the nodes.
     """
     directory = _open(path)
     plan = directory.plan
@@ -219,7 +287,7 @@ def set_(assignments: tuple[str, ...], path: Path | None) -> None:
     plan.change_settings(assignments)
     directory.write()
     changed = [name for name in plan.members if plan.node_settings(name) != before[name]]
-    _print_bundles(directory, changed, _ONE_AT_A_TIME if changed else "the bundles had these settings already")
+    _print_bundles(directory, changed, _NEXT if changed else "the bundles had these settings already")
 
 
 @command(short_help="Hosts: write bundles that restore a backup.")
@@ -229,8 +297,8 @@ def set_(assignments: tuple[str, ...], path: Path | None) -> None:
 @setting_flags(KEY_SETTINGS)
 @global_options
 def restore(file: Path, hosts: tuple[str, ...], path: Path | None, config_path: str | None, **flags: Any) -> None:
-    """Verify the backup FILE, and write bundles that contain it. Installed with --replace-data, they stop the nodes,
-    move their data aside, and start a new cluster from FILE. Certificates and profiles stay valid.
+    """Verify the backup FILE, and write bundles that contain it. Within a day, 'kv cluster apply' then stops the
+    nodes, moves their data aside, and starts a new cluster from FILE. Certificates and profiles stay valid.
 
     With HOSTs, the new cluster has these members instead of the present ones. No host is contacted.
     """
@@ -239,26 +307,76 @@ def restore(file: Path, hosts: tuple[str, ...], path: Path | None, config_path: 
 
     directory = _open(path)
     backup, _ = verify(BackupDisk(), str(file), vault_of(flags, config_path))
-    former_plan = directory.prepare_restore(file, hosts)
+    former_hosts = {name: member.host for name, member in directory.plan.members.items()}
+    former_plan = directory.prepare_restore(file, backup.snapshot.index, hosts)
     keys = plural(backup.keys, "key")
     output.message(f"{file} has {keys} at revision {backup.revision}; later writes will be lost")
-    _print_bundles(directory, [*directory.plan.members], "copy and install every bundle:", " --replace-data")
+    if directory.state.upgrade != "none":
+        output.warn("the last upgrade is not finalized; below feature level 9, a second restore reuses revisions")
+    kept = {member.host for member in directory.plan.members.values()}
+    if dropped := [name for name, host in former_hosts.items() if host not in kept]:
+        output.warn(
+            f"this is no rehearsal: {', '.join(dropped)} will be uninstalled or fenced. Wipe lost hosts before they "
+            "rejoin the network, or they may serve as a second cluster"
+        )
+    _print_bundles(directory, [*directory.plan.members], _NEXT)
     move_back = shlex.join(["mv", str(former_plan), str(directory.plan_file)])
     output.message(f"to cancel before that: {move_back}, then kv cluster renew")
 
 
-COMMANDS: Final = (init, install, add, remove, replace, renew, set_, restore)
+COMMANDS: Final = (init, apply, install, add, remove, replace, renew, set_, restore, adopt)
 
 
 def _open(path: Path | None) -> "Directory":
-    from kvcluster.production.directory import PLAN_FILE, Directory
-    from kvstore.config.loading import FILE_ENV
+    """Open the directory, and lock it until the command ends."""
+    from kvcluster.production.directory import Directory
 
-    if path is None:
-        profile = os.path.expanduser(os.environ.get(FILE_ENV, ""))
-        folder = Path(profile).parent
-        path = folder if profile and (folder / PLAN_FILE).is_file() else _DEFAULT_DIRECTORY
-    return Directory.open(path)
+    directory = Directory.open(path or cluster_directory() or _DEFAULT_DIRECTORY)
+    click.get_current_context().with_resource(directory.lock())
+    return directory
+
+
+@contextmanager
+def _exit_on_install_error() -> Iterator[None]:
+    from kvcluster.production.installer import InstallError
+
+    try:
+        yield
+    except InstallError as error:
+        output.message(str(error))
+        raise click.exceptions.Exit(error.exit_code) from None
+
+
+@contextmanager
+def _sessions(password_file: str | None) -> "Iterator[Hosts]":
+    """Sessions on hosts. The password for sudo is entered once, and again only for a host that refuses it."""
+    from kvcli.connection.credentials import read_secret
+    from kvcluster.production.installer import InstallError
+    from kvcluster.production.ssh import Hosts
+
+    known = read_secret(password_file, "--sudo-password-file") if password_file else None
+
+    def password(host: str, refused: bool) -> str:
+        nonlocal known
+        if known is None or refused:
+            if password_file:
+                raise InstallError(f"{host}: sudo has refused the password of --sudo-password-file", 6)
+            if not sys.stdin.isatty():
+                raise InstallError(f"{host}: sudo needs a password; use a terminal, or --sudo-password-file", 2)
+            known = str(click.prompt(f"Password for sudo on {host}", hide_input=True, err=True))
+        return known
+
+    with _exit_on_install_error(), Hosts(password, _print_progress) as hosts:
+        yield hosts
+
+
+def _print_progress(line: str) -> None:
+    output.write_line(line)
+    output.flush()
+
+
+def _print_export(directory: "Directory") -> None:
+    output.continued(f"export KV_CONFIG={shlex.quote(str(directory.profile.absolute()))}")
 
 
 def _change(directory: "Directory", action: "Callable[[AsyncClient], Awaitable[T]]") -> T:
@@ -278,17 +396,13 @@ def _change(directory: "Directory", action: "Callable[[AsyncClient], Awaitable[T
         ) from None
 
 
-def _print_bundles(directory: "Directory", names: Sequence[str], heading: str, flags: str = "") -> None:
-    """Print the bundles of the members `names`, and the commands that install them."""
+def _print_bundles(directory: "Directory", names: Sequence[str], message: str) -> None:
+    """Print `message` and, as JSON, the bundles of the members `names`."""
     hosts = {name: directory.plan.members[name].host for name in names}
     if output_mode() is Mode.JSON:
         bundles = [{"name": name, "host": host, "file": str(directory.bundle(name))} for name, host in hosts.items()]
         output.write_json({"dir": str(directory.path), "endpoints": directory.plan.endpoints(), "bundles": bundles})
-    output.message(heading)
-    for name, host in hosts.items():
-        bundle = directory.bundle(name)
-        output.continued(f"scp {shlex.quote(str(bundle))} {f'[{host}]' if ':' in host else host}:")
-        output.continued(f"ssh -t {host} sudo python3 {bundle.name}{flags}")
+    output.message(message)
 
 
 def _warn_if_even_size(directory: "Directory") -> None:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from kvcli import output
+from kvcli.connection.profile import cluster_directory
 from kvcli.connection.settings import Settings
 from kvcli.help.pages import command
 from kvcli.options import global_options, settings
@@ -27,6 +28,8 @@ def doctor(everything: bool, production: bool) -> int:
     equal contents, alarms, lag, disk, memory, clocks, versions, certificates, auth, backups, open files, and
     growing tables. One endpoint is enough: the others are discovered.
 
+    With --production and the profile of 'kv cluster init', it also compares the nodes with that directory.
+
     Exit code 0: fine, perhaps with advice. 1: something is wrong, the cluster works. 3: no endpoint answers.
     4: no quorum or no leader. 8: contents differ, or two leaders in one term. Checks without data are skipped.
     With auth enabled any user may run it.
@@ -34,7 +37,8 @@ def doctor(everything: bool, production: bool) -> int:
     from kvcli.doctor.table import examine
 
     chosen = settings()
-    report = examine(replace(asyncio.run(gather(chosen)), production=production))
+    directory = cluster_directory() if production else None
+    report = examine(replace(asyncio.run(gather(chosen)), production=production, directory=directory))
     if chosen.output in (Mode.JSON, Mode.RAW):
         output.write_json(report.to_json())
     elif chosen.output is Mode.TABLE:

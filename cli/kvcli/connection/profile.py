@@ -5,6 +5,7 @@ kvstore.client.config, as for `Client.from_env()`. Flags take precedence.
 import os
 from collections.abc import Mapping
 from functools import lru_cache
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
@@ -50,3 +51,12 @@ def _read(path: str) -> "Source":
     from kvstore.client import config
 
     return config.profile(path)
+
+
+def cluster_directory() -> Path | None:
+    """The directory of `kv cluster init`, if the profile is in one."""
+    from kvcluster.production.directory import PLAN_FILE
+    from kvstore.config.loading import FILE_ENV
+
+    profile = os.path.expanduser(os.environ.get(FILE_ENV, ""))
+    return Path(profile).parent if profile and Path(profile).with_name(PLAN_FILE).is_file() else None

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvcli.exit_codes import Exit
@@ -53,6 +54,8 @@ class Evidence:
     todos: Mapping[str, str] = field(default_factory=dict)
     services: Outcome | None = None
     production: bool = False
+    directory: Path | None = None
+    """The directory of `kv cluster init` to compare the nodes with."""
 
     @property
     def views(self) -> dict[str, ClusterView]:

@@ -1,4 +1,4 @@
-"""The checks, in the order of the report. They are pure functions of the evidence."""
+"""The checks, in the order of the report. Those in the table are pure functions of the evidence."""
 
 from typing import Final
 
@@ -38,4 +38,8 @@ def examine(evidence: Evidence) -> Report:
     results = [verdict_of(name, check(evidence)) for name, check in CHECKS.items()]
     if evidence.services is not None:
         results.append(verdict_of("services", evidence.services))
+    if evidence.directory is not None:
+        from kvcli.doctor.host_checks import hosts
+
+        results.append(verdict_of("hosts", hosts(evidence, evidence.directory)))
     return Report(results, cluster_checks.summary(evidence))

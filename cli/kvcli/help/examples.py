@@ -293,6 +293,8 @@ EXAMPLES: Final[dict[str, tuple[Example, ...]]] = {
             ("kv cluster init kv1 kv2 kv3", ""),
             ("kv cluster init 10.0.0.1 10.0.0.2 10.0.0.3 --redis", ""),
         ),
+        "cluster apply": (("kv cluster apply --dry-run", ""), ("kv cluster apply", "")),
+        "cluster adopt": (("kv cluster adopt kv1", ""),),
         "cluster install": (("kv cluster install kv1.pyz --dry-run", ""),),
         "cluster add": (("kv cluster add kv4", ""),),
         "cluster remove": (("kv cluster remove kv4", ""),),

@@ -221,6 +221,8 @@ WITHOUT: Final[dict[str, str]] = {
     "lock": "the output is that of the command it runs",
     "export": "use --format json: a list of {key, value}; docs/guides/keyspace.md describes other types",
     "member recover": "use the exit code",
+    "cluster apply": "use the exit code",
+    "cluster adopt": "use the exit code",
     "cluster install": "use the exit code",
     "completion": "it prints a shell script",
     "help": "it prints text",

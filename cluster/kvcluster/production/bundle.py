@@ -1,23 +1,23 @@
 """A host's bundle: a Python zip application with the installer and everything that it installs.
 
-__main__.py, installer.py      the installer
+__main__.py, kvcluster/        the installer
 manifest.json                  `installer.Manifest`
 kvstore-VERSION-...whl         the software; its dependencies come from the host's package index
 kvstore@.service               the systemd unit
 ca.pem, node.pem, node-key.pem, cluster-token
 backup.kvsnap                  only for a restore
+metrics-client.pem             only for a restore: lets the installer see whether the backup was used already
 """
 
 import json
 import zipfile
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
+from typing import IO, Final
 
+from kvcluster import limits
 from kvcluster.production import installer
-from kvcluster.production.plan import Plan
-from kvcluster.production.wheel import DEPLOY_DIR, Wheel
-from kvstore.tls import authority
-from kvstore.util.atomic_file import replacing
+from kvcluster.production.wheel import Software
 
 SUFFIX: Final = ".pyz"
 
@@ -29,35 +29,31 @@ import sys
 if sys.version_info < (3, 11):
     sys.exit("kvstore needs Python 3.11 or newer; this is " + sys.version.split()[0])
 
-import installer
+from kvcluster.production import installer
 
 sys.exit(installer.main(os.path.dirname(__file__), sys.argv[1:]))
 """
 
 
-def write(path: Path, plan: Plan, name: str, certificates: Path, wheel: Wheel, backup: Path | None) -> None:
-    """Write the bundle of the member `name`. `certificates` is the CA's directory; the CA's private key is not included
-    in the bundle.
-    """
-    member, settings = plan.members[name], plan.node_settings(name)
-    manifest = installer.Manifest(
-        name=name,
-        origin=member.origin,
-        data_id=member.data_id,
-        wheel=wheel.name,
-        extras=["auth", "lua"] if "listen_redis" in settings else ["auth"],
-        settings=settings,
-    )
-    certificate, key = authority.paths(certificates, f"node-{name}")
-    with replacing(path, mode=0o600) as file, zipfile.ZipFile(file, "w", strict_timestamps=False) as archive:
+def write(file: IO[bytes], manifest: installer.Manifest, software: Software, files: Mapping[str, bytes | Path]) -> None:
+    """Write a bundle. `files` are its certificates, its token and its backup, by name."""
+    with zipfile.ZipFile(file, "w", strict_timestamps=False) as archive:
         archive.writestr("__main__.py", _MAIN_SCRIPT)
-        archive.write(installer.__file__, "installer.py")
+        add_installer(archive)
         archive.writestr(installer.MANIFEST_FILE, json.dumps(manifest._asdict(), indent=2))
-        archive.writestr(wheel.name, wheel.content)
-        archive.write(DEPLOY_DIR / "systemd" / installer.UNIT_FILE, installer.UNIT_FILE)
-        archive.write(authority.paths(certificates, "ca")[0], installer.SECRET_FILES["tls_ca"])
-        archive.write(certificate, installer.SECRET_FILES["tls_cert"])
-        archive.write(key, installer.SECRET_FILES["tls_key"])
-        archive.writestr(installer.SECRET_FILES["cluster_token_file"], f"{plan.token}\n")
-        if backup is not None:
-            archive.write(backup, installer.BACKUP_FILE)
+        archive.writestr(*software.wheel)
+        archive.writestr(installer.UNIT_FILE, software.deploy_file(f"systemd/{installer.UNIT_FILE}"))
+        for name, content in files.items():
+            if isinstance(content, Path):
+                archive.write(content, name)
+            else:
+                archive.writestr(name, content)
+
+
+def add_installer(archive: zipfile.ZipFile) -> None:
+    """Add the modules of the installer, so that Python can import them from the archive."""
+    for package in ("kvcluster", "kvcluster/production"):
+        archive.writestr(f"{package}/__init__.py", "")
+    archive.writestr("kvcluster/limits.py", Path(limits.__file__).read_bytes())
+    for module in sorted(Path(installer.__file__).parent.glob("*.py")):
+        archive.writestr(f"kvcluster/production/installer/{module.name}", module.read_bytes())

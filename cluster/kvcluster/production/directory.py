@@ -1,30 +1,50 @@
 """The operator's directory of a cluster on separate hosts. Only its owner has access: it holds the CA's key.
 
     cluster.json    the plan
+    state.json      see `state`
     ca/             the CA, and the certificates that it has issued
     admin.toml      a client profile for the user root
     NAME.pyz        the bundle of each member
     prometheus/     a configuration with the scrape job, the alert rules, and its certificate
+    restore.kvsnap  the backup, until its restore is done
+    previous-software.json   what the hosts ran before the last upgrade
 
 The profile, the bundles and prometheus/ are generated from the plan and the CA after each change.
 """
 
+import asyncio
+import fcntl
 import json
+import os
+import shutil
 import time
-from collections.abc import Sequence
+import zipfile
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import cached_property
 from pathlib import Path
-from typing import Final
+from typing import IO, Any, Final, TypeVar
 
 import msgspec
 
-from kvcluster.production import bundle, wheel
-from kvcluster.production.plan import FORMAT, METRICS_USER, Plan, PlanError
+from kvcluster import limits
+from kvcluster.production import bundle, state, wheel
+from kvcluster.production.installer import manifest
+from kvcluster.production.plan import FORMAT, METRICS_USER, Member, Plan, PlanError, parse_settings
+from kvcluster.production.wheel import Software
 from kvstore.client import AsyncClient, Tls
+from kvstore.config import summary
+from kvstore.errors import KvError, LocalError
 from kvstore.model.auth import ROOT
+from kvstore.model.features import LEVEL
+from kvstore.model.results import ClusterView
 from kvstore.tls import authority
-from kvstore.util.atomic_file import write_atomically
+from kvstore.util.atomic_file import replacing, write_atomically
+
+T = TypeVar("T")
 
 PLAN_FILE: Final = "cluster.json"
+HOLD_SETTING: Final = "feature_level_max"
 
 _PROMETHEUS_CONFIG: Final = """\
 # Written by kv cluster. To use a Prometheus that you have already, copy kvstore-* next to its configuration, and add
@@ -59,6 +79,12 @@ class Directory:
         self.profile = path / "admin.toml"
         self.prometheus = path / "prometheus" / "prometheus.yml"
         self._ca = path / "ca"
+        self.ca_file = authority.paths(self._ca, "ca")[0]
+        self._backup = path / "restore.kvsnap"
+        self._state_file = path / "state.json"
+        self._previous_software_file = path / "previous-software.json"
+        self.state = _read_file(self._state_file, state.State, state.FORMAT) or state.State()
+        self.previous_software = _read_file(self._previous_software_file, Software, None)
 
     @classmethod
     def create(cls, path: Path, plan: Plan) -> "Directory":
@@ -75,58 +101,199 @@ class Directory:
     @classmethod
     def open(cls, path: Path) -> "Directory":
         """Load an existing directory. Raises PlanError."""
-        file = path / PLAN_FILE
+        plan = _read_file(path / PLAN_FILE, Plan, FORMAT)
+        if plan is None:
+            raise PlanError(
+                f"{path / PLAN_FILE} does not exist; give the directory of 'kv cluster init' with --dir. If it is "
+                "lost: kv cluster adopt HOST"
+            )
+        return cls(path, plan)
+
+    @contextmanager
+    def lock(self) -> Iterator[None]:
+        """Exclude other commands from the directory during the block. Raises PlanError."""
+        descriptor = os.open(self.path, os.O_RDONLY)
         try:
-            document = msgspec.json.decode(file.read_bytes(), type=dict)
-            if document.get("format") != FORMAT:
-                raise PlanError(f"{file} was written by a newer version of kvstore")
-            return cls(path, msgspec.convert(document, Plan))
-        except FileNotFoundError:
-            raise PlanError(f"{file} does not exist; give the directory of 'kv cluster init' with --dir") from None
-        except msgspec.DecodeError as error:
-            raise PlanError(f"{file} is damaged: {error}") from None
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise PlanError(f"another 'kv cluster' command is using {self.path}; wait until it ends") from None
+            yield
+        finally:
+            os.close(descriptor)
+
+    # -- what the hosts should run
+
+    @cached_property
+    def own_software(self) -> Software:
+        """The kvstore that runs this process."""
+        return Software.installed()
+
+    @property
+    def software(self) -> Software:
+        """The kvstore for the hosts."""
+        if self.state.upgrade == "rolled_back" and self.previous_software is not None:
+            return self.previous_software
+        return self.own_software
+
+    def node_settings(self, name: str) -> dict[str, Any]:
+        """A member's settings: those of the plan, adjusted for an upgrade or its rollback."""
+        settings, previous = self.plan.node_settings(name), self.previous_software
+        if previous is None or self.state.upgrade == "none":
+            return settings
+        if self.state.upgrade == "rolled_back":
+            return {key: value for key, value in settings.items() if key in previous.settings}
+        if previous.feature_level < (parse_settings(settings).feature_level_max or LEVEL):
+            settings[HOLD_SETTING] = str(previous.feature_level)
+        return settings
 
     def bundle(self, name: str) -> Path:
         """The path of a member's bundle."""
         return self.path / f"{name}{bundle.SUFFIX}"
 
-    def client(self, timeout_s: float) -> AsyncClient:
-        """Create a client that connects to this cluster as the user root."""
-        certificate, key = authority.paths(self._ca, f"client-{ROOT}")
-        tls = Tls(str(self._ca / "ca.pem"), str(certificate), str(key))
-        return AsyncClient(self.plan.endpoints(), tls=tls, timeout_s=timeout_s, sessions=False)
+    def bundled_version(self, name: str) -> str | None:
+        """The version of kvstore in a member's bundle; None if that is missing or damaged."""
+        try:
+            with zipfile.ZipFile(self.bundle(name)) as archive:
+                return manifest.version_of(json.loads(archive.read(manifest.MANIFEST_FILE))["wheel"])
+        except (FileNotFoundError, zipfile.BadZipFile):
+            return None
 
-    def write(self, *, renew_days: int | None = None, backup: Path | None = None) -> None:
-        """Save the plan, and regenerate the other files of the directory. Missing certificates are issued; if
-        `renew_days` is given, all certificates are reissued. `backup` is included in the bundles. Raises PlanError,
-        CertError, OSError.
+    # -- certificates
+
+    def authorities(self) -> list[authority.Certificate]:
+        """The trusted CAs. The first one issues the certificates."""
+        return _read_certificates(self.ca_file)
+
+    def certificate(self, name: str) -> authority.Certificate:
+        """A member's certificate."""
+        return _read_certificates(authority.paths(self._ca, f"node-{name}")[0])[0]
+
+    def trust(self, pem: str) -> None:
+        """Also trust these CAs."""
+        self._write_authorities([*self.authorities(), *authority.read_certificates(pem)])
+
+    def drop_old_authorities(self) -> None:
+        """Trust only the CA that issues the certificates."""
+        self._write_authorities(self.authorities()[:1])
+
+    def _write_authorities(self, authorities: Sequence[authority.Certificate]) -> None:
+        _write_file(self.ca_file, "".join(dict.fromkeys(each.pem for each in authorities)).encode(), 0o644)
+
+    # -- the running cluster
+
+    def client(self, timeout_s: float, endpoints: Sequence[str] = ()) -> AsyncClient:
+        """Create a client that connects to this cluster, or to some of its `endpoints`, as the user root."""
+        certificate, key = authority.paths(self._ca, f"client-{ROOT}")
+        tls = Tls(str(self.ca_file), str(certificate), str(key))
+        return AsyncClient(endpoints or self.plan.endpoints(), tls=tls, timeout_s=timeout_s, sessions=False)
+
+    def view(self, *names: str, wait_s: float = 0.0) -> ClusterView | None:
+        """The cluster as the most current of these members sees it, by default of all. None if none of them answers,
+        also when tried again for `wait_s`.
+        """
+        deadline_s = time.monotonic() + wait_s
+        while not (views := self._query(names, lambda client: client.cluster())) and time.monotonic() < deadline_s:
+            time.sleep(limits.POLL_S)
+        return max(views, key=lambda view: (view.leader is not None, view.commit_index), default=None)
+
+    def feature_level(self) -> int | None:
+        """The cluster's feature level; None without a quorum."""
+        answers = self._query((), lambda client: client.settings())
+        return max((int(each["feature_level"]) for each in answers), default=None)
+
+    def _query(self, names: Sequence[str], query: Callable[[AsyncClient], Awaitable[T]]) -> list[T]:
+        async def query_one(name: str) -> T | None:
+            try:
+                async with self.client(limits.PROBE_S_MAX, [self.plan.endpoint(name)]) as client:
+                    return await query(client)
+            except (KvError, LocalError):
+                return None
+
+        async def query_all() -> list[T]:
+            answers = await asyncio.gather(*map(query_one, names or self.plan.members))
+            return [each for each in answers if each is not None]
+
+        return asyncio.run(query_all())
+
+    # -- changes
+
+    def write(self, *, renew_days: int | None = None, keep_restore: bool = False) -> None:
+        """Save the plan and the state, and regenerate the other files of the directory. Missing certificates are
+        issued; if `renew_days` is given, all certificates are reissued. A backup stays in the bundles only with
+        `keep_restore`, so that no later change carries out a forgotten restore. Raises PlanError, CertError, OSError.
         """
         self.plan.check()
-        software = wheel.pack()
         self._issue_certificates(renew_days)
+        if not keep_restore:
+            self.state.restore = None
+        if self.previous_software is not None:
+            _write_file(self._previous_software_file, msgspec.json.encode(self.previous_software))
+        self.save_state()
         _write_file(self.plan_file, msgspec.json.format(msgspec.json.encode(self.plan)) + b"\n")
         for name in self.plan.members:
-            bundle.write(self.bundle(name), self.plan, name, self._ca, software, backup)
+            with replacing(self.bundle(name), mode=0o600) as file:
+                self.write_bundle(file, name)
+        if self.state.restore is None:
+            self._backup.unlink(missing_ok=True)
         self._write_profile()
         self._write_prometheus()
 
-    def prepare_restore(self, backup: Path, hosts: Sequence[str]) -> Path:
-        """Write bundles that start a new cluster from `backup`. The new cluster runs on `hosts`, or on the current
-        hosts if `hosts` is empty. The previous plan file is copied, and the path of that copy is returned.
+    def save_state(self) -> None:
+        """Save only the state."""
+        encoded = msgspec.json.encode(self.state, order="deterministic")
+        _write_file(self._state_file, msgspec.json.format(encoded) + b"\n")
+
+    def write_bundle(self, file: IO[bytes], name: str) -> None:
+        """Write a member's bundle to `file`. It does not contain the CA's key."""
+        member, settings = self.plan.members[name], self.node_settings(name)
+        certificate, key = authority.paths(self._ca, f"node-{name}")
+        files: dict[str, bytes | Path] = {
+            manifest.CA_FILE: self.ca_file,
+            manifest.CERTIFICATE_FILE: certificate,
+            manifest.KEY_FILE: key,
+            manifest.TOKEN_FILE: f"{self.plan.token}\n".encode(),
+        }
+        needs_backup = member.origin == "restore" and member.data_id not in self.state.installed
+        restore = self.state.restore if needs_backup else None
+        if restore is not None:
+            client = authority.paths(self._ca, f"client-{METRICS_USER}")
+            files[manifest.METRICS_CLIENT_FILE] = b"".join(path.read_bytes() for path in client)
+            files[manifest.BACKUP_FILE] = self._backup
+        description = manifest.Manifest(
+            name=name,
+            origin=member.origin,
+            data_id=member.data_id,
+            wheel=self.software.wheel.name,
+            extras=["auth", "lua"] if "listen_redis" in settings else ["auth"],
+            settings=settings,
+            written_s=time.time(),
+            restore=restore,
+        )
+        bundle.write(file, description, self.software, files)
+
+    def prepare_restore(self, backup: Path, last_index: int, hosts: Sequence[str]) -> Path:
+        """Write bundles that start a new cluster from `backup`, which ends at the log entry `last_index`. The new
+        cluster runs on `hosts`, or on the current hosts if `hosts` is empty. The previous plan file is copied, and the
+        path of that copy is returned.
         """
         former = self.plan.members
         self.plan.start_from_backup(hosts)
         self.plan.check()
         copy = self.path / f"cluster-until-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}.json"
         _write_file(copy, self.plan_file.read_bytes())
+        with backup.open("rb") as source, replacing(self._backup, mode=0o600) as target:
+            shutil.copyfileobj(source, target)
         for name, member in former.items():
             if name not in self.plan.members or self.plan.members[name].host != member.host:
-                self.remove_files(name)
-        self.write(backup=backup)
+                self.retire(name, member)
+        self.state.restore = manifest.Restore(time.time(), last_index, summary.digest(self.plan.token))
+        self.write(keep_restore=True)
         return copy
 
-    def remove_files(self, name: str) -> None:
-        """Delete the bundle and the certificate of a former member."""
+    def retire(self, name: str, member: Member) -> None:
+        """Delete the bundle and the certificate of a former member, and note that it is to be uninstalled."""
+        self.state.former_members.append(state.FormerMember(name, member.host, member.data_id))
         for path in (self.bundle(name), *authority.paths(self._ca, f"node-{name}")):
             path.unlink(missing_ok=True)
 
@@ -155,7 +322,7 @@ class Directory:
         for name, source in (
             ("kvstore-alerts.yml", wheel.DEPLOY_DIR / "prometheus" / "alerts.yml"),
             ("kvstore-dashboard.json", wheel.DEPLOY_DIR / "grafana" / "kvstore.json"),
-            ("kvstore-ca.pem", self._ca / "ca.pem"),
+            ("kvstore-ca.pem", self.ca_file),
             ("kvstore-client.pem", certificate),
         ):
             _write_file(folder / name, source.read_bytes(), 0o644)
@@ -164,6 +331,26 @@ class Directory:
         _write_file(folder / "kvstore-targets.json", json.dumps(targets).encode() + b"\n", 0o644)
         if not self.prometheus.exists():  # the operator adds an Alertmanager to it
             _write_file(self.prometheus, _PROMETHEUS_CONFIG.encode(), 0o644)
+
+
+def _read_file(path: Path, kind: type[T], known_format: int | None) -> T | None:
+    """Read a JSON file of the directory; None if it does not exist. Raises PlanError."""
+    try:
+        document = msgspec.json.decode(path.read_bytes(), type=dict)
+        if document.get("format") != known_format:
+            raise PlanError(f"{path} was written by a newer version of kvstore")
+        return msgspec.convert(document, kind)
+    except FileNotFoundError:
+        return None
+    except msgspec.DecodeError as error:
+        raise PlanError(f"{path} is damaged: {error}") from None
+
+
+def _read_certificates(path: Path) -> list[authority.Certificate]:
+    certificates = authority.read_certificates(path.read_text(errors="replace"))
+    if not certificates:
+        raise PlanError(f"{path} is damaged: it has no certificate")
+    return certificates
 
 
 def _write_file(path: Path, content: bytes, mode: int = 0o600) -> None:

@@ -28,10 +28,10 @@ async def remove(directory: Directory, client: AsyncClient, name: str, *, force:
     """Remove a member. Returns the number of writes at level ONE that are lost with the member, or None if that is
     unknown.
     """
-    directory.plan.member(name)
+    former = directory.plan.member(name)
     lost = await _remove_from_cluster(client, name, force=force)
     del directory.plan.members[name]
-    directory.remove_files(name)
+    directory.retire(name, former)
     directory.write()
     return lost
 
@@ -49,7 +49,7 @@ async def replace(directory: Directory, client: AsyncClient, old: str, member_sp
     plan.check()
     if any(member.name == old and member.reachable for member in (await client.cluster()).members):
         raise MembershipRefused(
-            f"{old} is running. To move it without losing redundancy: kv cluster add HOST, install that bundle, then "
+            f"{old} is running. To move it without losing redundancy: kv cluster add HOST, kv cluster apply, then "
             f"kv cluster remove {old}"
         )
     if name == old and await _accepts_connections(address):
@@ -57,7 +57,7 @@ async def replace(directory: Directory, client: AsyncClient, old: str, member_sp
         raise MembershipRefused(f"a node still runs at {address}; stop it there: systemctl disable --now kvstore@{old}")
     await _remove_from_cluster(client, old, force=True)
     await _add_to_cluster(directory, client, name)
-    directory.remove_files(old)
+    directory.retire(old, former)
     directory.write()
     return name
 

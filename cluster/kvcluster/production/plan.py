@@ -10,20 +10,23 @@ from typing import Any, ClassVar, Final, Literal
 
 import msgspec
 
+from kvcluster.production.installer.guards import WRITTEN_PATH_SETTINGS, path_problem
 from kvstore import limits
-from kvstore.config import SETTINGS, Address, ConfigError, load, parse_address, parse_name
+from kvstore.config import SETTINGS, Address, ConfigError, ServerConfig, load, parse_address, parse_name
 from kvstore.errors import LocalError
 from kvstore.model.auth import ROOT
+from kvstore.node.recovery.lineage import token_digest
 
 FORMAT: Final = 1
 DEFAULT_PORTS: Final = {"http": 8480, "peer": 8481, "redis": 6379, "etcd": 2379}
 METRICS_USER: Final = "prometheus"
+AUDIT_LOG_OFF: Final = "off"
 
 Origin = Literal["first", "join", "restore"]
 
-_LISTEN_SETTINGS: Final = {"http": "listen", "peer": "listen_peer", "redis": "listen_redis", "etcd": "listen_etcd"}
+LISTEN_SETTINGS: Final = {"http": "listen", "peer": "listen_peer", "redis": "listen_redis", "etcd": "listen_etcd"}
 # The plan or the installer decides these.
-_RESERVED_SETTINGS: Final = (
+RESERVED_SETTINGS: Final = (
     *("name", "data_dir", "peers", "join", "join_token_file", "advertise", "advertise_peer", "initial_users"),
     *("cluster_token", "cluster_token_file", "tls_cert", "tls_key", "tls_ca", "auth_required"),
 )
@@ -43,7 +46,7 @@ def _random_id() -> str:
 class Member(msgspec.Struct, forbid_unknown_fields=True):
     """One cluster member, as the plan describes it.
 
-    `origin`: whether it founds the cluster, joins it, or is restored from a backup.
+    `origin`: whether it founds the cluster, joins it, or has existing data: restored from a backup, or adopted.
     `data_id`: identifies its data directory, so that the installer does not confuse it with the directory of an earlier
         member of the same name.
     `settings`: node settings for this member only, which override those of the plan.
@@ -70,9 +73,13 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
         """The address at which other machines reach the member `name` with `protocol`."""
         return Address(self.members[name].host, self.ports[protocol])
 
+    def endpoint(self, name: str) -> str:
+        """The HTTP API URL of a member."""
+        return f"https://{self.address(name, 'http')}"
+
     def endpoints(self, *, without: str = "") -> list[str]:
         """The HTTP API URLs of all members, except the member named by `without`."""
-        return [f"https://{self.address(name, 'http')}" for name in self.members if name != without]
+        return [self.endpoint(name) for name in self.members if name != without]
 
     def add(self, member_spec: str, origin: Origin) -> str:
         """Add a member to the plan, and return its name. `member_spec` is HOST or NAME=HOST. Raises PlanError."""
@@ -128,10 +135,10 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
             if name not in known:
                 similar = difflib.get_close_matches(name, known, n=1)
                 raise PlanError(f"no such setting: {name}" + (f". Did you mean {similar[0]}?" if similar else ""))
-            if name in _RESERVED_SETTINGS:
+            if name in RESERVED_SETTINGS:
                 raise PlanError(f"{name} cannot be set: kv cluster and the installer decide it")
-            if value and known[name].kind in _PATH_SETTING_KINDS and not value.startswith("/"):
-                raise PlanError(f"{name}: {value!r} is not an absolute path on the hosts")
+            if value and known[name].kind in _PATH_SETTING_KINDS and (name, value) != ("audit_log", AUDIT_LOG_OFF):
+                _check_path(name, value)
             settings = self.member(member).settings if member else self.settings
             if value:
                 settings[name] = value
@@ -140,36 +147,50 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
 
     def start_from_backup(self, hosts: Sequence[str]) -> None:
         """Change this plan so that it describes a new cluster, in which every member is restored from the same backup.
-        The members run on `hosts`, or on the current hosts if `hosts` is empty.
+        The members run on `hosts`, or on the current hosts if `hosts` is empty. They fence the former members.
         """
+        self._extend_setting("fence_tokens", [token_digest(self.token)], limits.FENCE_TOKENS_MAX)
         former, self.members, self.token = self.members, {}, _random_id()
         for member_spec in hosts or [f"{name}={member.host}" for name, member in former.items()]:
             name = self.add(member_spec, "restore")
             if name in former and former[name].host == self.members[name].host:
                 self.members[name].settings = former[name].settings
+        kept = {member.host for member in self.members.values()}
+        dropped = {
+            name: Address(each.host, self.ports["peer"]) for name, each in former.items() if each.host not in kept
+        }
+        self._extend_setting("fence_peers", [f"{name}={peer}" for name, peer in dropped.items()], limits.PEERS_MAX)
+
+    def _extend_setting(self, name: str, values: Sequence[str], count_max: int) -> None:
+        """Append to a comma-separated setting, and keep its newest values."""
+        earlier = [each for each in self.settings.get(name, "").split(",") if each and each not in values]
+        self.change_settings([f"{name}={','.join([*earlier, *values][-count_max:])}"])
 
     def node_settings(self, name: str) -> dict[str, Any]:
         """The [serve] table of a member's configuration file, without the paths that the installer adds."""
         member = self.members[name]
         settings: dict[str, Any] = {"name": name}
         for protocol, port in self.ports.items():
-            settings[_LISTEN_SETTINGS[protocol]] = str(Address(_listen_host(member.host), port))
+            settings[LISTEN_SETTINGS[protocol]] = str(Address(_listen_host(member.host), port))
         settings["advertise"] = str(self.address(name, "http"))
         settings["peers"] = [f"{each}={self.address(each, 'peer')}" for each in self.members]
         if member.origin == "join":
             settings["join"] = ",".join(self.endpoints(without=name))
         settings |= {"auth_required": True, "initial_users": [METRICS_USER], "metrics_private": True}
-        return settings | self.settings | member.settings
+        settings |= {"audit_log": f"/var/log/kvstore/{name}/audit.log", "backup_keep_daily": "7"}
+        settings |= self.settings | member.settings
+        if settings["audit_log"] == AUDIT_LOG_OFF:
+            del settings["audit_log"]
+        return settings
 
     def check(self) -> None:
         """Raises PlanError unless every node would accept its settings."""
         for name in self.members:
-            files = dict.fromkeys(("tls_cert", "tls_key", "tls_ca"), "/")
             try:
-                config = load(self.node_settings(name) | files)
+                config = parse_settings(self.node_settings(name))
             except ConfigError as error:
                 raise PlanError(f"{name}: {error}") from None
-            for protocol, setting in _LISTEN_SETTINGS.items():
+            for protocol, setting in LISTEN_SETTINGS.items():
                 address = getattr(config, setting)
                 if address is not None and protocol in self.ports and address.port != self.ports[protocol]:
                     raise PlanError(f"{name}: {setting} must have the port {self.ports[protocol]}, as on all members")
@@ -189,6 +210,18 @@ def new_plan(
     plan.change_settings(settings)
     plan.check()
     return plan
+
+
+def parse_settings(settings: dict[str, Any]) -> ServerConfig:
+    """Parse a member's settings, without reading the files of its host. Raises ConfigError."""
+    return load(settings | dict.fromkeys(("tls_cert", "tls_key", "tls_ca"), "/"))
+
+
+def _check_path(setting: str, path: str) -> None:
+    if not path.startswith("/"):
+        raise PlanError(f"{setting}: {path!r} is not an absolute path on the hosts")
+    if setting in WRITTEN_PATH_SETTINGS and (problem := path_problem(setting, path)):
+        raise PlanError(problem)
 
 
 def _ip_version(host: str) -> int | None:

@@ -7,12 +7,18 @@ import hashlib
 import importlib.metadata
 import importlib.util
 import io
+import re
 import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import msgspec
+
+from kvcluster.production.installer.manifest import version_of
 from kvcluster.production.plan import PlanError
+from kvstore.config import SETTINGS
+from kvstore.model.features import LEVEL
 
 PACKAGES: Final = ("kvstore", "kvcli", "kvcluster", "kvfleet", "kvjepsen")
 
@@ -28,6 +34,37 @@ class Wheel(NamedTuple):
 
     name: str
     content: bytes
+
+
+class Software(msgspec.Struct, frozen=True):
+    """A version of kvstore, with the highest feature level and the node settings that it knows."""
+
+    wheel: Wheel
+    feature_level: int
+    settings: list[str]
+
+    @classmethod
+    def installed(cls) -> "Software":
+        """The version that runs this process. Raises PlanError."""
+        return cls(pack(), LEVEL, [setting.name for setting in SETTINGS])
+
+    @property
+    def digest(self) -> str:
+        """Distinguishes builds, also those with the same version number."""
+        return hashlib.sha256(self.wheel.content).hexdigest()
+
+    @property
+    def order(self) -> tuple[int, ...]:
+        """Sorts older versions first."""
+        return (self.feature_level, *map(int, re.findall(r"\d+", version_of(self.wheel.name))[:3]))
+
+    def deploy_file(self, path: str) -> bytes:
+        """This version's copy of a file in DEPLOY_DIR."""
+        with zipfile.ZipFile(io.BytesIO(self.wheel.content)) as archive:
+            return archive.read(f"kvcluster/deploy/{path}")
+
+    def __str__(self) -> str:
+        return f"kvstore {version_of(self.wheel.name)} (feature level {self.feature_level})"
 
 
 def pack() -> Wheel:

@@ -1,18 +1,18 @@
-"""The production guide and the runbooks work on empty Debian hosts with systemd, watched by Prometheus."""
+"""The production guide and the runbooks work on empty Debian hosts with systemd and sshd, watched by Prometheus.
+
+Wherever a page runs `kv cluster apply`, it is killed at each of its steps and repeated.
+"""
 
 import json
-import shutil
+import re
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.alerts.rules import load_rules
-from tests.support.cluster import namespaces
 from tests.support.pages import blocks
-from tests.support.programs import systemd
-from tests.support.programs.empty_hosts import Site, fill_index, site
+from tests.support.programs.empty_hosts import APPLY, Site, site
 from tests.support.steady import wait_for
 
 
@@ -20,26 +20,14 @@ def commands(page: str) -> list[str]:
     return [block.text for block in blocks(f"docs/{page}.md")]
 
 
-SET_UP, APPLICATION, SETTING = commands("start/production")
+SET_UP, WATCH, APPLICATION, SETTING = commands("start/production")
 DOCTOR_COMMAND = "kv doctor --production"
 SHOP_PROFILE_VARIABLE = "KV_CONFIG=shop-credentials/client.toml"
 
 
-def test_production_setup_takes_eleven_plain_commands() -> None:
-    assert len(SET_UP.splitlines()) == 11
+def test_production_setup_takes_five_plain_commands() -> None:
+    assert len(SET_UP.splitlines()) == 5
     assert not set(SET_UP) & set(";&|<>(")
-
-
-@pytest.fixture
-def hosts(tmp_path: Path) -> Iterator[Site]:
-    if why := systemd.skip_reason() or namespaces.skip_reason():
-        pytest.skip(why)
-    if not all(shutil.which(program, path="/usr/bin") for program in ("prometheus", "curl")):
-        pytest.skip("needs prometheus and curl: cluster/install-extras.sh")
-    if why := fill_index(tmp_path):
-        pytest.skip(f"needs Debian's Python with venv, and a package index: {why}")
-    with site(tmp_path, ["kv1", "kv2", "kv3", "kv4", "kv5"]) as running:
-        yield running
 
 
 def prometheus(hosts: Site, path: str) -> dict:
@@ -52,10 +40,6 @@ def scraped_hosts(hosts: Site) -> set[str]:
     time.sleep(0.5)  # each poll starts processes
     targets = prometheus(hosts, "targets").get("activeTargets", [])
     return {target["labels"]["instance"].partition(":")[0] for target in targets if target["health"] == "up"}
-
-
-def node_pid(hosts: Site, name: str) -> str:
-    return hosts.hosts[name].shell(f"systemctl show --property=MainPID --value kvstore@{name}")
 
 
 def certificate_of(hosts: Site, name: str) -> str:
@@ -73,7 +57,8 @@ def wait_until_healthy(hosts: Site) -> None:
 def run_and_wait_until_healthy(hosts: Site, block: str) -> list[str]:
     """Run a code block that ends with `kv doctor`, and repeat that command until the cluster is healthy."""
     assert block.endswith(f"{DOCTOR_COMMAND}\n")
-    printed = hosts.type(block.removesuffix(f"{DOCTOR_COMMAND}\n"))
+    run = hosts.type_with_interruptions if APPLY in block else hosts.type
+    printed = run(block.removesuffix(f"{DOCTOR_COMMAND}\n"))
     wait_until_healthy(hosts)
     return printed
 
@@ -84,16 +69,13 @@ def stop(hosts: Site, *names: str) -> None:
 
 
 def set_up(hosts: Site) -> None:
-    # The runbooks read the log of kv2, and fill its disk.
-    hosts.hosts["kv2"].shell("systemctl start systemd-journald")
+    # A runbook fills the disk of kv2.
     hosts.hosts["kv2"].shell("mkdir -p /var/lib/kvstore; mount -t tmpfs -o size=4g,mode=755 tmpfs /var/lib/kvstore")
     kv1 = hosts.hosts["kv1"]
-    printed = hosts.type(SET_UP)
-    assert "waits for kv2, kv3" in printed[3]
-    assert printed[7].endswith("kv3 is ready\n")
-    assert printed[9].splitlines()[-1].startswith("fine")
+    assert run_and_wait_until_healthy(hosts, SET_UP)[-1].endswith("ready: kv1, kv2, kv3\n")
+    hosts.type(WATCH)
     assert kv1.shell("getent hosts kv1").split() == ["127.0.1.1", "kv1"]
-    assert kv1.shell(f"stat -c %U /proc/{node_pid(hosts, 'kv1')}") == "kvstore\n"
+    assert kv1.shell(f"stat -c %U /proc/{hosts.node_pid('kv1')}") == "kvstore\n"
     assert kv1.shell("systemctl is-enabled kvstore@kv1") == "enabled\n"
     wait_for(lambda: ".kvsnap\n" in kv1.shell("ls /var/backups/kvstore"))
     for path in ("v1/kv/a", "metrics"):
@@ -102,6 +84,8 @@ def set_up(hosts: Site) -> None:
 
     assert hosts.type(APPLICATION)[2] == "locked\n"
     hosts.type(f"{SHOP_PROFILE_VARIABLE} kv put other/color red", code=6)
+    search = "grep -l other/color /var/log/kvstore/*/audit.log || true"
+    wait_for(lambda: any(hosts.hosts[name].shell(search) for name in ("kv1", "kv2", "kv3")))
     wait_for(lambda: scraped_hosts(hosts) == {"kv1", "kv2", "kv3"})
     assert sum(len(group["rules"]) for group in prometheus(hosts, "rules")["groups"]) == len(load_rules())
     led = 'query?query=sum(kv_raft_has_leader%7Bjob="kvstore"%7D)'  # as the rules select it
@@ -109,21 +93,22 @@ def set_up(hosts: Site) -> None:
 
 
 def change_setting(hosts: Site) -> None:
-    assert "restart kvstore@kv1" in hosts.type(SETTING)[2]
+    closed = hosts.run(f"kv cluster set listen=127.0.0.1:8480; {APPLY}", code=4)
+    assert closed.count("restart kvstore@") == closed.count("no longer answers") == closed.count("Rolled back") == 1
+    hosts.run("kv cluster set listen=")
+    change, apply = SETTING.splitlines()
+    hosts.run(change)
+    assert "backup_every_s is the default, not 900" in hosts.run(DOCTOR_COMMAND, code=1)
+    hosts.type_with_interruptions(apply)
     wait_for(lambda: ".kvsnap\n" in hosts.hosts["kv1"].shell("ls /mnt/backups"))
 
 
-def upgrade(hosts: Site) -> None:
-    (block,) = commands("operations/upgrades")
-    assert hosts.type(block)[-1].endswith("kv1 is ready\n")
-
-
 def renew_certificates(hosts: Site) -> None:
-    assert hosts.type("ssh -t kv1 sudo python3 kv1.pyz") == ["kv1 is ready\n"]
-    process, certificate = node_pid(hosts, "kv1"), certificate_of(hosts, "kv1")
+    assert hosts.run(APPLY).count("is up to date") == 3
+    process, certificate = hosts.node_pid("kv1"), certificate_of(hosts, "kv1")
     run_and_wait_until_healthy(hosts, *commands("runbooks/expired-certificates"))
     assert certificate_of(hosts, "kv1") != certificate
-    assert node_pid(hosts, "kv1") == process
+    assert hosts.node_pid("kv1") == process
 
 
 def restart_node(hosts: Site) -> None:
@@ -153,26 +138,48 @@ def free_store_space(hosts: Site) -> None:
     usage, deleted = hosts.type(delete)
     assert "junk/" in usage
     assert "1 key removed" in deleted
-    assert "restart kvstore@kv1" in hosts.type(raise_bound)[-1]
+    assert sorted(re.findall(r"restart kvstore@(\w+)", hosts.type(raise_bound)[-1])) == ["kv1", "kv2", "kv3"]
 
 
 def add_and_remove_member(hosts: Site) -> None:
     add, remove = commands("operations/members")
-    hosts.type(add)
-    wait_for(lambda: "4 of 4 voters reachable" in hosts.type(DOCTOR_COMMAND, code=None)[0])
-    hosts.type(remove)
+    process = hosts.node_pid("kv1")
+    wrong_host = "scp kv-production/kv1.pyz kv4:; ssh kv4 'sudo python3 kv1.pyz; rm kv1.pyz'"
+    change, rest = add.split("\n", 1)
+    assert "but this host is kv4" in hosts.run(f"{change}; {wrong_host}")
+    hosts.type_with_interruptions(rest)
+    wait_for(lambda: "4 of 4 voters reachable" in hosts.run(DOCTOR_COMMAND, code=None))
+    hosts.type_with_interruptions(remove)
     wait_until_healthy(hosts)
-    hosts.hosts["kv4"].shell("rm -r /var/lib/kvstore/kv4")
+    assert hosts.node_pid("kv1") == process
+    assert (
+        hosts.hosts["kv4"].shell("test ! -e /opt/kvstore; find /etc/kvstore /var/lib/kvstore -name kv4")
+        == "/var/lib/kvstore/kv4\n"
+    )
+
+
+def rebuild_directory(hosts: Site) -> None:
+    adopt, replace_ca = commands("runbooks/lost-directory")
+    process = hosts.node_pid("kv1")
+    hosts.run("mv kv-production lost")
+    hosts.type(adopt)
+    assert hosts.run(f"{SHOP_PROFILE_VARIABLE} kv get shop/color") == "red"
+    hosts.run("cp kv-production/ca/ca.pem shop-credentials/")
+    run_and_wait_until_healthy(hosts, replace_ca)
+    assert hosts.run(f"{SHOP_PROFILE_VARIABLE} kv get shop/color") == "red"
+    hosts.run("! KV_CONFIG=lost/admin.toml kv get shop/color --cacert kv-production/ca/ca.pem")
+    assert hosts.node_pid("kv1") == process
 
 
 def restore_backup(hosts: Site) -> None:
-    hosts.type(*commands("operations/backups"))
+    hosts.type(commands("operations/backups")[0])
     hosts.type("kv delete --prefix shop/")
     (block,) = commands("runbooks/restore")
-    restore, copy, install, *rest = block.splitlines(keepends=True)
-    hosts.type(restore + copy)
-    assert "Nothing was changed" in hosts.type(install.removesuffix(" --replace-data\n"), code=4)[0]
-    run_and_wait_until_healthy(hosts, "".join([install, *rest]))
+    restore, rest = block.split("\n", 1)
+    hosts.run(restore)
+    assert "the restore has not been installed" in hosts.run(DOCTOR_COMMAND, code=1)
+    run_and_wait_until_healthy(hosts, rest)
+    hosts.run("test ! -e kv-production/restore.kvsnap")
     assert hosts.type(f"{SHOP_PROFILE_VARIABLE} kv get shop/color") == ["red"]
     assert "kv1.replaced-" in hosts.hosts["kv1"].shell("ls /var/lib/kvstore")
 
@@ -191,6 +198,7 @@ def replace_disk_and_host(hosts: Site) -> None:
     stop(hosts, "kv2")
     hosts.hosts["kv2"].shell("rm -r /var/lib/kvstore/kv2")
     wait_for(lambda: "2 of 3 voters reachable" in hosts.type(DOCTOR_COMMAND, code=None)[0])
+    assert "its data is missing" in hosts.run(APPLY, code=4)
     run_and_wait_until_healthy(hosts, same_host)
     hosts.hosts["kv2"].destroy()
     hosts.type("kv --timeout 60 put shop/size large")
@@ -200,34 +208,41 @@ def replace_disk_and_host(hosts: Site) -> None:
 
 
 def replace_majority(hosts: Site) -> None:
-    hosts.hosts["kv3"].destroy()
+    hosts.hosts["kv3"].shell("systemctl stop kvstore@kv3 test-sshd")
     stop(hosts, "kv4")
     run_and_wait_until_healthy(hosts, commands("runbooks/majority-lost")[1])
     assert hosts.type(f"{SHOP_PROFILE_VARIABLE} kv get shop/size") == ["large"]
-    files = "kv-production/prometheus/kvstore"
-    as_prometheus = f"--cacert {files}-ca.pem --cert {files}-client.pem --key {files}-client-key.pem"
-    assert "kv_raft_has_leader 1" in hosts.type(f"curl -sf {as_prometheus} https://kv4:8480/metrics")[0]
+    assert "kv_raft_has_leader 1" in hosts.get("kv4", "metrics")
+    hosts.hosts["kv3"].shell("systemctl start kvstore@kv3")  # the lost host is back
+    wait_for(lambda: "fenced" in hosts.hosts["kv3"].shell("systemctl status kvstore@kv3 --lines=0"))
+    for name in ("kv1", "kv4", "kv5"):
+        assert (
+            hosts.hosts[name].shell("find ~ops /tmp /var/tmp /var/lib/kvstore -name '*.pyz' -o -name 'backup.kvsnap'")
+            == ""
+        )
 
 
 # Each step starts from the cluster that the one before it leaves: installing a cluster takes minutes.
-STEPS = (
-    set_up,
+LOSSLESS_STEPS = (
     change_setting,
-    upgrade,
     renew_certificates,
     restart_node,
     free_disk_space,
     free_store_space,
     add_and_remove_member,
-    restore_backup,
     bring_majority_back,
     replace_disk_and_host,
-    replace_majority,
+    rebuild_directory,
 )
 
 
 @pytest.mark.long
 @pytest.mark.root
-def test_a_cluster_is_set_up_and_taken_through_every_runbook(hosts: Site) -> None:
-    for step in STEPS:
-        step(hosts)
+def test_a_cluster_is_set_up_and_taken_through_every_runbook(tmp_path: Path) -> None:
+    with site(tmp_path, ["kv1", "kv2", "kv3", "kv4", "kv5"]) as hosts:
+        set_up(hosts)
+        restore_backup(hosts)
+        with hosts.writer():
+            for step in LOSSLESS_STEPS:
+                step(hosts)
+        replace_majority(hosts)

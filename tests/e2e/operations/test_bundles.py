@@ -5,6 +5,7 @@ tests/e2e/manual/test_production_pages.py has the same with systemd, on separate
 """
 
 import shlex
+import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import suppress
@@ -34,7 +35,7 @@ class InstalledNodes:
         printed = self.kv("cluster", "install", f"kv-production/{name}.pyz", "--root", name, *flags)
         with Path(f"{name}.log").open("ab") as log:
             command = shlex.split(printed.splitlines()[-1])
-            self.running[name] = subprocess.Popen(command, env=environment() | STEADY, stderr=log)
+            self.running[name] = subprocess.Popen(command, env=environment(), stderr=log)
 
     def kill(self, *names: str) -> None:
         for name in names:
@@ -59,6 +60,7 @@ def nodes(
     ports = dict(zip(("http", "peer", "redis"), reserved_ports(3, tmp_path), strict=True))
     nodes = InstalledNodes(Kv([], monkeypatch, capfdbinary), ports)
     flags = [f"--port={protocol}={port}" for protocol, port in ports.items()]
+    flags += [f"--set={variable.removeprefix('KV_').lower()}={value}" for variable, value in STEADY.items()]
     nodes.kv("cluster", "init", "127.0.0.1", "127.0.0.2", "127.0.0.3", *flags, "--set", "n1:workers=1")
     monkeypatch.setenv("KV_CONFIG", str(tmp_path / "kv-production" / "admin.toml"))
     try:
@@ -95,6 +97,11 @@ def test_members_are_added_removed_and_replaced_and_a_survivor_is_restored(nodes
         nodes.install(name, "--replace-data")
     nodes.wait_until_healthy()
     assert kv("get", "color") == "blue"
+
+    nodes.kill("n5", "n6")
+    shutil.rmtree("n5")  # the whole host, so only the survivor shows that the backup has been used
+    kv("cluster", "install", "kv-production/n5.pyz", "--root", "n5", code=4)
+    assert b"n3 has newer data" in kv.output[-1]
 
 
 def test_the_ca_is_replaced_while_the_nodes_run(nodes: InstalledNodes, tmp_path: Path) -> None:

@@ -14,10 +14,14 @@ from pathlib import Path
 import pytest
 
 from kvcli.help.shapes import ELSEWHERE
+from kvcluster import limits
 from kvcluster.production import wheel
+from kvcluster.production.installer.probe import Probe
 from kvcluster.production.plan import PlanError, new_plan
 from kvstore.config import load
 from kvstore.node.recovery.directory import lock_directory
+from kvstore.node.recovery.lineage import token_digest
+from kvstore.tls import authority
 from tests.support.cli.json_shapes import shape_of
 from tests.support.cli.kv_command import Kv
 from tests.support.commands import ROOT
@@ -31,6 +35,7 @@ def kv(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfdbinary: pytest.Capt
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("KV_CONFIG", raising=False)
     monkeypatch.setattr(wheel, "pack", cached_pack)
+    monkeypatch.setattr(Probe, "metrics", lambda *_: "")  # these hosts do not exist
     command = Kv(["https://kv1:8480"], monkeypatch, capfdbinary)
     prepared = command.json("cluster", "init", "kv1", "kv2.example", "far=192.0.2.3", "--redis")
     assert shape_of(prepared) == ELSEWHERE["cluster init"]
@@ -68,6 +73,7 @@ def test_installed_node_has_tls_auth_backups_and_peers(kv: Kv) -> None:
         32,
     )
     assert Path(config.backup_dir).is_dir()
+    assert (config.backup_keep_daily, Path(config.audit_log).parent.is_dir()) == (7, True)
     assert {name: str(address) for name, address in config.peers.items()} == {
         "far": "192.0.2.3:8481",
         "kv2": "kv2.example:8481",
@@ -83,7 +89,7 @@ def test_a_dry_run_and_a_second_run_change_nothing(kv: Kv) -> None:
     assert not Path("host").exists()
     assert install(kv) == planned.replace("would ", "")
     before = files_below("host")
-    assert install(kv).startswith("start the node")
+    assert "is installed already\nstart the node" in install(kv)
     assert files_below("host") == before
 
 
@@ -92,7 +98,9 @@ def test_renew_and_set_commands_change_only_their_own_files(kv: Kv) -> None:
         before = files_below("host")
         kv("cluster", *command)
         install(kv)
-        return {path.name for path, content in files_below("host").items() if before[path] != content}
+        return {path.name for path, content in files_below("host").items() if before[path] != content} - {
+            "installed.json"
+        }
 
     install(kv)
     assert changed_by("renew") == {"node.pem", "node-key.pem"}
@@ -106,13 +114,14 @@ def test_replacing_data_needs_the_flag_and_a_stopped_node(kv: Kv) -> None:
     data.mkdir(parents=True)
     (data / "identity.json").write_text("of another cluster")
     install(kv, code=4)
+    assert b"EMPTY cluster" in kv.output[-1]
     with lock_directory(str(data)):
         install(kv, "--replace-data", code=4)
     assert not Path("host/etc").exists()
     install(kv, "--replace-data")
     (aside,) = data.parent.glob("kv1.replaced-*")
     assert (aside / "identity.json").read_text() == "of another cluster"
-    assert install(kv, "--replace-data").startswith("start the node")
+    assert "nothing is replaced" in install(kv, "--replace-data")
 
 
 def test_restore_installs_once_and_can_be_undone(kv: Kv) -> None:
@@ -122,7 +131,14 @@ def test_restore_installs_once_and_can_be_undone(kv: Kv) -> None:
     assert "restore the bundle's backup" in install(kv, "--replace-data", "--root", "other")
     identity = json.loads(Path("other/var/lib/kvstore/kv1/identity.json").read_text())
     assert [member[0] for member in identity["configuration"][1]] == ["kv1", "kv5", "kv6"]
-    assert install(kv, "--replace-data", "--root", "other").startswith("start the node")
+    assert "nothing is replaced or restored" in install(kv, "--replace-data", "--root", "other")
+    config = load(path="other/etc/kvstore/kv1/kvstore.toml")
+    assert config.fence_tokens == (token_digest(load(path="host/etc/kvstore/kv1/kvstore.toml").cluster_token),)
+    assert [name for name, _ in config.fence_peers] == ["kv2", "far"]
+
+    shutil.rmtree("other/var/lib/kvstore")
+    install(kv, "--replace-data", "--force", "--root", "other", code=4)
+    assert b"its data is missing" in kv.output[-1]
 
     next(Path("kv-production").glob("cluster-until-*.json")).rename("kv-production/cluster.json")
     kv("cluster", "renew")
@@ -137,6 +153,53 @@ def test_bundle_missing_its_backup_does_not_replace_data(kv: Kv) -> None:
     install(kv, "--replace-data", code=4)
     assert b"kv cluster restore BACKUP" in kv.output[-1]
     assert files_below("host") == before
+
+
+def test_a_forgotten_restore_expires(kv: Kv, monkeypatch: pytest.MonkeyPatch) -> None:
+    kv("cluster", "restore", str(BACKUP))
+    monkeypatch.setattr(limits, "RESTORE_AGE_S_MAX", -1)
+    install(kv, code=4)
+    assert b"has expired" in kv.output[-1]
+
+
+def test_an_older_bundle_needs_force(kv: Kv) -> None:
+    shutil.copy("kv-production/kv1.pyz", "old.pyz")
+    kv("cluster", "set", "audit_log=off")
+    install(kv)
+    assert not load(path="host/etc/kvstore/kv1/kvstore.toml").audit_log
+    kv("cluster", "install", "old.pyz", "--root", "host", code=4)
+    assert b"is older than the installed one" in kv.output[-1]
+    kv("cluster", "install", "old.pyz", "--root", "host", "--force")
+
+
+def test_a_bundle_of_format_1_installs(kv: Kv) -> None:
+    with zipfile.ZipFile("kv-production/kv1.pyz") as new, zipfile.ZipFile("old.pyz", "w") as old:
+        files = {name: new.read(name) for name in new.namelist()}
+        manifest = json.loads(files["manifest.json"]) | {"format": 1}
+        del manifest["written_s"], manifest["restore"]
+        for name, content in (files | {"manifest.json": json.dumps(manifest)}).items():
+            old.writestr(name, content)
+    assert "start a new, empty cluster" in kv("cluster", "install", "old.pyz", "--root", "host")
+
+
+def test_a_host_takes_another_member_only_after_uninstalling(kv: Kv) -> None:
+    kv("cluster", "install", "kv-production/kv2.pyz", "--root", "host")
+    Path("host/etc/kvstore/kv2/encryption-key").write_text("the operator's")
+    install(kv, "--force", code=4)
+    assert b"--uninstall kv2" in kv.output[-1]
+    assert install(kv, "--uninstall") == "kv1 is not installed on this host\n"
+    install(kv, "--uninstall", "kv2")
+    assert {path.name for path in files_below("host")} == {"bundle-data-id", "encryption-key"}
+    install(kv)
+
+
+def test_renew_says_when_the_ca_cuts_the_certificates_short(kv: Kv) -> None:
+    kv("cluster", "renew")
+    assert b"warning" not in kv.output[-1]
+    ca = authority.make_ca(Path("kv-production/ca"), days=5, force=True)
+    kv("cluster", "renew")
+    assert f"the CA on {ca.expires:%Y-%m-%d}".encode() in kv.output[-1]
+    assert b"they expire with the CA, not after 365 days" in kv.output[-1]
 
 
 def test_damaged_files_and_a_used_directory_are_refused(kv: Kv) -> None:
@@ -197,6 +260,9 @@ def test_members_are_named_after_their_hosts() -> None:
         (["prometheus.example"], [], "would log in as the user prometheus"),
         (["kv1"], ["backup_dirr=/a"], "Did you mean backup_dir"),
         (["kv1"], ["backup_dir=backups"], "not an absolute path"),
+        (["kv1"], ["backup_dir=/var/tmp/backups"], "hides /var/tmp"),
+        (["kv1"], ["audit_log=//srv/../tmp/audit.log"], "hides /tmp"),
+        (["kv1"], ["backup_dir=/dev/shm/backups"], "do not survive a reboot"),
         (["kv1"], ["auth_required=false"], "cannot be set"),
         (["kv1"], ["kv9:workers=1"], "there is no member kv9"),
         (["kv1"], ["listen=10.0.0.1:9000"], "must have the port 8480"),

@@ -1,0 +1,317 @@
+"""`kv cluster apply`: makes the hosts match the operator's directory.
+
+1. Compare. Each host gets its bundle, runs the installer's guards, and lists its differences. A dry run ends here.
+2. Prepare all hosts, and install their certificates. No node stops, so a failure up to here costs nothing.
+3. Uninstall former members. In a restore, stop all nodes of the cluster that it replaces.
+4. Activate one host at a time: first those that do not serve, the leader last. Before a node stops, the others must be
+   a ready majority. A host whose node does not come back rolls back, and the run ends.
+5. After an upgrade, once all nodes are healthy, repeat these steps without the hold on the feature level.
+
+Each run starts from what the hosts have, so it can follow an interrupted one.
+"""
+
+import tempfile
+import time
+from collections.abc import Callable
+from typing import NamedTuple
+
+import msgspec
+
+from kvcluster import limits
+from kvcluster.production import upgrade
+from kvcluster.production.directory import HOLD_SETTING, Directory
+from kvcluster.production.installer import InstallError, guards
+from kvcluster.production.installer.installation import Changes
+from kvcluster.production.installer.node import NOT_RUNNING, Inventory
+from kvcluster.production.installer.system import Report
+from kvcluster.production.ssh import Host, Hosts, Unreachable
+from kvcluster.production.state import FormerMember
+from kvcluster.production.wheel import Software
+from kvstore.tls.authority import read_certificates
+
+
+class Options(NamedTuple):
+    """The flags of `kv cluster apply`."""
+
+    dry_run: bool = False
+    force: bool = False
+    replace_data: bool = False
+    request: upgrade.Request | None = None
+
+
+def apply(directory: Directory, hosts: Hosts, options: Options, report: Report) -> None:
+    """Make the hosts match `directory`. Raises InstallError, PlanError, CertError, OSError."""
+    directory.plan.check()
+    _Run(directory, options, report).run(hosts)
+
+
+class _Run:
+    def __init__(self, directory: Directory, options: Options, report: Report) -> None:
+        self._directory, self._options, self._report = directory, options, report
+        self._members, self._state = directory.plan.members, directory.state
+        self._hosts: dict[str, Host] = {}
+        """The sessions of the members that can be reached, by name."""
+        self._found: dict[str, Inventory] = {}
+        """What these hosts had at the beginning."""
+        self._former: dict[FormerMember, Host] = {}
+        """The former members that are still installed."""
+
+    def run(self, hosts: Hosts) -> None:
+        self._connect(hosts)
+        self._check_data()
+        if not self._options.force:
+            self._check_members()
+            self._check_certificates()
+        self._choose_software()
+        changed = self._compare()
+        if self._options.dry_run:
+            if self._finalizes():
+                self._report("then finalize the upgrade: restart each node without its hold, if it has one")
+            self._require_all_hosts()
+            return
+        self._directory.write(keep_restore=True)
+        self._install(changed)
+        self._require_all_hosts()
+        self._wait_for("not every member is a ready voter", self._health_problems)
+        if self._finalizes():
+            self._finalize()
+        self._state.former_members.clear()
+        self._directory.write()
+        self._report_result()
+
+    # -- what the hosts have
+
+    def _connect(self, hosts: Hosts) -> None:
+        current = {(name, member.host) for name, member in self._members.items()}
+        former = [each for each in self._state.former_members if (each.name, each.host) not in current]
+        sessions: dict[str, Host] = {}
+        # Sorted, so that two runs take the hosts' locks in the same order.
+        for address in sorted({host for _, host in current} | {each.host for each in former}):
+            try:
+                sessions[address] = hosts.connect(address)
+            except Unreachable as error:
+                self._report(str(error))
+                continue
+            if not self._options.dry_run:
+                sessions[address].call("lock")
+        self._hosts = {name: sessions[each.host] for name, each in self._members.items() if each.host in sessions}
+        self._found = {name: host.inventory(name) for name, host in self._hosts.items()}
+        self._state.installed |= {self._members[name].data_id for name in self._hosts if self._had_data(name)}
+        for each in former:
+            if each.host not in sessions:
+                self._report(f"{each.host}: the former member {each.name} may still be installed; wipe that host")
+            elif (found := sessions[each.host].inventory(each.name)).settings and (
+                not found.data_id or found.data_id == each.data_id
+            ):
+                self._former[each] = sessions[each.host]
+        if not self._hosts or (self._restores() and self._state.restore is not None):
+            self._require_all_hosts()
+
+    def _require_all_hosts(self) -> None:
+        if missing := [name for name in self._members if name not in self._hosts]:
+            raise InstallError(
+                f"ssh cannot reach the host of {', '.join(missing)}. Repeat this command when it can; for a lost host "
+                "see docs/runbooks/lost-disk.md",
+                3,
+            )
+
+    def _had_data(self, name: str) -> bool:
+        return self._found[name].data_id == self._members[name].data_id
+
+    def _is_new(self, name: str) -> bool:
+        return self._members[name].data_id not in self._state.installed
+
+    def _restores(self) -> bool:
+        return any(member.origin == "restore" and self._is_new(name) for name, member in self._members.items())
+
+    def _has_trusted_certificate(self, name: str) -> bool:
+        trusted = {each.subject for each in self._directory.authorities()}
+        return all(each.issuer in trusted for each in read_certificates(self._found[name].certificate))
+
+    # -- guards that need more than one host
+
+    def _check_data(self) -> None:
+        for name, found in self._found.items():
+            if self._is_new(name) or self._had_data(name):
+                continue
+            if found.data_id:
+                raise self._outdated(f"{name} has other data")
+            raise InstallError(guards.lost_data_message(name))
+        serving = [each.name for each, host in self._former.items() if host.call("not_ready", each.name) is None]
+        moves = self._restores() and all(found.data_id is None for found in self._found.values())
+        if moves and serving and not self._options.replace_data:
+            raise InstallError(
+                f"this restore is on new hosts, and would shut down the healthy cluster of {', '.join(serving)}. If "
+                "that is intended, add --replace-data. To rehearse a restore, see docs/operations/backups.md"
+            )
+
+    def _check_members(self) -> None:
+        view = None if self._restores() else self._directory.view()
+        if view is None or view.leader is None:
+            return
+        if (names := {member.name for member in view.members}) != self._members.keys():
+            raise self._outdated(f"the cluster has the members {', '.join(sorted(names))}")
+
+    def _outdated(self, difference: str) -> InstallError:
+        return InstallError(
+            f"{self._directory.path} is out of date: {difference}. Repeat an interrupted change of members, use the "
+            "newest copy of the directory, or rebuild it: kv cluster adopt HOST"
+        )
+
+    def _check_certificates(self) -> None:
+        """While certificates are replaced, each node must accept the old and the new ones of all others."""
+        signer = self._directory.authorities()[0].subject
+        for name in filter(self._had_data, self._hosts):
+            found = self._found[name]
+            trusts_new = not found.ca or signer in {each.subject for each in read_certificates(found.ca)}
+            if not trusts_new or not self._has_trusted_certificate(name):
+                raise InstallError(
+                    f"{name} and the nodes with new certificates would refuse each other. Apply each step of replacing "
+                    "the CA (docs/operations/tls.md) before the next. 'kv cluster adopt HOST' makes them trust both CAs"
+                )
+            if any(each.issuer != signer for each in read_certificates(found.certificate)):
+                self._require_all_hosts()
+
+    def _may_replace_data(self, name: str) -> bool:
+        """Whether the directory calls for new data on this host, and the present data is from the same cluster."""
+        origin = self._members[name].origin
+        if origin == "first" or not self._is_new(name) or not self._has_trusted_certificate(name):
+            return False
+        return origin == "restore" or self._hosts[name].call("not_ready", name) is not None
+
+    # -- the comparison
+
+    def _choose_software(self) -> None:
+        directory = self._directory
+        known = {each.digest: each for each in (directory.previous_software, directory.own_software) if each}
+        running = {self._found[name].wheel_digest: name for name in filter(self._had_data, self._hosts)}
+        others = [
+            known.get(digest) or msgspec.convert(self._hosts[name].call("export_software", name), Software)
+            for digest, name in running.items()
+            if digest not in ("", directory.own_software.digest)
+        ]
+        request = self._options.request
+        upgrade.decide(directory, request, others, directory.feature_level() if request == "rollback" else None)
+
+    def _compare(self) -> list[str]:
+        """Send each host its bundle, and report the differences. Returns the members that have some."""
+        changed = []
+        for name, host in self._hosts.items():
+            replace_data = self._options.replace_data or self._may_replace_data(name)
+            leaving = [each.name for each in self._former if each.host == host.address]
+            with tempfile.TemporaryFile(dir=self._directory.path) as file:
+                self._directory.write_bundle(file, name)
+                arguments = (file.tell(), replace_data, self._options.force, leaving)
+                changes = Changes(*host.call("load", *arguments, upload=file))
+            self._report_differences(name, changes.lines)
+            if changes.lines:
+                changed.append(name)
+        for each in self._former:
+            self._report_differences(each.name, [f"uninstall this former member from {each.host}"])
+        return changed
+
+    def _report_differences(self, name: str, lines: list[str]) -> None:
+        self._report("\n    ".join([f"{name} differs:", *lines]) if lines else f"{name} is up to date")
+
+    # -- the changes
+
+    def _install(self, names: list[str]) -> None:
+        for step in ("prepare", "install_certificates"):
+            for name in names:
+                self._hosts[name].call(step)
+        for each, host in self._former.items():
+            self._report(f"{host.address}: uninstall {each.name}; its data stays in /var/lib/kvstore/{each.name}")
+            host.call("uninstall", each.name, host in self._hosts.values())
+        self._former.clear()
+        # All at once, so that a replaced cluster acknowledges no write after the new one has begun.
+        for name in names:
+            if self._is_new(name) and self._found[name].data_id is not None:
+                self._report(f"{self._hosts[name].address}: stop the node whose data is replaced")
+                self._hosts[name].call("stop", name)
+        waiting = list(names)
+        while waiting:
+            waiting.remove(name := self._next_of(waiting))
+            self._report(f"[{len(names) - len(waiting)}/{len(names)}] {name}")
+            self._activate(name)
+
+    def _next_of(self, names: list[str]) -> str:
+        """A member that does not serve, else a follower. The leader may change at any time."""
+        reasons = {name: self._hosts[name].call("not_ready", name) for name in names}
+        view = self._directory.view() if len(names) > 1 and not any(reasons.values()) else None
+        leader = view and view.leader
+        return min(names, key=lambda name: (reasons[name] != NOT_RUNNING, reasons[name] is None, name == leader))
+
+    def _activate(self, name: str) -> None:
+        host = self._hosts[name]
+        is_guarded = Changes(*host.call("changes")).stops_node and not self._options.force
+        answered = is_guarded and self._directory.view(name) is not None
+        if is_guarded:
+            guards.check_majority(name, self._voters)
+        host.call("activate")
+        # A node can be ready on its host, and yet closed to clients by its address or its TLS settings.
+        if answered and self._directory.view(name, wait_s=limits.MAJORITY_WAIT_S) is None:
+            raise InstallError(
+                f"{name} no longer answers this machine; if that is intended, add --force.\n{host.call('roll_back')}"
+            )
+        self._state.installed.add(self._members[name].data_id)
+        self._directory.save_state()
+
+    def _voters(self) -> dict[str, str | None]:
+        """Why each voter is not ready, or None: according to its host, or else to the cluster."""
+        reasons: dict[str, str | None] = dict.fromkeys(self._members, "it cannot be reached")
+        if (view := self._directory.view()) is not None:
+            voters = [each for each in view.members if each.voter]
+            reasons = {each.name: each.not_ready if each.reachable else "it cannot be reached" for each in voters}
+        return reasons | {name: host.call("not_ready", name) for name, host in self._hosts.items() if name in reasons}
+
+    # -- the end
+
+    def _health_problems(self) -> list[str]:
+        problems = [f"{name}: {why}" for name, host in self._hosts.items() if (why := host.call("not_ready", name))]
+        if not problems and (view := self._directory.view()) is not None:
+            problems = [f"{each.name} is still a learner" for each in view.members if not each.voter]
+        return problems
+
+    def _wait_for(self, failure: str, problems: Callable[[], list[str]]) -> None:
+        deadline_s = time.monotonic() + limits.NODE_UNREADY_S_MAX
+        while found := problems():
+            if time.monotonic() >= deadline_s:
+                raise InstallError(f"{failure}: {'; '.join(found)}")
+            time.sleep(limits.POLL_S)
+
+    def _finalizes(self) -> bool:
+        return self._state.upgrade == "running" or self._options.request == "finalize"
+
+    def _finalize(self) -> None:
+        directory = self._directory
+        holds = [directory.node_settings(name).get(HOLD_SETTING) for name in self._members]
+        if self._options.request == "finalize":
+            directory.plan.change_settings([f"{name}:{HOLD_SETTING}=" for name in ("", *self._members)])
+        elif any(holds):
+            self._check_no_alarms()
+        self._state.upgrade = "none"
+        if holds == [directory.node_settings(name).get(HOLD_SETTING) for name in self._members]:
+            return
+        self._report("all nodes are ready; finalize the upgrade")
+        directory.write()
+        self._install(self._compare())
+        self._wait_for("not every member is a ready voter", self._health_problems)
+
+    def _check_no_alarms(self) -> None:
+        view = self._directory.view()
+        if view is None or view.alarms:
+            why = "no node answers this machine" if view is None else "the cluster has alarms"
+            raise InstallError(
+                f"the feature level stays held, because {why}. Check 'kv doctor', then: kv cluster apply --finalize, "
+                "or --rollback"
+            )
+
+    def _report_result(self) -> None:
+        directory = self._directory
+        if self._state.upgrade == "held":
+            self._report("the upgrade is on hold. End it with: kv cluster apply --finalize, or --rollback")
+        elif self._state.upgrade == "rolled_back":
+            self._report(f"the hosts stay at {directory.software} until: kv cluster apply --upgrade")
+        if directory.view() is None:
+            self._report(f"warning: no node answers this machine at port {directory.plan.ports['http']}")
+        self._report(f"all hosts match {directory.path}; ready: {', '.join(self._members)}")

@@ -1,0 +1,226 @@
+"""What the installer refuses. Each check changes nothing, and raises InstallError with the cause and a remedy."""
+
+import os
+import re
+import socket
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from kvcluster import limits
+from kvcluster.production.installer.manifest import (
+    CA_FILE,
+    METRICS_CLIENT_FILE,
+    TOKEN_FILE,
+    Bundle,
+    Options,
+    Restore,
+    format_time,
+)
+from kvcluster.production.installer.node import Node, installed_names
+from kvcluster.production.installer.probe import Probe, certificates_in, member_hosts, split_address
+from kvcluster.production.installer.system import InstallError, read_text
+
+WRITTEN_PATH_SETTINGS: Final[tuple[str, ...]] = ("backup_dir", "audit_log")
+
+# The unit hides these from the node, or gives it private ones, which each stop deletes.
+_HIDDEN_BY_UNIT: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")
+_NOT_ON_DISK: Final = ("/dev", "/proc", "/run", "/sys")
+
+
+def path_problem(setting: str, path: str) -> str | None:
+    """Why the service cannot use this absolute path for `setting`; None if it can."""
+    normal = Path("/", os.path.normpath(path).lstrip("/"))
+    if folder := next(filter(normal.is_relative_to, _HIDDEN_BY_UNIT), None):
+        return f"{setting}: the systemd unit hides {folder} from the node, so it cannot use {path}"
+    if setting in WRITTEN_PATH_SETTINGS and (folder := next(filter(normal.is_relative_to, _NOT_ON_DISK), None)):
+        return f"{setting}: files below {folder} do not survive a reboot; choose another place"
+    return None
+
+
+def check_majority(name: str, voters: Callable[[], Mapping[str, str | None]]) -> None:
+    """Refuse to stop the running node `name` if the majority needs it. `voters` returns why each voter is not ready,
+    or None for a ready one.
+
+    One or two voters have none to spare, and a lost majority cannot be taken away. It counts as lost only if no voter
+    is ready for longer than an election.
+    """
+    deadline_s, has_served = time.monotonic() + limits.MAJORITY_WAIT_S, False
+    while True:
+        reasons = voters()
+        ready = {each for each, reason in reasons.items() if reason is None}
+        if len(reasons) <= 2 or len(ready - {name}) > len(reasons) // 2:
+            return
+        has_served |= bool(ready)
+        if time.monotonic() >= deadline_s:
+            break
+        time.sleep(limits.POLL_S)
+    if has_served:
+        down = "; ".join(f"{each} is not ready ({why})" for each, why in reasons.items() if why and each != name)
+        raise InstallError(
+            f"stopping {name} would take the majority away: {down}. Bring that back or replace it first "
+            "(docs/runbooks/node-down.md), or accept an outage with --force"
+        )
+
+
+def check_not_older(node: Node, bundle: Bundle) -> None:
+    """Refuse a bundle that is older than the installed one."""
+    written_s, installed_s = bundle.manifest.written_s, node.receipt().written_s
+    if written_s < installed_s:
+        raise InstallError(
+            f"this bundle, of {format_time(written_s)}, is older than the installed one, of "
+            f"{format_time(installed_s)}. Copy the current bundle, or add --force"
+        )
+
+
+def check_no_other_node(node: Node, bundle: Bundle, leaving: Collection[str] = ()) -> None:
+    """Refuse a host with another member of this cluster, or with a node that has one of these ports, unless
+    that node is `leaving`.
+    """
+    for name in sorted({*installed_names(node.root)} - {node.name, *leaving}):
+        other = Node(name, node.root)
+        same_cluster = read_text(other.etc / TOKEN_FILE) == bundle.text(TOKEN_FILE)
+        if same_cluster or _share_a_port(other.settings(), bundle.manifest.settings):
+            raise InstallError(
+                f"this bundle is for {node.name}, but this host has the node {name}. If {name} does not belong here, "
+                f"remove it first: python3 {node.name}.pyz --uninstall {name}"
+            )
+
+
+def check(node: Node, bundle: Bundle, options: Options) -> None:
+    """Refuse a bundle that does not suit the host or its data."""
+    if node.service is not None:
+        _check_paths(bundle, options)
+    if node.data_id() == bundle.manifest.data_id:
+        if not options.force:
+            _check_ca(node, bundle)
+        return
+    if node.on_host and not options.force:
+        _check_address(bundle)
+    _check_first_use(node, bundle)
+    if node.data_id() is not None:
+        _check_replacement(node, bundle, options)
+
+
+def lost_data_message(name: str) -> str:
+    """The refusal for a member that once had data."""
+    return (
+        f"{name} has been installed before, and its data is missing; it must not start again empty, or from an old "
+        f"backup. Is its disk mounted? If the data is lost and a majority runs: kv cluster replace {name}. Otherwise "
+        "see docs/runbooks/majority-lost.md"
+    )
+
+
+def _check_paths(bundle: Bundle, options: Options) -> None:
+    python = options.kv[0] if options.kv else os.path.realpath(sys.executable)
+    paths = {name: value for name, value in bundle.manifest.settings.items() if str(value).startswith("/")}
+    for setting, path in {"Python": python, **paths}.items():
+        if problem := path_problem(setting, path) or path_problem(setting, os.path.realpath(path)):
+            raise InstallError(problem, 2)
+
+
+def _check_ca(node: Node, bundle: Bundle) -> None:
+    trusted = set(certificates_in(read_text(node.etc / CA_FILE)))
+    if trusted and trusted.isdisjoint(certificates_in(bundle.text(CA_FILE))):
+        raise InstallError(
+            f"this bundle has no CA in common with {node.name}, which would lose its peers. Replace the CA in steps "
+            "(docs/operations/tls.md), or add --force"
+        )
+
+
+def _check_address(bundle: Bundle) -> None:
+    """Refuse the host of another member. A host that has no member's address may be behind NAT."""
+    name, hosts = bundle.manifest.name, member_hosts(bundle.manifest.settings)
+    if not _is_local(hosts[name]) and (other := next((each for each in hosts if _is_local(hosts[each])), None)):
+        raise InstallError(f"this bundle is for {hosts[name]}, but this host is {hosts[other]}: install {other}.pyz")
+
+
+def _is_local(host: str) -> bool:
+    try:
+        addresses = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
+    except OSError:
+        return False
+    for family, kind, _, _, address in addresses:
+        with suppress(OSError), socket.socket(family, kind) as probe:
+            probe.bind(address)
+            return True
+    return False
+
+
+def _share_a_port(first: dict[str, Any], second: dict[str, Any]) -> bool:
+    def listeners(settings: dict[str, Any]) -> list[tuple[str, int]]:
+        return [split_address(value) for name, value in settings.items() if name.startswith("listen") and value]
+
+    return any(
+        port == other_port and (host == other_host or {host, other_host} & {"0.0.0.0", "::"})
+        for host, port in listeners(first)
+        for other_host, other_port in listeners(second)
+    )
+
+
+def _check_first_use(node: Node, bundle: Bundle) -> None:
+    """A bundle creates its data directory once. Members that did so again could outvote those that have the data."""
+    manifest = bundle.manifest
+    if node.receipt().data_id == manifest.data_id:
+        raise InstallError(lost_data_message(node.name))
+    if manifest.origin == "restore" and not bundle.has_backup:
+        raise InstallError(
+            f"this host does not have the data of {node.name}, and the bundle has no backup. If the other members "
+            f"run with that data: kv cluster replace {node.name}. Otherwise: kv cluster restore BACKUP"
+        )
+    if manifest.restore is None:
+        return
+    if time.time() - manifest.restore.prepared_s > limits.RESTORE_AGE_S_MAX:
+        raise InstallError(
+            f"this restore was prepared at {format_time(manifest.restore.prepared_s)}, and has expired. If the "
+            f"restored cluster runs: kv cluster replace {node.name}. Otherwise: kv cluster restore BACKUP"
+        )
+    if survivor := _survivor_of(bundle, manifest.restore):
+        raise InstallError(
+            f"this backup has been restored already, and {survivor} has newer data, but no majority. See "
+            "docs/runbooks/majority-lost.md"
+        )
+
+
+def _survivor_of(bundle: Bundle, restore: Restore) -> str | None:
+    """A member of the restored cluster that has gone on from the backup, if that cluster has no leader. A leader can
+    itself tell a late member from one that has lost its data.
+    """
+    manifest = bundle.manifest
+    with tempfile.TemporaryDirectory() as directory:
+        client = Path(bundle.archive.extract(METRICS_CLIENT_FILE, directory))
+        probe = Probe(manifest.settings, bundle.text(CA_FILE), client)
+        pages = {name: probe.metrics(name) for name in member_hosts(manifest.settings) if name != manifest.name}
+        pages = {name: page for name, page in pages.items() if restore.token_digest in page}
+        ahead = [name for name, page in pages.items() if _metric(page, "kv_raft_commit_index") > restore.last_index]
+        deadline_s = time.monotonic() + limits.MAJORITY_WAIT_S
+        while ahead and not any(map(probe.has_quorum, ahead)):
+            if time.monotonic() >= deadline_s:
+                return ahead[0]
+            time.sleep(limits.POLL_S)
+    return None
+
+
+def _metric(page: str, name: str) -> float:
+    found = re.search(rf"^{name} (\S+)$", page, re.MULTILINE)
+    return float(found[1]) if found else 0.0
+
+
+def _check_replacement(node: Node, bundle: Bundle, options: Options) -> None:
+    if not options.replace_data:
+        purpose = {
+            "first": "starts a new, EMPTY cluster. To manage the existing cluster without its directory, use: kv "
+            "cluster adopt HOST. To give up its keys and users",
+            "join": "adds a new member, which gets its data from the others. If that is intended",
+            "restore": "restores a backup, without any later writes. If that is intended",
+        }[bundle.manifest.origin]
+        raise InstallError(
+            f"{node.data} has the data of an earlier {node.name}, or of another cluster. Nothing was changed. This "
+            f"bundle {purpose}, add --replace-data: it stops that node and renames its directory"
+        )
+    if node.service is None and node.is_running():
+        raise InstallError(f"a node is running in {node.data}; stop it first")

@@ -1,0 +1,145 @@
+"""The host's side of a session of `kv cluster apply` or `adopt` (`kvcluster.production.ssh`). It runs as root.
+
+A request is a line of JSON, [method, arguments...]; a bundle follows its request. An empty line is a keepalive. The
+response is any number of ["progress", line], and then ["result", value] or ["error", message, exit code].
+
+A request that has begun is finished even if the connection is lost, including its rollback. The bundle is kept in a
+file without a name, so that none stays on the host, however the session ends.
+"""
+
+import json
+import signal
+import sys
+import tempfile
+from contextlib import ExitStack, suppress
+from typing import Any, Final
+
+from kvcluster import limits
+from kvcluster.production.installer import guards
+from kvcluster.production.installer.installation import Changes, Installation
+from kvcluster.production.installer.manifest import CA_FILE, Bundle, Options
+from kvcluster.production.installer.node import Inventory, Node, installed_names
+from kvcluster.production.installer.system import InstallError, host_lock, read_text
+
+_CHUNK_BYTES: Final = 64 << 10
+
+
+def serve() -> None:
+    """Answer the requests on standard input, until it ends or stays silent."""
+    signal.signal(signal.SIGHUP, lambda *_: None)
+    with ExitStack() as resources, suppress(EOFError):
+        session = Session(resources)
+        while True:
+            if line := _receive().strip():
+                method, *arguments = json.loads(line)
+                try:
+                    _send("result", getattr(session, method)(*arguments))
+                except InstallError as error:
+                    _send("error", str(error), error.exit_code)
+                except OSError as error:
+                    _send("error", str(error), 8)
+
+
+def _receive(size: int | None = None) -> bytes:
+    """Read a line, or up to `size` bytes. Raises EOFError. SIGALRM ends the process if the operator's side is gone."""
+    signal.alarm(limits.SESSION_SILENCE_S_MAX)
+    data = sys.stdin.buffer.readline() if size is None else sys.stdin.buffer.read(size)
+    signal.alarm(0)
+    if not data:
+        raise EOFError
+    return data
+
+
+def _send(*message: object) -> None:
+    with suppress(OSError):
+        print(json.dumps(message, default=str), flush=True)
+
+
+def _report(line: str) -> None:
+    _send("progress", line)
+
+
+class Session:
+    """The methods that the operator's side calls. `name` is the name of a node."""
+
+    def __init__(self, resources: ExitStack) -> None:
+        self._resources = resources
+        self._installation: Installation
+
+    def lock(self) -> None:
+        """Exclude other installers until the session ends."""
+        self._resources.enter_context(host_lock(_report))
+
+    def names(self) -> list[str]:
+        """The nodes on this host."""
+        return installed_names()
+
+    def inventory(self, name: str) -> Inventory:
+        """See `Node.inventory`."""
+        return Node(name).inventory()
+
+    def not_ready(self, name: str) -> str | None:
+        """See `Node.not_ready`."""
+        return Node(name).not_ready()
+
+    def export_software(self, name: str) -> dict[str, Any]:
+        """See `Releases.export`."""
+        return Node(name).releases.export()
+
+    def trust(self, name: str, ca: str) -> None:
+        """Add a CA to those that the node trusts. A running node notices that within seconds."""
+        node = Node(name)
+        if ca not in (trusted := read_text(node.etc / CA_FILE)):
+            node.write(node.etc / CA_FILE, ca + trusted)
+
+    def load(self, size: int, replace_data: bool, force: bool, leaving: list[str]) -> Changes:
+        """Receive a bundle of `size` bytes for the following steps, run the guards, and compare it with its node.
+        `leaving` are the nodes that will be uninstalled from this host first.
+        """
+        try:
+            # Not in /tmp, which may be in memory.
+            file = self._resources.enter_context(tempfile.TemporaryFile(dir="/var/tmp"))  # noqa: SIM115
+            while file.tell() < size:
+                file.write(_receive(min(_CHUNK_BYTES, size - file.tell())))
+        except OSError as error:
+            # The rest of the bundle must not be read as requests.
+            sys.exit(f"the bundle cannot be stored in /var/tmp: {error}")
+        bundle = Bundle(file)
+        node = Node(bundle.manifest.name)
+        if node.service is None:
+            raise InstallError("this host does not run systemd; install its bundle by hand", 2)
+        options = Options(replace_data=replace_data, kv=node.external_kv(), force=force)
+        if options.kv:
+            _report(f"keeps the kvstore of {options.kv[0]}, with which it was installed")
+        guards.check_no_other_node(node, bundle, leaving)
+        guards.check(node, bundle, options)
+        self._installation = Installation(node, bundle, options, _report)
+        return self._installation.changes()
+
+    def prepare(self) -> None:
+        """See `Installation.prepare`."""
+        self._installation.prepare()
+
+    def install_certificates(self) -> None:
+        """See `Installation.install_certificates`."""
+        self._installation.install_certificates()
+
+    def changes(self) -> Changes:
+        """See `Installation.changes`."""
+        return self._installation.changes()
+
+    def activate(self) -> None:
+        """See `Installation.activate`."""
+        self._installation.activate()
+
+    def roll_back(self) -> str:
+        """See `Installation.roll_back`."""
+        return self._installation.roll_back()
+
+    def stop(self, name: str) -> None:
+        """See `Node.stop`."""
+        Node(name).stop()
+
+    def uninstall(self, name: str, keep_software: bool) -> None:
+        """See `Node.uninstall`."""
+        Node(name).uninstall(keep_software=keep_software)

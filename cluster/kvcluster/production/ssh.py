@@ -1,0 +1,158 @@
+"""Sessions on hosts, through the system's `ssh` and the host's `sudo`.
+
+Each host gets one connection, so a password is needed at most once. The connection starts Python as root, which loads
+the installer into memory and then answers requests (`kvcluster.production.installer.session`).
+"""
+
+import io
+import json
+import shlex
+import shutil
+import subprocess
+import tempfile
+import threading
+import zipfile
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from typing import IO, Any, Final
+
+from kvcluster import limits
+from kvcluster.production import bundle
+from kvcluster.production.installer.node import Inventory
+from kvcluster.production.installer.system import InstallError, Report
+
+_PASSWORD_PROMPT: Final = "kvstore-sudo-password:"
+_GREETING: Final = "kvstore-session:"
+_BOOTSTRAP: Final = (
+    f'import os, sys; os.write(1, b"{_GREETING}"); stdin = sys.stdin.buffer; code = os.memfd_create("installer"); '
+    'os.write(code, stdin.read(int(stdin.readline()))); sys.path.insert(0, f"/proc/self/fd/{code}"); '
+    "from kvcluster.production.installer import session; session.serve()"
+)
+_START_PYTHON: Final = (
+    "for python in python3 python3.11 python3.12 python3.13 python3.14; do "
+    '$python -I -c "import tomllib" 2>/dev/null && exec $python -I -c "$0"; done; '
+    'echo "kvstore needs Python 3.11 or newer"'
+)
+_AS_ROOT: Final = f'exec 2>&1; [ "$(id -u)" = 0 ] && exec "$@"; exec sudo -S -p {_PASSWORD_PROMPT} "$@"'
+_REMOTE_COMMAND: Final = shlex.join(["sh", "-c", _AS_ROOT, "sh", "sh", "-c", _START_PYTHON, _BOOTSTRAP])
+_SSH_OPTIONS: Final = (
+    "-T",
+    f"-oConnectTimeout={limits.SSH_CONNECT_S_MAX}",
+    f"-oServerAliveInterval={limits.SESSION_KEEPALIVE_S}",
+)
+_SSH_FAILED: Final = 255
+
+PasswordPrompt = Callable[[str, bool], str]
+"""Returns the password for `sudo` on a host. The second argument is whether the previous one was refused there."""
+
+
+class Unreachable(InstallError):
+    """`ssh` cannot log in to the host, or has lost the connection."""
+
+
+class Host:
+    """A session on one host. Every method raises InstallError, with the host's name in its message."""
+
+    def __init__(self, address: str, report: Report) -> None:
+        self.address, self._report = address, report
+        self._ssh_errors = tempfile.TemporaryFile()  # noqa: SIM115
+        command = ["ssh", *_SSH_OPTIONS, "--", address, _REMOTE_COMMAND]
+        self._ssh = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=self._ssh_errors)
+        assert self._ssh.stdin is not None
+        assert self._ssh.stdout is not None
+        self._requests, self._responses = self._ssh.stdin, self._ssh.stdout
+        self._sending = threading.Lock()
+        self._closed = threading.Event()
+
+    def log_in(self, password: PasswordPrompt) -> None:
+        """Answer the prompts of `sudo`, and start the installer."""
+        received, attempts = bytearray(), 0
+        while not received.endswith(_GREETING.encode()):
+            if not (byte := self._responses.read(1)):
+                raise self._ended(bytes(received))
+            received += byte
+            if received.endswith(_PASSWORD_PROMPT.encode()):
+                if attempts == limits.SUDO_ATTEMPTS_MAX:
+                    raise InstallError(f"{self.address}: sudo has refused the password", 6)
+                self._send(password(self.address, attempts > 0))
+                received, attempts = bytearray(), attempts + 1
+        code = io.BytesIO()
+        with zipfile.ZipFile(code, "w") as archive:
+            bundle.add_installer(archive)
+        self._send(str(code.tell()), code)
+        threading.Thread(target=self._keep_alive, daemon=True).start()
+
+    def call(self, method: str, *arguments: object, upload: IO[bytes] | None = None) -> Any:
+        """Call a method of the host's `Session`, report its progress, and return its result."""
+        self._send(json.dumps([method, *arguments]), upload)
+        other_output = b""
+        for line in self._responses:
+            match _decode(line):
+                case ["progress", text]:
+                    self._report(f"{self.address}: {text}")
+                case ["result", value]:
+                    return value
+                case ["error", message, exit_code]:
+                    raise InstallError(f"{self.address}: {message}", exit_code)
+                case _:
+                    other_output += line
+        raise self._ended(other_output)
+
+    def inventory(self, name: str) -> Inventory:
+        """What the host has of the node `name`."""
+        return Inventory(*self.call("inventory", name))
+
+    def close(self) -> None:
+        """End the session. The host finishes a request that it has begun."""
+        self._closed.set()
+        self._ssh.terminate()
+        self._ssh.wait()
+        with self._sending:
+            for file in (self._requests, self._responses, self._ssh_errors):
+                with suppress(BrokenPipeError):
+                    file.close()
+
+    def _send(self, line: str, upload: IO[bytes] | None = None) -> None:
+        with self._sending, suppress(BrokenPipeError):  # the next read reports the cause
+            if self._closed.is_set():
+                return
+            self._requests.write(f"{line}\n".encode())
+            if upload is not None:
+                upload.seek(0)
+                shutil.copyfileobj(upload, self._requests)
+            self._requests.flush()
+
+    def _keep_alive(self) -> None:
+        while not self._closed.wait(limits.SESSION_KEEPALIVE_S):
+            self._send("")
+
+    def _ended(self, output: bytes) -> InstallError:
+        exit_code = self._ssh.wait()
+        self._ssh_errors.seek(0)
+        text = (self._ssh_errors.read() + output).decode(errors="replace").strip()
+        message = f"{self.address}: {text or 'the connection was closed'}"
+        return Unreachable(message, 3) if exit_code == _SSH_FAILED else InstallError(message)
+
+
+def _decode(line: bytes) -> Any:
+    try:
+        return json.loads(line)
+    except ValueError:
+        return None
+
+
+class Hosts(ExitStack):
+    """Opens sessions, and closes them all at the end of the block."""
+
+    def __init__(self, password: PasswordPrompt, report: Report) -> None:
+        super().__init__()
+        self._password, self._report = password, report
+
+    def connect(self, address: str) -> Host:
+        """Open a session. Raises Unreachable, InstallError."""
+        if shutil.which("ssh") is None:
+            raise InstallError("the command ssh is not installed. On Debian and Ubuntu: apt install openssh-client", 2)
+        host = Host(address, self._report)
+        self.callback(host.close)
+        host.log_in(self._password)
+        return host

@@ -1,0 +1,167 @@
+"""`kv cluster apply` and the installer on hosts with systemd and sshd: an upgrade from 0.11.0, failures and mistakes.
+
+tests/e2e/manual/test_production_pages.py follows the guide and the runbooks.
+"""
+
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from kvstore.model.features import LEVEL
+from tests.support.commands import ROOT
+from tests.support.pages import blocks
+from tests.support.programs.empty_hosts import APPLY, OPERATOR, WORKSTATION, Site, site
+from tests.support.steady import wait_for
+
+NAMES = ("kv1", "kv2", "kv3")
+RELEASE_0_11 = "0ce2338"
+UPGRADE, HOLD, ROLLBACK, FINALIZE = (block.text for block in blocks("docs/operations/upgrades.md"))
+(BY_HAND,) = (block.text for block in blocks("docs/operations/hosts.md"))
+# Runs a command on a terminal, and answers its prompts with a wrong password and then the right one.
+TYPE_PASSWORDS = """
+import os, pty, sys, termios, time
+passwords = [b"wrong", b"a secret"]
+def read(terminal):
+    data = os.read(terminal, 4096)
+    if b"Password for sudo" in data:
+        while termios.tcgetattr(terminal)[3] & termios.ECHO:
+            time.sleep(0.01)
+        os.write(terminal, passwords.pop(0) + b"\\n")
+    return data
+sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:], read)))
+"""
+
+
+def install_by_hand(hosts: Site, name: str, flags: str = "", *, on: str = "", code: int = 0) -> str:
+    copy, install, delete = BY_HAND.replace("kv1.pyz", "BUNDLE").replace("kv1", on or name).splitlines()
+    script = f"{copy}; code=0; {install} {flags} || code=$?; {delete}; exit $code"
+    return hosts.run(script.replace("BUNDLE", f"{name}.pyz"), code=code)
+
+
+def feature_level(hosts: Site) -> int:
+    return int(float(re.search(r"^kv_feature_level (\S+)", hosts.get("kv1", "metrics"), re.MULTILINE)[1]))
+
+
+def known_levels(hosts: Site) -> list[int]:
+    return [int(re.search(r'features="(\d+)"', hosts.get(name, "metrics"))[1]) for name in NAMES]
+
+
+def pids(hosts: Site) -> list[str]:
+    return [hosts.node_pid(name) for name in NAMES]
+
+
+def install_last_release(hosts: Site) -> None:
+    archive = subprocess.run(["git", "-C", ROOT, "archive", "--prefix=old/", RELEASE_0_11], capture_output=True)
+    if archive.returncode:
+        pytest.skip("the history of this checkout does not reach back to 0.11.0")
+    hosts.hosts[WORKSTATION].path("/srv/old.tar").write_bytes(archive.stdout)
+    hosts.run("tar -C /srv -xf /srv/old.tar; pip install '/srv/old[tls]'; kv cluster init kv1 kv2 kv3")
+    for name in NAMES:
+        install_by_hand(hosts, name)
+    hosts.run("export KV_CONFIG=$PWD/kv-production/admin.toml")
+    hosts.type(UPGRADE.removesuffix(f"{APPLY}\n"))
+
+
+def roll_back_a_node_that_does_not_start(hosts: Site) -> None:
+    before = pids(hosts)
+    hosts.run("kv cluster set encryption_key_file=/etc/missing")
+    assert "encryption_key_file: (default) -> /etc/missing" in hosts.run(f"{APPLY} --dry-run")
+    assert pids(hosts) == before
+    assert hosts.run(APPLY, code=4).endswith("runs with its previous software and settings, and is ready\n")
+    assert sum(old != new for old, new in zip(before, pids(hosts), strict=True)) == 1
+    assert known_levels(hosts) == [8, 8, 8]
+    hosts.run("kv cluster set encryption_key_file=")
+
+
+def upgrade_and_go_back(hosts: Site) -> None:
+    hosts.type(HOLD)
+    assert (feature_level(hosts), known_levels(hosts)) == (8, [LEVEL] * 3)
+    assert "the upgrade is on hold" in hosts.run(APPLY)
+    assert ".whl" not in hosts.type(ROLLBACK)[0]  # the hosts still have it
+    assert hosts.run(APPLY).count("is up to date") == 3
+    assert known_levels(hosts) == [8, 8, 8]
+
+
+def upgrade_for_good(hosts: Site) -> None:
+    hosts.type_with_interruptions(f"{APPLY} --upgrade")
+    wait_for(lambda: feature_level(hosts) == LEVEL)
+    assert hosts.type(FINALIZE)[0].count("is up to date") == 3
+    assert "the upgrade is finalized" in hosts.type(ROLLBACK, code=4)[0]
+
+
+def keep_the_majority(hosts: Site) -> None:
+    hosts.hosts["kv3"].shell("systemctl stop kvstore@kv3 test-sshd")
+    before = pids(hosts)
+    hosts.run("kv cluster set slow_request_ms=900")
+    assert "would take the majority away: kv3" in hosts.run(APPLY, code=4)
+    assert "would take the majority away: kv3" in install_by_hand(hosts, "kv1", code=4)
+    assert pids(hosts) == before
+    hosts.hosts["kv3"].shell("systemctl start test-sshd")
+    assert "[1/3] kv3" in hosts.run(APPLY)
+
+
+def survive_a_killed_installer(hosts: Site) -> None:
+    """The next run still knows the settings to go back to."""
+    kv1 = hosts.hosts["kv1"]
+    killer = '#!/bin/sh\n[ $1 != restart ] || { rm $0; kill -9 $PPID; }\nexec /bin/systemctl "$@"\n'
+    kv1.run("cat > /usr/local/bin/systemctl; chmod 755 /usr/local/bin/systemctl", stdin=killer)
+    hosts.run("kv cluster set kv1:encryption_key_file=/etc/missing")
+    assert "Rolled back" not in hosts.run(APPLY, code=None)
+    assert "/etc/missing" in kv1.shell("cat /etc/kvstore/kv1/kvstore.toml")
+    assert install_by_hand(hosts, "kv1", code=4).endswith("previous software and settings, and is ready\n")
+    hosts.run("kv cluster set kv1:encryption_key_file=")
+
+
+def refuse_mistakes(hosts: Site) -> None:
+    before = pids(hosts)
+    assert "this host has the node kv2" in install_by_hand(hosts, "kv1", on="kv2", code=4)
+    assert "is a serving member" in install_by_hand(hosts, "kv1", "--uninstall", code=4)
+    hosts.hosts["kv1"].shell("ln -sfn /var/tmp /srv/link")
+    for folder, code, message in (("/srv/link/backups", 2, "hides /var/tmp"), ("/srv", 4, "cannot write there")):
+        assert message in hosts.run(f"kv cluster set backup_dir={folder}; {APPLY}", code=code)
+    hosts.run("kv cluster set backup_dir=")
+    assert "EMPTY cluster" in hosts.run(f"kv cluster init kv1 kv2 kv3 --dir other; {APPLY} --dir other", code=4)
+    assert pids(hosts) == before
+
+
+def restart_with_systemctl(hosts: Site) -> None:
+    for name in NAMES:
+        readyz = f"curl -s --cacert /etc/kvstore/{name}/ca.pem https://{name}:8480/readyz"
+        assert hosts.hosts[name].shell(f"systemctl restart kvstore@{name}; {readyz}") == "ok\n"
+
+
+def enter_a_password_for_sudo(hosts: Site) -> None:
+    for name in ("kv2", "kv3"):
+        hosts.hosts[name].shell(f"echo '{OPERATOR}:a secret' | chpasswd; sed -i s/NOPASSWD:// /etc/sudoers.d/operator")
+    assert "kv2: sudo needs a password" in hosts.run(APPLY, code=2)
+    assert "has refused the password" in hosts.run(f"echo wrong | {APPLY} --sudo-password-file -", code=6)
+    hosts.run(f"echo a secret | {APPLY} --sudo-password-file -")
+    printed = hosts.run(f"python -c '{TYPE_PASSWORDS}' {APPLY}")
+    assert re.findall(r"Password for sudo on (\w+)", printed) == ["kv2", "kv2"]
+    assert "a secret" not in printed
+
+
+# Each step starts from the cluster that the one before it leaves.
+STEPS = (
+    roll_back_a_node_that_does_not_start,
+    upgrade_and_go_back,
+    upgrade_for_good,
+    keep_the_majority,
+    survive_a_killed_installer,
+    refuse_mistakes,
+    restart_with_systemctl,
+    enter_a_password_for_sudo,
+)
+
+
+@pytest.mark.long
+@pytest.mark.root
+def test_an_upgrade_failures_and_mistakes_cost_no_write(tmp_path: Path) -> None:
+    with site(tmp_path, NAMES) as hosts:
+        install_last_release(hosts)
+        with hosts.writer() as errors:
+            for step in STEPS:
+                step(hosts)
+        assert errors == []
