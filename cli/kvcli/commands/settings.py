@@ -36,7 +36,9 @@ def _parse_value(context: click.Context, parameter: click.Parameter, written: st
     if context.resilient_parsing:  # shell completion, where both arguments may be missing
         return 0
     if not context.params["name"].endswith("_bytes_max"):
-        return int(click.IntRange(0, limits.REVISION_MAX).convert(written, parameter, context))
+        return click.IntRange(0, limits.REVISION_MAX).convert(
+            click.INT.convert(written, parameter, context), parameter, context
+        )
     try:
         return whole("bytes", 0, limits.REVISION_MAX)(written)
     except ValueError as error:
