@@ -501,6 +501,7 @@ JOURNAL_FREED_ENTRIES_MAX: Final = 1_024
 LOG_TAIL_SEGMENT_SHARE: Final = 1 / 4
 LOG_BLOCK_SEGMENT_SHARE: Final = 1 / 64
 LOG_CACHED_BLOCKS_MAX: Final = 2
+LOG_UNSYNCED_BYTES_MAX: Final = 32 << 20  # that wait in the memory of a member whose disk is slower than the majority
 # The log between two snapshots grows to these shares of the last snapshot or of the state, whichever is more. The disk
 # must hold so many intervals: the log, its growth during the next snapshot, the growth of that snapshot, and a margin.
 LOG_SNAPSHOT_SHARE: Final = 1 / 3
@@ -510,6 +511,7 @@ DISK_SNAPSHOT_INTERVALS: Final = 4
 SNAPSHOT_BYTES_PER_LOG_BYTE: Final = 3
 SNAPSHOT_BATCH_FRAMES_MAX: Final = 32
 SNAPSHOT_BATCH_BYTES_MAX: Final = 16 << 20
+SNAPSHOT_LAG_SEGMENTS_MAX: Final = 1  # of log; beyond that, writes are delayed
 SNAPSHOT_WRITE_DELAY_S_MAX: Final = 0.1
 # A stopping node takes a snapshot if the log exceeds this share of the interval, within these bounds.
 FINAL_SNAPSHOT_INTERVAL_SHARE_MIN: Final = 1 / 32

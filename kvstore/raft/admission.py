@@ -43,7 +43,7 @@ class ProposalAppender:
             return False
         uncommitted = context.journal.bytes_since(context.core.commit_index)
         if not full:
-            if uncommitted < context.burst_bytes:
+            if uncommitted < context.burst_bytes and not lead.is_own_disk_behind():
                 self._append(full=False, bytes_max=limits.STEP_BYTES_MAX)
         elif lead.reserve_used or context.reserve_used:
             self._append(full=True, bytes_max=0)

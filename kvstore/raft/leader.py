@@ -240,6 +240,20 @@ class Leadership:
         able: int = sum(map(_get_has_reserve, self._voters)) + (self._is_voter and not self._context.reserve_used)
         return 2 * able <= self._voters_total
 
+    def is_own_disk_behind(self) -> bool:
+        """Whether so many entries were committed without this node's disk that no more may be appended."""
+        return self._is_sync_backlog(self._context.journal.durable_index, self._context.core.commit_index)
+
+    def gives_up_on_hung_disk(self) -> bool:
+        """Whether to resign because writes wait for this node's hung disk, while the other voters could commit them."""
+        self.cannot_commit = self.is_own_disk_behind() and self._context.disk.hangs(self._context.now_s)
+        return self.cannot_commit
+
+    def _is_sync_backlog(self, durable: int, last: int) -> bool:
+        """Whether the entries after `durable`, up to `last`, are more than a member may hold unsynced."""
+        since = self._context.journal.bytes_since
+        return last > durable and since(durable) - since(last) > limits.LOG_UNSYNCED_BYTES_MAX
+
     def count_voters_holding(self, index: int) -> int:
         """The number of voters that are known to have the log entry `index` on disk."""
         count = int(self._context.journal.durable_index >= index)
@@ -400,7 +414,7 @@ class Leadership:
         if prev_term is None or progress.snapshot is not None:
             return
         age_us = UNKNOWN_MAJORITY_AGE_US  # the age computed for earlier appends is out of date
-        if prev < commit and progress.room and progress.may_send():
+        if prev < commit and progress.room and self._may_send(progress):
             self._majority_age_us = age_us
             self._send_entries(peer, progress, due=False)
         elif handshake.features < COMMIT_NOTICES:
@@ -410,13 +424,17 @@ class Leadership:
             progress.commit_sent = commit
             context.send(peer, Append(self.term, NO_MESSAGE, prev, prev_term, commit, False, False, [], 0, age_us))
 
+    def _may_send(self, progress: Progress) -> bool:
+        """Whether flow control allows more entries. A follower with a slow disk replies before it has synced them."""
+        return progress.may_send() and not (progress.match and self._is_sync_backlog(progress.match, progress.next - 1))
+
     def _send_entries(self, peer: str, progress: Progress, due: bool) -> bool:
         log = self._context.journal.log
         last = log.tail[-1][1]
         sent = False
         if not progress.room and not (self.storage_full and due):
             return False  # retried at a heartbeat: retrying at once would repeat the same refusal endlessly
-        while progress.next <= last and progress.may_send():
+        while progress.next <= last and self._may_send(progress):
             size = 0
             entries: list[tuple[int, bytes]] = []
             for command, _, term in log.read(progress.next, limits.APPEND_ENTRIES_MAX):

@@ -603,11 +603,11 @@ class RaftNode:
             lead.on_read_reply(peer, message)
 
     def _advance_leader(self, lead: Leadership) -> None:
-        """On the leader: commit (R13), step down without a majority (R10), and schedule heartbeats."""
+        """On the leader: commit (R13), step down without a majority (R10) or a disk, and schedule heartbeats."""
         if self._core.role != LEADER or self._core.term != lead.term:
             return
         lead.commit()
-        if not lead.has_majority():
+        if not lead.has_majority() or lead.gives_up_on_hung_disk():
             self._core.resign()
         elif lead.heartbeat_due():
             self._append_due = True

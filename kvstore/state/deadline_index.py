@@ -46,14 +46,18 @@ class DeadlineIndex(Generic[N]):
 
     def put(self, name: N, deadline: int) -> None:
         """Set or replace the deadline of `name`."""
-        self.pop(name)
+        if name in self._deadlines:
+            self.pop(name)
         self.counts[deadline >> DATABASE_SHIFT] += 1
         self._deadlines[name] = deadline
         self.digest = (self.digest + self._hash(name, deadline)) & DIGEST_MASK
         if not self._chunks:
             self._chunks.append((array("q"), []))
             self._last.append((deadline, name))
-        chunk, position = self._locate(name, deadline)
+        if (deadline, name) > self._last[-1]:  # the usual case, and the only one while a snapshot is loaded
+            chunk, position = len(self._chunks) - 1, len(self._chunks[-1][1])
+        else:
+            chunk, position = self._locate(name, deadline)
         deadlines, names = self._chunks[chunk]
         deadlines.insert(position, deadline)
         names.insert(position, name)

@@ -107,6 +107,7 @@ _OPTIONAL_FIELDS: Final = frozenset(
 
 # All that a record has besides key and value: seven integers, a node name, and msgpack's own bytes.
 _ROW_OVERHEAD_BYTES: Final = 400
+_MANY_DEADLINES_SHARE: Final = 0.1  # of the records
 
 
 class SnapshotActive(Exception):
@@ -340,6 +341,8 @@ class SnapshotLoader:
             _DEADLINES: self._add_deadline,
             _CACHES: self._add_cached_key,
         }
+        # Deadlines share their key objects with the records. For many of them, a map is faster than `interned`.
+        self._keys: dict[bytes, bytes] = {}
         self._attached: list[tuple[int, bytes]] = []
         self._changes: list[tuple[int, bytes, int, PackedRecord | None]] = []
 
@@ -425,7 +428,7 @@ class SnapshotLoader:
         kind, deadline, name = row
         contents, deadlines = self._contents, self._contents.deadlines
         if kind == 0:
-            deadlines.load(deadlines.strings, contents.records.interned(name), deadline)
+            deadlines.load(deadlines.strings, self._keys.get(name) or contents.records.interned(name), deadline)
         elif kind == 1:
             _check(contents.collections.get(name) is not None or contents.streams.get(name) is not None, "deadline")
             deadlines.load(deadlines.others, contents.interned(name), deadline)
@@ -439,7 +442,9 @@ class SnapshotLoader:
     def _add_cached_key(self, row: Any) -> None:
         kind, value, name = row
         _check(self._contents.has(name), "key of a cache")
-        self._contents.caches[database_of(name)].load(kind, value, self._contents.interned(name))
+        self._contents.caches[database_of(name)].load(
+            kind, value, self._keys.get(name) or self._contents.interned(name)
+        )
 
     def _add_header(self, header: dict[str, Any]) -> None:
         check_known(header["settings"].get(FEATURE_LEVEL))
@@ -478,6 +483,8 @@ class SnapshotLoader:
 
     def _add_stored_records(self, keys: Sequence[bytes], records: Sequence[PackedRecord], nodes: Any) -> None:
         records = with_local_nodes(records, nodes)
+        if self.header.get("deadlines", (0,))[-1] > self.header["records"] * _MANY_DEADLINES_SHARE:
+            self._keys.update(zip(keys, keys, strict=True))
         if self._rehash:
             self._add_records(_record_rows(zip(keys, records, strict=True)))
         elif keys and _share_database(keys[0], keys[-1]):

@@ -6,7 +6,9 @@ from unittest import mock
 
 import pytest
 
+from kvjepsen.simulator.run import simulate
 from kvstore import limits
+from kvstore.node.node import Node
 from kvstore.encryption.envelope import Vault
 from kvstore.model import commands
 from kvstore.model.settings import HISTORY_BYTES_MAX
@@ -34,13 +36,13 @@ def filled_cluster(monkeypatch):
     monkeypatch.setattr(limits, "ENTRY_BYTES_MAX", SEGMENT_BYTES // 4)
     clusters = []
 
-    def make(names=("n1",), *, grows=True, vaults=()):
+    def make(names=("n1",), *, keys=KEYS, grows=True, vaults=()):
         cluster = SimCluster(names, settings=SETTINGS._replace(snapshot_log_grows=grows), segment_bytes=SEGMENT_BYTES)
         clusters.append(cluster)
         cluster.vaults.update(vaults)
         cluster.start_all()
         cluster.run_for(2.0)
-        overwrite(cluster, KEYS)
+        overwrite(cluster, keys)
         for name in names:
             cluster.run(start_snapshot(cluster, name))
         return cluster
@@ -149,6 +151,24 @@ def test_writes_continue_while_a_snapshot_hangs(filled_cluster):
     assert node.compaction.pacing.delays_total > 10
 
 
+@pytest.mark.parametrize("member", [0, 1], ids=["leader", "follower"])
+@pytest.mark.parametrize("hangs", [False, True], ids=["slow", "hung"])
+def test_log_does_not_pile_up_in_memory_behind_one_slow_disk(filled_cluster, monkeypatch, member, hangs):
+    cluster = filled_cluster(NODES, keys=1)
+    monkeypatch.setattr(limits, "LOG_UNSYNCED_BYTES_MAX", SEGMENT_BYTES)
+    names = leader_and_followers(cluster)
+    if hangs:
+        cluster.hang_disk(names[member], 8.0)
+    else:
+        cluster.sync_s[names[member]] = 0.1
+    for _ in range(40):
+        write(cluster, names[2], b"key", bytes(VALUE_BYTES), timeout_s=5.0)
+        assert running(cluster, names[member]).raft_log.memory_bytes < 4 * SEGMENT_BYTES
+    assert (cluster.leader() != names[0]) == (hangs and member == 0)
+    cluster.run_for(8.0)
+    assert cluster.converged()
+
+
 def test_disk_that_suffices_for_frequent_snapshots_stays_sufficient(filled_cluster):
     cluster = filled_cluster()
     cluster.run_for(2.0)
@@ -181,3 +201,16 @@ def test_old_encryption_key_is_unused_within_seconds(filled_cluster):
     renewal.on_key_rotated()
     cluster.run_for(6.0)
     assert set(renewal.in_use()) == {2}
+
+
+@pytest.mark.long
+def test_random_runs_reach_these_paths():
+    silence_logs()
+    with mock.patch.object(Node, "start", autospec=True, side_effect=Node.start) as start:
+        for seed in range(40):
+            simulate(seed)
+    nodes = [call.args[0] for call in start.call_args_list]
+    assert any(node.raft_log.read_bytes_total for node in nodes)
+    assert any(node.compaction.interval.bytes > node.compaction.interval.bytes_min for node in nodes)
+    assert any(node.compaction.pacing.delays_total for node in nodes)
+    assert any(node.compaction.pacing.full_speed for node in nodes)

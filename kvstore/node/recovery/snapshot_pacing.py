@@ -68,9 +68,8 @@ class SnapshotPacing:
         return self._journal.bytes_since(self._start_index)
 
     def _is_far_behind(self) -> bool:
-        """Whether the log is more than a segment ahead of the snapshot."""
         paced_bytes = self._serialized_bytes // limits.SNAPSHOT_BYTES_PER_LOG_BYTE
-        return self._new_log_bytes() > paced_bytes + self._journal.segment_bytes
+        return self._new_log_bytes() > paced_bytes + limits.SNAPSHOT_LAG_SEGMENTS_MAX * self._journal.segment_bytes
 
     def _on_delay_expired(self) -> None:
         self._delay_has_expired = True
