@@ -8,10 +8,10 @@ import pytest
 
 from kvjepsen.simulator.run import simulate
 from kvstore import limits
-from kvstore.node.node import Node
 from kvstore.encryption.envelope import Vault
 from kvstore.model import commands
 from kvstore.model.settings import HISTORY_BYTES_MAX
+from kvstore.node.node import Node
 from kvstore.node.recovery import snapshot_interval
 from kvstore.raft.context import RaftSettings
 from kvstore.state import contents, snapshot
