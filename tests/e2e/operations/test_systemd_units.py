@@ -1,5 +1,6 @@
 """The shipped systemd units work under a real systemd."""
 
+import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -8,6 +9,7 @@ import pytest
 
 from tests.alerts.rules import DEPLOY
 from tests.support.commands import SOURCES
+from tests.support.programs import stalling_node
 from tests.support.programs.systemd import Machine, skip_reason
 from tests.support.steady import wait_for
 
@@ -47,13 +49,35 @@ def machine(tmp_path: Path) -> Iterator[Machine]:
         machine.destroy()
 
 
-@pytest.mark.long
-def test_services_survive_restart_kill_and_stop_of_the_agent(machine: Machine) -> None:
+def install_units(machine: Machine) -> None:
     machine.run("mkdir -p /opt/kvstore/bin /etc/kvstore; cat > /opt/kvstore/bin/kv", stdin=KV_WRAPPER)
     machine.run("chmod 755 /opt/kvstore/bin/kv")
     machine.run("id kvstore || useradd --system --home-dir /var/lib/kvstore --shell /usr/sbin/nologin kvstore")
     for unit in ("kvstore@.service", "kv-agent.service"):
         machine.run(f"cat > /etc/systemd/system/{unit}", stdin=(DEPLOY / "systemd" / unit).read_text())
+
+
+@pytest.mark.long
+def test_busy_reporter_runs_in_the_sandbox_of_the_unit(machine: Machine) -> None:
+    install_units(machine)
+    machine.run("cat > /opt/kvstore/bin/kv", stdin=KV_WRAPPER.replace("-m kvcli", f"-m {stalling_node.PROGRAM}"))
+    for number in (1, 2):
+        settings = f"KV_LISTEN=127.0.0.{number}:8480\nKV_LISTEN_PEER=127.0.0.{number}:8481\n"
+        settings += "KV_PEERS=n1=127.0.0.1:8481,n2=127.0.0.2:8481\n"
+        machine.run(f"cat > /etc/kvstore/n{number}.env", stdin=settings)
+    machine.run("systemctl daemon-reload; systemctl start kvstore@n1 kvstore@n2")
+
+    def metrics() -> str:
+        return machine.run("curl -s --noproxy '*' http://127.0.0.1:8480/metrics", code=None)
+
+    wait_for(lambda: machine.run("/opt/kvstore/bin/kv put k v --level all && echo stored", code=None).count("stored"))
+    machine.run("systemctl kill --kill-whom=main --signal=USR1 kvstore@n2")
+    wait_for(lambda: re.search(r"^kv_busy_reports_total [1-9]", metrics(), re.MULTILINE))
+
+
+@pytest.mark.long
+def test_services_survive_restart_kill_and_stop_of_the_agent(machine: Machine) -> None:
+    install_units(machine)
     machine.run("cat > /etc/kvstore/agent.toml", stdin=AGENT_CONFIG)
     machine.run("echo KV_ENDPOINTS=http://127.0.0.1:8480 > /etc/kvstore/agent.env")
     machine.run("echo KV_LISTEN=127.0.0.1:8480 > /etc/kvstore/n1.env")
