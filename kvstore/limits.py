@@ -124,8 +124,9 @@ SLICE_SMALL_ITEMS_MAX: Final = 64
 SLICE_ITEM_BYTES: Final = 1_024
 # Busy reports: how long after a peer's last Raft message they count, and how often they are sent.
 BUSY_TURN_S_MAX: Final = 30.0
-BUSY_REPORTS_PER_TIMEOUT_MIN: Final = 6
-BUSY_REPORT_INTERVAL_S_MAX: Final = 0.05
+BUSY_REPORTS_PER_TIMEOUT_MIN: Final = 5
+BUSY_REPORT_INTERVAL_S_MAX: Final = 0.06
+BUSY_TICKS_PER_INTERVAL: Final = 1.5  # above 1, so that a timer that is a little late causes no report
 BUSY_REPORTER_RESTART_S: Final = 1.0
 BUSY_REPORTER_MESSAGE_BYTES_MAX: Final = 65_536
 # The cycle collector's scans of new objects.

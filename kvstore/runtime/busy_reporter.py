@@ -4,7 +4,7 @@ Some work cannot run in slices: an atomic write of half a million elements, the 
 collection. The node sends no heartbeats meanwhile, and no thread could, because such work may hold the interpreter's
 lock. `busy_reporter_child` is the child's program, and rule R17 (`kvstore.raft.rules`) says what its reports achieve.
 
-A timer sends the child a tick twice in each of its intervals, or new `Instructions` in place of a tick. The child
+A timer sends the child a tick within each of its intervals, or new `Instructions` in place of a tick. The child
 starts with the first peer that understands reports. If it exits or stops reading, another one is started.
 """
 
@@ -79,7 +79,7 @@ class BusyReporter:
             self._child.wait()
 
     def _tick(self) -> None:
-        self._timer = self._loop.call_later(self._interval_s / 2, self._tick)
+        self._timer = self._loop.call_later(self._interval_s / limits.BUSY_TICKS_PER_INTERVAL, self._tick)
         if self._channel is None:
             is_reaped = self._child is None or self._child.poll() is not None
             if is_reaped and self._loop.time() >= self._start_at_s and self._transport.reporter_addresses():
