@@ -4,7 +4,6 @@ The ssl module does not show a certificate that failed verification. So it is re
 without sending anything, and its name and expiry are taken from the DER encoding (RFC 5280, section 4.1).
 """
 
-import asyncio
 import math
 import re
 import ssl
@@ -53,6 +52,8 @@ def explain_pem(pem: str) -> str | None:
 
 async def explain_server(host: str, port: int) -> str | None:
     """The same for the certificate that a server presents; None if it cannot be read."""
+    import asyncio  # here, because the busy reporter loads this module and would grow by megabytes
+
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     try:

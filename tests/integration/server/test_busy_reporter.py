@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from contextlib import asynccontextmanager, closing
+from pathlib import Path
 from types import SimpleNamespace
 
 import msgspec
@@ -126,3 +127,8 @@ def test_computing_process_is_busy_until_it_ticks_freezes_or_ends():
 def test_sleeping_thread_is_busy_only_while_its_cpu_time_grows():
     detector = LongTurnDetector((ThreadState(False, cpu_time) for cpu_time in (5, 6, 6)).__next__)
     assert [detector.is_busy(has_ticked=False) for _ in range(3)] == [False, True, False]
+
+
+def test_child_needs_no_library_for_tls():
+    root = Path(limits.__file__).parents[1]
+    subprocess.run([sys.executable, "-S", "-c", "import kvstore.tls.certificates"], cwd=root, check=True)
