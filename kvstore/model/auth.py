@@ -1,4 +1,4 @@
-"""Users and roles: their permissions, and the operations that change them.
+"""Users and roles and their permissions.
 
 A role grants verbs on key ranges, and a user has the permissions of all its roles.
 
@@ -20,32 +20,15 @@ From feature level 9 on, parts of `write` and `watch` can be granted alone, as *
 
 What only `watch` itself allows, with `read`, is to remove and reset consumer groups, and to create a stream for one.
 
-An operation on users, roles or signing keys is `(OP_AUTH, action, arguments)`. The actions and their arguments:
-
-    AUTH_ENABLE    (signing key, root's password record | b"")     b"": root has one already
-    AUTH_DISABLE   ()
-    USER_ADD       (user, password record | b"")                   b"": the user is known by other means only
-    USER_DELETE    (user,)
-    USER_PASSWORD  (user, password record | b"")
-    USER_ROTATE    (user, password record, time)                   the old one is valid until then (ms since 1970)
-    USER_GRANT     (user, role)
-    USER_REVOKE    (user, role)
-    ROLE_ADD       (role,)
-    ROLE_DELETE    (role,)
-    ROLE_GRANT     (role, verbs, start, end | None)
-    ROLE_REVOKE    (role, verbs, start, end | None)                of exactly this range
-    KEY_ADD        (signing key, 1 to forget all others, 0 to keep the newest of them)
-
-No operation holds a password: a password record holds a salt and a hash (`kvstore.auth.passwords`). It is a secret
-nevertheless, and so is a signing key: neither may appear in a log or a message (`kvstore.model.commands.redact_op`).
+The operations that change users and roles are in `kvstore.model.auth_actions`; their numbers are here.
 """
 
 import re
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from kvstore.limits import AUTH_NAME_CHARS_MAX, KEY_BYTES_MAX, PASSWORD_RECORD_BYTES_MAX, SIGNING_KEY_BYTES
+from kvstore.limits import AUTH_NAME_CHARS_MAX
 from kvstore.model.primitives import successor
 
 READ: Final = 1
@@ -171,55 +154,3 @@ NAME: Final = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9_.@+-]{{0,{AUTH_NAME_CHARS_MAX
 def is_name(text: Any) -> bool:
     """Whether `text` is a valid name for a user or role."""
     return type(text) is str and NAME.fullmatch(text) is not None
-
-
-def is_well_formed_auth(action: Any, arguments: Any) -> bool:
-    """Whether `action` and `arguments` form an OP_AUTH operation that this version can apply."""
-    fits = _VALIDATORS.get(action) if type(action) is int else None
-    if fits is None or type(arguments) is not tuple:
-        return False
-    try:
-        return fits(*arguments)
-    except TypeError:
-        return False
-
-
-def has_narrow_verbs(action: int, arguments: tuple[Any, ...]) -> bool:
-    """Whether a well-formed OP_AUTH operation grants or revokes a narrow verb."""
-    return action in (ROLE_GRANT, ROLE_REVOKE) and bool(arguments[1] & NARROW_VERBS)
-
-
-def _is_password_record(record: Any) -> bool:
-    return type(record) is bytes and len(record) <= PASSWORD_RECORD_BYTES_MAX
-
-
-def _is_secret(secret: Any) -> bool:
-    return type(secret) is bytes and len(secret) == SIGNING_KEY_BYTES
-
-
-def _is_permission(role: Any, verbs: Any, start: Any, end: Any) -> bool:
-    return (
-        is_name(role)
-        and type(verbs) is int
-        and 0 < verbs <= ALL_VERBS | NARROW_VERBS
-        and type(start) is bytes
-        and len(start) <= KEY_BYTES_MAX
-        and (end is None or (type(end) is bytes and start < end and len(end) <= KEY_BYTES_MAX + 1))
-    )
-
-
-_VALIDATORS: Final[dict[int, Callable[..., bool]]] = {
-    AUTH_ENABLE: lambda secret, record: _is_secret(secret) and _is_password_record(record),
-    AUTH_DISABLE: lambda: True,
-    USER_ADD: lambda user, record: is_name(user) and _is_password_record(record),
-    USER_DELETE: lambda user: is_name(user),
-    USER_PASSWORD: lambda user, record: is_name(user) and _is_password_record(record),
-    USER_ROTATE: lambda user, record, ms: is_name(user) and _is_password_record(record) and type(ms) is int and ms > 0,
-    USER_GRANT: lambda user, role: is_name(user) and is_name(role),
-    USER_REVOKE: lambda user, role: is_name(user) and is_name(role),
-    ROLE_ADD: lambda role: is_name(role),
-    ROLE_DELETE: lambda role: is_name(role),
-    ROLE_GRANT: _is_permission,
-    ROLE_REVOKE: _is_permission,
-    KEY_ADD: lambda secret, alone: _is_secret(secret) and alone in (0, 1) and type(alone) is int,
-}

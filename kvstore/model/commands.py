@@ -34,7 +34,7 @@ from msgspec import Meta
 from msgspec.structs import astuple
 
 from kvstore.limits import AUTH_NAME_CHARS_MAX, IDEMPOTENCY_KEY_BYTES_MAX
-from kvstore.model import stream_actions, txn_steps
+from kvstore.model import auth_actions, stream_actions, txn_steps
 from kvstore.model.fields import Count, CountOrMinusOne, Fields, Flag, Positive, Tagged, TrailingToken, Unsigned
 from kvstore.model.fields import IdempotencyToken as IdempotencyToken
 from kvstore.model.primitives import Stamp
@@ -245,10 +245,15 @@ class SetSetting(_WithoutToken, frozen=True, tag=OP_SET):
 
 @final
 class ChangeAuth(_WithoutToken, frozen=True, tag=OP_AUTH):
-    """Changes users, roles or signing keys (`kvstore.model.auth`). It holds secrets."""
+    """Changes users, roles or signing keys (`kvstore.model.auth_actions`). It holds secrets."""
 
     action: int
     arguments: tuple[Any, ...]
+
+    @property
+    def parsed(self) -> auth_actions.Action | None:
+        """The action with named fields; None if it is malformed."""
+        return auth_actions.parse(self.action, self.arguments)
 
 
 @final
@@ -490,7 +495,7 @@ def set_setting(name: str, value: int) -> Op:
 
 
 def auth(action: int, *arguments: Any) -> Op:
-    """Build an operation that changes users, roles or signing keys (`kvstore.model.auth`)."""
+    """Build an operation that changes users, roles or signing keys (`kvstore.model.auth_actions`)."""
     return ChangeAuth(action, arguments)
 
 

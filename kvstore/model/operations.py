@@ -11,7 +11,8 @@ from msgspec.structs import astuple
 
 from kvstore import limits
 from kvstore.model import commands, features, permissions, step_properties, stream_actions, transactions
-from kvstore.model.auth import DELETE, USER_PASSWORD, USER_ROTATE, WRITE, has_narrow_verbs, is_name, is_well_formed_auth
+from kvstore.model.auth import DELETE, NARROW_VERBS, WRITE, is_name
+from kvstore.model.auth_actions import GrantPermission, RevokePermission, RotatePassword, SetPassword
 from kvstore.model.commands import (
     ANY_TYPE,
     KIND_CLOCK,
@@ -120,16 +121,18 @@ def _put_fits(op: commands.AnyPut) -> bool:
 
 
 def _auth_level(op: commands.ChangeAuth) -> int:
-    if op.action == USER_ROTATE:
-        return features.PASSWORD_ROTATION
-    return features.NARROW_VERBS if has_narrow_verbs(op.action, op.arguments) else features.AUTH
+    action = op.parsed
+    if isinstance(action, GrantPermission | RevokePermission) and action.verbs & NARROW_VERBS:
+        return features.NARROW_VERBS
+    return features.PASSWORD_ROTATION if isinstance(action, RotatePassword) else features.AUTH
 
 
 def _auth_permission(op: commands.ChangeAuth, subject: Subject) -> Need:
-    if op.action not in (USER_PASSWORD, USER_ROTATE):
+    action = op.parsed
+    if not isinstance(action, SetPassword | RotatePassword):
         return permissions.admin
-    of_user, record = op.arguments[:2]
-    return permissions.set_password(subject.user, of_user, has_password=subject.has_password(), removing=not record)
+    removing = not action.record
+    return permissions.set_password(subject.user, action.user, has_password=subject.has_password(), removing=removing)
 
 
 # Settings that were added after OP_SET itself.
@@ -367,7 +370,7 @@ _ROWS: Final = (
     Operation(
         commands.ChangeAuth,
         name="change of users or roles",
-        well_formed=lambda op: is_well_formed_auth(op.action, op.arguments),
+        well_formed=lambda op: op.parsed is not None,
         permission=_auth_permission,
         permission_reads_state=False,
         within_limits=_always,

@@ -15,30 +15,22 @@ AU6. A user's `since` is the auth revision of the user's creation or last passwo
 AU7. The newest signing key signs new tokens. Tokens signed with the previous key remain valid.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from hashlib import blake2b
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, assert_never
 
 import msgpack
 
+from kvstore.model import auth_actions as actions
 from kvstore.model.auth import (
-    AUTH_DISABLE,
-    AUTH_ENABLE,
     KEY_ADD,
     ROLE_ADD,
-    ROLE_DELETE,
     ROLE_GRANT,
-    ROLE_REVOKE,
     ROOT,
     USER_ADD,
-    USER_DELETE,
-    USER_GRANT,
-    USER_PASSWORD,
-    USER_REVOKE,
     USER_ROTATE,
     Permission,
     Rights,
-    is_well_formed_auth,
 )
 from kvstore.model.results import APPLIED, AUTH_NOT_FOUND, AUTH_REFUSED, OpResult
 from kvstore.model.settings import auth_bound
@@ -148,13 +140,13 @@ class Auth:
 
     # -- applied
 
-    def apply(self, action: int, arguments: tuple[Any, ...], settings: Mapping[str, int]) -> OpResult:
-        """Apply a change of users, roles or signing keys (`kvstore.model.auth`).
+    def apply(self, action: actions.Action, settings: Mapping[str, int]) -> OpResult:
+        """Apply a change of users, roles or signing keys.
 
         The result's `revision` is the auth revision, which counts such changes.
         """
         try:
-            changed = _ACTION_HANDLERS[action](self, settings, *arguments)
+            changed = self._change(action, settings)
         except _Refused as error:
             return error.result._replace(revision=self.revision)
         if changed:
@@ -162,11 +154,42 @@ class Auth:
             self._clear_caches()
         return OpResult(APPLIED, self.revision, int(changed))
 
+    def _change(self, action: actions.Action, settings: Mapping[str, int]) -> bool:
+        """Apply `action`, and return whether it has changed anything. Raises _Refused."""
+        match action:
+            case actions.Enable():
+                return self._enable(action.signing_key, action.root_record)
+            case actions.Disable():
+                return self._disable()
+            case actions.AddUser():
+                return self._add_user(settings, action.user, action.record)
+            case actions.DeleteUser():
+                return self._delete_user(action.user)
+            case actions.SetPassword():
+                return self._set_password(action.user, action.record)
+            case actions.RotatePassword():
+                return self._rotate_password(action.user, action.record, action.until_ms)
+            case actions.GrantRole():
+                return self._grant_role_to_user(settings, action.user, action.role)
+            case actions.RevokeRole():
+                return self._revoke_role_from_user(action.user, action.role)
+            case actions.AddRole():
+                return self._add_role(settings, action.role)
+            case actions.DeleteRole():
+                return self._delete_role(action.role)
+            case actions.GrantPermission():
+                return self._grant_permission(settings, action.role, action.verbs, action.start, action.end)
+            case actions.RevokePermission():
+                return self._revoke_permission(action.role, action.verbs, action.start, action.end)
+            case actions.AddSigningKey():
+                return self._add_signing_key(action.signing_key, action.alone)
+        assert_never(action)
+
     def _clear_caches(self) -> None:
         self._rights = {}
         self._digest = self._memory_bytes = None
 
-    def _enable(self, settings: Mapping[str, int], secret: bytes, record: bytes) -> bool:
+    def _enable(self, secret: bytes, record: bytes) -> bool:
         if self.enabled:
             raise _Refused(AUTH_REFUSED, "auth is enabled already")
         if record:
@@ -175,9 +198,9 @@ class Auth:
         elif ROOT not in self.users or not self.users[ROOT].password:
             raise _Refused(AUTH_REFUSED, f"there is no user {ROOT} with a password: auth could never be disabled again")
         self.enabled = True
-        return self._add_signing_key(settings, secret, 1)
+        return self._add_signing_key(secret, 1)
 
-    def _disable(self, _: Mapping[str, int]) -> bool:
+    def _disable(self) -> bool:
         changed, self.enabled = self.enabled, False
         return changed
 
@@ -188,27 +211,27 @@ class Auth:
         self.users[user] = User(record, self.revision + 1, ())
         return True
 
-    def _delete_user(self, _: Mapping[str, int], user: str) -> bool:
+    def _delete_user(self, user: str) -> bool:
         self._user(user)
         self._check_not_root(user, "be deleted")
         del self.users[user]
         shrink(self.users)
         return True
 
-    def _set_password(self, _: Mapping[str, int], user: str, record: bytes) -> bool:
+    def _set_password(self, user: str, record: bytes) -> bool:
         known = self._user(user)
         if not record:
             self._check_not_root(user, "lose its password")
         self.users[user] = User(record, self.revision + 1, known.roles)
         return True
 
-    def _rotate_password(self, settings: Mapping[str, int], user: str, record: bytes, until_ms: int) -> bool:
+    def _rotate_password(self, user: str, record: bytes, until_ms: int) -> bool:
         known = self._user(user)
         if record == known.password:  # a repeated rotation only moves the deadline
             old = known.old and known.old._replace(until_ms=until_ms)
         else:
             old = OldPassword(known.password, known.since, until_ms) if known.password else None
-            self._set_password(settings, user, record)
+            self._set_password(user, record)
         self.users[user] = self.users[user]._replace(old=old)
         return True
 
@@ -221,7 +244,7 @@ class Auth:
         self.users[user] = known._replace(roles=tuple(sorted((*known.roles, role))))
         return True
 
-    def _revoke_role_from_user(self, _: Mapping[str, int], user: str, role: str) -> bool:
+    def _revoke_role_from_user(self, user: str, role: str) -> bool:
         known = self._user(user)
         if role not in known.roles:
             raise _Refused(AUTH_NOT_FOUND, f"{user} does not have the role {role}")
@@ -235,7 +258,7 @@ class Auth:
         self.roles[role] = {}
         return True
 
-    def _delete_role(self, _: Mapping[str, int], role: str) -> bool:
+    def _delete_role(self, role: str) -> bool:
         self._role(role)
         del self.roles[role]
         shrink(self.roles)
@@ -254,7 +277,7 @@ class Auth:
         ranges[start, end] = had | verbs
         return had | verbs != had
 
-    def _revoke_permission(self, _: Mapping[str, int], role: str, verbs: int, start: bytes, end: bytes | None) -> bool:
+    def _revoke_permission(self, role: str, verbs: int, start: bytes, end: bytes | None) -> bool:
         ranges = self._role(role)
         had = ranges.get((start, end), 0)
         if not had & verbs:
@@ -266,7 +289,7 @@ class Auth:
             shrink(ranges)
         return True
 
-    def _add_signing_key(self, _: Mapping[str, int], secret: bytes, alone: int) -> bool:
+    def _add_signing_key(self, secret: bytes, alone: int) -> bool:
         # Key numbers are never reused, so a token cannot be attributed to another key.
         kept = [] if alone else self.keys[-(_SIGNING_KEYS_KEPT - 1) :]
         self.keys = [*kept, (self.revision + 1, secret)]
@@ -316,25 +339,20 @@ class Auth:
             name, password, since, roles, *more = rest
             old = OldPassword(*more) if more else None
             if old is not None:
-                _check_row(
-                    is_well_formed_auth(USER_ROTATE, (name, old.password, old.until_ms)) and 0 < old.since < since
-                )
-            _check_row(is_well_formed_auth(USER_ADD, (name, password)) and name not in self.users)
+                _check_row(_is_valid(USER_ROTATE, name, old.password, old.until_ms) and 0 < old.since < since)
+            _check_row(_is_valid(USER_ADD, name, password) and name not in self.users)
             _check_row(type(since) is int and since > 0 and type(roles) is tuple)
             self.users[name] = User(password, since, roles, old)
         elif kind == _ROLE_ROW:
             role, permissions = rest
-            _check_row(is_well_formed_auth(ROLE_ADD, (role,)) and role not in self.roles)
+            _check_row(_is_valid(ROLE_ADD, role) and role not in self.roles)
             for verbs, start, end in permissions:
-                _check_row(is_well_formed_auth(ROLE_GRANT, (role, verbs, start, end)))
+                _check_row(_is_valid(ROLE_GRANT, role, verbs, start, end))
             self.roles[role] = {(start, end): verbs for verbs, start, end in permissions}
         else:
             number, secret = rest
             _check_row(
-                kind == _SIGNING_KEY_ROW
-                and type(number) is int
-                and number > 0
-                and is_well_formed_auth(KEY_ADD, (secret, 0))
+                kind == _SIGNING_KEY_ROW and type(number) is int and number > 0 and _is_valid(KEY_ADD, secret, 0)
             )
             self.keys.append((number, secret))
 
@@ -358,18 +376,6 @@ def _check_row(holds: bool) -> None:
         raise ValueError("malformed or inconsistent users, roles or signing keys")
 
 
-_ACTION_HANDLERS: Final[dict[int, Callable[..., bool]]] = {
-    AUTH_ENABLE: Auth._enable,
-    AUTH_DISABLE: Auth._disable,
-    USER_ADD: Auth._add_user,
-    USER_DELETE: Auth._delete_user,
-    USER_PASSWORD: Auth._set_password,
-    USER_ROTATE: Auth._rotate_password,
-    USER_GRANT: Auth._grant_role_to_user,
-    USER_REVOKE: Auth._revoke_role_from_user,
-    ROLE_ADD: Auth._add_role,
-    ROLE_DELETE: Auth._delete_role,
-    ROLE_GRANT: Auth._grant_permission,
-    ROLE_REVOKE: Auth._revoke_permission,
-    KEY_ADD: Auth._add_signing_key,
-}
+def _is_valid(action: int, *fields: object) -> bool:
+    """Whether an operation could have stored these fields."""
+    return actions.parse(action, fields) is not None

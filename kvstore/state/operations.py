@@ -306,7 +306,9 @@ def _change_setting(contents: Contents, entry: EntryContext, _: str, op: command
 
 
 def _change_auth(contents: Contents, _entry: EntryContext, _: str, op: commands.ChangeAuth) -> OpResult:
-    return contents.auth.apply(op.action, op.arguments, contents.settings)
+    action = op.parsed
+    assert action is not None  # the entry was checked
+    return contents.auth.apply(action, contents.settings)
 
 
 def _open_session(

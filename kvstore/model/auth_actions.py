@@ -1,0 +1,144 @@
+"""The changes of users, roles and signing keys. The log holds one as `(OP_AUTH, number, fields)`.
+
+No action holds a password: a password record holds a salt and a hash (`kvstore.auth.passwords`). It is a secret
+nevertheless, and so is a signing key: neither may appear in a log or a message (`kvstore.model.commands.redact_op`).
+"""
+
+from typing import Annotated, Final, final
+
+from msgspec import Meta, ValidationError, msgpack
+
+from kvstore.limits import KEY_BYTES_MAX, PASSWORD_RECORD_BYTES_MAX, SIGNING_KEY_BYTES
+from kvstore.model import auth
+from kvstore.model.fields import Flag, Positive, Tagged
+
+_Name = Annotated[str, Meta(pattern=rf"\A{auth.NAME.pattern}\Z")]
+_PasswordRecord = Annotated[bytes, Meta(max_length=PASSWORD_RECORD_BYTES_MAX)]
+_SigningKey = Annotated[bytes, Meta(min_length=SIGNING_KEY_BYTES, max_length=SIGNING_KEY_BYTES)]
+
+
+@final
+class Enable(Tagged, frozen=True, tag=auth.AUTH_ENABLE):
+    """Enables auth. `root_record` is empty if root has a password already."""
+
+    signing_key: _SigningKey
+    root_record: _PasswordRecord
+
+
+@final
+class Disable(Tagged, frozen=True, tag=auth.AUTH_DISABLE):
+    """Disables auth."""
+
+
+class _OnUser(Tagged, frozen=True):
+    user: _Name
+
+
+@final
+class AddUser(_OnUser, frozen=True, tag=auth.USER_ADD):
+    """Adds a user. `record` is empty for one that authenticates by other means."""
+
+    record: _PasswordRecord
+
+
+@final
+class DeleteUser(_OnUser, frozen=True, tag=auth.USER_DELETE):
+    """Deletes a user."""
+
+
+@final
+class SetPassword(_OnUser, frozen=True, tag=auth.USER_PASSWORD):
+    """Replaces a user's password. An empty `record` removes it."""
+
+    record: _PasswordRecord
+
+
+@final
+class RotatePassword(_OnUser, frozen=True, tag=auth.USER_ROTATE):
+    """Like `SetPassword`, but the old password stays valid until `until_ms`, in Unix time."""
+
+    record: _PasswordRecord
+    until_ms: Positive
+
+
+@final
+class GrantRole(_OnUser, frozen=True, tag=auth.USER_GRANT):
+    """Gives a user a role."""
+
+    role: _Name
+
+
+@final
+class RevokeRole(_OnUser, frozen=True, tag=auth.USER_REVOKE):
+    """Takes a role from a user."""
+
+    role: _Name
+
+
+class _OnRole(Tagged, frozen=True):
+    role: _Name
+
+
+@final
+class AddRole(_OnRole, frozen=True, tag=auth.ROLE_ADD):
+    """Adds a role without permissions."""
+
+
+@final
+class DeleteRole(_OnRole, frozen=True, tag=auth.ROLE_DELETE):
+    """Deletes a role, and takes it from its users."""
+
+
+class _OnPermission(_OnRole, frozen=True):
+    verbs: Annotated[int, Meta(gt=0, le=auth.ALL_VERBS | auth.NARROW_VERBS)]
+    start: Annotated[bytes, Meta(max_length=KEY_BYTES_MAX)]
+    end: Annotated[bytes, Meta(max_length=KEY_BYTES_MAX + 1)] | None
+
+    def __post_init__(self) -> None:
+        if self.end is not None and self.end <= self.start:
+            raise ValueError("the range of a permission is empty")
+
+
+@final
+class GrantPermission(_OnPermission, frozen=True, tag=auth.ROLE_GRANT):
+    """Allows a role the `verbs` on a range."""
+
+
+@final
+class RevokePermission(_OnPermission, frozen=True, tag=auth.ROLE_REVOKE):
+    """Removes `verbs` that were granted on exactly this range."""
+
+
+@final
+class AddSigningKey(Tagged, frozen=True, tag=auth.KEY_ADD):
+    """Adds the key that signs new tokens. The newest of the others is kept, unless `alone` is set."""
+
+    signing_key: _SigningKey
+    alone: Flag
+
+
+Action = (
+    Enable
+    | Disable
+    | AddUser
+    | DeleteUser
+    | SetPassword
+    | RotatePassword
+    | GrantRole
+    | RevokeRole
+    | AddRole
+    | DeleteRole
+    | GrantPermission
+    | RevokePermission
+    | AddSigningKey
+)
+
+_DECODER: Final[msgpack.Decoder[Action]] = msgpack.Decoder(Action)
+
+
+def parse(number: int, fields: tuple[object, ...]) -> Action | None:
+    """The action with this number and these fields; None if it is malformed, or unknown to this version."""
+    try:
+        return _DECODER.decode(msgpack.encode((number, *fields)))
+    except (ValidationError, OverflowError, UnicodeEncodeError):
+        return None
