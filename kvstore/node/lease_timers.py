@@ -6,7 +6,8 @@ Times are in lease time: loop time without the stalls of this process.
 
 import asyncio
 import heapq
-from collections.abc import Callable, Container, Iterable
+import math
+from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Final
 
 from kvstore import limits
@@ -21,7 +22,8 @@ class LeaseTimers:
     """Tracks when each lease expires.
 
     `on_due` is called with a batch of expired leases, and is not called again until `resume` has been called.
-    `clock_ms` returns the current value of the expiry clock. Leases do not expire while they are in `renewing`.
+    `clock_ms` returns the current value of the expiry clock. Leases do not expire while they are in `renewing`, or
+    while their renewal may be unread at one of the `busy_followers` (`Engine.busy_peers`).
     """
 
     def __init__(
@@ -31,8 +33,11 @@ class LeaseTimers:
         clock_ms: Callable[[], int],
         on_due: Callable[[list[int]], None],
         renewing: Container[int] = (),
+        busy_followers: Callable[[], Mapping[str, float]] = dict,
     ) -> None:
         self._renewing = renewing
+        self._busy_followers = busy_followers
+        self._unread_since = self._last_busy_at = -math.inf
         self._loop = loop
         self._state = state
         self._clock_ms = clock_ms
@@ -161,10 +166,17 @@ class LeaseTimers:
             self._on_due(due)
         self._schedule_timer()
 
+    def _renewals_read_until(self, now: float) -> float:
+        """The time up to which the followers have read their clients' renewals; infinite if none is in a long turn."""
+        if busy := self._busy_followers():
+            self._unread_since, self._last_busy_at = now - max(busy.values()), now
+        # After its turn, a follower gets at least one more interval to forward them.
+        return self._unread_since if now - self._last_busy_at < 2 * limits.LEASE_CHECK_S else math.inf
+
     def _pop_expired_leases(self, now: float) -> list[int]:
         leases, heap = self._state.machine.leases, self._heap
         due: list[int] = []
-        keys = 0
+        keys, read_until = 0, self._renewals_read_until(now)
         for _ in range(limits.LEASES_EXPIRED_AT_ONCE_MAX):
             if not heap or heap[0][0] > now + 1e-6 or keys > limits.LEASE_KEYS_EXPIRED_AT_ONCE_MAX:
                 break
@@ -172,7 +184,7 @@ class LeaseTimers:
             end = self._expires_at.get(lease)
             if end is not None and end > now + 1e-6 and lease in leases:
                 heapq.heappush(heap, (end, lease))
-            elif lease in self._renewing:
+            elif end is not None and (lease in self._renewing or read_until < end <= now + 1e-6):
                 heapq.heappush(heap, (now + limits.LEASE_CHECK_S, lease))
             elif self._expires_at.pop(lease, None) is not None and lease in leases:
                 due.append(lease)

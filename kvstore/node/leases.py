@@ -14,7 +14,7 @@ LK4. A stall of the leader does not count against leases, because no client coul
 LK5. Long leases from before feature level 8 get their checkpoints in bounded entries, and those of Redis keys become
      deadlines.
 LK6. A keepalive does not wait for other writes to be applied, unless they could change its result. A lease does not
-     expire while its keepalive waits on the leader.
+     expire while its keepalive waits on the leader, or may wait on a follower that is in a long turn.
 """
 
 import asyncio
@@ -257,7 +257,12 @@ class LeaseKeeper:
                 await self._catch_up(self._context.deadline_in(limits.EXPIRY_RETRY_S))
                 await self._clock.settled()
                 self._timers = LeaseTimers(
-                    self._context.loop, self._state, self._clock.now_ms, self._expire, self._renewing
+                    self._context.loop,
+                    self._state,
+                    self._clock.now_ms,
+                    self._expire,
+                    self._renewing,
+                    self._engine.busy_peers,
                 )
             if not self._engine.leads:
                 return

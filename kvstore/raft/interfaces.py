@@ -211,8 +211,8 @@ class Engine(Protocol):
     def behind(self, index: int) -> list[str]:
         """The voters that have not yet reported both applying the entry `index` and recording its commit on disk."""
 
-    def busy_peers(self) -> list[str]:
-        """The followers that are in a long turn of their event loop; empty unless this node leads."""
+    def busy_peers(self) -> dict[str, float]:
+        """The seconds since the last message of each follower that is in a long turn; empty unless this node leads."""
 
     def unreachable(self) -> list[str]:
         """The voters to which this node has no connection. A leader adds those silent for an election timeout."""

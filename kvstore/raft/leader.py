@@ -169,10 +169,15 @@ class Leadership:
         """Seconds since the last reply or keepalive from `peer`, not counting time in which either node was busy."""
         return self._context.now_s - self.progress[peer].silent_since_s
 
-    def busy_followers(self) -> list[str]:
-        """The followers that are in a long turn: their latest busy report is recent, and newer than their replies."""
-        since_s = self._context.now_s - self._context.settings.election_s_min
-        return [peer for peer, each in self._followers if each.busy_s > max(since_s, each.last_message_s)]
+    def busy_followers(self) -> dict[str, float]:
+        """The seconds since the last message of each follower whose busy report is recent, and newer than that."""
+        now_s = self._context.now_s
+        since_s = now_s - self._context.settings.election_s_min
+        return {
+            peer: now_s - each.last_message_s
+            for peer, each in self._followers
+            if each.busy_s > max(since_s, each.last_message_s)
+        }
 
     def has_replied_since(self, peer: str, since_s: float) -> bool:
         """Whether the member `peer` has replied to an append that was sent after the monotonic time `since_s`.

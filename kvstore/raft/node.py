@@ -277,10 +277,10 @@ class RaftNode:
             return False
         return self._clock.monotonic() - max(progress.last_message_s, progress.busy_s) < seconds
 
-    def busy_peers(self) -> list[str]:
-        """The followers that are in a long turn of their event loop; empty unless this node leads."""
+    def busy_peers(self) -> dict[str, float]:
+        """The seconds since the last message of each follower that is in a long turn; empty unless this node leads."""
         self._read_clock()
-        return [] if self.leadership is None else self.leadership.busy_followers()
+        return {} if self.leadership is None else self.leadership.busy_followers()
 
     def backlogs(self) -> dict[str, Backlog]:
         """The followers that are catching up, by name; empty unless this node leads."""

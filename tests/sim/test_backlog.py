@@ -10,6 +10,7 @@ from kvstore.node import backlog, leases
 from kvstore.node.read_index import confirm_leadership
 from kvstore.raft.applier import Applier
 from kvstore.raft.node import RaftNode
+from kvstore.testing.busy_reporter import LongTurn
 from tests.support.store.sim_deadlines import call
 from tests.support.store.sim_levels import leader_and_followers, new_lease, run_until, running, start_write
 
@@ -87,6 +88,16 @@ def test_waiting_writes_go_to_the_next_leader(cluster):
     assert not all(each.done() for each in writes)
     cluster.run(asyncio.gather(*writes))
     assert length(cluster) == 30 * LARGE
+
+
+def test_long_turn_of_a_follower_costs_its_clients_no_lease(cluster):
+    leader, follower, _ = leader_and_followers(cluster)
+    kept, abandoned = (call(cluster, lambda node: new_lease(node, 1_000, timeout_s=2)) for _ in range(2))
+    LongTurn(cluster, follower, 3.0)
+    assert call(cluster, lambda node: node.keep_alive([kept], timeout_s=5), follower) == [1_000]
+    cluster.run_for(0.7)
+    granted = running(cluster, leader).machine.leases
+    assert (kept in granted, abandoned in granted) == (True, False)
 
 
 def test_lease_does_not_expire_while_its_renewal_waits(cluster, monkeypatch):

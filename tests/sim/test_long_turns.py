@@ -71,7 +71,7 @@ def test_reports_count_neither_for_reads_nor_readiness_nor_removals(cluster):
     assert node.engine.staleness_s() > 5.0
     assert node.ready() is not None
     cluster.run_for(3.0)
-    assert (node.engine.leads, node.engine.busy_peers(), node.ready()) == (True, [], None)
+    assert (node.engine.leads, node.engine.busy_peers(), node.ready()) == (True, {}, None)
 
 
 def test_only_reports_of_the_current_term_and_role_count(cluster):

@@ -8,6 +8,7 @@
 3. If a leader has reported since then that no node knew the time (a downtime), only the time in which the cluster
    served writes is sure to count. The same holds for a long lease, except that each new leader may extend it by
    `LONG_LEASE_MS`. A short lease, and any time to live from before feature level 8, starts again with each leader.
+   Any lease may outlast the long turn of a follower, which could hold its renewal.
 
 The cluster counts as serving writes between two consecutive probe writes that the same leader acknowledged promptly.
 """
@@ -72,7 +73,7 @@ class ExpiryWorkload:
         self._cluster = cluster
         self._seed = seed
         self._unexpired: list[_ExpiringItem] = []
-        self._served_s = 0.0
+        self._served_s = self._follower_busy_served_s = 0.0
         self._term_served_from_s = 0.0
         self._clock_offset_s: float | None = None  # of the expiry clock from virtual time, at the last probe
         self.expired = 0
@@ -95,6 +96,8 @@ class ExpiryWorkload:
             elif now_s - last_s <= _PROBE_GAP_S_MAX:
                 self._served_s += now_s - last_s
             last_term, last_s, self._clock_offset_s = node.engine.term, now_s, offset_s
+            if node.engine.busy_peers():
+                self._follower_busy_served_s = self._served_s
             self._check_not_late(node.machine)
             if writing.done():
                 writing.result()
@@ -166,9 +169,12 @@ class ExpiryWorkload:
     def _due_served_s(self, item: _ExpiringItem, began_s: float) -> float:
         """Return the total serving time of the cluster at which `item` is due to expire, without any tolerance."""
         if not item.has_deadline:
-            return max(began_s, self._term_served_from_s) + max(item.ttl_s, 1.0)
+            due_s = max(began_s, self._term_served_from_s) + max(item.ttl_s, 1.0)
+            return max(due_s, self._follower_busy_served_s)
         if isinstance(item.name, int):
-            return max(began_s + item.ttl_s, self._term_served_from_s + LONG_LEASE_MS / 1000)
+            return max(
+                self._follower_busy_served_s, began_s + item.ttl_s, self._term_served_from_s + LONG_LEASE_MS / 1000
+            )
         return began_s + item.ttl_s
 
 

@@ -144,7 +144,11 @@ if HAS_DEADLINES:
 if features.LEVEL >= 8:
     OPERATIONS += (log.atomic_batch([], [steps.StringIncrement((b"k",), -2, 1)]),)
 if features.LEVEL >= 9:
-    OPERATIONS += (log.atomic_batch([], [steps.Pin((b"k",)), steps.Touch((b"k", b"l"))]),)
+    OPERATIONS += (
+        log.atomic_batch(
+            [], [steps.Pin((b"k",)), steps.NextRevision(()), steps.Replace((b"k",), b"v", 0), steps.Touch((b"k", b"l"))]
+        ),
+    )
     OPERATIONS += (log.GrantTo(60_000, "alice"), log.auth(auth.ROLE_GRANT, "reader", auth.CONSUME, b"a", None))
 
 HINTS = [
@@ -192,6 +196,8 @@ def main() -> None:
     assert {*map(type, GREETINGS)} == {*get_args(framing.Greeting)}
     assert {*map(type, MESSAGES)} == {*get_args(messages.Message)}
     assert {*map(type, OPERATIONS)} == {*get_args(log.Op)}
+    batches = [op for op in OPERATIONS if isinstance(op, log.AtomicBatch)]
+    assert {type(step) for batch in batches for step in batch.steps} == {*get_args(steps.Step)}
     greetings = [(each, framing.encode_greeting(each)) for each in GREETINGS]
     encoded = [(each, framing.encode_message(each)) for each in MESSAGES]
     entries = [*(log.encode([each], STAMP) for each in OPERATIONS), log.encode(list(OPERATIONS), STAMP)]

@@ -104,6 +104,7 @@ async def test_keepalive_yields_to_the_expiry_it_waited_for() -> None:
         """Returns without yielding to the event loop."""
 
     engine = SimpleNamespace(leads=True, leader="n1", name="n1", status=lambda: SimpleNamespace(term=1))
+    engine.busy_peers = dict
     engine.read_index = lambda done: done(0, None)
     calls = SimpleNamespace(serve=lambda *_, **__: None)
     context: Any = SimpleNamespace(

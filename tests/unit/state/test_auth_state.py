@@ -273,7 +273,7 @@ def test_restored_cluster_keeps_users_drops_signing_keys_and_may_disable_auth() 
         (12, USER_ADD, ("app", "text")),
         (12, USER_ADD, ("a b", b"")),
         (12, ROLE_GRANT, ("r", 0, b"", None)),
-        (12, ROLE_GRANT, ("r", 64, b"", None)),
+        (12, ROLE_GRANT, ("r", 512, b"", None)),
         (12, ROLE_GRANT, ("r", 1, b"b", b"a")),
         (12, KEY_ADD, (b"short", 0)),
         (12, KEY_ADD, (bytes(32), True)),
