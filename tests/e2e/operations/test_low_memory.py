@@ -25,6 +25,8 @@ def test_nodes_stay_below_their_memory_limit_and_recover_after_deletes(steady_cl
                 client.put(f"large/{number}", value)
             except StorageFull as error:
                 refusals.append(error.detail)
+                if len(refusals) == 10:
+                    break
         assert "is close to its memory limit" in refusals[0]
         assert client.get("large/0").value == value
         with client.lock("job"):
