@@ -3,8 +3,9 @@
 import re
 from typing import Final
 
-# A password may lack its percent-encoding, so it extends to the last @. A port is no password: host:80/repo@main.
-_USER_INFO: Final = re.compile(r"(://[^\s:/\[]*:)(?!\d+[/,])\S+(?=@)")
+# A password may lack its percent-encoding, so it extends to the last @. Neither a port (host:80/repo@main) nor
+# the placeholder of a hint is one.
+_USER_INFO: Final = re.compile(r"(://[^\s:/\[]*:)(?!\d+[/,]|PASSWORD@)\S+(?=@)")
 _PARAMETER: Final = re.compile(r"([?&]\w*password=)[^\s&'\"]+", re.IGNORECASE)
 
 

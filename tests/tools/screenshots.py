@@ -22,18 +22,18 @@ from tests.support.programs.chromium import CHROMIUM, SANDBOX
 from tests.support.web_page import MonitoredPage
 
 WIDTH = 1100
-LOAD_S = 20
+LOAD_S = 64
 # File, view, a text that appears when it is loaded, and the height in pixels.
 PICTURES = (
     ("ui-overview.png", "", "37 waiting", 980),
     ("ui-services.png", "services", "crashing", 440),
-    ("ui-keys.png", "keys?key=config%2fshop", "free_shipping", 720),
+    ("ui-keys.png", "keys?key=config%2fshop", "free_shipping", 660),
 )
 
 
 def fill(kv: Client) -> None:
     write_sample_rows(kv)
-    kv.batch([Put(f"sessions/{number:04}", "ada", ttl=3_600) for number in range(1_200)])
+    kv.batch([Put(f"sessions/{number:04}", "ada") for number in range(1_200)])
     kv.batch([Put(f"config/{name}", "{}") for name in ("mail", "search")])
     for amount in (50, 40, 35):
         kv.put("config/shop", json.dumps({"currency": "EUR", "free_shipping": amount}))
