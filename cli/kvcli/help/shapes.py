@@ -71,7 +71,7 @@ SHAPES: Final[dict[str, str]] = {
     "settings set": "{feature_level, settings: {NAME: {value, min, max, unit}}}",
     "import": (
         "{complete, interrupted, keys, unknown, leased, bytes, seconds, retries, longest_pause_seconds, skipped: [], "
-        "failed: [], expired, verified, different: [], extra: [], deleted, unchecked: [], shortened, ignored}"
+        "failed: [], expired, verified, different: [], extra: [], deleted, unchecked: [], shortened, ignored: {}}"
     ),
     "du": (
         "{keys, memory_bytes, databases: [{database, keys, memory_bytes}], prefixes: [{prefix, database, keys, "
