@@ -72,8 +72,11 @@ def node_memory_bytes(config: ServerConfig) -> int:
 
 def resident_bytes(pid: int) -> int:
     """The resident memory of a process; 0 if it has ended, or if the system has no /proc."""
-    fields = _text(Path(f"/proc/{pid}/statm")).split()
-    return int(fields[1]) * _PAGE_BYTES if fields else 0
+    try:
+        with open(f"/proc/{pid}/statm", "rb", buffering=0) as file:  # cheaper than `_text`; an idle node calls it often
+            return int(file.read(_PAGE_BYTES).split()[1]) * _PAGE_BYTES
+    except (OSError, IndexError):
+        return 0
 
 
 def buffer_bytes_max(config: ServerConfig, memory: int) -> int:
@@ -85,16 +88,12 @@ def buffer_bytes_max(config: ServerConfig, memory: int) -> int:
 
 async def set_default_bound(node: Node, disk: Disk, directory: str, memory: int) -> None:
     """Give `node`, which may use `memory` bytes, the default bound."""
-    initial = _recorded_size(disk, directory)
+    initial = recorded = _recorded_size(disk, directory)
     if initial is None:
         committed = node.engine.status().commit_index
         while node.engine.applied_index < committed:
             await asyncio.sleep(_POLL_S)
         initial = node.machine.data_bytes
-        try:
-            write_file_atomically(disk, directory, INITIAL_SIZE_FILE, [b"%d\n" % initial])
-        except OSError as error:
-            log.warning("initial_data_size_not_recorded", error=str(error))
     default = int(memory * limits.DATA_MEMORY_SHARE)
     node.quota.bytes_max = max(default, int(initial * limits.DATA_INITIAL_GROWTH))
     if node.quota.bytes_max > default:
@@ -105,6 +104,11 @@ async def set_default_bound(node: Node, disk: Disk, directory: str, memory: int)
             data_bytes_max=node.quota.bytes_max,
             advice="this store is large for the node's memory; add memory or set 'data_bytes_max' on every node",
         )
+    if recorded is None:
+        try:
+            await asyncio.to_thread(write_file_atomically, disk, directory, INITIAL_SIZE_FILE, [b"%d\n" % initial])
+        except OSError as error:
+            log.warning("initial_data_size_not_recorded", error=str(error))
 
 
 async def trim_heap() -> None:

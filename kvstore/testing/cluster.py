@@ -271,7 +271,7 @@ class SimCluster:
         self.processes[name] = process
         self.network.up(name, loop)
         self.disks[name].power_lost = lambda: self.power_off(name)
-        self.disks[name].syncing = lambda: loop.block(self._sync_duration_s(name, loop.now))
+        self.disks[name].syncing = partial(self._on_sync, process)
         self.note(f"{name} starts ({incarnation})")
         loop.call_soon(self._boot, process)
 
@@ -408,7 +408,8 @@ class SimCluster:
         def run_work() -> None:
             if future.done():
                 return
-            before, result = loop.blocked_until, loop.run_in_executor(None, work)
+            with loop.thread():
+                before, result = loop.blocked_until, loop.run_in_executor(None, work)
             took_s, loop.blocked_until = loop.now - self.time.now, before  # a slow disk delays the thread, not the loop
             if took_s:
                 loop.call_later(took_s, finish, result)
@@ -515,6 +516,11 @@ class SimCluster:
         """
         self.note(f"the disk of {name} hangs")
         self._hung_until_s[name] = max(self._hung_until_s.get(name, 0.0), self.time.now + seconds)
+
+    def _on_sync(self, process: SimProcess) -> None:
+        if not process.loop.in_thread and process.node is not None and process.node.engine.leads:
+            self._record_error(NodeFailed(f"{process.name} has synced on its event loop while it leads"))
+        process.loop.block(self._sync_duration_s(process.name, process.loop.now))
 
     def _sync_duration_s(self, name: str, now_s: float) -> float:
         return self.sync_s.get(name, 0.0) + max(self._hung_until_s.get(name, 0.0) - now_s, 0.0)

@@ -17,8 +17,8 @@ import random
 import weakref
 from asyncio import events
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, Final, TypeVar
 
 _T = TypeVar("_T")
@@ -159,6 +159,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self.name = name
         self.state = RUNNING
         self.blocked_until = 0.0  # in virtual time
+        self.in_thread = False  # whether the running code stands for another thread
         self.after: Callable[[], None] | None = None
         self.on_error: Callable[[BaseException], None] | None = None
         self.network: Any = None  # the `SimNetwork` behind create_connection and create_server
@@ -206,6 +207,15 @@ class SimLoop(asyncio.AbstractEventLoop):
         This loop's clock advances by `seconds`, later sends are delayed accordingly, and its other callbacks wait.
         """
         self.blocked_until = self.now + seconds
+
+    @contextmanager
+    def thread(self) -> Iterator[None]:
+        """Mark work that a real process does in another thread."""
+        self.in_thread = True
+        try:
+            yield
+        finally:
+            self.in_thread = False
 
     def kill(self) -> None:
         """Stop this loop permanently. Only the `finally` clauses of its tasks still run."""
@@ -391,9 +401,10 @@ class SimClock:
 _DISK_WORK_S_MAX: Final = 0.005
 
 
-def _error_of(work: Callable[[], None]) -> OSError | None:
+def _error_of(loop: SimLoop, work: Callable[[], None]) -> OSError | None:
     try:
-        work()
+        with loop.thread():
+            work()
     except OSError as error:
         return error
     return None
@@ -423,7 +434,7 @@ class SimDiskExecutor:
             self.start(work, done)
             self._loop.block(wait_s)
         else:
-            done(_error_of(work))
+            done(_error_of(self._loop, work))
 
     def finish(self) -> None:
         work, done, timer = self._work, self._done, self._timer
@@ -432,7 +443,7 @@ class SimDiskExecutor:
             return
         timer.cancel()
         blocked_until, is_early = self._loop.blocked_until, timer.at > self._loop.now
-        failed = _error_of(work)
+        failed = _error_of(self._loop, work)
         # The work ran in parallel: the loop blocks only for its remaining time.
         self._loop.blocked_until = timer.at if is_early and self._sync_s() else blocked_until
         done(failed)

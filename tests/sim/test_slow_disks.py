@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.testing.cluster import SIM_SEGMENT_BYTES
+from kvstore.testing.cluster import SIM_SEGMENT_BYTES, NodeFailed
 from tests.support.store.sim_levels import ALL, NODES, ONE, QUORUM, others, running, start_write, value, write
 
 
@@ -91,3 +91,11 @@ def test_a_vote_on_a_hung_disk_neither_blocks_the_node_nor_counts(cluster):
     assert not any(running(cluster, name).engine.leads for name in others(leader))
     cluster.run_for(6.0)
     write(cluster, hung, b"k", b"v", timeout_s=5.0)
+
+
+def test_simulator_notices_a_sync_on_the_event_loop_of_a_leader(cluster):
+    leader = cluster.leader()
+    cluster.processes[leader].loop.call_soon(cluster.disks[leader].sync_dir, "/")
+    with pytest.raises(NodeFailed, match="synced on its event loop"):
+        cluster.run_for(0.1)
+    cluster.error = None
