@@ -2,6 +2,7 @@
 import { el, facts, table, tag } from "./dom.js";
 import { count, plural, seconds } from "./format.js";
 
+const ROUND_TRIP_MS_SHOWN = 20;
 const HEADS = ["Member", "Applied index", "Match index", "Pending level-one writes", "Peer address", "Feature level"];
 
 // The address of a member's page. Members report their own addresses, so anything but a plain URL is no link.
@@ -39,6 +40,7 @@ function progress(member, cluster) {
   return [
     behind === null ? "Progress unknown" : behind > 0 ? `${plural(behind, "entry", "entries")} behind` : "Up to date",
     member.intents_pending > 0 ? `, ${plural(member.intents_pending, "write")} pending` : "",
+    member.round_trip_ms >= ROUND_TRIP_MS_SHOWN ? `, round trip ${member.round_trip_ms} ms` : "",
   ].join("");
 }
 

@@ -17,6 +17,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
+from kvcluster.supervisor import START_TIMEOUT_S
 from kvcluster.topology import HOST, free_ports
 from kvstore.node.recovery.directory import Bootstrap
 from kvstore.node.recovery.new_cluster import restore
@@ -106,7 +107,8 @@ def restore_of_two_members(lab: AlertCluster) -> Iterator[None]:
             directory = str(topology.data_dir(name))
             shutil.rmtree(directory)
             restore(OsDisk(), str(backup), directory, Bootstrap(name, members, topology.token), random.Random())
-        lab.cluster.up()
+            lab.cluster.start(name)
+        lab.cluster.wait_ready(names, START_TIMEOUT_S)
 
     restore_members(lab.names[:2])
     yield

@@ -1,10 +1,11 @@
 """A node serves, or says that it cannot. A leader that cannot commit makes way for a majority that could."""
 
 import random
+from contextlib import closing
 
 import pytest
 
-from kvstore.errors import StorageFull, Unavailable
+from kvstore.errors import NoLeader, StorageFull, Unavailable
 from kvstore.model.streams import FIRST_ID
 from kvstore.node.membership import overview
 from kvstore.node.node import Node
@@ -364,3 +365,14 @@ def test_distant_members_are_shown_with_their_round_trip_and_not_as_unreachable(
     assert [(each.reachable, each.round_trip_ms) for each in view.result().members if each.name != follower] == [
         (True, 350)
     ] * 2
+
+
+def test_member_that_has_received_nothing_saves_no_backup_at_level_one():
+    with closing(SimCluster(NODES)) as cluster:
+        cluster.start(NODES[0])
+        cluster.run_for(1.0)
+        backup = cluster.processes[NODES[0]].loop.create_task(
+            running(cluster, NODES[0]).backup(level=ONE, timeout_s=1.0)
+        )
+        cluster.run_for(2.0)
+        assert isinstance(backup.exception(), NoLeader)

@@ -79,7 +79,8 @@ class Backups:
 
     async def _open_snapshot(self, level: Level, at: float) -> tuple[SnapshotInfo, File]:
         try:
-            if level is not Level.ONE:
+            # A member that has received nothing yet would save an empty store.
+            if level is not Level.ONE or self._state.machine.applied_index <= 1:
                 await self._catch_up(at)
             return await self._compaction.open_current_snapshot(self._state, at)
         except Expired:
