@@ -31,14 +31,12 @@ def list_() -> None:
     _show(run_with_client(lambda client: client.settings()))
 
 
-def _parse_value(context: click.Context, parameter: click.Parameter, written: str) -> int:
+def _parse_value(context: click.Context, parameter: click.Parameter, written: Any) -> int:
     """A number, which for a size may have a unit."""
     if context.resilient_parsing:  # shell completion, where both arguments may be missing
         return 0
     if not context.params["name"].endswith("_bytes_max"):
-        return click.IntRange(0, limits.REVISION_MAX).convert(
-            click.INT.convert(written, parameter, context), parameter, context
-        )
+        return click.IntRange(0, limits.REVISION_MAX).convert(written, parameter, context)
     try:
         return whole("bytes", 0, limits.REVISION_MAX)(written)
     except ValueError as error:
