@@ -45,6 +45,10 @@ if features.LEVEL >= 8:
     MESSAGES += (messages.Pause(5, True, 25),)
 if features.LEVEL >= 9:
     MESSAGES += (messages.Busy(5, True),)
+    GREETINGS += (
+        framing.ReporterHello("41c2d9", "n1", 3),
+        framing.Refusal("another cluster", lineage=framing.Lineage("41c2d9", STAMP.ms, ("5e0b",), True)),
+    )
 
 EVENT = streams.event_id(1_795_472_243_071, 2)
 
@@ -162,6 +166,8 @@ def to_json(value: Any) -> Any:
     """Convert `value` to JSON types."""
     if isinstance(value, bytes):
         return {"hex": value.hex()}
+    if isinstance(value, msgspec.Struct):
+        return message_fields(value)
     if isinstance(value, dict):
         return {name: to_json(each) for name, each in value.items()}
     if isinstance(value, list | tuple):

@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.model import commands, operations
 from kvstore.transport import framing
-from tests.golden.releases.frames import envelope_fields, message_fields, payload
+from tests.golden.releases.frames import envelope_fields, main, message_fields, payload
 
 RELEASES = sorted((Path(__file__).parents[2] / "golden" / "releases").glob("*/frames.json"))
 
@@ -82,6 +82,13 @@ def test_old_operations_keep_the_digests_that_recognize_their_retries(recorded_r
             if not isinstance(op, commands.Put | commands.Delete | commands.Checked):
                 body = msgpack.packb(stored if op.token is None else stored[:-1])
                 assert commands.op_digest(op) == int.from_bytes(blake2b(body, digest_size=8).digest(), "little")
+
+
+def test_samples_of_the_next_release_cover_every_kind(capsys: pytest.CaptureFixture[str]) -> None:
+    main()
+    samples = json.loads(capsys.readouterr().out)
+    test_old_messages_decode_and_encode_identically(samples)
+    test_old_log_entries_decode_and_encode_identically(samples)
 
 
 def mutations(part: Any) -> Iterator[Any]:
