@@ -1,6 +1,6 @@
 """Celery and RQ on three kvstore nodes, and on Redis with `appendfsync always` and one replica, in alternating runs.
 
-    python -m tests.bench.jobs DIR [--rounds 5] [--jobs 300] [--waiting 100000]
+    python -m tests.bench.jobs DIR [--rounds 5] [--jobs 300] [--waiting 100000] [--other OTHER/.venv/bin/kv]
 
 The libraries are installed into DIR if they are missing. In each run one producer enqueues empty jobs, and then one
 worker runs them. Memory is measured once: the growth of the leader, or of Redis's master, when copies of a job are
@@ -13,12 +13,14 @@ import uuid
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from redis import ConnectionError as RedisConnectionError
 from redis import Redis
 
+from kvcluster.supervisor import PROGRAM
 from kvcluster.topology import HOST, free_ports
 from tests.bench.support import markdown, nodes
 from tests.bench.support.processes import Servers, cpu_s, rss_mib, wait_for
@@ -28,6 +30,7 @@ from tests.support.programs.job_libraries import Application, install
 WORKERS = {"celery": "celery -A celery_app worker --pool solo", "rq": "rq worker -w rq.SimpleWorker --url {url}"}
 TITLES = {"celery": "Celery", "rq": "RQ"}
 TIMEOUT_S = 300
+DATABASES = 16
 COPIES_PER_PIPELINE = 100
 
 
@@ -40,11 +43,11 @@ class System(NamedTuple):
 
 
 @contextmanager
-def kvstore(folder: Path) -> Iterator[System]:
-    with nodes.running_cluster(folder / "cluster", 3, timeout_s=TIMEOUT_S, redis=True) as cluster:
+def kvstore(folder: Path, title: str = "kvstore", program: str = PROGRAM) -> Iterator[System]:
+    with nodes.running_cluster(folder / title, 3, timeout_s=TIMEOUT_S, redis=True, program=program) as cluster:
         leader = nodes.leader(cluster)
         names = sorted(cluster.topology.names, key=lambda name: name != leader.name)
-        yield System("kvstore", f"redis://{leader.redis}", [cluster.process(name).pid for name in names])
+        yield System(title, f"redis://{leader.redis}", [cluster.process(name).pid for name in names])
 
 
 @contextmanager
@@ -120,8 +123,8 @@ def _row(title: str, ours: list[float], theirs: list[float]) -> list[str]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("libraries", type=Path, metavar="DIR")
-    # Each run takes one of Redis's 16 databases.
-    parser.add_argument("--rounds", type=int, default=5, choices=range(1, 7))
+    parser.add_argument("--other", type=Path, help="compare with the kv of another checkout, in place of Redis")
+    parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--jobs", type=int, default=300)
     parser.add_argument("--waiting", type=int, default=100_000, help="jobs whose memory is measured; 0 for none")
     markdown.add_page_option(parser)
@@ -129,8 +132,13 @@ def main() -> None:
     programs = install(options.libraries.resolve()) or parser.error("the libraries could not be installed")
     runs = [(number, library) for number in range(options.rounds + bool(options.waiting)) for library in WORKERS]
     figures: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
-    with tempfile.TemporaryDirectory() as name, kvstore(Path(name)) as ours, redis_with_replica(Path(name)) as theirs:
-        for database, (number, library) in enumerate(runs, 1):
+    if len(runs) > DATABASES:
+        parser.error(f"too many rounds: each run takes one of the {DATABASES} databases")
+    other = (
+        partial(kvstore, title="other", program=str(options.other.absolute())) if options.other else redis_with_replica
+    )
+    with tempfile.TemporaryDirectory() as name, kvstore(Path(name)) as ours, other(Path(name)) as theirs:
+        for database, (number, library) in enumerate(runs):
             for system in (theirs, ours) if number % 2 else (ours, theirs):
                 folder = Path(name) / f"{system.name}-{database}"
                 with closing(Application(library, programs, f"{system.url}/{database}", folder)) as app:
