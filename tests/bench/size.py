@@ -81,6 +81,7 @@ def measure_data(server: Server, keys: int, value_bytes: int) -> Results:
     results = {"memory, MiB": rss_mib(server.pids[0])}
     results["stop, s"] = _elapsed_s(server.stop)
     results["restart, s"] = _elapsed_s(restart)
+    results["restart, CPU s"] = cpu_s(server.pids[0])
 
     before = server.written_bytes()
     overwritten = writer.write(max(keys, OVERWRITTEN_BYTES_MIN // value_bytes))
@@ -91,7 +92,8 @@ def measure_data(server: Server, keys: int, value_bytes: int) -> Results:
     while not server.has_longest_log():
         writer.write(2 * writer.batch_keys)
     server.kill(0)
-    results["restart after SIGKILL, s"] = _elapsed_s(restart)
+    results["after SIGKILL, s"] = _elapsed_s(restart)
+    results["after SIGKILL, CPU s"] = cpu_s(server.pids[0])
     if isinstance(server, RedisProtocolServer):
         try:
             results["`KEYS *x*`, s"] = _elapsed_s(partial(server.client.keys, "*x*"))
@@ -200,4 +202,7 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    try:
+        sys.exit(main())
+    except KeyboardInterrupt:
+        sys.exit(130)
