@@ -277,7 +277,7 @@ def expire(contents: "Contents", revision: int, key: bytes, entry_stamp: RawStam
     have replaced the value is still applied (SM7).
     """
     old = contents.records.get(key)
-    if contents.settings.get(FEATURE_LEVEL, 1) < EXPIRY_KEEPS_STAMP:
+    if contents.feature_level < EXPIRY_KEEPS_STAMP:
         write_tombstone(contents, revision, key, old, entry_stamp)
     else:
         write_tombstone(contents, revision, key, old, stamp_of(contents, key, old), entry_stamp[0])

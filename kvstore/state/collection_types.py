@@ -103,9 +103,8 @@ class Collection:
 
     def __init__(self) -> None:
         self.size = self.checksum = 0
-        self.lease = self.changed = self.generation = self.counted_digest = self.counted_size = (
-            self.counted_overhead
-        ) = 0
+        self.lease = self.changed = self.generation = 0
+        self.counted_digest = self.counted_size = self.counted_overhead = 0
 
     def __len__(self) -> int:
         raise NotImplementedError

@@ -96,6 +96,11 @@ class Contents:
         self.clock_steps = ClockSteps()
         self.collections = Collections(self.leases, self.deadlines, self.databases)
 
+    @property
+    def feature_level(self) -> int:
+        """See `Machine.feature_level`."""
+        return self.settings.get(FEATURE_LEVEL, 1)
+
     def has(self, name: bytes) -> bool:
         """Whether a key of any type has this name."""
         return not (
@@ -135,7 +140,7 @@ class Contents:
         if to_ms <= from_ms:
             self.stamp_floor = self.clock_steps.effective(self.stamp_floor, self.revision)
             self.streams.cap_times_at(to_ms)
-        self.settings[FEATURE_LEVEL] = max(self.settings.get(FEATURE_LEVEL, 1), CLOCK_STEPS)
+        self.settings[FEATURE_LEVEL] = max(self.feature_level, CLOCK_STEPS)
         self.last_stamp, self.expires_ms = stamp, 0
 
     def advance_expiry_clock(self, reading: ClockReading, term: int) -> None:
@@ -175,7 +180,7 @@ class Contents:
         return sum(self.databases.uncounted.values() if self._overhead_counts() else self.databases.overhead)
 
     def _overhead_counts(self) -> bool:
-        return self.settings.get(FEATURE_LEVEL, 1) >= OVERHEAD_COUNTS
+        return self.feature_level >= OVERHEAD_COUNTS
 
     def stored_bytes(self) -> int:
         """An estimate of the memory that the stored data takes, in bytes, excluding the history of changes."""
@@ -198,7 +203,7 @@ class Contents:
 
     def configure_caches(self, *, is_upgrade: bool = False) -> None:
         """Make `caches` match the settings."""
-        if self.settings.get(FEATURE_LEVEL, 1) < EVICTION_BY_USE:
+        if self.feature_level < EVICTION_BY_USE:
             return
         before, self.caches = self.caches, {}
         for database, _, policy in self.database_bounds():

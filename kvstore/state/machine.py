@@ -44,7 +44,6 @@ from types import MappingProxyType
 from typing import Any, Protocol
 
 from kvstore.model.commands import KIND_CLOCK, Command, Op
-from kvstore.model.features import FEATURE_LEVEL
 from kvstore.model.lineage import RESTORED_MS
 from kvstore.model.operations import check_command
 from kvstore.model.primitives import Stamp
@@ -133,7 +132,7 @@ class Machine:
     @property
     def feature_level(self) -> int:
         """The feature level that every member supports; see `kvstore.model.features`."""
-        return self._contents.settings.get(FEATURE_LEVEL, 1)
+        return self._contents.feature_level
 
     @property
     def restored_ms(self) -> int:

@@ -16,7 +16,7 @@ N4. Users and roles stay, but signing keys do not, so tokens of one cluster are 
 
 from typing import Final
 
-from kvstore.model.features import FEATURE_LEVEL, LINEAGE
+from kvstore.model.features import LINEAGE
 from kvstore.model.lineage import BACKUP_REVISION, FOUNDED_MS, RESTORED_MS
 from kvstore.state.changes import History
 from kvstore.state.contents import Contents
@@ -38,7 +38,7 @@ def reset_for_new_cluster(contents: Contents, *, without_auth: bool = False) -> 
     settings[BACKUP_REVISION] = contents.revision
     contents.history = History()
     contents.history.compacted = contents.revision
-    if settings.get(FEATURE_LEVEL, 1) < LINEAGE:  # the level may be held there, and then no leader commits its clock
+    if contents.feature_level < LINEAGE:  # the level may be held there, and then no leader commits its clock
         _skip_counters(contents, base=0)
     contents.deadlines.resumed_term = 0  # the new cluster has terms of its own
     contents.auth.reset_for_new_cluster(without_auth=without_auth)
@@ -46,7 +46,7 @@ def reset_for_new_cluster(contents: Contents, *, without_auth: bool = False) -> 
 
 def complete_restore(contents: Contents, wall_ms: int) -> None:
     """Apply the wall clock of a restored cluster's first leader (N1, N2). Only the first such entry has an effect."""
-    if RESTORED_MS in contents.settings or contents.settings.get(FEATURE_LEVEL, 1) < LINEAGE:
+    if RESTORED_MS in contents.settings or contents.feature_level < LINEAGE:
         return
     contents.settings[RESTORED_MS] = wall_ms
     # A cluster whose feature level was held has served already. Its history cannot have a gap.
@@ -56,7 +56,7 @@ def complete_restore(contents: Contents, wall_ms: int) -> None:
 
 def record_founding(contents: Contents, level: int, now_ms: int) -> None:
     """Record the time if an empty cluster is about to raise its feature level to `level`, as its first entry does."""
-    if not contents.revision and contents.settings.get(FEATURE_LEVEL, 1) < LINEAGE <= level:
+    if not contents.revision and contents.feature_level < LINEAGE <= level:
         contents.settings[FOUNDED_MS] = now_ms
 
 

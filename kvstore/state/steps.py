@@ -15,7 +15,6 @@ from kvstore.model import steps, stream_actions
 from kvstore.model.commands import NO_LEASE, AtomicBatch
 from kvstore.model.features import (
     ABSENT_STREAM_NEEDS_NO_ROOM,
-    FEATURE_LEVEL,
     REQUEUE_KEEPS_DEADLINE,
     STREAM_STEPS_CHECK_TYPE,
     STREAM_STEPS_NAME_BOUND,
@@ -108,10 +107,10 @@ def apply_batch(contents: Contents, stamp: RawStamp, guards: Sequence[Guard], to
         return refusal
     executor = _BatchExecutor(contents, stamp, {guard.name for guard in guards})
     if guards:
-        executor.possible_locks = pins.absent_or_pinned(contents, guards)
+        executor.possible_locks = pins.pinned_by_guards(contents, guards)
     results = _apply(executor, to_apply)
     if executor.possible_locks:
-        pins.pin(contents, executor.possible_locks)
+        pins.pin(contents, sorted(executor.possible_locks))
     return OpResult(APPLIED, contents.revision, 1, steps.pack_results(results))
 
 
@@ -142,7 +141,7 @@ def _exceeds_budget(contents: Contents, to_apply: Sequence[Step]) -> bool:
 def _capacity_refusal(contents: Contents, now_ms: int, to_apply: Sequence[Step]) -> OpResult | None:
     """The result that refuses the whole batch if its new leases or events would exceed a bound, else None."""
     leases, events = 0, []
-    counts_every_add = contents.settings.get(FEATURE_LEVEL, 1) < ABSENT_STREAM_NEEDS_NO_ROOM
+    counts_every_add = contents.feature_level < ABSENT_STREAM_NEEDS_NO_ROOM
     created: set[bytes] = set()
     for step in to_apply:
         if type(step) is steps.ChangeStream and type(step.action) is stream_actions.Add:
@@ -229,7 +228,7 @@ class _BatchExecutor:
         self._stamp = stamp
         self._strings: dict[bytes, _PendingString | None] = {}
         self._result_bytes_left = RESULTS_BYTES_MAX
-        self.possible_locks: list[bytes] = []
+        self.possible_locks: set[bytes] = set()
         """The names to pin after the last step, when they have their deadlines."""
 
     def write_strings(self) -> None:
@@ -296,7 +295,7 @@ class _BatchExecutor:
             self._collections.leave_deadline_to_handouts(name)
 
     def _has_feature(self, level: int) -> bool:
-        return self._contents.settings.get(FEATURE_LEVEL, 1) >= level
+        return self._contents.feature_level >= level
 
     def _count_result_bytes(self, parts: Sequence[Any]) -> None:
         """Count the bytes of `parts` against the size limit for the batch's results."""
@@ -360,6 +359,8 @@ class _BatchExecutor:
         if step.condition == (steps.IF_PERSISTENT if volatile else steps.IF_VOLATILE):
             return 0
         if string is not None:
+            if string.lease and step.ttl_ms:  # the deadline replaces a lease, which may have been a lock's
+                self.possible_locks.add(name)
             self._strings[name] = self._string_with_ttl(
                 name, string.value, step.ttl_ms, pinned=is_pinned(string.deadline)
             )
@@ -382,8 +383,8 @@ class _BatchExecutor:
             return 0
         if kind == EVENTS and self._contents.streams.rename_cost(source) > RENAMED_EVENTS_MAX:
             raise _StepError(steps.RESULT_TOO_LARGE)
-        if step.only_if_absent:
-            self.possible_locks.append(target)
+        if step.only_if_absent or source in self.possible_locks or pins.awaits_deadline(self._contents, source):
+            self.possible_locks.add(target)
         string = self._string(source)
         self.delete(steps.Delete((target,)))
         if string is not None:
@@ -411,7 +412,7 @@ class _BatchExecutor:
         return 0
 
     def pin(self, step: steps.Pin) -> int:
-        self.possible_locks.append(step.name)
+        self.possible_locks.add(step.name)
         return 0
 
     def touch(self, step: steps.Touch) -> int:
@@ -555,7 +556,7 @@ class _BatchExecutor:
 
     def hash_set(self, step: steps.HashSet) -> int:
         if step.only_new and self._kind(step.name) is None:
-            self.possible_locks.append(step.name)
+            self.possible_locks.add(step.name)
         return self._put_fields(
             step.name, Hash, dict(zip(step.elements[::2], step.elements[1::2], strict=True)), step.only_new
         )
@@ -584,7 +585,7 @@ class _BatchExecutor:
         (name,) = step.names
         target = self._get_or_create(name, SortedSet)
         if step.flags & steps.ONLY_NEW and not len(target):
-            self.possible_locks.append(name)
+            self.possible_locks.add(name)
         planned: dict[bytes, float] = {}
         added = updated = 0
         last = None

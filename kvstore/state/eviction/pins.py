@@ -12,11 +12,12 @@ Below level 9, only a string is pinned, by a put with a time to live and a guard
 from collections.abc import Iterable
 from typing import Final
 
-from kvstore.model.features import EVICTION_BY_USE, FEATURE_LEVEL
+from kvstore.model.features import EVICTION_BY_USE
 from kvstore.model.steps import Guard
 from kvstore.state.contents import Contents
 from kvstore.state.databases import database_of
 from kvstore.state.expiry_deadlines import is_pinned, with_pin
+from kvstore.state.records import metadata
 
 _UNPINNED_LOCKS_MAX: Final = 10_000  # part of the format
 
@@ -26,15 +27,27 @@ def has_pin(contents: Contents, name: bytes) -> bool:
     return is_pinned(contents.deadlines.strings.get(name)) or is_pinned(contents.deadlines.others.get(name))
 
 
-def absent_or_pinned(contents: Contents, guards: Iterable[Guard]) -> list[bytes]:
-    """The names that a batch with `guards` will pin (P1). Call it before the batch is applied."""
+def awaits_deadline(contents: Contents, name: bytes) -> bool:
+    """Whether the key `name` will be pinned when it gets a deadline (P3)."""
+    cache = contents.caches.get(database_of(name))
+    return cache is not None and cache.unpinned_locks.get(name) is not None
+
+
+def may_be_lock(contents: Contents, name: bytes) -> bool:
+    """Whether the key `name` has a pin, or else a lease, which does not record whether its put had a condition."""
+    record = contents.records.get(name)
+    return has_pin(contents, name) or (record is not None and metadata(record)[3] != 0)
+
+
+def pinned_by_guards(contents: Contents, guards: Iterable[Guard]) -> set[bytes]:
+    """The names that a batch with `guards` will pin (P1, P2). Call it before the batch is applied."""
     names = (guard.name for guard in guards if database_of(guard.name))
-    return [name for name in names if not contents.has(name) or has_pin(contents, name)]
+    return {name for name in names if not contents.has(name) or may_be_lock(contents, name)}
 
 
 def pin(contents: Contents, names: Iterable[bytes]) -> None:
     """Pin those of `names` that exist."""
-    if contents.settings.get(FEATURE_LEVEL, 1) < EVICTION_BY_USE:
+    if contents.feature_level < EVICTION_BY_USE:
         return
     for name in names:
         database = database_of(name)

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
-from kvstore.model.features import EVICTION_BY_USE, FEATURE_LEVEL
+from kvstore.model.features import EVICTION_BY_USE
 from kvstore.model.primitives import prefix_end, successor
 from kvstore.model.settings import EVICT_ANY
 from kvstore.state import expiry
@@ -53,7 +53,7 @@ class DatabaseUsage(NamedTuple):
 
 def evict(contents: Contents, stamp: RawStamp) -> None:
     """Record the uses of the entry that was just applied, and evict keys. Call it if any database has a bound."""
-    if not _evicts_by_use(contents):
+    if contents.feature_level < EVICTION_BY_USE:
         keys = islice(_victims_by_deadline(contents), _KEYS_EVICTED_AT_ONCE_MAX)
         contents.deadlines.evicted_total += len(expiry.delete_keys(contents, list(keys), stamp))
         return
@@ -74,7 +74,7 @@ def evict(contents: Contents, stamp: RawStamp) -> None:
 
 def is_pending(contents: Contents) -> bool:
     """Whether the next entry will evict or classify keys, even if it changes nothing itself."""
-    if not _evicts_by_use(contents):
+    if contents.feature_level < EVICTION_BY_USE:
         return any(_victims_by_deadline(contents))
     return any(
         contents.caches[database].scan_from is not None or any(_victims(contents, database, bytes_max))
@@ -95,10 +95,6 @@ def usage(contents: Contents) -> dict[int, DatabaseUsage]:
             unevictable = 0  # not known below level 9
         result[database] = DatabaseUsage(size, unevictable, bytes_max)
     return result
-
-
-def _evicts_by_use(contents: Contents) -> bool:
-    return contents.settings.get(FEATURE_LEVEL, 1) >= EVICTION_BY_USE
 
 
 # -- classification
@@ -169,8 +165,7 @@ def _is_spared(contents: Contents, cache: Cache, name: bytes) -> bool:
         return True
     if (record is None or contents.streams.get(name) is not None) and contents.deadlines.others.get(name) is None:
         return True
-    # A time to live that was set over HTTP is a lease, which does not record whether the put had a condition.
-    return (bool(lease) or pins.has_pin(contents, name)) and _is_small(contents, name)
+    return pins.may_be_lock(contents, name) and _is_small(contents, name)
 
 
 def _has_deadline(contents: Contents, name: bytes) -> bool:

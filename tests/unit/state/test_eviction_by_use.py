@@ -96,11 +96,22 @@ def test_small_key_that_was_created_because_it_was_absent_is_a_lock(kind, policy
         [steps.Score((KEY,), (b"owner", 1.0), steps.ONLY_NEW)],
         [page(b"other", size=1), steps.Rename((DB + b"other", KEY), 1)],
         [page(b"key", size=1), steps.Pin((KEY,))],
+        [steps.HashSet((DB + b"other",), (b"owner", b"1"), 1), steps.Rename((DB + b"other", KEY), 0)],
     ],
 )
 def test_steps_that_pin_without_a_guard(create):
+    pipelined, apart = cache(), cache()
+    write(pipelined, *create, EXPIRE)
+    for step in (*create, EXPIRE):
+        write(apart, step)
+    assert (survives_a_flood(pipelined), survives_a_flood(apart)) == (True, True)
+
+
+@pytest.mark.parametrize(("renew", "guarded"), [(EXPIRE, []), (page(b"key", size=1), [KEY])])
+def test_lock_with_a_lease_stays_spared_when_a_redis_client_renews_it(renew, guarded):
     machine = cache()
-    write(machine, *create, EXPIRE)
+    run(machine, commands.put(KEY, b"owner", ttl_ms=TTL_MS))
+    write(machine, renew, guarded=guarded)
     assert survives_a_flood(machine)
 
 
@@ -194,8 +205,10 @@ def test_member_that_keeps_loading_snapshots_evicts_the_same_keys(monkeypatch, e
     rng, machine = random.Random(entries), cache()
     run(machine, commands.set_setting("history_revisions_max", 10))
     for _ in range(entries):
-        loaded, ops = load(machine.snapshot()), [random_operation(rng, machine) for _ in range(3)]
-        assert run(machine, *ops) == run(loaded, *ops)
+        frames, ops = machine.snapshot(), [random_operation(rng, machine) for _ in range(3)]
+        results = run(machine, *ops)  # while the snapshot is being taken
+        loaded = load(frames)
+        assert run(loaded, *ops) == results
         assert (machine.digest, machine.database_usage()) == (loaded.digest, loaded.database_usage())
         if (index := machine.caches.get(2)) is not None and not machine.eviction_pending:
             usage = machine.database_usage()[2]
