@@ -19,6 +19,12 @@ def parse_endpoints(texts: str | Iterable[str], default_port: int = DEFAULT_PORT
     parts = texts.split(",") if isinstance(texts, str) else list(texts) if isinstance(texts, Iterable) else [texts]
     if not all(isinstance(part, str) for part in parts):
         raise TypeError("'endpoints' must be a string or a list of strings, such as \"http://127.0.0.1:8480\"")
+    if any("@" in part for part in parts):  # before parsing any: a comma may have split a password
+        # The message does not repeat it: it may hold a password.
+        raise ValueError(
+            "an endpoint is http://HOST:PORT, without a user and a password before HOST; KV_URL and Client.from_url() "
+            "take kv://USER:PASSWORD@HOST:PORT"
+        )
     endpoints = tuple(dict.fromkeys(_endpoint(part.strip(), default_port) for part in parts if part.strip()))
     if not endpoints:
         raise ValueError("no endpoint is given")
@@ -28,12 +34,6 @@ def parse_endpoints(texts: str | Iterable[str], default_port: int = DEFAULT_PORT
 
 
 def _endpoint(text: str, default_port: int) -> str:
-    if "@" in text:
-        # The message does not repeat it: it may hold a password.
-        raise ValueError(
-            "an endpoint is http://HOST:PORT, without a user and a password before HOST; KV_URL and Client.from_url() "
-            "take kv://USER:PASSWORD@HOST:PORT"
-        )
     parts = urlsplit(text if "://" in text else f"http://{text}")
     try:
         port = parts.port
