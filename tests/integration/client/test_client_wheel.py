@@ -142,6 +142,13 @@ def test_wheels_of_different_versions_are_refused_without_advising_the_third() -
             installation.check({other: "1", "kvstore-testing": "2"}, has_client_files=True)
 
 
+def test_manual_names_the_repair_for_a_client_that_has_no_files_left() -> None:
+    with pytest.raises(ImportError) as error:
+        installation.check({"kvstore": "1"}, has_client_files=False)
+    repair = str(error.value).rpartition("run: ")[2]
+    assert f"`{repair}`" in (ROOT / "docs/guides/python-client.md").read_text(encoding="utf-8")
+
+
 @pytest.mark.long
 def test_each_mixture_of_wheels_works_or_names_its_repair(tmp_path: Path) -> None:
     folders = (".", "./client-wheel", "./testing-wheel")
