@@ -248,16 +248,7 @@ class Authenticator:
         await self._tries.acquire(user, address)
         since = None
         try:
-            records = self._valid_records(user)
-            matched = None if self._wrong_guesses.get(guess) == records else await self._match(records, password)
-            if matched not in self._valid_records(user):
-                # The password may be a new one that this node has not applied yet.
-                with suppress(KvError):
-                    await self.store.view(queries.revision(), timeout_s=_CATCH_UP_S)
-                if records != self._valid_records(user):
-                    records = self._valid_records(user)
-                    matched = await self._match(records, password)
-            since = matched if matched in self._valid_records(user) else None
+            since, records = await self._check_password(user, password, self._wrong_guesses.get(guess))
         finally:
             if since is None and guess in self._wrong_guesses:
                 self._tries.refund(user, address)
@@ -268,6 +259,23 @@ class Authenticator:
         if len(self._wrong_guesses) > limits.LOGIN_TRIES_KEPT_MAX:
             del self._wrong_guesses[next(iter(self._wrong_guesses))]
         raise Unauthenticated("the user or the password is wrong")
+
+    async def _check_password(
+        self, user: str, password: str, known_wrong: dict[int, bytes] | None
+    ) -> tuple[int | None, dict[int, bytes]]:
+        """The version of the record that `password` matches or None, and the records that it was checked against.
+        `known_wrong` are those of an earlier check that failed.
+        """
+        records = self._valid_records(user)
+        matched = None if records == known_wrong else await self._match(records, password)
+        if matched not in self._valid_records(user):
+            # The password may be a new one that this node has not applied yet.
+            with suppress(KvError):
+                await self.store.view(queries.revision(), timeout_s=_CATCH_UP_S)
+            if records != self._valid_records(user):
+                records = self._valid_records(user)
+                matched = await self._match(records, password)
+        return (matched if matched in self._valid_records(user) else None), records
 
     def _valid_records(self, user: str) -> dict[int, bytes]:
         """The records of the passwords that `user` may log in with now, by version (`since`). Never empty."""

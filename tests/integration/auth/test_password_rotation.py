@@ -2,12 +2,15 @@
 
 import asyncio
 
+import aiohttp
 import pytest
+import redis.asyncio
 
 from kvstore import limits
 from kvstore.auth.login_throttle import LoginThrottle
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, Forbidden, TooManyTries, Unauthenticated, UpgradeIncomplete
+from tests.support.cli.kv_command import Kv
 from tests.support.servers.whole_nodes import configs_of, serving
 from tests.support.steady import PATIENCE_S, eventually
 from tests.support.store.machines import load
@@ -18,7 +21,7 @@ OLD, NEW = "the old password", "the new password"
 @pytest.fixture
 async def server(tmp_path, monkeypatch, request):
     monkeypatch.setattr("kvstore.auth.passwords._LOG2_N", 4)
-    async with serving(*configs_of(tmp_path, ["n1"], feature_level_max=getattr(request, "param", None))) as (server,):
+    async with serving(*configs_of(tmp_path, ["n1"], **getattr(request, "param", {}))) as (server,):
         await eventually(lambda: server._node.ready() is None)
         yield server
 
@@ -40,6 +43,13 @@ async def accepts(root, **credentials):
             return False
 
 
+def skip_time(server, monkeypatch, seconds):
+    gate = server._protocols["http"]._authenticator
+    now_s, monotonic = gate.now_s, gate.monotonic
+    monkeypatch.setattr(gate, "now_s", lambda: now_s() + seconds)
+    monkeypatch.setattr(gate, "monotonic", lambda: monotonic() + seconds)
+
+
 @pytest.mark.parametrize("end", ["time", "plain change"])
 async def test_old_password_and_its_tokens_stay_valid_until_the_end(server, root, monkeypatch, end):
     before, _ = await root.get_token("app", OLD)
@@ -53,13 +63,53 @@ async def test_old_password_and_its_tokens_stay_valid_until_the_end(server, root
     assert load(server._node.machine.snapshot()).auth.users == server._node.auth.users
 
     if end == "time":
-        gate = server._protocols["http"]._authenticator
-        later_s = gate.now_s() + 601
-        monkeypatch.setattr(gate, "now_s", lambda: later_s)
+        skip_time(server, monkeypatch, 601)
     else:
         await root.set_password("app", NEW)
     assert [await accepts(root, **each) for each in credentials] == [False, False, False, True]
     assert "old_password_seconds" not in await root.user("app")
+
+
+@pytest.mark.parametrize("server", [{"listen_redis": "127.0.0.1:0", "listen_etcd": "127.0.0.1:0"}], indirect=True)
+async def test_keep_old_option_applies_to_redis_and_etcd(server, root, monkeypatch, capsysbinary):
+    kv = Kv(root.endpoints, monkeypatch, capsysbinary)
+    monkeypatch.setenv("KV_TOKEN", (await root.get_token("root", "of the root"))[0])
+    monkeypatch.setenv("KV_NEW_PASSWORD", NEW)
+    await root.add_role("reader")
+    await asyncio.to_thread(kv, "role", "grant", "reader", "read", "--prefix", "k")
+    await root.grant_role("app", "reader")
+    host, port = server._protocols["redis"].address
+    async with (
+        redis.asyncio.Redis(host=host, port=port, username="app", password=OLD, retry=None) as connected,
+        redis.asyncio.Redis(host=host, port=port, username="app", password=NEW, retry=None) as other,
+        aiohttp.ClientSession("http://{}:{}".format(*server._protocols["etcd"].address)) as etcd,
+    ):
+
+        async def etcd_token(password):
+            async with etcd.post("/v3/auth/authenticate", json={"name": "app", "password": password}) as response:
+                return (await response.json()).get("token")
+
+        async def etcd_accepts(token):
+            async with etcd.post("/v3/kv/range", json={"key": "aw=="}, headers={"Authorization": token}) as response:
+                return response.ok
+
+        before = await etcd_token(OLD)
+        assert await connected.get("k") is None
+        await asyncio.to_thread(kv, "user", "passwd", "app", "--keep-old", "600")
+        assert b"the old one ends in" in b"".join(kv.output)
+        tokens = [before, await etcd_token(OLD), await etcd_token(NEW)]
+        assert [await etcd_accepts(each) for each in tokens] == [True] * 3
+        assert [await other.auth(each, "app") for each in (OLD, NEW)] == [True] * 2
+        assert await connected.get("k") is None
+
+        skip_time(server, monkeypatch, 601)
+        assert [await etcd_accepts(each) for each in tokens] == [False, False, True]
+        assert await etcd_token(OLD) is None
+        assert await other.get("k") is None
+        with pytest.raises(redis.AuthenticationError, match="revoked"):
+            await connected.get("k")
+        with pytest.raises(redis.AuthenticationError):
+            await other.auth(OLD, "app")
 
 
 async def test_user_rotates_only_its_own_password_and_for_a_bounded_time(root):
@@ -71,7 +121,7 @@ async def test_user_rotates_only_its_own_password_and_for_a_bounded_time(root):
             await app.set_password("app", NEW, keep_old=limits.OLD_PASSWORD_S_MAX + 1)
 
 
-@pytest.mark.parametrize("server", [8], indirect=True)
+@pytest.mark.parametrize("server", [{"feature_level_max": 8}], indirect=True)
 async def test_rotation_needs_its_feature_level(root):
     with pytest.raises(UpgradeIncomplete):
         await root.set_password("app", NEW, keep_old=600)
