@@ -155,33 +155,42 @@ def _first(sources: Sequence[Source], *names: str) -> dict[str, Setting]:
     return next(({name: source[name]} for source in sources for name in names if name in source), {})
 
 
-class FileSecret(str):
-    """A secret that remembers its file, so that a client can read its password again when it is refused."""
+class FilePassword(str):
+    """A password that remembers its file, so that a client can read it again when it is refused."""
 
     path: str
 
+    @classmethod
+    def of(cls, text: str, path: str) -> "FilePassword":
+        """The password `text`, which was read from `path`."""
+        password = cls(text)
+        password.path = os.path.abspath(path)
+        return password
 
-def changed_secret(secret: str) -> str | None:
-    """The new content of the file that `secret` came from; None if there is none."""
-    if not isinstance(secret, FileSecret) or not os.path.isfile(secret.path):  # a pipe could block
+
+def _read_password(path: str) -> str:
+    return FilePassword.of(read_secret(path), path)
+
+
+def changed_password(password: str) -> str | None:
+    """The new content of the file that `password` came from; None if there is none."""
+    if not isinstance(password, FilePassword) or not os.path.isfile(password.path):  # a pipe could block
         return None
     try:
-        current = read_secret(secret.path)
+        current = _read_password(password.path)
     except ValueError:
         return None
-    return None if current == secret else current
+    return None if current == password else current
 
 
 def read_secret(path: str) -> str:
     """The first line of a file. Raises ValueError."""
     try:
         with open(path, "rb") as file:
-            secret = FileSecret(secret_in(file.read(SECRET_BYTES_MAX), path))
+            return secret_in(file.read(SECRET_BYTES_MAX), path)
     except OSError as error:
         # The name is not repeated: it may be the secret itself.
         raise ValueError(f"{error.strerror}; it takes the name of a file") from None
-    secret.path = os.path.abspath(path)
-    return secret
 
 
 def secret_in(data: bytes, path: str) -> str:
@@ -220,8 +229,9 @@ def tls_of(sources: Sequence[Source]) -> Tls | None:
 
 def credentials_of(sources: Sequence[Source]) -> dict[str, str]:
     """`token`, or `user` and if there is one `password`, with files read. Raises InvalidConfig."""
+    readers = {"token_file": read_secret, "password_file": _read_password}
     return {
-        name.removesuffix("_file"): setting.parsed(read_secret) if name in _FILES else setting.text
+        name.removesuffix("_file"): setting.parsed(readers[name]) if name in readers else setting.text
         for name, setting in identity(sources).items()
     }
 

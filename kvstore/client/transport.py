@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import Final, NamedTuple, Protocol
 
 from kvstore import limits
-from kvstore.client.config import changed_secret
+from kvstore.client.config import changed_password
 from kvstore.util.request_context import REQUEST, REQUEST_ID, current_context
 from kvstore.util.request_context import traceparent as valid
 
@@ -209,7 +209,7 @@ class AuthorizedTransport:
         started = self._now()
         request = Request("POST", _PATH, "", _JSON, json.dumps(self._login).encode(), write=False)
         reply = await self._transport.send(endpoint, request, total_s=total_s, idle_s=idle_s)
-        if reply.status == 401 and (password := changed_secret(self._login["password"])) is not None:
+        if reply.status == 401 and (password := changed_password(self._login["password"])) is not None:
             self._login["password"] = password
             return await self._log_in(endpoint, self._left(total_s, started), idle_s)
         now = self._now()

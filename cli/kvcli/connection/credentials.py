@@ -72,7 +72,10 @@ class Identity:
     def read_password(self) -> str:
         """The password of `user`: from a file, as it was given, or typed. Raises click.UsageError."""
         if self.password_file:
-            return read_secret(self.password_file, "--password-file")
+            from kvstore.client.config import FilePassword
+
+            password = read_secret(self.password_file, "--password-file")
+            return password if self.password_file == "-" else FilePassword.of(password, self.password_file)
         if self.password:
             return self.password
         if not sys.stdin.isatty():
