@@ -11,6 +11,7 @@ equal shares. So a smaller write passes larger ones, but not forever.
 import asyncio
 import heapq
 import itertools
+from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
@@ -38,7 +39,7 @@ class Backlog:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self.unapplied_changes = 0
-        self.unapplied_revocations = 0
+        self.unapplied_revocations: Counter[int] = Counter()  # by lease
         self.waiting: dict[Pending, asyncio.TimerHandle] = {}
         """The writes that are held back, each with the timer that refuses it."""
         self._heap: list[tuple[float, int, int, Pending]] = []

@@ -155,10 +155,10 @@ class LeaseKeeper:
 
     def _may_be_outdated(self, leases: Sequence[int]) -> bool:
         """Whether an entry that is not applied yet could grant or end one of `leases`, other than by its expiry."""
-        if self._timers is None or self._proposals.has_unapplied_revocation:
-            return True  # without timers, entries of former leaders may be unapplied
-        granted = self._state.machine.leases
-        return any(lease not in granted or granted.ends_with_last_key(lease) for lease in leases)
+        if self._timers is None:
+            return True  # entries of former leaders may be unapplied
+        granted, is_revoked = self._state.machine.leases, self._proposals.has_unapplied_revocation
+        return any(lease not in granted or is_revoked(lease) or granted.ends_with_last_key(lease) for lease in leases)
 
     async def _query_in_slices(
         self, leases: Sequence[int], term: int, at: float, *, renew: bool

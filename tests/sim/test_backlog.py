@@ -4,9 +4,11 @@ import asyncio
 
 import pytest
 
+from kvstore import limits
 from kvstore.errors import Overloaded
 from kvstore.model import commands, steps
 from kvstore.node import backlog, leases
+from kvstore.node.proposals import Proposals
 from kvstore.node.read_index import confirm_leadership
 from kvstore.raft.applier import Applier
 from kvstore.raft.node import RaftNode
@@ -57,6 +59,33 @@ def test_cheaper_writes_pass_a_backlog(cluster, via):
     assert sum(each.done() for each in large) < 10
     cluster.run(asyncio.gather(*large))
     assert length(cluster) == 30 * LARGE + 50
+
+
+def test_cheap_write_passes_those_that_wait_to_be_forwarded(monkeypatch, request):
+    monkeypatch.setattr(limits, "FORWARDED_BYTES_MAX", 30_000)
+    cluster = request.getfixturevalue("cluster")
+    follower = leader_and_followers(cluster)[1]
+    large = [push(cluster, follower, LARGE) for _ in range(40)]
+    cluster.run(start_write(cluster, follower, b"key", b"value"))
+    assert sum(each.done() for each in large) < 10
+    cluster.run(asyncio.gather(*large))
+
+
+def test_long_queue_of_cheap_writes_lets_no_more_expensive_ones_into_the_log(cluster, monkeypatch):
+    monkeypatch.setattr(limits, "STEP_BYTES_MAX", 20_000)
+    leader, unapplied, take = cluster.leader(), [], Proposals.take
+
+    def take_and_measure(self, **arguments):
+        entries = take(self, **arguments)
+        unapplied.append(self._backlog.unapplied_changes)
+        return entries
+
+    monkeypatch.setattr(Proposals, "take", take_and_measure)
+    large = [push(cluster, leader, LARGE) for _ in range(20)]
+    running(cluster, leader).engine._context.burst_bytes = 50_000  # so that the queue outlasts the first push
+    cheap = [start_write(cluster, leader, b"key", bytes(15_000)) for _ in range(20)]
+    cluster.run(asyncio.gather(*large, *cheap))
+    assert max(unapplied) < 2 * LARGE
 
 
 def test_large_write_is_not_passed_forever(cluster):
@@ -117,9 +146,9 @@ def test_lease_does_not_expire_while_its_renewal_waits(cluster, monkeypatch):
 @pytest.mark.parametrize("revoked", [False, True])
 def test_renewal_waits_only_for_entries_that_may_end_its_lease(cluster, busy, via, revoked):
     names = leader_and_followers(cluster)
-    lease = call(cluster, lambda node: new_lease(node, 5_000, timeout_s=2))
+    lease, other = (call(cluster, lambda node: new_lease(node, 5_000, timeout_s=2)) for _ in range(2))
     busy.update(names)
-    op = commands.revoke(lease) if revoked else commands.put(b"key", b"value")
+    op = commands.revoke(lease if revoked else other)
     write = cluster.call(names[0], lambda node: node.write(op, timeout_s=5))
     cluster.run_for(0.05)
     renewal = cluster.call(names[via], lambda node: node.keep_alive([lease], timeout_s=5))

@@ -313,7 +313,7 @@ def _continue_log_from(journal: Journal, info: SnapshotInfo) -> None:
     snapshot. That is needed if the node crashed after it stored a received snapshot, but before it reset its log.
     """
     if journal.term < info.term:
-        # Happens only in a restored directory (new_cluster): a node that received a snapshot knows its term.
+        # A restored directory, or a crash before the term was synced. No vote of that term was sent in either case.
         journal.set_term(info.term, None)
     if journal.log.term_at(info.index) != info.term:
         journal.reset(info.index, info.term, info.configuration)
