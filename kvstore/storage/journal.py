@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from operator import attrgetter
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
 from kvstore import limits
 from kvstore.encryption.cipher import NONCE_BYTES, Cipher
@@ -55,10 +55,17 @@ def _read_only_property(name: str) -> Any:
 RaftState = tuple[int, str | None, int, Configuration]
 """Term, vote, commit index, configuration."""
 
-WrittenBatch = tuple[int, tuple[int, int], RaftState, list[tuple[int, int]], bool, int]
-"""The state that is durable once a written group is synced: its end offset, (index, term) of the last entry, the
-`RaftState`, the group's `truncations`, whether it began a segment, and the number of segments whose removal it syncs.
-"""
+
+class WrittenBatch(NamedTuple):
+    """What is durable once a written group is synced."""
+
+    end_offset: int
+    last_index_and_term: tuple[int, int]
+    state: RaftState
+    truncations: list[tuple[int, int]]
+    began_segment: bool
+    removed_segments: int
+
 
 DiskWork = Callable[[], None]
 """Calls that wait for the disk. They use none of the journal's mutable state, so they may run in another thread."""
@@ -74,7 +81,7 @@ class WriteBatch:
 
     `size` is their size in bytes. `truncations` has, for each truncation record, the (index, term) of the last entry
     that it keeps. `pieces` holds two byte strings for each record, so that commands are not copied before the write.
-    `begins_segment` and `syncs_directory` request further work of the same sync.
+    `begins_segment` and `syncs_directory` request further work of the same sync. `any` says that a sync is due.
     """
 
     __slots__ = ("any", "begins_segment", "indices", "pieces", "size", "syncs_directory", "truncations")
@@ -102,7 +109,7 @@ class WriteBatch:
             self.pieces = [piece for place in kept for piece in pieces[2 * place : 2 * place + 2]]
             self.indices = [indices[place] for place in kept]
             self.size = sum(map(len, self.pieces))
-            self.any = bool(kept)
+            self.any = bool(kept) or self.begins_segment or self.syncs_directory
 
     def encode(self, head: bytes, last: bytes, cipher: Cipher | None, entropy: Callable[[int], bytes]) -> bytes:
         """Join the group's header record `head`, the buffered records and the final record `last` for writing.
@@ -456,8 +463,7 @@ class Journal:
             with self._fail_journal_on_os_error():
                 if not self._files.spare_fits(self._next_write_bytes):
                     raise StorageFull("there is no room for another segment of the journal")
-            self._group.begins_segment = True
-            self._request_sync()
+            self._group.begins_segment = self._group.any = True
 
     def compact(self, index: int, keep_bytes: int) -> None:
         """Drop the segments that are obsolete because a durable snapshot covers the log up to `index`.
@@ -527,11 +533,6 @@ class Journal:
     def _next_write_bytes(self) -> int:
         return self._group.size + self._group_overhead_bytes
 
-    def _request_sync(self) -> None:
-        """Make the journal dirty, with a record that changes nothing."""
-        if not self._group.any:
-            self._group.add(form.commit_record(self._commit_index))
-
     def _write_group(self, reserve: bool) -> tuple[DiskWork, WrittenBatch]:
         """Begin to write the buffered records. Returns the work that makes them durable, and the state after it."""
         group, size = self._group, self._next_write_bytes
@@ -556,20 +557,20 @@ class Journal:
         self._written_index = last[0]
         state = (self._term, self._voted_for, self._commit_index, self._configuration)
         work = partial(_run_all, [*steps, self._file.sync]) if steps else self._file.sync
-        return work, (self._offset, last, state, group.truncations, new_segment, len(self._removed))
+        return work, WrittenBatch(self._offset, last, state, group.truncations, new_segment, len(self._removed))
 
     def _mark_durable(self, written: WrittenBatch) -> None:
         earlier_commit = self._durable_commit
-        self._durable_offset, self._written_last, self._written, truncations, new_segment, removed = written
+        self._durable_offset, self._written_last = written.end_offset, written.last_index_and_term
+        self._written = written.state
         self._durable_index, self._durable_commit = self._written_index, self._written[2]
-        if removed:
-            del self._removed[:removed]
-        if new_segment:
+        del self._removed[: written.removed_segments]
+        if written.began_segment:
             self._segments.append(self._current)  # only now may compaction drop the segments before it
             self._index_current_segment()
             with self._fail_journal_on_os_error():
                 self._files.preallocate_missing_files()
-        for cut in truncations:
+        for cut in written.truncations:
             for segment in self._segments:
                 segment.on_log_truncated(*cut)
             self.log.on_truncation_written(cut[0])
@@ -639,8 +640,7 @@ class Journal:
         # A segment that reappears after a crash is harmless, unless its key has been discarded meanwhile.
         if removed and self._files.vault.has_keys:
             self._removed += obsolete
-            self._group.syncs_directory = True
-            self._request_sync()
+            self._group.syncs_directory = self._group.any = True
 
     def _write_durability_mark(self) -> None:
         """Append a marker (a group without records) which states that everything before it is durable.

@@ -203,6 +203,21 @@ def test_old_encryption_key_is_unused_within_seconds(filled_cluster):
     assert set(renewal.in_use()) == {2}
 
 
+def test_key_rotation_during_writes_takes_one_snapshot(filled_cluster):
+    keys = Vault(ring(1, 2), random.Random(1).randbytes)
+    cluster = filled_cluster(NODES, keys=2, vaults=dict.fromkeys(NODES, keys))
+    leader = cluster.leader()
+    node = running(cluster, leader)
+    start_write(cluster, leader, b"key", b"value")
+    while node.raft_log.tail[-1][1] == node.machine.applied_index:
+        cluster.run_for(0.0001)
+    before = node.compaction.taken_total
+    keys.replace(ring(2, 1))
+    node.renewal.on_key_rotated()
+    cluster.run_for(6.0)
+    assert (set(node.renewal.in_use()), node.compaction.taken_total - before) == ({2}, 1)
+
+
 @pytest.mark.long
 def test_random_runs_reach_these_paths():
     silence_logs()

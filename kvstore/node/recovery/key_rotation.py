@@ -107,6 +107,8 @@ class KeyRotation:
     async def _replace_old_files(self) -> None:
         self._journal.switch_to_active_key()
         self._hints.switch_to_active_key(self._vault.active)
+        if self._journal.segments[-1].key_id != self._vault.active:
+            return  # the next sync begins the new segment; an earlier snapshot might not cover the old one
         machine, old_key_index = self._state.machine, last_index_before_key(self._journal.segments, self._vault.active)
         newest = self._snapshots.latest()
         needs_snapshot = not self._snapshots.uses_active_key or (

@@ -193,7 +193,7 @@ class Compaction:
             self._journal.compact(min(newest.index, machine.applied_index), self._log_keep_bytes)
             if not self._journal.compacting:
                 with suppress(StorageFull):
-                    self._journal.sync()  # compaction may buffer a record, and `Journal.close` writes none
+                    self._journal.sync()  # compaction may request a sync, which `Journal.close` would skip
                 return
 
     async def close(self) -> None:
