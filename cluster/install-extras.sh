@@ -20,6 +20,8 @@
 # With --jobs DIR nothing but job queue libraries, in an environment in DIR: Celery, RQ, arq, taskiq, huey and dramatiq;
 # limits, django-redis and Channels; and BullMQ and ioredis if npm is there.
 #
+# With --sentinel-clients DIR nothing but go-redis, node-redis, Jedis and Sidekiq with Go and Ruby, in DIR: about 1 GB.
+#
 # With --etcd-clients DIR nothing but etcd and programs that keep their state in it: PostgreSQL, and in environments of their
 # own in DIR Patroni, Traefik and three Python libraries. The environments are made with Debian's Python: PostgreSQL has a
 # user of its own, who must be able to read it.
@@ -83,6 +85,10 @@ if [ "${1:-}" = --jobs ]; then
     ! command -v npm >/dev/null 2>&1 || npm install --prefix "$2" --ignore-scripts --no-audit --no-fund bullmq ioredis
     "$2/bin/pip" install -q --no-deps arq  # it asks for an older redis-py than taskiq, and works with the newer one
     exit
+fi
+
+if [ "${1:-}" = --sentinel-clients ]; then
+    exec "$(dirname "${BASH_SOURCE[0]}")/../tests/support/programs/sentinel_apps/install.sh" "$2"
 fi
 
 if [ "${1:-}" = --events ]; then

@@ -215,6 +215,8 @@ class Server:
             systemd.notify_when_started(authenticator.not_ready, lambda: engine.leader is not None, election_s)
         )
         addresses = {name: str(Address(*server.address)) for name, server in self._protocols.items()}
+        if isinstance(redis := self._protocols.get("redis"), RedisServer) and redis.sentinel_listener is not None:
+            addresses["sentinel"] = str(Address(*redis.sentinel_listener.address))
         log.info(
             "serving",
             node=self._node.name,
@@ -222,6 +224,7 @@ class Server:
             http=addresses["http"],
             tls=tls is not None,
             redis=addresses.get("redis"),
+            sentinel=addresses.get("sentinel"),
             etcd=addresses.get("etcd"),
             applied_index=opened.machine.applied_index,
             keys=len(opened.machine),

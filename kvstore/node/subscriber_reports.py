@@ -1,8 +1,8 @@
 """Members report their numbers of Redis subscribers to each other (`kvstore.node.subscriber_counts`).
 
-SC1. A member reports the sums of its processes to each other member: first all of them, then the changes. One report to
+RS1. A member reports the sums of its processes to each other member: first all of them, then the changes. One report to
      a member is in flight at a time. After any failure, it starts over.
-SC2. A member with subscribers reports at least every SUBSCRIBERS_REPORT_S. Its table is dropped when its connection
+RS2. A member with subscribers reports at least every SUBSCRIBERS_REPORT_S. Its table is dropped when its connection
      ends, and after SUBSCRIBERS_SILENCE_S_MAX without a report.
 """
 
@@ -96,7 +96,7 @@ class SubscriberReports:
         return sorted(peer.name for peer in peers if peer and peer.features >= features.SUBSCRIBER_COUNTS)
 
     def _tick(self) -> None:
-        """Rule SC2."""
+        """Rule RS2."""
         for member, at in list(self._reported_at.items()):
             if member in self._counts.tables and self._loop.time() - at > limits.SUBSCRIBERS_SILENCE_S_MAX:
                 self.forget(member)

@@ -22,6 +22,7 @@ from redis import Redis
 
 from kvcluster.faults import heal, partition
 from kvcluster.lifecycle import bring_up
+from tests.support.programs.app_users import admit, admit_options
 from tests.support.programs.job_libraries import (
     APPS,
     RQ_LOCKS,
@@ -206,9 +207,11 @@ def node(tmp_path):
     cluster.kill("n1")
 
 
-def list_job_queues(node):
+def list_job_queues(node, **login):
     command = [sys.executable, "-m", "kvcli", "jobs", "-o", "json"]
-    printed = subprocess.check_output(command, env={**os.environ, "KV_ENDPOINTS": node.http}, timeout=PATIENCE_S)
+    printed = subprocess.check_output(
+        command, env={**os.environ, "KV_ENDPOINTS": node.http, **login}, timeout=PATIENCE_S
+    )
     return json.loads(printed)["queues"]
 
 
@@ -230,6 +233,19 @@ def test_kv_jobs_counts_the_waiting_and_running_jobs(library, libraries_bin, nod
             assert 1 <= queue["running"] <= 3 - queue["waiting"]
     finally:
         app.close()
+
+
+@pytest.mark.parametrize("library", WORKERS)
+def test_user_from_the_guide_is_refused_nothing_that_its_library_sends(library, libraries_bin, node, tmp_path):
+    passwords, database = admit([library], tmp_path, {"KV_ENDPOINTS": node.http}), admit_options(library)[1]
+    url = f"redis://{library}:{passwords[library]}@{node.redis}/{database}"
+    worker = WORKERS[library].replace("--without-mingle", "--task-events")  # Celery then uses all its channels
+    with closing(Application(library, libraries_bin, url, tmp_path / library)) as app:
+        app.produce("result")
+        poll_until(lambda: app.producer.poll() is not None or app.starts > 1, lambda: app.supervise(worker))
+        assert (app.log("producer").split()[-1:], app.starts) == (["42"], 1), app.log("worker")
+    with Redis.from_url(url) as redis:
+        assert "errorstat_NOPERM" not in redis.info("errorstats")
 
 
 def test_plain_huey_runs_scheduled_and_queued_jobs(libraries_bin, node, tmp_path):
@@ -263,11 +279,12 @@ def test_limits_library_works_with_every_strategy(libraries_bin, node):
     assert json.loads(subprocess.check_output(command, timeout=PATIENCE_S)) == {"check": True, **strategies, "reset": 3}
 
 
-def test_bullmq_runs_delayed_retried_and_dependent_jobs(libraries_bin, node):
+def test_bullmq_runs_delayed_retried_and_dependent_jobs(libraries_bin, node, tmp_path):
     modules = libraries_bin.parent / "node_modules"
     if not (modules / "bullmq").exists():
         pytest.skip("BullMQ is not installed: cluster/install-extras.sh --jobs DIR needs npm for it")
-    command = ["node", APPS / "bullmq_app.cjs", node.redis.rpartition(":")[2]]
+    passwords = admit(["bullmq"], tmp_path, {"KV_ENDPOINTS": node.http})
+    command = ["node", APPS / "bullmq_app.cjs", node.redis.rpartition(":")[2], passwords["bullmq"]]
     environment = {"PATH": os.environ["PATH"], "NODE_PATH": str(modules)}
     process = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
     assert (process.returncode, process.stderr) == (0, "")
@@ -275,4 +292,5 @@ def test_bullmq_runs_delayed_retried_and_dependent_jobs(libraries_bin, node):
         **{"plain": 2, "delayed": 4, "urgent": 6, "retried": 8, "failed": "it failed", "flow": 42, "bulk": 2_450},
         "counts": {"completed": 57, "failed": 1, "waiting": 1, "delayed": 1},
     }
-    assert [[*queue.values()] for queue in list_job_queues(node)] == [[1, "bullmq", "numbers", 1, 0, 1, 1]]
+    queues = list_job_queues(node, KV_USER="root", KV_PASSWORD=passwords["root"])
+    assert [[*queue.values()] for queue in queues] == [[7, "bullmq", "numbers", 1, 0, 1, 1]]

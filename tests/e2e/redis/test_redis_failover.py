@@ -6,6 +6,7 @@ phase. With KV_TEST_TIMED=1, for an otherwise idle machine, each library must al
 
 import csv
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -13,7 +14,7 @@ import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
-from itertools import cycle
+from itertools import cycle, product
 from pathlib import Path
 from runpy import run_path
 from threading import Event
@@ -29,17 +30,25 @@ from redis.retry import Retry
 from kvcluster.faults import heal, partition
 from kvcluster.topology import HOST, free_ports
 from tests.support.commands import kv
+from tests.support.programs.app_users import admit
 from tests.support.programs.job_libraries import ROOT, RQ_LOCKS, install
-from tests.support.programs.sentinel_fleet import WORKERS, SentinelApplication, write_guide_files
+from tests.support.programs.sentinel_fleet import (
+    OTHER_LANGUAGES,
+    PATIENCE_S,
+    WORKERS,
+    OtherLanguageApplication,
+    SentinelApplication,
+    WorkerFleet,
+    install_other_languages,
+    write_guide_files,
+)
 from tests.support.steady import wait_for
 
 pytestmark = pytest.mark.long
 
-PATIENCE_S = 300
 FAULT_PHASE_S = float(os.environ.get("KV_TEST_JOBS_SECONDS", "60"))
 RESUME_S_MAX = {"kill": 3, "freeze": 10}
 CACHE_BYTES_MAX = 500_000  # ten of Django's pages
-PASSWORD = "a-password-for-the-test"
 RETRY = Retry(ConstantBackoff(0.1), 1_000)
 HAPROXY = shutil.which("haproxy", path=f"{os.environ['PATH']}{os.pathsep}/usr/sbin")
 
@@ -53,45 +62,30 @@ def libraries_bin(tmp_path_factory):
     return folder
 
 
+@pytest.fixture(scope="module")
+def other_languages_bin(tmp_path_factory):
+    pytest.importorskip("lupa")
+    folder = Path(os.environ.get("KV_TEST_JOBS") or tmp_path_factory.mktemp("libraries")) / "sentinel-clients"
+    return install_other_languages(folder) or pytest.skip("needs cluster/install-extras.sh --sentinel-clients DIR")
+
+
 @pytest.fixture
-def start_fleet(libraries_bin, tmp_path):
+def start_fleet(request, tmp_path):
+    """A function that prepares an application for each library. With `passwords`, each logs in under its own name."""
     with ExitStack() as stack:
 
-        def start(cluster, **settings):
+        def start(cluster, libraries=WORKERS, passwords=None, **settings):
             settings["REDIS_NODES"] = ",".join(node.redis for node in cluster.topology.nodes)
-            apps = (SentinelApplication(library, libraries_bin, settings, tmp_path / library) for library in WORKERS)
-            return WorkerFleet({app.library: stack.enter_context(closing(app)) for app in apps})
+            kind = SentinelApplication if libraries is WORKERS else OtherLanguageApplication
+            programs = request.getfixturevalue("libraries_bin" if libraries is WORKERS else "other_languages_bin")
+            apps = {}
+            for library in libraries:
+                login = {"REDIS_USER": library, "REDIS_PASSWORD": passwords[library]} if passwords else {}
+                app = kind(library, programs, settings | login, tmp_path / library)
+                apps[library] = stack.enter_context(closing(app))
+            return WorkerFleet(apps)
 
         yield start
-
-
-class WorkerFleet:
-    def __init__(self, apps):
-        self.apps = apps
-
-    def wait_until_none(self, pending):
-        """Wait until `pending(app)` is false for every application.
-
-        Meanwhile restart workers that exit, as a supervisor would.
-        """
-        deadline = time.monotonic() + PATIENCE_S
-        while left := {library: state for library, app in self.apps.items() if (state := pending(app))}:
-            assert time.monotonic() < deadline, left
-            for app in self.apps.values():
-                app.supervise()
-            time.sleep(0.1)
-
-    def check_results(self):
-        for app in self.apps.values():
-            app.produce("result")
-        self.wait_until_none(lambda app: app.producer.poll() is None)
-        for app in self.apps.values():
-            assert app.log("producer").split()[-1] == "42", app.log("producer")
-
-    def wait_until_resumed(self, since):
-        """Wait until each library has run a job that was sent after `since`, and return how long each took."""
-        self.wait_until_none(lambda app: app.resumed_after_s(since) is None)
-        return {library: app.resumed_after_s(since) for library, app in self.apps.items()}
 
 
 @pytest.fixture
@@ -111,31 +105,49 @@ def sentinel_client(tmp_path, monkeypatch):
     return connect
 
 
-def test_every_library_fails_over_with_tls_and_auth(steady_cluster, start_fleet):
+@pytest.mark.parametrize("libraries", [WORKERS, OTHER_LANGUAGES], ids=["python_and_ioredis", "other_languages"])
+def test_every_library_fails_over_with_tls_as_a_restricted_user(libraries, steady_cluster, start_fleet, tmp_path):
     cluster = steady_cluster(3, redis=True, tls=True)
-    files = cluster.describe()["tls"]
-    env = {"KV_ENDPOINTS": ",".join(cluster.endpoints), "KV_CACERT": files["cacert"], "KV_NEW_PASSWORD": PASSWORD}
-    rights = ["role", "grant", "apps", "read,write,delete,watch", "--prefix"]
-    for words in (
-        ["role", "add", "apps"],
-        [*rights, ""],
-        *map(str.split, ("user add app", "user grant app apps", "auth enable")),
-    ):
-        done = kv(*words, env=env)
-        assert done.returncode == 0, done.stderr
-
-    def leader_at(node):
-        with Redis.from_url(f"rediss://app:{PASSWORD}@{node.redis}", ssl_ca_certs=files["cacert"]) as client:
-            return client.info("replication")["kv_leader"]
-
-    (leader,) = set(map(leader_at, cluster.topology.nodes))
-    fleet = start_fleet(cluster, REDIS_CA=files["cacert"], REDIS_USER="app", REDIS_PASSWORD=PASSWORD)
+    ca, leader = cluster.describe()["tls"]["cacert"], cluster.wait_leader(PATIENCE_S)
+    passwords = admit(libraries, tmp_path, {"KV_ENDPOINTS": ",".join(cluster.endpoints), "KV_CACERT": ca})
+    fleet = start_fleet(cluster, libraries, passwords, REDIS_CA=ca)
     fleet.check_results()
     for app in fleet.apps.values():
         app.produce(1_000_000, 1)
     fleet.wait_until_resumed(0)
     cluster.kill(leader)
     fleet.wait_until_resumed(time.monotonic())
+
+
+def test_restricted_clients_in_other_languages_resume_during_a_kill_and_a_freeze(kv_cluster, start_fleet, tmp_path):
+    """Each node fails as the leader, so also the one from which a client takes its events."""
+    cluster = kv_cluster(3, redis=True, timeout_s=PATIENCE_S)
+    names, env = cluster.topology.names, {"KV_ENDPOINTS": ",".join(cluster.endpoints)}
+    passwords = admit(OTHER_LANGUAGES, tmp_path, env)
+    env |= {"KV_USER": "root", "KV_PASSWORD": passwords["root"]}
+    fleet = start_fleet(cluster, OTHER_LANGUAGES, passwords)
+    for app in fleet.apps.values():
+        app.produce(1_000_000, 0.1)
+    fleet.wait_until_resumed(0)
+    faults, late = {"kill": (cluster.kill, cluster.start), "freeze": (cluster.pause, cluster.resume)}, []
+    for (kind, (inject, recover)), leader in product(faults.items(), names):
+        wait_for(lambda leader=leader: kv("member", "transfer", leader, env=env).returncode == 0)
+        fleet.wait_until_resumed(time.monotonic() + 2)
+        inject(leader)
+        gaps = fleet.wait_until_resumed(time.monotonic())
+        print(f"{kind} of {leader}:", ", ".join(f"{library} {gap:.1f} s" for library, gap in gaps.items()))
+        late += [(kind, library, gap) for library, gap in gaps.items() if gap > RESUME_S_MAX[kind]]
+        recover(leader)
+        cluster.wait_ready(names, PATIENCE_S)
+
+    acknowledged = {library: app.jobs("acknowledged") for library, app in fleet.apps.items()}
+    fleet.wait_until_none(lambda app: acknowledged[app.library] - app.jobs("ran"))
+    print({library: len(jobs) for library, jobs in acknowledged.items()}, "acknowledged, none lost")
+    assert fleet.apps["sidekiq"].starts == 1
+    assert re.findall(r"(?:NOPERM|ERR) .*", fleet.apps["sidekiq"].log("worker")) == []
+    assert [library for library, app in fleet.apps.items() if "NOPERM" in app.log("producer")] == []
+    if os.environ.get("KV_TEST_TIMED"):
+        assert late == []
 
 
 def test_job_workers_resume_during_each_leader_fault_and_lose_no_acknowledged_job(
@@ -196,6 +208,29 @@ def test_job_workers_resume_during_each_leader_fault_and_lose_no_acknowledged_jo
         assert not app.events("lost")
     if os.environ.get("KV_TEST_TIMED"):
         assert {case: gap for case, gap in longest.items() if gap > RESUME_S_MAX.get(case[0], PATIENCE_S)} == {}
+
+
+def test_sentinel_ports_and_subscriber_counts_span_nodes_and_workers(steady_cluster):
+    cluster = steady_cluster(3, redis=True, env={"KV_LISTEN_SENTINEL": f"{HOST}:0", "KV_WORKERS": "1"})
+    nodes = cluster.topology.nodes
+    logs = [cluster.topology.log_path(node.name).read_text() for node in nodes]
+    ports = [int(re.search(r'"sentinel": "[^"]*:(\d+)"', log)[1]) for log in logs]
+    with ExitStack() as stack:
+        sentinel = stack.enter_context(Redis(HOST, ports[0]))
+        assert sentinel.info()["redis_mode"] == "sentinel"
+        wait_for(lambda: {int(each["port"]) for each in sentinel.sentinel_sentinels("mymaster")} == set(ports[1:]))
+        clients = [stack.enter_context(Redis(HOST, node.redis_port)) for node in nodes]
+        for client in clients:
+            subscriber = stack.enter_context(client.pubsub())
+            subscriber.subscribe("news")
+            subscriber.psubscribe("n*")
+
+        def counts(client):
+            return client.pubsub_numsub("news")[0][1], client.pubsub_numpat(), client.publish("news", "text")
+
+        wait_for(lambda: {*map(counts, clients)} == {(3, 1, 6)})
+        cluster.stop(nodes[2].name)
+        wait_for(lambda: {*map(counts, clients[:2])} == {(2, 1, 4)})
 
 
 class HaproxyPorts(NamedTuple):

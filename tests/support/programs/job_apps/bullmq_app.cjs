@@ -1,7 +1,8 @@
-// `node bullmq_app.cjs PORT` uses the main features of BullMQ, and prints what came of each as one line of JSON.
+// `node bullmq_app.cjs PORT PASSWORD` uses the main features of BullMQ, and prints what came of each as one line of JSON.
 const { FlowProducer, Queue, QueueEvents, Worker } = require("bullmq");
 
-const options = { connection: { host: "127.0.0.1", port: Number(process.argv[2]), db: 1 } };
+const [port, password] = process.argv.slice(2);
+const options = { connection: { host: "127.0.0.1", port: Number(port), db: 7, username: "bullmq", password } };
 
 async function work(job) {
   if (job.name === "sum") return Object.values(await job.getChildrenValues()).reduce((a, b) => a + b);

@@ -21,7 +21,7 @@ mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p
 echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror unstable main" >apt/sources.list
 apt=(apt-get -qq -o "Dir::Etc::SourceList=$PWD/apt/sources.list" -o Dir::Etc::SourceParts=- -o "Dir::State::Lists=$PWD/apt/lists" -o "Dir::Cache=$PWD/apt")
 "${apt[@]}" update
-(cd apt && "${apt[@]}" download golang-github-{redis-go-redis,cespare-xxhash,dgryski-go-rendezvous}-dev ruby-{sidekiq,redis-client,connection-pool})
+(cd apt && "${apt[@]}" download golang-github-{redis-go-redis,cespare-xxhash-v2,dgryski-go-rendezvous}-dev ruby-{sidekiq,redis-client,connection-pool})
 for package in apt/*.deb; do
     dpkg-deb --extract "$package" debian
 done

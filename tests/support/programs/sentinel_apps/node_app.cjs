@@ -1,7 +1,7 @@
-// A job is a write that is read back. The arguments and the ledger are those of ledger.py.
+// A job is a write that is read back. The first argument is the guide's module; the others and the ledger are those of ledger.py.
 const { appendFileSync } = require("node:fs");
 const { setTimeout: sleep } = require("node:timers/promises");
-const redis = require("ioredis_client.cjs");
+const redis = require(process.argv[2]);
 
 const note = (event, job) =>
   appendFileSync(`${process.env.JOBS_DIR}/events`, `${Number(process.hrtime.bigint()) / 1e9} ${event} ${job} ${process.pid}\n`);
@@ -13,7 +13,8 @@ async function double(job) {
 }
 
 async function main([count, pause]) {
-  redis.on("error", (error) => console.error(error.message));
+  redis.on("error", (error) => console.error(String(error)));
+  if (redis.isOpen === false) await redis.connect(); // only node-redis needs it
   if (count === "result") console.log(await double(21));
   for (let job = 100; job < 100 + Number(count); job++) {
     note("sent", job);
@@ -21,7 +22,8 @@ async function main([count, pause]) {
       const result = await double(job);
       note("acknowledged", job);
       note(result === 2 * job ? "ran" : "lost", job);
-    } catch {
+    } catch (error) {
+      console.error(error.message);
       note("failed", job);
     }
     await sleep(1000 * pause);
@@ -29,4 +31,4 @@ async function main([count, pause]) {
   process.exit();
 }
 
-main(process.argv.slice(2));
+main(process.argv.slice(3));
