@@ -255,6 +255,7 @@ REDIS_SUBSCRIBER_BYTES_MAX: Final = 8 << 20
 # Members report their numbers of subscribers to each other (`kvstore.node.subscriber_counts`).
 SUBSCRIBERS_REPORT_S: Final = 1.0
 SUBSCRIBERS_REPORT_ITEMS_MAX: Final = 256
+SUBSCRIBERS_REMOVAL_DELAY_S: Final = 0.02
 SUBSCRIBERS_SILENCE_S_MAX: Final = 3.0
 SUBSCRIBERS_REFRESH_S_MAX: Final = 0.5  # how long PUBSUB waits for another member
 SUBSCRIBERS_TABLE_BYTES_MAX: Final = 32 << 20  # of one other member; its further channels are not counted

@@ -62,6 +62,9 @@ class SubscriberReports:
         self._context = context
         self._loop = context.loop
         self._counts = counts
+        self._changed: list[Row] = []
+        self._scheduled: dict[float, asyncio.TimerHandle] = {}
+        """The pending calls of `_queue_changes`, by their delay."""
         self._outboxes: dict[str, _Outbox] = {}
         self._reported_at: dict[str, float] = {}
         """The members whose changes this node accepts, with the time of their last report."""
@@ -80,6 +83,7 @@ class SubscriberReports:
             self._counts.observers.remove(self._on_update)
         if self._timer is not None:
             self._timer.cancel()
+        self._cancel_scheduled()
         for task in self._tasks:
             task.cancel()
 
@@ -113,10 +117,25 @@ class SubscriberReports:
     def _on_update(self, source: Source, rows: Sequence[Row] | None) -> None:
         if rows and self._timer is None:
             self._timer = self._loop.call_later(limits.SUBSCRIBERS_REPORT_S, self._tick)
-        if isinstance(source, int):
-            changed = [*self._counts.tables.get(source, Table()).rows()] if rows is None else rows
+        if isinstance(source, str):
+            return
+        # A connection that closes ends thousands of subscriptions in one turn, so they are only noted here.
+        self._changed += self._counts.tables.get(source, Table()).rows() if rows is None else rows
+        # A channel without subscribers can wait for the next report: Celery opens and leaves one for each job.
+        delay_s = 0.0 if rows and any(count for _, _, count in rows) else limits.SUBSCRIBERS_REMOVAL_DELAY_S
+        if delay_s not in self._scheduled:
+            self._scheduled[delay_s] = self._loop.call_later(delay_s, self._queue_changes)
+
+    def _cancel_scheduled(self) -> None:
+        while self._scheduled:
+            self._scheduled.popitem()[1].cancel()
+
+    def _queue_changes(self) -> None:
+        self._cancel_scheduled()
+        changed, self._changed = self._changed, []
+        if changed:
             # The report to a member that has disconnected fails, which removes its outbox.
-            for member in sorted({*self._members(), *self._outboxes}) if changed else ():
+            for member in sorted({*self._members(), *self._outboxes}):
                 self._report_soon(member).add(changed)
 
     def _report_soon(self, member: str) -> _Outbox:
@@ -154,6 +173,7 @@ class SubscriberReports:
     async def _on_flush(self, member: str, _body: list[Any]) -> list[Any]:
         """Respond once every change so far has been sent. The connection keeps them ahead of the response."""
         at = self._loop.time() + limits.SUBSCRIBERS_REFRESH_S_MAX
+        self._queue_changes()
         outbox = self._outboxes.get(member)
         if outbox is None and self._own_tables():
             outbox = self._report_soon(member)
