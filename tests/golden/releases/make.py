@@ -1,8 +1,8 @@
 """Creates the test data of a release: data directories, backups, and their contents as that release reports them.
 
-    python tests/golden/releases/make.py KV FOLDER
+    python -m tests.golden.releases.make KV FOLDER
 
-KV is the `kv` of the release, installed with the extra `encryption`. FOLDER is a new directory named after the release,
+KV is the `kv` of the release, with the extras `encryption` and `lua`. FOLDER is a new directory named after it,
 such as tests/golden/releases/0.1.0. test_stored_by_releases.py and test_frames_of_releases.py check every directory
 beside this file, so a new release needs no new test. Run this once per release and never regenerate the data: it must
 be what that very version wrote.
@@ -13,7 +13,8 @@ runs with the Python of KV. Each data set NAME has these files:
     NAME.tar.xz     the data directory `n1` (and `n2`, `n3`) as the processes left it. Needs GNU cp and tar
     NAME.json       what a node reported before it stopped (`contents`), and when; requests that must get the same
                     response again (`repeats`); writes that no leader had yet (`pending`); Redis commands with their
-                    replies (`redis`); remaining times to live (`pttls`)
+                    replies (`redis`); remaining times to live (`pttls`); the arguments and the result of
+                    `level_9.observe` (`level_9`)
     NAME.kvsnap     a backup; NAME.kvsnap.json has its contents
 
 `encrypted-*` are encrypted with the keys in keys-of-tests, which protect nothing.
@@ -29,16 +30,14 @@ import subprocess
 import sys
 import tempfile
 import time
-import urllib.error
-import urllib.request
 from contextlib import ExitStack
 from pathlib import Path
 from urllib.parse import quote
 
+from tests.golden.releases import level_9
+from tests.golden.releases.clients import LONG_S, PASSWORD, TIMEOUT_S, HttpClient, redis, redis_connection, wait_until
+
 KEYS = "keys-of-tests"
-PASSWORD = "a password of tests"
-TIMEOUT_S = 30.0
-LONG_S = 300 * 86_400
 TEXT_CHARS_MAX = 120
 AGE_S = 4  # how long times to live have run when they are stored
 STEP_S = 32  # a downtime after which log time steps
@@ -51,78 +50,6 @@ def b64(data: bytes) -> str:
 def key_line(number: int) -> str:
     """A line of a key file."""
     return f"{number} {b64(hashlib.sha256(b'key %d of tests' % number).digest())}\n"
-
-
-def wait_until(condition, what: str):
-    """Poll `condition` until it returns a true value, and return that."""
-    deadline = time.monotonic() + TIMEOUT_S
-    while not (found := condition()):
-        if time.monotonic() > deadline:
-            raise TimeoutError(what)
-        time.sleep(0.02)
-    return found
-
-
-class HttpClient:
-    """The HTTP API of one node."""
-
-    def __init__(self, url: str) -> None:
-        self.url = url
-        self.token: str | None = None
-
-    def open(self, method: str, path: str, body: bytes | None = None, headers=None):
-        """Return the response, which the caller must close."""
-        authorization = {} if self.token is None else {"Authorization": f"Bearer {self.token}"}
-        request = urllib.request.Request(self.url + path, body, authorization | (headers or {}), method=method)
-        try:
-            return urllib.request.urlopen(request, timeout=TIMEOUT_S)
-        except urllib.error.HTTPError as error:
-            return error
-
-    def request(self, method: str, path: str, body=None, headers=None):
-        """Return the status and the JSON body of the response. A `body` that is not bytes is sent as JSON."""
-        if body is not None and not isinstance(body, bytes):
-            body, headers = json.dumps(body).encode(), {"Content-Type": "application/json", **(headers or {})}
-        with self.open(method, path, body, headers) as response:
-            data = response.read()
-            return response.status, json.loads(data) if data else None
-
-    def __call__(self, method: str, path: str, body=None, headers=None):
-        """The response to a request that must succeed."""
-        status, response = self.request(method, path, body, headers)
-        if status >= 300:
-            raise RuntimeError(f"{method} {path}: {status} {response}")
-        return response
-
-    def log_in(self) -> None:
-        """Authenticate all further requests as root."""
-        self.token = self("POST", "/v1/auth/token", {"user": "root", "password": PASSWORD})["token"]
-
-    def ready(self) -> bool:
-        """Whether the node serves."""
-        try:
-            with self.open("GET", "/readyz") as response:
-                return response.status == 200
-        except OSError:
-            return False
-
-
-def redis(port: int, commands: list) -> list:
-    """Send each of `commands`, whose words are separated by spaces. Return [command, reply as Latin-1 text] pairs."""
-    end = b"$3\r\nend\r\n"
-    replies = []
-    with socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as connection:
-        for command in commands:
-            connection.sendall(f"{command}\r\nECHO end\r\n".encode())
-            reply = b""
-            while not reply.endswith(end):
-                if not (data := connection.recv(1 << 16)):
-                    raise ConnectionError(command)
-                reply += data
-            if reply.startswith(b"-"):
-                raise RuntimeError(f"{command}: {reply!r}")
-            replies.append([command, reply.removesuffix(end).decode("latin-1")])
-    return replies
 
 
 def write_collections(port: int, part: str) -> list:
@@ -217,6 +144,8 @@ def contents(client: HttpClient, compacted: int, revision: int, *, history: bool
     users = [
         client("GET", f"/v1/auth/users/{quote(user['name'])}") for user in client("GET", "/v1/auth/users")["users"]
     ]
+    for user in users:
+        user.pop("old_password_seconds", None)  # counts down
     roles = [
         client("GET", f"/v1/auth/roles/{quote(role['name'])}") for role in client("GET", "/v1/auth/roles")["roles"]
     ]
@@ -258,17 +187,31 @@ class Node:
         listen = [f"--listen=127.0.0.1:{ports[name][0]}", f"--listen-peer=127.0.0.1:{ports[name][1]}"]
         self._command = [kv, "serve", f"--name={name}", f"--data-dir={home / name}", *listen, *peers, *settings]
 
-    def start(self) -> None:
-        """Start the process without waiting for it."""
+    def start(self, *settings: str) -> None:
+        """Start the process without waiting for it. `settings` override those of the node."""
         env = {name: value for name, value in os.environ.items() if not name.startswith("KV_")}
         with (self.home / f"{self.name}.log").open("ab") as log:
-            self.process = subprocess.Popen(self._command, env=env, stderr=log)
+            self.process = subprocess.Popen([*self._command, *settings], env=env, stderr=log)
 
     def stop(self, signal_number: int = signal.SIGTERM) -> None:
         """Signal the process if it is running, and wait for it to exit."""
         if self.process.poll() is None:
             self.process.send_signal(signal_number)
         self.process.wait(TIMEOUT_S)
+
+    def take_snapshot(self) -> None:
+        """Download a backup, which leaves a snapshot in the data directory."""
+        with self.client.open("GET", "/v1/snapshot") as backup:
+            if backup.status != 200:
+                raise RuntimeError(f"no snapshot: {backup.read()!r}")
+            backup.read()
+
+    def copy(self, home: Path) -> None:
+        """Copy the data directory into the new folder `home`, as a crash would leave it."""
+        home.mkdir()
+        self.process.send_signal(signal.SIGSTOP)
+        subprocess.run(["cp", "-a", "--sparse=always", self.home / self.name, home], check=True)
+        self.process.send_signal(signal.SIGCONT)
 
 
 def free_ports(names: list) -> dict:
@@ -408,7 +351,15 @@ class DataSetWriter:
             subprocess.run(["cp", "-a", "--sparse=always", *(home / node for node in nodes), kept], check=True)
             subprocess.run(["tar", *options, "-C", kept, "-cJf", archive, *nodes], check=True)
         self.write(f"{name}.json", expected)
-        print(f"{name}: {len(nodes)} nodes, revision {expected['revision']}, {archive.stat().st_size:,} bytes")
+        print(f"{name}: {len(nodes)} nodes, {archive.stat().st_size:,} bytes")
+
+    def copy_with_and_without_snapshot(self, node: Node) -> list:
+        """Copy the directory of a running node before and after a snapshot. Returns the names of both data sets."""
+        names = [f"{node.home.name}-journal", f"{node.home.name}-snapshot"]
+        node.copy(self.scratch / names[0])
+        node.take_snapshot()
+        node.copy(self.scratch / names[1])
+        return names
 
     def write(self, name: str, document) -> None:
         """Write a JSON object to a file, with each top-level key on its own line."""
@@ -427,7 +378,7 @@ class DataSetWriter:
     def nodes(self, stack: ExitStack, name: str, count: int, settings: list) -> list:
         """Create and start new nodes, and wait until they are ready."""
         home = self.scratch / name
-        home.mkdir()
+        home.mkdir(exist_ok=True)
         ports = free_ports([f"n{number + 1}" for number in range(count)])
         nodes = [Node(self.kv, home, each, ports, settings) for each in ports]
         self.start(stack, nodes)
@@ -506,17 +457,16 @@ class DataSetWriter:
                 reads += write_collections(redis_port, part)
                 large = {"key": b64(f"{part}/large".encode()), "value": b64(bytes(1_200_000))}
                 etcd("POST", "/v3/kv/txn", {"success": [{"request_put": large}]})
-                node.stop()
+                node.stop(signal.SIGKILL)  # SIGTERM would replace so long a log by a snapshot
                 time.sleep(STEP_S)
                 self.start(stack, [node])
                 client("PUT", f"/v1/kv/{part}/later", b"after a step")
                 if part == "1":
-                    with client.open("GET", "/v1/snapshot") as backup:
-                        backup.read()
+                    node.take_snapshot()
             if (node.home / "n1.log").read_text().count("log_time_stepped") != 2:
                 raise RuntimeError("log time has not stepped twice")
             expected = writer.expectations(compacted) | {"redis": redis(redis_port, reads)}
-            node.stop()
+            node.stop(signal.SIGKILL)
             self.archive("collections", expected)
 
     def expiring(self) -> None:
@@ -547,6 +497,50 @@ class DataSetWriter:
             node.stop()
             self.archive("expiring", expected)
 
+    def features_of_level_9(self, origin: str) -> None:
+        """Write two data sets of one node with the features of level 9: in its journal, and in a snapshot.
+
+        `origin` is how its cluster reached that level: "founded", "upgraded", or "restored" from snapshot.kvsnap.
+        """
+        (port, _) = free_ports(["n1"])["n1"]
+        settings = [f"--listen-redis=127.0.0.1:{port}", f"--feature-level-max={8 if origin == 'upgraded' else 0}"]
+        if origin == "restored":
+            (self.scratch / origin).mkdir()
+            restore = [self.kv, "snapshot", "restore", self.folder / "snapshot.kvsnap"]
+            subprocess.run([*restore, f"--data-dir={self.scratch / origin / 'n1'}"], check=True, capture_output=True)
+        with ExitStack() as stack:
+            (node,) = self.nodes(stack, origin, 1, settings)
+            client = node.client
+            if origin == "upgraded":
+                level_9.write_before_upgrade(client, port)
+                node.stop()
+                node.start("--feature-level-max=0")
+                wait_until(lambda: client.ready() and client.metric("kv_feature_level") > 8, "the level does not rise")
+            compacted = [client("PUT", "/v1/kv/shared", b"first")["revision"] for _ in range(2)][-1]
+            client("POST", "/v1/compact", {"revision": compacted})
+            arguments = level_9.write(client, port)
+            expected = Writer(client).expectations(compacted) | {"token": client.token}
+            names = self.copy_with_and_without_snapshot(node)
+            expected["level_9"] = [arguments, level_9.observe(client, port, **arguments)]
+        for name in names:
+            self.archive(name, expected)
+
+    def popped(self) -> None:
+        """Write two data sets with an unconfirmed pop, which has emptied a list that had a time to live."""
+        (port, _) = free_ports(["n1"])["n1"]
+        with ExitStack() as stack:
+            (node,) = self.nodes(stack, "popped", 1, [f"--listen-redis=127.0.0.1:{port}"])
+            redis(port, ["RPUSH queue job", f"EXPIRE queue {LONG_S}"])
+            # The pop stays unconfirmed for 5 s, unless its client sends more or closes the connection.
+            connection = stack.enter_context(redis_connection(port))
+            connection.sendall(b"LPOP queue\r\n")
+            if connection.recv(64) != b"$3\r\njob\r\n":
+                raise RuntimeError("nothing was popped")
+            expected = {"now_ms": time.time_ns() // 1_000_000}
+            names = self.copy_with_and_without_snapshot(node)
+        for name in names:
+            self.archive(name, expected)
+
     def cluster(self, prefix: str, settings: list) -> None:
         """Write two data sets of three stopped nodes.
 
@@ -559,8 +553,7 @@ class DataSetWriter:
             writer.write("1")
             compacted = client("PUT", "/v1/kv/shared", b"last before")["revision"]
             client("POST", "/v1/compact", {"revision": compacted})
-            with client.open("GET", "/v1/snapshot") as backup:  # leaves a snapshot on the node that is asked
-                backup.read()
+            nodes[0].take_snapshot()
             writer.write("2")
             expected = writer.expectations(compacted)
             for node in nodes:
@@ -622,6 +615,9 @@ def main(kv: str, folder: Path) -> None:
             data_sets.cluster(prefix, settings)
         data_sets.collections()
         data_sets.expiring()
+        for origin in ("founded", "upgraded", "restored"):
+            data_sets.features_of_level_9(origin)
+        data_sets.popped()
     (folder / KEYS).write_text(key_line(2) + key_line(1))
 
 

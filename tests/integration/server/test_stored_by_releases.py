@@ -23,10 +23,13 @@ from kvstore.model.features import COLLECTIONS
 from kvstore.server import Server
 from kvstore.testing.cluster import silence_logs
 from kvstore.util.clock import SystemClock
-from tests.golden.releases.make import AGE_S, KEYS, HttpClient, contents, redis, wait_until
+from tests.golden.releases import level_9
+from tests.golden.releases.clients import LONG_S, HttpClient, redis, wait_until
+from tests.golden.releases.make import AGE_S, KEYS, contents
 
 RELEASES = Path(__file__).parents[2] / "golden" / "releases"
 DIRECTORIES = sorted(path.with_name(path.name.removesuffix(".tar.xz")) for path in RELEASES.glob("*/*.tar.xz"))
+POPPED = [path for path in DIRECTORIES if path.name.startswith("popped")]
 BACKUPS = sorted(RELEASES.glob("*/*.kvsnap"))
 TEN_YEARS_MS = 10 * 366 * 86_400_000
 
@@ -163,7 +166,7 @@ def as_param(stored: Path) -> Any:
     return pytest.param(stored, marks=[pytest.mark.long] if long else [])
 
 
-@pytest.mark.parametrize("stored", [as_param(path) for path in DIRECTORIES], ids=case_id)
+@pytest.mark.parametrize("stored", [as_param(path) for path in DIRECTORIES if path not in POPPED], ids=case_id)
 async def test_old_data_directory_keeps_its_contents(
     stored: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -171,7 +174,7 @@ async def test_old_data_directory_keeps_its_contents(
     home = unpack(stored, tmp_path)
     set_wall_clock(recorded["now_ms"], monkeypatch)
     (redis_port,) = free_ports(1)
-    listen = {"listen_redis": f"127.0.0.1:{redis_port}"} if "redis" in recorded else {}
+    listen = {"listen_redis": f"127.0.0.1:{redis_port}"} if recorded.keys() & {"redis", "level_9"} else {}
 
     def compare(servers: list[HttpClient]) -> None:
         for server in servers:
@@ -180,13 +183,16 @@ async def test_old_data_directory_keeps_its_contents(
             found = contents(server, recorded["compacted"], recorded["revision"], receipts=recorded["receipts"])
             assert_contents(found, recorded["contents"])
             assert_retries_are_deduplicated(server, recorded)
-        if listen:
+        if "redis" in recorded:
             assert redis(redis_port, [command for command, _ in recorded["redis"]]) == recorded["redis"]
         written = servers[0]("PUT", "/v1/kv/next", b"value")
         assert written["revision"] == recorded["revision"] + len(recorded["pending"]) + 1
+        if "level_9" in recorded:
+            arguments, observed = recorded["level_9"]
+            assert level_9.observe(servers[0], redis_port, **arguments) == observed
 
     # A higher level would turn the recorded leases of Redis keys into deadlines, at some point during the comparison.
-    hold = {"feature_level_max": COLLECTIONS} if listen else {}
+    hold = {"feature_level_max": COLLECTIONS} if "redis" in recorded else {}
     async with running_nodes(home, **key_settings(stored, tmp_path), **listen, **hold) as servers:
         await asyncio.to_thread(compare, servers)
 
@@ -282,3 +288,20 @@ async def test_unexpired_ttls_are_kept_and_converted_to_deadlines(stored, tmp_pa
 
     async with running_nodes(home, listen_redis=f"127.0.0.1:{port}") as (server,):
         await asyncio.to_thread(check, server)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("stored", POPPED, ids=case_id)
+async def test_unconfirmed_pop_returns_with_the_deadline_of_its_list(stored, tmp_path, monkeypatch):
+    set_wall_clock(recorded_contents(stored)["now_ms"], monkeypatch)
+    (port,) = free_ports(1)
+
+    def reply(command):
+        return redis(port, [command])[0][1]
+
+    def check():
+        wait_until(lambda: reply("LINDEX queue 0") == "$3\r\njob\r\n", "the element does not return")
+        assert LONG_S - 120 < int(reply("TTL queue")[1:]) <= LONG_S
+
+    async with running_nodes(unpack(stored, tmp_path), listen_redis=f"127.0.0.1:{port}"):
+        await asyncio.to_thread(check)
