@@ -4,6 +4,8 @@
     store.py            the node as one caller may use it: `write(op)`, `view(query)`, watches, members
     authorization.py    the permission check, and the retry of a write when users or roles change under it
     login.py            the caller of a connection that authenticates once: its checks and its audit entries
+    guards.py           ends long-lived requests when their caller loses the permission
+    groups.py           creates consumer groups, also for users who may not create their streams
     batch.py            many independent reads and writes in one call
 
 A request is checked against the users and roles that this node has applied. A write carries the auth revision of that

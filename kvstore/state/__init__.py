@@ -9,6 +9,8 @@ files, sockets or node-local settings, and does not depend on hash order.
     changes.py        the effect of a put and of a delete, and the history of changes
     contents.py       the object that holds all replicated data
     past.py           reads of an older revision
+    dumps.py, inventory.py  the contents, the list and the sizes of keys of all types
+    clock_steps.py    corrections of log time
     new_cluster.py    the reset of restored contents for a new cluster
     keyspace.py       the sorted map of keys
     records.py, digest.py  the stored form of records and tombstones, and their hashes
@@ -21,7 +23,10 @@ files, sockets or node-local settings, and does not depend on hash order.
     stream_types.py   one stream of events, and its consumer groups
     stream_store.py   all streams by name, and the operations on them
     steps.py          atomic batches, whose steps change collections, strings and streams
+    work.py           the estimated work of a batch
+    draft.py, overlay.py  dry runs of steps
     collection_types.py  one list, hash, set or sorted set
+    ranking.py, scan_index.py  the order of its members by score, and for scans
     collection_store.py  all collections by name, and popped elements awaiting delivery
     auth.py           users, roles and signing keys
     snapshot.py       saving the contents as a sequence of frames, and loading them
