@@ -157,12 +157,14 @@ def as_param(stored: Path) -> Any:
     """Wraps a data set as a test parameter, marked `long` unless it is part of the default run.
 
     The default run opens the unencrypted single nodes of all releases, and every data set of the first and last
-    release. It leaves out `encrypted-cluster`, since `encrypted-hinted` is a later state of the same cluster.
+    release. It leaves out `encrypted-cluster`, since `encrypted-hinted` is a later state of the same cluster, and
+    `founded-*` and `restored-*`, which add only their lineage to what `upgraded-*` has.
     """
     releases = sorted({path.parent for path in DIRECTORIES}, key=lambda folder: [*map(int, folder.name.split("."))])
     cluster = stored.name.endswith(("cluster", "hinted"))
     slow = cluster or stored.name.startswith("encrypted")
-    long = stored.name == "encrypted-cluster" or (slow and stored.parent in releases[1:-1])
+    similar = stored.name.startswith(("encrypted-cluster", "founded", "restored"))
+    long = similar or (slow and stored.parent in releases[1:-1])
     return pytest.param(stored, marks=[pytest.mark.long] if long else [])
 
 
