@@ -388,7 +388,10 @@ async def set_password(services: Services, request: Request, raw_key: str, query
         return await changed(services, request, USER_PASSWORD, (name, record), timeout_s - took_s)
     if body.password is not None:  # a repeated request must not make the new password the old one
         record = await services.gate.current_record(name, body.password) or record
-    until_ms = int((services.gate.now_s() + body.keep_old_seconds) * 1000)
+    now_s, user = services.gate.now_s(), services.gate.store.auth.users.get(name)
+    until_ms = int((now_s + body.keep_old_seconds) * 1000)
+    if user and user.password == record and user.old and not user.old_password_at(now_s):
+        until_ms = user.old.until_ms  # a repeated request must not revive an expired password
     return await changed(services, request, USER_ROTATE, (name, record, until_ms), timeout_s - took_s)
 
 

@@ -198,7 +198,7 @@ def passwd(name: str, no_password: bool, keep_old: int | None, new_password_file
     """
     password = None if no_password else new_password(name, new_password_file)
     revision = run_with_client(lambda client: client.set_password(name, password, keep_old=keep_old))
-    kept = f"; the old one ends in {duration(keep_old)}" if keep_old else ""
+    kept = f"; the old one ends in at most {duration(keep_old)}" if keep_old else ""
     report_change(revision, f"password of {name!r} changed{kept}")
 
 

@@ -50,6 +50,14 @@ def skip_time(server, monkeypatch, seconds):
     monkeypatch.setattr(gate, "monotonic", lambda: monotonic() + seconds)
 
 
+@pytest.mark.parametrize("new", [NEW, None])
+async def test_repeated_rotation_does_not_revive_an_expired_password(server, root, monkeypatch, new):
+    await root.set_password("app", new, keep_old=600)
+    skip_time(server, monkeypatch, 601)
+    await root.set_password("app", new, keep_old=600)
+    assert not await accepts(root, user="app", password=OLD)
+
+
 @pytest.mark.parametrize("end", ["time", "plain change"])
 async def test_old_password_and_its_tokens_stay_valid_until_the_end(server, root, monkeypatch, end):
     before, _ = await root.get_token("app", OLD)
