@@ -13,7 +13,7 @@ the cluster's level to the lowest announcement, as soon as it can.
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import structlog
@@ -67,14 +67,20 @@ class Announcements:
 
 
 class FeatureLevel:
-    """Raises the feature level on the leader, and decides which operations may enter the log."""
+    """Raises the feature level on the leader, and decides which operations may enter the log.
 
-    def __init__(self, context: NodeContext, announcements: Announcements, proposals: Proposals) -> None:
+    `on_proposed` is called after a higher level has been proposed, so its own proposals directly follow that one.
+    """
+
+    def __init__(
+        self, context: NodeContext, announcements: Announcements, proposals: Proposals, on_proposed: Callable[[], None]
+    ) -> None:
         self._context = context
         self._engine = context.engine
         self._state = context.state
         self._announcements = announcements
         self._proposals = proposals
+        self._on_proposed = on_proposed
         self.is_rising = False
         """Whether this node has proposed a higher level, and does not know the outcome yet."""
 
@@ -94,6 +100,7 @@ class FeatureLevel:
 
         self.is_rising = True
         self._proposals.add(set_setting(FEATURE_LEVEL, level)).add_done_callback(done)
+        self._on_proposed()
 
     def allows(self, ops: Sequence[Op]) -> bool:
         """Whether the level that this node has applied is high enough for all `ops`."""

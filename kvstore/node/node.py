@@ -238,8 +238,10 @@ class Node(AppliedState):
             self.expiry_clock.reading,
             lambda op: self.machine.estimate_changes(op),
         )
-        self._feature_level = FeatureLevel(self._context, self.announcements, self._proposals)
         self._revision_base = RevisionBase(self._context, self.announcements, self._proposals, self.host_clock.wall_ms)
+        self._feature_level = FeatureLevel(
+            self._context, self.announcements, self._proposals, self._revision_base.propose_if_due
+        )
         self.forwarder: Forwarder = Forwarder(self._context, self._proposals, self._hints, self._applied_waits)
         self._writes = Writes(
             self._context,

@@ -1,7 +1,8 @@
 """The first leader of a restored cluster commits its wall clock, from which revisions and ids continue
 (`kvstore.state.new_cluster`). The members restore their directories separately, so they cannot agree on a time earlier.
 
-The operation is queued at the election, ahead of every write. Quorum reads wait for it.
+The operation is queued at the election, ahead of every write, or else when a hold on the feature level ends. Quorum
+reads wait for it.
 """
 
 import asyncio
@@ -29,7 +30,7 @@ class RevisionBase:
         self.proposal: asyncio.Future[Any] | None = None
 
     def propose_if_due(self) -> None:
-        """Call it after the leader has had the chance to raise the feature level."""
+        """Call it after the leader has had the chance to raise the feature level. A second proposal has no effect."""
         machine = self._context.state.machine
         if not self._context.engine.leads or not is_restore_pending(machine.settings):
             return

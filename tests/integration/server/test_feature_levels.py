@@ -53,6 +53,20 @@ async def test_a_restored_majority_has_the_highest_level_or_its_hold_when_it_is_
         assert f"\nkv_feature_level_max {hold or 0}\n" in metrics
 
 
+async def test_the_time_of_a_restore_is_recorded_when_the_hold_ends(tmp_path):
+    (config,) = configs_of(tmp_path, ["n1"], feature_level_max=DEADLINES)
+    restore(OsDisk(), OLD_BACKUP, config.data_dir, bootstrap_of(config), random.Random(), without_auth=True)
+    async with serving(config) as (server,):
+        node = server._node
+        await eventually(lambda: node.ready() is None)
+        assert not node.machine.restored_ms
+        # Without an election, as when the last member with a hold is a follower.
+        node.announcements.own = node.announcements.own._replace(feature_level_max=None)
+        await eventually(lambda: node.machine.feature_level == LEVEL)
+        await node.write(commands.put(b"key", b""), timeout_s=PATIENCE_S)
+        assert node.machine.restored_ms
+
+
 async def write_as_a_newer_version(config, *, snapshot):
     with pytest.MonkeyPatch.context() as newer:
         newer.setattr(features, "LEVEL", LEVEL + 1)

@@ -66,7 +66,7 @@ def stalled_writes() -> tuple[Writes, Proposals]:
     leaders = LeaderTracker(loop, deadlines, engine, fence, patience_s=1.0)
     context = NodeContext(loop, deadlines, engine, calls, leaders, fence, SimpleNamespace(machine=Machine()))
     proposals = Proposals(loop, engine, lambda: ZERO_STAMP, lambda: 0)
-    feature_level = FeatureLevel(context, Announcements(context, None), proposals)
+    feature_level = FeatureLevel(context, Announcements(context, None), proposals, lambda: None)
     writes = Writes(context, proposals, cast(Drains, None), cast(HybridClock, None), feature_level, cast(Any, None))
     return writes, proposals
 
