@@ -57,6 +57,7 @@ from kvstore.model.settings import (
 from kvstore.state import changes, expiry, steps, transactions, work
 from kvstore.state.contents import Contents
 from kvstore.state.digest import RawStamp
+from kvstore.state.eviction import pins
 from kvstore.state.new_cluster import complete_restore, record_founding
 from kvstore.state.records import PackedRecord, RecordPacker, metadata, record_packer
 
@@ -123,6 +124,8 @@ def _put_unconditional(
     else:
         revision = contents.revision + 1
         version = changes.write(contents, revision, key, value, old, pack)
+        if contents.caches:
+            pins.cancel_pending(contents, key)
         result = _new_tuple(OpResult, (APPLIED, revision, version, b""))
     if idempotency_token is not None:
         contents.sessions.store_result(session, sequence, digest, result)

@@ -311,6 +311,8 @@ class _BatchExecutor:
         pinned = name in self._guarded and (self._kind(name) is None or is_pinned(self._deadlines.strings.get(name)))
         self._collections.delete(name)
         old = self._string(name) if step.ttl_ms == steps.KEEP_TTL else None
+        if step.ttl_ms != steps.KEEP_TTL:
+            pins.cancel_pending(self._contents, name)
         self._strings[name] = (
             self._string_with_ttl(name, step.value, max(step.ttl_ms, 0), pinned=pinned)
             if old is None
@@ -348,6 +350,7 @@ class _BatchExecutor:
             self._strings[name] = None
         else:
             delete_non_string(self._contents, name, self._stamp[0])
+        pins.cancel_pending(self._contents, name)
         return int(kind is not None)
 
     def expire(self, step: steps.Expire) -> int:

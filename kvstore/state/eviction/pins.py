@@ -16,6 +16,7 @@ from kvstore.model.features import EVICTION_BY_USE
 from kvstore.model.steps import Guard
 from kvstore.state.contents import Contents
 from kvstore.state.databases import database_of
+from kvstore.state.eviction.cache import INDEX_BYTES
 from kvstore.state.expiry_deadlines import is_pinned, with_pin
 from kvstore.state.records import metadata
 
@@ -33,6 +34,13 @@ def awaits_deadline(contents: Contents, name: bytes) -> bool:
     return cache is not None and cache.unpinned_locks.get(name) is not None
 
 
+def cancel_pending(contents: Contents, name: bytes) -> None:
+    """The key `name` will no longer be pinned when it gets a deadline (P3)."""
+    if contents.caches and awaits_deadline(contents, name):
+        contents.caches[database_of(name)].unpinned_locks.pop(name)
+        contents.databases.add_index_bytes(database_of(name), -INDEX_BYTES)
+
+
 def may_be_lock(contents: Contents, name: bytes) -> bool:
     """Whether the key `name` has a pin, or else a lease, which does not record whether its put had a condition."""
     record = contents.records.get(name)
@@ -42,7 +50,11 @@ def may_be_lock(contents: Contents, name: bytes) -> bool:
 def pinned_by_guards(contents: Contents, guards: Iterable[Guard]) -> set[bytes]:
     """The names that a batch with `guards` will pin (P1, P2). Call it before the batch is applied."""
     names = (guard.name for guard in guards if database_of(guard.name))
-    return {name for name in names if not contents.has(name) or may_be_lock(contents, name)}
+    return {
+        name
+        for name in names
+        if not contents.has(name) or may_be_lock(contents, name) or awaits_deadline(contents, name)
+    }
 
 
 def pin(contents: Contents, names: Iterable[bytes]) -> None:

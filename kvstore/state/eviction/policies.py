@@ -111,8 +111,7 @@ def _record_changes(contents: Contents) -> None:
     for name in sorted(changed):
         if (cache := contents.caches.get(database_of(name))) is not None:
             if cache.unpinned_locks.get(name) is not None and (_has_deadline(contents, name) or not contents.has(name)):
-                cache.unpinned_locks.pop(name)
-                contents.databases.add_index_bytes(database_of(name), -INDEX_BYTES)
+                pins.cancel_pending(contents, name)
                 pins.pin(contents, (name,))
             _classify(contents, cache, name, is_use=True)
     changed.clear()

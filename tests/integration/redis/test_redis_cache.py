@@ -90,6 +90,36 @@ def test_imported_lock_and_one_with_a_separate_expire_are_spared(store, cache):
     assert [cache.exists(key) for key in ("imported", "separate", "row")] == [1, 1, 0]
 
 
+@pytest.mark.parametrize(
+    "overwrite",
+    [
+        lambda cache: cache.set("key", 2, ex=600),
+        lambda cache: cache.set("key", 2) and cache.expire("key", 600),
+        lambda cache: cache.pipeline().delete("key").hset("key", "a", 2).expire("key", 600).execute(),
+        lambda cache: cache.set("other", 2, ex=600) and cache.rename("other", "key"),
+    ],
+)
+def test_key_of_setnx_is_no_lock_once_it_is_overwritten(store, cache, overwrite):
+    bound(store)
+    assert cache.setnx("key", 1)
+    assert overwrite(cache)
+    fill(cache, 12)
+    assert not cache.exists("key")
+
+
+def test_read_is_a_use_also_with_auth(store, cache, monkeypatch):
+    monkeypatch.setattr("kvstore.auth.passwords._LOG2_N", 4)
+    bound(store)
+    fill(cache, 9)
+    store.client().enable_auth("of the root")
+    cache.auth("of the root", "root")
+    index = store._node.machine.caches[2].evictable
+    written = index.get(b"__db2__:page:00")
+    wait_for(lambda: cache.get("page:00") and index.get(b"__db2__:page:00") not in (None, written))
+    cache.set("new", bytes(10_000), ex=600)
+    assert (cache.exists("page:00"), cache.exists("page:01")) == (1, 0)
+
+
 def test_keyspace_has_the_mean_time_to_live_as_its_third_field(cache):
     with cache.pipeline() as writes:
         for number in range(1, 1_500):

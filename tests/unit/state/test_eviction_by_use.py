@@ -115,6 +115,15 @@ def test_lock_with_a_lease_stays_spared_when_a_redis_client_renews_it(renew, gua
     assert survives_a_flood(machine)
 
 
+@pytest.mark.parametrize(("ttl_ms", "guarded"), [(0, [KEY]), (steps.KEEP_TTL, [])])
+def test_lock_that_is_renewed_before_it_has_a_deadline_is_spared(ttl_ms, guarded):
+    machine = cache()
+    write(machine, page(b"key", ttl_ms=0, size=1), guarded=[KEY])
+    write(machine, page(b"key", ttl_ms=ttl_ms, size=1), guarded=guarded)
+    write(machine, EXPIRE)
+    assert survives_a_flood(machine)
+
+
 def test_pin_survives_a_guarded_recreation_but_no_unconditional_put():
     machine, take = cache(), creations(KEY, b"owner")["zset"]
     for _ in range(2):
