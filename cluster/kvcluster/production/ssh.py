@@ -24,7 +24,8 @@ from kvcluster.production.installer.system import InstallError, Report
 _PASSWORD_PROMPT: Final = "kvstore-sudo-password:"
 _GREETING: Final = "kvstore-session:"
 _BOOTSTRAP: Final = (
-    f'import os, sys; os.write(1, b"{_GREETING}"); stdin = sys.stdin.buffer; code = os.memfd_create("installer"); '
+    f'import os, sys; print("{_GREETING}", flush=True); stdin = sys.stdin.buffer; '
+    'code = os.memfd_create("installer"); '
     'os.write(code, stdin.read(int(stdin.readline()))); sys.path.insert(0, f"/proc/self/fd/{code}"); '
     "from kvcluster.production.installer import session; session.serve()"
 )
@@ -67,7 +68,8 @@ class Host:
     def log_in(self, password: PasswordPrompt) -> None:
         """Answer the prompts of `sudo`, and start the installer."""
         received, attempts = bytearray(), 0
-        while not received.endswith(_GREETING.encode()):
+        # With the newline, because a refusal of sudo quotes the command, which contains the greeting.
+        while not received.endswith(f"{_GREETING}\n".encode()):
             if not (byte := self._responses.read(1)):
                 raise self._ended(bytes(received))
             received += byte

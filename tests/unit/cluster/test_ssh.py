@@ -1,0 +1,36 @@
+"""The start of a session on a host. `ssh`, `id` and `sudo` are scripts, so it runs on this machine."""
+
+import os
+import shlex
+import sys
+
+import pytest
+
+from kvcluster.production.installer import InstallError
+from kvcluster.production.ssh import Hosts
+
+SCRIPTS = {
+    "ssh": 'for command; do :; done; exec sh -c "$command"',
+    "id": "echo 1000",
+    "python3": f'exec {shlex.quote(sys.executable)} "$@"',
+    "sudo": """printf %s "$3"; read -r password; shift 3; [ "$password" = admin ] && exec "$@"
+               echo "Sorry, user guest is not allowed to execute '$*' as root."; exit 1""",
+}
+
+
+@pytest.fixture(autouse=True)
+def _scripts(tmp_path, monkeypatch):
+    for name, script in SCRIPTS.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o700)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+
+
+def test_session_starts_after_the_password():
+    with Hosts(lambda *_: "admin", print) as hosts:
+        assert hosts.connect("kv1").inventory("never-installed").data_id is None
+
+
+def test_refusal_of_sudo_is_shown_although_it_quotes_the_command():
+    with Hosts(lambda *_: "guest", print) as hosts, pytest.raises(InstallError, match="kv1: Sorry, user guest is not"):
+        hosts.connect("kv1")
