@@ -100,12 +100,15 @@ class _Run:
         for each in former:
             if each.host not in sessions:
                 self._report(f"{each.host}: the former member {each.name} may still be installed; wipe that host")
-            elif (found := sessions[each.host].inventory(each.name)).settings and (
-                not found.data_id or found.data_id == each.data_id
-            ):
+            elif self._is_still_installed(each, sessions[each.host].inventory(each.name)):
                 self._former[each] = sessions[each.host]
         if not self._hosts or (self._restores() and self._state.restore is not None):
             self._require_all_hosts()
+
+    def _is_still_installed(self, former: FormerMember, found: Inventory) -> bool:
+        # After a restore or a replacement that was never applied, the host has earlier data than `former` names.
+        earlier = self._state.installed - {member.data_id for member in self._members.values()}
+        return bool(found.settings) and (not found.data_id or found.data_id in {former.data_id, *earlier})
 
     def _require_all_hosts(self) -> None:
         if missing := [name for name in self._members if name not in self._hosts]:

@@ -179,6 +179,14 @@ def test_a_restore_elsewhere_does_not_end_a_healthy_cluster(site: ModelSite) -> 
     assert site.apply("would shut down the healthy cluster") == ""
 
 
+def test_a_restore_that_replaces_an_unapplied_one_still_finds_the_running_cluster(site: ModelSite) -> None:
+    site.create(1)
+    site.restore()
+    site.restore("kv2")
+    assert site.apply("would shut down the healthy cluster") == ""
+    assert site.apply(replace_data=True) == "uninstall kv1, activate kv2"
+
+
 def test_a_failed_upgrade_keeps_its_hold_and_can_be_rolled_back(site: ModelSite) -> None:
     site.create(3)
     site.run_version("0.9.0", LEVEL - 1)
