@@ -4,6 +4,7 @@ import shlex
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar, get_args
 
@@ -40,6 +41,14 @@ _dir_option = click.option(
     type=click.Path(path_type=Path, file_okay=False),
     help=f"The directory of 'kv cluster init'. [default: that of KV_CONFIG, or {_DEFAULT_DIRECTORY}]",
 )
+_new_dir_option = partial(
+    click.option,
+    "--dir",
+    "path",
+    type=click.Path(path_type=Path, file_okay=False),
+    default=_DEFAULT_DIRECTORY,
+    show_default=True,
+)
 _password_option = click.option(
     "--sudo-password-file", metavar="FILE", help="The password for sudo, in place of a prompt; - is standard input."
 )
@@ -74,14 +83,7 @@ def _ports(_context: click.Context, _parameter: click.Parameter, given: tuple[st
     help="Another port for http (8480), peer (8481), redis or etcd; repeatable.",
 )
 @click.option("--set", "assignments", metavar="SETTING=VALUE", multiple=True, help="As 'kv cluster set'; repeatable.")
-@click.option(
-    "--dir",
-    "path",
-    type=click.Path(path_type=Path, file_okay=False),
-    default=_DEFAULT_DIRECTORY,
-    show_default=True,
-    help="A new directory.",
-)
+@_new_dir_option(help="A new directory.")
 @global_options
 def init(
     hosts: tuple[str, ...], redis: bool, etcd: bool, ports: dict[str, int], assignments: tuple[str, ...], path: Path
@@ -141,14 +143,7 @@ def apply(
 @command(short_help="Hosts: rebuild a lost directory, over ssh.")
 @click.argument("addresses", metavar="HOST...", nargs=-1, required=True)
 @_password_option
-@click.option(
-    "--dir",
-    "path",
-    type=click.Path(path_type=Path, file_okay=False),
-    default=_DEFAULT_DIRECTORY,
-    show_default=True,
-    help="A new directory, or an outdated one of this cluster.",
-)
+@_new_dir_option(help="A new directory, or an outdated one of this cluster.")
 def adopt(addresses: tuple[str, ...], sudo_password_file: str | None, path: Path) -> None:
     """Rebuild the directory of 'kv cluster init' from the cluster that runs on HOST; its other hosts are discovered.
     Needs ssh and sudo on each.
