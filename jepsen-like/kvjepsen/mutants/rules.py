@@ -129,7 +129,7 @@ def vote_forgotten() -> Iterator[None]:
 
     def set_term(self: Journal, term: int, voted_for: str | None) -> None:
         self._term, self._voted_for = term, voted_for
-        self._request_sync()  # after which they count as durable, although no record has them
+        self._group.any = True  # after the next sync they count as durable, although no record has them
 
     def state_header(*arguments: Any) -> Any:
         return header(*arguments)._replace(term=0, voted_for=None)
