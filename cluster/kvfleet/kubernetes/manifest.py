@@ -41,11 +41,11 @@ _INSTALL_SCRIPT: Final = (
 # Runs the text command $1. The kernel drops a signal to process 1 that has no handler, and a shell passes none on. So
 # this does what a host does: SIGTERM goes to the command's shell, and then to the processes that it leaves behind.
 _INIT_SCRIPT: Final = """[ $$ = 1 ] || exec /bin/sh -c "$1"
+trap stopping=1 TERM
 /bin/sh -c "$1" & main=$!
-trap 'stopping=1; kill $main' TERM
-wait $main; status=$?
+[ "$stopping" ] || wait $main; status=$?
 [ "$stopping" ] || exit $status
-wait $main; kill -TERM -1 2>/dev/null
+kill $main; wait $main; kill -TERM -1 2>/dev/null
 while kill -0 -1 2>/dev/null; do sleep 1; done"""
 _CONTAINER_SECURITY_CONTEXT: Final = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
 
