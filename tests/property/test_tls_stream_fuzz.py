@@ -64,6 +64,9 @@ class HandshakeRecorder:
     def started(self, stream: TlsStream) -> None:
         """A handshake has started."""
 
+    def schedule(self, stream: TlsStream, respond) -> None:
+        respond()
+
     def done(self, stream: TlsStream) -> asyncio.BaseProtocol:
         self.finished += 1
         return asyncio.Protocol()
