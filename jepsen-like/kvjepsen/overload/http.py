@@ -30,7 +30,7 @@ from kvstore.errors import from_problem
 from kvstore.http.answer import JSON, MSGPACK, NDJSON
 
 _STREAM_KEY: Final = "overload-stream"
-_POOL_CONNECTIONS: Final = 10
+_POOL_CONNECTIONS: Final = 100  # opened together; within the limit on simultaneous handshakes
 _LEASE_TTL_S: Final = 600
 
 
@@ -74,7 +74,9 @@ async def _open_api(target: Target) -> AsyncIterator[_Api]:
     try:
         async with aiohttp.ClientSession(
             target.http,
-            connector=aiohttp.TCPConnector(limit=0, ssl=True if access.tls is None else access.tls.context()),
+            connector=aiohttp.TCPConnector(
+                limit=0, keepalive_timeout=TIMEOUT_S, ssl=True if access.tls is None else access.tls.context()
+            ),
             headers={} if access.token is None else {"Authorization": f"Bearer {access.token}"},
             timeout=aiohttp.ClientTimeout(sock_read=TIMEOUT_S),
         ) as session:
