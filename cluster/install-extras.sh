@@ -5,6 +5,7 @@
 # rules), haproxy (takes requests for services that are deployed), zsh and fish (completion of the command line in them),
 # etcd-client and nghttp2-client (clients of the etcd door), redis-server (the reference that replies are compared with),
 # spin and gcc (check the formal models).
+# openssh-server and sudo are for the test hosts of `kv cluster apply`.
 # Without root or apt it says so and ends well: what needs them is then reported as skipped.
 # If npm is there, axe-core is put beside the browser tests, too: the version and checksum of
 # tests/browser/package-lock.json, for these tests alone.
@@ -130,6 +131,8 @@ command -v zsh >/dev/null 2>&1 || missing+=(zsh)
 command -v fish >/dev/null 2>&1 || missing+=(fish)
 command -v etcdctl >/dev/null 2>&1 || missing+=(etcd-client)
 command -v nghttp >/dev/null 2>&1 || missing+=(nghttp2-client)
+[ -x /usr/sbin/sshd ] || missing+=(openssh-server)
+command -v sudo >/dev/null 2>&1 || missing+=(sudo)
 command -v spin >/dev/null 2>&1 || missing+=(spin)
 command -v gcc >/dev/null 2>&1 || missing+=(gcc libc6-dev)
 
@@ -144,6 +147,10 @@ fi
 if [ ${#missing[@]} -eq 0 ]; then
     echo "wrk, etcd, chromium, nft, Redis, prometheus, haproxy, zsh, fish, etcdctl, nghttp and spin are here already."
 elif install "${missing[@]}"; then
+    if [[ " ${missing[*]} " == *" openssh-server "* ]]; then
+        echo "Debian enables the SSH server that was just installed. The tests start their own, so you can stop it:"
+        echo "    systemctl disable --now ssh"
+    fi
     # Measurements start their own, on free ports; what Debian starts as a service only takes time from them.
     for service in etcd:2379 redis-server:6379 nats-server:4222 prometheus:9090; do
         if (exec 3<>"/dev/tcp/127.0.0.1/${service#*:}") 2>/dev/null; then

@@ -17,6 +17,7 @@ from kvcluster.production.installer.probe import member_hosts, split_address
 from kvcluster.production.installer.system import Report
 from kvcluster.production.plan import AUDIT_LOG_OFF, LISTEN_SETTINGS, RESERVED_SETTINGS, Member, Origin, Plan, PlanError
 from kvcluster.production.ssh import Host, Hosts, Unreachable
+from kvstore.tls.authority import LEAF_DAYS
 
 
 def adopt(path: Path, addresses: Sequence[str], hosts: Hosts, report: Report) -> Directory:
@@ -53,6 +54,7 @@ def adopt(path: Path, addresses: Sequence[str], hosts: Hosts, report: Report) ->
         for name in sorted(members.keys() - found.keys()):
             report(f"{name} was not adopted. Repeat this command when it is back, or: kv cluster replace {name}")
             directory.plan.members[name] = Member(members[name], "join")
+        directory.state.installed |= {member.data_id for member in directory.plan.members.values()}
         _exchange_trust(directory, others, found, report)
     return directory
 
@@ -108,7 +110,9 @@ def _open_or_create(path: Path, plan: Plan) -> Directory:
     directory = Directory.open(path)
     if directory.plan.token != plan.token:
         raise PlanError(f"{path} belongs to another cluster; move it away, or give another --dir")
-    directory.plan = plan
+    # The plan is replaced only once all hosts are known. Until then it must merely lead to the named ones.
+    known_hosts = {member.host for member in directory.plan.members.values()}
+    directory.plan.members |= {name: each for name, each in plan.members.items() if each.host not in known_hosts}
     return directory
 
 
@@ -118,11 +122,10 @@ def _exchange_trust(
     """Save the directory, and make it and these hosts trust each other's CAs."""
     for name in sessions:
         directory.trust(found[name].ca)
-    directory.state.installed |= {member.data_id for member in directory.plan.members.values()}
-    directory.write()
+    directory.write(renew_days=LEAF_DAYS)  # an outdated directory may have certificates for other hosts
     for name, host in sessions.items():
         host.call("trust", name, directory.authorities()[0].pem)
-        report(f"{host.address}: {name} trusts the CA of {directory.path}")
+        report(f"{host.address}: added the CA of {directory.path} to those that {name} trusts")
 
 
 def _members(directory: Directory, found: Mapping[str, Inventory], report: Report) -> dict[str, str]:

@@ -13,6 +13,7 @@ Each run starts from what the hosts have, so it can follow an interrupted one.
 import tempfile
 import time
 from collections.abc import Callable
+from itertools import combinations
 from typing import NamedTuple
 
 import msgspec
@@ -84,26 +85,35 @@ class _Run:
     def _connect(self, hosts: Hosts) -> None:
         current = {(name, member.host) for name, member in self._members.items()}
         former = [each for each in self._state.former_members if (each.name, each.host) not in current]
-        sessions: dict[str, Host] = {}
-        # Sorted, so that two runs take the hosts' locks in the same order.
-        for address in sorted({host for _, host in current} | {each.host for each in former}):
-            try:
-                sessions[address] = hosts.connect(address)
-            except Unreachable as error:
-                self._report(str(error))
-                continue
-            if not self._options.dry_run:
-                sessions[address].call("lock")
+        sessions = self._open_sessions(hosts, {host for _, host in current} | {each.host for each in former})
         self._hosts = {name: sessions[each.host] for name, each in self._members.items() if each.host in sessions}
+        for name, other in combinations(self._hosts, 2):
+            if self._hosts[name] is self._hosts[other]:
+                raise InstallError(f"{name} and {other} are on the same machine", 2)
         self._found = {name: host.inventory(name) for name, host in self._hosts.items()}
         self._state.installed |= {self._members[name].data_id for name in self._hosts if self._had_data(name)}
         for each in former:
-            if each.host not in sessions:
+            if (host := sessions.get(each.host)) is None:
                 self._report(f"{each.host}: the former member {each.name} may still be installed; wipe that host")
-            elif self._is_still_installed(each, sessions[each.host].inventory(each.name)):
-                self._former[each] = sessions[each.host]
+            elif host is not self._hosts.get(each.name) and self._is_still_installed(each, host.inventory(each.name)):
+                self._former[each] = host
         if not self._hosts or (self._restores() and self._state.restore is not None):
             self._require_all_hosts()
+
+    def _open_sessions(self, hosts: Hosts, addresses: set[str]) -> dict[str, Host]:
+        """Lock the machines that can be reached, and return their sessions by address. A machine may have several."""
+        sessions: dict[str, Host] = {}
+        machines: dict[str, Host] = {}
+        for address in sorted(addresses):
+            try:
+                host = hosts.connect(address)
+                sessions[address] = machines.setdefault(host.call("machine_id"), host)
+            except Unreachable as error:
+                self._report(str(error))
+        if not self._options.dry_run:
+            for machine in sorted(machines):  # in the same order in every run
+                machines[machine].call("lock")
+        return sessions
 
     def _is_still_installed(self, former: FormerMember, found: Inventory) -> bool:
         # After a restore or a replacement that was never applied, the host has earlier data than `former` names.
@@ -201,7 +211,7 @@ class _Run:
         changed = []
         for name, host in self._hosts.items():
             replace_data = self._options.replace_data or self._may_replace_data(name)
-            leaving = [each.name for each in self._former if each.host == host.address]
+            leaving = [each.name for each in self._former if self._former[each] is host]
             with tempfile.TemporaryFile(dir=self._directory.path) as file:
                 self._directory.write_bundle(file, name)
                 arguments = (file.tell(), replace_data, self._options.force, leaving)

@@ -21,6 +21,7 @@ import time
 import zipfile
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
+from copy import deepcopy
 from functools import cached_property
 from pathlib import Path
 from typing import IO, Any, Final, TypeVar
@@ -271,6 +272,13 @@ class Directory:
             restore=restore,
         )
         bundle.write(file, description, self.software, files)
+
+    def would_fence_healthy_cluster(self, hosts: Sequence[str]) -> bool:
+        """Whether the present cluster has a quorum, and a restore onto `hosts` could fence it from new hosts alone."""
+        restored = deepcopy(self.plan)
+        restored.start_from_backup(hosts)
+        new = {each.host for each in restored.members.values()} - {each.host for each in self.plan.members.values()}
+        return len(new) > len(restored.members) // 2 and self.feature_level() is not None
 
     def prepare_restore(self, backup: Path, last_index: int, hosts: Sequence[str]) -> Path:
         """Write bundles that start a new cluster from `backup`, which ends at the log entry `last_index`. The new

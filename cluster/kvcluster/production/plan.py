@@ -173,9 +173,9 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
         for protocol, port in self.ports.items():
             settings[LISTEN_SETTINGS[protocol]] = str(Address(_listen_host(member.host), port))
         settings["advertise"] = str(self.address(name, "http"))
-        settings["peers"] = [f"{each}={self.address(each, 'peer')}" for each in self.members]
+        settings["peers"] = [f"{each}={self.address(each, 'peer')}" for each in sorted(self.members)]
         if member.origin == "join":
-            settings["join"] = ",".join(self.endpoints(without=name))
+            settings["join"] = ",".join(sorted(self.endpoints(without=name)))
         settings |= {"auth_required": True, "initial_users": [METRICS_USER], "metrics_private": True}
         settings |= {"audit_log": f"/var/log/kvstore/{name}/audit.log", "backup_keep_daily": "7"}
         settings |= self.settings | member.settings

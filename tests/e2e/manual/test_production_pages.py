@@ -215,11 +215,22 @@ def replace_majority(hosts: Site) -> None:
     assert "kv_raft_has_leader 1" in hosts.get("kv4", "metrics")
     hosts.hosts["kv3"].shell("systemctl start kvstore@kv3")  # the lost host is back
     wait_for(lambda: "fenced" in hosts.hosts["kv3"].shell("systemctl status kvstore@kv3 --lines=0"))
+    stop(hosts, "kv3")
     for name in ("kv1", "kv4", "kv5"):
         assert (
             hosts.hosts[name].shell("find ~ops /tmp /var/tmp /var/lib/kvstore -name '*.pyz' -o -name 'backup.kvsnap'")
             == ""
         )
+
+
+def renew_expired_certificates(hosts: Site) -> None:
+    earlier = "a._now = lambda now=a._now: now() - datetime.timedelta(days=1, seconds=-45)"
+    renew = "Directory.open(pathlib.Path('kv-production')).write(renew_days=1)"
+    imports = "import datetime, pathlib, kvstore.tls.authority as a; from kvcluster.production.directory import *"
+    hosts.run(f'python -c "{imports}; {earlier}; {renew}"; {APPLY}')
+    wait_for(lambda: "expired" in hosts.run("sleep 5; kv get shop/size", code=None), 120)
+    hosts.hosts["kv4"].shell("! systemctl restart kvstore@kv4")
+    run_and_wait_until_healthy(hosts, *commands("runbooks/expired-certificates"))
 
 
 # Each step starts from the cluster that the one before it leaves: installing a cluster takes minutes.
@@ -246,3 +257,4 @@ def test_a_cluster_is_set_up_and_taken_through_every_runbook(tmp_path: Path) -> 
             for step in LOSSLESS_STEPS:
                 step(hosts)
         replace_majority(hosts)
+        renew_expired_certificates(hosts)

@@ -3,8 +3,10 @@ ones.
 """
 
 import io
+import sys
 import zipfile
 from contextlib import nullcontext
+from copy import copy
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -68,6 +70,7 @@ class ModelHost:
         return {
             "load": changes,
             "changes": changes,
+            "machine_id": self.address,
             "names": [self.address],
             "not_ready": None if self.running else NOT_RUNNING,
             "export_software": msgspec.to_builtins(self.software),
@@ -208,6 +211,21 @@ def test_an_alarm_keeps_an_upgrade_from_finalizing_itself(site: ModelSite) -> No
     site.apply(request="finalize")
     assert site.setting("feature_level_max") == [None] * 3
     site.apply("is finalized", request="rollback")
+
+
+def test_one_machine_is_recognized_under_two_addresses(site: ModelSite, monkeypatch: pytest.MonkeyPatch) -> None:
+    site.create(1)
+    site.restore("kv1=alias")
+    monkeypatch.setattr(site, "connect", lambda _: copy(site.hosts["kv1"]))
+    assert site.apply() == "stop kv1, activate kv1"
+
+
+def test_an_interrupted_adoption_keeps_the_plan(site: ModelSite) -> None:
+    site.create(3, "kv2:workers=2")
+    before = Directory.open(site.path).plan
+    with pytest.raises(SystemExit):
+        adopt(site.path, ["kv2"], site, sys.exit)
+    assert Directory.open(site.path).plan == before
 
 
 def test_an_older_kv_downgrades_no_host(site: ModelSite) -> None:

@@ -16,6 +16,7 @@ import pytest
 from kvcli.help.shapes import ELSEWHERE
 from kvcluster import limits
 from kvcluster.production import wheel
+from kvcluster.production.directory import Directory
 from kvcluster.production.installer.probe import Probe
 from kvcluster.production.plan import PlanError, new_plan
 from kvstore.config import load
@@ -36,6 +37,7 @@ def kv(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfdbinary: pytest.Capt
     monkeypatch.delenv("KV_CONFIG", raising=False)
     monkeypatch.setattr(wheel, "pack", cached_pack)
     monkeypatch.setattr(Probe, "metrics", lambda *_: "")  # these hosts do not exist
+    monkeypatch.setattr(Directory, "feature_level", lambda _: None)
     command = Kv(["https://kv1:8480"], monkeypatch, capfdbinary)
     prepared = command.json("cluster", "init", "kv1", "kv2.example", "far=192.0.2.3", "--redis")
     assert shape_of(prepared) == ELSEWHERE["cluster init"]
@@ -153,6 +155,14 @@ def test_bundle_missing_its_backup_does_not_replace_data(kv: Kv) -> None:
     install(kv, "--replace-data", code=4)
     assert b"kv cluster restore BACKUP" in kv.output[-1]
     assert files_below("host") == before
+
+
+def test_fencing_a_healthy_cluster_needs_a_flag(kv: Kv, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Directory, "feature_level", lambda _: 9)
+    before = files_below("kv-production")
+    kv("cluster", "restore", str(BACKUP), "kv1", "kv5", "kv6", code=2)
+    assert files_below("kv-production") == before
+    kv("cluster", "restore", str(BACKUP), "kv1", "kv5", "kv6", "--replace-cluster")
 
 
 def test_a_forgotten_restore_expires(kv: Kv, monkeypatch: pytest.MonkeyPatch) -> None:

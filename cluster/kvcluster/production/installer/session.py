@@ -8,10 +8,12 @@ file without a name, so that none stays on the host, however the session ends.
 """
 
 import json
+import os
 import signal
 import sys
 import tempfile
 from contextlib import ExitStack, suppress
+from pathlib import Path
 from typing import Any, Final
 
 from kvcluster import limits
@@ -69,6 +71,11 @@ class Session:
     def lock(self) -> None:
         """Exclude other installers until the session ends."""
         self._resources.enter_context(host_lock(_report))
+
+    def machine_id(self) -> str:
+        """The same for all addresses of this host. /etc/machine-id would not do: cloned machines share it."""
+        boot_id = read_text(Path("/proc/sys/kernel/random/boot_id")).strip()
+        return f"{boot_id} {os.uname().nodename} {os.stat('/run').st_dev}"  # containers share the boot id
 
     def names(self) -> list[str]:
         """The nodes on this host."""
