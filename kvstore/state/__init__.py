@@ -23,6 +23,7 @@ files, sockets or node-local settings, and does not depend on hash order.
     stream_types.py   one stream of events, and its consumer groups
     stream_store.py   all streams by name, and the operations on them
     steps.py          atomic batches, whose steps change collections, strings and streams
+    guards.py         their preconditions
     work.py           the estimated work of a batch
     draft.py, overlay.py  dry runs of steps
     collection_types.py  one list, hash, set or sorted set

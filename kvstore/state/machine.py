@@ -50,7 +50,7 @@ from kvstore.model.primitives import Stamp
 from kvstore.model.results import OpResult, Record
 from kvstore.model.settings import CLOCK_DRIFT_MS_MAX, IDEMPOTENCY_KEYS_MAX
 from kvstore.model.steps import Guard
-from kvstore.state import changes, steps
+from kvstore.state import changes, guards, steps
 from kvstore.state.auth import Auth
 from kvstore.state.changes import RawChange
 from kvstore.state.collection_store import Collections
@@ -544,11 +544,11 @@ class Machine:
 
     def guard_of(self, name: bytes) -> Guard:
         """A guard for an atomic batch: a precondition that holds until the key `name` changes."""
-        return steps.guard_of(self._contents, name)
+        return guards.guard_of(self._contents, name)
 
     def holds(self, guard: Guard) -> bool:
         """Whether the key of `guard` is unchanged since the guard was made."""
-        return steps.holds(self._contents, guard)
+        return guards.holds(self._contents, guard)
 
     def lease_keys(self, lease: int) -> list[bytes]:
         """The sorted names that change when `lease` ends: its keys, and its collection or stream, if any."""

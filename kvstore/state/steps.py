@@ -22,7 +22,6 @@ from kvstore.model.features import (
 from kvstore.model.results import APPLIED, STREAM_FULL, TOO_LARGE, WRONG_TYPE, OpResult, bound_reached
 from kvstore.model.settings import LEASES_MAX
 from kvstore.model.steps import EVENTS, LIST, STRING, Guard, Step, StepResult
-from kvstore.model.streams import FIRST_ID
 from kvstore.state import changes, work
 from kvstore.state.collection_store import Handout
 from kvstore.state.collection_types import TYPES, Collection, Hash, List, Set, SortedSet, index_range
@@ -30,6 +29,7 @@ from kvstore.state.contents import Contents
 from kvstore.state.digest import RawStamp
 from kvstore.state.eviction import pins
 from kvstore.state.expiry_deadlines import for_renamed_key, is_pinned
+from kvstore.state.guards import holds
 from kvstore.state.records import record_of, record_packer
 from kvstore.state.work import Estimator
 
@@ -75,25 +75,6 @@ def _non_string_kind(contents: Contents, name: bytes) -> int | None:
     if collection is not None:
         return collection.kind
     return None if contents.streams.get(name) is None else EVENTS
-
-
-def guard_of(contents: Contents, name: bytes) -> Guard:
-    """A guard for an atomic batch: a precondition that holds until the key `name` changes."""
-    stream = contents.streams.get(name)
-    mark = b"" if stream is None else b"%b%d" % (stream.last_id, len(stream))
-    return Guard(
-        name, changes.changed_at(contents, name, contents.records.get(name)), contents.collections.version, mark
-    )
-
-
-def holds(contents: Contents, guard: Guard) -> bool:
-    """Whether the key of `guard` is unchanged since the guard was made."""
-    if guard.revision == steps.PENDING_GUARD:
-        event, group = guard.mark[: len(FIRST_ID)], guard.mark[len(FIRST_ID) :]
-        return contents.streams.is_pending(guard.name, group, event) == guard.version
-    now = guard_of(contents, guard.name)
-    unchanged = guard.revision == now.revision and guard.mark == now.mark
-    return unchanged and contents.collections.changed_at(guard.name) <= guard.version
 
 
 def apply_batch(contents: Contents, stamp: RawStamp, guards: Sequence[Guard], to_apply: Sequence[Step]) -> OpResult:
