@@ -15,7 +15,7 @@ from kvcluster.supervisor import Cluster
 from kvcluster.topology import HOST, NodeSpec
 from kvstore.client import AsyncClient, Client
 from kvstore.errors import Forbidden
-from kvstore.model.auth import VERBS
+from kvstore.model.auth import NAMES, PART_OF, VERBS
 from tests.support.security.permission_table import OPERATIONS, Http
 
 PASSWORD = "password of nobody"
@@ -74,7 +74,8 @@ def test_every_role_gets_exactly_its_permissions_on_every_node(steady_cluster: C
         connection = NodeConnection(node)
         for operation, request in requests:
             for user, token in (*tokens.items(), (None, None)):
-                allowed = user is not None and set(operation.needs.split()) <= {user} and operation.prefix != ""
+                verbs = {user, *(NAMES[part] for part, whole in PART_OF.items() if NAMES[whole] == user)}
+                allowed = user is not None and set(operation.needs.split()) <= verbs and operation.prefix != ""
                 if allowed and operation.name in OPERATIONS_TESTED_ONLY_FOR_REFUSAL:
                     continue
                 status, problem = connection.request(request.method, request.target, token, request.body)

@@ -15,6 +15,7 @@ from kvstore.client import AsyncClient, Forbidden, LeaseLost, Record
 from kvstore.client.http_transport import HttpTransport
 from kvstore.client.lock_queue import LocalContenders, Place, contender_key
 from kvstore.client.transport import Reply, Request, TimedOut
+from kvstore.state.leases import Leases
 from kvstore.testing import InProcessStore
 from tests.support.steady import PATIENCE_S, eventually, wait_for
 
@@ -156,8 +157,9 @@ def test_interrupted_blocking_caller_leaves_no_lock(
 
 
 def test_release_without_delete_permission_names_the_permission(
-    kv_store: InProcessStore, caplog: pytest.LogCaptureFixture
+    kv_store: InProcessStore, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(Leases, "owner", lambda *_: None)  # as below feature level 9; an owner needs no permission
     root = kv_store.client(timeout_s=PATIENCE_S)
     root.add_role("apps")
     root.grant_permission("apps", ["read", "write", "watch", "lease"], prefix="app/")

@@ -159,7 +159,7 @@ async def test_a_script_gets_the_real_ids_of_its_events(redis):
     assert await redis("EVAL", f"return {add}", 0) == "99999999999999-6"
     digest = await redis("SCRIPT", "LOAD", f"return {add}")
     assert "after XADD with the id *" in (await redis.transaction("XADD s * f v", f"EVALSHA {digest} 0"))[1]
-    assert "not allowed" in await redis("EVAL", "return redis.call('xack', 's', 'g', '1-1')", 0)
+    assert "not allowed" in await redis("EVAL", "return redis.call('xclaim', 's', 'g', 'c', 0, '1-1')", 0)
 
 
 async def test_script_is_sandboxed_and_leaves_no_state(server, redis):

@@ -37,7 +37,7 @@ KEY_AND_VALUE = f"{limits.KEY_BYTES_MAX:,} bytes; {mib(limits.VALUE_BYTES_MAX)}"
             "one answer",
             f"range {mib(limits.RANGE_PAGE_BYTES_MAX)} or {limits.RANGE_LIMIT_MAX:,} keys, "
             f"batch {mib(limits.BATCH_VALUES_BYTES_MAX)}",
-            mib(limits.REDIS_REPLY_BYTES_MAX),
+            f"{mib(limits.REDIS_REPLY_BYTES_MAX)}; [more for streams](redis.md#streams)",
         ),
         (
             "operations",
