@@ -60,7 +60,7 @@ class LeaseTimers:
     def on_granted(self) -> None:
         """Start the timers of leases that were granted since the last call."""
         leases = self._state.machine.leases
-        self._start_timers(range(self._next_id, leases.next_id))
+        self._start_timers(leases.granted_since(self._next_id))
         self._next_id = leases.next_id
         # Each put of a key with a long time to live leaves an ended lease in the heap.
         if len(self._heap) > 2 * len(leases) + STALE_HEAP_ENTRIES_MAX and self._loading.done():

@@ -13,6 +13,7 @@ L6. From feature level 9 on, a lease that is granted to an authenticated user re
 
 import sys
 from collections.abc import Iterator
+from itertools import takewhile
 from typing import Any, Final
 
 from kvstore import limits
@@ -51,6 +52,10 @@ class Leases:
     def __iter__(self) -> Iterator[int]:
         """The ids, ascending."""
         return iter(self._ttls)
+
+    def granted_since(self, first: int) -> list[int]:
+        """The leases whose id is at least `first`, ascending. Ids are not consecutive: a restore skips many."""
+        return [*takewhile(first.__le__, reversed(self._ttls))][::-1]
 
     def ttl_ms(self, lease: int) -> int | None:
         """The time to live of `lease`; None if there is no such lease."""

@@ -54,6 +54,17 @@ def timers_of(machine: Machine, loop: ManualLoop, due: list[int]) -> LeaseTimers
     return timers
 
 
+async def test_timers_start_after_a_restore_has_skipped_ids() -> None:
+    machine, loop, due = Machine(), ManualLoop(), []
+    timers = timers_of(machine, loop, due)
+    machine.leases.next_id = 1 << 50
+    apply(machine, grant(1_000), grant(2_000))
+    timers.on_granted()
+    loop.run_until(3.0)
+    assert due == [1 << 50, (1 << 50) + 1]
+    timers.close()
+
+
 async def test_stall_extends_a_lease_only_by_its_own_duration() -> None:
     machine, loop, due = Machine(), ManualLoop(), []
     timers = timers_of(machine, loop, due)
