@@ -316,7 +316,10 @@ def test_entry_on_a_lost_disk_counts_only_for_that_disks_member_identity():
         monitor = NodeMonitor.__new__(NodeMonitor)
         monitor.name, monitor.member_name, monitor.identity = name, name, identity
         monitor.journal = SimpleNamespace(
-            durable_index=durable, entries=[(b"", index, 1) for index in range(1, 6)], configuration=configuration
+            durable_index=durable,
+            entries=[(b"", 5, 1)],
+            log=SimpleNamespace(term_at=lambda _: 1),
+            configuration=configuration,
         )
         monitor._disks = lambda: disks
         return monitor

@@ -169,6 +169,9 @@ def test_writes_resume_when_everything_is_deleted_from_full_disks(names, restart
     noise = random.Random(1)
     keys, _ = fill(cluster, "n1", make=lambda: noise.randbytes(8_000))
     cluster.run_for(3.0)
+    # A snapshot that was running at the refusal may have made room again.
+    fill(cluster, "n1", make=lambda: noise.randbytes(8_000))
+    cluster.run_for(3.0)
     with pytest.raises(StorageFull):
         write(cluster, "n1", b"after", b"1")
     op = (b"runaway/", b"runaway0")
