@@ -29,6 +29,7 @@ def test_the_commands_of_the_pages_run_from_top_to_bottom(tmp_path: Path) -> Non
     assert b"correct horse" not in (tmp_path / "n1.log").read_bytes()
 
 
+@pytest.mark.long
 def test_interrupted_procedure_can_be_repeated_without_loss(tmp_path: Path) -> None:
     """Runs half of the commands that create users, then all of them twice. The application keeps its access throughout,
     and existing certificates and keys are kept."""

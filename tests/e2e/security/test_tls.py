@@ -157,6 +157,7 @@ async def test_a_node_joins_a_cluster_with_tls_by_its_own_certificate(
         joiners.stop()
 
 
+@pytest.mark.long
 async def test_the_ca_is_replaced_under_load_and_no_request_fails(
     steady_cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

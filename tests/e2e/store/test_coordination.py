@@ -165,6 +165,7 @@ async def test_a_watch_a_lease_and_a_lock_outlive_leaders(kv_cluster: ClusterFac
         assert [event.revision for event in seen] == revisions
 
 
+@pytest.mark.long
 async def test_keepalive_stream_survives_leader_failures(steady_cluster: ClusterFactory) -> None:
     cluster = steady_cluster(3)
     node = next(node for node in cluster.topology.nodes if node.name != cluster.leader())

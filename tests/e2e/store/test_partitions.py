@@ -102,6 +102,7 @@ async def test_isolated_leader_is_replaced_and_refuses_requests_until_healed(
     await assert_converged_and_intact(cluster, ledger)
 
 
+@pytest.mark.long
 async def test_one_way_partitions_converge_on_one_leader(steady_cluster: ClusterFactory) -> None:
     cluster = steady_cluster(3, proxy=True)
     ledger = Ledger()

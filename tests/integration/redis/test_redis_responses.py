@@ -163,8 +163,9 @@ async def test_level_all_is_passed_to_the_store(node: RedisFixture) -> None:
     ],
 )
 async def test_store_errors_have_a_stable_prefix(
-    node: RedisFixture, error: Exception, write: str | None, read: str | None
+    node: RedisFixture, error: Exception, write: str | None, read: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("kvstore.limits.ATOMIC_BATCH_RETRY_S", 3_600.0)  # no retries until the deadline
     conn = await node.connect()
     node.store.fail = error
     with capture_logs():
