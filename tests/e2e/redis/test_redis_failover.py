@@ -110,6 +110,10 @@ def test_every_library_fails_over_with_tls_as_a_restricted_user(libraries, stead
     cluster = steady_cluster(3, redis=True, tls=True)
     ca, leader = cluster.describe()["tls"]["cacert"], cluster.wait_leader(PATIENCE_S)
     passwords = admit(libraries, tmp_path, {"KV_ENDPOINTS": ",".join(cluster.endpoints), "KV_CACERT": ca})
+    # A first login hashes the password. On a busy machine, several at once outlast the libraries' timeout of 1 s.
+    for node, (user, password) in product(cluster.topology.nodes, passwords.items()):
+        with Redis.from_url(f"rediss://{node.redis}", username=user, password=password, ssl_ca_certs=ca) as client:
+            client.ping()
     fleet = start_fleet(cluster, libraries, passwords, REDIS_CA=ca)
     fleet.check_results()
     for app in fleet.apps.values():
