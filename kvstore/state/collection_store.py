@@ -281,10 +281,14 @@ class Collections:
         self.handout_bytes[database_of(handout.name)] += handout.size
         self._add_to_totals(handout.name, _digest(lease, *handout), handout.size, handout.overhead_bytes)
 
-    def leave_deadline_to_handouts(self, name: bytes) -> None:
+    def leave_deadline_to_handouts(self, name: bytes, deadlines: Deadlines) -> None:
         """The collection `name` is about to disappear. Keep its deadline if it has hand-outs (rule D7)."""
         if name in self._handouts_of:
             deadline = self._deadlines.get(name)
+            # A time to live from before feature level 8 is a lease. Only the leader knows how much of it is left, so it
+            # starts again, as it does with a new leader.
+            if deadlines.running and (ttl_ms := self._leases.ttl_ms(self.lease_of(name))):
+                deadline = deadlines.after(ttl_ms, name)
             if deadline is None:
                 self._emptied_deadlines.pop(name)  # that of an earlier collection of this name
             else:

@@ -273,7 +273,7 @@ class _BatchExecutor:
 
     def _leave_deadline_to_handouts(self, name: bytes) -> None:
         if self._has_feature(REQUEUE_KEEPS_DEADLINE):
-            self._collections.leave_deadline_to_handouts(name)
+            self._collections.leave_deadline_to_handouts(name, self._deadlines)
 
     def _has_feature(self, level: int) -> bool:
         return self._contents.feature_level >= level

@@ -115,3 +115,14 @@ def test_downtime_while_the_element_is_held_counts():
     requeue(machine, handout, clock_ms=0)
     apply(machine, at=2 * HOUR_MS + DOWNTIME_CREDIT_DELAY_MS, clock_ms=DOWNTIME_CREDIT_DELAY_MS)
     assert restored(machine).remaining_ms(b"q") < 8 * HOUR_MS
+
+
+def test_a_time_to_live_from_before_deadlines_returns_too():
+    machine = Machine()
+    apply(machine, commands.set_setting(FEATURE_LEVEL, 7), commands.atomic_batch((), [PUSH, expire(5_000)]))
+    assert machine.collections.lease_of(b"q")
+    apply(machine, commands.set_setting(FEATURE_LEVEL, REQUEUE_KEEPS_DEADLINE))
+    handout = pop(machine)
+    machine = restored(machine)
+    requeue(machine, handout)
+    assert machine.remaining_ms(b"q") == 4_000
