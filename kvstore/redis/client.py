@@ -92,7 +92,7 @@ class RedisClient:
             async with asyncio.timeout_at(until):
                 _, line = await loop.create_connection(self._new_line, self._host, self._port, ssl=self._context)
         except (OSError, TimeoutError) as error:
-            raise CannotConnect(f"{self._host}:{self._port}: {error or 'no answer in time'}") from error
+            raise CannotConnect(f"{self._host}:{self._port}: {str(error) or type(error).__name__}") from error
         self._line = line
         if self._first:
             for answer in await line.request(self._first, until):

@@ -43,6 +43,13 @@ def _connect(target: Target) -> closing[RedisClient]:
     return closing(target.access.redis(target.redis, (b"SELECT", _DATABASE)))
 
 
+async def _connect_many(target: Target, count: int, stack: ExitStack) -> list[RedisClient]:
+    """Connect clients in batches, because a listener bounds its concurrent TLS handshakes. `stack` closes them."""
+    clients = [stack.enter_context(_connect(target)) for _ in range(count)]
+    await run_in_batches(count, lambda number: _pipeline(clients[number], [(b"PING",)]))
+    return clients
+
+
 @asynccontextmanager
 async def _empty_database(target: Target) -> AsyncIterator[RedisClient]:
     """Yield a client of the Redis database that is reserved for these operations."""
@@ -276,8 +283,7 @@ async def _blocked_workers(target: Target, workers: int) -> AsyncIterator[Run]:
     """Many clients wait in a blocking pop, and one command pushes a job for each of them."""
     async with _empty_database(target) as producer:
         with ExitStack() as stack:
-            clients = [stack.enter_context(_connect(target)) for _ in range(workers)]
-            await run_in_batches(workers, lambda number: _pipeline(clients[number], [(b"PING",)]))
+            clients = await _connect_many(target, workers, stack)
 
             async def push() -> None:
                 while b"blocked_clients:%d\r" % workers not in await producer.one(b"INFO", timeout_s=TIMEOUT_S):
@@ -314,8 +320,7 @@ async def _write_backlog(target: Target, clients: int) -> AsyncIterator[Run]:
         for commands in _fill_pipelines("RPUSH l m#", _ELEMENTS_MAX // 1_000 * clients):
             await _pipeline(writer, commands)
         with ExitStack() as stack:
-            searchers = [stack.enter_context(_connect(target)) for _ in range(clients)]
-            await run_in_batches(clients, lambda number: _pipeline(searchers[number], [(b"PING",)]))
+            searchers = await _connect_many(target, clients, stack)
 
             async def is_applied(client: RedisClient) -> bool:
                 try:
@@ -338,12 +343,12 @@ async def _large_values(target: Target, clients: int) -> AsyncIterator[Run]:
     async with _empty_database(target) as writer:
         await _pipeline(writer, [(b"SET", b"large", bytes(1_000_000))])
 
-        async def read() -> None:
-            with _connect(target) as client:
-                expect_equal("bytes", sum(map(len, await _pipeline(client, [(b"GET", b"large")] * 4))), 4_000_000)
+        async def read(client: RedisClient) -> None:
+            expect_equal("bytes", sum(map(len, await _pipeline(client, [(b"GET", b"large")] * 4))), 4_000_000)
 
         async def run() -> None:
-            await run_concurrently(read() for _ in range(clients))
+            with ExitStack() as stack:
+                await run_concurrently(map(read, await _connect_many(target, clients, stack)))
 
         yield run
 
