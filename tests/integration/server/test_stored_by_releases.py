@@ -284,7 +284,7 @@ async def test_unexpired_ttls_are_kept_and_converted_to_deadlines(stored, tmp_pa
         check_times()
         redis(port, ["SET first v PX 1"])
         wait_until(lambda: not any(key.startswith("__db2__:") for key in leased_keys()), "leases stay in database 2")
-        wait_until(lambda: server.request("GET", "/v1/kv/first")[0] == 404, "a key does not expire")
+        wait_until(lambda: server.request("HEAD", "/v1/kv/first")[0] == 404, "a key does not expire")
         assert leased_keys() >= {f"{part}/{name}" for part in parts for name in ("leased", "own")}
         check_times()
 
