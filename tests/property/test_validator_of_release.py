@@ -1,0 +1,122 @@
+"""This build accepts the same log entries as release 0.11.0, whose validator checked types by hand.
+
+Otherwise members of the two versions would stop at different entries. The inputs are that release's samples of every
+kind of entry, each with one value replaced, dropped or appended.
+"""
+
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import msgpack
+import pytest
+
+from kvstore.errors import UnknownFeatureLevel
+from kvstore.model import commands, operations
+from kvstore.model.features import FEATURE_LEVEL
+from kvstore.model.steps import PENDING_GUARD, Guard
+
+ROOT = Path(__file__).parents[2]
+RELEASE_0_11, ITS_FEATURE_LEVEL = "0ce2338", 8
+ACCIDENTS = 98  # inputs that only the old validator accepts, such as True or 1.0 for the tag 1
+OLD_VALIDATOR = """
+import sys, msgpack
+from kvstore.model import commands, features, operations
+assert features.LEVEL == 8
+
+def level(data):
+    try:
+        operations.check_command(command := commands.decode(data))
+    except commands.UnknownCommand:
+        return None
+    return 1 if command.origin else max(map(operations.required_level, command.ops), default=1)
+
+sys.stdout.buffer.write(msgpack.packb([*map(level, msgpack.unpackb(sys.stdin.buffer.read()))]))
+"""
+INTEGERS = (*range(-3, 37), 255, 256, 2**31, 2**32, 2**63 - 1, 2**63, 2**64 - 1, -(2**63))
+FLOATS = (0.0, 1.0, -1.0, 1.5, float("inf"), float("nan"))
+TEXTS = ("", "a", "a b", "YQ==", "a" * 64, "a" * 65, "a" * 300)
+BYTES = (b"", b"a", *map(bytes, (15, 16, 17, 31, 32, 33, 128, 129, 255, 256, 257, 1_025)))
+VALUES = (None, False, True, *INTEGERS, *FLOATS, *TEXTS, *BYTES, [], [0], [b"a"], [1, 2, 3], {}, {"a": 1})
+
+
+def mutations(part: Any) -> Iterator[Any]:
+    """`part` with one value replaced, dropped or appended, at any depth."""
+    yield from VALUES
+    if isinstance(part, list):
+        yield from ([*part, value] for value in VALUES)
+        for at, each in enumerate(part):
+            yield part[:at] + part[at + 1 :]
+            yield from ([*part[:at], other, *part[at + 1 :]] for other in mutations(each))
+
+
+def entries() -> list[bytes]:
+    samples = json.loads((ROOT / "tests/golden/releases/0.11.0/frames.json").read_bytes())["envelopes"]
+    mutated = []
+    for _, _, data in samples:
+        version, kind, ops, *rest = envelope = msgpack.unpackb(bytes.fromhex(data))
+        if kind != commands.KIND_OPS or envelope[6:]:
+            mutated += mutations(envelope)
+        elif len(ops) == 1:
+            mutated += ([version, kind, [op], *rest] for op in mutations(ops[0]))
+    return list(dict.fromkeys(map(msgpack.packb, mutated)))
+
+
+def level(data: bytes) -> int | None:
+    """The feature level that an entry needs. None if it is refused, or is never sent to release 0.11.0."""
+    try:
+        operations.check_command(command := commands.decode(data))
+    except (commands.UnknownCommand, UnknownFeatureLevel):
+        return None
+    needed = max(map(operations.required_level, command.ops), default=1)
+    raised_to = [op.value for op in command.ops if type(op) is commands.SetSetting and op.name == FEATURE_LEVEL]
+    return needed if max([needed, *raised_to]) <= ITS_FEATURE_LEVEL else None
+
+
+def with_integers(part: Any) -> Any:
+    """`part` with integers in place of booleans and whole floats."""
+    if isinstance(part, list):
+        return [*map(with_integers, part)]
+    return int(part) if isinstance(part, bool | float) and part in (-1, 0, 1) else part
+
+
+def was_accepted_by_accident(data: bytes) -> bool:
+    """Whether a refused entry has a form that no release writes."""
+    envelope = msgpack.unpackb(data)
+    if envelope[6:] == [b"a"]:  # its one byte was taken for the reading of a clock
+        return True
+    if any(guard.revision == PENDING_GUARD for guard in guards_of(data)):  # means something else from level 9 on
+        return True
+    return level(msgpack.packb(with_integers(envelope[:6]) + envelope[6:])) is not None
+
+
+def guards_of(data: bytes) -> list[Guard]:
+    with suppress(commands.UnknownCommand):
+        return [guard for op in commands.decode(data).ops if type(op) is commands.AtomicBatch for guard in op.guards]
+    return []
+
+
+@pytest.mark.long
+def test_both_versions_accept_the_same_entries_at_the_same_feature_level(tmp_path: Path) -> None:
+    archive = subprocess.run(["git", "-C", ROOT, "archive", RELEASE_0_11, "kvstore"], capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip("the history of this checkout does not reach back to that release")
+    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
+    inputs = entries()
+    old = subprocess.run(
+        [sys.executable, "-c", OLD_VALIDATOR],
+        cwd=tmp_path,
+        input=msgpack.packb(inputs),
+        stdout=subprocess.PIPE,
+        check=True,
+    )
+    levels = msgpack.unpackb(old.stdout)
+    assert min(levels.count(None), len(levels) - levels.count(None)) > 5_000
+    different = [data for data, expected in zip(inputs, levels, strict=True) if level(data) != expected]
+    unexplained = [data for data in different if level(data) is not None or not was_accepted_by_accident(data)]
+    assert [*map(msgpack.unpackb, unexplained)] == []
+    assert len(different) == ACCIDENTS
