@@ -129,6 +129,29 @@ def test_long_turn_of_a_follower_costs_its_clients_no_lease(cluster):
     assert (kept in granted, abandoned in granted) == (True, False)
 
 
+def test_series_of_long_turns_of_a_follower_costs_its_clients_no_lease(cluster, monkeypatch):
+    leader, follower, _ = leader_and_followers(cluster)
+    lease = call(cluster, lambda node: new_lease(node, 1_000, timeout_s=2))
+    cluster.run_for(0.2)
+    machine = running(cluster, follower).machine
+    apply = type(machine).apply
+
+    def slow_apply(self, *entry):
+        if self is machine:
+            LongTurn(cluster, follower, 1.5)
+        return apply(self, *entry)
+
+    async def renew(node):
+        for _ in range(6):  # the turns in which a server accepts, reads and dispatches a request
+            await asyncio.sleep(0)
+        return await node.keep_alive([lease], timeout_s=30)
+
+    monkeypatch.setattr(type(machine), "apply", slow_apply)
+    for _ in range(10):
+        cluster.run(start_write(cluster, leader, b"key", b"value"))
+    assert call(cluster, renew, follower) == [1_000]
+
+
 def test_lease_does_not_expire_while_its_renewal_waits(cluster, monkeypatch):
     lease = call(cluster, lambda node: new_lease(node, 1_000, timeout_s=2))
 
