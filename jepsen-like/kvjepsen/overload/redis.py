@@ -447,7 +447,6 @@ async def _prepare_subscriptions(target: Target, count: int) -> AsyncIterator[Ru
 _SUBSCRIPTION_COMMANDS: Final = ("SUBSCRIBE", "UNSUBSCRIBE", "PSUBSCRIBE", "PUNSUBSCRIBE", "PUBSUB")
 
 
-# One address may have 3,072 connections.
 @asynccontextmanager
 async def _removal_behind_values(target: Target, size: int) -> AsyncIterator[Run]:
     """A large removal, while values of 1 MB keep the leader's buffers for its peers full."""
@@ -463,6 +462,7 @@ async def _removal_behind_values(target: Target, size: int) -> AsyncIterator[Run
         yield run
 
 
+# One address may have 3,072 connections.
 OPERATIONS: Final = (
     _HASH_OPERATION,
     Operation("redis-scan-pages", "redis", ("HSCAN",), 200_000, _ELEMENTS_MAX, _scan_pages),
