@@ -12,7 +12,8 @@ Each run starts from what the hosts have, so it can follow an interrupted one.
 
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from itertools import combinations
 from typing import NamedTuple
 
@@ -85,7 +86,7 @@ class _Run:
     def _connect(self, hosts: Hosts) -> None:
         current = {(name, member.host) for name, member in self._members.items()}
         former = [each for each in self._state.former_members if (each.name, each.host) not in current]
-        sessions = self._open_sessions(hosts, {host for _, host in current} | {each.host for each in former})
+        sessions = self._open_sessions(hosts, {host for _, host in current}, {each.host for each in former})
         self._hosts = {name: sessions[each.host] for name, each in self._members.items() if each.host in sessions}
         for name, other in combinations(self._hosts, 2):
             if self._hosts[name] is self._hosts[other]:
@@ -94,26 +95,44 @@ class _Run:
         self._state.installed |= {self._members[name].data_id for name in self._hosts if self._had_data(name)}
         for each in former:
             if (host := sessions.get(each.host)) is None:
-                self._report(f"{each.host}: the former member {each.name} may still be installed; wipe that host")
-            elif host is not self._hosts.get(each.name) and self._is_still_installed(each, host.inventory(each.name)):
-                self._former[each] = host
+                self._report_left_behind(each)
+            elif host is not self._hosts.get(each.name):
+                with self._tolerating_failure(each, host):
+                    if self._is_still_installed(each, host.inventory(each.name)):
+                        self._former[each] = host
         if not self._hosts or (self._restores() and self._state.restore is not None):
             self._require_all_hosts()
 
-    def _open_sessions(self, hosts: Hosts, addresses: set[str]) -> dict[str, Host]:
+    def _open_sessions(self, hosts: Hosts, current: set[str], former: set[str]) -> dict[str, Host]:
         """Lock the machines that can be reached, and return their sessions by address. A machine may have several."""
         sessions: dict[str, Host] = {}
         machines: dict[str, Host] = {}
-        for address in sorted(addresses):
+        for address in sorted(current | former):
             try:
                 host = hosts.connect(address)
                 sessions[address] = machines.setdefault(host.call("machine_id"), host)
-            except Unreachable as error:
+            except InstallError as error:
+                if address in current and not isinstance(error, Unreachable):
+                    raise
                 self._report(str(error))
         if not self._options.dry_run:
             for machine in sorted(machines):  # in the same order in every run
                 machines[machine].call("lock")
         return sessions
+
+    @contextmanager
+    def _tolerating_failure(self, former: FormerMember, host: Host) -> Iterator[None]:
+        """A host is often replaced because it is broken, so its errors must not block the others."""
+        try:
+            yield
+        except InstallError as error:
+            if host in self._hosts.values():
+                raise
+            self._report(str(error))
+            self._report_left_behind(former)
+
+    def _report_left_behind(self, former: FormerMember) -> None:
+        self._report(f"{former.host}: the former member {former.name} may still be installed; wipe that host")
 
     def _is_still_installed(self, former: FormerMember, found: Inventory) -> bool:
         # After a restore or a replacement that was never applied, the host has earlier data than `former` names.
@@ -187,8 +206,10 @@ class _Run:
 
     def _may_replace_data(self, name: str) -> bool:
         """Whether the directory calls for new data on this host, and the present data is from the same cluster."""
-        origin = self._members[name].origin
-        if origin == "first" or not self._is_new(name) or not self._has_trusted_certificate(name):
+        origin, found = self._members[name].origin, self._found[name]
+        # An uninstalled member has no certificate, and nor has a node that was set up without a bundle.
+        is_own = self._has_trusted_certificate(name) if found.certificate else found.data_id in self._state.installed
+        if origin == "first" or not self._is_new(name) or not is_own:
             return False
         return origin == "restore" or self._hosts[name].call("not_ready", name) is not None
 
@@ -234,7 +255,8 @@ class _Run:
                 self._hosts[name].call(step)
         for each, host in self._former.items():
             self._report(f"{host.address}: uninstall {each.name}; its data stays in /var/lib/kvstore/{each.name}")
-            host.call("uninstall", each.name, host in self._hosts.values())
+            with self._tolerating_failure(each, host):
+                host.call("uninstall", each.name, host in self._hosts.values())
         self._former.clear()
         # All at once, so that a replaced cluster acknowledges no write after the new one has begun.
         for name in names:

@@ -1,6 +1,6 @@
 """The production guide and the runbooks work on empty Debian hosts with systemd and sshd, watched by Prometheus.
 
-Wherever a page runs `kv cluster apply`, it is killed at each of its steps and repeated.
+For each kind of change, `kv cluster apply` is killed at each step that it shows, and repeated.
 """
 
 import json

@@ -47,13 +47,17 @@ class ModelHost:
         self.address, self.events = address, events
         self.installed = self.bundled = EMPTY
         self.reachable, self.starts, self.running = True, True, False
-        self.software = None
+        self.software, self.failing, self.may_replace_data = None, "", False
 
     def inventory(self, _name: str) -> Inventory:
+        self.call("inventory")
         return self.installed
 
     def call(self, method: str, *arguments, upload=None):
+        if method == self.failing:
+            raise InstallError("Input/output error")
         if method == "load":
+            self.may_replace_data = arguments[1]
             bundle = Bundle(upload)
             token, ca, certificate = map(bundle.text, ("cluster-token", "ca.pem", "node.pem"))
             settings, data_id = bundle.manifest.settings, bundle.manifest.data_id
@@ -188,6 +192,29 @@ def test_a_restore_that_replaces_an_unapplied_one_still_finds_the_running_cluste
     site.restore("kv2")
     assert site.apply("would shut down the healthy cluster") == ""
     assert site.apply(replace_data=True) == "uninstall kv1, activate kv2"
+
+
+@pytest.mark.parametrize("request_", ["machine_id", "inventory", "uninstall"])
+def test_a_broken_former_host_does_not_block_its_replacement(site: ModelSite, capsys, request_: str) -> None:
+    site.create(2)
+    site.restore("kv1", "kv3")
+    site.hosts["kv2"].failing = site.hosts["kv3"].failing = "inventory"
+    assert site.apply("Input/output error") == ""
+    site.hosts["kv2"].failing, site.hosts["kv3"].failing = request_, ""
+    capsys.readouterr()
+    assert site.apply() == "stop kv1, activate kv1, activate kv3"
+    assert "the former member kv2 may still be installed; wipe that host" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("is_own", [True, False])
+def test_data_without_a_certificate_is_replaced_only_if_it_is_known(site: ModelSite, is_own: bool) -> None:
+    """An uninstalled member leaves such data, and so does a node that was set up without a bundle."""
+    site.create(1)
+    host = site.hosts["kv1"]
+    host.installed = EMPTY._replace(data_id=host.installed.data_id if is_own else "")
+    site.restore()
+    site.apply(dry_run=True)
+    assert host.may_replace_data == is_own
 
 
 def test_a_failed_upgrade_keeps_its_hold_and_can_be_rolled_back(site: ModelSite) -> None:
