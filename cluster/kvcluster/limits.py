@@ -21,6 +21,8 @@ POLL_S: Final = 0.2
 # After this time a prepared restore counts as done or abandoned.
 RESTORE_AGE_S_MAX: Final = 24 * 3_600
 SSH_CONNECT_S_MAX: Final = 15
+# The host of a former member may hang on its broken disk. Stopping a node takes at most half of this time.
+FORMER_HOST_RESPONSE_S_MAX: Final = 60
 SUDO_ATTEMPTS_MAX: Final = 3
 # A host ends a silent session of `kv cluster apply`, which releases its lock.
 SESSION_KEEPALIVE_S: Final = 10

@@ -107,9 +107,10 @@ class _Run:
         """Lock the machines that can be reached, and return their sessions by address. A machine may have several."""
         sessions: dict[str, Host] = {}
         machines: dict[str, Host] = {}
-        for address in sorted(current | former):
+        # Members first, so that a machine with both kinds of address keeps the session without a timeout.
+        for address in (*sorted(current), *sorted(former - current)):
             try:
-                host = hosts.connect(address)
+                host = hosts.connect(address, None if address in current else limits.FORMER_HOST_RESPONSE_S_MAX)
                 sessions[address] = machines.setdefault(host.call("machine_id"), host)
             except InstallError as error:
                 if address in current and not isinstance(error, Unreachable):
@@ -169,9 +170,10 @@ class _Run:
             if found.data_id:
                 raise self._outdated(f"{name} has other data")
             raise InstallError(guards.lost_data_message(name))
-        serving = [each.name for each, host in self._former.items() if host.call("not_ready", each.name) is None]
         moves = self._restores() and all(found.data_id is None for found in self._found.values())
-        if moves and serving and not self._options.replace_data:
+        if not moves or self._options.replace_data:
+            return
+        if serving := [each.name for each, host in self._former.items() if host.call("not_ready", each.name) is None]:
             raise InstallError(
                 f"this restore is on new hosts, and would shut down the healthy cluster of {', '.join(serving)}. If "
                 "that is intended, add --replace-data. To rehearse a restore, see docs/operations/backups.md"

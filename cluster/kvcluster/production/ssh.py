@@ -12,8 +12,8 @@ import subprocess
 import tempfile
 import threading
 import zipfile
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from typing import IO, Any, Final
 
 from kvcluster import limits
@@ -48,14 +48,18 @@ PasswordPrompt = Callable[[str, bool], str]
 
 
 class Unreachable(InstallError):
-    """`ssh` cannot log in to the host, or has lost the connection."""
+    """`ssh` cannot log in to the host, or has lost the connection, or the host did not respond in time."""
 
 
 class Host:
-    """A session on one host. Every method raises InstallError, with the host's name in its message."""
+    """A session on one host. Every method raises InstallError, with the host's name in its message.
 
-    def __init__(self, address: str, report: Report) -> None:
+    The session ends if a response takes longer than `timeout_s`.
+    """
+
+    def __init__(self, address: str, report: Report, timeout_s: float | None) -> None:
         self.address, self._report = address, report
+        self._timeout_s, self._timed_out = timeout_s, False
         self._ssh_errors = tempfile.TemporaryFile()  # noqa: SIM115
         command = ["ssh", *_SSH_OPTIONS, "--", address, _REMOTE_COMMAND]
         self._ssh = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=self._ssh_errors)
@@ -67,17 +71,13 @@ class Host:
 
     def log_in(self, password: PasswordPrompt) -> None:
         """Answer the prompts of `sudo`, and start the installer."""
-        received, attempts = bytearray(), 0
+        attempts = 0
         # With the newline, because a refusal of sudo quotes the command, which contains the greeting.
-        while not received.endswith(f"{_GREETING}\n".encode()):
-            if not (byte := self._responses.read(1)):
-                raise self._ended(bytes(received))
-            received += byte
-            if received.endswith(_PASSWORD_PROMPT.encode()):
-                if attempts == limits.SUDO_ATTEMPTS_MAX:
-                    raise InstallError(f"{self.address}: sudo has refused the password", 6)
-                self._send(password(self.address, attempts > 0))
-                received, attempts = bytearray(), attempts + 1
+        while self._read_until(f"{_GREETING}\n", _PASSWORD_PROMPT).endswith(_PASSWORD_PROMPT.encode()):
+            if attempts == limits.SUDO_ATTEMPTS_MAX:
+                raise InstallError(f"{self.address}: sudo has refused the password", 6)
+            self._send(password(self.address, attempts > 0))
+            attempts += 1
         code = io.BytesIO()
         with zipfile.ZipFile(code, "w") as archive:
             bundle.add_installer(archive)
@@ -88,16 +88,17 @@ class Host:
         """Call a method of the host's `Session`, report its progress, and return its result."""
         self._send(json.dumps([method, *arguments]), upload)
         other_output = b""
-        for line in self._responses:
-            match _decode(line):
-                case ["progress", text]:
-                    self._report(f"{self.address}: {text}")
-                case ["result", value]:
-                    return value
-                case ["error", message, exit_code]:
-                    raise InstallError(f"{self.address}: {message}", exit_code)
-                case _:
-                    other_output += line
+        with self._timeout():
+            for line in self._responses:
+                match _decode(line):
+                    case ["progress", text]:
+                        self._report(f"{self.address}: {text}")
+                    case ["result", value]:
+                        return value
+                    case ["error", message, exit_code]:
+                        raise InstallError(f"{self.address}: {message}", exit_code)
+                    case _:
+                        other_output += line
         raise self._ended(other_output)
 
     def inventory(self, name: str) -> Inventory:
@@ -124,12 +125,37 @@ class Host:
                 shutil.copyfileobj(upload, self._requests)
             self._requests.flush()
 
+    def _read_until(self, *endings: str) -> bytes:
+        received, encoded = b"", tuple(ending.encode() for ending in endings)
+        with self._timeout():
+            while not received.endswith(encoded):
+                if not (byte := self._responses.read(1)):
+                    raise self._ended(received)
+                received += byte
+        return received
+
+    @contextmanager
+    def _timeout(self) -> Iterator[None]:
+        """End `ssh` if the block takes too long, so that its reads return."""
+        with ExitStack() as stack:
+            if self._timeout_s is not None:
+                timer = threading.Timer(self._timeout_s, self._time_out)
+                stack.callback(timer.cancel)
+                timer.start()
+            yield
+
+    def _time_out(self) -> None:
+        self._timed_out = True
+        self._ssh.terminate()
+
     def _keep_alive(self) -> None:
         while not self._closed.wait(limits.SESSION_KEEPALIVE_S):
             self._send("")
 
     def _ended(self, output: bytes) -> InstallError:
         exit_code = self._ssh.wait()
+        if self._timed_out:
+            return Unreachable(f"{self.address}: no response within {self._timeout_s:g} s", 3)
         self._ssh_errors.seek(0)
         text = (self._ssh_errors.read() + output).decode(errors="replace").strip()
         message = f"{self.address}: {text or 'the connection was closed'}"
@@ -150,11 +176,11 @@ class Hosts(ExitStack):
         super().__init__()
         self._password, self._report = password, report
 
-    def connect(self, address: str) -> Host:
+    def connect(self, address: str, timeout_s: float | None = None) -> Host:
         """Open a session. Raises Unreachable, InstallError."""
         if shutil.which("ssh") is None:
             raise InstallError("the command ssh is not installed. On Debian and Ubuntu: apt install openssh-client", 2)
-        host = Host(address, self._report)
+        host = Host(address, self._report, timeout_s)
         self.callback(host.close)
         host.log_in(self._password)
         return host

@@ -88,9 +88,10 @@ class ModelSite:
         self.path, self.events, self.alarms = path, [], []
         self.hosts = {f"kv{number}": ModelHost(f"kv{number}", self.events) for number in range(1, 7)}
 
-    def connect(self, address: str) -> ModelHost:
+    def connect(self, address: str, timeout_s: float | None = None) -> ModelHost:
         if not self.hosts[address].reachable:
             raise Unreachable(address)
+        self.hosts[address].timeout_s = timeout_s
         return self.hosts[address]
 
     def view(self) -> ClusterView | None:
@@ -204,6 +205,7 @@ def test_a_broken_former_host_does_not_block_its_replacement(site: ModelSite, ca
     capsys.readouterr()
     assert site.apply() == "stop kv1, activate kv1, activate kv3"
     assert "the former member kv2 may still be installed; wipe that host" in capsys.readouterr().out
+    assert [name for name in ("kv1", "kv2", "kv3") if site.hosts[name].timeout_s] == ["kv2"]
 
 
 @pytest.mark.parametrize("is_own", [True, False])

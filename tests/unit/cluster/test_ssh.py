@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from kvcluster.production.installer import InstallError
-from kvcluster.production.ssh import Hosts
+from kvcluster.production.ssh import Hosts, Unreachable
 
 SCRIPTS = {
     "ssh": 'for command; do :; done; exec sh -c "$command"',
@@ -34,3 +34,10 @@ def test_session_starts_after_the_password():
 def test_refusal_of_sudo_is_shown_although_it_quotes_the_command():
     with Hosts(lambda *_: "guest", print) as hosts, pytest.raises(InstallError, match="kv1: Sorry, user guest is not"):
         hosts.connect("kv1")
+
+
+@pytest.mark.parametrize("greeting", ["", "echo kvstore-session:;"], ids=["at the login", "in a request"])
+def test_session_with_a_hanging_host_ends_after_its_timeout(tmp_path, greeting):
+    (tmp_path / "ssh").write_text(f"#!/bin/sh\n{greeting} exec cat 3>&1 >/dev/null\n")
+    with Hosts(lambda *_: "admin", print) as hosts, pytest.raises(Unreachable, match=r"kv1: no response within 0\.2 s"):
+        hosts.connect("kv1", timeout_s=0.2).inventory("kv1")
