@@ -245,7 +245,7 @@ def test_an_alarm_keeps_an_upgrade_from_finalizing_itself(site: ModelSite) -> No
 def test_one_machine_is_recognized_under_two_addresses(site: ModelSite, monkeypatch: pytest.MonkeyPatch) -> None:
     site.create(1)
     site.restore("kv1=alias")
-    monkeypatch.setattr(site, "connect", lambda _: copy(site.hosts["kv1"]))
+    monkeypatch.setattr(site, "connect", lambda *_: copy(site.hosts["kv1"]))
     assert site.apply() == "stop kv1, activate kv1"
 
 
