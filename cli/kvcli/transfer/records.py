@@ -61,39 +61,38 @@ def parse_record(item: Any, form: str | None = None) -> Record:
         value = item["value"]
         if item["type"] == "hash" and isinstance(value, dict):
             value = [list(pair) for pair in value.items()]
-        part = part_from_json(item | {"value": value})
+        part = part_from_json(item | {"value": value, "ttl_ms": None})
     else:
         key, value = decode_item(item, form)
         part = KeyPart(key, "string", [value])
         if len(item) == 2 and "value" in item:
             return Record(part)
-        if str(item.get("ttl_ms") or 0) not in ("0", str(_PERSISTENT)):
-            part = part._replace(ttl_ms=whole_number("ttl_ms", item["ttl_ms"], 1, store_limits.KEY_TTL_MS_MAX))
     expires_at_ms = _deadline_ms(item)
     has_lease = str(item.get("lease") or item.get("Session") or 0) != "0"
     return Record(
         part,
         expires_at_ms,
-        leased=has_lease and expires_at_ms is None and part.ttl_ms is None,
+        leased=has_lease and expires_at_ms is None,
         database=None if item.get("db") is None else whole_number("db", item["db"]),
         ignored=_ignored_members(item, form or format_of(item), typed),
     )
 
 
 def _deadline_ms(item: dict[str, Any]) -> int | None:
-    """The deadline that any member but `ttl_ms` gives. `expires_at_ms` takes precedence."""
+    """The deadline that any member gives. `expires_at_ms` takes precedence."""
     if item.get("expires_at_ms") is not None:
         return whole_number("expires_at_ms", item["expires_at_ms"])
     given = [name for name in _EXPIRY_MEMBERS if item.get(name) is not None]
     if len(given) > 1:
         raise ValueError(f'give "{given[0]}" or "{given[1]}", but not both')
-    if given in ([], ["ttl_ms"]):
+    if not given:
         return None
-    seconds = _seconds(given[0], item[given[0]])
+    (name,) = given
+    ttl = whole_number(name, item[name], _ABSENT) if name == "ttl_ms" else _seconds(name, item[name])
     # In redis-dump, 0 is less than a second. Elsewhere it commonly means no time to live.
-    if seconds == _PERSISTENT or (seconds == 0 and not _is_from_redis_dump(item)):
+    if ttl == _PERSISTENT or (ttl == 0 and not _is_from_redis_dump(item)):
         return None
-    return now_ms() + round(seconds * 1_000)
+    return now_ms() + round(ttl if name == "ttl_ms" else ttl * 1_000)
 
 
 def _seconds(name: str, value: Any) -> float:

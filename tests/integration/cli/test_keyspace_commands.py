@@ -316,6 +316,16 @@ async def test_records_keep_their_databases_and_times_to_live(kv, store: MemoryS
     assert store.machine.get(b"__db4__:color").value == b"green"
 
 
+@pytest.mark.parametrize("contents", [{"value": "x"}, {"type": "hash", "value": {"a": "b"}}])
+async def test_every_reply_of_pttl_is_a_valid_ttl_ms(kv, store: MemoryStore, contents: dict) -> None:
+    replies = {"p/never": -1, "p/gone": -2, "p/hour": HOUR_MS, "p/year 9999": 250_000_000_000_000}
+    write_lines(*({"key": key, "ttl_ms": ttl_ms, **contents} for key, ttl_ms in replies.items()))
+    summary = json.loads((await kv("import file -o json"))[0])
+    assert (summary["expired"], summary["shortened"]) == (1, 1)
+    hours = {key: ttl for (key, _), (_, ttl) in typed_values(store, b"p/").items()}
+    assert hours == {b"never": None, b"hour": 1, b"year 9999": 36_600 * 24}
+
+
 async def test_members_that_are_not_stored_get_a_warning(kv) -> None:
     write_lines(
         {"key": "a", "flags": 42, "value": "eA=="},
