@@ -53,6 +53,15 @@ DATA_FULL: Final = WriteFailure(
     "stored data has reached its bound, or a voter is low on memory",
     "it is refused before it is appended",
 )
+NO_ROOM_FOR_HINT: Final = WriteFailure(
+    StorageFull, "not_applied", "level one, and the node has no room on disk", "it is refused before it is stored"
+)
+QUEUE_FULL: Final = WriteFailure(
+    Overloaded,
+    "not_applied",
+    "too many writes are waiting at the node; at level one, for a leader",
+    "it is refused before it is queued",
+)
 NOT_TAKEN: Final = WriteFailure(
     Overloaded,
     "not_applied",
@@ -66,7 +75,10 @@ LEVEL_TOO_LOW: Final = WriteFailure(
     "it is refused before it is appended",
 )
 NOT_A_VOTER: Final = WriteFailure(
-    NotAVoter, "not_applied", "level one, and the node is a learner or was removed", "it is refused before it is stored"
+    NotAVoter,
+    "not_applied",
+    "the node was removed or is fenced; or level one, and it is a learner or has not yet heard from its peers",
+    "it is refused before it is stored",
 )
 # Appended by a leader.
 AUTH_CHANGED: Final = WriteFailure(
@@ -148,6 +160,8 @@ FAILURES: Final = (
     NOT_DRAINED,
     STORAGE_FULL,
     DATA_FULL,
+    NO_ROOM_FOR_HINT,
+    QUEUE_FULL,
     NOT_TAKEN,
     LEVEL_TOO_LOW,
     NOT_A_VOTER,
