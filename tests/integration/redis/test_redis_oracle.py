@@ -209,6 +209,28 @@ async def test_scripts_get_the_replies_of_redis(servers, protocol):
     assert not differences, "\n".join(differences)
 
 
+@pytest.mark.long
+async def test_acknowledgements_in_scripts_get_the_replies_of_redis(servers):
+    pytest.importorskip("lupa")
+    rng, values = random.Random(0), {"id": ["1", "2", "3-0", "4"]}
+    setup = "FLUSHDB; XADD s 1 f v; XADD s 2 f v; XADD s 3 f v; XGROUP CREATE s g 0; XREADGROUP GROUP g c STREAMS s >"
+    forms = parse_forms(
+        "XACK s g id ?id;" * 5
+        + "XACK s|t g|h id; XDEL s 1|2; XTRIM s MAXLEN 1; XADD t 4 f v; XLEN s; DEL s; SET s|t v; EXPIRE s 0|1000"
+    )
+
+    def script():
+        calls = (",".join(map(repr, random_command(rng, forms, values))) for _ in range(rng.randint(1, 4)))
+        return "EVAL", "return{" + ",".join(f"redis.pcall({call})" for call in calls) + "}", "0"
+
+    for _ in range(200):
+        queued = [random_command(rng, forms, values) for _ in range(rng.choice((0, 0, 2)))]
+        rounds = [[*queued, script()], [script()], [("XPENDING", "s", "g")]]
+        for commands in [*([words] for words in parse_forms(setup)), *rounds]:
+            expected, actual = [await replies_of(connection, commands) for connection in servers]
+            assert actual == expected, str(rounds)
+
+
 class ModelConnection(TextRedisConnection):
     """A connection that takes and returns the values of the model."""
 
