@@ -381,7 +381,7 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} has {{ $value | humanize1024 }}B of log that no snapshot covers'
           description: >-
-            A snapshot is due after every snapshot_log_bytes of log, but none has completed. Either snapshots fail
+            A snapshot is due at kv_snapshot_log_limit_bytes of log, but none has completed. Either snapshots fail
             (see KvSnapshotsFail), or the log grows faster than they are written. The disk fills up, and a restart
             takes longer.
           runbook: docs/runbooks/alerts.md#kvjournalgrows

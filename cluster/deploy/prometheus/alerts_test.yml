@@ -935,7 +935,7 @@ tests:
             exp_annotations:
               summary: 'n1 has 4kiB of log that no snapshot covers'
               description: >-
-                A snapshot is due after every snapshot_log_bytes of log, but none has completed. Either snapshots fail
+                A snapshot is due at kv_snapshot_log_limit_bytes of log, but none has completed. Either snapshots fail
                 (see KvSnapshotsFail), or the log grows faster than they are written. The disk fills up, and a restart
                 takes longer.
               runbook: docs/runbooks/alerts.md#kvjournalgrows
