@@ -4,8 +4,8 @@ import re
 from typing import Final
 
 # A password may lack its percent-encoding, so it extends to the last @, and may even look like a port and a path.
-# An IP address is no user, and the placeholder of a hint is no password.
-_USER_INFO: Final = re.compile(r"(://(?!\d+(?:\.\d+){3}:\d+/)[^\s:/\[]*:)(?!PASSWORD@)\S+(?=@)")
+# An IP address is no user, and the placeholder of a hint is no password. The :// may lack a character.
+_USER_INFO: Final = re.compile(r"([:/]/(?!\d+(?:\.\d+){3}:\d+/)[^\s:/\[]*:)(?!PASSWORD@)\S+(?=@)")
 # git+https://host:8443/repo@main. If the @ ended a password, the repository's path would follow it.
 _GIT_REFERENCE: Final = re.compile(r"\W*git\+\w+://[^:/@]+:\d+/[^:@]+@[^/@]+")
 _WORD: Final = re.compile(r"\S+")

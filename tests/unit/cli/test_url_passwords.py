@@ -33,3 +33,8 @@ def test_password_with_a_comma_is_not_taken_for_two_endpoints() -> None:
 )
 def test_urls_without_a_password_are_unchanged(text: str) -> None:
     assert without_passwords(text) == text
+
+
+@pytest.mark.parametrize("scheme", ["redis:/", "redis//"])
+def test_password_of_a_mistyped_url_is_hidden(scheme: str) -> None:
+    assert without_passwords(f"{scheme}ada:hunter2@old") == f"{scheme}ada:***@old"
