@@ -25,7 +25,15 @@ from kvfleet.registry.rows import Host, HostInstances, ServiceInstance
 
 _SILENT_HOSTS_MIN: Final = 2
 _SILENT_FRACTION_DIVISOR: Final = 3
-_INDEXES_PER_REVISION: Final = 1_000
+
+
+def _first_index(revision: int) -> int:
+    """The index of a change at `revision`. The gap to the next one is for changes that an agent makes by itself.
+
+    After a restore, revisions have 14 digits or more. Their gaps are smaller, so that indexes stay below 2**53: a
+    client in JavaScript could not send back a larger one, and its queries would never block.
+    """
+    return min(1_000 * revision, 10**15 + 10 * revision)
 
 
 class RegisteredInstance(NamedTuple):
@@ -196,7 +204,7 @@ class Registry:
             self._unconfirmed |= names
         if not names and not hosts_changed:
             return
-        self.index = max(revision * _INDEXES_PER_REVISION, self.index + 1)
+        self.index = max(_first_index(revision), self.index + 1)
         self._changed |= dict.fromkeys(names, self.index)
         for name in (*names, ""):
             for future in self._waiters.pop(name, ()):

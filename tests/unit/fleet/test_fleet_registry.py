@@ -53,6 +53,14 @@ class FakeFleet:
         return [each.host_name for each in self.registry.service("shop").healthy]
 
 
+def test_indexes_keep_growing_after_a_restore_and_fit_a_double() -> None:
+    fleet = FakeFleet(2)
+    before = fleet.registry.index
+    fleet.revision = 20 * 366 * 86_400 * 10**6  # the microseconds of twenty years
+    fleet.silence(1)
+    assert before < fleet.registry.index < 2**53
+
+
 def test_instance_is_listed_while_healthy_and_its_host_reports() -> None:
     fleet = FakeFleet(4)
     assert fleet.healthy() == ["h1", "h2", "h3", "h4"]
