@@ -73,14 +73,14 @@ def _seeds(number: int, commit: str) -> Stage:
 _UNIT: Final = ("tests/unit", "tests/property", "tests/docs")
 _SERVER_MUTANTS: Final = "tests/e2e/harness/test_server_mutants.py"
 _ODDS: Final = "tests/e2e/harness/test_odds.py"
-_HOSTS: Final = ("tests/e2e/manual/test_production_pages.py", "tests/e2e/operations/test_apply.py")
+_HOSTS: Final = {"runbooks": "tests/e2e/manual/test_production_pages.py", "apply": "tests/e2e/operations/test_apply.py"}
 _OWN_LONG_STAGE: Final = ("store", "redis", "etcd", "fleet", "operations", "manual")
 
 
 def all_stages(commit: str) -> list[Stage]:
     """Every stage: first those that belong in every change, from quick to slow, then the long ones."""
     other_e2e = (f"--ignore=tests/e2e/{folder}" for folder in (*_OWN_LONG_STAGE, "harness"))
-    without_hosts = [f"--ignore={path}" for path in _HOSTS]
+    without_hosts = [f"--ignore={path}" for path in _HOSTS.values()]
     return [
         Stage("lint", _program("ruff", "check", ".")),
         Stage("format", _program("ruff", "format", "--check", ".")),
@@ -95,7 +95,7 @@ def all_stages(commit: str) -> list[Stage]:
         _long_tests("sim", "tests/sim", processes=2),
         _long_tests("integration", "tests/integration", "jepsen-like/regressions", "tests/e2e", *other_e2e),
         *(_long_tests(folder, f"tests/e2e/{folder}", *without_hosts) for folder in _OWN_LONG_STAGE),
-        _long_tests("hosts", *_HOSTS, processes=2),
+        *(_long_tests(f"hosts-{name}", path, processes=0) for name, path in _HOSTS.items()),
         _long_tests("harness", "tests/e2e/harness", f"--ignore={_SERVER_MUTANTS}", f"--ignore={_ODDS}"),
         _long_tests("mutants", _SERVER_MUTANTS),
         _long_tests("odds", _ODDS),
