@@ -67,6 +67,7 @@ if [ "${1:-}" = --etcd-clients ]; then
     if command -v micromamba >/dev/null 2>&1; then
         micromamba create -y -q -p "$2/traefik" -c conda-forge traefik
     fi
+    touch "$2/installed"
     exit
 fi
 

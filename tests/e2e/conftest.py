@@ -13,7 +13,8 @@ from kvcluster import probe
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import NO_ENV, Cluster
 from tests.support.cluster.forked_nodes import forked_nodes
-from tests.support.programs.etcd import EtcdClientPrograms, MissingProgram
+from tests.support.programs.etcd import EtcdClientPrograms
+from tests.support.programs.extras import MissingProgram
 from tests.support.programs.kubernetes import install
 from tests.support.steady import STEADY
 

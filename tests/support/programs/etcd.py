@@ -13,7 +13,7 @@ from kvcluster.supervisor import Cluster
 from kvcluster.topology import HOST, free_ports
 from kvstore.etcd.methods import METHODS
 from kvstore.etcd.proto import rpc_pb2
-from tests.support.commands import ROOT
+from tests.support.programs.extras import MissingProgram, install_extra
 
 PROGRAM = os.environ.get("KV_TEST_ETCD") or shutil.which("etcd")
 MISSING_MESSAGE = "etcd is not here: cluster/install-extras.sh"
@@ -81,13 +81,7 @@ class EtcdClientPrograms:
     """Programs that keep their state in etcd, installed into `directory`. Raises MissingProgram."""
 
     def __init__(self, directory: Path) -> None:
-        marker = directory / "whole"
-        if not marker.exists():
-            script = ROOT / "cluster/install-extras.sh"
-            done = subprocess.run([script, "--etcd-clients", directory], capture_output=True, text=True, check=False)
-            if done.returncode or not (directory / "etcetra").exists():
-                raise MissingProgram((done.stdout + done.stderr).strip().rpartition("\n")[2])
-            marker.touch()
+        install_extra("--etcd-clients", directory, "installed")
         if not shutil.which("etcd") or not shutil.which("etcdctl"):
             raise MissingProgram(MISSING_MESSAGE)
         self.postgres = max(Path("/usr/lib/postgresql").glob("*/bin/postgres")).parent
@@ -95,10 +89,6 @@ class EtcdClientPrograms:
         """Patroni, and a Python that has aetcd and etcd3gw."""
         self.etcetra = directory / "etcetra/bin"
         self.traefik = directory / "traefik/bin/traefik"
-
-
-class MissingProgram(Exception):
-    """A required program is missing and could not be installed."""
 
 
 def etcd_endpoints(cluster: Cluster) -> list[str]:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.support.commands import ROOT
+from tests.support.programs.extras import MissingProgram, install_extra
 
 APPS = Path(__file__).with_name("job_apps")
 WORKERS = {
@@ -27,10 +28,11 @@ RQ_LOCKS = ("rq:clean_registries:default", "rq:clean_started_registry:default")
 
 def install(folder):
     """Install the libraries into `folder`, and return its `bin`; None if the installation fails."""
-    last = folder / "bin" / "arq"
-    if not last.exists():
-        subprocess.run([ROOT / "cluster" / "install-extras.sh", "--jobs", folder], check=False, timeout=900)
-    return last.parent if last.exists() else None
+    try:
+        install_extra("--jobs", folder, "bin/arq")
+    except MissingProgram:
+        return None
+    return folder / "bin"
 
 
 class Event(NamedTuple):

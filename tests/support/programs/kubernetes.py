@@ -18,7 +18,7 @@ from kvcluster.supervisor import Cluster
 from kvcluster.topology import HOST, free_ports
 from tests.support.commands import environment_with_kv
 from tests.support.pages import blocks
-from tests.support.programs.etcd import ROOT, MissingProgram
+from tests.support.programs.extras import install_extra
 from tests.support.security.pki import Pki
 
 WAIT_S = 180.0
@@ -30,13 +30,8 @@ NETWORK_ERRORS = (OSError, http.client.HTTPException, ValueError)
 
 def install(directory: Path) -> Path:
     """Install Kubernetes into `directory` if necessary; return the directory of its programs. Raises MissingProgram."""
-    programs = directory / "bin"
-    if not (programs / "kube-apiserver").exists():
-        command = [ROOT / "cluster/install-extras.sh", "--kubernetes", directory]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=900, check=False)
-        if not (programs / "kube-apiserver").exists():
-            raise MissingProgram((done.stdout + done.stderr).strip().rpartition("\n")[2])
-    return programs
+    install_extra("--kubernetes", directory, "bin/kube-apiserver")
+    return directory / "bin"
 
 
 def set_up_store(cluster: Cluster, directory: Path) -> list[str]:

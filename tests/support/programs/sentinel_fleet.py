@@ -7,6 +7,7 @@ import subprocess
 import time
 from pathlib import Path
 
+from tests.support.programs.extras import MissingProgram, install_extra
 from tests.support.programs.job_libraries import ROOT, Application
 
 APPS = Path(__file__).with_name("sentinel_apps")
@@ -66,9 +67,11 @@ class SentinelApplication(Application):
 
 def install_other_languages(folder):
     """Install the libraries of OTHER_LANGUAGES into `folder`. Returns its programs; None if the installation fails."""
-    if not (folder / "installed").exists():
-        subprocess.run([ROOT / "cluster" / "install-extras.sh", "--sentinel-clients", folder], check=False, timeout=900)
-    return folder / "toolchains" / "bin" if (folder / "installed").exists() else None
+    try:
+        install_extra("--sentinel-clients", folder, "installed")
+    except MissingProgram:
+        return None
+    return folder / "toolchains" / "bin"
 
 
 class OtherLanguageApplication(SentinelApplication):
