@@ -79,7 +79,9 @@ def test_old_log_entries_decode_and_encode_identically(recorded_release: dict[st
 def test_old_operations_keep_the_digests_that_recognize_their_retries(recorded_release: dict[str, Any]) -> None:
     for _, _, data in recorded_frames(recorded_release, "envelopes"):
         for op, stored in zip(commands.decode(data).ops, msgpack.unpackb(data)[2], strict=False):
-            if not isinstance(op, commands.Put | commands.Delete | commands.Checked):
+            if isinstance(op, commands.GrantTo):  # it may be the retry of a grant from before feature level 9
+                assert commands.op_digest(op) == commands.op_digest(commands.Grant(op.ttl_ms))
+            elif not isinstance(op, commands.Put | commands.Delete | commands.Checked):
                 body = msgpack.packb(stored if op.token is None else stored[:-1])
                 assert commands.op_digest(op) == int.from_bytes(blake2b(body, digest_size=8).digest(), "little")
 
