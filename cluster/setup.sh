@@ -66,9 +66,9 @@ make_venv() {
     "$python" -m venv --clear "$KV_VENV"
 }
 
-# What an installation depends on: the lock, the project's own metadata, the interpreter, and the place.
+# What an installation depends on: the lock, the project's own metadata and version, the interpreter, and the place.
 stamp_of() {
-    (cd "$KV_ROOT" && echo "$KV_ROOT" && "$KV_VENV/bin/python" --version && cat "$1" pyproject.toml) | cksum
+    (cd "$KV_ROOT" && echo "$KV_ROOT" && "$KV_VENV/bin/python" --version && cat "$1" pyproject.toml kvstore/__init__.py) | cksum
 }
 
 # In a fifth of pip's time. It reads no pip.conf: where packages come from somewhere else, it fails, and pip has to do it.

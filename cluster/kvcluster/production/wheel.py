@@ -17,6 +17,7 @@ import msgspec
 
 from kvcluster.production.installer.manifest import version_of
 from kvcluster.production.plan import PlanError
+from kvstore import __version__
 from kvstore.config import SETTINGS
 from kvstore.model.features import LEVEL
 
@@ -73,6 +74,11 @@ def pack() -> Wheel:
         distribution = importlib.metadata.distribution("kvstore")
     except importlib.metadata.PackageNotFoundError:
         raise PlanError("bundles contain kvstore as it is installed here, and it is not: pip install .") from None
+    if distribution.version != __version__:  # an editable installation whose clone was updated
+        raise PlanError(
+            f"this code is kvstore {__version__}, but it was installed as {distribution.version}, whose name and "
+            "dependencies the bundles would get. In the clone, run: pip install '.[tls]'"
+        )
     stem = f"kvstore-{distribution.version}"
     files = {name: path.read_bytes() for name, path in sorted(dict(_package_files()).items())}
     for name in ("METADATA", "entry_points.txt", "licenses/LICENSE"):

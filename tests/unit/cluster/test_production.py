@@ -252,6 +252,12 @@ def test_the_wheel_of_a_bundle_has_every_package_and_the_unit() -> None:
     assert not [name for name in names if name.endswith(".pyc")]
 
 
+def test_updated_code_is_not_packed_under_its_earlier_version(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(wheel, "__version__", "99.0.0")
+    with pytest.raises(PlanError, match=r"is kvstore 99\.0\.0, but it was installed as .* pip install"):
+        cached_pack.__wrapped__()
+
+
 def test_members_are_named_after_their_hosts() -> None:
     plan = new_plan(["KV1.example.com", "192.0.2.1", "[2001:db8::1]"], [], {}, [])
     assert plan.endpoints() == ["https://kv1.example.com:8480", "https://192.0.2.1:8480", "https://[2001:db8::1]:8480"]
