@@ -7,6 +7,7 @@ import pytest
 from kvcli.exit_codes import Exit
 from kvcli.main import run
 from kvcluster.pytest_plugin import ClusterFactory
+from tests.support.steady import wait_for
 
 pytestmark = pytest.mark.long
 
@@ -47,9 +48,14 @@ def test_the_doctor_sees_every_node_from_one_endpoint(
     for name, path in cluster.describe()["tls"].items():
         monkeypatch.setenv(f"KV_{name.upper()}", str(Path(path)))
     assert run(["put", "k", "v"]) == Exit.OK
-    capfd.readouterr()
-    assert run(["doctor", "--all"]) == Exit.OK
-    output = capfd.readouterr().out
+
+    def report_with_round_trips() -> str | None:
+        capfd.readouterr()
+        assert run(["doctor", "--all"]) == Exit.OK
+        report = capfd.readouterr().out
+        return None if "no node has measured a round trip" in report else report
+
+    output = wait_for(report_with_round_trips)
     assert "advice: 2 voters survive no failures" in output
     assert "advice: one more failure, and writes are refused" in output
     lines = {line.split()[1]: line for line in output.splitlines() if line.startswith(("ok", "warn", "skipped"))}

@@ -4,7 +4,8 @@ import time
 
 import pytest
 
-from kvstore.client import AsyncClient
+from kvstore import limits
+from kvstore.client import AsyncClient, Put, txn
 from tests.support.commands import ROOT
 from tests.support.programs.trigger_keys import COLLECTION_ENDED, PROGRAM
 from tests.support.steady import eventually, put_everywhere
@@ -20,7 +21,9 @@ async def test_the_leader_stays_while_all_nodes_apply_a_long_entry_together(kv_c
     leader = cluster.topology.node(cluster.wait_leader())
     async with AsyncClient([leader.http], timeout_s=60, tls=cluster.tls) as client:
         before = await client.cluster()
-        await client.put("slow", APPLY_DELAY_S)
+        # The leader hurries to announce a commit only if it estimates that the entry is long.
+        await client.batch([Put(f"many/{number}", "") for number in range(limits.TURN_ITEMS_MAX)])
+        await client.txn(then=[txn.Put("slow", APPLY_DELAY_S), txn.DeleteRange(prefix="many/")])
         applied_s = time.monotonic()
         await put_everywhere(client, b"after", b"v")
         assert time.monotonic() - applied_s < 0.7 * float(APPLY_DELAY_S), "the followers began only after the leader"

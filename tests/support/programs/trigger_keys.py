@@ -3,7 +3,7 @@
 | key       | value               | action                                                                         |
 |-----------|---------------------|--------------------------------------------------------------------------------|
 | `slow`    | seconds             | keeps the processor busy while the put is applied                              |
-| `garbage` | seconds, node names | blocks these nodes in a full collection, and then logs `COLLECTION_ENDED`      |
+| `garbage` | seconds, node names | keeps these nodes busy in a full collection, and then logs `COLLECTION_ENDED`  |
 | `collect` | a path              | writes the number of unreachable objects there, and ends automatic collections |
 """
 
@@ -36,7 +36,7 @@ def _request_collection(value):
 
 
 def _long_collection(_collector):
-    time.sleep(_requested_collections_s.pop())
+    _keep_busy(_requested_collections_s.pop())
     print(COLLECTION_ENDED, file=sys.stderr, flush=True)
 
 
