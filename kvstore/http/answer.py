@@ -483,11 +483,13 @@ async def encode_elements(
     size: Callable[[T], int] | None = None,
     *,
     repeatable: bool = False,
+    read_only: bool = False,
 ) -> list[Any]:
     """`make(item)` for each item, encoded in slices. The result stands for that list in a body for `encode`.
 
     Meanwhile the items and their encoding are charged to `budget`. Raises NoRoom if they are not admitted and the
-    request is `repeatable`. If they are evicted, it raises Overloaded, or else an error with an unknown outcome.
+    request is `repeatable`, as a GET is. If they are evicted, it raises Overloaded for a request that is `repeatable`
+    or `read_only`, and otherwise an error with an unknown outcome.
     """
     memory = min(2 * memory_of(items, size), budget.bytes_max // 2)
     with budget.account("responses", lambda _error: None) as held:
@@ -497,7 +499,7 @@ async def encode_elements(
         elements: list[Any] = []
         async for part in slices.split(items, weight=_ELEMENT_ITEMS, size=size):
             if held.closed:
-                if repeatable:
+                if repeatable or read_only:
                     raise budget.refusal(read=True)
                 raise DeadlineExceeded(f"the response was dropped: {budget.refusal().detail}")
             held.touch()

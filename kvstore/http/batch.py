@@ -162,6 +162,7 @@ async def post_batch(services: Services, request: Request, raw_key: str, query: 
         list(zip(batch.ops, results, strict=True)),
         structured_offer(request),
         lambda pair: len(pair[1].value) if isinstance(pair[1], Record) else 0,
+        read_only=all(item.op is None for item in ops),
     )
     answered = structured_answer(services, request, 200, BatchAnswerBody(bodies))
     answered.level = level.value

@@ -1,6 +1,7 @@
 """Request bodies: their encodings, size limits and time limits."""
 
 import asyncio
+import json
 import os
 from unittest import mock
 
@@ -189,6 +190,21 @@ async def test_unread_response_holds_budget_and_blocks_large_reads_until_evicted
 
     await eventually(evicted)
     assert (await node.request("GET", "/v1/kv/a")).status == 200
+
+
+@pytest.mark.parametrize(("last", "status"), [("get", 429), ("delete", 504)])
+async def test_dropped_response_of_a_batch_leaves_the_outcome_unknown_only_if_it_wrote(
+    node: HttpFixture, last: str, status: int
+) -> None:
+    await node.request("PUT", "/v1/kv/a", body=bytes(500_000))
+    budget = node.store.budget
+    budget.bytes_max = 3 << 20
+    body = json.dumps({"ops": [*[{"op": "get", "key": "a"}] * 4, {"op": last, "key": "b"}]}).encode()
+    with budget.account("requests") as other:
+        other.add(2 << 20)
+        reply = await node.request("POST", "/v1/batch", body=body)
+    assert reply.status == status
+    assert "buffer_bytes_max" in reply.json["detail"]
 
 
 @pytest.mark.parametrize("accept", ["application/json", "application/x-ndjson"])
