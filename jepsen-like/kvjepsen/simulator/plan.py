@@ -4,7 +4,7 @@ import random
 from typing import Any, Final, NamedTuple
 
 from kvjepsen.simulator.redis.plan import draw_workloads
-from kvstore.model.features import DEADLINES, LEVEL
+from kvstore.model.features import CLOCK_STEPS, DEADLINES, LEVEL
 
 # A plan lists the faults and client operations of one run.
 #
@@ -262,6 +262,9 @@ def make_schedule(
     if any(fault.is_gray for fault in faults):
         # A gray fault can keep the level from rising, and every kind of write has to be served.
         holds = [hold._replace(amount=max(hold.amount, DEADLINES)) for hold in holds]
+    if any(fault.kind == SET_CLOCK for fault in faults):
+        # Below this level log time cannot step, so a jump ages events and idempotency keys, as documented.
+        holds = [hold._replace(amount=max(hold.amount, CLOCK_STEPS)) for hold in holds]
     faults += holds
     cache = cache and random.Random(f"{seed} cache").random() < 0.25
     workloads = draw_workloads(seed, jobs=queues) if redis and not has_copies else ()

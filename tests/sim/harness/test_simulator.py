@@ -107,6 +107,7 @@ REGRESSION_SEEDS_WITH_MEMBERS_AND_EVENTS = [815722981, 210001386]
 REGRESSION_SEEDS_WITH_EVERYTHING = [134642900793, 743845899997, 537075272036]
 REGRESSION_SEEDS_WITH_EXPIRY = [907787682964, 907787686023, 886446082297, 556000006668]
 REGRESSION_SEEDS_WITH_GRAY_FAULTS = [873207684850, 873207684877, 689658338657, 5553812, 5560976, 246903684898]
+REGRESSION_SEEDS_WITH_HOLDS = [598145293627]
 
 
 @pytest.mark.long
@@ -124,6 +125,7 @@ def test_regression_seeds_pass() -> None:
     assert problems([replay(seed, expiry=False) for seed in REGRESSION_SEEDS_WITH_EVERYTHING]) == {}
     assert problems([replay(seed) for seed in REGRESSION_SEEDS_WITH_EXPIRY]) == {}
     assert problems([simulate(seed, members=True) for seed in REGRESSION_SEEDS_WITH_GRAY_FAULTS]) == {}
+    assert problems([simulate(seed, members=True) for seed in REGRESSION_SEEDS_WITH_HOLDS]) == {}
 
 
 def test_node_restarts_even_if_stopping_outlasts_the_fault() -> None:
