@@ -140,7 +140,9 @@ async def _import(cluster: Cluster, tree: Tree, report: Report, ledger: Ledger) 
         while (report.import_s < _IMPORT_S_MIN or report.next_write_s is None) and report.bytes < _IMPORT_BYTES_MAX:
             prefixes.append(f"{version}/{len(prefixes) + 1}/".encode())
             endpoints = cluster.topology.endpoints
-            async with RecordingClient(endpoints, ledger, on_acknowledged=progress.acknowledged) as client:
+            # On a slow machine, requests with the usual timeout would be sent again and again before any is answered.
+            client = RecordingClient(endpoints, ledger, timeout_s=_GIVE_UP_S, on_acknowledged=progress.acknowledged)
+            async with client:
                 importer = Importer(
                     client, level="quorum", in_flight=_IN_FLIGHT, give_up_s=_GIVE_UP_S, progress=progress
                 )

@@ -17,6 +17,7 @@ from kvstore.client import AsyncClient, Client
 from kvstore.errors import Forbidden
 from kvstore.model.auth import NAMES, PART_OF, VERBS
 from tests.support.security.permission_table import OPERATIONS, Http
+from tests.support.steady import PATIENCE_S
 
 PASSWORD = "password of nobody"
 
@@ -45,11 +46,11 @@ def create_users(cluster: Cluster) -> dict[str, str]:
 
     Returns their tokens by name.
     """
-    with Client(cluster.endpoints) as client:
+    with Client(cluster.endpoints, timeout_s=PATIENCE_S) as client:
         client.put(b"a/1", b"mine")
         client.enable_auth(PASSWORD)
     tokens = {}
-    with Client(cluster.endpoints, user="root", password=PASSWORD) as root:
+    with Client(cluster.endpoints, user="root", password=PASSWORD, timeout_s=PATIENCE_S) as root:
         for name in ("nobody", *VERBS):
             root.add_user(name, PASSWORD)
             if name in VERBS:
