@@ -77,7 +77,7 @@ LEVEL_TOO_LOW: Final = WriteFailure(
 NOT_A_VOTER: Final = WriteFailure(
     NotAVoter,
     "not_applied",
-    "the node was removed or is fenced; or level one, and it is a learner or has not yet heard from its peers",
+    "the node was removed or is fenced; or level one, and it is a learner or has had no contact with its peers yet",
     "it is refused before it is stored",
 )
 # Appended by a leader.

@@ -28,7 +28,7 @@ def with_descendants(pids: list[int]) -> list[int]:
 
 
 def pss_mib(pid: int) -> float:
-    """The resident memory of a process, with each shared page divided among its users."""
+    """The proportional set size: resident memory, with each shared page divided among the processes that map it."""
     lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
     return int(next(line for line in lines if line.startswith("Pss:")).split()[1]) / 1024
 

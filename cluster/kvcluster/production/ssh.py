@@ -136,7 +136,7 @@ class Host:
 
     @contextmanager
     def _timeout(self) -> Iterator[None]:
-        """End `ssh` if the block takes too long, so that its reads return."""
+        """Terminate `ssh` if the block outlasts `timeout_s`. A blocked read of its output then sees the end of file."""
         with ExitStack() as stack:
             if self._timeout_s is not None:
                 timer = threading.Timer(self._timeout_s, self._time_out)

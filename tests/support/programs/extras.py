@@ -13,12 +13,13 @@ class MissingProgram(Exception):
 
 
 def install_extra(option: str, folder: Path, last_file: str) -> None:
-    """Run the script's `option` for `folder`, unless that has `last_file`. Raises MissingProgram.
+    """Run `install-extras.sh OPTION FOLDER`, unless it has run already. Raises MissingProgram.
 
-    Test processes that share the folder wait for each other.
+    `last_file` is the path within `folder` that shows a complete installation. Test processes that share the folder
+    wait for each other.
     """
     folder.parent.mkdir(parents=True, exist_ok=True)
-    lock = os.open(folder.parent, os.O_RDONLY)  # micromamba refuses a folder that exists
+    lock = os.open(folder.parent, os.O_RDONLY)  # not `folder`, which micromamba must create itself
     try:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (folder / last_file).exists():
