@@ -86,25 +86,33 @@ class _Run:
     def _connect(self, hosts: Hosts) -> None:
         current = {(name, member.host) for name, member in self._members.items()}
         former = [each for each in self._state.former_members if (each.name, each.host) not in current]
-        sessions = self._open_sessions(hosts, {host for _, host in current}, {each.host for each in former})
+        sessions, machines = self._open_sessions(hosts, {host for _, host in current}, {each.host for each in former})
         self._hosts = {name: sessions[each.host] for name, each in self._members.items() if each.host in sessions}
         for name, other in combinations(self._hosts, 2):
             if self._hosts[name] is self._hosts[other]:
                 raise InstallError(f"{name} and {other} are on the same machine", 2)
-        self._found = {name: host.inventory(name) for name, host in self._hosts.items()}
-        self._state.installed |= {self._members[name].data_id for name in self._hosts if self._had_data(name)}
         for each in former:
             if (host := sessions.get(each.host)) is None:
                 self._report_left_behind(each)
             elif host is not self._hosts.get(each.name):
-                with self._tolerating_failure(each, host):
-                    if self._is_still_installed(each, host.inventory(each.name)):
-                        self._former[each] = host
+                self._former[each] = host
+        if not self._options.dry_run:
+            for host in machines:
+                with self._tolerating_former_host(host):
+                    host.call("lock")
+        self._found = {name: host.inventory(name) for name, host in self._hosts.items()}
+        self._state.installed |= {self._members[name].data_id for name in self._hosts if self._had_data(name)}
+        for each, host in self._each_former():
+            with self._tolerating_former_host(host):
+                if not self._is_still_installed(each, host.inventory(each.name)):
+                    del self._former[each]
         if not self._hosts or (self._restores() and self._state.restore is not None):
             self._require_all_hosts()
 
-    def _open_sessions(self, hosts: Hosts, current: set[str], former: set[str]) -> dict[str, Host]:
-        """Lock the machines that can be reached, and return their sessions by address. A machine may have several."""
+    def _open_sessions(self, hosts: Hosts, current: set[str], former: set[str]) -> tuple[dict[str, Host], list[Host]]:
+        """The sessions of the machines that can be reached: by address, of which a machine may have several, and in
+        the order in which every run locks them.
+        """
         sessions: dict[str, Host] = {}
         machines: dict[str, Host] = {}
         # Members first, so that a machine with both kinds of address keeps the session without a timeout.
@@ -116,21 +124,25 @@ class _Run:
                 if address in current and not isinstance(error, Unreachable):
                     raise
                 self._report(str(error))
-        if not self._options.dry_run:
-            for machine in sorted(machines):  # in the same order in every run
-                machines[machine].call("lock")
-        return sessions
+        return sessions, [machines[machine_id] for machine_id in sorted(machines)]
+
+    def _each_former(self) -> Iterator[tuple[FormerMember, Host]]:
+        """The former members that are still installed. Those that are dropped during the iteration are skipped."""
+        return ((each, self._former[each]) for each in list(self._former) if each in self._former)
 
     @contextmanager
-    def _tolerating_failure(self, former: FormerMember, host: Host) -> Iterator[None]:
-        """A host is often replaced because it is broken, so its errors must not block the others."""
+    def _tolerating_former_host(self, host: Host) -> Iterator[None]:
+        """If `host` fails and has no current member, go on without it: it is often replaced because it is broken."""
         try:
             yield
         except InstallError as error:
             if host in self._hosts.values():
                 raise
             self._report(str(error))
-            self._report_left_behind(former)
+            for each, its_host in self._each_former():
+                if its_host is host:
+                    del self._former[each]
+                    self._report_left_behind(each)
 
     def _report_left_behind(self, former: FormerMember) -> None:
         self._report(f"{former.host}: the former member {former.name} may still be installed; wipe that host")
@@ -173,7 +185,12 @@ class _Run:
         moves = self._restores() and all(found.data_id is None for found in self._found.values())
         if not moves or self._options.replace_data:
             return
-        if serving := [each.name for each, host in self._former.items() if host.call("not_ready", each.name) is None]:
+        serving = []
+        for each, host in self._each_former():
+            with self._tolerating_former_host(host):
+                if host.call("not_ready", each.name) is None:
+                    serving.append(each.name)
+        if serving:
             raise InstallError(
                 f"this restore is on new hosts, and would shut down the healthy cluster of {', '.join(serving)}. If "
                 "that is intended, add --replace-data. To rehearse a restore, see docs/operations/backups.md"
@@ -255,9 +272,9 @@ class _Run:
         for step in ("prepare", "install_certificates"):
             for name in names:
                 self._hosts[name].call(step)
-        for each, host in self._former.items():
+        for each, host in self._each_former():
             self._report(f"{host.address}: uninstall {each.name}; its data stays in /var/lib/kvstore/{each.name}")
-            with self._tolerating_failure(each, host):
+            with self._tolerating_former_host(host):
                 host.call("uninstall", each.name, host in self._hosts.values())
         self._former.clear()
         # All at once, so that a replaced cluster acknowledges no write after the new one has begun.

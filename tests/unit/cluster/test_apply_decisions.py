@@ -195,7 +195,7 @@ def test_a_restore_that_replaces_an_unapplied_one_still_finds_the_running_cluste
     assert site.apply(replace_data=True) == "uninstall kv1, activate kv2"
 
 
-@pytest.mark.parametrize("request_", ["machine_id", "inventory", "uninstall"])
+@pytest.mark.parametrize("request_", ["machine_id", "lock", "inventory", "uninstall"])
 def test_a_broken_former_host_does_not_block_its_replacement(site: ModelSite, capsys, request_: str) -> None:
     site.create(2)
     site.restore("kv1", "kv3")
@@ -206,6 +206,17 @@ def test_a_broken_former_host_does_not_block_its_replacement(site: ModelSite, ca
     assert site.apply() == "stop kv1, activate kv1, activate kv3"
     assert "the former member kv2 may still be installed; wipe that host" in capsys.readouterr().out
     assert [name for name in ("kv1", "kv2", "kv3") if site.hosts[name].timeout_s] == ["kv2"]
+
+
+def test_a_restore_on_new_hosts_asks_the_other_former_hosts_when_one_fails(site: ModelSite, capsys) -> None:
+    site.create(2)
+    site.restore("kv3", "kv4")
+    site.hosts["kv1"].failing = "not_ready"
+    assert site.apply("would shut down the healthy cluster of kv2") == ""
+    site.hosts["kv2"].running = False
+    capsys.readouterr()
+    assert site.apply() == "uninstall kv2, activate kv3, activate kv4"
+    assert "the former member kv1 may still be installed; wipe that host" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("is_own", [True, False])
