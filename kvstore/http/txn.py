@@ -1,5 +1,7 @@
 """Handlers of transactions, range deletes and the history."""
 
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Annotated, Any, ClassVar, Final, Literal, assert_never
 
 import msgspec
@@ -48,7 +50,6 @@ from kvstore.model.results import Record
 from kvstore.model.streams import show_id
 from kvstore.model.txn_steps import Comparison, Step
 from kvstore.node import awaited_writes, queries
-from kvstore.util.memory_budget import MemoryBudget
 
 _RELATIONS: Final = {
     "=": transactions.EQUAL,
@@ -227,13 +228,22 @@ async def transact(services: Services, request: Request, raw_key: str, query: st
     op = transactions.transaction(comparisons, then, otherwise, idempotency_token)
     answer = await awaited_writes.transact(services.store, op, level=level, timeout_s=timeout_s - took_s)
     taken = then if answer.succeeded else otherwise
-    results = await _results(services.budget, answer.answers, taken, structured_offer(request))
+    changed = _changed(taken)
+    encode_rows = partial(
+        encode_elements,
+        services.budget,
+        lambda row: _record(row[0], row[1:]),
+        media_type=structured_offer(request),
+        size=lambda row: len(row[0]) + len(row[1]),
+        read_only=not changed,
+    )
+    results = await _results(answer.answers, taken, encode_rows)
     answer_body = TxnAnswerBody(
         answer.succeeded, answer.revision, answer.level, answer.required, answer.acked, "committed", results
     )
     answered = structured_answer(services, request, 200, answer_body)
     if services.audited:
-        answered.about = {"keys": _changed(taken)}
+        answered.about = {"keys": changed}
     return answered
 
 
@@ -367,13 +377,14 @@ def _step(body: _Step) -> Step:
 # -- from the model to the response body
 
 
-async def _results(
-    budget: MemoryBudget, answers: tuple[Any, ...], steps: tuple[Step, ...], offer: str
-) -> list[dict[str, Any]]:
-    return [await _result(budget, answer, step, offer) for answer, step in zip(answers, steps, strict=True)]
+_EncodeRows = Callable[[Sequence[Any]], Awaitable[list[Any]]]
 
 
-async def _result(budget: MemoryBudget, answer: Any, step: Step, offer: str) -> dict[str, Any]:
+async def _results(answers: tuple[Any, ...], steps: tuple[Step, ...], encode_rows: _EncodeRows) -> list[dict[str, Any]]:
+    return [await _result(answer, step, encode_rows) for answer, step in zip(answers, steps, strict=True)]
+
+
+async def _result(answer: Any, step: Step, encode_rows: _EncodeRows) -> dict[str, Any]:
     if isinstance(step, txn_steps.Put):
         return {"op": "put", "version": answer}
     if isinstance(step, txn_steps.Delete):
@@ -390,10 +401,9 @@ async def _result(budget: MemoryBudget, answer: Any, step: Step, offer: str) -> 
         )
     if isinstance(step, txn_steps.Range):
         count, rows, more = answer
-        records = await encode_elements(budget, lambda row: _record(row[0], row[1:]), rows, offer)
-        return {"op": "range", "count": count, "more": more, "records": records}
+        return {"op": "range", "count": count, "more": more, "records": await encode_rows(rows)}
     succeeded, inner = answer
-    results = await _results(budget, inner, step.then if succeeded else step.otherwise, offer)
+    results = await _results(inner, step.then if succeeded else step.otherwise, encode_rows)
     return {"op": "txn", "succeeded": succeeded, "results": results}
 
 

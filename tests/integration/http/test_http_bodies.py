@@ -192,17 +192,23 @@ async def test_unread_response_holds_budget_and_blocks_large_reads_until_evicted
     assert (await node.request("GET", "/v1/kv/a")).status == 200
 
 
+@pytest.mark.parametrize("route", ["batch", "txn"])
 @pytest.mark.parametrize(("last", "status"), [("get", 429), ("delete", 504)])
-async def test_dropped_response_of_a_batch_leaves_the_outcome_unknown_only_if_it_wrote(
-    node: HttpFixture, last: str, status: int
+async def test_dropped_response_leaves_the_outcome_unknown_only_if_the_request_wrote(
+    node: HttpFixture, route: str, last: str, status: int
 ) -> None:
-    await node.request("PUT", "/v1/kv/a", body=bytes(500_000))
+    keys = [f"a{number}" for number in range(4)]
+    for key in keys:
+        await node.request("PUT", f"/v1/kv/{key}", body=bytes(200_000))
     budget = node.store.budget
     budget.bytes_max = 3 << 20
-    body = json.dumps({"ops": [*[{"op": "get", "key": "a"}] * 4, {"op": last, "key": "b"}]}).encode()
+    body = {
+        "batch": {"ops": [*({"op": "get", "key": key} for key in keys), {"op": last, "key": "b"}]},
+        "txn": {"then": [{"op": "range", "prefix": "a"}, {"op": last, "key": "b"}]},
+    }[route]
     with budget.account("requests") as other:
         other.add(2 << 20)
-        reply = await node.request("POST", "/v1/batch", body=body)
+        reply = await node.request("POST", f"/v1/{route}", body=json.dumps(body).encode())
     assert reply.status == status
     assert "buffer_bytes_max" in reply.json["detail"]
 
