@@ -19,9 +19,10 @@ from kvstore.errors import UnknownFeatureLevel
 from kvstore.model import commands, operations
 from kvstore.model.features import FEATURE_LEVEL
 from kvstore.model.steps import PENDING_GUARD, Guard
+from tests.support.commands import ROOT
+from tests.support.releases import RELEASE_0_11, unpack_source
 
-ROOT = Path(__file__).parents[2]
-RELEASE_0_11, ITS_FEATURE_LEVEL = "0ce2338", 8
+ITS_FEATURE_LEVEL = 8
 ACCIDENTS = 98  # inputs that only the old validator accepts, such as True or 1.0 for the tag 1
 OLD_VALIDATOR = """
 import sys, msgpack
@@ -102,14 +103,10 @@ def guards_of(data: bytes) -> list[Guard]:
 
 @pytest.mark.long
 def test_both_versions_accept_the_same_entries_at_the_same_feature_level(tmp_path: Path) -> None:
-    archive = subprocess.run(["git", "-C", ROOT, "archive", RELEASE_0_11, "kvstore"], capture_output=True, check=False)
-    if archive.returncode:
-        pytest.skip("the history of this checkout does not reach back to that release")
-    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
     inputs = entries()
     old = subprocess.run(
         [sys.executable, "-c", OLD_VALIDATOR],
-        cwd=tmp_path,
+        cwd=unpack_source(RELEASE_0_11, tmp_path / "old"),
         input=msgpack.packb(inputs),
         stdout=subprocess.PIPE,
         check=True,

@@ -2,16 +2,15 @@
 
 import json
 import os
-import subprocess
 import urllib.request
 
 import pytest
 
-from tests.support.commands import ROOT
 from tests.support.fleet.proxied import ProxiedHost, needs_haproxy, running_agent, steady_requests
+from tests.support.releases import RELEASE_0_10, RELEASE_0_11, unpack_source
 from tests.support.steady import wait_for
 
-RELEASE_COMMITS = {"0.10.0": "e9e411e", "0.11.0": "0ce2338"}
+RELEASE_COMMITS = {"0.10.0": RELEASE_0_10, "0.11.0": RELEASE_0_11}
 
 pytestmark = [pytest.mark.long, needs_haproxy]
 
@@ -23,11 +22,7 @@ def running_pids(host):
 
 @pytest.mark.parametrize(("version", "commit"), RELEASE_COMMITS.items())
 def test_services_keep_running_while_their_agent_is_upgraded(kv_cluster, tmp_path, version, commit):
-    archive = subprocess.run(["git", "-C", ROOT, "archive", commit], capture_output=True, check=False)
-    if archive.returncode:
-        pytest.skip("the history of this checkout does not reach back to that release")
-    (old := tmp_path / "old").mkdir()
-    subprocess.run(["tar", "-x", "-C", old], input=archive.stdout, check=True)
+    old = unpack_source(commit, tmp_path / "old")
     host = ProxiedHost(tmp_path, kv_cluster(1).endpoints[0], "")
     current = host.env["PYTHONPATH"]
     host.env["PYTHONPATH"] = os.pathsep.join(str(old / folder) for folder in (".", "cli", "cluster", "jepsen-like"))

@@ -4,19 +4,17 @@ tests/e2e/manual/test_production_pages.py follows the guide and the runbooks.
 """
 
 import re
-import subprocess
 from pathlib import Path
 
 import pytest
 
 from kvstore.model.features import LEVEL
-from tests.support.commands import ROOT
 from tests.support.pages import blocks
 from tests.support.programs.empty_hosts import APPLY, OPERATOR, WORKSTATION, Site, site
+from tests.support.releases import RELEASE_0_11, source_archive
 from tests.support.steady import wait_for
 
 NAMES = ("kv1", "kv2", "kv3")
-RELEASE_0_11 = "0ce2338"
 UPGRADE, HOLD, ROLLBACK, FINALIZE = (block.text for block in blocks("docs/operations/upgrades.md"))
 (BY_HAND,) = (block.text for block in blocks("docs/operations/hosts.md"))
 # Runs a command on a terminal, and answers its prompts with a wrong password and then the right one.
@@ -53,11 +51,9 @@ def pids(hosts: Site) -> list[str]:
 
 
 def install_last_release(hosts: Site) -> None:
-    archive = subprocess.run(["git", "-C", ROOT, "archive", "--prefix=old/", RELEASE_0_11], capture_output=True)
-    if archive.returncode:
-        pytest.skip("the history of this checkout does not reach back to 0.11.0")
-    hosts.hosts[WORKSTATION].path("/srv/old.tar").write_bytes(archive.stdout)
-    hosts.run("tar -C /srv -xf /srv/old.tar; pip install '/srv/old[tls]'; kv cluster init kv1 kv2 kv3")
+    hosts.hosts[WORKSTATION].path("/srv/old.tar").write_bytes(source_archive(RELEASE_0_11))
+    hosts.run("mkdir /srv/old; tar -C /srv/old -xf /srv/old.tar")
+    hosts.run("pip install '/srv/old[tls]'; kv cluster init kv1 kv2 kv3")
     for name in NAMES:
         install_by_hand(hosts, name)
     hosts.run("export KV_CONFIG=$PWD/kv-production/admin.toml")

@@ -26,20 +26,11 @@ from kvstore.client import AsyncClient, Client, txn
 from kvstore.errors import ConnectionLost, IdempotencyConflict, KvError, MembershipRefused, UpgradeIncomplete
 from kvstore.model.features import DEADLINES, LEVEL
 from tests.support.commands import ROOT
+from tests.support.releases import RELEASE_0_1, RELEASE_0_2, RELEASE_0_6, RELEASE_0_10, RELEASE_0_11, unpack_source
 from tests.support.steady import STEADY, eventually, wait_for
 
 FEATURE_LEVEL_1_COMMIT = "8251505cd226c2b56d149d02f6a7f5eeb6acedb4"
 """The last version whose handshake has no feature level: level 1."""
-RELEASE_0_1 = "f48df7f"
-"""0.1.0, in which sessions and idempotency keys were shared by all users: level 3."""
-RELEASE_0_2 = "6e77323"
-"""0.2.0, which has no streams: level 5."""
-RELEASE_0_6 = "d8b525a9"
-"""0.6.0, which has no collections: level 6."""
-RELEASE_0_10 = "e9e411e"
-"""0.10.0, which sends no keepalives and has no deadlines: level 7."""
-RELEASE_0_11 = "0ce2338"
-"""0.11.0, the last version that raises the feature level only at its first use, and has no hold: level 8."""
 
 BUILD_WHEEL_SCRIPT = "import sys; from hatchling.build import build_wheel; build_wheel(sys.argv[1])"
 
@@ -57,16 +48,7 @@ def build_and_unpack_wheel(tree: Path, target: Path) -> str:
 @pytest.fixture
 def wheels(tmp_path: Path, request: pytest.FixtureRequest) -> tuple[str, str]:
     """The import paths of the old version and of this one."""
-    commit = getattr(request, "param", FEATURE_LEVEL_1_COMMIT)
-    archive = tmp_path / "old.tar"
-    result = subprocess.run(
-        ["git", "-C", str(ROOT), "archive", "-o", str(archive), commit], check=False, capture_output=True
-    )
-    if result.returncode:
-        pytest.skip("skipped: the history of this checkout does not reach back to the old version")
-    source = tmp_path / "old-source"
-    source.mkdir()
-    subprocess.run(["tar", "-xf", str(archive), "-C", str(source)], check=True)
+    source = unpack_source(getattr(request, "param", FEATURE_LEVEL_1_COMMIT), tmp_path / "old-source")
     return build_and_unpack_wheel(source, tmp_path / "old"), build_and_unpack_wheel(ROOT, tmp_path / "new")
 
 

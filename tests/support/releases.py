@@ -1,0 +1,34 @@
+"""The source code of earlier versions, from the history of this checkout."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support.commands import ROOT
+
+RELEASE_0_1 = "f48df7f"
+"""0.1.0, in which sessions and idempotency keys were shared by all users: level 3."""
+RELEASE_0_2 = "6e77323"
+"""0.2.0, which has no streams: level 5."""
+RELEASE_0_6 = "d8b525a9"
+"""0.6.0, which has no collections: level 6."""
+RELEASE_0_10 = "e9e411e"
+"""0.10.0, which sends no keepalives and has no deadlines: level 7."""
+RELEASE_0_11 = "0ce2338"
+"""0.11.0, the last version that raises the feature level only at its first use, and has no hold: level 8."""
+
+
+def source_archive(commit: str) -> bytes:
+    """The files of `commit` as a tar archive. Skips the test if the checkout lacks that commit."""
+    archive = subprocess.run(["git", "-C", ROOT, "archive", commit], capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip(f"the history of this checkout does not reach back to {commit}")
+    return archive.stdout
+
+
+def unpack_source(commit: str, folder: Path) -> Path:
+    """Put the files of `commit` into the new `folder`, and return it."""
+    folder.mkdir()
+    subprocess.run(["tar", "-x", "-C", folder], input=source_archive(commit), check=True)
+    return folder
