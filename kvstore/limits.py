@@ -138,8 +138,7 @@ GC_NEW_ELEMENTS_MAX: Final = 400_000  # in new lists; more are frozen without a 
 GC_GROWTH_MEMORY_SHARE: Final = 0.125
 GC_GROWTH_BYTES_MAX: Final = 512 << 20
 GC_GARBAGE_BLOCKS_MIN: Final = 100_000  # a scan that frees so many allocations is repeated without further growth
-# The lag of the event loop: how often it is sampled, and for how long its maximum is kept.
-LOOP_LAG_SAMPLE_S: Final = 0.05
+# For how long the largest lag of the event loop is kept.
 LOOP_LAG_RECENT_S: Final = 300.0
 # A long response is copied to a socket in chunks of this size, each once the client has made room.
 SEND_CHUNK_BYTES: Final = 32 << 10

@@ -355,19 +355,22 @@ class Server:
         await peers.start(transport)
         self._closers.append(peers.close)
         self._run_until_closed(self._lineage.run(transport.probe))
-        self._start_busy_reporter(transport, tls)
+        self._watch_event_loop(transport, tls)
 
-    def _start_busy_reporter(self, transport: PeerTransport, tls: CertificateReloader | None) -> None:
+    def _watch_event_loop(self, transport: PeerTransport, tls: CertificateReloader | None) -> None:
         reports, files = self._node.engine.busy_reports, None if tls is None else tls.files
         reporter = BusyReporter(reports, transport, files, self._config.election_ms_min / 1000)
         reporter.start()
         self._closers.append(reporter.close)
         monitoring.publish_busy_reports(self._metrics, reporter, reports)
+        # They share a timer, because waking up is most of what an idle node costs.
+        lag = LoopLag(self._loop, self._metrics, reporter.tick_interval_s, reporter.tick)
+        lag.start()
+        self._closers.append(lag.close)
 
     def _start_background_work(self, identity: Identity, vault: Vault, tls: CertificateReloader | None) -> None:
         node = self._node
-        jobs: list[Monitor | Recording | LoopLag | ScheduledBackups]
-        jobs = [Monitor(node, self._loop, tls), Recording(self._metrics), LoopLag(self._loop, self._metrics)]
+        jobs: list[Monitor | Recording | ScheduledBackups] = [Monitor(node, self._loop, tls), Recording(self._metrics)]
         if self._config.backup_dir:
             backups = _scheduled_backups(self._config, node, identity, vault)
             monitoring.publish_backups(self._metrics, backups)

@@ -4,8 +4,8 @@ Some work cannot run in slices: an atomic write of half a million elements, the 
 collection. The node sends no heartbeats meanwhile, and no thread could, because such work may hold the interpreter's
 lock. `busy_reporter_child` is the child's program, and rule R17 (`kvstore.raft.rules`) says what its reports achieve.
 
-A timer sends the child a tick within each of its intervals, or new `Instructions` in place of a tick. The child
-starts with the first peer that understands reports. If it exits or stops reading, another one is started.
+The child gets a tick within each of its intervals, or new `Instructions` in place of a tick. It starts with the first
+peer that understands reports. If it exits or stops reading, another one is started.
 """
 
 import asyncio
@@ -35,7 +35,10 @@ def report_interval_s(election_s_min: float) -> float:
 
 
 class BusyReporter:
-    """The node's side of the busy reporter. Use it on the event loop, which must run in the main thread."""
+    """The node's side of the busy reporter. Use it on the event loop, which must run in the main thread.
+
+    The owner calls `tick` every `tick_interval_s`, from `start` until `close`.
+    """
 
     def __init__(
         self, reports: BusyReports, transport: PeerTransport, tls: ServerFiles | None, election_s_min: float
@@ -45,7 +48,7 @@ class BusyReporter:
         self._transport = transport
         self._tls = None if tls is None else (tls.ca, tls.cert, tls.key, tls.version_min)
         self._interval_s = report_interval_s(election_s_min)
-        self._timer: asyncio.TimerHandle | None = None
+        self.tick_interval_s = self._interval_s / limits.BUSY_TICKS_PER_INTERVAL
         self._child: subprocess.Popen[bytes] | None = None
         self._channel: socket.socket | None = None  # None unless the child is running
         self._start_at_s = 0.0
@@ -63,24 +66,22 @@ class BusyReporter:
         return {name: self._connected[name] for name in peers if name in self._connected}
 
     def start(self) -> None:
-        """Begin the ticks, unless the platform does not show whether a thread is running."""
+        """Begin to report, unless the platform does not show whether a thread is running."""
         if not self.is_supported:
             log.warning("busy_reporter_unsupported", advice="it needs Linux's /proc; large writes can cause elections")
             return
         self._reports.on_change = self._notify_child  # a long turn may begin before the next tick
-        self._tick()
+        self.tick()
 
     def close(self) -> None:
         """End the child."""
-        if self._timer is not None:
-            self._timer.cancel()
         self._kill_child()
         if self._child is not None:
             self._child.wait()
 
-    def _tick(self) -> None:
-        self._timer = self._loop.call_later(self._interval_s / limits.BUSY_TICKS_PER_INTERVAL, self._tick)
-        if self._channel is None:
+    def tick(self) -> None:
+        """Tell the child that the event loop is turning. Start a child if none is running."""
+        if self._channel is None and self.is_supported:
             is_reaped = self._child is None or self._child.poll() is not None
             if is_reaped and self._loop.time() >= self._start_at_s and self._transport.reporter_addresses():
                 self._start_child()

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import deque
+from collections.abc import Callable
 
 from kvstore import limits
 from kvstore.telemetry.metrics import Metrics
@@ -10,10 +11,14 @@ _BUCKETS = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
 
 
 class LoopLag:
-    """Samples the lag of `loop`, and publishes it in `metrics`."""
+    """Samples the lag of `loop` every `interval_s`, and publishes it in `metrics`. Each sample calls `on_sample`."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, metrics: Metrics) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, metrics: Metrics, interval_s: float, on_sample: Callable[[], None]
+    ) -> None:
         self._loop = loop
+        self._interval_s = interval_s
+        self._on_sample = on_sample
         self._histogram = metrics.timer("kv_event_loop_lag_seconds", bounds=_BUCKETS)
         self._peaks: deque[tuple[float, float]] = deque()
         """(time, lag) of each recent sample that no later one has reached; the largest comes first."""
@@ -22,7 +27,7 @@ class LoopLag:
 
     def start(self) -> None:
         """Schedule the next sample."""
-        due = self._loop.time() + limits.LOOP_LAG_SAMPLE_S
+        due = self._loop.time() + self._interval_s
         self._timer = self._loop.call_at(due, self._sample, due)
 
     def close(self) -> None:
@@ -40,3 +45,4 @@ class LoopLag:
         while peaks[0][0] < now - limits.LOOP_LAG_RECENT_S:
             peaks.popleft()
         self.start()
+        self._on_sample()

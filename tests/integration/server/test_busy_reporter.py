@@ -7,7 +7,7 @@ import signal
 import subprocess
 import sys
 import time
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -18,6 +18,8 @@ from kvstore import limits
 from kvstore.runtime import busy_reporter
 from kvstore.runtime.busy_reporter import BusyReporter
 from kvstore.runtime.busy_reporter_child import LongTurnDetector, ThreadState, read_main_thread
+from kvstore.runtime.loop_lag import LoopLag
+from kvstore.telemetry.metrics import Metrics
 from kvstore.transport import framing
 from kvstore.transport.messages import BUSY_REPORTS, Busy, TimeoutNow
 from tests.support.steady import PATIENCE_S, eventually, wait_for
@@ -34,10 +36,14 @@ async def connected_pair(**settings):
         yield a, b
 
 
+@contextmanager
 def start_reporter(node):
     reporter = BusyReporter(SimpleNamespace(own=REPORT), node.transport, None, election_s_min=0.3)
     reporter.start()
-    return closing(reporter)
+    lag = LoopLag(asyncio.get_running_loop(), Metrics(), reporter.tick_interval_s, reporter.tick)
+    lag.start()
+    with closing(reporter), closing(lag):
+        yield reporter
 
 
 async def test_report_arrives_while_the_event_loop_computes_also_from_a_second_child(monkeypatch):
