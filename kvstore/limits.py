@@ -608,6 +608,7 @@ MEMORY_MARGIN_BYTES_MAX: Final = 512 << 20
 MEMORY_MARGIN_STEP_SHARE: Final = 0.25
 MEMORY_OWN_SHARE_MIN: Final = 0.15
 MEMORY_CHECK_S: Final = 0.1
+MEMORY_SMALL_NODE_CHECK_S: Final = 0.5  # while no limit applies to the node (MG2)
 MEMORY_LIMITS_REREAD_S: Final = 5.0
 # While memory is low: how often free pages are returned, and for how long a report to the other members holds.
 LOW_MEMORY_TRIM_S: Final = 2.0

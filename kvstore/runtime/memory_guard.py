@@ -78,14 +78,15 @@ class MemoryGuard:
     async def run(self) -> None:
         """Measure and report until cancelled."""
         detector, now = ShortageDetector(), asyncio.get_running_loop().time
-        lowest_bytes, read_at, trim_at = 0, -math.inf, -math.inf
+        lowest_bytes, read_at, trim_at, is_small = 0, -math.inf, -math.inf, False
         while True:
-            await asyncio.sleep(limits.MEMORY_CHECK_S)
+            await asyncio.sleep(limits.MEMORY_SMALL_NODE_CHECK_S if is_small else limits.MEMORY_CHECK_S)
             resident, limit = self.resident_bytes(), None
             # A small node reads the system's figures rarely, only to notice that a limit was lowered.
             if resident >= lowest_bytes * limits.MEMORY_OWN_SHARE_MIN or now() >= read_at:
                 found, read_at = self.current_limits(), now() + limits.MEMORY_LIMITS_REREAD_S
                 lowest_bytes, limit = min(each.total_bytes for each in found), tightest_limit(found, resident)
+            is_small = limit is None
             is_low = detector.is_low(limit, self._node.machine.data_bytes)
             await self._node.low_memory.report(_describe(limit, resident) if is_low and limit else None)
             if is_low and now() >= trim_at:  # freed buffers may be all that is missing
