@@ -15,16 +15,10 @@ from typing import Final
 from kvcluster.supervisor import PROGRAM
 from tests.bench.support import markdown, nodes
 from tests.bench.support.processes import Meter
+from tests.support.process_tree import with_descendants
 
 NODES: Final = 3
 SETTLE_S: Final = 3.0
-
-
-def with_descendants(pids: list[int]) -> list[int]:
-    """`pids`, and the processes that they have started."""
-    files = (file for pid in pids for file in Path(f"/proc/{pid}/task").glob("*/children"))
-    children = [int(word) for file in files for word in file.read_text().split()]
-    return pids + (with_descendants(children) if children else [])
 
 
 def pss_mib(pid: int) -> float:
@@ -47,8 +41,8 @@ def main() -> None:
             for side, kv in enumerate(programs.values())
         ]
         time.sleep(SETTLE_S)
-        families = [with_descendants(nodes.pids(cluster)) for cluster in clusters]
-        meters = [Meter(pids) for pids in families]
+        families = [[pid for node in nodes.pids(cluster) for pid in with_descendants(node)] for cluster in clusters]
+        meters = [Meter(nodes.pids(cluster)) for cluster in clusters]
         time.sleep(options.seconds)
         for name, pids, meter in zip(programs, families, meters, strict=True):
             usage = meter.read()

@@ -23,7 +23,7 @@ from redis import Redis
 from kvcluster.supervisor import PROGRAM
 from kvcluster.topology import HOST, free_ports
 from tests.bench.support import markdown, nodes
-from tests.bench.support.processes import Servers, cpu_s, rss_mib, wait_for
+from tests.bench.support.processes import Meter, Servers, rss_mib, wait_for
 from tests.support.programs.job_libraries import Application, install
 
 # These workers do not fork for each job, which would cost more than all its commands.
@@ -86,12 +86,12 @@ def measure_rates(app: Application, system: System, jobs: int) -> dict[str, floa
         events = app.events(kind)
         return (len(events) - 1) / (events[-1].time - events[0].time)
 
-    cpu_before_s = sum(map(cpu_s, system.pids))
+    meter = Meter(system.pids)
     enqueue(app, jobs)
     app.environment["JOBS_SECONDS"] = "0"
     app.supervise(WORKERS[app.library])
     wait_for("the jobs", lambda: len(app.jobs("ran")) == jobs or None, TIMEOUT_S)
-    cpu_ms = 1_000 * (sum(map(cpu_s, system.pids)) - cpu_before_s) / jobs
+    cpu_ms = 1_000 * meter.read().servers_s / jobs
     return {
         "jobs enqueued/s": rate("acknowledged"),
         "jobs run/s": rate("ran"),

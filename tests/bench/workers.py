@@ -19,7 +19,7 @@ from kvcluster.supervisor import Cluster
 from kvcluster.topology import NodeSpec
 from tests.bench.generators import wrk
 from tests.bench.support import markdown, nodes
-from tests.bench.support.processes import Meter, NotAvailable, wait_for
+from tests.bench.support.processes import Meter, NotAvailable, cpu_s, wait_for
 from tests.bench.support.workloads import WORKLOADS
 
 
@@ -51,10 +51,6 @@ class Sample(NamedTuple):
     rate: float
     main_us: float
     worker_us: float
-
-
-def _children(pid: int) -> list[int]:
-    return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
 def _connection_counts(connection: http.client.HTTPConnection) -> tuple[float, float]:
@@ -98,13 +94,13 @@ def measure(cluster: Cluster, setup: Setup, method: str, requests: Path, seconds
             wait_for("the start of the worker", lambda: probe.metric(leader, "kv_workers_ready") or None)
         if setup.pinned:
             stack.enter_context(_idle_connections_in_main_process(leader, workload.clients + 2))
-        meter = Meter([pid, *_children(pid)])
+        meter, main_before_s = Meter([pid]), cpu_s(pid)
         result = wrk.run(workload, nodes.http_address(leader), method, requests, seconds)
-        usage = meter.read()
+        all_s, main_s = meter.read().servers_s, cpu_s(pid) - main_before_s
     if result.errors or not result.operations:
         raise NotAvailable(f"{setup.title}, {method}: {result.error}")
-    each_us = [1e6 * cpu_s / result.total for cpu_s in usage.servers_each_s]
-    return Sample(result.operations / result.seconds, each_us[0], each_us[1] if setup.workers else 0.0)
+    worker_s = all_s - main_s if setup.workers else 0.0
+    return Sample(result.operations / result.seconds, 1e6 * main_s / result.total, 1e6 * worker_s / result.total)
 
 
 def _table(samples: dict[tuple[Setup, str], list[Sample]]) -> str:

@@ -6,8 +6,11 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, TypeVar
+
+from tests.support.process_tree import with_descendants
 
 T = TypeVar("T")
 
@@ -57,6 +60,15 @@ def cpu_s(pid: int) -> float:
     return time.clock_gettime(~pid << 3 | 2)
 
 
+def _family_cpu_s(pid: int) -> dict[int, float]:
+    """`cpu_s` of a server and of each process that it has started, such as a node's busy reporter."""
+    found = {pid: cpu_s(pid)}
+    for descendant in with_descendants(pid)[1:]:
+        with suppress(OSError):  # it has just ended
+            found[descendant] = cpu_s(descendant)
+    return found
+
+
 def rss_mib(pid: int) -> float:
     """The resident memory of a process."""
     return _status_mib(pid, "VmRSS")
@@ -82,20 +94,24 @@ def _machine_cpu() -> MachineCpu:
 class Meter:
     """Measures the CPU time of servers, of the load generator and of all other processes, from its creation on.
 
-    The load generator must run as a child process, and must have exited before `read` is called.
+    A server includes its child processes. The load generator must run as a child of this process, and must have
+    exited before `read` is called.
     """
 
     def __init__(self, server_pids: Sequence[int]) -> None:
         self._server_pids = list(server_pids)
         self._started = time.monotonic()
-        self._servers_s = [cpu_s(pid) for pid in self._server_pids]
+        self._servers_s = [_family_cpu_s(pid) for pid in self._server_pids]
         self._machine = _machine_cpu()
         self._times = os.times()
 
     def read(self) -> Usage:
         """The usage so far."""
         seconds = time.monotonic() - self._started
-        each_s = [cpu_s(pid) - before for pid, before in zip(self._server_pids, self._servers_s, strict=True)]
+        each_s = [
+            sum(used_s - before.get(pid, 0.0) for pid, used_s in _family_cpu_s(server).items())
+            for server, before in zip(self._server_pids, self._servers_s, strict=True)
+        ]
         machine, now, before = _machine_cpu(), os.times(), self._times
         busy_s = machine.busy_s - self._machine.busy_s
         own_s = now.user + now.system - before.user - before.system

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvcluster import lifecycle
+from tests.support.process_tree import children
 from tests.support.programs.stalling_node import DONE_FILE, PROGRAM
 from tests.support.steady import PATIENCE_S, STEADY, wait_for
 
@@ -55,6 +56,6 @@ def test_busy_nodes_keep_their_leader_until_it_is_frozen(cluster):
     os.kill(pid, signal.SIGSTOP)  # the node alone, not its reporter
     wait_for(lambda: total(cluster, followers[0], "kv_raft_term") > term, within_s=20.0)
 
-    (reporter,) = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+    (reporter,) = children(pid)
     os.kill(pid, signal.SIGKILL)
     wait_for(lambda: has_ended(reporter))

@@ -17,6 +17,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Protocol
 
+from tests.support.process_tree import children
+
 PATIENCE_S = 60.0
 
 _TOOLS: Final = ("unshare", "nsenter", "setpriv", "ip", "mount")
@@ -113,8 +115,7 @@ class Host:
             self._init = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log)
         assert self._init.stdout is not None
         assert self._init.stdout.readline() == b"up\n"
-        unshared = self._init.pid
-        self.pid = int(Path(f"/proc/{unshared}/task/{unshared}/children").read_text())
+        (self.pid,) = children(self._init.pid)
         self._network.connect(self)
 
     def power_off(self) -> None:

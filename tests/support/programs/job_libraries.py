@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.support.commands import ROOT
+from tests.support.process_tree import children
 from tests.support.programs.extras import MissingProgram, install_extra
 
 APPS = Path(__file__).with_name("job_apps")
@@ -130,8 +131,7 @@ def _kill(process):
     for pid in pids:
         with suppress(OSError):
             os.kill(pid, signal.SIGSTOP)
-            for children in Path(f"/proc/{pid}/task").glob("*/children"):
-                pids += map(int, children.read_text().split())
+            pids += children(pid)
     for pid in [*pids, -process.pid]:
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)

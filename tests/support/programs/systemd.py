@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.support.commands import without_settings
+from tests.support.process_tree import children
 
 PATIENCE_S = 60.0
 
@@ -86,10 +87,7 @@ class Machine:
             self._init_process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         deadline = time.monotonic() + PATIENCE_S
         while time.monotonic() < deadline and self._init_process.poll() is None:
-            children = (
-                Path(f"/proc/{self._init_process.pid}/task/{self._init_process.pid}/children").read_text().split()
-            )
-            self.pid = int(children[0]) if children else 0
+            self.pid = next(iter(children(self._init_process.pid)), 0)
             if self.pid and self.run("systemctl is-system-running", code=None).strip() in ("running", "degraded"):
                 return ""
             time.sleep(0.2)
