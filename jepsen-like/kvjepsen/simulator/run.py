@@ -196,6 +196,8 @@ class Run:
                 self._ending_on_double_vote(),
             ):
                 self._execute_plan()
+                if any(fault.kind == LONG_TURN for fault in self.schedule.faults):
+                    check_long_turns(self.cluster, self._voters())  # last, because it leaves a node failed
         except EndedEarly as error:
             self._trace_line(f"the run ends: {error}")
             counts["cut_short"] = 1
@@ -251,8 +253,6 @@ class Run:
         index, digest = max(cluster.digests().values())
         if (machine.applied_index, machine.digest) != (index, digest):
             raise NotRecovered(f"the nodes hold digest {digest:x} at {index}, the log gives {machine.digest:x}")
-        if any(fault.kind == LONG_TURN for fault in self.schedule.faults):
-            check_long_turns(cluster, self._voters())
 
     def _voters(self) -> tuple[str, ...]:
         """Return the voters according to the leader, because a removed node may still list itself."""
