@@ -45,17 +45,17 @@ TEST_FILE_BY_PAGE = {
         (f"docs/{page}.md", "sh"): "tests/e2e/manual/test_production_pages.py"
         for page in (
             "start/production",
-            "operations/members",
             "operations/backups",
-            "runbooks/lost-directory",
             "runbooks/node-down",
-            "runbooks/lost-disk",
             "runbooks/disk-full",
             "runbooks/store-full",
-            "runbooks/majority-lost",
             "runbooks/restore",
             "runbooks/expired-certificates",
         )
+    },
+    **{
+        (f"docs/{page}.md", "sh"): "tests/e2e/manual/test_replaced_hosts.py"
+        for page in ("operations/members", "runbooks/lost-directory", "runbooks/lost-disk", "runbooks/majority-lost")
     },
     ("docs/operations/hosts.md", "sh"): "tests/e2e/operations/test_apply.py",
     ("docs/operations/upgrades.md", "sh"): "tests/e2e/operations/test_apply.py",

@@ -73,7 +73,11 @@ def _seeds(number: int, commit: str) -> Stage:
 _UNIT: Final = ("tests/unit", "tests/property", "tests/docs")
 _SERVER_MUTANTS: Final = "tests/e2e/harness/test_server_mutants.py"
 _ODDS: Final = "tests/e2e/harness/test_odds.py"
-_HOSTS: Final = {"runbooks": "tests/e2e/manual/test_production_pages.py", "apply": "tests/e2e/operations/test_apply.py"}
+_HOSTS: Final = {
+    "runbooks": "tests/e2e/manual/test_production_pages.py",
+    "replaced": "tests/e2e/manual/test_replaced_hosts.py",
+    "apply": "tests/e2e/operations/test_apply.py",
+}
 _OWN_LONG_STAGE: Final = ("store", "redis", "etcd", "fleet", "operations", "manual")
 
 

@@ -1,28 +1,27 @@
 """The production guide and the runbooks work on empty Debian hosts with systemd and sshd, watched by Prometheus.
 
-For each kind of change, `kv cluster apply` is killed at each step that it shows, and repeated.
+Each step starts from the cluster that the one before it leaves, because installing one takes minutes. For each kind of
+change, `kv cluster apply` is killed at each step that it shows, and repeated.
 """
 
-import json
 import re
-import time
 from pathlib import Path
 
 import pytest
 
-from tests.alerts.rules import load_rules
-from tests.support.pages import blocks
 from tests.support.programs.empty_hosts import APPLY, Site, site
+from tests.support.programs.production_site import (
+    DOCTOR_COMMAND,
+    SET_UP,
+    SETTING,
+    SHOP_PROFILE_VARIABLE,
+    commands,
+    run_and_wait_until_healthy,
+    set_up,
+    stop,
+    wait_until_healthy,
+)
 from tests.support.steady import wait_for
-
-
-def commands(page: str) -> list[str]:
-    return [block.text for block in blocks(f"docs/{page}.md")]
-
-
-SET_UP, WATCH, APPLICATION, SETTING = commands("start/production")
-DOCTOR_COMMAND = "kv doctor --production"
-SHOP_PROFILE_VARIABLE = "KV_CONFIG=shop-credentials/client.toml"
 
 
 def test_production_setup_takes_five_plain_commands() -> None:
@@ -30,66 +29,8 @@ def test_production_setup_takes_five_plain_commands() -> None:
     assert not set(SET_UP) & set(";&|<>(")
 
 
-def prometheus(hosts: Site, path: str) -> dict:
-    (printed,) = hosts.type(f"curl -s 'http://127.0.0.1:9090/api/v1/{path}'", code=None)
-    return json.loads(printed)["data"] if printed.startswith("{") else {}
-
-
-def scraped_hosts(hosts: Site) -> set[str]:
-    """The hosts whose metrics Prometheus has read."""
-    time.sleep(0.5)  # each poll starts processes
-    targets = prometheus(hosts, "targets").get("activeTargets", [])
-    return {target["labels"]["instance"].partition(":")[0] for target in targets if target["health"] == "up"}
-
-
 def certificate_of(hosts: Site, name: str) -> str:
     return hosts.type(f"""python -c "import ssl; print(ssl.get_server_certificate(('{name}', 8480)))" """)[0]
-
-
-def wait_until_healthy(hosts: Site) -> None:
-    def healthy() -> bool:
-        (report,) = hosts.type(DOCTOR_COMMAND, code=None)
-        return "3 of 3 voters reachable" in report and report.splitlines()[-1].startswith("fine")
-
-    wait_for(healthy)
-
-
-def run_and_wait_until_healthy(hosts: Site, block: str) -> list[str]:
-    """Run a code block that ends with `kv doctor`, and repeat that command until the cluster is healthy."""
-    assert block.endswith(f"{DOCTOR_COMMAND}\n")
-    run = hosts.type_with_interruptions if APPLY in block else hosts.type
-    printed = run(block.removesuffix(f"{DOCTOR_COMMAND}\n"))
-    wait_until_healthy(hosts)
-    return printed
-
-
-def stop(hosts: Site, *names: str) -> None:
-    for name in names:
-        hosts.hosts[name].shell(f"systemctl stop kvstore@{name}")
-
-
-def set_up(hosts: Site) -> None:
-    # A runbook fills the disk of kv2.
-    hosts.hosts["kv2"].shell("mkdir -p /var/lib/kvstore; mount -t tmpfs -o size=4g,mode=755 tmpfs /var/lib/kvstore")
-    kv1 = hosts.hosts["kv1"]
-    assert run_and_wait_until_healthy(hosts, SET_UP)[-1].endswith("ready: kv1, kv2, kv3\n")
-    hosts.type(WATCH)
-    assert kv1.shell("getent hosts kv1").split() == ["127.0.1.1", "kv1"]
-    assert kv1.shell(f"stat -c %U /proc/{hosts.node_pid('kv1')}") == "kvstore\n"
-    assert kv1.shell("systemctl is-enabled kvstore@kv1") == "enabled\n"
-    wait_for(lambda: ".kvsnap\n" in kv1.shell("ls /var/backups/kvstore"))
-    for path in ("v1/kv/a", "metrics"):
-        anonymous = f"curl -s -o /dev/null -w '%{{http_code}}' --cacert kv-production/ca/ca.pem https://kv2:8480/{path}"
-        assert hosts.type(anonymous) == ["401"]
-
-    assert hosts.type(APPLICATION)[2] == "locked\n"
-    hosts.type(f"{SHOP_PROFILE_VARIABLE} kv put other/color red", code=6)
-    search = "grep -l other/color /var/log/kvstore/*/audit.log || true"
-    wait_for(lambda: any(hosts.hosts[name].shell(search) for name in ("kv1", "kv2", "kv3")))
-    wait_for(lambda: scraped_hosts(hosts) == {"kv1", "kv2", "kv3"})
-    assert sum(len(group["rules"]) for group in prometheus(hosts, "rules")["groups"]) == len(load_rules())
-    led = 'query?query=sum(kv_raft_has_leader%7Bjob="kvstore"%7D)'  # as the rules select it
-    wait_for(lambda: [row["value"][1] for row in prometheus(hosts, led)["result"]] == ["3"])
 
 
 def change_setting(hosts: Site) -> None:
@@ -141,36 +82,6 @@ def free_store_space(hosts: Site) -> None:
     assert sorted(re.findall(r"restart kvstore@(\w+)", hosts.type(raise_bound)[-1])) == ["kv1", "kv2", "kv3"]
 
 
-def add_and_remove_member(hosts: Site) -> None:
-    add, remove = commands("operations/members")
-    process = hosts.node_pid("kv1")
-    wrong_host = "scp kv-production/kv1.pyz kv4:; ssh kv4 'sudo python3 kv1.pyz; rm kv1.pyz'"
-    change, rest = add.split("\n", 1)
-    assert "but this host is kv4" in hosts.run(f"{change}; {wrong_host}")
-    hosts.type_with_interruptions(rest)
-    wait_for(lambda: "4 of 4 voters reachable" in hosts.run(DOCTOR_COMMAND, code=None))
-    hosts.type_with_interruptions(remove)
-    wait_until_healthy(hosts)
-    assert hosts.node_pid("kv1") == process
-    assert (
-        hosts.hosts["kv4"].shell("test ! -e /opt/kvstore; find /etc/kvstore /var/lib/kvstore -name kv4")
-        == "/var/lib/kvstore/kv4\n"
-    )
-
-
-def rebuild_directory(hosts: Site) -> None:
-    adopt, replace_ca = commands("runbooks/lost-directory")
-    process = hosts.node_pid("kv1")
-    hosts.run("mv kv-production lost")
-    hosts.type(adopt)
-    assert hosts.run(f"{SHOP_PROFILE_VARIABLE} kv get shop/color") == "red"
-    hosts.run("cp kv-production/ca/ca.pem shop-credentials/")
-    run_and_wait_until_healthy(hosts, replace_ca)
-    assert hosts.run(f"{SHOP_PROFILE_VARIABLE} kv get shop/color") == "red"
-    hosts.run("! KV_CONFIG=lost/admin.toml kv get shop/color --cacert kv-production/ca/ca.pem")
-    assert hosts.node_pid("kv1") == process
-
-
 def restore_backup(hosts: Site) -> None:
     hosts.type(commands("operations/backups")[0])
     hosts.type("kv delete --prefix shop/")
@@ -193,68 +104,16 @@ def bring_majority_back(hosts: Site) -> None:
     wait_until_healthy(hosts)
 
 
-def replace_disk_and_host(hosts: Site) -> None:
-    same_host, other_host = commands("runbooks/lost-disk")
-    stop(hosts, "kv2")
-    hosts.hosts["kv2"].shell("rm -r /var/lib/kvstore/kv2")
-    wait_for(lambda: "2 of 3 voters reachable" in hosts.type(DOCTOR_COMMAND, code=None)[0])
-    assert "its data is missing" in hosts.run(APPLY, code=4)
-    run_and_wait_until_healthy(hosts, same_host)
-    hosts.hosts["kv2"].destroy()
-    hosts.type("kv --timeout 60 put shop/size large")
-    run_and_wait_until_healthy(hosts, other_host)
-    assert hosts.type("kv get shop/size --level one --endpoints https://kv4:8480") == ["large"]
-    wait_for(lambda: scraped_hosts(hosts) == {"kv1", "kv3", "kv4"})
-
-
-def replace_majority(hosts: Site) -> None:
-    hosts.hosts["kv3"].shell("systemctl stop kvstore@kv3 test-sshd")
-    stop(hosts, "kv4")
-    run_and_wait_until_healthy(hosts, commands("runbooks/majority-lost")[1])
-    assert hosts.type(f"{SHOP_PROFILE_VARIABLE} kv get shop/size") == ["large"]
-    assert "kv_raft_has_leader 1" in hosts.get("kv4", "metrics")
-    hosts.hosts["kv3"].shell("systemctl start kvstore@kv3")  # the lost host is back
-    wait_for(lambda: "fenced" in hosts.hosts["kv3"].shell("systemctl status kvstore@kv3 --lines=0"))
-    stop(hosts, "kv3")
-    for name in ("kv1", "kv4", "kv5"):
-        assert (
-            hosts.hosts[name].shell("find ~ops /tmp /var/tmp /var/lib/kvstore -name '*.pyz' -o -name 'backup.kvsnap'")
-            == ""
-        )
-
-
-def renew_expired_certificates(hosts: Site) -> None:
-    earlier = "a._now = lambda now=a._now: now() - datetime.timedelta(days=1, seconds=-45)"
-    renew = "Directory.open(pathlib.Path('kv-production')).write(renew_days=1)"
-    imports = "import datetime, pathlib, kvstore.tls.authority as a; from kvcluster.production.directory import *"
-    hosts.run(f'python -c "{imports}; {earlier}; {renew}"; {APPLY}')
-    wait_for(lambda: "expired" in hosts.run("sleep 5; kv get shop/size", code=None), 120)
-    hosts.hosts["kv4"].shell("! systemctl restart kvstore@kv4")
-    run_and_wait_until_healthy(hosts, *commands("runbooks/expired-certificates"))
-
-
-# Each step starts from the cluster that the one before it leaves: installing a cluster takes minutes.
-LOSSLESS_STEPS = (
-    change_setting,
-    renew_certificates,
-    restart_node,
-    free_disk_space,
-    free_store_space,
-    add_and_remove_member,
-    bring_majority_back,
-    replace_disk_and_host,
-    rebuild_directory,
-)
-
-
 @pytest.mark.long
 @pytest.mark.root
-def test_a_cluster_is_set_up_and_taken_through_every_runbook(tmp_path: Path) -> None:
-    with site(tmp_path, ["kv1", "kv2", "kv3", "kv4", "kv5"]) as hosts:
+def test_runbooks_that_keep_the_hosts(tmp_path: Path) -> None:
+    with site(tmp_path, ["kv1", "kv2", "kv3"]) as hosts:
         set_up(hosts)
         restore_backup(hosts)
         with hosts.writer():
-            for step in LOSSLESS_STEPS:
-                step(hosts)
-        replace_majority(hosts)
-        renew_expired_certificates(hosts)
+            change_setting(hosts)
+            renew_certificates(hosts)
+            restart_node(hosts)
+            free_disk_space(hosts)
+            free_store_space(hosts)
+            bring_majority_back(hosts)

@@ -1,0 +1,101 @@
+"""The runbooks that add, remove and replace hosts work. The method is that of `test_production_pages.py`."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.programs.empty_hosts import APPLY, Site, site
+from tests.support.programs.production_site import (
+    DOCTOR_COMMAND,
+    SHOP_PROFILE_VARIABLE,
+    commands,
+    run_and_wait_until_healthy,
+    scraped_hosts,
+    set_up,
+    stop,
+    wait_until_healthy,
+)
+from tests.support.steady import wait_for
+
+
+def add_and_remove_member(hosts: Site) -> None:
+    add, remove = commands("operations/members")
+    process = hosts.node_pid("kv1")
+    wrong_host = "scp kv-production/kv1.pyz kv4:; ssh kv4 'sudo python3 kv1.pyz; rm kv1.pyz'"
+    change, rest = add.split("\n", 1)
+    assert "but this host is kv4" in hosts.run(f"{change}; {wrong_host}")
+    hosts.type_with_interruptions(rest)
+    wait_for(lambda: "4 of 4 voters reachable" in hosts.run(DOCTOR_COMMAND, code=None))
+    hosts.type_with_interruptions(remove)
+    wait_until_healthy(hosts)
+    assert hosts.node_pid("kv1") == process
+    assert (
+        hosts.hosts["kv4"].shell("test ! -e /opt/kvstore; find /etc/kvstore /var/lib/kvstore -name kv4")
+        == "/var/lib/kvstore/kv4\n"
+    )
+
+
+def replace_disk_and_host(hosts: Site) -> None:
+    same_host, other_host = commands("runbooks/lost-disk")
+    stop(hosts, "kv2")
+    hosts.hosts["kv2"].shell("rm -r /var/lib/kvstore/kv2")
+    wait_for(lambda: "2 of 3 voters reachable" in hosts.type(DOCTOR_COMMAND, code=None)[0])
+    assert "its data is missing" in hosts.run(APPLY, code=4)
+    run_and_wait_until_healthy(hosts, same_host)
+    hosts.hosts["kv2"].destroy()
+    hosts.type("kv --timeout 60 put shop/size large")
+    run_and_wait_until_healthy(hosts, other_host)
+    assert hosts.type("kv get shop/size --level one --endpoints https://kv4:8480") == ["large"]
+    wait_for(lambda: scraped_hosts(hosts) == {"kv1", "kv3", "kv4"})
+
+
+def rebuild_directory(hosts: Site) -> None:
+    adopt, replace_ca = commands("runbooks/lost-directory")
+    process = hosts.node_pid("kv1")
+    hosts.run("mv kv-production lost")
+    hosts.type(adopt)
+    assert hosts.run(f"{SHOP_PROFILE_VARIABLE} kv get shop/color") == "red"
+    hosts.run("cp kv-production/ca/ca.pem shop-credentials/")
+    run_and_wait_until_healthy(hosts, replace_ca)
+    assert hosts.run(f"{SHOP_PROFILE_VARIABLE} kv get shop/color") == "red"
+    hosts.run("! KV_CONFIG=lost/admin.toml kv get shop/color --cacert kv-production/ca/ca.pem")
+    assert hosts.node_pid("kv1") == process
+
+
+def replace_majority(hosts: Site) -> None:
+    hosts.hosts["kv3"].shell("systemctl stop kvstore@kv3 test-sshd")
+    stop(hosts, "kv4")
+    run_and_wait_until_healthy(hosts, commands("runbooks/majority-lost")[1])
+    assert hosts.type(f"{SHOP_PROFILE_VARIABLE} kv get shop/size") == ["large"]
+    assert "kv_raft_has_leader 1" in hosts.get("kv4", "metrics")
+    hosts.hosts["kv3"].shell("systemctl start kvstore@kv3")  # the lost host is back
+    wait_for(lambda: "fenced" in hosts.hosts["kv3"].shell("systemctl status kvstore@kv3 --lines=0"))
+    stop(hosts, "kv3")
+    for name in ("kv1", "kv4", "kv5"):
+        assert (
+            hosts.hosts[name].shell("find ~ops /tmp /var/tmp /var/lib/kvstore -name '*.pyz' -o -name 'backup.kvsnap'")
+            == ""
+        )
+
+
+def renew_expired_certificates(hosts: Site) -> None:
+    earlier = "a._now = lambda now=a._now: now() - datetime.timedelta(days=1, seconds=-45)"
+    renew = "Directory.open(pathlib.Path('kv-production')).write(renew_days=1)"
+    imports = "import datetime, pathlib, kvstore.tls.authority as a; from kvcluster.production.directory import *"
+    hosts.run(f'python -c "{imports}; {earlier}; {renew}"; {APPLY}')
+    wait_for(lambda: "expired" in hosts.run("sleep 5; kv get shop/size", code=None), 120)
+    hosts.hosts["kv4"].shell("! systemctl restart kvstore@kv4")
+    run_and_wait_until_healthy(hosts, *commands("runbooks/expired-certificates"))
+
+
+@pytest.mark.long
+@pytest.mark.root
+def test_runbooks_that_replace_hosts(tmp_path: Path) -> None:
+    with site(tmp_path, ["kv1", "kv2", "kv3", "kv4", "kv5"]) as hosts:
+        set_up(hosts)
+        with hosts.writer():
+            add_and_remove_member(hosts)
+            replace_disk_and_host(hosts)
+            rebuild_directory(hosts)
+        replace_majority(hosts)
+        renew_expired_certificates(hosts)
