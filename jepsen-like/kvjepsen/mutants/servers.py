@@ -269,7 +269,7 @@ def long_work_not_sliced() -> Iterator[None]:
     """Long tasks delay heartbeats: they neither yield nor are reported, and events are encoded once per watcher."""
     with (
         mock.patch.object(Budget, "admits", return_value=True),
-        mock.patch.object(BusyReporter, "start", return_value=None),
+        mock.patch.object(BusyReporter, "tick", return_value=None),
         mock.patch.object(Event, "encoded", lambda event, encode: encode(event)),
     ):
         yield
