@@ -17,6 +17,7 @@ from kvjepsen.odds.protocols import SENDERS
 from kvjepsen.odds.results import Results
 from kvjepsen.odds.trials import run_trials
 from kvjepsen.programs.mutant_server import ENV_VARIABLE, PROGRAM
+from tests.support.steady import wait_for
 
 MARKER_VARIABLE = "KVJEPSEN_ODDS_TEST"
 
@@ -44,6 +45,12 @@ def leftover_processes() -> list[str]:
     return found
 
 
+def assert_no_process_is_left() -> None:
+    """Nodes and proxies must be gone already. The busy reporter of a killed node ends by itself, a moment later."""
+    assert [command for command in leftover_processes() if "busy_reporter_child" not in command] == []
+    wait_for(lambda: not leftover_processes())
+
+
 def run_odds(*arguments: str) -> Result:
     """Run `kv chaos odds` in this process."""
     return CliRunner().invoke(cli, ["chaos", "odds", *arguments], standalone_mode=False)
@@ -62,7 +69,7 @@ def test_all_subsets_of_two_nodes_are_tested_across_a_resumed_run(
     first = run_odds(*arguments, "--budget", "4", "--jobs", "1")
     assert (first.exception, first.return_value) == (None, 5)
     assert "not reached, not counted: n2/" in first.stderr
-    assert leftover_processes() == []
+    assert_no_process_is_left()
     before = (tmp_path / "trials.jsonl").read_text().splitlines()
     assert_confirmed(run_odds(*arguments, "--budget", "300", "-o", "json"), tmp_path, "2")
     after = (tmp_path / "trials.jsonl").read_text().splitlines()
@@ -106,7 +113,7 @@ def test_interrupted_run_leaves_no_process(budget_s: int, monkeypatch: pytest.Mo
     done = run_odds("--nodes", "3", "--exhaustive", "--budget", str(budget_s), "-o", "json")
     assert (done.exception, done.return_value) == (None, 5)
     assert json.loads(done.stdout)["unreached"]
-    assert leftover_processes() == []
+    assert_no_process_is_left()
 
 
 @pytest.mark.long
@@ -121,7 +128,7 @@ def test_random_failures_over_time_confirm_the_formulas(tmp_path: Path, monkeypa
     assert found["failures"] > 0
     assert all(each["up"] > 0 and each["served_while_down"] == 0 for each in found["levels"].values())
     assert found["levels"]["all"]["down"] > 0
-    assert leftover_processes() == []
+    assert_no_process_is_left()
 
 
 @pytest.mark.parametrize(
