@@ -78,14 +78,14 @@ _HOSTS: Final = {
     "replaced": "tests/e2e/manual/test_replaced_hosts.py",
     "apply": "tests/e2e/operations/test_apply.py",
 }
-_AUTOSCALING: Final = ("tests/e2e/fleet/test_scaling.py", "tests/e2e/fleet/test_tutorial.py")
+_SLOWEST_SERVICES: Final = ("tests/e2e/fleet/test_scaling.py", "tests/e2e/fleet/test_tutorial.py")
 _OWN_LONG_STAGE: Final = ("store", "redis", "etcd", "fleet", "operations", "manual")
 
 
 def all_stages(commit: str) -> list[Stage]:
     """Every stage: first those that belong in every change, from quick to slow, then the long ones."""
     other_e2e = (f"--ignore=tests/e2e/{folder}" for folder in (*_OWN_LONG_STAGE, "harness"))
-    without_slowest = [f"--ignore={path}" for path in (*_HOSTS.values(), *_AUTOSCALING)]
+    without_slowest = [f"--ignore={path}" for path in (*_HOSTS.values(), *_SLOWEST_SERVICES)]
     return [
         Stage("lint", _program("ruff", "check", ".")),
         Stage("format", _program("ruff", "format", "--check", ".")),
@@ -100,7 +100,7 @@ def all_stages(commit: str) -> list[Stage]:
         _long_tests("sim", "tests/sim", processes=2),
         _long_tests("integration", "tests/integration", "jepsen-like/regressions", "tests/e2e", *other_e2e),
         *(_long_tests(folder, f"tests/e2e/{folder}", *without_slowest) for folder in _OWN_LONG_STAGE),
-        _long_tests("autoscaling", *_AUTOSCALING),
+        _long_tests("services", *_SLOWEST_SERVICES),
         *(_long_tests(f"hosts-{name}", path, processes=0) for name, path in _HOSTS.items()),
         _long_tests("harness", "tests/e2e/harness", f"--ignore={_SERVER_MUTANTS}", f"--ignore={_ODDS}"),
         _long_tests("mutants", _SERVER_MUTANTS),
