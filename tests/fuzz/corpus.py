@@ -6,6 +6,8 @@ from functools import cache
 from typing import Any
 from unittest import mock
 
+import msgspec
+
 from kvstore.errors import KvError, LocalError
 from kvstore.model.primitives import Level
 from kvstore.testing import SimCluster
@@ -25,7 +27,7 @@ def recorded_messages() -> tuple[Message, ...]:
     def recording_encode(message: Message) -> bytes:
         of_type = kept.setdefault(type(message), [])
         if len(of_type) < PER_TYPE_MAX:
-            of_type.append(message)
+            of_type.append(framing.decode_message(msgspec.msgpack.encode(message)))  # typed operations become arrays
         return encode(message)
 
     with mock.patch.object(framing, "encode_message", recording_encode):
