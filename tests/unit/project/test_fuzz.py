@@ -13,6 +13,7 @@ from kvstore.transport import framing
 from kvstore.transport import messages as m
 from tests.fuzz import http2, requests
 from tests.fuzz.campaign import failures
+from tests.fuzz.corpus import recorded_messages
 from tests.fuzz.frames import (
     BAD,
     CLOSE_REASONS,
@@ -53,6 +54,13 @@ def test_conversations_are_deterministic_and_cover_every_ending() -> None:
     assert {ends for ends, _, _ in made} >= {BAD, TRUNCATED, REFUSED, CLOSED}
     assert all(ends in CLOSE_REASONS for ends, _, _ in made)
     assert sum(count for _, count, _ in made) > 5 * len(made)
+
+
+def test_every_message_of_a_real_cluster_can_be_damaged() -> None:
+    recorded = recorded_messages()
+    assert any(isinstance(message, m.Call) and message.method == "intents" for message in recorded)
+    for message in recorded:
+        assert ConversationGenerator((message,), TARGET).conversation(random.Random(0)).data
 
 
 def test_no_generated_message_can_change_a_nodes_state() -> None:
