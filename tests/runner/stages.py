@@ -62,6 +62,20 @@ def _fuzzing(name: str, *options: str) -> Stage:
     return Stage(name, _module("tests.fuzz", "--out", f"{SCRATCH}/fuzz", *options), long=True)
 
 
+_FUZZ_OPTIONS: Final = {
+    "peer": "--frames",
+    "http": "--requests",
+    "api": "--api-requests",
+    "redis": "--commands",
+    "etcd": "--calls",
+}
+
+
+def _fuzzing_only(target: str) -> Stage:
+    """The default amount of input for `target`, and none for the others."""
+    return _fuzzing(f"fuzz-{target}", *(f"{option}=0" for other, option in _FUZZ_OPTIONS.items() if other != target))
+
+
 def _seeds(number: int, commit: str) -> Stage:
     """A range of simulator seeds that depends on the commit, so that repeating a failed stage repeats its failure."""
     first = int.from_bytes(hashlib.sha256(commit.encode()).digest()[:5]) + (number - 1) * SEEDS_PER_STAGE
@@ -107,7 +121,7 @@ def all_stages(commit: str) -> list[Stage]:
         _long_tests("odds", _ODDS),
         _long_tests("browser", "tests/browser", processes=0),
         _long_tests("bench", "tests/bench", processes=2, marks=""),
-        _fuzzing("fuzz-plain"),
+        *(_fuzzing_only(target) for target in _FUZZ_OPTIONS),
         _fuzzing("fuzz-tls", "--tls", "--frames=20000", "--requests=5000", "--api-requests=0", "--commands=5000",
                  "--calls=100000"),
         Stage("audit", _module("tests.tools.lock_audit"), long=True, skip_status=3, downloads=True),

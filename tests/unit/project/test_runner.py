@@ -45,8 +45,9 @@ def test_each_commit_has_ten_thousand_seeds_of_its_own():
 
 
 def test_stages_are_selected_by_name_or_prefix_in_their_usual_order():
-    chosen = select(all_stages("abc"), ["seeds-1", "fuzz", "unit"])
-    assert [stage.name for stage in chosen] == ["unit", "fuzz-plain", "fuzz-tls", "seeds-1"]
+    chosen = select(all_stages("abc"), ["seeds-1", "long-hosts", "unit"])
+    hosts = ["long-hosts-runbooks", "long-hosts-replaced", "long-hosts-apply"]
+    assert [stage.name for stage in chosen] == ["unit", *hosts, "seeds-1"]
     with pytest.raises(KeyError, match="uni"):
         select(all_stages("abc"), ["uni"])
 
