@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Final
 
 from kvcluster.supervisor import PROGRAM
+from kvfleet.process.shim import descendants
 from tests.bench.support import markdown, nodes
 from tests.bench.support.processes import Meter
-from tests.support.process_tree import with_descendants
 
 NODES: Final = 3
 SETTLE_S: Final = 3.0
@@ -41,7 +41,7 @@ def main() -> None:
             for side, kv in enumerate(programs.values())
         ]
         time.sleep(SETTLE_S)
-        families = [[pid for node in nodes.pids(cluster) for pid in with_descendants(node)] for cluster in clusters]
+        families = [[pid for node in nodes.pids(cluster) for pid in descendants(node)] for cluster in clusters]
         meters = [Meter(nodes.pids(cluster)) for cluster in clusters]
         time.sleep(options.seconds)
         for name, pids, meter in zip(programs, families, meters, strict=True):

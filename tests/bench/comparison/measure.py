@@ -4,13 +4,13 @@ import time
 from datetime import UTC, datetime
 from typing import Final
 
+from kvfleet.process.shim import descendants
 from tests.bench.clusters import RunningCluster
 from tests.bench.comparison import failover
 from tests.bench.comparison.rows import Row
 from tests.bench.support.processes import CORES, Meter, NotAvailable, rss_mib
 from tests.bench.support.workloads import FAILOVER, IDLE, WORKLOADS, Workload
 from tests.bench.systems import Driver
-from tests.support.process_tree import with_descendants
 
 _IDLE_S: Final = 2.0
 _SATURATED_SHARE: Final = 0.9
@@ -79,7 +79,7 @@ def idle_usage(start_number: int, system: str, cluster: RunningCluster) -> Row:
 
 def resident_mib(cluster: RunningCluster) -> list[float]:
     """The resident memory of each node, with the processes that it has started."""
-    return [round(sum(map(rss_mib, with_descendants(pid))), 1) for pid in cluster.pids]
+    return [round(sum(map(rss_mib, descendants(pid))), 1) for pid in cluster.pids]
 
 
 def _new_row(round_number: int, system: str, workload: str) -> Row:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from tests.support.process_tree import with_descendants
+from kvfleet.process.shim import descendants
 
 T = TypeVar("T")
 
@@ -63,7 +63,7 @@ def cpu_s(pid: int) -> float:
 def _family_cpu_s(pid: int) -> dict[int, float]:
     """`cpu_s` of a server and of each process that it has started, such as a node's busy reporter."""
     found = {pid: cpu_s(pid)}
-    for descendant in with_descendants(pid)[1:]:
+    for descendant in descendants(pid)[1:]:
         with suppress(OSError):  # it has just ended
             found[descendant] = cpu_s(descendant)
     return found

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvcluster import lifecycle
-from tests.support.process_tree import children
+from kvfleet.process.shim import children
 from tests.support.programs.stalling_node import DONE_FILE, PROGRAM
 from tests.support.steady import PATIENCE_S, STEADY, wait_for
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Protocol
 
-from tests.support.process_tree import children
+from kvfleet.process.shim import children
 
 PATIENCE_S = 60.0
 

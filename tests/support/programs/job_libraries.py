@@ -8,8 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from kvfleet.process.shim import children
 from tests.support.commands import ROOT
-from tests.support.process_tree import children
 from tests.support.programs.extras import MissingProgram, install_extra
 
 APPS = Path(__file__).with_name("job_apps")

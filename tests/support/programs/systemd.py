@@ -10,8 +10,8 @@ import time
 from pathlib import Path
 from typing import Final
 
+from kvfleet.process.shim import children
 from tests.support.commands import without_settings
-from tests.support.process_tree import children
 
 PATIENCE_S = 60.0
 
