@@ -10,7 +10,7 @@ from tests.support.commands import ROOT
 RELEASE_0_1 = "f48df7f"
 """0.1.0, in which sessions and idempotency keys were shared by all users: level 3."""
 RELEASE_0_2 = "6e77323"
-"""0.2.0, which has no streams: level 5."""
+"""The commit of version 0.2.0, which has feature level 5 and no streams."""
 RELEASE_0_6 = "d8b525a9"
 """0.6.0, which has no collections: level 6."""
 RELEASE_0_10 = "e9e411e"

@@ -61,7 +61,7 @@ def cpu_s(pid: int) -> float:
 
 
 def _family_cpu_s(pid: int) -> dict[int, float]:
-    """`cpu_s` of a server and of each process that it has started, such as a node's busy reporter."""
+    """The CPU seconds, by pid, of a server and of each process that it has started, such as a busy reporter."""
     found = {pid: cpu_s(pid)}
     for descendant in descendants(pid)[1:]:
         with suppress(OSError):  # it has just ended
