@@ -394,7 +394,9 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
     (
         "The process (`process_` and `python_` as the client library of Prometheus has them)",
         (
-            _histogram_row("kv_event_loop_lag_seconds", "How late the main process runs a timer, sampled every 40 ms."),
+            _histogram_row(
+                "kv_event_loop_lag_seconds", "How late the main process runs a timer, sampled at least every 40 ms."
+            ),
             _gauge_row(
                 "kv_event_loop_lag_recent_max_seconds",
                 "The highest event loop lag of the last five minutes.",
