@@ -2,8 +2,8 @@
 
 import asyncio
 import json
+import lzma
 import math
-import shutil
 from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
@@ -316,7 +316,8 @@ class TestKinds:
         assert [row["verdict"] for row in found.kinds] == ["inconclusive"]
 
     def test_trials_of_an_earlier_version_are_kept_and_named(self, tmp_path: Path) -> None:
-        shutil.copy(Path(__file__).parents[3] / "docs/odds/drawn-kill" / TRIALS_FILE, tmp_path)
+        stored = Path(__file__).parents[2] / "golden/odds/trials-0.1.0.jsonl.xz"
+        (tmp_path / TRIALS_FILE).write_bytes(lzma.decompress(stored.read_bytes()))
         found = evaluate_with_defaults(Results(tmp_path, seed=1, fault="kill", simulated=False).observations, [])
         assert (found.verdict, found.kinds) == ("confirmed", [])
         assert found.notes[0].startswith("1,008 trials of an earlier version sent only plain puts")
