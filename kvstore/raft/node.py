@@ -450,12 +450,17 @@ class RaftNode:
         """Schedule a step after the loop's ready callbacks, so that simultaneous events are batched."""
         if not self._scheduled and not self._stopped:
             self._scheduled = True
-            self._loop.call_soon(self._step)
+            self._loop.call_soon(self._run_scheduled_step)
+
+    def _run_scheduled_step(self) -> None:
+        # Only here, and not in a step of the timer or a message. Such a step would schedule a second one, and during a
+        # backlog each schedules its successor, so that every later turn would apply one more slice.
+        self._scheduled = False
+        self._step()
 
     # -- the step
 
     def _step(self) -> None:
-        self._scheduled = False
         if self._stopped:
             return
         try:

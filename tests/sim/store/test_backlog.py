@@ -119,6 +119,27 @@ def test_waiting_writes_go_to_the_next_leader(cluster):
     assert length(cluster) == 30 * LARGE
 
 
+@pytest.mark.parametrize("via", [0, 1], ids=["leader", "follower"])
+def test_step_of_the_timer_adds_no_slices_to_later_turns(cluster, busy, monkeypatch, via):
+    names = leader_and_followers(cluster)
+    busy.add(names[via])
+    for _ in range(40):
+        start_write(cluster, names[0], b"key", b"value")
+        cluster.run_for(0.01)
+
+    async def entries_applied_in_a_turn(node):
+        busy.clear()
+        for _ in range(5):
+            node.engine._step()  # as the timer does, while a step is scheduled
+            await asyncio.sleep(0)
+        before = node.machine.applied_index
+        await asyncio.sleep(0)
+        return node.machine.applied_index - before
+
+    monkeypatch.setattr(limits, "APPLY_SLICE_ENTRIES_MAX", 1)
+    assert call(cluster, entries_applied_in_a_turn, names[via]) == 1
+
+
 def test_long_turn_of_a_follower_costs_its_clients_no_lease(cluster):
     leader, follower, _ = leader_and_followers(cluster)
     kept, abandoned = (call(cluster, lambda node: new_lease(node, 1_000, timeout_s=2)) for _ in range(2))
