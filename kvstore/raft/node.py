@@ -450,17 +450,14 @@ class RaftNode:
         """Schedule a step after the loop's ready callbacks, so that simultaneous events are batched."""
         if not self._scheduled and not self._stopped:
             self._scheduled = True
-            self._loop.call_soon(self._run_scheduled_step)
-
-    def _run_scheduled_step(self) -> None:
-        # Only here, and not in a step of the timer or a message. Such a step would schedule a second one, and during a
-        # backlog each schedules its successor, so that every later turn would apply one more slice.
-        self._scheduled = False
-        self._step()
+            self._loop.call_soon(self._step, True)
 
     # -- the step
 
-    def _step(self) -> None:
+    def _step(self, was_scheduled: bool = False) -> None:
+        # A timer's step that cleared the flag would schedule a second step, which a backlog repeats in every turn.
+        if was_scheduled:
+            self._scheduled = False
         if self._stopped:
             return
         try:
