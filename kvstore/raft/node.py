@@ -450,7 +450,7 @@ class RaftNode:
         """Schedule a step after the loop's ready callbacks, so that simultaneous events are batched."""
         if not self._scheduled and not self._stopped:
             self._scheduled = True
-            self._loop.call_soon(self._step, True)
+            self._loop.call_soon(lambda: self._step(was_scheduled=True))
 
     # -- the step
 
