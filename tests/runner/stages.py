@@ -72,7 +72,7 @@ _FUZZ_OPTIONS: Final = {
 
 
 def _fuzzing_only(target: str) -> Stage:
-    """The default amount of input for `target`, and none for the others."""
+    """A stage that fuzzes only `target`. It sets the input counts of the other targets to 0."""
     return _fuzzing(f"fuzz-{target}", *(f"{option}=0" for other, option in _FUZZ_OPTIONS.items() if other != target))
 
 

@@ -39,7 +39,7 @@ def wait_until_healthy(hosts: Site) -> None:
 
 
 def run_and_wait_until_healthy(hosts: Site, block: str) -> list[str]:
-    """Run the commands of `block` once, except the last one, `kv doctor`: repeat that until the cluster is healthy."""
+    """Run `block`, which ends with `kv doctor`. That last command is repeated until the cluster is healthy."""
     assert block.endswith(f"{DOCTOR_COMMAND}\n")
     run = hosts.type_with_interruptions if APPLY in block else hosts.type
     printed = run(block.removesuffix(f"{DOCTOR_COMMAND}\n"))
