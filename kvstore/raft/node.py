@@ -112,7 +112,6 @@ class RaftNode:
         self._append_due = False
         self._stalled = False
         self._stall_timer: Any = None
-        self._scheduled = False
         self._timer = StepTimer(context, clock, loop, self._step)
         self._stopped = False
         self._last_role_state: RoleState = (0, 0, None)
@@ -411,7 +410,7 @@ class RaftNode:
             self.busy_reports.receive(name, message, self.leadership)
             return
         self._inbox.append((name, message))
-        if not (more or self._scheduled) or len(self._inbox) >= limits.INBOX_MESSAGES_MAX:
+        if not (more or self._timer.is_step_queued) or len(self._inbox) >= limits.INBOX_MESSAGES_MAX:
             self._step()
         else:
             self._schedule_step()
@@ -448,16 +447,12 @@ class RaftNode:
 
     def _schedule_step(self) -> None:
         """Schedule a step after the loop's ready callbacks, so that simultaneous events are batched."""
-        if not self._scheduled and not self._stopped:
-            self._scheduled = True
-            self._loop.call_soon(lambda: self._step(was_scheduled=True))
+        if not self._stopped:
+            self._timer.queue_step()
 
     # -- the step
 
-    def _step(self, was_scheduled: bool = False) -> None:
-        # A timer's step that cleared the flag would schedule a second step, which a backlog repeats in every turn.
-        if was_scheduled:
-            self._scheduled = False
+    def _step(self) -> None:
         if self._stopped:
             return
         try:

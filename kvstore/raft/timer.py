@@ -1,4 +1,4 @@
-"""The timer that starts a step at the next deadline: a leader's heartbeat, or a follower's election timeout.
+"""Starts Raft steps: after an event, and at the next deadline (a leader's heartbeat, a follower's election timeout).
 
 An event loop that was busy runs its overdue timers before it reads its sockets. A follower could then mistake its own
 stall for a silent leader. So it starts an election only if it has read its sockets since the election deadline (R14).
@@ -14,7 +14,7 @@ from kvstore.util.clock import Clock
 
 
 class StepTimer:
-    """Calls `step` at or after the earliest deadline that was given to `schedule`."""
+    """Calls `step` soon after `queue_step`, and at or after the earliest deadline that was given to `schedule`."""
 
     def __init__(self, context: Context, clock: Clock, loop: Loop, step: Callable[[], None]) -> None:
         self._context = context
@@ -24,6 +24,13 @@ class StepTimer:
         self._timer: Any = None
         self._due_s = 0.0
         self._read_until_s = float("-inf")  # the sockets were polled after this time
+        self.is_step_queued = False
+
+    def queue_step(self) -> None:
+        """Run a step after the loop's ready callbacks, unless one is queued already."""
+        if not self.is_step_queued:
+            self.is_step_queued = True
+            self._loop.call_soon(self._run_queued_step)
 
     def schedule(self, due_s: float) -> None:
         """Make sure that a Raft step runs at the monotonic time `due_s`, or earlier."""
@@ -47,6 +54,11 @@ class StepTimer:
         """
         core = self._context.core
         return core.role != FOLLOWER or core.leader is None or core.election_deadline <= self._read_until_s
+
+    def _run_queued_step(self) -> None:
+        # If other steps cleared the flag too, each could queue one more step, which a backlog repeats in every turn.
+        self.is_step_queued = False
+        self._step()
 
     def _on_timeout(self) -> None:
         self._timer = None
