@@ -378,7 +378,7 @@ class Server:
         for job in jobs:
             job.start()
             self._closers.append(job.close)
-        self._run_until_closed(memory.return_free_memory(self._used_bytes))
+        self._run_until_closed(memory.return_free_memory(lambda: node.estimated_memory_bytes))
         guard = MemoryGuard(node, self._config.memory_bytes_max, self._workers.process_ids if self._workers else list)
         monitoring.publish_memory(self._metrics, guard)
         self._run_until_closed(guard.run())
@@ -391,10 +391,6 @@ class Server:
             self._run_until_closed(self._join())
         if node.engine.waits_for:
             self._run_until_closed(self._log_missing_members())
-
-    def _used_bytes(self) -> int:
-        """An estimate of the memory that the state and the log take."""
-        return self._node.machine.size_bytes + self._node.raft_log.memory_bytes
 
     def _memory_bytes(self) -> int:
         """The memory for one copy of the state. Each worker has its own."""
@@ -410,7 +406,7 @@ class Server:
         sys.setswitchinterval(SWITCH_S)
         garbage.raise_threshold()
         collector = garbage.GarbageCollector(
-            self._memory_bytes(), self._used_bytes, lambda: self._node.failed_write_bytes
+            self._memory_bytes(), lambda: self._node.estimated_memory_bytes, lambda: self._node.failed_write_bytes
         )
         self._run_until_closed(collector.run())
 

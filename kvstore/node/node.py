@@ -509,6 +509,11 @@ class Node(AppliedState):
         return self._calls.incoming_call_count
 
     @property
+    def estimated_memory_bytes(self) -> int:
+        """The memory that the state and the log take, including deleted data that a running snapshot still holds."""
+        return max(self.machine.size_bytes, self.compaction.pinned_state_bytes) + self.raft_log.memory_bytes
+
+    @property
     def journal_bytes(self) -> int:
         """The size in bytes of the journal's segment files that are in use."""
         return len(self._journal.segments) * self._journal.segment_bytes

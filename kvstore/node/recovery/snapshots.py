@@ -70,6 +70,8 @@ class Compaction:
         self._waiting: list[asyncio.Future[None]] = []
         self._abandoned = False
         self._last_snapshot_index = info.index if (info := snapshots.latest()) is not None else 1
+        self.pinned_state_bytes = 0
+        """The size of the state that is being written, or 0. Data that is deleted meanwhile stays in memory."""
         self.taken_total = 0
         self.installed_total = 0
         self.failed_total = 0
@@ -163,6 +165,7 @@ class Compaction:
         writer = self._snapshots.writer(
             machine.applied_index, machine.applied_term, self._configuration_at(machine.applied_index)
         )
+        self.pinned_state_bytes = machine.size_bytes
         try:
             with closing(machine.snapshot()) as frames, self.pacing.running():
                 while batch := self.pacing.next_batch(frames):
@@ -172,6 +175,7 @@ class Compaction:
             info: SnapshotInfo = await self._offload(writer.commit)
             return info
         finally:
+            self.pinned_state_bytes = 0
             writer.abort()
 
     async def take_final_snapshot(self, machine: Machine) -> None:

@@ -90,4 +90,5 @@ def test_memory_and_disk_are_returned_after_deletes_and_compaction(tmp_path):
         while client.delete_keys("blob/").left:
             pass
         client.compact(client.put("last", "1").revision)
-        wait_for(lambda: disk_bytes() < empty_disk + 40 * MIB and memory_bytes() < empty_memory + 80 * MIB)
+        wait_for(lambda: disk_bytes() < empty_disk + 40 * MIB)
+        wait_for(lambda: memory_bytes() < empty_memory + 80 * MIB)

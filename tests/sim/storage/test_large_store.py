@@ -142,6 +142,27 @@ def test_slow_snapshot_delays_writes_so_that_the_log_stays_short(filled_cluster,
     assert STATE_BYTES / 4 < compaction.log_bytes_since_snapshot < STATE_BYTES * 2 / 3
 
 
+def test_deleted_data_counts_as_memory_until_the_running_snapshot_ends(filled_cluster):
+    cluster = filled_cluster()
+    node = running(cluster, "n1")
+    disk_responds, offload = asyncio.Event(), node.compaction._offload
+
+    async def wait_for_disk(work):
+        await disk_responds.wait()
+        return await offload(work)
+
+    node.compaction._offload = wait_for_disk
+    overwrite(cluster, 1)
+    taken = start_snapshot(cluster)
+    for number in range(KEYS):
+        write(cluster, "n1", b"key%03d" % number, b"")
+    assert node.machine.size_bytes < STATE_BYTES / 4
+    assert node.estimated_memory_bytes > STATE_BYTES
+    disk_responds.set()
+    cluster.run(taken)
+    assert node.estimated_memory_bytes < STATE_BYTES / 4
+
+
 def test_writes_continue_while_a_snapshot_hangs(filled_cluster):
     cluster = filled_cluster()
     node = running(cluster, "n1")
