@@ -115,7 +115,9 @@ _LINE_S: Final = 5.0
 @click.option("--nemesis", "faults", metavar="F,...", help="Faults to inject, 'none' or 'all'.  [default: ten kinds]")
 @click.option("--time", "seconds", type=float, metavar="SECONDS", help="Duration of the load.  [default: 60]")
 @click.option("--seed", type=click.IntRange(0), help="Seed for faults and operations.  [default: 1]")
-@click.option("--rate", "rate_hz", type=float, metavar="HZ", help="Operations per second.  [default: 300]")
+@click.option(
+    "--rate", "rate_hz", type=float, metavar="HZ", help="Operations per second; register adds reads.  [default: 300]"
+)
 @click.option(
     "--held-disks",
     is_flag=True,

@@ -15,6 +15,7 @@ from kvjepsen.workloads.workload import (
     WRITE_S_MAX,
     Check,
     KeyPool,
+    Operation,
     ReadResult,
     RegisterClient,
     Worker,
@@ -34,7 +35,7 @@ _AT_ONE_SHARE: Final = 0.2
 class Register(Workload):
     """A workload in which eight clients read, write, compare-and-set and delete three keys at a time.
 
-    A key is retired after 200 operations. All protocols use the same keys.
+    One more client on each node only reads. A key is retired after 200 operations. All protocols use the same keys.
     """
 
     name = "register"
@@ -50,6 +51,13 @@ class Register(Workload):
 
     def keys(self) -> Iterable[str]:
         return self._key_pool.keys
+
+    def worker_operations(self) -> list[Operation]:
+        # The other clients of an isolated leader soon wait for a write, and so would miss its stale reads.
+        return super().worker_operations() + [self._read] * len(self.context.nodes)
+
+    async def _read(self, worker: Worker) -> None:
+        await _register_for(worker).read(self._key_pool.pick(worker.rng), "quorum", _READ_TIMEOUT_S_MIN)
 
     async def run_operation(self, worker: Worker) -> None:
         key, rng = self._key_pool.pick(worker.rng), worker.rng

@@ -260,6 +260,9 @@ class Worker:
         self.context.counts[what] += 1
 
 
+Operation = Callable[[Worker], Awaitable[None]]
+
+
 class Workload(ABC):
     """Base class of workloads.
 
@@ -284,10 +287,14 @@ class Workload(ABC):
     async def run(self) -> None:
         """Run all workers until `stop` is set. Each finishes its current operation."""
         async with asyncio.TaskGroup() as group:
-            for number in range(self.workers):
-                group.create_task(self._run_worker(number))
+            for number, operation in enumerate(self.worker_operations()):
+                group.create_task(self._run_worker(number, operation))
 
-    async def _run_worker(self, number: int) -> None:
+    def worker_operations(self) -> list[Operation]:
+        """Return the operation that each worker repeats. Workers are assigned to the nodes round-robin."""
+        return [self.run_operation] * self.workers
+
+    async def _run_worker(self, number: int, operation: Operation) -> None:
         names = list(self.context.nodes)
         node = names[number % len(names)]
         rng = random.Random(f"{self.context.seed}/{self.name}/{number}")
@@ -302,7 +309,7 @@ class Workload(ABC):
             etcd = await stack.enter_async_context(access.etcd(self.context.etcd[node])) if protocol == ETCD else None
             worker = Worker(self.context, f"{self.name}-{number}", node, client, rng, redis, etcd)
             while not self.context.stop.is_set():
-                await self.run_operation(worker)
+                await operation(worker)
                 await asyncio.sleep(rng.expovariate(1 / self._pause_s))
 
     def remember_receipt(self, worker: Worker, result: WriteResult | None) -> None:
