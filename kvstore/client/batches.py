@@ -261,14 +261,14 @@ class Batches:
         parts = [(kind, part) for kind, positions in by_kind.items() for part in _parts(ops, positions)]
         with span("POST", "/v1/batch"):
             responses = await _gather(
-                [self._part(kind, [ops[position] for position in part], deadline) for kind, part in parts]
+                [self._part(kind, [ops[position] for position in part], deadline, timeout_s) for kind, part in parts]
             )
         for (_, part), part_results in zip(parts, responses, strict=True):
             for position, result in zip(part, part_results, strict=True):
                 results[position] = result
         return results
 
-    async def _part(self, kind: Kind, ops: list[BatchOp], deadline: float) -> list[BatchResult]:
+    async def _part(self, kind: Kind, ops: list[BatchOp], deadline: float, timeout_s: float) -> list[BatchResult]:
         items = [_Item(op, None if kind.in_session else _key_of(op)) for op in ops]
         if not kind.in_session:
             # Rule 9 of `retry`.
@@ -282,23 +282,23 @@ class Batches:
                     del item.shape["idempotency_key"]
                 await self._attempts(kind._replace(named=False), unnamed, None, deadline)
         else:
-            await self._in_session(kind, items, deadline)
+            await self._in_session(kind, items, deadline, timeout_s)
             # Rule 5 of sessions: these had no effect.
             again = [item for item in items if _expired_unsent(item.result)]
             if again:
                 for item in again:
                     item.history, item.result = None, _OPEN
-                await self._in_session(kind, again, deadline)
+                await self._in_session(kind, again, deadline, timeout_s)
         if not kind.write:
             for item in items:
                 if isinstance(item.result, TooLarge) and isinstance(item.op, Get):
                     item.result = await self._alone(item.op, deadline - self._pacing.now())
         return [item.result for item in items]
 
-    async def _in_session(self, kind: Kind, items: list[_Item], deadline: float) -> None:
+    async def _in_session(self, kind: Kind, items: list[_Item], deadline: float, timeout_s: float) -> None:
         assert self._sessions is not None
         try:
-            session, first = await self._sessions.take(deadline, len(items))
+            session, first = await self._sessions.take(deadline, timeout_s, len(items))
         except (KvError, LocalError) as unsent:
             for item in items:
                 item.result = copy.copy(unsent)

@@ -7,8 +7,10 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from kvstore import limits
+from kvstore.client import Put
 from kvstore.client.client import AsyncClient
 from kvstore.client.results import WriteResult
+from kvstore.client.retry import Pacing
 from kvstore.client.sessions import Session
 from kvstore.client.transport import AttemptFailed, Broken, NotSent, Reply, Request, StampedTransport, TimedOut
 from kvstore.errors import (
@@ -274,6 +276,21 @@ class TestSessions:
         assert len({id(error) for error in found}) == 3
         assert all(isinstance(error, CannotConnect) or error.outcome == "not_applied" for error in found)
         assert net.attempts == []
+
+    @pytest.mark.parametrize("batch", [False, True], ids=["put", "batch"])
+    async def test_slow_client_reports_why_the_session_did_not_open(self, batch: bool) -> None:
+        net = ScriptedTransport(in_order(WRITTEN), in_order(problem(Overloaded("too many connections"))))
+
+        def now() -> float:
+            net.clock_s += 10.0  # more than the timeout passes between any two readings
+            return net.clock_s
+
+        kv = AsyncClient([A], timeout_s=5.0, transport=net, pacing=Pacing(now=now, sleep=net.sleep))
+        if batch:
+            (error,) = await kv.batch([Put(b"k", b"v")])
+        else:
+            (error,) = await asyncio.gather(kv.put(b"k", b"v"), return_exceptions=True)
+        assert isinstance(error, Overloaded)
 
     async def test_after_a_failed_opening_the_next_write_tries_again(self) -> None:
         session = Reply(201, {"Content-Type": "application/json"}, b'{"session":5}')
