@@ -1,4 +1,4 @@
-"""Starts Raft steps: after an event, and at the next deadline (a leader's heartbeat, a follower's election timeout).
+"""Decides when a Raft step runs: after an event, or when a heartbeat or an election is due.
 
 An event loop that was busy runs its overdue timers before it reads its sockets. A follower could then mistake its own
 stall for a silent leader. So it starts an election only if it has read its sockets since the election deadline (R14).
@@ -14,7 +14,7 @@ from kvstore.util.clock import Clock
 
 
 class StepTimer:
-    """Calls `step` soon after `queue_step`, and at or after the earliest deadline that was given to `schedule`."""
+    """Runs the Raft step on request: as soon as possible (`queue_step`), or at a deadline (`schedule`)."""
 
     def __init__(self, context: Context, clock: Clock, loop: Loop, step: Callable[[], None]) -> None:
         self._context = context
@@ -27,7 +27,7 @@ class StepTimer:
         self.is_step_queued = False
 
     def queue_step(self) -> None:
-        """Run a step after the loop's ready callbacks, unless one is queued already."""
+        """Run a step in the next turn of the event loop. All calls until then share that step."""
         if not self.is_step_queued:
             self.is_step_queued = True
             self._loop.call_soon(self._run_queued_step)
@@ -56,7 +56,8 @@ class StepTimer:
         return core.role != FOLLOWER or core.leader is None or core.election_deadline <= self._read_until_s
 
     def _run_queued_step(self) -> None:
-        # If other steps cleared the flag too, each could queue one more step, which a backlog repeats in every turn.
+        # Only the queued step may clear the flag. If a step at a deadline cleared it too, two steps could be queued.
+        # During a backlog each step queues its successor, so every later turn would run both.
         self.is_step_queued = False
         self._step()
 
