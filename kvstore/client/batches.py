@@ -252,7 +252,6 @@ class Batches:
 
     async def send(self, ops: Sequence[BatchOp], timeout_s: float) -> list[BatchResult]:
         """The result of each of `ops`, in their order."""
-        deadline = self._pacing.now() + timeout_s
         results: list[Any] = [refusal_of(op) for op in ops]
         by_kind: dict[Kind, list[int]] = {}
         for position, op in enumerate(ops):
@@ -261,14 +260,15 @@ class Batches:
         parts = [(kind, part) for kind, positions in by_kind.items() for part in _parts(ops, positions)]
         with span("POST", "/v1/batch"):
             responses = await _gather(
-                [self._part(kind, [ops[position] for position in part], deadline, timeout_s) for kind, part in parts]
+                [self._part(kind, [ops[position] for position in part], timeout_s) for kind, part in parts]
             )
         for (_, part), part_results in zip(parts, responses, strict=True):
             for position, result in zip(part, part_results, strict=True):
                 results[position] = result
         return results
 
-    async def _part(self, kind: Kind, ops: list[BatchOp], deadline: float, timeout_s: float) -> list[BatchResult]:
+    async def _part(self, kind: Kind, ops: list[BatchOp], timeout_s: float) -> list[BatchResult]:
+        deadline = self._pacing.now() + timeout_s
         items = [_Item(op, None if kind.in_session else _key_of(op)) for op in ops]
         if not kind.in_session:
             # Rule 9 of `retry`.
@@ -282,23 +282,24 @@ class Batches:
                     del item.shape["idempotency_key"]
                 await self._attempts(kind._replace(named=False), unnamed, None, deadline)
         else:
-            await self._in_session(kind, items, deadline, timeout_s)
+            await self._in_session(kind, items, timeout_s)
             # Rule 5 of sessions: these had no effect.
             again = [item for item in items if _expired_unsent(item.result)]
             if again:
                 for item in again:
                     item.history, item.result = None, _OPEN
-                await self._in_session(kind, again, deadline, timeout_s)
+                await self._in_session(kind, again, deadline - self._pacing.now())
         if not kind.write:
             for item in items:
                 if isinstance(item.result, TooLarge) and isinstance(item.op, Get):
                     item.result = await self._alone(item.op, deadline - self._pacing.now())
         return [item.result for item in items]
 
-    async def _in_session(self, kind: Kind, items: list[_Item], deadline: float, timeout_s: float) -> None:
+    async def _in_session(self, kind: Kind, items: list[_Item], timeout_s: float) -> None:
         assert self._sessions is not None
+        deadline = self._pacing.now() + timeout_s
         try:
-            session, first = await self._sessions.take(deadline, timeout_s, len(items))
+            session, first = await self._sessions.take(timeout_s, len(items))
         except (KvError, LocalError) as unsent:
             for item in items:
                 item.result = copy.copy(unsent)

@@ -120,15 +120,16 @@ class Sessions:
         """As Failover.send, with a sequence of the session."""
         deadline = self._pacing.now() + timeout_s
         try:
-            return await self._send(request, deadline, timeout_s)
+            return await self._send(request, timeout_s)
         except IdempotencyExpired as expired:
             if expired.outcome != "not_applied":
                 raise
         # Rule 5: the write had no effect.
-        return await self._send(request, deadline, timeout_s)
+        return await self._send(request, deadline - self._pacing.now())
 
-    async def _send(self, request: Request, deadline: float, timeout_s: float) -> Reply:
-        session, sequence = await self.take(deadline, timeout_s)
+    async def _send(self, request: Request, timeout_s: float) -> Reply:
+        deadline = self._pacing.now() + timeout_s
+        session, sequence = await self.take(timeout_s)
         try:
             headers = {**request.headers, "KV-Session": session.header(sequence)}
             named = request._replace(headers=headers, named=True)
@@ -139,12 +140,10 @@ class Sessions:
         finally:
             session.retire(sequence)
 
-    async def take(self, deadline: float, timeout_s: float, count: int = 1) -> tuple[Session, int]:
-        """The session, opened if necessary, and the first of `count` sequences, each of which must be retired.
-
-        `timeout_s` is the whole timeout of the call, which ends at `deadline`.
-        """
-        session = self._session or await self._opened(deadline, timeout_s)
+    async def take(self, timeout_s: float, count: int = 1) -> tuple[Session, int]:
+        """The session, opened if necessary, and the first of `count` sequences, each of which must be retired."""
+        deadline = self._pacing.now() + timeout_s
+        session = self._session or await self._opened(timeout_s)
         return session, await session.take(deadline - self._pacing.now(), count)
 
     def abandon(self, session: Session) -> None:
@@ -152,15 +151,16 @@ class Sessions:
         if self._session is session:
             self._session = None
 
-    async def _opened(self, deadline: float, timeout_s: float) -> Session:
+    async def _opened(self, timeout_s: float) -> Session:
         now = self._pacing.now()
         opening = self._opening
         if opening is None or opening.done():
             # Other writes may wait for this opening, so a short timeout of the first one must not shorten it.
-            self._opening_ends = deadline + max(self._timeout_s - timeout_s, 0.0)
-            opening = self._opening = asyncio.create_task(self._open(self._opening_ends - now))
+            opening_s = max(timeout_s, self._timeout_s)
+            self._opening_ends = now + opening_s
+            opening = self._opening = asyncio.create_task(self._open(opening_s))
         # An opening that times out by itself gives the better error.
-        wait_s = None if self._opening_ends <= deadline else deadline - now
+        wait_s = None if self._opening_ends <= now + timeout_s else timeout_s
         try:
             async with asyncio.timeout(wait_s):
                 # Other writes wait for it, too; cancelling one of them must not cancel it.

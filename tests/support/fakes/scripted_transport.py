@@ -54,6 +54,7 @@ class ScriptedTransport:
         self.attempts: list[tuple[str, Request]] = []
         self.granted: list[tuple[float, float]] = []
         self.openings = 0
+        self.opening_timeouts_s: list[float] = []
         self.opened = 0
         self.closed: list[str] = []
         self.pauses: list[float] = []
@@ -62,6 +63,7 @@ class ScriptedTransport:
         await asyncio.sleep(0)
         if request.path == "/v1/sessions":
             self.openings += 1
+            self.opening_timeouts_s.append(total_s)
             step = self.opening(endpoint, self.openings) if self.opening else self._new_session()
         elif request.path.startswith("/v1/sessions/"):
             self.closed.append(request.path)

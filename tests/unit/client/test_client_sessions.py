@@ -318,6 +318,14 @@ class TestSessions:
         assert (await kv.put(b"k", b"w")).revision == 7
         assert net.headers(SESSION) == ["1/1/1", "1/2/2", "2/1/1"]
 
+    async def test_expired_session_is_replaced_with_the_whole_timeout(self) -> None:
+        """Other writes wait for the same opening, so it must not end with the write that has little time left."""
+        busy = problem(Overloaded("busy"), retry_after="40")
+        net = ScriptedTransport(in_order(busy, problem(IdempotencyExpired("expired")), WRITTEN))
+        await client(net, A, timeout_s=60.0).put(b"k", b"v")
+        assert net.opening_timeouts_s == [60.0, 60.0]
+        assert net.granted[-1] == (20.0, 20.0)
+
     async def test_session_expiry_after_an_unknown_attempt_gives_an_unknown_outcome(self) -> None:
         net = ScriptedTransport(in_order(Broken("reset"), problem(IdempotencyExpired("expired")), WRITTEN))
         kv = client(net)
