@@ -41,6 +41,7 @@ def test_the_overview_shows_members_and_charts_and_keeps_raft_in_the_details(pag
     tab.get_by_text(kv.cluster().cluster_id).wait_for()
 
 
+@pytest.mark.long
 def test_the_overview_shows_a_hold_of_the_feature_level(page: MonitoredPage, kv: Client) -> None:
     cluster = kv.cluster_document()
     cluster["members"][1]["feature_level_max"] = level = cluster["feature_level"]
@@ -60,6 +61,7 @@ def fleet_rows(kv: Client) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("fleet_rows")
+@pytest.mark.long
 def test_services_and_schedules_share_one_table_with_failures_first(page: MonitoredPage, kv: Client) -> None:
     tab = page.go()
     tab.get_by_role("region", name="Services").get_by_text("3 failing").wait_for()
@@ -84,6 +86,7 @@ def test_services_and_schedules_share_one_table_with_failures_first(page: Monito
 
 
 @pytest.mark.usefixtures("fleet_rows")
+@pytest.mark.long
 def test_canary_shows_its_traffic_share_and_remaining_observation_time(page: MonitoredPage, kv: Client) -> None:
     traffic = Traffic(8, 0.1, phase=Phase.WATCHING, since_ms=1_000, watch_ms=300_000, silent_since_ms=121_000)
     rollout = Rollout(7, (Deployment(8, "api==1.5", DeploymentStatus.IN_PROGRESS, 0, 0),), traffic=traffic)
@@ -97,6 +100,7 @@ def test_canary_shows_its_traffic_share_and_remaining_observation_time(page: Mon
     ]
 
 
+@pytest.mark.long
 def test_locks_are_listed_with_holder_and_waiters(page: MonitoredPage, kv: Client) -> None:
     leases = [kv.grant(600) for _ in range(3)]
     first = kv.put(f"jobs/nightly/{leases[1]:016x}", "web-2", lease=leases[1])  # as the Python client names it
@@ -115,6 +119,7 @@ def test_locks_are_listed_with_holder_and_waiters(page: MonitoredPage, kv: Clien
         kv.revoke(lease)
 
 
+@pytest.mark.long
 def test_durations_have_whole_units(page: MonitoredPage) -> None:
     script = """import("/ui/format.js").then(({ age, seconds }) =>
         [age(0, 61200), age(0, 999), age(0, 7199000), age(5, 0), seconds(120), seconds(61.2), seconds(0.00125)])"""

@@ -12,6 +12,7 @@ from tests.support import commands
 from tests.support.web_page import AXE, VIEWS, MonitoredPage, accessibility_violations, button, pick
 
 
+@pytest.mark.long
 def test_the_tree_stays_open_while_keys_are_saved_added_and_deleted(page: MonitoredPage, kv: Client) -> None:
     for name in ("open/shop/color", "open/shop/size", "open/mail/host"):
         kv.put(name, "1")
@@ -42,6 +43,7 @@ def test_the_tree_stays_open_while_keys_are_saved_added_and_deleted(page: Monito
     wait_for_tree("shop/", "color", "logo", "size")
 
 
+@pytest.mark.long
 def test_saving_invalid_json_needs_confirmation(page: MonitoredPage, kv: Client) -> None:
     kv.put("limits", '{"burst": 5}')
     tab = page.go("keys?key=limits")
@@ -97,6 +99,7 @@ def test_concurrent_edit_fails_and_changes_nothing(page: MonitoredPage, kv: Clie
     assert kv.get_value(b"raced") == b"2"
 
 
+@pytest.mark.long
 def test_a_write_at_level_one_is_pending_and_its_receipt_is_followed(page: MonitoredPage, kv: Client) -> None:
     tab = page.go("keys")
     button(tab, "New key").click()
@@ -114,6 +117,7 @@ def test_a_write_at_level_one_is_pending_and_its_receipt_is_followed(page: Monit
     assert kv.get_value(b"hasty") == b"at once"
 
 
+@pytest.mark.long
 def test_key_link_opens_its_folder_and_search_matches_substrings(page: MonitoredPage, kv: Client) -> None:
     for name in (b"links/deep/down/Target", b"links/deep/other", b"links/target-2"):
         kv.put(name, b"x")
@@ -132,6 +136,7 @@ def test_key_link_opens_its_folder_and_search_matches_substrings(page: Monitored
     tab.get_by_text("No key contains nowhere and begins with links/.").wait_for()
 
 
+@pytest.mark.long
 def test_databases_and_colons_are_folders_and_a_collection_shows_its_elements(page: MonitoredPage, kv: Client) -> None:
     kv.restore([KeyPart(b"__db7__::1:session%d" % number, "string", [b"x"], 7_200_000) for number in range(40)])
     kv.restore([KeyPart(b"__db7__:user:ada", "hash", [(b"f%d" % number, b"<b>\xff") for number in range(150)])])
@@ -153,6 +158,7 @@ def test_databases_and_colons_are_folders_and_a_collection_shows_its_elements(pa
     kv.delete_keys("__db7__:")
 
 
+@pytest.mark.long
 def test_usage_view_links_a_database_to_its_largest_key(page: MonitoredPage, kv: Client) -> None:
     kv.put(b"usage", b"x")
     kv.restore([KeyPart(b"__db8__:jobs:mail", "list", [bytes(1 << 20)]), KeyPart(b"__db8__:tags", "set", [b"x"])])
@@ -165,6 +171,7 @@ def test_usage_view_links_a_database_to_its_largest_key(page: MonitoredPage, kv:
     kv.delete_keys("__db8__:")
 
 
+@pytest.mark.long
 def test_binary_values_are_shown_and_edited_as_hex(page: MonitoredPage, kv: Client) -> None:
     kv.put(b"raw/\xff\x00", bytes(range(256)))
     kv.put(b"raw/lines", b"a\r\nb")
@@ -210,6 +217,7 @@ def test_html_in_keys_and_values_is_escaped_in_every_view(page: MonitoredPage, k
     kv.revoke(lease)
 
 
+@pytest.mark.long
 def test_history_lists_every_change_and_restores_a_value(page: MonitoredPage, kv: Client) -> None:
     for value in (b"red", b"green"):
         kv.put(b"colour", value)
@@ -227,6 +235,7 @@ def test_history_lists_every_change_and_restores_a_value(page: MonitoredPage, kv
     assert kv.get_value(b"colour") == b"red"
 
 
+@pytest.mark.long
 def test_a_watch_shows_changes_as_they_happen(page: MonitoredPage, kv: Client) -> None:
     tab = page.go("watch")
     tab.get_by_text("Watching all keys.").wait_for()
@@ -247,6 +256,7 @@ def test_a_watch_shows_changes_as_they_happen(page: MonitoredPage, kv: Client) -
     tab.get_by_text("Stopped.").wait_for()
 
 
+@pytest.mark.long
 def test_streams_are_shown_with_their_group_backlogs(page: MonitoredPage, kv: Client) -> None:
     kv.add_group("orders/new", "billing", after="0")
     for number in range(3):
@@ -268,6 +278,7 @@ def test_streams_are_shown_with_their_group_backlogs(page: MonitoredPage, kv: Cl
     tab.get_by_text("No streams.").wait_for()
 
 
+@pytest.mark.long
 def test_a_lease_is_granted_kept_alive_and_revoked(page: MonitoredPage, kv: Client) -> None:
     tab = page.go("leases")
     tab.get_by_label("TTL in seconds", exact=True).fill("120")
@@ -292,6 +303,7 @@ def test_a_lease_is_granted_kept_alive_and_revoked(page: MonitoredPage, kv: Clie
     assert kv.get(b"leased") is None
 
 
+@pytest.mark.long
 def test_calculator_matches_the_library(page: MonitoredPage) -> None:
     tab = page.go("odds")
     tab.get_by_label("Numbers of nodes", exact=True).fill("3,4")
@@ -328,6 +340,7 @@ def test_report_is_shown_in_a_sandbox(page: MonitoredPage) -> None:
     page.problems = [each for each in page.problems if "connect" not in each and "'/v1/kv'" not in each]
 
 
+@pytest.mark.long
 def test_charts_are_drawn_from_the_metrics(page: MonitoredPage, kv: Client) -> None:
     tab = page.go("activity")
     quorum = tab.get_by_role("figure", name="Requests by level").get_by_role("listitem").filter(has_text="quorum")
@@ -345,6 +358,7 @@ def test_charts_are_drawn_from_the_metrics(page: MonitoredPage, kv: Client) -> N
     assert tab.locator("canvas").count() == 9
 
 
+@pytest.mark.long
 def test_charts_include_history_from_before_the_page_was_opened(page: MonitoredPage) -> None:
     urls: list[str] = []
     page.page.on("request", lambda request: urls.append(request.url))
@@ -362,6 +376,7 @@ def test_charts_include_history_from_before_the_page_was_opened(page: MonitoredP
     assert sum(url.endswith("/v1/metrics/recent") for url in urls) == 1
 
 
+@pytest.mark.long
 def test_everything_is_reached_by_the_keyboard(page: MonitoredPage, kv: Client) -> None:
     kv.put(b"keyboard/deep/key", b"typed")
     tab = page.go("keys?prefix=keyboard")
@@ -395,6 +410,7 @@ def test_everything_is_reached_by_the_keyboard(page: MonitoredPage, kv: Client) 
     assert kv.get_value(b"keyboard/deep/key") == b"typed, by hand"
 
 
+@pytest.mark.long
 def test_every_view_fits_a_phone_screen(phone: MonitoredPage, kv: Client) -> None:
     kv.put(b"phone/" + b"long" * 40, b"v" * 500)
     for view in (*VIEWS, "keys?prefix=phone&key=phone%2f" + "long" * 40):
@@ -407,6 +423,7 @@ def test_every_view_fits_a_phone_screen(phone: MonitoredPage, kv: Client) -> Non
 
 @pytest.mark.skipif(not AXE.exists(), reason="axe-core is not there; cluster/install-extras.sh fetches it")
 @pytest.mark.parametrize("scheme", ["light", "dark"])
+@pytest.mark.long
 def test_axe_finds_no_serious_violation(browser: Any, cluster: Cluster, kv: Client, scheme: str) -> None:
     kv.put(b"axe/key", b'{"a": 1}')
     watched = MonitoredPage(browser, cluster.endpoints[0], scheme=scheme)
@@ -428,6 +445,7 @@ def test_axe_finds_no_serious_violation(browser: Any, cluster: Cluster, kv: Clie
     watched.close()
 
 
+@pytest.mark.long
 def test_overview_names_a_member_that_cannot_serve(page: MonitoredPage) -> None:
     def with_a_full_disk(route: Any) -> None:
         view = route.fetch().json()
@@ -442,6 +460,7 @@ def test_overview_names_a_member_that_cannot_serve(page: MonitoredPage) -> None:
     page.page.unroute_all(behavior="ignoreErrors")
 
 
+@pytest.mark.long
 def test_overview_shows_down_members_and_loss_of_its_own_node(page: MonitoredPage, cluster: Cluster) -> None:
     tab = page.go()
     tab.get_by_text("The cluster can lose 1 node.").wait_for()

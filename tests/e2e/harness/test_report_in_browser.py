@@ -39,6 +39,7 @@ def test_a_browser_shows_the_page(tmp_path: Path, kind: str) -> None:
     assert b"CONSOLE" not in done.stderr, done.stderr.decode()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("scheme", [0, 1], ids=["dark", "light"])
 def test_report_screenshot_is_not_blank(tmp_path: Path, scheme: int) -> None:
     page = report.write(write_run(tmp_path, "stale"))
