@@ -52,6 +52,7 @@ class ModelHint(NamedTuple):
 KEYS = st.sampled_from([b"a", b"b", b"c"])
 VALUES = st.none() | st.sampled_from([b"", b"1", b"x" * 120, b"y" * 700])
 IDEMPOTENCY_KEYS = st.none() | st.none() | st.sampled_from([b"i", b"j"])
+WRITES = st.tuples(KEYS, VALUES, IDEMPOTENCY_KEYS)
 FAILURES = st.sampled_from([LOST, KEPT, None, None])
 
 
@@ -130,6 +131,15 @@ class HintLogCrashMachine(RuleBasedStateMachine):
             return
         self._record_acknowledged(waiting)
         assert (self.opened.wakes > wakes) == bool(waiting)
+
+    @rule(synced=st.lists(WRITES, min_size=1, max_size=8), unsynced=st.lists(WRITES, max_size=2))
+    def burst(self, synced: list[Any], unsynced: list[Any]) -> None:
+        """Restarts are so frequent that single steps seldom leave some writes pending and others waiting for a sync."""
+        for write in synced:
+            self.add(*write)
+        self.sync()
+        for write in unsynced:
+            self.add(*write)
 
     @precondition(lambda self: self.dropped < self.synced)
     @rule(data=st.data())
@@ -314,6 +324,10 @@ class HintLogCrashMachine(RuleBasedStateMachine):
             assert self.log.epoch > epoch
             self.written += [each._replace(epoch=self.log.epoch) for each in moved]
             self.synced = len(self.written)
+        elif self.waiting and self.waiting[0].done():
+            # A compaction syncs the clock's value, and with it the writes that were waiting.
+            self._record_acknowledged(self.waiting)
+            self.waiting = []
         self.dropped = self._covered_count(self.dropped)
 
     def _open(self) -> None:

@@ -313,6 +313,17 @@ def test_the_clock_survives_the_compaction_of_all_records_that_held_it(monkeypat
         assert restarted.add(b"k").stamp > last.stamp
 
 
+def test_write_that_is_synced_by_a_compaction_is_acknowledged_and_durable(monkeypatch) -> None:
+    monkeypatch.setattr(limits, "HINT_SEGMENT_BYTES", 100)
+    disk = node_disk()
+    node = HintLogFixture(disk)
+    node.add(b"applied", bytes(200))
+    waiting = node.submit(b"waiting", b"v")
+    node.settle_all()
+    assert node.pending() == [waiting.result()]
+    assert HintLogFixture(disk.after_crash(LOST), incarnation=2).pending() == [waiting.result()]
+
+
 def test_a_failed_write_while_compacting_stops_the_node(monkeypatch) -> None:
     monkeypatch.setattr(limits, "HINT_SEGMENT_BYTES", 100)
     disk = node_disk()
