@@ -134,7 +134,10 @@ class HintLogCrashMachine(RuleBasedStateMachine):
 
     @rule(synced=st.lists(WRITES, min_size=1, max_size=8), unsynced=st.lists(WRITES, max_size=2))
     def burst(self, synced: list[Any], unsynced: list[Any]) -> None:
-        """Restarts are so frequent that single steps seldom leave some writes pending and others waiting for a sync."""
+        """Add several writes and sync them, then add up to two more without a sync.
+
+        The other rules seldom reach this state, because a restart usually comes first.
+        """
         for write in synced:
             self.add(*write)
         self.sync()
@@ -316,18 +319,15 @@ class HintLogCrashMachine(RuleBasedStateMachine):
         before, moved = self.log.epoch, self._renumber_own_writes(epoch)
         self.marks.append((epoch, mark))
         self.opened.settle(epoch, mark)
-        if epoch > before:
-            # Whoever waited is answered first.
+        # Waiting writes are synced and acknowledged before a new epoch starts, and also by a compaction.
+        if epoch > before or (self.waiting and self.waiting[0].done()):
             self._record_acknowledged(self.waiting)
             self.waiting = []
+        if epoch > before:
             self.opened.loop.turn()
             assert self.log.epoch > epoch
             self.written += [each._replace(epoch=self.log.epoch) for each in moved]
             self.synced = len(self.written)
-        elif self.waiting and self.waiting[0].done():
-            # A compaction syncs the clock's value, and with it the writes that were waiting.
-            self._record_acknowledged(self.waiting)
-            self.waiting = []
         self.dropped = self._covered_count(self.dropped)
 
     def _open(self) -> None:

@@ -53,7 +53,6 @@ class ScriptedTransport:
         self.clock_s = 0.0
         self.attempts: list[tuple[str, Request]] = []
         self.granted: list[tuple[float, float]] = []
-        self.openings = 0
         self.opening_timeouts_s: list[float] = []
         self.opened = 0
         self.closed: list[str] = []
@@ -62,7 +61,6 @@ class ScriptedTransport:
     async def send(self, endpoint: str, request: Request, *, total_s: float, idle_s: float) -> Reply:
         await asyncio.sleep(0)
         if request.path == "/v1/sessions":
-            self.openings += 1
             self.opening_timeouts_s.append(total_s)
             step = self.opening(endpoint, self.openings) if self.opening else self._new_session()
         elif request.path.startswith("/v1/sessions/"):
@@ -89,6 +87,11 @@ class ScriptedTransport:
         self.pauses.append(seconds)
         self.clock_s += seconds
         await asyncio.sleep(0)
+
+    @property
+    def openings(self) -> int:
+        """The number of attempts to open a session."""
+        return len(self.opening_timeouts_s)
 
     @property
     def visited(self) -> list[str]:

@@ -319,7 +319,10 @@ class TestSessions:
         assert net.headers(SESSION) == ["1/1/1", "1/2/2", "2/1/1"]
 
     async def test_expired_session_is_replaced_with_the_whole_timeout(self) -> None:
-        """Other writes wait for the same opening, so it must not end with the write that has little time left."""
+        """A write finds its session expired with 20 of its 60 seconds left.
+
+        The request for a new session still gets 60 seconds, because other writes may need that session too.
+        """
         busy = problem(Overloaded("busy"), retry_after="40")
         net = ScriptedTransport(in_order(busy, problem(IdempotencyExpired("expired")), WRITTEN))
         await client(net, A, timeout_s=60.0).put(b"k", b"v")
