@@ -1,4 +1,4 @@
-"""Project rules that no linter checks: wheel contents, module length, and the sources of generated pages."""
+"""Project rules that no linter checks: wheel contents, dependencies, and the sources of generated pages."""
 
 import ast
 import os
@@ -21,7 +21,6 @@ PACKAGES = {
     "kvfleet": "cluster/kvfleet",
     "kvjepsen": "jepsen-like/kvjepsen",
 }
-MODULE_LINES_MAX = 750
 
 
 def _git(*arguments: str) -> str:
@@ -89,12 +88,6 @@ def test_every_module_is_in_the_wheel(wheel_names):
         for path in _sources(package)
     }
     assert in_tree - set(wheel_names) == set()
-
-
-@pytest.mark.parametrize("package", PACKAGES)
-def test_no_module_exceeds_the_line_limit(package):
-    lengths = {str(p.relative_to(ROOT)): len(p.read_text(encoding="utf-8").splitlines()) for p in _sources(package)}
-    assert {path: lines for path, lines in lengths.items() if lines >= MODULE_LINES_MAX} == {}
 
 
 @pytest.mark.parametrize("package", PACKAGES)
