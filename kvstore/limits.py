@@ -539,6 +539,8 @@ SNAPSHOT_LOAD_S_MAX: Final = 300.0
 ELECTION_SYNCS_MIN: Final = 4
 ELECTION_STRETCH_MAX: Final = 20.0
 DISK_SPEED_VALID_S: Final = 10.0
+# A sync that has lasted this long is overdue.
+SYNC_OVERDUE_S: Final = 3.0
 # A disk hangs once a sync has lasted twice as long as the recent ones, within these bounds.
 DISK_HUNG_S_MIN: Final = 3.0
 DISK_HUNG_S_MAX: Final = 10.0

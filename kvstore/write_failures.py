@@ -80,6 +80,13 @@ NOT_A_VOTER: Final = WriteFailure(
     "the node was removed or is fenced; or level one, and it is a learner or has had no contact with its peers yet",
     "it is refused before it is stored",
 )
+# Appended to the hint log.
+NOT_SYNCED: Final = WriteFailure(
+    DeadlineExceeded,
+    "unknown",
+    "level one, and the node's disk did not sync the write in time; it may still take effect",
+    "it is handed over once the sync ends",
+)
 # Appended by a leader.
 AUTH_CHANGED: Final = WriteFailure(
     AuthChanged,
@@ -165,6 +172,7 @@ FAILURES: Final = (
     NOT_TAKEN,
     LEVEL_TOO_LOW,
     NOT_A_VOTER,
+    NOT_SYNCED,
     AUTH_CHANGED,
     REPLACED,
     OVERWRITTEN,

@@ -249,7 +249,7 @@ class Node(AppliedState):
             self._drains,
             self._clock,
             self._feature_level,
-            LocalWrites(self.name, self._hints, self._status, self),
+            LocalWrites(self.name, self._hints, self._status, self, self.deadlines),
             lambda op: check_claim_bound(self.machine, op),
         )
         self.submit = self._writes.submit

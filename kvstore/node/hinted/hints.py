@@ -46,6 +46,7 @@ from kvstore.state.machine import Machine, MachineOwner
 from kvstore.storage.disk import DiskExecutor
 from kvstore.storage.journal import Journal, JournalFailed
 from kvstore.storage.segments import last_index_before_key
+from kvstore.storage.sync_latency import SyncLatency
 
 log = structlog.get_logger()
 
@@ -112,6 +113,7 @@ class HintLog:
         self._synced = synced
         self._executor = executor
         self._quota = quota
+        self.syncs = SyncLatency()
         self.overlay = Overlay()
         self._pending: deque[Hint] = deque()
         self._bytes = 0
@@ -236,8 +238,11 @@ class HintLog:
         if journal.background_sync or not journal.dirty or journal.failed:
             return
         reserve = reserve or bool(self._unsynced_states) or not self._unsynced
+        began = self._monotonic()
         try:
-            journal.sync_in_background(self._executor, partial(self._on_flushed, self._monotonic()), reserve=reserve)
+            journal.sync_in_background(self._executor, partial(self._on_flushed, began), reserve=reserve)
+            if journal.background_sync:
+                self.syncs.begin(began)
         except StorageFull as full:
             if reserve:
                 self._fail(full)
@@ -250,7 +255,8 @@ class HintLog:
         journal, states = self._journal, self._unsynced_states
         try:
             journal.check()
-            self._synced(self._monotonic() - began)
+            self.syncs.end(began, self._monotonic())
+            self._synced(self.syncs.last_s)
             durable = sum(hint.position <= journal.durable_index for hint, _ in self._unsynced)
             done, self._unsynced = self._unsynced[:durable], self._unsynced[durable:]
             self._acknowledge(done)

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 
 from kvstore import write_failures
 from kvstore.errors import (
@@ -21,6 +21,7 @@ from kvstore.node.hinted.hints import Hint, HintLog
 from kvstore.node.hinted.receipts import receipt_id
 from kvstore.node.hinted.retirement import Retirement
 from kvstore.node.recovery.directory import DataDirectory
+from kvstore.node.request_timeouts import RequestTimeouts
 from kvstore.node.store import NO_ENTRY, Entry, Pending, Result
 from kvstore.state.machine import MachineOwner
 
@@ -97,50 +98,90 @@ class VoterStatus:
 _LEVEL_ONE_ENTRY_METADATA: Final = Entry(0, 1, 1)
 
 
+class _SyncWait:
+    """Completes a request at level ONE once its writes are durable, or at its deadline.
+
+    `writes` has, for each operation, the future of its hint or the error that refused it.
+    """
+
+    __slots__ = ("_deadline_bucket", "_node", "_pending", "_unsynced", "_writes")
+
+    def __init__(self, node: str, pending: Pending, writes: "list[asyncio.Future[Hint] | KvError]") -> None:
+        self._node = node
+        self._pending = pending
+        self._writes = writes
+        self._unsynced = 0
+
+    def start(self, deadlines: RequestTimeouts, at: float) -> None:
+        """Wait for the accepted writes until loop time `at`."""
+        for write in self._writes:
+            if not isinstance(write, KvError):
+                self._unsynced += 1
+                write.add_done_callback(self._on_synced)
+        if self._unsynced:
+            self._deadline_bucket = deadlines.add_waiter(self, at)
+        else:
+            self._complete(NO_ENTRY)
+
+    def done(self) -> bool:
+        """Whether the request has been completed."""
+        return not self._unsynced
+
+    def set_exception(self, _expired: Exception) -> None:
+        """Called by `RequestTimeouts` at the deadline."""
+        self._unsynced = 0
+        self._complete(_LEVEL_ONE_ENTRY_METADATA)
+
+    def _on_synced(self, _write: "asyncio.Future[Hint]") -> None:
+        if not self._unsynced:
+            return  # the request has timed out
+        self._unsynced -= 1
+        if not self._unsynced:
+            del self._deadline_bucket[self]
+            self._complete(_LEVEL_ONE_ENTRY_METADATA)
+
+    def _complete(self, entry: Entry) -> None:
+        self._pending.on_result(list(map(self._result_of, self._writes)), 0, entry)
+
+    def _result_of(self, write: "asyncio.Future[Hint] | KvError") -> Result:
+        if isinstance(write, KvError):
+            return write
+        if not write.done():
+            return write_failures.error(write_failures.NOT_SYNCED, level=Level.ONE)
+        if write.cancelled():
+            return write_failures.error(write_failures.STOPPED, level=Level.ONE)
+        if (failed := write.exception()) is None:
+            return receipt_id(self._node, write.result())
+        assert isinstance(failed, KvError)
+        failed.level = Level.ONE
+        return failed
+
+
 class LocalWrites:
     """Accepts writes at level ONE, which this node acknowledges without contacting other nodes."""
 
-    def __init__(self, name: str, hints: HintLog, status: VoterStatus, state: MachineOwner) -> None:
+    def __init__(
+        self, name: str, hints: HintLog, status: VoterStatus, state: MachineOwner, deadlines: RequestTimeouts
+    ) -> None:
         self._name = name
         self._hints = hints
         self._status = status
         self._state = state
+        self._deadlines = deadlines
 
-    def write_all(self, pending: Pending, ops: Sequence[Op]) -> None:
-        """Accept `ops` together, so that they share a sync of the hint log. `pending` receives their receipts."""
+    def write_all(self, pending: Pending, ops: Sequence[Op], at: float) -> None:
+        """Accept `ops` together, so that they share a sync of the hint log.
+
+        `pending` receives their receipts or errors, at loop time `at` at the latest.
+        """
         pending.level, pending.count, pending.ended = Level.ONE, len(ops), True
-        results: list[Any] = []
+        writes: list[asyncio.Future[Hint] | KvError] = []
         for op in ops:
             try:
-                results.append(self._accept(op))
+                writes.append(self._accept(op))
             except KvError as error:
-                results.append(error)
-        entered = [place for place, each in enumerate(results) if not isinstance(each, KvError)]
-        left = len(entered)
-        if not left:
-            pending.on_result(results, 0, NO_ENTRY)
-            return
-
-        def done(_result_of: "asyncio.Future[Hint]") -> None:
-            nonlocal left
-            left -= 1
-            if not left:
-                for place in entered:
-                    results[place] = self._result_of(results[place])
-                pending.on_result(results, 0, _LEVEL_ONE_ENTRY_METADATA)
-
-        for place in entered:
-            results[place].add_done_callback(done)
-
-    def _result_of(self, accepted: "asyncio.Future[Hint]") -> Result:
-        """The result of a write at level ONE, once it is durable locally or has failed."""
-        if accepted.cancelled():
-            return write_failures.error(write_failures.STOPPED, level=Level.ONE)
-        if (failed := accepted.exception()) is None:
-            return receipt_id(self._name, accepted.result())
-        assert isinstance(failed, KvError)
-        failed.level = Level.ONE
-        return failed
+                writes.append(error)
+        _SyncWait(self._name, pending, writes).start(self._deadlines, at)
 
     def _accept(self, op: Op) -> "asyncio.Future[Hint]":
         level = Level.ONE

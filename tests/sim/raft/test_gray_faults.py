@@ -4,7 +4,7 @@ import pytest
 
 from kvjepsen.simulator.plan import GRAY_FAULTS, GRAY_S, Fault, Schedule
 from kvjepsen.simulator.run import run
-from kvstore.errors import KvError
+from kvstore.errors import DeadlineExceeded, KvError
 from tests.support.store.sim_levels import ALL, ONE, leader_and_followers, others, running, start_write, value, write
 
 
@@ -30,6 +30,27 @@ def test_hung_disk_completes_no_sync_until_the_hang_ends(cluster):
     cluster.run_for(0.2)
     assert pending.result().receipt is not None
     write(cluster, leader, b"k", b"v", ALL, timeout_s=5.0)
+
+
+def test_write_at_level_one_on_a_hung_disk_times_out_and_takes_effect_later(cluster):
+    leader, follower, _ = leader_and_followers(cluster)
+    cluster.hang_disk(follower, 2.0)
+    pending = start_write(cluster, follower, b"k", b"v", ONE, timeout_s=1.0)
+    cluster.run_for(1.1)
+    error = pending.exception()
+    assert (type(error), error.outcome, error.level) == (DeadlineExceeded, "unknown", ONE)
+    cluster.run_for(1.5)
+    assert value(cluster, leader, b"k") == b"v"
+
+
+def test_retries_of_a_write_at_level_one_that_timed_out_take_effect_once(cluster):
+    leader, follower, _ = leader_and_followers(cluster)
+    cluster.hang_disk(follower, 2.0)
+    with pytest.raises(DeadlineExceeded):
+        write(cluster, follower, b"k", b"v", ONE, idempotency_token=b"once", timeout_s=1.0)
+    write(cluster, follower, b"k", b"v", ONE, idempotency_token=b"once")
+    cluster.run_for(1.0)
+    assert running(cluster, leader).machine.get(b"k").version == 1
 
 
 def test_leader_keeps_running_while_its_background_sync_hangs(cluster):

@@ -1,0 +1,51 @@
+"""Measures how long the syncs of one log take, and decides when they are overdue."""
+
+from collections import deque
+from typing import Final
+
+from kvstore import limits
+
+# After an overdue sync, the next one is presumed overdue too if it begins within this time. Otherwise a disk whose
+# syncs all take 5 s would count as healthy during the first seconds of each.
+_PROBATION_S: Final = 1.0
+
+
+class SyncLatency:
+    """The durations of a log's recent syncs, of which one runs at a time. Times are monotonic seconds."""
+
+    def __init__(self) -> None:
+        self.last_s = 0.0
+        """The duration of the last completed sync."""
+        self._began_s: float | None = None  # of the running sync
+        self._latest: deque[tuple[float, float]] = deque(maxlen=limits.LATEST_SYNCS_MAX)  # start and end of each
+
+    def begin(self, now_s: float) -> None:
+        """Record the start of a sync."""
+        self._began_s = now_s
+
+    def end(self, began_s: float, now_s: float) -> None:
+        """Record the end of the sync that started at `began_s`."""
+        self._began_s = None
+        self.last_s = now_s - began_s
+        self._latest.append((began_s, now_s))
+
+    def running_s(self, now_s: float) -> float:
+        """How long the running sync has taken so far; 0 if none is running."""
+        return 0.0 if self._began_s is None else now_s - self._began_s
+
+    def is_overdue(self, now_s: float, limit_s: float = limits.SYNC_OVERDUE_S) -> bool:
+        """Whether the running sync has taken `limit_s`, or the one just before it has."""
+        running_s = self.running_s(now_s)
+        if running_s >= limit_s:
+            return True
+        if self.last_s < limit_s:
+            return False
+        _, ended_s = self._latest[-1]
+        idle_s = now_s - running_s - ended_s
+        return idle_s < _PROBATION_S
+
+    def longest_recent_s(self, now_s: float) -> float:
+        """The duration of the longest recent sync, including a running one; 0 if there was none."""
+        since_s = now_s - limits.LATEST_SYNCS_S_MAX
+        completed_s = (end - start for start, end in self._latest if end >= since_s)
+        return max([self.running_s(now_s), *completed_s])
