@@ -26,9 +26,14 @@ INITIAL_SIZE_FILE: Final = "initial_data_bytes"
 _FILE_BYTES_MAX: Final = 32
 _POLL_S: Final = 0.05
 _PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
-# (mount point, file with the limit, fields of memory.stat that the kernel cannot reclaim)
-_CGROUP_V1: Final = ("memory", "memory.limit_in_bytes", ("total_rss", "total_shmem"))
-_CGROUP_V2: Final = ("", "memory.max", ("anon", "shmem", "sock", "pagetables", "kernel_stack", "slab_unreclaimable"))
+# (mount point, files with limits, fields of memory.stat that the kernel cannot reclaim). Above memory.high, the kernel
+# throttles a process almost to a halt.
+_CGROUP_V1: Final = ("memory", ("memory.limit_in_bytes",), ("total_rss", "total_shmem"))
+_CGROUP_V2: Final = (
+    "",
+    ("memory.max", "memory.high"),
+    ("anon", "shmem", "sock", "pagetables", "kernel_stack", "slab_unreclaimable"),
+)
 
 
 class MemoryLimit(NamedTuple):
@@ -41,22 +46,38 @@ class MemoryLimit(NamedTuple):
 
 def system_limits(root: Path = Path("/")) -> list[MemoryLimit]:
     """The machine's memory, and the lower limits of this process's control group and its parents (v1 or v2)."""
-    machine = _PAGE_BYTES * os.sysconf("SC_PHYS_PAGES")
-    available_kib = _counters(root / "proc/meminfo").get("MemAvailable:", machine >> 10)
-    found = [MemoryLimit("the machine", machine, available_kib << 10)]
+    machine = _machine_limit(root)
+    found = [machine]
     for line in _text(root / "proc/self/cgroup").splitlines():
         _, controllers, group = line.split(":", 2)
         if controllers and "memory" not in controllers.split(","):
             continue
-        mount, limit_file, used_fields = _CGROUP_V1 if controllers else _CGROUP_V2
+        mount, limit_files, used_fields = _CGROUP_V1 if controllers else _CGROUP_V2
         # In a container the process's own group may be mounted as the root.
         path = Path(group.lstrip("/"))
         for directory in (root / "sys/fs/cgroup" / mount / each for each in (path, *path.parents)):
-            if (limit := _text(directory / limit_file)).isdecimal() and int(limit) < machine:
-                counters = _counters(directory / "memory.stat")
+            counters = _counters(directory / "memory.stat")
+            limit = counters.get("hierarchical_memory_limit", machine.total_bytes)  # v1: also of hidden parents
+            for name in limit_files:
+                if (text := _text(directory / name)).isdecimal():
+                    limit = min(limit, int(text))
+            if limit < machine.total_bytes:
                 used = sum(counters.get(field, 0) for field in used_fields)
-                found.append(MemoryLimit("its control group", int(limit), max(int(limit) - used, 0)))
+                found.append(MemoryLimit("its control group", limit, max(limit - used, 0)))
     return found
+
+
+def _machine_limit(root: Path) -> MemoryLimit:
+    """In an LXC container, /proc/meminfo describes the container, while sysconf and ZFS describe its host."""
+    host = _PAGE_BYTES * os.sysconf("SC_PHYS_PAGES")
+    meminfo = {name: kib << 10 for name, kib in _counters(root / "proc/meminfo").items()}
+    total = min(meminfo.get("MemTotal:", host), host)
+    available = meminfo.get("MemAvailable:", total)
+    if total == host:
+        # ZFS shrinks its cache to c_min when memory is short, but MemAvailable leaves that cache out.
+        zfs = _counters(root / "proc/spl/kstat/zfs/arcstats", column=2)
+        available += max(zfs.get("size", 0) - zfs.get("c_min", 0), 0)
+    return MemoryLimit("the machine", total, min(available, total))
 
 
 def memory_bytes(root: Path = Path("/")) -> int:
@@ -139,10 +160,10 @@ def _recorded_size(disk: Disk, directory: str) -> int | None:
         return None
 
 
-def _counters(path: Path) -> dict[str, int]:
-    """The numbers in a file whose lines begin with a name and a number."""
+def _counters(path: Path, column: int = 1) -> dict[str, int]:
+    """The numbers in one column of a file whose lines begin with a name."""
     rows = map(str.split, _text(path).splitlines())
-    return {row[0]: int(row[1]) for row in rows if len(row) > 1 and row[1].isdecimal()}
+    return {row[0]: int(row[column]) for row in rows if len(row) > column and row[column].isdecimal()}
 
 
 def _text(path: Path) -> str:

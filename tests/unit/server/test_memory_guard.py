@@ -28,6 +28,38 @@ def test_page_cache_counts_as_available(tmp_path, cgroup, limit_file, stat):
     assert [each.available_bytes for each in system_limits(tmp_path)] == [2 * MIB, 60 * MIB]
 
 
+ZFS = {"proc/spl/kstat/zfs/arcstats": f"name  type  data\nc_min  4  {10 * MIB}\nsize  4  {50 * MIB}"}
+CGROUP_V2 = {"proc/self/cgroup": "0::/", "sys/fs/cgroup/memory.stat": f"anon {MIB}"}
+
+
+@pytest.mark.parametrize(
+    ("files", "total_mib", "available_mib"),
+    [
+        pytest.param({"proc/meminfo": "MemAvailable: 2048 kB", **ZFS}, None, 42, id="ZFS"),
+        pytest.param({"proc/meminfo": "MemTotal: 102400 kB\nMemAvailable: 2048 kB", **ZFS}, 100, 2, id="LXC on ZFS"),
+        ({**CGROUP_V2, "sys/fs/cgroup/memory.max": "max", "sys/fs/cgroup/memory.high": 100 * MIB}, 100, 99),
+        ({**CGROUP_V2, "sys/fs/cgroup/memory.max": 50 * MIB, "sys/fs/cgroup/memory.high": 100 * MIB}, 50, 49),
+        (
+            {
+                "proc/self/cgroup": "4:memory:/task/container",
+                "sys/fs/cgroup/memory/memory.limit_in_bytes": 1 << 62,
+                "sys/fs/cgroup/memory/memory.stat": f"hierarchical_memory_limit {100 * MIB}\ntotal_rss {MIB}",
+            },
+            100,
+            99,
+        ),
+    ],
+)
+def test_limit_is_found_wherever_the_system_shows_it(tmp_path, files, total_mib, available_mib):
+    (host,) = system_limits(tmp_path)
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    limit = system_limits(tmp_path)[-1]
+    assert limit.total_bytes == (total_mib * MIB if total_mib else host.total_bytes)
+    assert limit.available_bytes == available_mib * MIB
+
+
 def test_shortage_that_other_programs_have_caused_is_ignored():
     machine, group = MemoryLimit("machine", 4_000 * MIB, 10 * MIB), MemoryLimit("group", 1_000 * MIB, 200 * MIB)
     assert [tightest_limit([machine, group], mib * MIB) for mib in (100, 300, 800)] == [None, group, machine]
