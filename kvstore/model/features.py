@@ -31,6 +31,7 @@ that they can report which level they lack (`check_known`).
         a step on a stream fails if its name holds a string, and names the limit that it has reached;
         a step that adds an event only to an existing stream needs no room if there is none;
         the steps `Replace` and `NextRevision`, and the condition ANY_TYPE of OP_PUT
+    10  idle consumers make room in a full group; a key that outgrows its cache is evicted before the others
 """
 
 from typing import Final
@@ -38,7 +39,7 @@ from typing import Final
 from kvstore.errors import UnknownFeatureLevel
 from kvstore.model.fields import IdempotencyToken
 
-LEVEL: Final = 9
+LEVEL: Final = 10
 """The highest feature level that this build knows."""
 FEATURE_LEVEL: Final = "feature_level"
 
@@ -73,6 +74,8 @@ PUTS_OF_ANY_TYPE: Final = 9
 PIPELINED_BATCHES: Final = 9
 EXPIRY_CLOCK_QUERY: Final = 9
 EVICTION_BY_USE: Final = 9
+CONSUMER_EVICTION: Final = 10
+OVERSIZED_KEY_EVICTION: Final = 10
 
 
 def check_known(level: object) -> None:

@@ -218,20 +218,32 @@ class Quota:
                 yield _Addition(name, _Exemption.JOB_RECORD | _Exemption.DELIVERY, CONSUMER_BYTES)
 
     def _limit_error(self, scope: int, more: str = "") -> KvError:
-        if scope == _WHOLE_STORE_SCOPE and (member := self._low_on_memory()):
-            detail = f"{member} is close to its memory limit{more}; delete keys or give it more memory"
-            return write_failures.error(write_failures.DATA_FULL, detail)
-        if scope == _WHOLE_STORE_SCOPE:
-            reached = f"stored data has reached 'data_bytes_max' of {self._node} ({format_mib(self.bytes_max)})"
-        else:
+        machine = self._state.machine
+        advice = "delete keys or raise the setting"
+        if scope != _WHOLE_STORE_SCOPE:
             setting = database_bytes_max(scope)
-            reached = f"database {scope} has reached {setting!r} ({format_mib(self._state.machine.settings[setting])})"
-        return write_failures.error(write_failures.DATA_FULL, f"{reached}{more}; delete keys or raise the setting")
+            reached = f"database {scope} has reached {setting!r} ({format_mib(machine.settings[setting])})"
+        elif member := self._low_on_memory():
+            reached = f"{member} is close to its memory limit"
+            advice = "delete keys or give it more memory"
+        else:
+            reached = f"stored data has reached 'data_bytes_max' of {self._node} ({format_mib(self.bytes_max)})"
+        if scope == _WHOLE_STORE_SCOPE:
+            advice += self._history_advice()
+        return write_failures.error(write_failures.DATA_FULL, f"{reached}{more}; {advice}")
+
+    def _history_advice(self) -> str:
+        """A clause for messages while the history counts: deleting keys then only moves their values there."""
+        machine = self._state.machine
+        if not machine.counted_history_bytes:
+            return ""
+        return f"; 'kv compact {machine.revision}' frees {format_mib(machine.counted_history_bytes)} of old values"
 
     def update_alarms(self) -> None:
         """Raise or clear the alarms DATA_NEARLY_FULL and DATA_FULL, according to the size of the stored data."""
         size = self._state.machine.data_bytes
         usage = f"stored data takes {format_mib(size)} of memory, and 'data_bytes_max' is {format_mib(self.bytes_max)}"
+        usage += self._history_advice()
         full = size >= self.bytes_max
         for code, active, detail in (
             (DATA_NEARLY_FULL, not full and size >= limits.DATA_ALARM_SHARE * self.bytes_max, usage),

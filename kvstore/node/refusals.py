@@ -78,10 +78,10 @@ _LIMIT_DESCRIPTIONS: Final = {
     settings.KEPT_ANSWERS_BYTES_MAX: "bytes of kept answers",
     settings.IDEMPOTENCY_KEYS_MAX: "idempotency keys",
     settings.STREAMS_BYTES_MAX: "bytes of events",
-    "streams_max": "streams",
-    "stream_groups_max": "groups of this stream",
-    "stream_consumers_max": "consumers in this group",
-    "stream_pending_max": "pending events in this group",
+    "streams_max": "streams; delete unused ones",
+    "stream_groups_max": "groups of this stream; delete unused ones",
+    "stream_consumers_max": "consumers in this group; claim the pending events of former ones, and delete them",
+    "stream_pending_max": "pending events in this group; acknowledge them, or claim those of former consumers",
 }
 
 
@@ -93,9 +93,9 @@ def _describe_exceeded_limit(result: OpResult, fallback: str) -> str:
     setting = result.detail.decode()
     if setting == STREAM_BOUNDS:
         return "the stream is full and a group still needs its oldest event"
-    if setting in _LIMIT_DESCRIPTIONS:
-        return f"there are too many {_LIMIT_DESCRIPTIONS[setting]} ({setting})"
-    return f"there are too many {fallback}"
+    message = f"there are too many {_LIMIT_DESCRIPTIONS.get(setting, fallback)}"
+    # The other limits are fixed, so their names would send an operator looking for a setting in vain.
+    return f"{message} ({setting})" if setting in settings.ALL_SETTING_BOUNDS else message
 
 
 _ERRORS_BY_STATUS: Final[dict[int, Callable[[OpResult], KvError]]] = {

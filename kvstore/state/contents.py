@@ -155,13 +155,15 @@ class Contents:
         return StreamContext(now_ms, self.revision, self.settings)
 
     def data_bytes(self) -> int:
-        """The memory of the stored data that counts against `data_bytes_max`, in bytes.
+        """The memory of the stored data that counts against `data_bytes_max`, in bytes."""
+        return self.stored_bytes() - self.uncounted_bytes() + self.counted_history_bytes()
 
-        The history of changes counts only as far as it exceeds its default size limit. So deleting keys frees room at
-        once, although their old values move into the history.
+    def counted_history_bytes(self) -> int:
+        """The history counts only as far as it exceeds its default size limit.
+
+        So unless that limit was raised, deleting keys frees room at once, although their values move into the history.
         """
-        history_bytes = max(0, self.history.size_bytes - _DEFAULT_HISTORY_BYTES)
-        return self.stored_bytes() - self.uncounted_bytes() + history_bytes
+        return max(0, self.history.size_bytes - _DEFAULT_HISTORY_BYTES)
 
     def memory_by_table(self) -> dict[str, int]:
         """See `Machine.memory_by_table`."""

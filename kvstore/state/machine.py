@@ -236,6 +236,11 @@ class Machine:
         return self._contents.data_bytes()
 
     @property
+    def counted_history_bytes(self) -> int:
+        """The part of `data_bytes` that compacting the history would free."""
+        return self._contents.counted_history_bytes()
+
+    @property
     def uncounted_bytes(self) -> int:
         """The memory of the stored data that `data_bytes` leaves out, because it predates feature level 9."""
         return self._contents.uncounted_bytes()

@@ -13,6 +13,8 @@ E5. The ages of events are checked at the first entry, of any kind, in each seco
 E6. There are limits on the total bytes of all streams, on the numbers of streams, groups and consumers, and on a
     group's pending events. An operation that would exceed a bound is refused. For forced claims the nodes check this
     (kvstore.node.datatypes.streams).
+E7. From feature level 10 on, a group at its limit of consumers makes room for a new one: it deletes the least recently
+    seen consumers that have no pending events. Nothing is lost, because a consumer's next read creates it again.
 """
 
 from __future__ import annotations  # the attribute `bytes` would hide the type since Python 3.14
@@ -26,6 +28,7 @@ import msgpack
 from sortedcontainers import SortedDict
 
 from kvstore.model import stream_actions as actions
+from kvstore.model.features import CONSUMER_EVICTION, FEATURE_LEVEL
 from kvstore.model.results import (
     APPLIED,
     EVENT_ID_LOW,
@@ -54,6 +57,8 @@ from kvstore.state.stream_types import EVENT_BYTES, STREAM_BYTES, UNKNOWN, Bound
 from kvstore.util.shrinkage import shrink
 
 _AGE_CHECK_MS: Final = 1_000
+# Part of the format. Finding idle consumers takes a pass over the whole group, so one pass deletes many.
+_CONSUMERS_EVICTED_AT_ONCE_MAX: Final = 1_000
 
 
 class StreamContext(NamedTuple):
@@ -207,7 +212,7 @@ class Streams:
         group = None if stream is None else stream.groups.get(request.group)
         if stream is None or group is None:
             return _NO_GROUP
-        if request.consumer not in group.consumers and _at_bound(group.consumers, moment, "stream_consumers_max"):
+        if request.consumer not in group.consumers and not _make_room_for_consumer(group, moment):
             return _bound_reached("stream_consumers_max")
         match request:
             case actions.ReadNew():
@@ -414,7 +419,7 @@ class Streams:
             return _NO_STREAM if stream is None else _NO_GROUP
         if action.consumer in target.consumers:
             return OpResult(APPLIED, moment.revision, 0)
-        if _at_bound(target.consumers, moment, "stream_consumers_max"):
+        if not _make_room_for_consumer(target, moment):
             return _bound_reached("stream_consumers_max")
         target.consumer(action.consumer, moment.now_ms)
         self._on_group_changed(name, target)
@@ -581,6 +586,18 @@ def _bound_reached(setting: str) -> OpResult:
 
 def _at_bound(existing: Any, moment: StreamContext, bound: str) -> bool:
     return len(existing) >= stream_bound(moment.settings, bound)
+
+
+def _make_room_for_consumer(group: Group, moment: StreamContext) -> bool:
+    """Whether `group` can take a new consumer, if necessary after deleting idle ones (E7)."""
+    if not _at_bound(group.consumers, moment, "stream_consumers_max"):
+        return True
+    if moment.settings.get(FEATURE_LEVEL, 1) < CONSUMER_EVICTION:
+        return False
+    idle = sorted((consumer.seen_ms, name) for name, consumer in group.consumers.items() if not consumer.pending)
+    for _, name in idle[:_CONSUMERS_EVICTED_AT_ONCE_MAX]:
+        group.delete_consumer(name)
+    return bool(idle)
 
 
 def _ids_exhausted(last_id: EventId, count: int) -> bool:

@@ -9,6 +9,8 @@ EV3. The most recently used key stays if it is smaller than the bound and the da
 EV4. A database at its bound is full if it has no evictable key.
 EV5. The work after one entry is bounded. The keys that a database has when its policy or a protected prefix changes are
      classified by a scan over several entries, which an idle leader proposes. Those without a known use go first.
+EV6. From level 10 on, a key that the entry has written goes first if it is oversized: a string as large as the bound,
+     or another type above half of it. Those grow in steps, and would displace every other key on the way to the bound.
 
 Below level 9, the keys with the nearest deadlines are evicted, unless they are pinned.
 """
@@ -17,7 +19,7 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
-from kvstore.model.features import EVICTION_BY_USE
+from kvstore.model.features import EVICTION_BY_USE, OVERSIZED_KEY_EVICTION
 from kvstore.model.primitives import prefix_end, successor
 from kvstore.model.settings import EVICT_ANY
 from kvstore.state import expiry
@@ -58,7 +60,8 @@ def evict(contents: Contents, stamp: RawStamp) -> None:
         contents.deadlines.evicted_total += len(expiry.delete_keys(contents, list(keys), stamp))
         return
     # An entry may evict as many more keys as it has written, so that eviction keeps up with any load.
-    budget = _KEYS_EVICTED_AT_ONCE_MAX + len(contents.databases.changed)
+    written = list(contents.databases.changed)
+    budget = _KEYS_EVICTED_AT_ONCE_MAX + len(written)
     _record_changes(contents)
     for database, bytes_max, _ in contents.database_bounds():
         cache = contents.caches.get(database)
@@ -66,6 +69,9 @@ def evict(contents: Contents, stamp: RawStamp) -> None:
             continue
         if cache.scan_from is not None:
             _continue_scan(contents, cache, cache.scan_from, bytes_max)
+        if oversized := _oversized_victims(contents, database, bytes_max, written):
+            _evict_keys(contents, cache, oversized, stamp)
+            _record_changes(contents)
         if victims := list(islice(_victims(contents, database, bytes_max), budget)):
             budget -= len(victims)
             _evict_keys(contents, cache, victims, stamp)
@@ -195,6 +201,20 @@ def _size(contents: Contents, name: bytes) -> int:
 
 
 # -- victims
+
+
+def _oversized_victims(contents: Contents, database: int, bytes_max: int, written: list[bytes]) -> list[bytes]:
+    """The keys among `written` that `database` has to evict first (EV6)."""
+    if contents.feature_level < OVERSIZED_KEY_EVICTION or contents.database_bytes(database) < bytes_max:
+        return []
+
+    def is_oversized(name: bytes) -> bool:
+        is_string = contents.records.get(name) is not None
+        size = _size(contents, name)
+        return size >= bytes_max if is_string else 2 * size > bytes_max
+
+    evictable = contents.caches[database].evictable
+    return sorted(name for name in written if evictable.get(name) is not None and is_oversized(name))
 
 
 def _victims(contents: Contents, database: int, bytes_max: int) -> Iterator[bytes]:

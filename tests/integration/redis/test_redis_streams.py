@@ -172,7 +172,7 @@ async def test_refused_creation_of_a_stream_names_the_bound(words: str) -> None:
         server.store.machine = with_settings(server.store.machine, streams_max=1)
         redis = await server.connect()
         await redis("XADD first * f v")
-        assert "too many streams (streams_max)" in await redis(words)
+        assert "too many streams; delete unused ones" in await redis(words)
 
 
 async def test_event_for_an_absent_stream_with_nomkstream_needs_no_room() -> None:

@@ -216,3 +216,13 @@ def test_popped_job_larger_than_the_reserve_can_be_recorded(store):
     assert store.refusal(batch_op(POP)) is None
     assert store.refusal(record_job(b"job", 40_000)) is None
     assert store.refusal(record_job(b"other", 40_000)) is not None
+
+
+def test_refusal_names_the_compaction_that_frees_deleted_values(store, monkeypatch):
+    put = commands.put(b"new", b"v")
+    assert "compact" not in store.refusal(put)
+    monkeypatch.setattr("kvstore.state.contents._DEFAULT_HISTORY_BYTES", 0)
+    assert store.refusal(commands.delete(CACHE_KEY)) is None
+    assert f"'kv compact {store.machine.revision}' frees" in store.refusal(put)
+    assert store.refusal(commands.compact(store.machine.revision)) is None
+    assert store.refusal(put) is None

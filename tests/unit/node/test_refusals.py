@@ -8,6 +8,7 @@ from kvstore.errors import NoLeader
 from kvstore.model import commands, steps, stream_actions
 from kvstore.model.primitives import Level
 from kvstore.model.results import FULL, STREAM_FULL, OpResult
+from kvstore.model.settings import ALL_SETTING_BOUNDS
 from kvstore.model.streams import pack_fields
 from kvstore.node.refusals import refusal
 from kvstore.state.machine import Machine
@@ -38,7 +39,8 @@ def test_refusal_names_the_setting(setting, counted, first, second):
     *_, result = apply(with_settings(Machine(), **{setting: 1}), first, second)
     error = refusal(result, Level.QUORUM, None)
     assert (error.status, error.retry_safe) == (429, True)
-    assert error.detail == f"there are too many {counted} ({setting})"
+    assert error.detail.startswith(f"there are too many {counted}")
+    assert (setting in error.detail) == (setting in ALL_SETTING_BOUNDS)
 
 
 def test_refusal_by_an_older_leader_names_the_limits_that_may_be_reached():

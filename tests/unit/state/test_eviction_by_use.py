@@ -5,7 +5,7 @@ import random
 import pytest
 
 from kvstore.model import commands, steps, stream_actions
-from kvstore.model.features import EVICTION_BY_USE, FEATURE_LEVEL
+from kvstore.model.features import EVICTION_BY_USE, FEATURE_LEVEL, OVERSIZED_KEY_EVICTION
 from kvstore.model.settings import EVICT_ANY, EVICT_VOLATILE
 from kvstore.model.streams import pack_fields
 from kvstore.node.alarms import Alarms
@@ -234,3 +234,26 @@ def test_alarms_count_only_what_cannot_be_evicted():
         write(machine, page(b"index", ttl_ms=0, size=size), *(page(b"%d" % number) for number in range(12)))
         update_database_alarms(alarms, "n1", machine.database_usage())
         assert [alarm.code for alarm in alarms if "database 2" in alarm.detail] == codes
+
+
+def cache_with_pages(count, level=OVERSIZED_KEY_EVICTION):
+    machine = cache(30_000, EVICT_ANY)
+    run(machine, commands.set_setting(FEATURE_LEVEL, level))
+    write(machine, *(page(b"page%d" % number) for number in range(count)))
+    return machine
+
+
+@pytest.mark.parametrize("kind", creations(KEY, b""))
+@pytest.mark.parametrize(("level", "pages_left"), [(OVERSIZED_KEY_EVICTION, 20), (EVICTION_BY_USE, 0)])
+def test_key_that_is_larger_than_the_bound_evicts_only_itself(kind, level, pages_left):
+    machine = cache_with_pages(20, level)
+    write(machine, creations(KEY, bytes(30_000))[kind])
+    assert (machine.kind_of(KEY), len(stored(machine))) == (None, pages_left)
+
+
+@pytest.mark.parametrize(("pages", "pages_left"), [(5, 5), (20, 10)])
+def test_growing_list_leaves_half_of_the_cache_to_other_keys(pages, pages_left):
+    machine = cache_with_pages(pages)
+    for _ in range(100):
+        write(machine, creations(KEY, bytes(500))["list"])
+    assert len(set(stored(machine)) - {b"key"}) == pages_left

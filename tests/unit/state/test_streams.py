@@ -7,8 +7,8 @@ import pytest
 
 from kvstore.errors import StreamFull
 from kvstore.model import stream_actions
-from kvstore.model.commands import OP_TXN, Op, consume, delete, put, stream, user_scoped_key, with_token
-from kvstore.model.features import STREAMS
+from kvstore.model.commands import OP_TXN, Op, consume, delete, put, set_setting, stream, user_scoped_key, with_token
+from kvstore.model.features import CONSUMER_EVICTION, FEATURE_LEVEL, STREAMS
 from kvstore.model.operations import is_well_formed, required_level, within_limits
 from kvstore.model.results import (
     APPLIED,
@@ -31,6 +31,7 @@ from kvstore.model.streams import (
 )
 from kvstore.model.transactions import EQUAL, TARGET_EXISTS, unpack_results
 from kvstore.node.datatypes.streams import check_claim_bound
+from kvstore.state import stream_store
 from kvstore.state.machine import Machine
 from tests.support.store import wire
 from tests.support.store.machines import apply, contents_of, load, with_settings
@@ -124,6 +125,35 @@ def test_idle_pending_events_can_be_claimed() -> None:
     assert [(consumer, times) for consumer, _, times in group.pending.values()] == [(b"y", 2), (b"z", 3)]
     assert apply_op(machine, stream(STREAM, stream_actions.DeleteConsumer(b"g", b"z"))).version == 1
     assert list(group.pending) == [parse_id("1")]
+
+
+@pytest.mark.parametrize(
+    "arrival",
+    [
+        stream(STREAM, stream_actions.CreateConsumer(b"g", b"new")),
+        consume(STREAM, stream_actions.ReadNew(b"g", b"new", 1, 1_000, 0)),
+        consume(STREAM, stream_actions.ReadOwn(b"g", b"new", 1, 1_000, FIRST_ID)),
+        consume(STREAM, stream_actions.ClaimIdle(b"g", b"new", 0, FIRST_ID, 1, 0, 1_000)),
+    ],
+)
+@pytest.mark.parametrize(
+    ("level", "pending", "status", "remaining"),
+    [
+        (CONSUMER_EVICTION, 1, APPLIED, {b"oldest", b"latest", b"new"}),
+        (CONSUMER_EVICTION, 3, STREAM_FULL, {b"oldest", b"older", b"latest"}),
+        (CONSUMER_EVICTION - 1, 1, STREAM_FULL, {b"oldest", b"older", b"latest"}),
+    ],
+)
+def test_idle_consumers_without_pending_events_make_room(monkeypatch, arrival, level, pending, status, remaining):
+    monkeypatch.setattr(stream_store, "_CONSUMERS_EVICTED_AT_ONCE_MAX", 1)
+    machine = with_settings(machine_with_group(*[b"v"] * pending), stream_consumers_max=3)
+    apply(machine, set_setting(FEATURE_LEVEL, level), clock_ms=0)
+    for at, name in enumerate((b"oldest", b"older", b"latest"), 1):
+        consume_new(machine, name, count=1, at=at)
+    assert apply_op(machine, arrival, at=9).status == status
+    group = machine.streams.get(STREAM).groups[b"g"]
+    assert (set(group.consumers), len(group.pending)) == (remaining, pending)
+    assert machine.data_bytes == load(machine.snapshot()).data_bytes
 
 
 def test_forced_claim_is_bounded_at_admission() -> None:
