@@ -20,6 +20,7 @@ from kvstore.errors import Compacted, ConnectionLost, LeaseLost
 from kvstore.model.results import Record
 
 _LEASE_ID: Final = re.compile(rb"[0-9a-f]{16}")
+_DONE: Final = b".done/"
 _FIRST_PAGE_KEYS: Final = 4
 
 
@@ -50,6 +51,16 @@ def contender_key(name: bytes, lease_id: int) -> bytes:
 def is_contender(name: bytes, key: bytes) -> bool:
     """Whether `key`, which is under NAME/, belongs to the queue of `name`."""
     return _LEASE_ID.fullmatch(key[len(name) + 1 :]) is not None
+
+
+def done_key(name: bytes, label: bytes) -> bytes:
+    """The key that records the finished run `label` of the lock `name`."""
+    return name + _DONE + label
+
+
+def belongs_to_lock(key: bytes, record: Record) -> bool:
+    """Whether `key` has the form of a contender's key or of a `done_key`. etcd's clients do not pad the lease id."""
+    return _DONE in key or key.rpartition(b"/")[2].lstrip(b"0") == b"%x" % record.lease
 
 
 async def contenders(client: Reader, name: bytes, timeout_s: float) -> tuple[int, list[tuple[bytes, Record]]]:

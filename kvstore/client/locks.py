@@ -28,7 +28,7 @@ from kvstore.client import txn
 from kvstore.client.arguments import Duration, optional_seconds
 from kvstore.client.data import Data, printable
 from kvstore.client.leases import AsyncLease
-from kvstore.client.lock_queue import LocalContenders, Place, Reader, contender_key, contenders, is_contender
+from kvstore.client.lock_queue import LocalContenders, Place, Reader, contender_key, contenders, done_key, is_contender
 from kvstore.client.results import WriteResult
 from kvstore.client.txn import Comparison, Step, TxnResult
 from kvstore.errors import Compacted, KvError, LeaseLost, LeaseNotFound, LocalError
@@ -123,7 +123,7 @@ class AsyncLock:
         self._ttl_seconds = ttl_seconds
         self._timeout_s = timeout_s
         self._wait_s = wait_s
-        self._done_key = None if once is None else self.name + b".done/" + once
+        self._done_key = None if once is None else done_key(self.name, once)
         self._reset()
 
     def _reset(self) -> None:

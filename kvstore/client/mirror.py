@@ -2,7 +2,7 @@
 
 1. The mapping always shows the state of one revision: the changes of a transaction appear together.
 2. While no node can be reached it keeps its contents, and `age_s` grows.
-3. If the watch cannot be resumed, for example because the history was compacted, the prefix is read again.
+3. If the watch cannot be resumed, as after a compaction or in a store that was rebuilt, the prefix is read again.
 4. Only the event loop changes the mapping. Other threads may read it without a lock.
 5. At level one a mirror that finds no majority starts with the data of one node, of unknown age. That may include
    writes that are still pending, so it reads the prefix again at level quorum before it follows changes.
@@ -298,11 +298,15 @@ class AsyncMirror(MirrorMapping[V]):
 
     def _decoded(self, key: bytes, record: Record) -> V:
         try:
-            return self._decode(key, record)
+            return _ABSENT if self._ignores(key, record) else self._decode(key, record)
         except Exception as error:
             self.unreadable.add(self._name(key))
             self._warn(f"The value of '{printable(key)}' cannot be decoded and is left out of its mirror: {error}")
             return _ABSENT  # type: ignore[no-any-return]
+
+    def _ignores(self, key: bytes, record: Record) -> bool:
+        """Whether a record is left out without counting as unreadable."""
+        return False
 
     def _warn(self, message: str) -> None:
         log.warning("%s", message)

@@ -24,6 +24,7 @@ import msgspec
 
 from kvstore.client import txn
 from kvstore.client.client import AsyncClient
+from kvstore.client.lock_queue import belongs_to_lock
 from kvstore.client.mirror import AsyncMirror
 from kvstore.errors import LocalError, PreconditionFailed
 from kvstore.model.results import Record
@@ -34,7 +35,7 @@ _NO_LEASE: Final = 0
 
 
 class NotARow(LocalError):
-    """A value under the table's prefix cannot be decoded as a row."""
+    """A value under the table's prefix cannot be decoded as a row, or a row to be written could not be read back."""
 
     exit_code = 7
 
@@ -53,7 +54,8 @@ class Entry(NamedTuple, Generic[Row]):
 class Table(Generic[Row]):
     """The rows under `prefix`. Keys are text. A prefix should end in "/", and not be the beginning of another table's.
 
-    Writes are the client's: at level quorum, retried safely, with the same errors.
+    Writes are the client's: at level quorum, retried safely, with the same errors. A row that could not be read back,
+    such as one with a float in an `int` field, raises NotARow and is not written.
     """
 
     def __init__(self, client: AsyncClient, prefix: str, row: type[Row]) -> None:
@@ -72,25 +74,28 @@ class Table(Generic[Row]):
 
     async def insert(self, name: str, row: Row, *, lease: int | None = None) -> int:
         """Creates a row and returns its revision. Raises PreconditionFailed if it exists."""
-        result = await self._client.put(self.key(name), msgspec.json.encode(row), if_absent=True, lease=lease)
+        result = await self._client.put(self.key(name), self._encode(name, row), if_absent=True, lease=lease)
         return result.revision or 0
 
     async def put(self, name: str, row: Row, *, revision: int | None = None, lease: int | None = None) -> int:
         """Writes the row and returns its revision. With `revision`, raises PreconditionFailed unless the row is still
         at it.
         """
-        result = await self._client.put(self.key(name), msgspec.json.encode(row), if_revision=revision, lease=lease)
+        result = await self._client.put(self.key(name), self._encode(name, row), if_revision=revision, lease=lease)
         return result.revision or 0
 
     async def update(self, name: str, change: Callable[[Row], Row]) -> Row | None:
         """Replaces the row by `change(row)`, retrying after concurrent changes, so `change` may be called more than
-        once. An equal row is not written. Returns the new row, or None if it does not exist.
+        once. It may modify its argument, and must return the row. An unchanged row is not written. Returns the new row,
+        or None if it does not exist.
         """
         while (before := await self.get(name)) is not None:
+            old_value = msgspec.json.encode(before.row)  # now, because `change` may modify the row in place
             row = change(before.row)
-            if row == before.row:
+            value = self._encode(name, row)
+            if value == old_value:
                 return row
-            put = txn.Put(self.key(name), msgspec.json.encode(row), keep_lease=True)
+            put = txn.Put(self.key(name), value, keep_lease=True)
             if (await self._client.txn([self.unchanged(before)], [put])).succeeded:
                 return row
         return None
@@ -107,9 +112,12 @@ class Table(Generic[Row]):
         return isinstance(deleted, txn.DeleteDone) and deleted.deleted > 0
 
     async def scan(self, prefix: str = "") -> AsyncIterator[Entry[Row]]:
-        """All rows whose names begin with `prefix`, in order, all at one revision. Raises NotARow."""
+        """All rows whose names begin with `prefix`, in order, all at one revision. Raises NotARow, but skips the keys
+        of locks.
+        """
         async for key, record in self._client.scan(prefix=self.key(prefix)):
-            yield self.entry(key, record)
+            if not self._is_lock(key, record):
+                yield self.entry(key, record)
 
     def unchanged(self, entry: Entry[Row]) -> txn.Comparison:
         """A comparison for a transaction: the row has not changed since `entry` was read."""
@@ -117,7 +125,7 @@ class Table(Generic[Row]):
 
     def step(self, name: str, row: Row, *, lease: int = _NO_LEASE) -> txn.Put:
         """A step for a transaction that writes the row."""
-        return txn.Put(self.key(name), msgspec.json.encode(row), lease)
+        return txn.Put(self.key(name), self._encode(name, row), lease)
 
     def cache(self) -> "Cache[Row]":
         """All rows in memory, kept up to date while its block runs: `async with table.cache() as cache`."""
@@ -133,6 +141,26 @@ class Table(Generic[Row]):
         updated = datetime.fromtimestamp(record.stamp.ms / 1000, UTC)
         return Entry(name, row, record.mod_revision, record.create_revision, updated, record.lease)
 
+    def _encode(self, name: str, row: Row) -> bytes:
+        """msgspec checks types only when it decodes, so the value is decoded once before it is written."""
+        value = msgspec.json.encode(row)
+        try:
+            self._decoder.decode(value)
+        except msgspec.DecodeError as error:
+            reason = "the row is None; is a 'return' missing?" if value == b"null" else error
+            raise NotARow(f"{self.prefix}{name} was not written, because it could not be read back: {reason}") from None
+        return value
+
+    def _is_lock(self, key: bytes, record: Record) -> bool:
+        """Whether a lock wrote this record. A row may have a name of the same form, so the value decides."""
+        if not belongs_to_lock(key, record):
+            return False
+        try:
+            self.entry(key, record)
+        except NotARow:
+            return True
+        return False
+
 
 class Cache(AsyncMirror[Entry[Row]], Generic[Row]):
     """A mirror of a table. It is empty until `begin`, or until its `async with` block starts. A record that is not a
@@ -141,11 +169,15 @@ class Cache(AsyncMirror[Entry[Row]], Generic[Row]):
 
     def __init__(self, table: Table[Row], client: AsyncClient) -> None:
         super().__init__(client, table.prefix.encode(), table.entry)
+        self._table = table
         self._entries = {}
 
     async def end(self) -> None:
         """Stops following; the rows stay readable. Can be called repeatedly."""
         await self.close()
+
+    def _ignores(self, key: bytes, record: Record) -> bool:
+        return self._table._is_lock(key, record)
 
     def _warn(self, message: str) -> None:
         """Its owner has `unreadable` and `age_s` to report in its own log."""

@@ -18,6 +18,7 @@ read it. Transactions can be nested one level deep.
 
 import base64
 import json
+import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple
@@ -39,6 +40,15 @@ class Comparison(NamedTuple):
     key: Data
     relation: Relation
     to: Data | int
+
+    def __bool__(self) -> bool:
+        warnings.warn(
+            "A comparison is always true in Python, so 'and', 'or' and 'a < b < c' drop one of two comparisons. "
+            "Only a transaction evaluates them. Pass a list: txn([first, second], ...).",
+            RuntimeWarning,
+            stacklevel=2,
+        )
+        return True
 
     def __invert__(self) -> "Comparison":
         """The negation, for `exists` only: for an absent key a comparison of values and its opposite both fail."""
@@ -224,18 +234,24 @@ class TxnDone(NamedTuple):
     succeeded: bool
     results: "list[StepDone]"
 
+    def __bool__(self) -> bool:
+        return self.succeeded
+
 
 StepDone = PutDone | GetDone | DeleteDone | RangeDone | AppendDone | AcknowledgeDone | TxnDone
 
 
 class TxnResult(NamedTuple):
     """A transaction that was executed at `revision`. `results` are those of `then` if it `succeeded`, else those of
-    `otherwise`.
+    `otherwise`. It is true if it succeeded.
     """
 
     succeeded: bool
     revision: int
     results: list[StepDone]
+
+    def __bool__(self) -> bool:
+        return self.succeeded
 
     @property
     def gets(self) -> list[GetDone]:

@@ -9,7 +9,17 @@ from typing import Any
 
 import pytest
 
-from kvstore.client import AsyncClient, AsyncElection, AsyncLease, AsyncLock, Client, KeptAlive, Leader, LockTimeout
+from kvstore.client import (
+    AsyncClient,
+    AsyncElection,
+    AsyncLease,
+    AsyncLock,
+    Client,
+    KeptAlive,
+    Leader,
+    LockTimeout,
+    txn,
+)
 from kvstore.client.retry import Pacing
 from kvstore.client.txn import Put
 from kvstore.errors import LeaseLost
@@ -218,3 +228,13 @@ async def test_keepalives_use_the_same_clock_as_expiry() -> None:
             await asyncio.sleep(0)
         assert not lease.lost
     assert cluster.keepalive_times == pytest.approx([10, 20, 30, 40, 50, 60, 70, 80, 90])
+
+
+async def test_and_between_comparisons_warns_and_a_failed_transaction_is_false(kv):
+    async with kv.lock("printer") as lock:
+        assert await kv.txn([lock.guard])
+    with pytest.warns(RuntimeWarning, match=r"txn\(\[first, second\]") as warned:
+        await kv.txn(lock.guard and txn.exists("paper"))
+    assert warned[0].filename == __file__
+    assert not await kv.txn([lock.guard])
+    assert not (await kv.txn(then=[txn.Txn([lock.guard])])).results[0]

@@ -107,3 +107,49 @@ async def test_cache_reloads_after_history_is_lost(
         await eventually(lambda: len(starts) == 2)
         await table.delete("a")
         await eventually(lambda: list(cache) == ["b"])
+
+
+class Show(msgspec.Struct):
+    seats: int
+    guests: list[str] = []
+
+
+def sell(row):
+    row.seats -= 1
+    return row
+
+
+def invite(row):
+    row.guests.append("ada")
+    return Show(row.seats, row.guests)
+
+
+@pytest.mark.parametrize(("change", "expected"), [(sell, Show(3)), (invite, Show(5, ["ada", "ada"]))])
+async def test_update_writes_a_row_that_was_modified_in_place(client, change, expected):
+    shows = Table(client, "shows/", Show)
+    await shows.put("a", Show(5))
+    assert expected in await asyncio.gather(shows.update("a", change), shows.update("a", change))
+    assert (await shows.get("a")).row == expected
+
+
+@pytest.mark.parametrize("row", [Show(2.5), Show(5.0), Show(5, [1]), None, Resource("db")])
+async def test_row_that_could_not_be_read_back_is_not_written(client, row):
+    shows = Table(client, "shows/", Show)
+    revision = await shows.put("a", Show(5))
+    for write in (shows.put("a", row), shows.insert("b", row), shows.update("a", lambda _: row)):
+        with pytest.raises(NotARow, match="was not written"):
+            await write
+    with pytest.raises(NotARow, match="was not written"):
+        shows.step("a", row)
+    assert [entry.revision async for entry in shows.scan()] == [revision]
+
+
+async def test_scan_and_cache_skip_locks_but_not_rows_with_similar_names(client, table):
+    names = ["db", "job.done/1"]
+    for name in names:
+        await table.put(name, Resource(name))
+    async with client.lock(table.key("db"), once="today"):
+        pass
+    async with client.lock(table.key("db")), client.lock("resources"), table.cache() as cache:
+        assert [entry.key async for entry in table.scan()] == names
+        assert (list(cache), cache.unreadable) == (names, set())
