@@ -1,7 +1,8 @@
 """Users, members, settings and backups, as methods of AsyncClient."""
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import closing
 from typing import Any, Final, Protocol
 from urllib.parse import quote
 
@@ -10,9 +11,9 @@ from kvstore.client.arguments import Duration, LevelName, seconds
 from kvstore.client.calls import JSON, Calls, query
 from kvstore.client.data import Data
 from kvstore.client.results import decode_json, foreign, parse_cluster, text_json
-from kvstore.client.retry import Attempts, refused
-from kvstore.client.transport import AttemptFailed, Broken, Request, Stream
-from kvstore.errors import BadRequest, KvError
+from kvstore.client.retry import refused
+from kvstore.client.transport import Broken, Reply, Request, Stream
+from kvstore.errors import BadRequest
 from kvstore.model.results import ClusterView
 
 # Users, roles and tokens, as methods of AsyncClient. See docs/operations/security.md.
@@ -279,52 +280,37 @@ class SnapshotCalls(Calls):
         if not hasattr(file, "write"):
             raise TypeError(f"'file' must be a binary file, not {type(file).__name__}. Pass open(path, \"wb\").")
         self._reopen_if_forked()
-        start_timeout_s = max(self._timeout(timeout_s), _BEGIN_S_MIN)
-        deadline = self._pacing.now() + start_timeout_s
-        endpoints = self._failover.endpoints
-        history = Attempts(endpoints, write=False, named=False)
-        index, attempts = self._failover.first(), 0
-        while True:
-            failure: KvError | AttemptFailed
-            try:
-                size = await self._download(endpoints[index], file, level, start_timeout_s)
-                self._failover.record_success(index)
-                return size
-            except (KvError, AttemptFailed) as error:
-                failure = error
-            self._failover.record_failure(index, failure)
-            history.record(endpoints[index], failure)
-            attempts += 1
-            if history.settled(failure) or self._pacing.now() > deadline:
-                raise history.final_error()
-            index = (index + 1) % len(endpoints)
-            if attempts % len(endpoints) == 0:
-                await self._failover.pause(attempts // len(endpoints), failure, deadline)
-
-    async def _download(self, endpoint: str, file: Target, level: str, begin_s: float) -> int:
+        begin_s = max(self._timeout(timeout_s), _BEGIN_S_MIN)
         timeout_ms = max(1, min(int(begin_s * 900), limits.TIMEOUT_MS_MAX))
         parameters = query([("level", level), ("timeout_ms", timeout_ms)])
         request = Request("GET", "/v1/snapshot", parameters, _HEADERS, None, write=False, timed=False)
-        stream = await self._transport.open(endpoint, request, begin_s=begin_s, idle_s=_SILENCE_S_MAX)
-        try:
-            if stream.status != 200:
-                raise await refused(stream)
-            length = _length(stream)
-            file.seek(0)
-            file.truncate()
-            size = 0
-            while part := await stream.read():
-                file.write(part)
-                size += len(part)
-            if size != length:
-                raise Broken(f"{size} of {length} bytes were received")
-            return size
-        finally:
-            stream.close()
+
+        async def download(index: int, request: Request, _remaining: float, rounds: int) -> Reply:
+            endpoint, request = self._failover.endpoints[index], self._failover.with_probe(request, rounds)
+            stream = await self._transport.open(endpoint, request, begin_s=begin_s, idle_s=_SILENCE_S_MAX)
+            with closing(stream):
+                await _save(stream, file)
+            return Reply(stream.status, stream.headers, b"")
+
+        return _length((await self._failover.send(request, begin_s, download)).headers)
 
 
-def _length(stream: Stream) -> int:
+async def _save(stream: Stream, file: Target) -> None:
+    if stream.status != 200:
+        raise await refused(stream)
+    length = _length(stream.headers)
+    file.seek(0)
+    file.truncate()
+    size = 0
+    while part := await stream.read():
+        file.write(part)
+        size += len(part)
+    if size != length:
+        raise Broken(f"{size} of {length} bytes were received")
+
+
+def _length(headers: Mapping[str, str]) -> int:
     try:
-        return int(stream.headers["Content-Length"])
+        return int(headers["Content-Length"])
     except (KeyError, ValueError):
         raise foreign("a backup that does not say how long it is", read=True) from None

@@ -9,7 +9,8 @@
    would remove it from the epoll set that it shares with its parent, which would then receive nothing on it.
 5. Short requests, requests that wait (streams and long polls) and keepalives have separate budgets of connections.
 6. A node that leaves a movable request unanswered and sends nothing else is probed on another connection. A slow node
-   responds to the probe and keeps its requests; those at a frozen node time out at once.
+   responds to the probe and keeps its requests; those at a frozen node time out at once. A request with `probe_s` is
+   preceded by the probe, unless the node has just sent something.
 7. No connection to the predecessor of a restored cluster is used (lineage.py).
 """
 
@@ -85,7 +86,7 @@ class HttpTransport:
         try:
             connection = await self._connection(endpoint, min(idle_s, ends - loop.time()))
             try:
-                if connection.began_ms < self._last_restore.ms:
+                if self._needs_check(connection, request):
                     connection = await self._check_before_use(connection, request, ends, idle_s)
                 started = loop.time()
                 on_silence = self._probe_if_silent if request.movable else None
@@ -108,7 +109,7 @@ class HttpTransport:
         connection: _Connection | None = None
         try:
             connection = await self._connection(endpoint, ends - loop.time())
-            if connection.began_ms < self._last_restore.ms:
+            if self._needs_check(connection, request):
                 connection = await self._check_before_use(connection, request, ends, idle_s)
             await connection.exchange(request, ends, idle_s, whole=False)
             self._check_response(connection)
@@ -152,13 +153,19 @@ class HttpTransport:
             raise
         return self._binding
 
+    def _needs_check(self, connection: "_Connection", request: Request) -> bool:
+        contact = connection.contact
+        if request.probe_s and connection.loop.time() - contact.received_at >= limits.CLIENT_PROBE_S_MIN:
+            return True
+        return connection.began_ms < self._last_restore.ms
+
     async def _check_before_use(
         self, connection: "_Connection", request: Request, ends: float, idle_s: float
     ) -> "_Connection":
-        """Rule 7, before `request` is sent. Returns the connection to send it on. Raises NotSent."""
+        """Rules 6 and 7, before `request` is sent. Returns the connection to send it on. Raises NotSent."""
         on_silence = self._probe_if_silent if request.movable else None
         try:
-            await connection.exchange(_PROBE, ends, idle_s, whole=True, on_silence=on_silence)
+            await connection.exchange(_PROBE, ends, request.probe_s or idle_s, whole=True, on_silence=on_silence)
         except AttemptFailed as error:
             raise NotSent(str(error)) from error
         # A proxy may not serve /livez. Then only the responses are checked.
@@ -638,7 +645,8 @@ def _tls_reason(error: ssl.SSLError) -> str:
 
 
 def _reason(error: Exception) -> str:
-    if isinstance(error, socket.gaierror):
+    if isinstance(error, socket.gaierror) or (isinstance(error, OSError) and getattr(error, "winerror", None)):
+        # os.strerror knows neither the resolver's numbers nor those of Windows.
         return str(error.strerror).lower()
     if isinstance(error, OSError) and error.errno:
         return os.strerror(error.errno).lower()

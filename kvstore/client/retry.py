@@ -136,7 +136,9 @@ def _weights(endpoints: tuple[str, ...], weights: Mapping[str, int], *, chosen: 
 #    outcome is unknown. A silent node (it may be paused) costs an attempt READ_ATTEMPT_S_MAX or WRITE_ATTEMPT_S_MAX,
 #    doubled each round, not the whole deadline. A single endpoint gets all of it. In the first round the transport
 #    gives up sooner on a node that does not respond to a probe either.
-# 3. An unnamed write whose outcome is unknown is never retried. It raises ConnectionLost or DeadlineExceeded.
+# 3. An unnamed write whose outcome is unknown is never retried. It raises ConnectionLost or DeadlineExceeded. So a node
+#    that has been silent must first respond to a probe, or else rule 1 applies. The same holds for a long poll and a
+#    stream, during which silence is normal.
 # 4. Once the outcome of an attempt is unknown, only a response about the write itself decides it: it was applied, its
 #    condition failed, its key was absent, or its name belongs to another request. The cluster gives every attempt the
 #    same response. The refusal of a later attempt (no leader, overload, a bad request) says nothing about the earlier
@@ -170,6 +172,10 @@ class Pacing(NamedTuple):
     uniform: Callable[[float, float], float] = random.uniform
 
 
+Attempt = Callable[[int, Request, float, int], Awaitable[Reply]]
+"""A function with the arguments and the result of `Failover.attempt`."""
+
+
 class Failover:
     """Sends requests with retries, starting each at the endpoint that `choice` picks."""
 
@@ -186,12 +192,14 @@ class Failover:
         """Rule 9."""
         return self._pacing.now() < self._names_full_until
 
-    async def send(self, request: Request, timeout_s: float) -> Reply:
-        """The first successful response. Raises KvError, CannotConnect or ConnectionLost."""
+    async def send(self, request: Request, timeout_s: float, attempt: Attempt | None = None) -> Reply:
+        """The first successful response. Raises KvError, CannotConnect or ConnectionLost. `attempt` replaces the method
+        of that name, for a response that is streamed.
+        """
         with span(request.method, request.path):
-            return await self._send(request, timeout_s)
+            return await self._send(request, timeout_s, attempt or self.attempt)
 
-    async def _send(self, request: Request, timeout_s: float) -> Reply:
+    async def _send(self, request: Request, timeout_s: float, attempt: Attempt) -> Reply:
         deadline = self._pacing.now() + timeout_s
         count = len(self.endpoints)
         history = Attempts(self.endpoints, write=request.write, named=request.named)
@@ -203,12 +211,12 @@ class Failover:
             self.retries += attempts > 0
             failure: KvError | AttemptFailed
             try:
-                reply = await self.attempt(index, request, remaining, attempts // count)
+                reply = await attempt(index, request, remaining, attempts // count)
                 if reply.status < 400:
                     self.record_success(index)
                     return reply
                 failure = problem(reply, read=not request.write)
-            except AttemptFailed as failed:
+            except (KvError, AttemptFailed) as failed:
                 failure = failed
             self.record_failure(index, failure)
             history.record(self.endpoints[index], failure)
@@ -224,15 +232,20 @@ class Failover:
         return self._choice.first(self._pacing.now())
 
     async def attempt(self, index: int, request: Request, remaining: float, rounds: int) -> Reply:
-        idle, movable = remaining, False
-        if (request.named or not request.write) and len(self.endpoints) > 1:
+        """Sends `request` once to the endpoint `index`, with `remaining` seconds left after `rounds` failed rounds."""
+        idle, movable, parameters = remaining, False, request.query
+        repeatable = request.named or not request.write
+        if not repeatable or request.waits_s:
+            request = self.with_probe(request, rounds)
+        if repeatable and len(self.endpoints) > 1:
             first = limits.WRITE_ATTEMPT_S_MAX if request.write else limits.READ_ATTEMPT_S_MAX
             idle = min(remaining, first * 2.0 ** min(rounds, 10) + request.waits_s)
             movable = not rounds and not request.waits_s
         if request.timed:
             # The node's timeout is a little shorter, because its error says more than a local timeout can.
             timeout_ms = max(1, int(min((idle - request.waits_s) * 900, limits.TIMEOUT_MS_MAX)))
-            request = request._replace(query=f"{request.query}&timeout_ms={timeout_ms}".lstrip("&"), movable=movable)
+            parameters = f"{parameters}&timeout_ms={timeout_ms}".lstrip("&")
+        request = request._replace(query=parameters, movable=movable)
         self._choice.begun(index)
         try:
             return await self._transport.send(
@@ -240,6 +253,12 @@ class Failover:
             )
         finally:
             self._choice.ended(index)
+
+    def with_probe(self, request: Request, rounds: int) -> Request:
+        """`request` with the probe of rule 3, which gets twice the time in each round. A single endpoint needs none."""
+        if len(self.endpoints) == 1:
+            return request
+        return request._replace(probe_s=2 * limits.CLIENT_PROBE_S_MIN * 2.0 ** min(rounds, 10))
 
     def record_success(self, index: int) -> None:
         """Records that the endpoint responded."""

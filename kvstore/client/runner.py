@@ -12,7 +12,6 @@ import concurrent.futures
 import functools
 import inspect
 import threading
-import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import nullcontext
@@ -23,6 +22,7 @@ from kvstore import limits
 from kvstore.client import greenlets
 from kvstore.client.transport import LoopBinding
 from kvstore.errors import ConnectionLost
+from kvstore.util.clock import monotonic_clock
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -128,7 +128,7 @@ class LoopThread:
 def _ignore_frozen_time(loop: asyncio.AbstractEventLoop) -> None:
     """Tests freeze `time.monotonic` in all threads, as freezegun does. No timeout or retry of the loop would fire."""
     if type(loop).time is asyncio.BaseEventLoop.time:
-        loop.time = functools.partial(time.clock_gettime, time.CLOCK_MONOTONIC)  # type: ignore[method-assign]
+        loop.time = monotonic_clock()  # type: ignore[method-assign]
 
 
 def _serve(loop: asyncio.AbstractEventLoop, green: bool) -> None:

@@ -27,7 +27,8 @@ class Request(NamedTuple):
     idempotency key, so that it is applied once however often it arrives, or if applying it twice is harmless.
     `waits_s`: how long the request asks the node to wait before it responds. An `urgent` request, such as a
     keepalive, must not wait behind others. If `movable`, it will be repeated at another endpoint, so the attempt
-    may be given up as soon as the node is found to be frozen.
+    may be given up as soon as the node is found to be frozen. With `probe_s`, it is sent to a node that has been silent
+    only if that node responds to a probe within this time.
     """
 
     method: str
@@ -41,6 +42,7 @@ class Request(NamedTuple):
     waits_s: float = 0.0
     urgent: bool = False
     movable: bool = False
+    probe_s: float = 0.0
 
 
 class Reply(NamedTuple):
@@ -141,7 +143,7 @@ class AuthorizedTransport:
     async def send(self, endpoint: str, request: Request, *, total_s: float, idle_s: float) -> Reply:
         """See Transport.send."""
         started = self._now()
-        refused = await self._ensure_token(endpoint, total_s, idle_s)
+        refused = await self._ensure_token(endpoint, request, total_s, idle_s)
         if refused is not None:
             return refused
         token = self._token
@@ -150,7 +152,7 @@ class AuthorizedTransport:
         )
         if reply.status != 401 or not self._renews:
             return reply
-        refused = await self._ensure_token(endpoint, self._left(total_s, started), idle_s, instead_of=token)
+        refused = await self._ensure_token(endpoint, request, self._left(total_s, started), idle_s, instead_of=token)
         if refused is not None:
             return refused
         return await self._transport.send(
@@ -159,12 +161,12 @@ class AuthorizedTransport:
 
     async def open(self, endpoint: str, request: Request, *, begin_s: float, idle_s: float) -> Stream:
         """See Transport.open."""
-        await self._ensure_token(endpoint, begin_s, begin_s)
+        await self._ensure_token(endpoint, request, begin_s, begin_s)
         token = self._token
         stream = await self._transport.open(endpoint, self._authorized(request), begin_s=begin_s, idle_s=idle_s)
         if stream.status != 401 or not self._renews:
             return stream
-        if await self._ensure_token(endpoint, begin_s, begin_s, instead_of=token) is not None:
+        if await self._ensure_token(endpoint, request, begin_s, begin_s, instead_of=token) is not None:
             return stream
         stream.close()
         return await self._transport.open(endpoint, self._authorized(request), begin_s=begin_s, idle_s=idle_s)
@@ -186,7 +188,7 @@ class AuthorizedTransport:
         return request._replace(headers={**request.headers, "Authorization": f"Bearer {self._token}"})
 
     async def _ensure_token(
-        self, endpoint: str, total_s: float, idle_s: float, *, instead_of: object = _DUE
+        self, endpoint: str, request: Request, total_s: float, idle_s: float, *, instead_of: object = _DUE
     ) -> Reply | None:
         """Makes sure of a token, if one is needed: one that is not due for renewal, or another than `instead_of`.
         Returns the response if the login was refused. Raises NotSent: without a token the request itself was not sent.
@@ -198,20 +200,22 @@ class AuthorizedTransport:
             if self._now() < self._renew_at if due else self._token != instead_of:
                 return None  # another task has renewed it meanwhile
             try:
-                return await self._log_in(endpoint, total_s, idle_s)
+                return await self._log_in(endpoint, request, total_s, idle_s)
             except AttemptFailed as error:
                 if due and self._token is not None and self._now() < self._expires_at:
                     return None
                 raise NotSent(f"no token: {error}") from error
 
-    async def _log_in(self, endpoint: str, total_s: float, idle_s: float) -> Reply | None:
+    async def _log_in(self, endpoint: str, request: Request, total_s: float, idle_s: float) -> Reply | None:
+        """Requests a token for `request`, and gives up on a frozen node as soon as that request would."""
         assert self._login is not None
         started = self._now()
-        request = Request("POST", _PATH, "", _JSON, json.dumps(self._login).encode(), write=False)
-        reply = await self._transport.send(endpoint, request, total_s=total_s, idle_s=idle_s)
+        body = json.dumps(self._login).encode()
+        login = Request("POST", _PATH, "", _JSON, body, write=False, movable=request.movable, probe_s=request.probe_s)
+        reply = await self._transport.send(endpoint, login, total_s=total_s, idle_s=idle_s)
         if reply.status == 401 and (password := changed_password(self._login["password"])) is not None:
             self._login["password"] = password
-            return await self._log_in(endpoint, self._left(total_s, started), idle_s)
+            return await self._log_in(endpoint, request, self._left(total_s, started), idle_s)
         now = self._now()
         if reply.status == 409:
             self._token, self._renew_at = None, float("inf")  # auth is not enabled

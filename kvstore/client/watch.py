@@ -89,6 +89,8 @@ class Parser:
 # 5. Nothing runs in the background. A slow reader holds the node up until it is dropped as lagging, and then resumes
 #    from the history. So the buffer is bounded by one revision and one chunk.
 # 6. A cancelled call loses nothing; the next one continues.
+# 7. Revisions of different clusters are unrelated. If the store was rebuilt at the same address, the watch raises
+#    Compacted instead of resuming.
 
 _HEADERS = {"Accept": "text/event-stream"}
 
@@ -155,6 +157,7 @@ class AsyncWatch:
         self._line = _Connection()
         self._index: int | None = None
         self._begun = False
+        self._cluster_began: str | None = None  # identifies the cluster (rule 7)
         self._empty_connections = 0
         self._closed = False
         self._received_at: float | None = None
@@ -225,12 +228,14 @@ class AsyncWatch:
             return
         document = _document(event)
         self._empty_connections = 0
-        if event.name in ("put", "delete", "progress"):
-            self._received_at = self._pacing.now()
         if event.name in ("put", "delete"):
+            self._received_at = self._pacing.now()
             self._change(event, document)
         elif event.name == "progress":
-            self._confirmed = int(document["revision"])
+            # A node that is behind this watch cannot confirm that no change is missing.
+            if document["revision"] >= self._buffered_revision():
+                self._received_at = self._pacing.now()
+                self._confirmed = document["revision"]
         elif event.name == "compacted":
             self._disconnect()
             raise Compacted.at(int(document["revision"]), f"the history begins at revision {document['revision']}")
@@ -281,7 +286,7 @@ class AsyncWatch:
             self._index = index
             failure: KvError | AttemptFailed
             try:
-                await self._attempt(index)
+                await self._attempt(index, attempts // len(endpoints))
                 return
             except (KvError, AttemptFailed) as error:
                 failure = error
@@ -294,14 +299,14 @@ class AsyncWatch:
             if timed_out or (not self._begun and history.settled(failure)):
                 raise history.final_error()
 
-    async def _attempt(self, index: int) -> None:
+    async def _attempt(self, index: int, rounds: int) -> None:
         start = None if self.revision is None else self._buffered_revision() + 1
         request = Request(
             "GET", "/v1/watch", query([*self._parameters, ("from", start)]), _HEADERS, None, write=False, timed=False
         )
         stream = await self._transport.open(
             self._failover.endpoints[index],
-            request,
+            self._failover.with_probe(request, rounds),
             begin_s=min(self._timeout_s, limits.READ_ATTEMPT_S_MAX + limits.CONNECT_S_MAX),
             idle_s=limits.CLIENT_WATCH_SILENCE_S_MAX,
         )
@@ -320,6 +325,10 @@ class AsyncWatch:
     async def _check(self, stream: Stream) -> None:
         if stream.status != 200 or "event-stream" not in stream.headers.get("Content-Type", ""):
             raise await refused(stream)
+        began = stream.headers.get("KV-Began", self._cluster_began)
+        if self._cluster_began not in (None, began):
+            raise Compacted.at(1, "the store was rebuilt, and has none of the history that this watch has followed")
+        self._cluster_began = began
         if self.revision is None:
             try:
                 self.revision = int(stream.headers["KV-Revision"])

@@ -369,7 +369,9 @@ class _Watch:
                 await self._open(found.revision)
 
     async def _notify_progress(self, revision: int) -> None:
-        if self._service.node.ready() is None:
+        node = self._service.node
+        # As in etcd, a watch that starts in the future gets no progress until the store has reached its start.
+        if node.ready() is None and revision <= node.machine.revision:
             await self._stream.put(WatchResponse(header=self._service.header(revision), watch_id=self._number))
 
     async def _send(self, events: Sequence[Event]) -> bool:

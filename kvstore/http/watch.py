@@ -44,6 +44,7 @@ from kvstore.http.operations import (
     ref,
 )
 from kvstore.http.request import Request, Services, observe_stamp
+from kvstore.model.lineage import began_ms
 from kvstore.model.results import Change
 from kvstore.node.store import Watch
 from kvstore.node.watches import ENCODING_COST_ITEMS, Event
@@ -53,6 +54,7 @@ from kvstore.util import slices
 _HEADERS: Final = content_type("text/event-stream") + NO_PROXY_BUFFERING
 _JSON: Final = "application/json"
 _LAST_EVENT_ID: Final = "Last-Event-ID"
+_BEGAN: Final = Header("KV-Began", "When the cluster began. If it has changed, a watch cannot be resumed.", WHOLE)
 
 
 class DeletedBody(msgspec.Struct):
@@ -97,7 +99,7 @@ GET_WATCH: Final = Operation(
         200: Response(
             "A stream of changes, starting after the revision in KV-Revision.",
             {"text/event-stream": _EVENT},
-            (REVISION, STAMPED),
+            (REVISION, _BEGAN, STAMPED),
         )
     },
     (*READ_ERRORS, Compacted),
@@ -122,21 +124,32 @@ async def get_watch(services: Services, request: Request, raw_key: str, query: s
     services.waiting.on_lost(request, watch.close)  # or it would count against the limit until its next write
     begins = b"KV-Revision: %d\r\n" % watch.revision
     headers = _HEADERS + begins + stamp_line(services.store.stamp())
-    events = _events(services, watch, previous=options.previous)
+    machine = services.gate.store.machine
+    began = began_ms(machine.settings)
+    if began or machine.revision:  # an empty node does not know yet when its cluster began
+        headers += b"KV-Began: %d\r\n" % began
+    events = _events(services, watch, began, previous=options.previous)
     return StreamAnswer(200, headers, events, close=watch.close, endless=True)
 
 
-async def _events(services: Services, watch: Watch, *, previous: bool) -> AsyncGenerator[bytes, None]:
+async def _events(services: Services, watch: Watch, began: int, *, previous: bool) -> AsyncGenerator[bytes, None]:
     loop = asyncio.get_running_loop()
     yield b": from revision %d on\nid: %d\n\n" % (watch.revision + 1, watch.revision)
+    sent = watch.revision
     # A node that receives no more entries would report for ever that nothing changes.
     with services.store.on_unavailable(lambda _reason: watch.close()):
         while isinstance(changes := await watch.changes(loop.time() + limits.WATCH_PROGRESS_S), list):
+            machine = services.gate.store.machine
+            if began_ms(machine.settings) != began:  # the client must reconnect to see the new header
+                yield _ended("closed", sent + 1)
+                return
+            sent = watch.revision
             if changes:
                 async for part in _encoded(changes, _with_previous if previous else _plain):
                     yield part
             elif services.store.ready() is None:
-                yield _control("progress", watch.revision, watch.revision)
+                # A watch may start at a revision that the store has not reached.
+                yield _control("progress", min(sent, machine.revision), sent)
     yield _ended(changes.why, changes.revision)
 
 

@@ -1,10 +1,20 @@
 """The two clocks a node reads, so that a simulator can hand it others."""
 
 import time
+from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol
 
-_MONOTONIC: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+_TIME_MONOTONIC: Final = partial(time.monotonic)  # wrapped, because freezegun replaces plain references in modules
+
+
+def monotonic_clock(name: str = "CLOCK_MONOTONIC") -> Callable[[], float]:
+    """A function that reads the clock `name`, or the monotonic clock on a system without it. Libraries that freeze
+    time in tests do not affect it.
+    """
+    if not hasattr(time, "clock_gettime"):  # Windows
+        return _TIME_MONOTONIC
+    return partial(time.clock_gettime, getattr(time, name, time.CLOCK_MONOTONIC))
 
 
 class Clock(Protocol):
@@ -23,7 +33,7 @@ class Clock(Protocol):
 class SystemClock:
     """The clocks of the operating system."""
 
-    monotonic = staticmethod(partial(time.clock_gettime, _MONOTONIC))  # called many times for each write
+    monotonic = staticmethod(monotonic_clock("CLOCK_BOOTTIME"))  # called many times for each write
 
     def wall_ms(self) -> int:
         return time.time_ns() // 1_000_000

@@ -195,8 +195,13 @@ async def test_read_fails_over_from_a_silent_node(endpoint: str, store: MemorySt
 
 
 async def test_write_to_a_silent_node_times_out_with_unknown_outcome(endpoint: str, store: MemoryStore) -> None:
+    async def freeze_after_probe(reader, writer):
+        await read_request(reader)
+        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+        await never_respond(reader, writer)
+
     async with (
-        raw_server(never_respond) as paused,
+        raw_server(freeze_after_probe) as paused,
         AsyncClient([paused, endpoint], timeout_s=0.3, sessions=False) as client,
     ):
         with pytest.raises(DeadlineExceeded) as caught:

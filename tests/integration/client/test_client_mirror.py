@@ -10,7 +10,11 @@ import pytest
 from kvstore import limits
 from kvstore.client import AsyncClient, Client, Put, txn
 from kvstore.client.http_transport import HttpTransport
+from kvstore.model import commands
+from kvstore.model.lineage import FOUNDED_MS
+from kvstore.state.machine import Machine
 from tests.support.servers.http_server import HttpFixture, ThreadedHttpServer, connect
+from tests.support.steady import eventually
 
 
 async def test_mirror_has_all_keys_and_applies_revisions_atomically(kv: AsyncClient, monkeypatch) -> None:
@@ -112,3 +116,43 @@ def test_blocking_callbacks_may_use_the_client_without_stalling_the_mirror(http_
         assert calls.get_nowait() == ({"b", "c"}, "1")
     assert settings["c"] == "3"
     settings.close()
+
+
+@pytest.fixture
+def frequent_progress(monkeypatch):
+    monkeypatch.setattr(limits, "WATCH_PROGRESS_S", 0.02)
+
+
+@pytest.mark.parametrize("writes", [1, 3, 6])
+@pytest.mark.parametrize("founded_before_reconnection", [True, False])
+@pytest.mark.usefixtures("frequent_progress")
+async def test_mirror_reloads_a_rebuilt_store_at_any_revision(node, kv, writes, founded_before_reconnection):
+    store = node.store
+    store.machine._contents.settings[FOUNDED_MS] = 1
+    mirror = await kv.mirror("c/")
+    for number in range(3):
+        store.apply(commands.put(b"c/old%d" % number, b"old"))
+    await eventually(lambda: len(mirror) == 3)
+
+    store.watches.close()
+    store.machine, store.watches = Machine(), None
+    if not founded_before_reconnection:
+        await eventually(lambda: store.watches is not None)
+    store.machine._contents.settings[FOUNDED_MS] = 2
+    for number in range(writes):
+        store.apply(commands.put(b"c/new%d" % number, b"new"))
+    await eventually(lambda: mirror == {f"new{number}": "new" for number in range(writes)})
+
+
+@pytest.mark.usefixtures("frequent_progress")
+async def test_progress_is_never_ahead_of_the_store(node, kv):
+    revision = (await kv.put("a", "1")).revision
+    connection = await node.connect()
+    async with kv.watch("a", start=100) as watch:
+        waiting = asyncio.ensure_future(anext(watch))
+        await connection.send(b"GET /v1/watch?key=a&from=100 HTTP/1.1\r\nHost: x\r\n\r\n")
+        for _ in range(3):
+            event = await connection.reader.readuntil(b"}")
+            assert event.endswith(b'id: 99\nevent: progress\ndata: {"revision":%d}' % revision)
+        assert watch.silent_s() is None
+        waiting.cancel()

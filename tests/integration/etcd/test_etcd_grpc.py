@@ -509,6 +509,9 @@ async def test_quiet_watches_get_a_last_progress_notification_if_they_asked(etcd
     for number, notify in enumerate((False, True, True), 1):
         await watch.write(watch_request(key=b"quiet", watch_id=number, progress_notify=notify))
         await watch.read()
+    # A watch that starts in the future has no progress to report.
+    await watch.write(watch_request(key=b"quiet", watch_id=4, progress_notify=True, start_revision=100))
+    await watch.read()
     revision = (await stub.put(b"other")).header.revision
     await etcd.server.close()
     responses = [await watch.read() for _ in range(2)]
