@@ -219,11 +219,14 @@ class Journal:
         entropy: Callable[[int], bytes] = os.urandom,
         vault: Vault = NO_KEYS,
         evicts: bool = False,
+        has_snapshots: bool = True,
     ) -> "Journal":
         """Recover the journal in `directory`, or create one there. Its whole content is durable on return.
 
-        The caller must refuse to start if `log[0]` is neither covered by a snapshot nor the initial entry (index 1,
-        term 0). The parent of `directory` must already be durable, or a power loss may lose the journal.
+        With `has_snapshots`, the caller must refuse to start if `log[0]` is neither covered by a snapshot nor the
+        initial entry (index 1, term 0). Without, it must compact only up to the durable commit index, and a log that
+        begins after that index is corrupt. The parent of `directory` must already be durable, or a power loss may lose
+        the journal.
 
         `entropy(n)` returns n random bytes, for the salt of each segment. New data is encrypted with the active key of
         `vault`, if any. With `evicts`, older entries leave `entries`, and `log` reads them from disk.
@@ -235,14 +238,16 @@ class Journal:
             disk.sync_dir(os.path.dirname(directory) or ".")
         files = SegmentFiles(disk, directory, segment_bytes, vault)
         sequences = files.sequences()
+        files.check_last_segment_exists(sequences)
         if sequences:
-            found = recover(disk, files, sequences, evicts=evicts)
+            found = recover(disk, files, sequences, evicts=evicts, has_snapshots=has_snapshots)
             files.open_preallocated()
         else:
             files.open_preallocated()
             found = create_first_segment(disk, files, entropy, evicts=evicts)
         found.make_durable(segment_bytes)
         disk.sync_dir(directory)
+        files.set_end_marker(found.segments[-1].sequence, found.file.size())
         journal = cls(files, found, entropy)
         journal._write_durability_mark()
         with suppress(StorageFull):

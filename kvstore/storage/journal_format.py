@@ -23,12 +23,11 @@ segment, and there are three cases:
 
 Case 3 never applies to bytes that were synced before a segment was renamed into place: the header region, all of a
 segment that has a successor (the successor says where it ended), and the zeros after that end. Damage there is always
-`CorruptData`. A file that was cut short holds no later mark either, so all whole records up to the cut count (case 3).
+`CorruptData`. So is a last segment that is missing, or truncated within its records: no crash leaves one (`segments`).
 A bit that changed in the very last group cannot be distinguished from a torn write; therefore opening and closing a
 journal add an empty group, whose mark covers the one before it.
 
-The header is padded with zeros, so that it shares no disk sector with any record, and so that it survives if the last
-4 KiB that were written to the file are cut off.
+The header is padded with zeros, so that it shares no disk sector with any record.
 
 Two kinds of segments are skipped, whatever they hold: those before one that restarts the log (the first one of a
 node, and one made when a snapshot replaced the log), and those before a gap in the numbers, which a crash brought back

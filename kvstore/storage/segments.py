@@ -3,14 +3,20 @@
     0000000000000007.seg    segment 7; the one with the highest number is written to
     spare, reserve          allocated, not yet part of the journal
     next                    the former spare or reserve, while its header is being synced
+    last-7-16777216         the end marker, an empty file: segment 7 exists, and has this many bytes
 
 A preallocated file is renamed to a segment only after its header is durable, and records are only written into
 preallocated space. So a full disk is detected when the spare file is created, never in the middle of a write. The
 reserve file lets a node with a full disk still accept deletes and snapshots; `prepare` uses it only if asked to.
+
+The end marker reveals a last segment that is missing or truncated. It is renamed once a new segment is durable, before
+any record is written there. It may name an earlier segment, after a crash or a downgrade: releases up to 0.12 neither
+read nor write it.
 """
 
 import errno
 import os
+import re
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
@@ -29,6 +35,7 @@ SPARE_FILE: Final = "spare"
 RESERVE_FILE: Final = "reserve"
 _NEXT_FILE: Final = "next"
 _SUFFIX: Final = ".seg"
+_END_MARKER_NAME: Final = re.compile(r"last-(\d+)-(\d+)")
 DISK_FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 
@@ -73,6 +80,14 @@ class NewSegment(NamedTuple):
     head: bytes
 
 
+class EndMarker(NamedTuple):
+    """The number and the size in bytes of the last segment, and the name of the file that records them."""
+
+    sequence: int
+    size: int
+    name: str
+
+
 class SegmentFiles:
     """Creates, lists and removes the journal's segment files in `directory`.
 
@@ -96,6 +111,31 @@ class SegmentFiles:
     def path(self, sequence: int) -> str:
         """The path of segment `sequence`."""
         return self._path_of(f"{sequence:016d}{_SUFFIX}")
+
+    def end_marker(self) -> EndMarker | None:
+        """The end marker, if there is one. Of several, as in a directory that was copied over another, the newest."""
+        matches = map(_END_MARKER_NAME.fullmatch, self._disk.list(self._directory))
+        return max((EndMarker(int(match[1]), int(match[2]), match[0]) for match in matches if match), default=None)
+
+    def set_end_marker(self, sequence: int, size: int) -> None:
+        """Durably record the last segment, which must be durable itself. It may run in another thread."""
+        marker, name = self.end_marker(), f"last-{sequence}-{size}"
+        if marker is None:
+            self._disk.open(self._path_of(name), create=True).close()
+        elif marker.name != name:
+            self._disk.rename(self._path_of(marker.name), self._path_of(name))
+        self.sync_directory()
+
+    def allocated_bytes(self, sequence: int) -> int:
+        """The size that the last segment, `sequence`, is known to have had."""
+        marker = self.end_marker()
+        return marker.size if marker is not None and marker.sequence == sequence else self.segment_bytes
+
+    def check_last_segment_exists(self, sequences: list[int]) -> None:
+        """Raise CorruptData if the journal has had a later segment than those in `sequences`."""
+        marker = self.end_marker()
+        if marker is not None and marker.sequence > max(sequences, default=0):
+            raise CorruptData(self.path(marker.sequence), 0, "the last segment is missing", form.CORRUPTION_ADVICE)
 
     def open_preallocated(self) -> None:
         """Open the spare and reserve files that an earlier run has left, and zero their header area.
@@ -150,7 +190,8 @@ class SegmentFiles:
             head = form.encode_header(header)
         else:
             head, cipher = form.encode_sealed_header(header, self.vault, key_id)
-        if self.preallocated[name].size() < len(head) + room and not self._allocate(name, len(head) + room):
+        size = max(self.segment_bytes, len(head) + room)  # recovery takes a smaller segment for a truncated one
+        if self.preallocated[name].size() < size and not self._allocate(name, size):
             raise StorageFull(f"there is no room for {room} bytes of journal")
         # This frees its name, so that another spare can be allocated while `publish` waits for the disk.
         self._disk.rename(self._path_of(name), self._path_of(_NEXT_FILE))
@@ -164,6 +205,7 @@ class SegmentFiles:
         new.file.sync()
         self._disk.rename(self._path_of(_NEXT_FILE), new.segment.path)
         self.sync_directory()
+        self.set_end_marker(new.segment.sequence, new.file.size())
 
     def sync_directory(self) -> None:
         """Make the creation and removal of segments durable. It may run in another thread."""
@@ -283,8 +325,18 @@ def create_first_segment(
     return found
 
 
-def recover(disk: Disk, files: SegmentFiles, sequences: list[int], *, evicts: bool) -> RecoveredJournal:
-    """Read the journal by the recovery rules of `journal_format`, without writing. Raises CorruptData and WrongKey."""
+def has_segments(disk: Disk, directory: str) -> bool:
+    """Whether `directory` exists and holds any segment."""
+    return disk.exists(directory) and any(name.endswith(_SUFFIX) for name in disk.list(directory))
+
+
+def recover(
+    disk: Disk, files: SegmentFiles, sequences: list[int], *, evicts: bool, has_snapshots: bool
+) -> RecoveredJournal:
+    """Read the journal by the recovery rules of `journal_format`, without writing. Raises CorruptData and WrongKey.
+
+    `Journal.open` describes the options.
+    """
     heads = _read_live_headers(disk, files, sequences)
     ciphers = [files.cipher_of(head) for head in heads]
     state = form.LogState(heads[0])
@@ -321,6 +373,7 @@ def recover(disk: Disk, files: SegmentFiles, sequences: list[int], *, evicts: bo
             recovered = RecoveredJournal(state, log, segments, file, head.salt)
             try:
                 _replay_last_segment(data, recovered, path, cipher)
+                _check_not_truncated(data, recovered.end, files.allocated_bytes(head.sequence), path)
             except CorruptData:
                 file.close()
                 raise
@@ -332,6 +385,9 @@ def recover(disk: Disk, files: SegmentFiles, sequences: list[int], *, evicts: bo
             for segment in segments:
                 segment.on_log_truncated(*cut)
         state.truncations.clear()
+    if not has_snapshots and state.commit_index < log.first_index:
+        problem = f"the segment is missing, and entries {state.commit_index + 1} to {log.first_index} are still needed"
+        raise CorruptData(files.path(heads[0].sequence - 1), 0, problem, form.CORRUPTION_ADVICE)
     state.commit_index = max(state.commit_index, state.entries[0][1])
     if state.commit_index > state.entries[-1][1]:
         problem = f"the commit index is {state.commit_index}, but the log ends with entry {state.entries[-1][1]}"
@@ -400,3 +456,14 @@ def _replay_last_segment(data: bytes, recovered: RecoveredJournal, path: str, ci
     recovered.start, recovered.end, recovered.mark, recovered.last_group = start, *found
     torn = data[found.end :].rstrip(b"\0")
     recovered.tail = data[found.mark : found.end] + bytes(len(torn))
+
+
+def _check_not_truncated(data: bytes, records_end: int, allocated_bytes: int, path: str) -> None:
+    """Raise CorruptData if the newest segment is shorter than it was, unless it has only lost unused space."""
+    if len(data) >= allocated_bytes:
+        return
+    # No record begins with this many zeros, so they show where writing stopped.
+    unused = data[records_end:]
+    if len(unused) < form.GROUP_RECORD_BYTES or unused.count(0) != len(unused):
+        problem = f"this file of {allocated_bytes} bytes is truncated"
+        raise CorruptData(path, len(data), problem, form.CORRUPTION_ADVICE)

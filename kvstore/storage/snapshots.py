@@ -71,6 +71,11 @@ class SnapshotInfo(NamedTuple):
     key_id: int = PLAIN
 
 
+def has_snapshot(disk: Disk, directory: str) -> bool:
+    """Whether `directory` exists and holds a finished snapshot."""
+    return disk.exists(directory) and any(name.endswith(_SUFFIX) for name in disk.list(directory))
+
+
 def check_snapshot(disk: Disk, path: str, vault: Vault = NO_KEYS) -> SnapshotInfo:
     """Read the whole snapshot at `path` and verify its checksums. Raises CorruptData and WrongKey."""
     file, key_id = open_decrypted(disk, path, vault)

@@ -2,7 +2,7 @@
 
 The layout of a data directory:
 
-identity.json     cluster id, node name, random identity, number of starts, first configuration
+identity.json     cluster id, node name, random identity, number of starts, first configuration, checksum
 lock              held while a process uses the directory
 journal/          segments of the log
 intents/          the hint log: segments of this node's own writes at level ONE
@@ -17,7 +17,9 @@ import json
 import os
 import random
 import time
-from typing import IO, Final, NamedTuple
+from typing import IO, Any, Final, NamedTuple
+
+import google_crc32c
 
 from kvstore import limits
 from kvstore.config import ServerConfig
@@ -28,7 +30,8 @@ from kvstore.raft import membership
 from kvstore.state.machine import Machine
 from kvstore.storage.disk import Disk, read_file, write_file_atomically
 from kvstore.storage.journal import Journal
-from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore
+from kvstore.storage.segments import has_segments
+from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, has_snapshot
 
 IDENTITY_FILE = "identity.json"
 # A marker file that exists while a restore or recovery is writing the directory (new_cluster).
@@ -129,7 +132,7 @@ def open_directory(
     disk.sync_dir(os.path.dirname(os.path.normpath(directory)) or ".")
     identity, initial, journal_exists = _load_identity(disk, directory, bootstrap, rng)
     snapshots = SnapshotStore(disk, os.path.join(directory, "snapshots"), vault)
-    if journal_exists and not _has_files(disk, os.path.join(directory, "journal")):
+    if journal_exists and not has_segments(disk, os.path.join(directory, "journal")):
         raise CorruptData(
             os.path.join(directory, "journal"),
             0,
@@ -144,18 +147,19 @@ def open_directory(
         vault=vault,
         evicts=True,
     )
-    if journal_exists and not _has_files(disk, os.path.join(directory, "intents")):
+    if journal_exists and not has_segments(disk, os.path.join(directory, "intents")):
         raise CorruptData(
             os.path.join(directory, "intents"),
             0,
             "the hint log is missing, and with it writes that this node may have acknowledged",
             "Restore it from a backup, or replace this member by a new one.",
         )
-    machine = _load_state(directory, journal, snapshots)
+    machine = _load_state(directory, journal, snapshots, initial)
     # Recomputed from the log: after a crash the journal's copy may be ahead of the log or behind it.
     info = snapshots.latest()
+    stored = identity, initial
     if info is None and (journal.term, journal.entries[-1][1]) == (0, 1):
-        identity, initial = _adopt_current_settings(disk, directory, identity, initial, bootstrap, rng)
+        identity, initial = _adopt_current_settings(identity, initial, bootstrap, rng)
     below_log = initial if info is None else info.configuration
     journal.set_configuration(membership.latest_configuration(journal.log.configuration_candidates(), below_log))
     journal.sync()
@@ -165,8 +169,9 @@ def open_directory(
         segment_bytes=min(segment_bytes, limits.HINT_SEGMENT_BYTES),
         entropy=rng.randbytes,
         vault=vault,
+        has_snapshots=False,
     )
-    if not journal_exists:
+    if not journal_exists or (identity, initial) != stored:
         write_identity(disk, directory, identity, initial, journal_exists=True)
     return DataDirectory(identity, initial, journal, snapshots, machine, hints, vault)
 
@@ -174,10 +179,6 @@ def open_directory(
 def has_identity(disk: Disk, directory: str) -> bool:
     """Whether the directory belongs to a node already."""
     return disk.exists(os.path.join(directory, IDENTITY_FILE))
-
-
-def _has_files(disk: Disk, directory: str) -> bool:
-    return disk.exists(directory) and bool(disk.list(directory))
 
 
 def first_configuration(bootstrap: Bootstrap) -> Configuration:
@@ -208,12 +209,12 @@ def _load_identity(
             )
         identity = known._replace(incarnation=known.incarnation + 1)
     else:
-        if disk.exists(os.path.join(directory, "journal")):
+        if disk.exists(os.path.join(directory, "journal")) or has_snapshot(disk, os.path.join(directory, "snapshots")):
             raise CorruptData(
                 path,
                 0,
-                "missing, although there is a journal",
-                "Restore it from a backup; the journal cannot be used without it.",
+                "missing, although there is a journal or a snapshot",
+                "Restore it from a backup; the data cannot be used without it.",
             )
         cluster_id = bootstrap.joins or cluster_id_of(bootstrap, rng)
         identity = Identity(cluster_id, bootstrap.name, f"{rng.getrandbits(64):016x}", 1)
@@ -223,9 +224,9 @@ def _load_identity(
 
 
 def _adopt_current_settings(
-    disk: Disk, directory: str, identity: Identity, initial: Configuration, bootstrap: Bootstrap, rng: random.Random
+    identity: Identity, initial: Configuration, bootstrap: Bootstrap, rng: random.Random
 ) -> tuple[Identity, Configuration]:
-    """Replace the stored cluster id and members with those from `bootstrap`, and return the result.
+    """The identity and the first configuration, with the cluster id and the members of `bootstrap`.
 
     This is for a new cluster of several members that has never held an election, because the settings at its first
     start may have been wrong. For a single or a joining node, nothing changes.
@@ -233,10 +234,7 @@ def _adopt_current_settings(
     wanted = first_configuration(bootstrap)
     if initial.index != 1 or wanted.index != 1 or len(wanted.members) < 2:
         return identity, initial
-    current = identity._replace(cluster_id=cluster_id_of(bootstrap, rng))
-    if (current, wanted) != (identity, initial):
-        write_identity(disk, directory, current, wanted, journal_exists=True)
-    return current, wanted
+    return identity._replace(cluster_id=cluster_id_of(bootstrap, rng)), wanted
 
 
 def _read_identity(disk: Disk, path: str) -> tuple[Identity, Configuration, bool]:
@@ -249,6 +247,9 @@ def _read_identity(disk: Disk, path: str) -> tuple[Identity, Configuration, bool
         journal_exists = bool(stored["journal_begun"])
         if stored["format"] != FORMAT:
             raise ValueError(f"format {stored['format']!r}")
+        checksum = stored.pop("checksum", None)  # releases up to 0.12 write none
+        if checksum not in (None, _checksum(stored)):
+            raise ValueError("wrong checksum")
     except (ValueError, KeyError, TypeError) as error:
         raise CorruptData(
             path,
@@ -273,16 +274,22 @@ def write_identity(
         "configuration": initial.as_wire(),
         "journal_begun": journal_exists,
     }
+    stored["checksum"] = _checksum(stored)
     write_file_atomically(disk, directory, IDENTITY_FILE, [json.dumps(stored).encode()])
 
 
-def _load_state(directory: str, journal: Journal, snapshots: SnapshotStore) -> Machine:
+def _checksum(fields: dict[str, Any]) -> int:
+    return int(google_crc32c.value(json.dumps(fields, sort_keys=True).encode()))
+
+
+def _load_state(directory: str, journal: Journal, snapshots: SnapshotStore, initial: Configuration) -> Machine:
     """Load the newest snapshot into a state machine, and make the log continue from that snapshot.
 
     This avoids the faults that jepsen-like/regressions lists as facts 10 and 11.
     """
     info = snapshots.latest()
-    base = journal.log.first_index
+    # The log of a restored directory starts at the index of its first configuration, even before there is a journal.
+    base = max(journal.log.first_index, initial.index)
     if info is None:
         if base > 1:
             raise CorruptData(

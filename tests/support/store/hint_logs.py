@@ -122,7 +122,9 @@ class HintLogFixture:
         self.failures: list[Exception] = []
         self.wakes = 0
         rng = random.Random(f"{seed} {incarnation}")
-        self.journal = Journal.open(disk, DIRECTORY, segment_bytes=segment_bytes, entropy=rng.randbytes)
+        self.journal = Journal.open(
+            disk, DIRECTORY, segment_bytes=segment_bytes, entropy=rng.randbytes, has_snapshots=False
+        )
         self.log = HintLog(
             journal=self.journal,
             node=NODE,

@@ -87,6 +87,15 @@ def test_backup_saved_by_etcdctl_is_accepted(tmp_path: Path, more: int) -> None:
     assert verify(BackupDisk(), str(path))[0] == inspect(BackupDisk(), str(path)) == plain
 
 
+@pytest.mark.parametrize("lost", ["identity.json", "snapshots/*.snap"])
+def test_restored_directory_that_lost_a_file_before_its_first_start_is_refused(tmp_path: Path, lost: str) -> None:
+    restore_into(write_backup(busy_machine(), tmp_path / "snapshots"), tmp_path / "new")
+    (path,) = (tmp_path / "new").glob(lost)
+    path.unlink()
+    with pytest.raises(CorruptData, match="snapshot"):
+        open_restored(tmp_path / "new", "n1")
+
+
 def test_restored_cluster_keeps_the_state_and_skips_its_counters_ahead(tmp_path: Path) -> None:
     machine = busy_machine()
     restore_into(write_backup(machine, tmp_path / "snapshots"), tmp_path / "new")

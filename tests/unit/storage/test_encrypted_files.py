@@ -118,13 +118,19 @@ def test_bit_flip_below_the_durable_mark_is_reported_with_position() -> None:
             assert raised.value.offset == max(start for start in starts if start <= offset)
 
 
+def tear(disk: SimDisk, offset: int) -> None:
+    """Leave the first segment as if nothing from `offset` on had reached the disk."""
+    disk.cut(FIRST_SEGMENT, offset)
+    disk.open(FIRST_SEGMENT).truncate(SEGMENT_BYTES)
+
+
 def test_torn_record_group_is_discarded_entirely_wherever_it_was_torn() -> None:
     disk, journal = write_journal(vault(1))
     data = disk.read(FIRST_SEGMENT)
-    last, end = group_offsets(data)[-1], list(record_starts(data))[-1][0]
+    last, end = group_offsets(data)[-1], len(data.rstrip(b"\0"))
     for size in [*range(last, last + 60), *range(last + 60, end, 7), end - 1]:
         found = disk.after_crash(KEPT)
-        found.cut(FIRST_SEGMENT, size)
+        tear(found, size)
         opened = open_journal(found, vault(1))
         assert opened.entries == journal.entries[:-2], size
         append_group(opened)
@@ -221,7 +227,7 @@ def test_groups_written_at_the_same_offset_have_different_nonces() -> None:
     data = disk.read(FIRST_SEGMENT)
     start, _end = encrypted_records(data)[-1]
     found = disk.after_crash(KEPT)
-    found.cut(FIRST_SEGMENT, start + 5)
+    tear(found, start + 5)
     opened = open_journal(found, vault(1))
     append_group(opened)
     again = found.read(FIRST_SEGMENT)

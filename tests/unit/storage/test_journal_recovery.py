@@ -40,26 +40,19 @@ SHORT_GROUPS = [[100, 30, 0], [300], [5] * 10, [50, 60, 70, 80], [1], [40] * 12,
 LONG_GROUPS = [[900], [700], *SHORT_GROUPS]
 
 
-@pytest.mark.parametrize(
-    ("groups", "zeroed"),
-    [(SHORT_GROUPS, False), (SHORT_GROUPS, True), (LONG_GROUPS, False)],
-    ids=["less than 4 KiB of records", "zeros from there on", "more than 4 KiB of records"],
-)
-def test_truncation_anywhere_in_the_last_4_kib_keeps_complete_records(groups: list[list[int]], zeroed: bool) -> None:
-    disk, journal = write_journal(groups)
+def test_zeros_from_anywhere_in_the_last_4_kib_on_keep_complete_records() -> None:
+    disk, journal = write_journal(SHORT_GROUPS)
     data = disk.read(FIRST_SEGMENT)
     starts = list(record_starts(data))
     end = starts[-1][0]
-    assert (end - 4096 < FIRST_RECORD_OFFSET) == (groups is SHORT_GROUPS)
     ends = [after for (_, kind), (after, _) in itertools.pairwise(starts) if kind == form.KIND_ENTRY]
     # The first group's header and the term are the first two records.
     term_end = starts[2][0]
     for size in range(end - 4096, end + 1):
         found = disk.after_crash(KEPT)
         found.cut(FIRST_SEGMENT, size)
-        if zeroed:
-            found.open(FIRST_SEGMENT).truncate(len(data))
-            found.open(FIRST_SEGMENT).sync()
+        found.open(FIRST_SEGMENT).truncate(len(data))
+        found.open(FIRST_SEGMENT).sync()
         opened = open_journal(found)
         complete = bisect_right(ends, size)
         assert opened.entries == journal.entries[: 1 + complete], size
@@ -68,6 +61,48 @@ def test_truncation_anywhere_in_the_last_4_kib_keeps_complete_records(groups: li
         opened.sync()
         if size % 64 == 0:
             assert open_journal(found.after_crash(LOST)).entries == opened.entries
+
+
+def end_marker(disk: SimDisk) -> str:
+    (name,) = (name for name in disk.list(DIRECTORY) if name.startswith("last-"))
+    return f"{DIRECTORY}/{name}"
+
+
+@pytest.mark.parametrize("has_marker", [True, False], ids=["this release", "0.12"])
+def test_last_segment_that_is_truncated_anywhere_in_its_records_is_refused(has_marker: bool) -> None:
+    disk, _ = write_journal([[10, 20], [30], [40, 50]])
+    if not has_marker:
+        disk.remove(end_marker(disk))
+    end = list(record_starts(disk.read(FIRST_SEGMENT)))[-1][0]
+    for size in range(FIRST_RECORD_OFFSET - 10, end):
+        found = disk.after_crash(KEPT)
+        found.cut(FIRST_SEGMENT, size)
+        with pytest.raises(CorruptData, match="truncated"):
+            open_journal(found)
+        assert found.open_files == 0
+
+
+def test_enlarged_segment_that_is_truncated_to_the_normal_size_is_refused() -> None:
+    disk, _ = write_journal([[2 * SEGMENT_BYTES]])
+    disk.cut(SECOND_SEGMENT, SEGMENT_BYTES)
+    with pytest.raises(CorruptData, match="truncated"):
+        open_journal(disk)
+
+
+def test_last_segment_that_is_missing_after_a_power_loss_is_refused() -> None:
+    disk = write_journal([[900]] * 8)[0].after_crash(LOST)
+    disk.remove(SECOND_SEGMENT)
+    with pytest.raises(CorruptData, match="missing") as raised:
+        open_journal(disk)
+    assert raised.value.path == SECOND_SEGMENT
+
+
+def test_end_marker_that_an_older_release_has_left_behind_is_brought_up_to_date() -> None:
+    disk, journal = write_journal([[900]] * 8)
+    current = end_marker(disk)
+    disk.rename(current, f"{DIRECTORY}/last-1-{3 * SEGMENT_BYTES}")
+    assert open_journal(disk).entries == journal.entries
+    assert end_marker(disk) == current == f"{DIRECTORY}/last-2-{SEGMENT_BYTES}"
 
 
 def test_truncating_only_the_unused_end_loses_nothing() -> None:

@@ -1,0 +1,150 @@
+"""Each file of a data directory is missing, empty, truncated, or has a flipped bit.
+
+The directory must open with everything that its node has acknowledged, or be refused. The one exception is a flipped
+bit in the last write before a crash, which looks like a torn write.
+"""
+
+import random
+from collections import Counter
+from contextlib import closing
+from functools import partial
+
+import pytest
+
+from kvstore.encryption.envelope import NO_KEYS
+from kvstore.errors import CorruptData
+from kvstore.model import commands
+from kvstore.node.hinted.hints import count_unapplied_hints
+from kvstore.node.recovery.directory import Bootstrap, open_directory
+from kvstore.raft.core import REGULAR_ENTRY
+from kvstore.storage import journal_format as form
+from kvstore.testing import SimCluster
+from kvstore.testing.cluster import DATA_DIR, SIM_SEGMENT_BYTES, silence_logs
+from kvstore.testing.disk import KEPT, SimDisk
+from tests.support.store.journal_model import record_starts
+from tests.support.store.sim_levels import ALL, NODES, isolate, write, write_one
+from tests.support.store.vaults import vault
+
+FOLDERS = ("journal", "intents", "snapshots")
+VALUE = b"v" * 500
+
+
+def directory_after(writes, keys, *, crashes):
+    """The disk of a member that has acknowledged `writes` at level ALL, and as many at level ONE that only it holds."""
+    silence_logs()
+    with closing(SimCluster(NODES, seed=1)) as cluster:
+        cluster.vaults["n1"] = keys
+        cluster.start_all()
+        cluster.run_for(2.0)
+        for number in range(writes):
+            write(cluster, "n1", b"all/%d" % number, VALUE, ALL)
+        cluster.run_for(0.5)
+        isolate(cluster, "n1")
+        cluster.run_for(2.0)  # a leader would still append the following writes to its log
+        for number in range(writes):
+            write_one(cluster, "n1", b"one/%d" % number, VALUE)
+        if not crashes:
+            cluster.run(cluster.stop("n1"))
+        return cluster.disks["n1"].after_crash(KEPT)
+
+
+def contents(disk, keys):
+    """Everything that a node finds at its start. Raises CorruptData."""
+    bootstrap = Bootstrap("n1", {name: f"{name}:1" for name in NODES}, "")
+    opened = open_directory(disk, DATA_DIR, bootstrap, random.Random(1), segment_bytes=SIM_SEGMENT_BYTES, vault=keys)
+    journal, machine = opened.journal, opened.machine
+    for command, index, term in journal.log.entries_after(machine.applied_index):
+        if command[:1] == REGULAR_ENTRY:
+            machine.apply(index, term, commands.decode(command[1:]))
+        else:
+            machine.skip(index, term)
+    return {
+        "identity": opened.identity._replace(incarnation=0),
+        "members": (opened.initial, journal.configuration),
+        "vote": (journal.term, journal.voted_for),
+        "last entry": journal.last_term_and_index,
+        "keys": len(machine),
+        "digest": machine.digest,
+        "hints": count_unapplied_hints(opened.hints, machine, "n1"),
+    }
+
+
+def files_of(disk):
+    names = [name for name in disk.list(DATA_DIR) if name not in FOLDERS]
+    names += [f"{folder}/{name}" for folder in FOLDERS for name in disk.list(f"{DATA_DIR}/{folder}")]
+    return [f"{DATA_DIR}/{name}" for name in names]
+
+
+def last_write(disk, path):
+    """The offsets of the last group, if `path` is the last segment of its journal."""
+    folder = path.rpartition("/")[0]
+    if [f"{folder}/{name}" for name in disk.list(folder) if name.endswith(".seg")][-1:] != [path]:
+        return range(0)
+    starts = list(record_starts(disk.read(path)))
+    return range(max(start for start, kind in starts if kind == form.KIND_GROUP), starts[-1][0])
+
+
+def offsets_in(data, *, every_byte):
+    """Offsets of the bytes in use, which are those near a byte that is not zero, and a few of the unused ones."""
+    used = [offset for offset in range(len(data)) if any(data[max(offset - 16, 0) : offset + 16])]
+    if not every_byte:
+        used = used[:: len(used) // 8 + 1] + used[-17:-16]
+    return sorted({*used, *range(0, len(data), 4_000)})
+
+
+def kinds_of_damage(disk, path, *, crashes, every_byte):
+    """Yields each kind's description, and a function that inflicts it on a disk."""
+    yield "missing", partial(SimDisk.remove, path=path)
+    looks_torn = last_write(disk, path) if crashes else ()
+    for offset in offsets_in(disk.read(path), every_byte=every_byte):
+        yield f"truncated to {offset} bytes", partial(SimDisk.cut, path=path, size=offset)
+        if offset not in looks_torn:
+            yield f"bit flipped at {offset}", partial(SimDisk.flip, path=path, offset=offset, bit=offset % 8)
+
+
+def put_back(disk, path, data):
+    if disk.exists(path):
+        disk.remove(path)
+    with closing(disk.open(path, create=True)) as file:
+        file.pwrite(data, 0)
+
+
+@pytest.mark.parametrize("every_byte", [False, pytest.param(True, marks=pytest.mark.long)], ids=["some", "all"])
+@pytest.mark.parametrize("crashes", [False, True], ids=["stopped", "killed"])
+@pytest.mark.parametrize("keys", [NO_KEYS, vault(1)], ids=["plain", "encrypted"])
+@pytest.mark.parametrize("writes", [2, 18], ids=["one segment", "compacted"])
+def test_damaged_directory_opens_whole_or_is_refused(writes, keys, crashes, every_byte):
+    disk = directory_after(writes, keys, crashes=crashes)
+    whole = contents(disk.after_crash(KEPT), keys)
+    assert (whole["keys"], whole["hints"]) == (writes, writes)
+    assert disk.exists(f"{DATA_DIR}/journal/{1:016d}.seg") == (writes == 2)
+    assert disk.exists(f"{DATA_DIR}/intents/{3:016d}.seg") == (writes > 2)
+    outcomes, losses = Counter(), []
+    for path in files_of(disk):
+        for kind, inflict in kinds_of_damage(disk, path, crashes=crashes, every_byte=every_byte):
+            damaged = disk.after_crash(KEPT)
+            inflict(damaged)
+            try:
+                found = contents(damaged, keys)
+                outcomes["opened"] += 1
+            except CorruptData:
+                outcomes["refused"] += 1
+                with pytest.raises(CorruptData):  # a service manager starts the node again
+                    contents(damaged, keys)
+                put_back(damaged, path, disk.read(path))
+                found = contents(damaged, keys)
+            if found != whole:
+                losses.append(f"{path}: {kind}")
+    print(dict(outcomes))
+    assert losses == []
+    assert outcomes.keys() == {"opened", "refused"}
+
+
+@pytest.mark.parametrize("folder", FOLDERS)
+@pytest.mark.parametrize("kept", [(), ("spare", "reserve")], ids=["empty", "with its preallocated files"])
+def test_directory_that_has_lost_a_folder_is_refused(folder, kept):
+    disk = directory_after(18, NO_KEYS, crashes=False)
+    for name in set(disk.list(f"{DATA_DIR}/{folder}")).difference(kept):
+        disk.remove(f"{DATA_DIR}/{folder}/{name}")
+    with pytest.raises(CorruptData, match=folder):
+        contents(disk, NO_KEYS)
