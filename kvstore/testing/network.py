@@ -129,6 +129,10 @@ class SimStream(asyncio.Transport):
             self.in_flight_bytes += len(data)
         network.arm(self)
 
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        assert isinstance(protocol, asyncio.Protocol)
+        self.protocol = protocol
+
     def get_write_buffer_size(self) -> int:
         return self.in_flight_bytes
 

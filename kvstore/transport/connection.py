@@ -102,16 +102,14 @@ class RepeatLog:
 
 
 class Dialer(Protocol):
-    """The dialer of an outgoing link, which is notified of its state."""
+    """The dialer of an outgoing link, which is notified once the handshake is done."""
 
     name: str
     stopped: bool
 
     @property
     def address(self) -> tuple[str, int]: ...
-    def opened(self, link: "Outgoing") -> None: ...
-    def connected(self, link: "Outgoing", peer: Peer) -> None: ...
-    def lost(self, link: "Outgoing") -> None: ...
+    def connected(self, peer: Peer) -> None: ...
 
 
 @dataclass(slots=True, eq=False)
@@ -135,7 +133,6 @@ class Registry:
     incoming: dict[str, "Incoming"] = field(default_factory=dict)
     links: dict["Link", None] = field(default_factory=dict)  # all that have a socket, oldest first
     closing: bool = False
-    drained: asyncio.Event = field(default_factory=asyncio.Event)  # closing, and no link is left
 
     def greeting(self) -> framing.Hello:
         """This node's current Hello."""
@@ -212,12 +209,6 @@ class Registry:
         if len(pending) > limits.HANDSHAKES_PENDING_MAX:
             pending[0].on_handshake_timeout()
 
-    def closed(self, link: "Link") -> None:
-        """The socket of `link` is closed."""
-        self.links.pop(link, None)
-        if self.closing and not self.links:
-            self.drained.set()
-
 
 class Link(asyncio.Protocol):
     """The base of incoming and outgoing connections: handshake deadline, decoding and closing."""
@@ -229,6 +220,7 @@ class Link(asyncio.Protocol):
         self.name = name  # '' until the handshake has named it
         self.peer: Peer | None = None  # set once the handshake is done
         self.ended = False  # nothing is sent or delivered any more
+        self.closed = asyncio.Event()
         self._decoder = framing.FrameDecoder(limits.HANDSHAKE_BYTES_MAX)
         self._deadline: Timer | None = None
 
@@ -277,7 +269,8 @@ class Link(asyncio.Protocol):
             if not self.registry.closing:
                 self.lost(exc, unexpected)
         finally:
-            self.registry.closed(self)
+            self.registry.links.pop(self, None)
+            self.closed.set()
 
     def abort(self) -> None:
         """Close the connection at once, dropping buffered data. The event loop calls `lost` later."""
@@ -486,7 +479,6 @@ class Outgoing(Link):
             self.write(b"")
 
     def opened(self) -> None:
-        self._dialer.opened(self)
         if self._dialer.stopped:
             self.abort()
         elif reason := self.registry.certificate_mismatch(self, self.name, dialed=True):
@@ -520,7 +512,7 @@ class Outgoing(Link):
         if remote := self.transport.get_extra_info("peername"):
             self.remote = remote[:2]
         self.registry.ready[self.name] = self
-        self._dialer.connected(self, peer)
+        self._dialer.connected(peer)
 
     def read_messages(self, peer: Peer) -> None:
         if not self.ended and self.bytes_pending:
@@ -541,7 +533,6 @@ class Outgoing(Link):
         if self.peer is not None:
             self.registry.log.change("peer_disconnected", self.name, problem=str(exc) if exc else None)
             self.registry.events.peer_disconnected(self.name)
-        self._dialer.lost(self)
 
     def _not_ready(self) -> None:
         if self.registry.ready.get(self.name) is self:

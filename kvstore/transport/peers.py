@@ -166,7 +166,7 @@ class PeerTransport:
             await self.listen(*self._listen)
         self._started = True
         for dialer in self._dialers.values():
-            dialer.dial()
+            dialer.start()
 
     async def close(self) -> None:
         """Stop listening and dialing and abort every connection, leaving no task, timer or socket. Idempotent."""
@@ -182,8 +182,8 @@ class PeerTransport:
         for link in list(self._registry.links):
             link.abort()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        if self._registry.links:
-            await self._registry.drained.wait()
+        while self._registry.links:
+            await next(iter(self._registry.links)).closed.wait()
         if server is not None:
             await server.wait_closed()
 
@@ -203,7 +203,7 @@ class PeerTransport:
         self._registry.known.add(name)
         dialer = self._dialers[name] = _Dialer(self._registry, name, addresses, self._connector, self._tasks, self._rng)
         if self._started and not self._registry.closing:
-            dialer.dial()
+            dialer.start()
 
     def dial_back(self, name: str) -> None:
         """Dial `name` without waiting for the backoff: it has just connected, so it is up."""
@@ -297,7 +297,10 @@ class PeerTransport:
 
 
 class _Dialer:
-    """Maintains the outgoing connection to one peer. After a failure it backs off and tries the next of `addresses`."""
+    """Maintains the outgoing connection to one peer, in one loop: connect, wait for the end, pause.
+
+    After a failure it pauses for longer, and tries the next of `addresses`.
+    """
 
     def __init__(
         self,
@@ -318,22 +321,29 @@ class _Dialer:
         self._tasks = tasks
         self._link: Outgoing | None = None
         self._task: asyncio.Task[None] | None = None
-        self._timer: Timer | None = None  # of the dialing, or of the pause before it
         self._pause_s = limits.PEER_REDIAL_S_MIN
+        self._pause_over: asyncio.Event | None = None  # during a pause
         self._connected_at: float | None = None
 
-    def dial(self) -> None:
-        """Make one attempt. It ends in `_on_dial_finished`, and also in `lost` if a connection was established."""
-        self._task = asyncio.get_running_loop().create_task(self._connect())
+    def start(self) -> None:
+        """Start dialing."""
+        self._task = asyncio.get_running_loop().create_task(self._run())
         self._tasks.add(self._task)
-        self._task.add_done_callback(self._on_dial_finished)
+        self._task.add_done_callback(self._tasks.discard)
+
+    def stop(self) -> None:
+        """Stop dialing and abort the connection, if any."""
+        self.stopped = True
+        if self._task is not None:
+            self._task.cancel()
+        if self._link is not None:
+            self._link.abort()
 
     def dial_now(self) -> None:
         """Skip the rest of the backoff."""
-        if self._timer is not None and self._task is None and self._link is None:
-            self._cancel_timer()
+        if self._pause_over is not None:
             self._pause_s = limits.PEER_REDIAL_S_MIN
-            self.dial()
+            self._pause_over.set()
 
     def keeps_addresses(self, addresses: tuple[Address, ...]) -> bool:
         """Whether this dialer can serve `addresses`: they are unchanged, or it is connected to one (and
@@ -344,47 +354,8 @@ class _Dialer:
             self._addresses = addresses
         return connected or addresses == self._addresses
 
-    def _next_address(self) -> None:
-        """Move on to the peer's next address."""
-        at = self._addresses.index(self.address) if self.address in self._addresses else -1
-        self.address = self._addresses[(at + 1) % len(self._addresses)]
-
-    async def _connect(self) -> None:
-        connector = self._connector(*self.address)
-        within_s = await connector.resolve()
-        assert self._task is not None
-        self._timer = self._registry.call_later(within_s, self._task.cancel)
-        if self._registry.tls is None:
-            await connector.connect(self._outgoing)
-        else:
-            # The handshake, in which the peer's process has to do something, has a bound of its own.
-            address = config.Address(*self.address)
-            await self._registry.tls.dial(connector, address, self._outgoing, self._cancel_timer, self.name)
-
-    def _outgoing(self) -> Outgoing:
-        return Outgoing(self._registry, self)
-
-    def _on_dial_finished(self, task: asyncio.Task[Any]) -> None:
-        self._tasks.discard(task)
-        self._task = None
-        self._cancel_timer()
-        problem = "timed out" if task.cancelled() else task.exception()
-        if problem is None:
-            self._registry.log.reset("peer_dial_failed", self.name)
-        elif not self.stopped:
-            # A running process whose certificate is refused counts like one that sends a refusal.
-            refused = {"reason": str(problem)} if isinstance(problem, ssl.SSLError) else {}
-            self._registry.log.warn(
-                "peer_dial_failed", self.name, address=self.address, problem=str(problem), **refused
-            )
-            self._next_address()
-        if self._link is None:
-            self._pause()
-
-    def opened(self, link: Outgoing) -> None:
-        self._link = link
-
-    def connected(self, link: Outgoing, peer: Peer) -> None:
+    def connected(self, peer: Peer) -> None:
+        """The handshake with `peer` is done."""
         self._registry.stats.reconnects += self._connected_at is not None
         self._connected_at = asyncio.get_running_loop().time()
         for trouble in ("peer_refuses_us", "peer_handshake_refused", "peer_handshake_late"):
@@ -392,41 +363,64 @@ class _Dialer:
         self._registry.log.change("peer_connected", self.name, incarnation=peer.incarnation)
         self._registry.events.peer_connected(peer)
 
-    def lost(self, link: Outgoing) -> None:
-        self._link = None
-        # One that lasted is no failure; one that is ended as soon as it stands must not be dialed in a tight loop.
-        if link.peer is not None and self._connected_at is not None:
-            lasted_s = asyncio.get_running_loop().time() - self._connected_at
-            if lasted_s > limits.PEER_REDIAL_S_MAX:
-                self._pause_s = limits.PEER_REDIAL_S_MIN
-        if link.peer is None:
+    async def _run(self) -> None:
+        while not self.stopped:
+            try:
+                await self._connect()
+            except Exception as error:  # no failure may end the dialing
+                self._log_failure(error)
+                self._next_address()
+            else:
+                await self._wait_until_closed()
+            self._link = None
+            await self._pause()
+
+    async def _connect(self) -> None:
+        connector, tls = self._connector(*self.address), self._registry.tls
+        within_s = await connector.resolve()
+        async with asyncio.timeout(within_s) as timeout:
+            if tls is None:
+                await connector.connect(self._new_link)
+            else:
+                # The handshake, in which the peer's process has to do something, has a bound of its own.
+                address = config.Address(*self.address)
+                await tls.dial(connector, address, self._new_link, lambda: timeout.reschedule(None), self.name)
+        self._registry.log.reset("peer_dial_failed", self.name)
+
+    def _new_link(self) -> Outgoing:
+        self._link = Outgoing(self._registry, self)
+        return self._link
+
+    def _log_failure(self, error: Exception) -> None:
+        problem = "timed out" if isinstance(error, TimeoutError) else str(error)
+        # A running process whose certificate is refused counts like one that sends a refusal.
+        refused = {"reason": problem} if isinstance(error, ssl.SSLError) else {}
+        self._registry.log.warn("peer_dial_failed", self.name, address=self.address, problem=problem, **refused)
+
+    async def _wait_until_closed(self) -> None:
+        assert self._link is not None
+        await self._link.closed.wait()
+        if self._link.peer is None or self._connected_at is None:
             self._next_address()
-        self._pause()
+        elif asyncio.get_running_loop().time() - self._connected_at > limits.PEER_REDIAL_S_MAX:
+            # Only a connection that has lasted resets the backoff, or one that ends at once would cause a tight loop.
+            self._pause_s = limits.PEER_REDIAL_S_MIN
 
-    def stop(self) -> None:
-        """Stop dialing and abort the connection, if any."""
-        self.stopped = True
-        self._cancel_timer()
-        if self._task is not None:
-            self._task.cancel()
-        if self._link is not None:
-            self._link.abort()
+    def _next_address(self) -> None:
+        """Move on to the peer's next address."""
+        at = self._addresses.index(self.address) if self.address in self._addresses else -1
+        self.address = self._addresses[(at + 1) % len(self._addresses)]
 
-    def _pause(self) -> None:
-        if self.stopped or self._timer is not None or self._task is not None:
-            return
+    async def _pause(self) -> None:
         pause_s = self._pause_s * self._rng.uniform(0.5, 1.0)
         self._pause_s = min(self._pause_s * 2, limits.PEER_REDIAL_S_MAX)
-        self._timer = self._registry.call_later(pause_s, self._resume)
-
-    def _resume(self) -> None:
-        self._timer = None
-        self.dial()
-
-    def _cancel_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self._pause_over = asyncio.Event()
+        timer = self._registry.call_later(pause_s, self._pause_over.set)
+        try:
+            await self._pause_over.wait()
+        finally:
+            timer.cancel()
+            self._pause_over = None
 
 
 def _loop_call_later(delay_s: float, callback: Callable[[], Any]) -> Timer:

@@ -16,7 +16,7 @@ from aiohappyeyeballs import AddrInfoType, start_connection
 
 from kvstore import limits
 
-ProtocolFactory = Callable[[], asyncio.BaseProtocol]
+ProtocolFactory = Callable[[], asyncio.Protocol]
 
 
 class Connector(Protocol):
@@ -26,7 +26,35 @@ class Connector(Protocol):
         """Looks the host up, and returns the seconds that `connect` may take. Raises OSError."""
 
     async def connect(self, factory: ProtocolFactory) -> None:
-        """Connects a protocol of `factory`. Raises OSError."""
+        """Connects a protocol of `factory`. Raises OSError. If it is cancelled, no protocol has been created."""
+
+
+class _Placeholder(asyncio.Protocol):
+    """The protocol of a connection until `create_connection` has returned.
+
+    When that call is cancelled, uvloop may call `connection_made` and never `connection_lost`. The real protocol would
+    then wait forever for the end of a connection that is closed.
+    """
+
+    def __init__(self) -> None:
+        self._received = b""
+
+    def data_received(self, data: bytes) -> None:
+        self._received += data
+
+    def hand_over(self, transport: asyncio.Transport, factory: ProtocolFactory) -> None:
+        """Give the connection to a protocol of `factory`. Raises OSError."""
+        if transport.is_closing():
+            raise ConnectionResetError("the other side closed the connection at once")
+        try:
+            protocol = factory()
+            transport.set_protocol(protocol)
+            protocol.connection_made(transport)
+            if self._received:
+                protocol.data_received(self._received)
+        except Exception:
+            transport.abort()
+            raise
 
 
 class DirectConnector:
@@ -42,7 +70,9 @@ class DirectConnector:
 
     async def connect(self, factory: ProtocolFactory) -> None:
         """See Connector."""
-        await asyncio.get_running_loop().create_connection(factory, self._host, self._port)
+        loop = asyncio.get_running_loop()
+        transport, placeholder = await loop.create_connection(_Placeholder, self._host, self._port)
+        placeholder.hand_over(transport, factory)
 
 
 class NameConnector:
@@ -72,7 +102,8 @@ class NameConnector:
     async def connect(self, factory: ProtocolFactory) -> None:
         """See Connector. The first address that accepts is used, with IPv6 and IPv4 tried in turn (RFC 8305)."""
         sock = await start_connection(self._addresses, happy_eyeballs_delay=limits.PEER_NEXT_ADDRESS_S)
-        await asyncio.get_running_loop().create_connection(factory, sock=sock)
+        transport, placeholder = await asyncio.get_running_loop().create_connection(_Placeholder, sock=sock)
+        placeholder.hand_over(transport, factory)
 
     def _look_up(self, loop: asyncio.AbstractEventLoop) -> None:
         """Runs in the lookup's thread."""

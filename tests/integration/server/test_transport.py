@@ -485,10 +485,11 @@ async def test_no_task_and_no_socket_is_left_when_close_returns() -> None:
     await a.transport.start()
     await b.transport.start()
     await pair(a, b)
+    tasks_of_pair = asyncio.all_tasks()
     dialing = Node("c", listen=None, peers={"b": b.address})
     await dialing.transport.start()
     await dialing.transport.close()
-    assert len(asyncio.all_tasks()) == len(tasks)
+    assert asyncio.all_tasks() == tasks_of_pair
     await a.transport.close()
     await b.transport.close()
     assert asyncio.all_tasks() == tasks

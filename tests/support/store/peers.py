@@ -19,24 +19,29 @@ CLUSTER = "c1"
 PATIENCE_S = 20.0
 
 
+def run_without_leaks(test: Callable[[], Awaitable[None]], new_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
+    """Run an async test. A leaked task or socket, or an unhandled loop error, fails it."""
+    errors: list[dict[str, Any]] = []
+
+    async def main() -> None:
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
+        before = open_sockets()
+        await asyncio.wait_for(test(), PATIENCE_S)
+        await asyncio.sleep(0)  # a closed transport releases its socket one iteration after its last callback
+        assert asyncio.all_tasks() == {asyncio.current_task()}
+        assert open_sockets() <= before
+
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        runner.run(main())
+    assert errors == []
+
+
 def on_every_loop(test: Callable[[], Awaitable[None]]) -> Callable[[Any], None]:
-    """Run an async test on asyncio and on uvloop. A leaked task or socket, or an unhandled loop error, fails it."""
+    """Run an async test on asyncio and on uvloop, with `run_without_leaks`."""
 
     @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
     def run(new_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
-        errors: list[dict[str, Any]] = []
-
-        async def main() -> None:
-            asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
-            before = open_sockets()
-            await asyncio.wait_for(test(), PATIENCE_S)
-            await asyncio.sleep(0)  # a closed transport releases its socket one iteration after its last callback
-            assert asyncio.all_tasks() == {asyncio.current_task()}
-            assert open_sockets() <= before
-
-        with asyncio.Runner(loop_factory=new_loop) as runner:
-            runner.run(main())
-        assert errors == []
+        run_without_leaks(test, new_loop)
 
     run.__name__, run.__doc__ = test.__name__, test.__doc__
     return run
