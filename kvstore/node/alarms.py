@@ -29,6 +29,7 @@ CERTIFICATE_EXPIRED: Final = "certificate_expired"
 REMOVED: Final = "removed"
 FORMER_MEMBER: Final = "former_member"
 FENCED: Final = "fenced"
+SNAPSHOT_DAMAGED: Final = "snapshot_damaged"
 CODES: Final = (
     DIVERGENCE,
     CLOCK_DRIFT,
@@ -45,6 +46,7 @@ CODES: Final = (
     REMOVED,
     FORMER_MEMBER,
     FENCED,
+    SNAPSHOT_DAMAGED,
 )
 
 

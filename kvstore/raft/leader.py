@@ -10,7 +10,7 @@ from operator import attrgetter
 import structlog
 
 from kvstore import limits
-from kvstore.errors import NoLeader
+from kvstore.errors import CorruptData, NoLeader
 from kvstore.raft import rules
 from kvstore.raft.context import Context
 from kvstore.raft.core import LEADER
@@ -369,12 +369,10 @@ class Leadership:
     def _replicate_to(self, peer: str, progress: Progress, due: bool) -> bool:
         """Send `peer` entries, snapshot chunks or a heartbeat. Returns whether entries were sent."""
         sent = False
-        if progress.snapshot is None and progress.next <= self._context.journal.log.first_index:
-            self._begin_snapshot(peer, progress)
-        elif progress.snapshot is None:
+        if progress.snapshot is not None or progress.next <= self._context.journal.log.first_index:
+            self._send_snapshot(peer, progress)
+        else:
             sent = self._send_entries(peer, progress, due)
-        if progress.snapshot is not None:
-            self._send_chunks(peer, progress.snapshot)
         if due and not sent:
             self._send_append(peer, progress, [], 0)
         return sent
@@ -482,6 +480,20 @@ class Leadership:
             ),
         )
 
+    def _send_snapshot(self, peer: str, progress: Progress) -> None:
+        try:
+            if progress.snapshot is None:
+                self._begin_snapshot(peer, progress)
+            if progress.snapshot is not None:
+                self._send_chunks(peer, progress.snapshot)
+        except (CorruptData, OSError):
+            self._context.snapshots.request_verification()
+            self._retry_snapshot_later(progress)
+
+    def _retry_snapshot_later(self, progress: Progress) -> None:
+        progress.drop_snapshot()
+        progress.snapshot_retry_at_s = self._context.now_s + limits.SNAPSHOT_RETRY_S_MIN
+
     def _begin_snapshot(self, peer: str, progress: Progress) -> None:
         if self._context.now_s < progress.snapshot_retry_at_s:
             return
@@ -553,9 +565,12 @@ class Leadership:
             return
         progress.last_message_s = progress.last_reply_s = self._context.now_s
         if not message.room:
-            progress.drop_snapshot()
             self._context.trace("snapshot_refused", to=peer, index=message.index, reason="no_room")
-            progress.snapshot_retry_at_s = self._context.now_s + limits.SNAPSHOT_RETRY_S_MIN
+            self._retry_snapshot_later(progress)
+        elif not message.done and message.offset == 0:  # the follower has discarded what it received
+            self._context.trace("snapshot_refused", to=peer, index=message.index, reason="discarded")
+            self._context.snapshots.request_verification()
+            self._retry_snapshot_later(progress)
         elif not message.done:
             progress.snapshot.on_reply(message.offset)
         else:

@@ -6,8 +6,8 @@ M2  At most one voter is added or removed at a time, so that any two majorities 
     overlap.
 M3  A change may begin only when the previous change is committed and the leader has committed an entry of its own term
     (dissertation 4.1, as corrected in 2015).
-M4  A new member begins as a learner: it gets the log, but counts in no quorum until it has caught up. So adding a
-    member never makes the cluster less available.
+M4  A new member begins as a learner: it gets the log, but counts in no quorum until it has caught up and can serve.
+    So adding a member never makes the cluster less available.
 M5  A member is identified by its name and by the identity of its data directory. The leader records that identity when
     the member first answers a request that was sent after it joined. From then on, a node with the same name but
     another data directory is refused. An open connection is not enough: it may be left over from a former member with
@@ -33,7 +33,7 @@ from kvstore.raft.interfaces import Objection, ProposalCallback
 from kvstore.raft.proposals import PendingProposals
 
 CONFIGURATION_KIND: Final = 4
-# A learner is promoted when it lacks at most this many entries.
+# A learner is promoted only while it lacks at most this many entries.
 PROMOTION_LAG_ENTRIES_MAX: Final = 256
 
 LogEntry = tuple[bytes, int, int]

@@ -3,7 +3,9 @@
 from collections import deque
 
 from kvstore import limits
+from kvstore.errors import CorruptData
 from kvstore.storage.disk import File
+from kvstore.storage.journal_format import CORRUPTION_ADVICE
 from kvstore.storage.snapshots import SnapshotInfo
 from kvstore.transport.messages import NO_MESSAGE, AppendReply
 
@@ -22,12 +24,14 @@ class SnapshotTransfer:
         """The sequence number of the last chunk that was sent."""
 
     def next_chunk(self) -> tuple[int, bytes] | None:
-        """The (offset, bytes) to send next; None if all is sent or the window is full."""
+        """The (offset, bytes) to send next; None if all is sent or the window is full. Raises CorruptData, OSError."""
         ahead = self.sent - self.acknowledged
         if self.sent >= self.info.size or ahead >= limits.SNAPSHOT_CHUNKS_AHEAD_MAX * limits.SNAPSHOT_CHUNK_BYTES:
             return None
         offset = self.sent
         data = self.file.pread(limits.SNAPSHOT_CHUNK_BYTES, offset)
+        if not data:
+            raise CorruptData(self.info.path, offset, "the file is truncated", CORRUPTION_ADVICE)
         self.sent += len(data)
         return offset, data
 
@@ -100,7 +104,7 @@ class Progress:
         self.snapshot: SnapshotTransfer | None = None
         """The snapshot transfer in progress, which owns an open file. No entries are sent while it is set."""
         self.snapshot_retry_at_s = 0.0
-        """The earliest start of the next snapshot transfer, after it refused one for lack of room."""
+        """The earliest start of the next snapshot transfer, after one has failed."""
         self.snapshots_installed = 0
         """The number of snapshots that it has installed on this connection since it was last up to date."""
 

@@ -14,11 +14,12 @@ encrypts it with its own key; a backup is the file as it is stored.
 A `SnapshotWriter` may be used in a worker thread while the event loop uses the `SnapshotStore`.
 """
 
+import errno
 import os
 import struct
 import threading
-from collections.abc import Generator, Iterator
-from contextlib import closing, suppress
+from collections.abc import Callable, Generator, Iterator
+from contextlib import closing, contextmanager, suppress
 from typing import Final, NamedTuple
 
 import google_crc32c
@@ -40,6 +41,7 @@ FORMAT_VERSION: Final = 1
 _NEWER_VERSION_ADVICE: Final = "Start the version of kvstore that wrote it, or a later one."
 _SUFFIX: Final = ".snap"
 _TEMPORARY_SUFFIX: Final = ".tmp"
+_TRANSIENT_ERRNOS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
 
 _PREAMBLE = struct.Struct("<8sII")
 _HEADER = struct.Struct("<HHIQQ")
@@ -114,6 +116,9 @@ class SnapshotStore:
         self._lock = threading.Lock()
         self._opened = False
         self._latest: SnapshotInfo | None = None
+        self._damaged: SnapshotInfo | None = None
+        self.request_verification: Callable[[], object] = lambda: None
+        """Called on the event loop when the newest snapshot may be damaged. It should lead to `find_new_damage`."""
         self.writes_large_snapshot = False
         """Set while this node writes a large snapshot and removes the old one, which can delay syncs of the journal."""
 
@@ -129,14 +134,39 @@ class SnapshotStore:
                     self._opened = True
         return self._latest
 
+    @property
+    def is_damaged(self) -> bool:
+        """Whether the newest snapshot is known to be damaged."""
+        return self._damaged is not None and self._damaged is self._latest
+
+    def find_new_damage(self) -> str | None:
+        """Verify the newest snapshot, and describe any damage that was not known yet. It may run in another thread."""
+        info = self.latest()
+        if info is None or self.is_damaged:
+            return None
+        try:
+            self.check(info.path)
+        except CorruptData as error:
+            problem = f"{error.problem} at offset {error.offset}"
+        except OSError as error:
+            if error.errno in _TRANSIENT_ERRNOS:
+                return None
+            problem = str(error.strerror)
+        else:
+            return None
+        self._damaged = info
+        # The file is also missing if a newer snapshot has just replaced it.
+        return f"{info.path}: {problem}" if self.is_damaged else None
+
     def open_latest(self) -> tuple[SnapshotInfo, File] | None:
         """Open the newest snapshot for reading its plaintext. Returns its description and the file, or None.
 
-        The file is opened under the store's lock, so that a concurrent writer cannot remove it first.
+        A snapshot that is known to be damaged counts as none. The file is opened under the store's lock, so that a
+        concurrent writer cannot remove it first.
         """
         self.latest()
         with self._lock:
-            if self._latest is None:
+            if self._latest is None or self.is_damaged:
                 return None
             return self._latest, open_decrypted(self._disk, self._latest.path, self._vault)[0]
 
@@ -144,7 +174,7 @@ class SnapshotStore:
         """Like `open_latest`, but the file and its size are as stored, without decryption."""
         self.latest()
         with self._lock:
-            if self._latest is None:
+            if self._latest is None or self.is_damaged:
                 return None
             file = self._disk.open(self._latest.path)
             return self._latest._replace(size=file.size()), file
@@ -176,7 +206,21 @@ class SnapshotStore:
 
     def frames(self, info: SnapshotInfo) -> Generator[bytes, None, None]:
         """Yield the decompressed frames of the snapshot `info`, verifying each checksum. Raises CorruptData."""
-        return self.read(info.path)
+
+        def checked(frames: Iterator[bytes]) -> Generator[bytes, None, None]:
+            with self._request_verification_on_error():
+                yield from frames
+
+        with self._request_verification_on_error():
+            return checked(self.read(info.path))  # opened now, before a newer snapshot can replace the file
+
+    @contextmanager
+    def _request_verification_on_error(self) -> Iterator[None]:
+        try:
+            yield
+        except (CorruptData, OSError):
+            self.request_verification()
+            raise
 
     def read(self, path: str) -> Generator[bytes, None, None]:
         """Yield the decompressed frames of the snapshot file at `path`, verifying each checksum."""
@@ -209,13 +253,14 @@ class SnapshotStore:
     def put(self, temporary: str, info: SnapshotInfo) -> SnapshotInfo:
         """Rename the finished snapshot file `temporary` to its final name, and return the newest snapshot.
 
-        The file must be synced and verified. It is deleted instead if the store already has a newer snapshot, or one
-        with the same index, term and encryption key.
+        The file must be synced and verified. It is deleted instead if the store already has a newer snapshot, or an
+        intact one with the same index, term and encryption key.
         """
         self.latest()
         with self._lock:
             last = self._latest
-            if last is not None and (last[:2] > info[:2] or (last[:2] == info[:2] and last.key_id == info.key_id)):
+            is_duplicate = last is not None and last[:2] == info[:2] and last.key_id == info.key_id
+            if last is not None and (last[:2] > info[:2] or (is_duplicate and not self.is_damaged)):
                 self._disk.remove(temporary)
                 return last
             self._disk.rename(temporary, info.path)

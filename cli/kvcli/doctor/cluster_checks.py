@@ -30,6 +30,7 @@ _ADVICE: Final = {
     "fenced": "use the restored cluster, and wipe this node; to go back instead: kv member unfence --help",
     "clock_drift": "synchronize its clock with NTP or chrony",
     "backup_failed": "check that its backup directory is mounted, writable and not full",
+    "snapshot_damaged": "check its disk, and replace the member if this recurs: docs/operations/snapshots.md#damage",
     "certificates": "repair the files before the node restarts: docs/runbooks/expired-certificates.md",
     "encryption_keys": "repair the key file before the node restarts",
 }

@@ -107,11 +107,10 @@ class Compaction:
         """
         wanted = state.machine.applied_index
         while True:
-            newest = self._snapshots.open_latest_raw()
-            if newest is not None:
-                if newest[0].index >= wanted and self._snapshots.uses_active_key:
-                    return newest
-                newest[1].close()
+            newest = self._snapshots.latest()
+            is_current = newest is not None and newest.index >= wanted and self._snapshots.uses_active_key
+            if is_current and (opened := self._snapshots.open_latest_raw()) is not None:
+                return opened
             if self._task is None:
                 self._start_snapshot_task(state.machine)
             ended: asyncio.Future[None] = self._loop.create_future()

@@ -27,8 +27,6 @@ class _FailingSnapshotStore:
     def latest(self) -> None:
         """No snapshot exists."""
 
-    open_latest_raw = latest
-
     def writer(self, *_: Any) -> Any:
         self.attempts += 1
         raise ZeroDivisionError("a fault")
