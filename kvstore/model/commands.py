@@ -611,6 +611,7 @@ def hint_digest(hint: HintedWrite) -> int:
 
 _TAGS: Final = {kind: kind.__struct_config__.tag for kind in get_args(Op)}
 _KINDS_WITH_TOKEN: Final = frozenset(kind for kind in _TAGS if issubclass(kind, _WithToken))
+_CHANGE_AUTH_PREFIX: Final = msgspec.msgpack.encode(ChangeAuth(0, ()))[:2]  # the array's length, and the tag
 _DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 _pack: Final = msgspec.msgpack.Encoder().encode
@@ -680,6 +681,16 @@ def decode_envelope(data: bytes) -> Envelope:
     if envelope.version != ENVELOPE_VERSION or envelope.kind not in (KIND_OPS, KIND_HINTS, KIND_CLOCK):
         raise UnknownCommand(f"command version {envelope.version!r}, kind {envelope.kind!r} is not known to this build")
     return envelope
+
+
+def changes_auth(data: bytes) -> bool:
+    """Whether the command of a log entry has a `ChangeAuth`. False if this build cannot decode it."""
+    if _CHANGE_AUTH_PREFIX not in data:  # much cheaper than decoding
+        return False
+    try:
+        return any(type(plain(op)) is ChangeAuth for op in decode(data).ops)
+    except UnknownCommand:
+        return False
 
 
 def decode(data: bytes) -> Command:

@@ -355,6 +355,11 @@ class Journal:
         if index > self._commit_index:
             self._commit_index = index
 
+    def save_commit_soon(self) -> None:
+        """Make a sync due for the commit index alone, if that has changed and there is room for it."""
+        if self._commit_index > self._durable_commit and self.fits_with_reserve(0):
+            self._group.any = True
+
     def set_configuration(self, configuration: Configuration) -> None:
         """Record the membership configuration in effect.
 
