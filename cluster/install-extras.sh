@@ -27,6 +27,8 @@
 # own in DIR Patroni, Traefik and three Python libraries. The environments are made with Debian's Python: PostgreSQL has a
 # user of its own, who must be able to read it.
 #
+# With --references only Redis and etcd with their command-line clients, which the default tests compare with.
+#
 # With --project-tools DIR nothing but Poetry and Pipenv, in an environment in DIR.
 #
 # With --kubernetes DIR nothing but Kubernetes' control plane and kubectl, from conda-forge by micromamba, in DIR.
@@ -45,6 +47,17 @@ install() {
     fi
     return 1
 }
+
+missing_references=()
+command -v redis-server >/dev/null 2>&1 || missing_references+=(redis-server)
+command -v redis-cli >/dev/null 2>&1 || missing_references+=(redis-tools)
+command -v etcd >/dev/null 2>&1 || missing_references+=(etcd-server)
+command -v etcdctl >/dev/null 2>&1 || missing_references+=(etcd-client)
+
+if [ "${1:-}" = --references ]; then
+    [ ${#missing_references[@]} -eq 0 ] || install "${missing_references[@]}" || true
+    exit
+fi
 
 if [ "${1:-}" = --project-tools ]; then
     python3 -m venv "$2"
@@ -119,18 +132,14 @@ if [ "${1:-}" = --discovery ]; then
     exit
 fi
 
-missing=()
+missing=(${missing_references[@]+"${missing_references[@]}"})
 command -v wrk >/dev/null 2>&1 || missing+=(wrk)
-command -v etcd >/dev/null 2>&1 || missing+=(etcd-server)
 command -v chromium >/dev/null 2>&1 || missing+=(chromium)
 command -v nft >/dev/null 2>&1 || missing+=(nftables)
-command -v redis-cli >/dev/null 2>&1 || missing+=(redis-tools)
-command -v redis-server >/dev/null 2>&1 || missing+=(redis-server)
 command -v promtool >/dev/null 2>&1 || missing+=(prometheus)
 [ -x /usr/sbin/haproxy ] || command -v haproxy >/dev/null 2>&1 || missing+=(haproxy)
 command -v zsh >/dev/null 2>&1 || missing+=(zsh)
 command -v fish >/dev/null 2>&1 || missing+=(fish)
-command -v etcdctl >/dev/null 2>&1 || missing+=(etcd-client)
 command -v nghttp >/dev/null 2>&1 || missing+=(nghttp2-client)
 [ -x /usr/sbin/sshd ] || missing+=(openssh-server)
 command -v sudo >/dev/null 2>&1 || missing+=(sudo)
