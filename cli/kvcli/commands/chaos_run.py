@@ -128,7 +128,7 @@ _LINE_S: Final = 5.0
     "--sealed",
     is_flag=True,
     default=None,
-    help="Enable TLS, authentication and encryption at rest.",
+    help="Use production settings and encryption at rest.",
 )
 @click.option("--workers", type=click.IntRange(0), help="Worker processes of each node.  [default: 0]")
 @click.option("--memory-mib", type=click.IntRange(0), help="Memory limit of each node, for the nemesis overload.")

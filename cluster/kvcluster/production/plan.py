@@ -39,6 +39,20 @@ class PlanError(LocalError):
     exit_code: ClassVar[int] = 2
 
 
+def production_settings(*, audit_log: str) -> dict[str, Any]:
+    """What `kv cluster init` turns on, in addition to TLS and scheduled backups, whose paths the installer adds.
+
+    The harness's sealed clusters and the cost benchmark use the same settings.
+    """
+    return {
+        "auth_required": True,
+        "initial_users": [METRICS_USER],
+        "metrics_private": True,
+        "audit_log": audit_log,
+        "backup_keep_daily": "7",
+    }
+
+
 def _random_id() -> str:
     return secrets.token_hex(16)
 
@@ -176,8 +190,7 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
         settings["peers"] = [f"{each}={self.address(each, 'peer')}" for each in sorted(self.members)]
         if member.origin == "join":
             settings["join"] = ",".join(sorted(self.endpoints(without=name)))
-        settings |= {"auth_required": True, "initial_users": [METRICS_USER], "metrics_private": True}
-        settings |= {"audit_log": f"/var/log/kvstore/{name}/audit.log", "backup_keep_daily": "7"}
+        settings |= production_settings(audit_log=f"/var/log/kvstore/{name}/audit.log")
         settings |= self.settings | member.settings
         if settings["audit_log"] == AUDIT_LOG_OFF:
             del settings["audit_log"]

@@ -1,6 +1,6 @@
 """The credentials with which a run's clients connect, and the setup of TLS, auth and encryption for its cluster.
 
-A sealed cluster uses TLS on every listener, has auth enabled, and encrypts its data at rest. The harness's own requests
+A sealed cluster has the settings of `kv cluster init`, and also encrypts its data at rest. The harness's own requests
 authenticate with the cluster's client certificate, whose name is a user. The workloads use a token.
 """
 
@@ -12,10 +12,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from kvcluster.production.plan import production_settings
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import CLIENT_CERT_NAME
 from kvstore import limits
 from kvstore.client import AsyncClient, Client, Tls
+from kvstore.config import SETTINGS
 from kvstore.encryption.cipher import KEY_BYTES
 from kvstore.encryption.envelope import Vault
 from kvstore.encryption.keys import KeyRing
@@ -26,6 +28,8 @@ if TYPE_CHECKING:
 
 _KEY_ID: Final = 1
 _KEY_FILE_NAME: Final = "keys"
+_PASSWORD_FILE_NAME: Final = "root-password"
+_BACKUP_EVERY_S: Final = 10  # so that faults meet backups
 
 
 @dataclass(frozen=True)
@@ -63,36 +67,53 @@ class Access:
 NO_CREDENTIALS: Final = Access()
 
 
-class EncryptionKeyFile:
-    """Creates the encryption key file for the cluster in `home`. The file must not exist yet."""
+class SealedSetup:
+    """Creates the encryption key and root's password for a sealed cluster in `home`. Their files must not exist yet."""
 
     def __init__(self, home: Path) -> None:
-        self._file = home.absolute() / _KEY_FILE_NAME  # nodes run in directories of their own
+        home = home.absolute()  # nodes run in directories of their own
         home.mkdir(parents=True, exist_ok=True)
+        self._key_file = home / _KEY_FILE_NAME
+        self._password_file = home / _PASSWORD_FILE_NAME
+        self._password = secrets.token_hex(16)
         key = secrets.token_bytes(KEY_BYTES)
-        with open(self._file, "x", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
-            file.write(f"{_KEY_ID} {base64.b64encode(key).decode()}\n")
+        _write_secret(self._key_file, f"{_KEY_ID} {base64.b64encode(key).decode()}")
+        _write_secret(self._password_file, self._password)
         self.vault = Vault(KeyRing(_KEY_ID, {_KEY_ID: key}))
 
     @property
     def env(self) -> dict[str, str]:
-        """The environment variables that the nodes need."""
-        return {"KV_ENCRYPTION_KEY_FILE": str(self._file), "KV_TOKEN_SECONDS": str(limits.TOKEN_S_MAX)}
+        """The nodes' settings, except those of TLS, as environment variables. Relative paths are per node."""
+        settings = production_settings(audit_log="audit.log") | {
+            "backup_dir": "backups",
+            "backup_every_s": _BACKUP_EVERY_S,
+            "encryption_key_file": self._key_file,
+            "root_password_file": self._password_file,
+            "token_seconds": limits.TOKEN_S_MAX,
+        }
+        variables = {setting.name: setting.env for setting in SETTINGS}
+        return {
+            variables[name]: ",".join(value) if isinstance(value, list) else str(value)
+            for name, value in settings.items()
+        }
+
+    def grant_access(self, cluster: Cluster) -> Access:
+        """Give the cluster's client certificate full access, and return the workloads' credentials."""
+        verbs = ("read", "write", "delete", "watch", "lease", "admin")
+        with Client(cluster.endpoints, tls=cluster.tls, user="root", password=self._password) as root:
+            root.add_role(CLIENT_CERT_NAME)
+            root.grant_permission(CLIENT_CERT_NAME, verbs, prefix=b"")
+            root.add_user(CLIENT_CERT_NAME)
+            root.grant_role(CLIENT_CERT_NAME, CLIENT_CERT_NAME)
+            token, _ = root.get_token("root", self._password)
+        return Access(cluster.tls, token)
 
     def delete(self) -> None:
-        """Delete the key file."""
-        self._file.unlink(missing_ok=True)
+        """Delete the files of the key and the password."""
+        self._key_file.unlink(missing_ok=True)
+        self._password_file.unlink(missing_ok=True)
 
 
-def secure_cluster(cluster: Cluster) -> Access:
-    """Enable auth and return the workloads' credentials. The cluster's client certificate also gets full access."""
-    password = secrets.token_hex(16)
-    with Client(cluster.endpoints, tls=cluster.tls) as client:
-        client.enable_auth(password)
-    with Client(cluster.endpoints, tls=cluster.tls, user="root", password=password) as root:
-        root.add_role(CLIENT_CERT_NAME)
-        root.grant_permission(CLIENT_CERT_NAME, ("read", "write", "delete", "watch", "lease", "admin"), prefix=b"")
-        root.add_user(CLIENT_CERT_NAME)
-        root.grant_role(CLIENT_CERT_NAME, CLIENT_CERT_NAME)
-        token, _ = root.get_token("root", password)
-    return Access(cluster.tls, token)
+def _write_secret(path: Path, line: str) -> None:
+    with open(path, "x", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+        file.write(f"{line}\n")

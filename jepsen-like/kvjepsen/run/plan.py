@@ -58,7 +58,7 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     - `expected`: the required verdict, for example "failed" for a mutant.
     - `held_disks`: simulate power loss with kvjepsen.held_disk, even if disk images can be mounted.
     - `protocols`: the protocols that clients use, round-robin. A workload uses those that it supports.
-    - `sealed`: every listener uses TLS, auth is enabled, and the nodes encrypt their data at rest.
+    - `sealed`: the nodes have the settings of `kv cluster init`, and encrypt their data at rest.
     - `scenario`: the name of the selected scenario, or "".
     - `workers`: worker processes per node.
     - `memory_mib`: the memory limit of each node, which the nemesis `overload` checks; 0 for none.

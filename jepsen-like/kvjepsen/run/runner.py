@@ -27,7 +27,7 @@ from kvjepsen.programs import fault_agent, mutant_server
 from kvjepsen.records import Recorder
 from kvjepsen.report.results import HISTORY, RESULTS, RunVerdict
 from kvjepsen.run import capabilities, evaluation
-from kvjepsen.run.access import NO_CREDENTIALS, Access, EncryptionKeyFile, secure_cluster
+from kvjepsen.run.access import NO_CREDENTIALS, Access, SealedSetup
 from kvjepsen.run.attach import FINAL_WRITE_KEY, attach_notice, probe_endpoints, require_unused_keys
 from kvjepsen.run.capabilities import Capability, Requirement
 from kvjepsen.run.evaluation import Phase
@@ -153,7 +153,7 @@ def run(
             log(line)
     out.mkdir(parents=True, exist_ok=True)
     cluster: Cluster | None = None
-    key_file: EncryptionKeyFile | None = None
+    sealed: SealedSetup | None = None
     home = out / "cluster"
     if not endpoints:
         try:
@@ -163,8 +163,8 @@ def run(
             env |= {"KV_WORKERS": str(plan.workers)} if plan.workers else {}
             env |= {"KV_MEMORY_BYTES_MAX": str(plan.memory_mib << 20)} if plan.memory_mib else {}
             if plan.sealed:
-                key_file = EncryptionKeyFile(home)
-                env |= key_file.env
+                sealed = SealedSetup(home)
+                env |= sealed.env
             cluster = lifecycle.bring_up(
                 home,
                 plan.nodes,
@@ -175,15 +175,15 @@ def run(
                 tls=plan.sealed,
                 program=program,
             )
-            if plan.sealed:
-                access = secure_cluster(cluster)
+            if sealed is not None:
+                access = sealed.grant_access(cluster)
         except BaseException:
             lifecycle.destroy(home, keep=True)
             raise
     result: RunResult | None = None
     try:
         connectivity = _Connectivity(
-            _node_urls(cluster, endpoints), access, NO_KEYS if key_file is None else key_file.vault
+            _node_urls(cluster, endpoints), access, NO_KEYS if sealed is None else sealed.vault
         )
         result = asyncio.run(
             _execute_and_check(plan, out, cluster, connectivity, on_status, log, has_fault_agent, faults_min)
@@ -191,8 +191,8 @@ def run(
     finally:
         if cluster is not None:
             passed = result is not None and result.verdict == "passed"
-            if passed and key_file is not None:
-                key_file.delete()
+            if passed and sealed is not None:
+                sealed.delete()
             lifecycle.destroy(home, keep=not passed)
     return result
 

@@ -3,7 +3,7 @@
 import pytest
 
 from kvjepsen.overload import OPERATIONS, Target
-from kvjepsen.run.access import NO_CREDENTIALS, secure_cluster
+from kvjepsen.run.access import NO_CREDENTIALS, SealedSetup
 from tests.support.commands import ROOT
 from tests.support.programs.trigger_keys import PROGRAM
 
@@ -13,10 +13,11 @@ CYCLE_ITEMS = 100
 
 @pytest.mark.long
 @pytest.mark.parametrize("sealed", [False, True])
-async def test_every_operation_is_served_and_leaves_no_data(steady_cluster, sealed):
-    cluster = steady_cluster(1, redis=True, etcd=True, tls=sealed)
+async def test_every_operation_is_served_and_leaves_no_data(steady_cluster, tmp_path, sealed):
+    setup = SealedSetup(tmp_path)
+    cluster = steady_cluster(1, redis=True, etcd=True, tls=sealed, env=setup.env if sealed else {})
     (node,) = cluster.topology.nodes
-    target = Target(node.http, node.redis, node.etcd, secure_cluster(cluster) if sealed else NO_CREDENTIALS)
+    target = Target(node.http, node.redis, node.etcd, setup.grant_access(cluster) if sealed else NO_CREDENTIALS)
     for operation in OPERATIONS.values():
         async with operation.load(target, OPERATION_SIZE) as run:
             await run()
