@@ -10,12 +10,13 @@ from pathlib import Path
 import hypothesis
 import pytest
 import structlog
+import uvloop
 
 from kvstore import limits
 from kvstore.auth import passwords
 from kvstore.runtime import garbage
 from tests.support.fork_server import ForkServer
-from tests.support.plugins.stall_proof_loop import StallProofLoop
+from tests.support.plugins.stall_proof_loop import StallProofLoop, StallProofUvloop
 
 pytest_plugins = ["kvcluster.pytest_plugin", "tests.support.plugins.early_failures", "tests.support.plugins.stalls"]
 
@@ -24,11 +25,17 @@ os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
 # In these folders clients and servers share the test's event loop.
 IN_PROCESS_TIERS = [Path(__file__).parent / tier for tier in ("unit", "property", "integration")]
+# What these folders test runs on asyncio's own loop. The other folders of those tiers test a node, which uses uvloop.
+ASYNCIO_FOLDERS = {"cli", "client", "cluster", "fleet", "harness"}
 
 
 def pytest_asyncio_loop_factories(item: pytest.Item):
-    in_process = any(map(item.path.is_relative_to, IN_PROCESS_TIERS)) and not item.get_closest_marker("long")
-    return {"loop": StallProofLoop if in_process else asyncio.new_event_loop}
+    if not any(map(item.path.is_relative_to, IN_PROCESS_TIERS)):
+        return {"loop": asyncio.new_event_loop}
+    is_long = item.get_closest_marker("long")
+    if item.path.parent.name in ASYNCIO_FOLDERS:
+        return {"loop": asyncio.new_event_loop if is_long else StallProofLoop}
+    return {"loop": uvloop.new_event_loop if is_long else StallProofUvloop}
 
 
 def pytest_configure(config: pytest.Config) -> None:

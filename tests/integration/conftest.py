@@ -7,6 +7,7 @@ import pytest
 from kvstore import limits
 from kvstore.http import connection
 from kvstore.http.server import HttpServer
+from kvstore.model.features import LEVEL
 from kvstore.telemetry.metrics import Metrics
 from tests.support.servers.etcd_server import EtcdFixture
 from tests.support.servers.http_server import HttpFixture
@@ -37,8 +38,9 @@ async def etcd() -> AsyncIterator[EtcdFixture]:
 
 
 @pytest.fixture
-async def store() -> MemoryStore:
-    return MemoryStore()
+async def store(request: pytest.FixtureRequest) -> MemoryStore:
+    """A store at the newest feature level, unless the test names another as an indirect parameter."""
+    return MemoryStore(getattr(request, "param", LEVEL))
 
 
 @pytest.fixture

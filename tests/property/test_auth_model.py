@@ -32,8 +32,7 @@ from kvstore.model.auth import (
 )
 from kvstore.model.commands import Command, checked, put
 from kvstore.model.results import APPLIED, AUTH_OLD
-from kvstore.state.machine import Machine
-from tests.support.store.machines import load
+from tests.support.store.machines import load, new_machine
 
 FEW_EXAMPLES = settings(max_examples=40, deadline=None)
 
@@ -85,7 +84,7 @@ class AuthAgainstModel(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.machine, self.replica = Machine(), Machine()
+        self.machine, self.replica = new_machine(), new_machine()
         self.enabled = False
         self.users: dict[str, tuple[bytes, set[str]]] = {}
         self.roles: dict[str, dict[tuple[bytes, bytes | None], int]] = {}

@@ -52,6 +52,7 @@ from kvstore.model.results import (
 from kvstore.model.settings import SESSION_WINDOW_MS
 from kvstore.service.batch import BatchItem, BatchResult
 from kvstore.state.machine import Machine
+from tests.support.store.machines import new_machine
 
 FAULTS: Final = (
     *("fine",) * 4,
@@ -76,7 +77,7 @@ class FaultyTransport:
     """One state machine behind a faulty network. Each attempt consumes one of `faults`, until none is left."""
 
     def __init__(self, faults: list[str], rng: random.Random) -> None:
-        self.machine = Machine()
+        self.machine = new_machine()
         self.faults = list(reversed(faults))
         self.rng = rng
         self.clock_s = 0.0

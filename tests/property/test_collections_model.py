@@ -14,6 +14,7 @@ from kvstore.model.steps import HASH, LIST, SET, SORTED_SET, unpack_results
 from kvstore.state import collection_store, collection_types, snapshot
 from kvstore.state.machine import Machine
 from tests.support.store import wire
+from tests.support.store.machines import new_machine
 
 NAMES = (b"a", b"b", b"c", b"d")
 ELEMENTS = (b"", b"1", b"-7", b"x", b"y", b"9223372036854775807")
@@ -115,7 +116,7 @@ def test_a_replica_loaded_from_a_snapshot_stays_equal(seed, monkeypatch):
     monkeypatch.setattr(collection_types, "_HASHED_PREFIX_BYTES", 1)
     monkeypatch.setattr(limits, "ATOMIC_BATCH_WORK_UNITS_MAX", 100 + 100 * seed)
     monkeypatch.setattr(collection_types, "_SINGLE_DELETES_MAX", seed % 3)
-    rng, machine = random.Random(seed), Machine()
+    rng, machine = random.Random(seed), new_machine()
     for _ in range(12):
         guards = [machine.guard_of(name) for name in NAMES]
         # The state keeps changing while the snapshot is read.
@@ -138,7 +139,7 @@ def test_a_replica_loaded_from_a_snapshot_stays_equal(seed, monkeypatch):
 
 
 def test_every_valid_batch_applies_without_an_exception():
-    rng, machine = random.Random(0), Machine()
+    rng, machine = random.Random(0), new_machine()
     strange = (None, True, -1, 1 << 63, 0.5, math.nan, "text", b"", (), (b"a",), (b"a", math.nan), ((),), (1,), {})
     refused = 0
     for _ in range(4_000):
@@ -156,7 +157,7 @@ def test_every_valid_batch_applies_without_an_exception():
 def test_the_order_of_a_list_counts_in_the_digest():
     digests = set()
     for elements in ((b"a", b"b", b"c"), (b"a", b"c", b"b"), (b"b", b"a", b"c")):
-        machine = Machine()
+        machine = new_machine()
         apply_batch(machine, steps.Push((b"q",), 0, elements, 0))
         digests.add(machine.digest)
     assert len(digests) == 3
@@ -164,7 +165,7 @@ def test_the_order_of_a_list_counts_in_the_digest():
 
 @pytest.fixture
 def machine_with_queue():
-    machine = Machine()
+    machine = new_machine()
     apply_batch(machine, steps.Push((b"q",), 0, (b"a", b"b", b"c"), 0))
     return machine
 
@@ -232,6 +233,6 @@ def test_at_the_lease_limit_batches_are_refused_but_queues_still_drain(machine_w
 
 @pytest.mark.parametrize(("before", "after"), [(100_000, 1_000_000), (5_000, 5_000)])
 def test_the_feature_level_raises_the_default_bound_on_leases(before, after):
-    machine = Machine()
+    machine = new_machine(level=6)
     apply(machine, commands.set_setting("leases_max", before), commands.set_setting("feature_level", 7))
     assert machine.settings["leases_max"] == after

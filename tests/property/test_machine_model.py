@@ -17,6 +17,7 @@ from kvstore.state import snapshot as snapshot_module
 from kvstore.state.digest import raw_stamp, tombstone_hasher
 from kvstore.state.machine import Machine
 from kvstore.state.records import record_packer
+from tests.support.store.machines import new_machine
 
 TOMBSTONES_MAX = 3
 
@@ -96,7 +97,7 @@ def load(frames: list[bytes]) -> Machine:
 
 def small_machine() -> Machine:
     """A new machine that remembers few tombstones."""
-    (first, *rest) = Machine().snapshot()
+    (first, *rest) = new_machine().snapshot()
     kind, header = msgpack.unpackb(first)
     header["settings"]["tombstones_max"] = TOMBSTONES_MAX
     return load([msgpack.packb((kind, header)), *rest])

@@ -39,10 +39,10 @@ from kvstore.model.results import (
     OpResult,
 )
 from kvstore.model.transactions import transaction
-from kvstore.state.machine import Compacted, Machine
+from kvstore.state.machine import Compacted
 from kvstore.state.records import record_of
 from tests.support.store import wire
-from tests.support.store.machines import apply, contents_of, load, small_machine
+from tests.support.store.machines import apply, contents_of, load, new_machine, small_machine
 
 SMALL_LIMITS = {
     "tombstones_max": 2,
@@ -445,7 +445,7 @@ TestMachineAgainstStates = MachineAgainstStates.TestCase
 
 def test_machines_loaded_from_one_snapshot_share_no_state() -> None:
     """Two machines that came from one snapshot do not share anything."""
-    machine = Machine()
+    machine = new_machine()
     apply(machine, grant(5), put(b"k", b"v", lease=1))
     frames = list(machine.snapshot())
     one, two = load(frames), load(frames)
@@ -454,7 +454,7 @@ def test_machines_loaded_from_one_snapshot_share_no_state() -> None:
 
 
 def test_implicit_lease_ends_with_its_last_key_but_granted_one_stays() -> None:
-    machine = Machine()
+    machine = new_machine()
     apply(machine, grant(5), put(b"k", b"v", lease=1), put(b"k", b"v", ttl_ms=7))
     assert (list(machine.leases), machine.leases.keys(2)) == ([1, 2], [b"k"])
     # It changes its key in one transaction, and is the other one's from then on.
@@ -466,6 +466,6 @@ def test_implicit_lease_ends_with_its_last_key_but_granted_one_stays() -> None:
 
 
 def test_snapshot_without_implicit_leases_is_readable_by_older_versions() -> None:
-    machine = Machine()
+    machine = new_machine()
     apply(machine, grant(5), put(b"k", b"v", ttl_ms=7), delete(b"k"))
     assert contents_of(machine.snapshot())["leases"] == [[1, 5]]

@@ -3,6 +3,7 @@
 import asyncio
 from typing import Any
 
+import uvloop
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -65,7 +66,7 @@ def commands_on(keys: st.SearchStrategy[bytes]) -> st.SearchStrategy[list[bytes]
 class StoreFixture:
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
-        self.store = MemoryStore().at_level()
+        self.store = MemoryStore()
         lane = Batcher(Service("redis", self.store, None), loop, RedisMeter(Metrics()))
         self.executor = Executor(self.store, loop, lane)
 
@@ -104,7 +105,7 @@ def test_transaction_matches_sequential_execution(before: list[list[bytes]], com
         assert together.content() == apart.content()
         assert together.store.revision <= revision + 1
 
-    asyncio.run(check())
+    uvloop.run(check())
 
 
 @settings(max_examples=200, deadline=None)
@@ -119,7 +120,7 @@ def test_concurrent_calls_on_one_key_match_sequential_execution(commands: list[l
         assert fixture.content() == apart.content()
         assert fixture.store.revision <= 1
 
-    asyncio.run(check())
+    uvloop.run(check())
 
 
 @settings(max_examples=100, deadline=None)
@@ -131,4 +132,4 @@ def test_ttl_commands_leave_no_orphaned_lease_or_deadline(commands: list[list[by
         assert not len(machine.leases)
         assert machine.deadlines.key_count == sum(ttl_ms is not None for _, ttl_ms in fixture.content().values())
 
-    asyncio.run(check())
+    uvloop.run(check())

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import uvloop
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -138,7 +139,7 @@ def test_damaged_client_hello_never_completes_the_handshake(
     for at, value in changes:
         if at < len(data):
             data[at] = value
-    handshakes, raw = asyncio.run(feed_tls_stream(context, split_at(bytes(data) + behind, cuts)))
+    handshakes, raw = uvloop.run(feed_tls_stream(context, split_at(bytes(data) + behind, cuts)))
     assert handshakes.finished == 0
     assert set(handshakes.reasons) <= set(REASONS)
     assert len(handshakes.reasons) <= 1
@@ -150,7 +151,7 @@ def test_damaged_client_hello_never_completes_the_handshake(
 )
 @given(st.binary(min_size=1, max_size=400), st.lists(st.integers(0, 400), max_size=5))
 def test_non_tls_input_is_reported_as_such(context: ssl.SSLContext, data: bytes, cuts: list[int]) -> None:
-    handshakes, raw = asyncio.run(feed_tls_stream(context, split_at(data, cuts)))
+    handshakes, raw = uvloop.run(feed_tls_stream(context, split_at(data, cuts)))
     assert handshakes.finished == 0
     if data[0] != 0x16:
         assert handshakes.reasons == ["not_tls"]
@@ -159,8 +160,6 @@ def test_non_tls_input_is_reported_as_such(context: ssl.SSLContext, data: bytes,
 
 def test_oversized_handshake_is_refused(context: ssl.SSLContext) -> None:
     record = b"\x16\x03\x01\x40\x00" + b"\x01\xff\xff\xff" + bytes(16_380)
-    handshakes, _ = asyncio.run(
-        feed_tls_stream(context, [record] * (limits.TLS_HANDSHAKE_BYTES_MAX // len(record) + 2))
-    )
+    handshakes, _ = uvloop.run(feed_tls_stream(context, [record] * (limits.TLS_HANDSHAKE_BYTES_MAX // len(record) + 2)))
     assert handshakes.finished == 0
     assert handshakes.reasons

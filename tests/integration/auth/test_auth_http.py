@@ -423,14 +423,14 @@ async def test_keepalive_stream_ends_when_permission_is_revoked(node: AuthHttpFi
     assert b'"forbidden"' in rest
 
 
-async def test_lease_lists_only_readable_keys_and_revoking_needs_delete_permission(
+async def test_lease_lists_only_readable_keys_and_revoking_that_of_another_user_needs_delete_permission(
     node: AuthHttpFixture,
 ) -> None:
     node.change(ROLE_ADD, "leaser")
     node.change(ROLE_GRANT, "leaser", LEASE | READ | WRITE | DELETE, b"a/", b"a0")
     node.change(USER_ADD, "leaser", b"")
     node.change(USER_GRANT, "leaser", "leaser")
-    lease = (await node.request_as("leaser", "POST", "/v1/leases", body=json_body(ttl_seconds=30))).json["id"]
+    lease = (await node.request_as("root", "POST", "/v1/leases", body=json_body(ttl_seconds=30))).json["id"]
     assert (await node.request_as("leaser", "PUT", f"/v1/kv/a/3?lease={lease}", body=b"x")).status == 200
     assert (await node.request_as("root", "PUT", f"/v1/kv/b/3?lease={lease}", body=b"x")).status == 200
     assert [each["key"] for each in (await node.request_as("leaser", "GET", f"/v1/leases/{lease}")).json["keys"]] == [

@@ -293,7 +293,6 @@ async def test_flush_that_loses_its_permission_names_no_key(node: AuthRedisFixtu
 
 @pytest.mark.parametrize(("prefix", "pattern", "channels"), [(b"a/", "*", ["a/c"]), (b"", "*c", ["b/c", "a/c"])])
 async def test_wide_pattern_delivers_only_the_channels_of_the_user_and_no_keys(node, prefix, pattern, channels):
-    node.store.at_level()
     node.add_user("listener", "listener", ["subscribe"], prefix)
     listener, root = await node.connect("listener"), await node.connect("root")
     assert await listener.call("PSUBSCRIBE", pattern) == ["psubscribe", pattern, 1]
@@ -312,7 +311,6 @@ async def test_consumer_cannot_reset_a_group_in_a_transaction(node):
 
 
 async def test_expired_keys_are_named_only_to_users_who_may_watch_their_database(node: AuthRedisFixture) -> None:
-    node.store.at_level()
     node.add_user("cache", "cache", ["watch"], b"__db1__:")
     node.add_user("channels", "channels", ["subscribe"], b"")
     root, cache, channels = [await node.connect(user) for user in ("root", "cache", "channels")]

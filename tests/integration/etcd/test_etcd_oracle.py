@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import grpc
 import pytest
+import uvloop
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 from hypothesis import HealthCheck, given, settings
@@ -310,7 +311,7 @@ class ServerPair:
 @pytest.fixture(scope="module")
 def runner() -> Iterator[asyncio.Runner]:
     """One event loop for all sequences: they share connections."""
-    with asyncio.Runner() as runner:
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         yield runner
 
 

@@ -373,7 +373,7 @@ async def test_flush_spares_held_locks_and_protected_prefixes(server, redis, com
 
     put_with_lease(b"cached by 0.10.0", 3_600_000)
     put_with_lease(b"old lock", 10_000)
-    store.at_level(LEVEL)
+    store.raise_level(LEVEL)
     for line in (
         "SET page v EX 300",
         "SET __protected__/config/ 1",

@@ -8,7 +8,6 @@ import pytest
 
 from kvstore import limits
 from kvstore.model import commands, steps
-from kvstore.model.features import COUNTERS
 from kvstore.redis import RedisServer
 from kvstore.redis.commands.scripts import _ScriptCommands
 from kvstore.state.collection_types import Collection
@@ -21,7 +20,7 @@ from tests.support.steady import eventually
 async def server(monkeypatch):
     monkeypatch.setattr(limits, "LUA_SCRIPT_S_MAX", 120.0)
     monkeypatch.setattr(limits, "REDIS_COMMAND_S_MAX", 120.0)
-    async with TextRedisFixture(COUNTERS) as server:
+    async with TextRedisFixture() as server:
         yield server
 
 

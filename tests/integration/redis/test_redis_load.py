@@ -9,7 +9,6 @@ import pytest
 from kvstore import limits
 from kvstore.errors import Overloaded
 from kvstore.model import commands, steps
-from kvstore.model.features import COLLECTIONS
 from kvstore.redis.commands import sets
 from kvstore.redis.transactions.view import View
 from kvstore.redis.wire import large_replies, replies
@@ -24,7 +23,7 @@ ELEMENTS = [f"m{number:04}" for number in range(ELEMENT_COUNT)]
 
 @pytest.fixture
 async def server():
-    async with TextRedisFixture(COLLECTIONS) as server:
+    async with TextRedisFixture() as server:
         yield server
 
 

@@ -133,7 +133,7 @@ async def connect_to_redis(tmp_path_factory):
 
 @pytest.fixture
 async def servers(connect_to_redis):
-    server = RedisServer(MemoryStore().at_level(), Metrics(), listen=("127.0.0.1", 0), drain_s=0.0)
+    server = RedisServer(MemoryStore(), Metrics(), listen=("127.0.0.1", 0), drain_s=0.0)
     await server.start()
     try:
         ours = TypedConnection(*await asyncio.open_connection(*server.address))

@@ -12,7 +12,7 @@ pytest.importorskip("lupa")
 
 @pytest.fixture
 async def server():
-    async with TextRedisFixture(PENDING_GUARDS) as server:
+    async with TextRedisFixture() as server:
         yield server
 
 

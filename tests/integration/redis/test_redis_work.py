@@ -11,8 +11,8 @@ from kvstore.model.primitives import Stamp
 from kvstore.model.results import APPLIED, TOO_LARGE
 from kvstore.state import work
 from kvstore.state.collection_types import List
-from kvstore.state.machine import Machine
 from tests.support.servers.redis_server import TextRedisFixture
+from tests.support.store.machines import new_machine
 
 COLLECTION_LENGTH = 1_000
 TOO_MUCH_WORK = "-TOOLARGE the transaction or script changes or searches too many elements; nothing was applied"
@@ -97,7 +97,7 @@ async def test_script_cannot_catch_the_refusal_and_other_clients_are_unaffected(
 
 @pytest.mark.parametrize(("searches", "status"), [(64, APPLIED), (100, TOO_LARGE)])
 def test_the_state_machine_enforces_the_documented_bound(searches, status):
-    machine, queue = Machine(), List()
+    machine, queue = new_machine(), List()
     queue.elements.extend([b"job"] * 100_000)
     machine.collections.store(b"q", queue)
     op = commands.atomic_batch((), [steps.ListRemove((b"q",), 1, b"job")] * searches)

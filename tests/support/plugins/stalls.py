@@ -10,6 +10,8 @@ import time
 
 import pytest
 
+from tests.support.plugins.stall_proof_loop import StallProofUvloop
+
 SHORT_S, LONG_S = 0.021, 0.6  # longer than a polling interval; longer than a short timeout
 BUDGET_S = 1.5  # for each test
 
@@ -34,17 +36,19 @@ class Stalls:
             self._left_s -= seconds
             time.sleep(seconds)
 
+    def _with_stalls(self, step):
+        def stall_and_step(loop: asyncio.AbstractEventLoop) -> None:
+            self.maybe_stall()
+            step(loop)
+
+        return stall_and_step
+
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_protocol(self):
-        run_once = asyncio.BaseEventLoop._run_once
-
-        def stall_and_run_once(loop: asyncio.BaseEventLoop) -> None:
-            self.maybe_stall()
-            run_once(loop)
-
         self.reset()
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(asyncio.SelectorEventLoop, "_run_once", stall_and_run_once)
+            patch.setattr(asyncio.SelectorEventLoop, "_run_once", self._with_stalls(asyncio.BaseEventLoop._run_once))
+            patch.setattr(StallProofUvloop, "tick", self._with_stalls(StallProofUvloop.tick))
             return (yield)
 
 

@@ -6,7 +6,7 @@ Writes at level ONE stay pending until `commit_pending` is called, as on a node 
 import asyncio
 import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from typing import Any, Self
+from typing import Any
 
 from kvstore import write_failures
 from kvstore.errors import (
@@ -44,10 +44,10 @@ from kvstore.node.store import Entry, Pending, Result, Written
 from kvstore.node.subscriber_counts import SubscriberCounts
 from kvstore.node.watches import Watch, Watches, WatchTarget
 from kvstore.state.auth import Auth
-from kvstore.state.machine import Machine
 from kvstore.telemetry.protocol_trace import ProtocolTrace
 from kvstore.util.clock import SystemClock
 from kvstore.util.memory_budget import MemoryBudget
+from tests.support.store.machines import new_machine
 
 EPOCH = 0xE1
 WALL_MS = 1_700_000_000_000
@@ -75,7 +75,7 @@ class MemoryBackup:
 
 
 class MemoryStore:
-    """An in-memory NodeStore that records its `calls`.
+    """An in-memory NodeStore at the feature `level`, which records its `calls`.
 
     If `fail` is set, each call raises it. If `gate` holds an event, calls block until that event is set.
     """
@@ -83,8 +83,8 @@ class MemoryStore:
     name = "n1"
     host_clock = SystemClock()
 
-    def __init__(self) -> None:
-        self.machine = Machine()
+    def __init__(self, level: int = LEVEL) -> None:
+        self.machine = new_machine(level)
         self.budget = MemoryBudget(time.monotonic)
         self.pending: list[commands.HintedWrite] = []
         self.subscriber_counts = SubscriberCounts()
@@ -372,10 +372,10 @@ class MemoryStore:
         clock = commands.ClockReading(self.now_ms) if self.machine.feature_level >= DEADLINES else None
         return self._apply_entry(commands.decode(commands.encode([op], self._tick(), clock)))[0]
 
-    def at_level(self, level: int = LEVEL) -> Self:
-        """Raises the feature level, as a leader would, and returns this store."""
+    def raise_level(self, level: int) -> None:
+        """Raises the feature level, as a leader would."""
+        assert level > self.machine.feature_level
         self.apply(commands.set_setting(FEATURE_LEVEL, level))
-        return self
 
     def apply_submitted(self, op: Op) -> OpResult:
         """Applies a submitted operation. Tests replace this method to interfere."""

@@ -76,7 +76,7 @@ class RedisFixture:
     connection_class = RedisConnection
 
     def __init__(self, level: int = LEVEL, **options: Any) -> None:
-        self.store = MemoryStore().at_level(level)
+        self.store = MemoryStore(level)
         self.metrics = Metrics()
         self.server = RedisServer(self.store, self.metrics, listen=("127.0.0.1", 0), **options)
         self.connections: list[RedisConnection] = []
@@ -105,7 +105,7 @@ class TextRedisFixture(RedisFixture):
 
     connection_class = TextRedisConnection
 
-    def __init__(self, level, **options):
+    def __init__(self, level=LEVEL, **options):
         super().__init__(level, drain_s=0.0, **options)
 
     async def blocked(self, command, **options):

@@ -3,20 +3,21 @@
 from pathlib import Path
 
 from kvstore.model.commands import Origin, compact, delete, grant, open_session, put
+from kvstore.model.features import LEVEL
 from kvstore.model.membership import Configuration, Member
 from kvstore.state.machine import Machine
 from kvstore.storage.disk import OsDisk
 from kvstore.storage.snapshots import SnapshotStore
-from tests.support.store.machines import apply, apply_hints, hint_put
+from tests.support.store.machines import apply, apply_hints, hint_put, new_machine
 
 OLD_CONFIGURATION = Configuration(1, (Member("n1", "127.0.0.1:9", "", True, "old"),))
 
 
-def busy_machine() -> Machine:
+def busy_machine(level: int = LEVEL) -> Machine:
     """A machine with records, a tombstone, a lease with a key, a session, an idempotency key, and a level ONE write of
     n2.
     """
-    machine = Machine()
+    machine = new_machine(level)
     for number in range(700):
         apply(machine, put(b"%04d" % number, b"v%d" % number), at=1_000 + number)
     apply(machine, delete(b"0003"), grant(5_000), open_session(), at=3_000)

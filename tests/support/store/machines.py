@@ -16,6 +16,7 @@ from kvstore.model.commands import (
     decode,
     encode_hints,
 )
+from kvstore.model.features import LEVEL
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import OpResult
 from kvstore.model.settings import default_settings
@@ -53,10 +54,18 @@ def with_settings(machine: Machine, **settings: int) -> Machine:
     return load(with_header(list(machine.snapshot()), settings=dict(machine.settings) | settings))
 
 
-def small_machine(**settings: int) -> Machine:
+def new_machine(level: int = LEVEL) -> Machine:
+    """An empty machine at the feature `level`. `Machine()` is at level 1, which a new cluster leaves at once."""
+    machine = Machine()
+    if level > 1:
+        machine._contents.raise_feature_level(level)  # without an entry, so that a test's first one has index 1
+    return machine
+
+
+def small_machine(level: int = LEVEL, **settings: int) -> Machine:
     """A new machine with these replicated settings, and the defaults for the rest."""
     assert settings.keys() <= default_settings().keys()
-    return with_settings(Machine(), **settings)
+    return with_settings(new_machine(level), **settings)
 
 
 def contents_of(frames: Iterable[bytes]) -> dict[str, Any]:

@@ -25,14 +25,14 @@ from kvstore.model.operations import is_well_formed, required_level
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import OpResult, TxnAnswer
 from kvstore.model.transactions import transaction, unpack_results
-from kvstore.state.machine import Machine
+from tests.support.store.machines import new_machine
 
 
 class Store:
     """One replica, with revisions numbered as in etcd."""
 
     def __init__(self) -> None:
-        self.machine = Machine()
+        self.machine = new_machine()
 
     def apply(self, op: Op) -> OpResult:
         stamp = Stamp(self.machine.applied_index, 0, "n1", 0)

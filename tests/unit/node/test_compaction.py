@@ -11,7 +11,7 @@ from kvstore.model.membership import Configuration
 from kvstore.node.recovery.snapshots import Compaction
 from kvstore.node.request_timeouts import RequestTimeouts
 from kvstore.raft.context import RaftSettings
-from kvstore.state.machine import Machine
+from tests.support.store.machines import new_machine
 
 
 async def run_inline(work: Any) -> Any:
@@ -48,5 +48,5 @@ async def test_snapshot_waiter_gets_the_error_and_starts_no_second_snapshot() ->
         resume_writes=lambda: None,
     )
     with pytest.raises(InternalError):
-        await compaction.open_current_snapshot(SimpleNamespace(machine=Machine()), loop.time() + 60)
+        await compaction.open_current_snapshot(SimpleNamespace(machine=new_machine()), loop.time() + 60)
     assert (snapshots.attempts, compaction.failed_total) == (1, 1)

@@ -13,7 +13,7 @@ from kvstore.node.lease_timers import LeaseTimers
 from kvstore.node.leases import LeaseKeeper
 from kvstore.node.store import NO_ENTRY
 from kvstore.state.machine import Machine
-from tests.support.store.machines import apply
+from tests.support.store.machines import apply, new_machine
 
 
 class ManualLoop:
@@ -55,7 +55,7 @@ def timers_of(machine: Machine, loop: ManualLoop, due: list[int]) -> LeaseTimers
 
 
 async def test_timers_start_after_a_restore_has_skipped_ids() -> None:
-    machine, loop, due = Machine(), ManualLoop(), []
+    machine, loop, due = new_machine(), ManualLoop(), []
     timers = timers_of(machine, loop, due)
     machine.leases.next_id = 1 << 50
     apply(machine, grant(1_000), grant(2_000))
@@ -66,7 +66,7 @@ async def test_timers_start_after_a_restore_has_skipped_ids() -> None:
 
 
 async def test_stall_extends_a_lease_only_by_its_own_duration() -> None:
-    machine, loop, due = Machine(), ManualLoop(), []
+    machine, loop, due = new_machine(), ManualLoop(), []
     timers = timers_of(machine, loop, due)
     apply(machine, grant(2_000), grant(3_000), grant(60_000))
     timers.on_granted()
@@ -85,7 +85,7 @@ async def test_stall_extends_a_lease_only_by_its_own_duration() -> None:
 
 
 async def test_new_leader_starts_timers_in_slices() -> None:
-    machine, loop, due = Machine(), ManualLoop(), []
+    machine, loop, due = new_machine(), ManualLoop(), []
     count = 4 * limits.TURN_ITEMS_MAX
     apply(machine, *[grant(2_000)] * count)
     timers = timers_of(machine, loop, due)
@@ -102,7 +102,7 @@ async def test_new_leader_starts_timers_in_slices() -> None:
 
 async def test_keepalive_yields_to_the_expiry_it_waited_for() -> None:
     """A keepalive that did not yield would retry forever and starve all other tasks."""
-    loop, machine = asyncio.get_running_loop(), Machine()
+    loop, machine = asyncio.get_running_loop(), new_machine()
     attempts = 0
 
     async def wait(future: Any, _at: float) -> Any:

@@ -20,8 +20,11 @@ from kvstore.model.commands import (
     grant,
     open_session,
     put,
+    set_setting,
     stream,
 )
+from kvstore.model.features import LEVEL, LINEAGE
+from kvstore.model.lineage import RESTORED_MS
 from kvstore.model.primitives import Stamp
 from kvstore.model.streams import (
     FIRST_ID,
@@ -45,7 +48,7 @@ from kvstore.state.new_cluster import REVISIONS_SKIPPED
 from kvstore.storage.backup_files import BackupDisk, BackupTrailer
 from kvstore.storage.disk import OsDisk, OsFile
 from tests.support.store.backups import busy_machine, write_backup
-from tests.support.store.machines import apply, hint_put, load
+from tests.support.store.machines import apply, hint_put, load, new_machine
 
 MEMBERS = {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2", "n3": "127.0.0.1:3"}
 
@@ -55,6 +58,12 @@ def open_restored(directory: Path, name: str, members: dict[str, str] = MEMBERS)
     found.hints.close()
     found.journal.close()
     return found
+
+
+def complete_restore(state: Machine) -> None:
+    """Apply the first leader's entry, with a clock of no use. Below LINEAGE the restore itself skips the counters."""
+    if state.feature_level >= LINEAGE:
+        apply(state, set_setting(RESTORED_MS, 1))
 
 
 def restore_into(path: str, target: Path, name: str = "n1", seed: int = 1, token: str = "token") -> None:
@@ -96,8 +105,9 @@ def test_restored_directory_that_lost_a_file_before_its_first_start_is_refused(t
         open_restored(tmp_path / "new", "n1")
 
 
-def test_restored_cluster_keeps_the_state_and_skips_its_counters_ahead(tmp_path: Path) -> None:
-    machine = busy_machine()
+@pytest.mark.parametrize("level", [LINEAGE - 1, LEVEL])
+def test_restored_cluster_keeps_the_state_and_skips_its_counters_ahead(tmp_path: Path, level: int) -> None:
+    machine = busy_machine(level)
     restore_into(write_backup(machine, tmp_path / "snapshots"), tmp_path / "new")
     state = open_restored(tmp_path / "new", "n1").machine
     assert state.digest == machine.digest
@@ -105,6 +115,7 @@ def test_restored_cluster_keeps_the_state_and_skips_its_counters_ahead(tmp_path:
     assert state.range(b"", None, limit=10_000, bytes_max=1 << 30) == whole
     assert (state.applied_index, state.applied_term) == (machine.applied_index, 4)
     assert state.last_stamp == machine.last_stamp
+    complete_restore(state)
     assert state.revision == state.compacted == machine.revision + REVISIONS_SKIPPED
     with pytest.raises(Compacted):
         state.changes(machine.revision, 10)
@@ -114,7 +125,7 @@ def test_restored_cluster_keeps_the_state_and_skips_its_counters_ahead(tmp_path:
 
 
 def test_streams_resume_at_their_positions(tmp_path: Path) -> None:
-    machine = Machine()
+    machine = new_machine()
     apply(
         machine,
         stream(b"s", stream_actions.SetBounds(100, 0, 0, 0)),
@@ -126,6 +137,7 @@ def test_streams_resume_at_their_positions(tmp_path: Path) -> None:
     apply(machine, stream(b"s", stream_actions.Ack(b"g", (event_id(5, 0),))))
     restore_into(write_backup(machine, tmp_path / "snapshots"), tmp_path / "new")
     state = open_restored(tmp_path / "new", "n1").machine
+    complete_restore(state)
     assert state.digest == machine.digest
     restored_stream = state.streams.get(b"s")
     assert restored_stream is not None
@@ -141,13 +153,15 @@ def test_streams_resume_at_their_positions(tmp_path: Path) -> None:
     assert unpack_delivered(new.detail).events[1].revision > machine.revision + REVISIONS_SKIPPED - 1
 
 
-def test_identifiers_issued_after_the_backup_are_never_reissued(tmp_path: Path) -> None:
-    machine = busy_machine()
+@pytest.mark.parametrize("level", [LINEAGE - 1, LEVEL])
+def test_identifiers_issued_after_the_backup_are_never_reissued(tmp_path: Path, level: int) -> None:
+    machine = busy_machine(level)
     path = write_backup(machine, tmp_path / "snapshots")
     later = load(machine.snapshot())
     lease, session = (result.revision for result in apply(later, grant(1_000), open_session()))
     restore_into(path, tmp_path / "new")
     state = open_restored(tmp_path / "new", "n1").machine
+    complete_restore(state)
     new_lease, new_session = (result.revision for result in apply(state, grant(1_000), open_session()))
     assert new_lease > lease + 1_000_000
     assert new_session > session + 1_000_000

@@ -10,8 +10,7 @@ from kvstore.model import commands, steps, stream_actions, transactions, txn_ste
 from kvstore.model.primitives import ZERO_STAMP
 from kvstore.model.streams import FIRST_ID, pack_fields
 from kvstore.node.proposals import Proposals
-from kvstore.state.machine import Machine
-from tests.support.store.machines import apply
+from tests.support.store.machines import apply, new_machine
 
 MEMBERS = tuple(b"m%d" % number for number in range(100))
 
@@ -22,7 +21,7 @@ def batch_op(kind, name, *arguments):
 
 @pytest.fixture(scope="module")
 def machine():
-    machine = Machine()
+    machine = new_machine()
     apply(machine, *(commands.put(member, b"") for member in MEMBERS))
     apply(machine, *[commands.stream(b"stream", stream_actions.Add(b"", pack_fields([b"f", b"v"]), None, 0))] * 100)
     scored = tuple(part for member in MEMBERS for part in (member, 1.0))

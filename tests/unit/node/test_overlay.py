@@ -6,8 +6,7 @@ from kvstore.model.commands import Origin, delete, put
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import Record
 from kvstore.node.hinted.overlay import Overlay, OverlayEntry, to_record
-from kvstore.state.machine import Machine
-from tests.support.store.machines import apply, apply_hints, hint_delete, hint_put, small_machine
+from tests.support.store.machines import apply, apply_hints, hint_delete, hint_put, new_machine, small_machine
 
 
 def pending_write(position: int, ms: int, value: bytes | None = b"mine", node: str = "n1") -> OverlayEntry:
@@ -15,7 +14,7 @@ def pending_write(position: int, ms: int, value: bytes | None = b"mine", node: s
 
 
 def test_a_read_shows_the_newest_pending_write_of_a_key_and_nothing_for_others() -> None:
-    overlay, machine = Overlay(), Machine()
+    overlay, machine = Overlay(), new_machine()
     overlay.add(b"k", pending_write(2, 10, b"first"))
     overlay.add(b"k", pending_write(3, 11, b"second"))
     assert overlay.visible_entry(machine, b"k").value == b"second"
@@ -24,7 +23,7 @@ def test_a_read_shows_the_newest_pending_write_of_a_key_and_nothing_for_others()
 
 
 def test_removing_an_applied_write_keeps_a_newer_pending_one_visible() -> None:
-    overlay, machine = Overlay(), Machine()
+    overlay, machine = Overlay(), new_machine()
     overlay.add(b"k", pending_write(2, 10))
     overlay.add(b"k", pending_write(3, 11))
     overlay.remove(b"k", 2)
@@ -36,7 +35,7 @@ def test_removing_an_applied_write_keeps_a_newer_pending_one_visible() -> None:
 
 
 def test_pending_write_older_than_the_record_is_hidden() -> None:
-    overlay, machine = Overlay(), Machine()
+    overlay, machine = Overlay(), new_machine()
     apply(machine, put(b"k", b"theirs"), at=50)
     overlay.add(b"k", pending_write(2, 49))
     assert overlay.visible_entry(machine, b"k") is None
@@ -45,7 +44,7 @@ def test_pending_write_older_than_the_record_is_hidden() -> None:
 
 
 def test_pending_write_older_than_a_tombstone_is_hidden() -> None:
-    overlay, machine = Overlay(), Machine()
+    overlay, machine = Overlay(), new_machine()
     apply(machine, put(b"k", b"theirs"), at=50)
     apply(machine, delete(b"k"), at=60)
     overlay.add(b"k", pending_write(2, 55))
@@ -70,7 +69,7 @@ def test_pending_write_below_the_tombstone_floor_is_hidden() -> None:
 
 def test_pending_write_with_the_same_stamp_as_the_record_is_shown() -> None:
     """Only lower stamps are superseded. The overlay and the state machine must also agree on equal stamps."""
-    machine, overlay = Machine(), Overlay()
+    machine, overlay = new_machine(), Overlay()
     apply_hints(machine, Origin("n1", 1, 0, 1), hint_put(b"k", b"applied", 10), at=20)
     stamp = machine.get(b"k").stamp
     assert stamp == Stamp(10, 0, "n1", 1)
@@ -82,7 +81,7 @@ def test_pending_write_with_the_same_stamp_as_the_record_is_shown() -> None:
 
 def test_duplicate_of_a_write_applied_by_another_node_is_hidden() -> None:
     """n2's delete was applied, so n1's delete with the same idempotency key has no effect, and n1's put is shown."""
-    machine, overlay = Machine(), Overlay()
+    machine, overlay = new_machine(), Overlay()
     overlay.add(b"k", pending_write(2, 10, b"mine"))
     overlay.add(b"k", OverlayEntry(3, Stamp(12, 0, "n1", 3), None, b"once"))
     assert overlay.visible_entry(machine, b"k").value is None
@@ -110,7 +109,7 @@ def test_duplicate_of_a_write_applied_by_another_node_is_hidden() -> None:
     ],
 )
 def test_range_shows_winning_pending_writes_in_order_within_bounds(start, end, expected) -> None:
-    overlay, machine = Overlay(), Machine()
+    overlay, machine = Overlay(), new_machine()
     apply(machine, put(b"c", b"theirs"), at=50)
     for position, key in enumerate((b"d", b"b", b"c", b"a")):
         overlay.add(key, pending_write(position, 40))

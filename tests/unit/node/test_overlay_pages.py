@@ -12,7 +12,7 @@ from kvstore.model.primitives import Stamp
 from kvstore.model.results import Record
 from kvstore.node.hinted.overlay import Overlay, OverlayEntry
 from kvstore.state.machine import Machine
-from tests.support.store.machines import apply
+from tests.support.store.machines import apply, new_machine
 
 KEYS = [b"a", b"a\0", b"a\0\0", b"ab", b"b", b"b\xff", b"c", b"\xff", b"\xff\xff"]
 KEY = st.sampled_from(KEYS)
@@ -46,7 +46,7 @@ class OverlayCase(NamedTuple):
 
 @st.composite
 def cases(draw: st.DrawFn) -> OverlayCase:
-    machine, overlay = Machine(), Overlay()
+    machine, overlay = new_machine(), Overlay()
     merged: dict[bytes, bytes] = {}
     floors: dict[bytes, int] = {}
     for key, value in draw(st.dictionaries(KEY, st.binary(max_size=3))).items():
@@ -135,7 +135,7 @@ def test_pending_writes_have_no_revision_and_applied_ones_keep_records(case: Ove
 
 
 def test_many_pending_deletes_do_not_empty_a_page() -> None:
-    machine, overlay = Machine(), Overlay()
+    machine, overlay = new_machine(), Overlay()
     for number in range(200):
         apply(machine, put(b"%03d" % number, b"v"), at=APPLIED_MS)
     for number in range(150):

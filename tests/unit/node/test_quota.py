@@ -13,8 +13,7 @@ from kvstore.model.streams import FIRST_ID, event_id
 from kvstore.model.transactions import transaction
 from kvstore.node.alarms import Alarms
 from kvstore.node.quota import Quota
-from kvstore.state.machine import Machine
-from tests.support.store.machines import apply
+from tests.support.store.machines import apply, new_machine
 
 QUEUE, CACHE_KEY = b"__db1__:queue", b"__db2__:cached"
 POP = steps.Pop((QUEUE,), steps.LIST, 0, 1, 10_000)
@@ -32,7 +31,7 @@ class FullStore:
     """A store that has reached its size limit, with a queue of ten jobs and one lease (id 1)."""
 
     def __init__(self):
-        self.machine = Machine()
+        self.machine = new_machine()
         jobs = batch_op(steps.Push((QUEUE,), 1, (b"job",) * 10, 0))
         setup = (
             commands.set_setting(FEATURE_LEVEL, LEVEL),

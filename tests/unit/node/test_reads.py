@@ -18,8 +18,8 @@ from kvstore.node.read_index import QuorumReads
 from kvstore.node.reads import AwaitedFreshness, Reads
 from kvstore.node.request_timeouts import AppliedWaits, RequestTimeouts
 from kvstore.raft.interfaces import Engine
-from kvstore.state.machine import Machine
 from tests.support.steady import deadline_in
+from tests.support.store.machines import new_machine
 
 
 class _FakeFollower:
@@ -49,7 +49,7 @@ async def reads() -> Reads:
     )
     calls = _FailingCalls(loop, deadlines, lambda _peer, _message: False, first_id=1)
     leaders = LeaderTracker(loop, deadlines, engine, fence, patience_s=1.0)
-    context = NodeContext(loop, deadlines, engine, calls, leaders, fence, SimpleNamespace(machine=Machine()))
+    context = NodeContext(loop, deadlines, engine, calls, leaders, fence, SimpleNamespace(machine=new_machine()))
     status = SimpleNamespace(refusal=lambda *_, **__: None, serves_level_one=True, serves_from=0)
     unused: Any = None
     return Reads(

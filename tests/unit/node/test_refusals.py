@@ -6,14 +6,14 @@ import pytest
 
 from kvstore.errors import NoLeader
 from kvstore.model import commands, steps, stream_actions
+from kvstore.model.features import STREAM_STEPS_NAME_BOUND
 from kvstore.model.primitives import Level
 from kvstore.model.results import FULL, STREAM_FULL, OpResult
 from kvstore.model.settings import ALL_SETTING_BOUNDS
 from kvstore.model.streams import pack_fields
 from kvstore.node.refusals import refusal
-from kvstore.state.machine import Machine
 from kvstore.workers.link import Link
-from tests.support.store.machines import apply, with_settings
+from tests.support.store.machines import apply, new_machine, with_settings
 
 EVENT_ARGUMENTS = (b"", pack_fields([b"f", b"v"]), None, 0)
 
@@ -36,7 +36,7 @@ EVENT_ARGUMENTS = (b"", pack_fields([b"f", b"v"]), None, 0)
     ],
 )
 def test_refusal_names_the_setting(setting, counted, first, second):
-    *_, result = apply(with_settings(Machine(), **{setting: 1}), first, second)
+    *_, result = apply(with_settings(new_machine(), **{setting: 1}), first, second)
     error = refusal(result, Level.QUORUM, None)
     assert (error.status, error.retry_safe) == (429, True)
     assert error.detail.startswith(f"there are too many {counted}")
@@ -48,7 +48,7 @@ def test_refusal_by_an_older_leader_names_the_limits_that_may_be_reached():
 
 
 def test_batch_step_result_keeps_the_format_that_older_members_store():
-    machine = with_settings(Machine(), streams_max=1)
+    machine = with_settings(new_machine(STREAM_STEPS_NAME_BOUND - 1), streams_max=1)
     apply(machine, commands.stream(b"a", stream_actions.Add(*EVENT_ARGUMENTS)))
     (result,) = apply(
         machine, commands.atomic_batch((), [steps.change_stream(b"b", stream_actions.SetBounds(1, 0, 0, 0))])

@@ -12,14 +12,14 @@ from kvstore.model.streams import FIRST_ID, pack_fields
 from kvstore.node.datatypes.streams import StreamWaits
 from kvstore.node.request_timeouts import RequestTimeouts
 from kvstore.state.machine import Machine
-from tests.support.store.machines import apply
+from tests.support.store.machines import apply, new_machine
 
 STREAM = b"orders"
 
 
 async def start_waiters(count: int) -> tuple[Machine, StreamWaits, list[asyncio.Future[bool]]]:
     """Starts `count` waiting consumers of a group that has already received every event."""
-    loop, machine = asyncio.get_running_loop(), Machine()
+    loop, machine = asyncio.get_running_loop(), new_machine()
     waits = StreamWaits(loop, RequestTimeouts(loop, 0.001), SimpleNamespace(machine=machine), nullcontext)
     apply(machine, stream(STREAM, stream_actions.CreateGroup(b"g", FIRST_ID, -1, 1)))
     waits.on_applied()

@@ -15,7 +15,7 @@ from kvstore.node.watches import WatchEnd, Watches, WatchTarget
 from kvstore.state.machine import Machine
 from kvstore.util.memory_budget import MemoryBudget
 from tests.support.steady import eventually
-from tests.support.store.machines import apply
+from tests.support.store.machines import apply, new_machine
 from tests.support.turns import TurnMeter
 
 DISTANT_DEADLINE_S = 1e12
@@ -24,7 +24,7 @@ DISTANT_DEADLINE_S = 1e12
 class WatchedStore:
     def __init__(self):
         loop = asyncio.get_running_loop()
-        self.machine = Machine()
+        self.machine = new_machine()
         self.watches = Watches(RequestTimeouts(loop), MemoryBudget(loop.time), self)
 
     def apply(self, *ops):
@@ -114,7 +114,7 @@ async def test_snapshot_without_the_history_ends_only_the_watches_that_needed_it
     future = store.watches.open(WatchTarget(b"k", False), 4)
     reading = asyncio.ensure_future(future.changes(DISTANT_DEADLINE_S))
     await asyncio.sleep(0)
-    store.machine = Machine()
+    store.machine = new_machine()
     store.apply(put(b"k", b""), put(b"k", b""), compact(2))
     assert await behind.changes(DISTANT_DEADLINE_S) == WatchEnd("compacted", 3)
     store.apply(put(b"k", b""), put(b"k", b""))

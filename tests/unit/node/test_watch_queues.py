@@ -9,7 +9,7 @@ from kvstore.node.watches import WatchEnd, Watches, WatchTarget
 from kvstore.state.machine import Machine
 from kvstore.util.memory_budget import MemoryBudget
 from tests.support.steady import deadline_in, eventually
-from tests.support.store.machines import apply
+from tests.support.store.machines import apply, new_machine
 
 
 def watches_of(machine: Machine) -> Watches:
@@ -18,7 +18,7 @@ def watches_of(machine: Machine) -> Watches:
 
 
 async def test_progress_request_during_catch_up_reports_the_revision_reached() -> None:
-    machine = Machine()
+    machine = new_machine()
     for _ in range(10):
         apply(machine, put(b"other", b""))
     watch = watches_of(machine).open(WatchTarget(b"k", False), 1)
@@ -31,7 +31,7 @@ async def test_progress_request_during_catch_up_reports_the_revision_reached() -
 
 
 async def test_progress_request_during_dispatch_is_answered_next() -> None:
-    machine = Machine()
+    machine = new_machine()
     watches = watches_of(machine)
     watch = watches.open(WatchTarget(b"k", False), 1)
     assert await watch.changes(deadline_in(0.001)) == []
@@ -48,7 +48,7 @@ async def test_progress_request_during_dispatch_is_answered_next() -> None:
 
 
 async def test_closed_watch_resumes_after_its_last_delivered_revision() -> None:
-    machine = Machine()
+    machine = new_machine()
     watches = watches_of(machine)
     watch = watches.open(WatchTarget(b"k", False), 1)
     assert await watch.changes(deadline_in(0.001)) == []
@@ -63,7 +63,7 @@ async def test_closed_watch_resumes_after_its_last_delivered_revision() -> None:
 
 
 async def test_watch_that_has_ended_resumes_at_the_changes_that_closing_it_drops() -> None:
-    machine = Machine()
+    machine = new_machine()
     watches = watches_of(machine)
     watch = watches.open(WatchTarget(b"k", False), 1)
     assert await watch.changes(deadline_in(0.001)) == []
@@ -78,7 +78,7 @@ async def test_watch_that_has_ended_resumes_at_the_changes_that_closing_it_drops
 
 
 async def test_range_watch_delivers_nothing_outside_its_range() -> None:
-    machine = Machine()
+    machine = new_machine()
     watches = watches_of(machine)
     apply(machine, put(b"a0", b""), put(b"a1", b""), put(b"a2", b""))
     watch = watches.open(WatchTarget(b"a", True, (b"a1", b"a2")), 1)

@@ -35,10 +35,10 @@ from kvstore.node.proposals import Proposals
 from kvstore.node.request_timeouts import Expired, RequestTimeouts
 from kvstore.node.writes import Writes
 from kvstore.raft.interfaces import Engine
-from kvstore.state.machine import Machine
 from kvstore.transport.interfaces import Peer
 from tests.support.steady import deadline_in
 from tests.support.store import wire
+from tests.support.store.machines import new_machine
 
 
 class _StalledEngine:
@@ -64,7 +64,7 @@ def stalled_writes() -> tuple[Writes, Proposals]:
     calls = Calls(loop, deadlines, lambda _peer, _message: False, first_id=1)
     fence = Fence("n1", loop, Alarms())
     leaders = LeaderTracker(loop, deadlines, engine, fence, patience_s=1.0)
-    context = NodeContext(loop, deadlines, engine, calls, leaders, fence, SimpleNamespace(machine=Machine()))
+    context = NodeContext(loop, deadlines, engine, calls, leaders, fence, SimpleNamespace(machine=new_machine()))
     proposals = Proposals(loop, engine, lambda: ZERO_STAMP, lambda: 0)
     feature_level = FeatureLevel(context, Announcements(context, None), proposals, lambda: None)
     writes = Writes(context, proposals, cast(Drains, None), cast(HybridClock, None), feature_level, cast(Any, None))
@@ -190,9 +190,8 @@ async def test_batch_refuses_only_operations_that_an_old_member_does_not_support
     members = (*_StalledEngine.configuration.members, Member("n2", "", "", True, ""))
     engine = cast(Any, writes._engine)
     engine.configuration, engine.peer = Configuration(1, members), {"n2": old}.get
-    level_3 = commands.set_setting("feature_level", 3)
     engine.status = lambda: SimpleNamespace(term=0)
-    writes._context.state.machine.apply(2, 0, commands.Command(commands.KIND_OPS, [level_3], ZERO_STAMP))
+    writes._context.state.machine = new_machine(level=3)
     ops = [commands.put(b"a", b"v", ttl_ms=1_000), commands.put(b"b", b"v")]
     new, plain = await submit_and_wait(writes, ops, deadline_in(0.005))
     assert isinstance(new, UpgradeIncomplete)

@@ -12,8 +12,8 @@ from tests.support.servers.accounts import Accounts
 
 
 @pytest.fixture
-def accounts():
-    accounts = Accounts()
+def accounts(request):
+    accounts = Accounts(getattr(request, "param", features.LEVEL))
     for user in ("shop", "mail"):
         accounts.add_user(user, user, ["write", "delete", "lease"], user.encode())
     yield accounts
@@ -33,7 +33,6 @@ async def lease_with_keys_of_both(accounts):
 
 
 async def test_only_the_owner_revokes_a_lease_with_keys_of_others_also_after_a_snapshot(accounts):
-    accounts.store.at_level(features.LEASE_OWNERS)
     lease = await lease_with_keys_of_both(accounts)
     loader = Machine.loader()
     for frame in accounts.store.machine.snapshot():
@@ -46,19 +45,19 @@ async def test_only_the_owner_revokes_a_lease_with_keys_of_others_also_after_a_s
     assert accounts.store.machine.leases.owner(lease) is None
 
 
+@pytest.mark.parametrize("accounts", [features.LEASE_OWNERS - 1], indirect=True)
 async def test_lease_from_before_the_upgrade_has_no_owner(accounts):
-    accounts.store.at_level(features.LEASE_OWNERS - 1)
     lease = await lease_with_keys_of_both(accounts)
     assert accounts.store.machine.leases.rows() == [(lease, 60_000)]
-    accounts.store.at_level(features.LEASE_OWNERS)
+    accounts.store.raise_level(features.LEASE_OWNERS)
     with pytest.raises(Forbidden):
         await write(accounts, "shop", commands.revoke(lease))
 
 
+@pytest.mark.parametrize("accounts", [features.LEASE_OWNERS - 1], indirect=True)
 async def test_grant_that_is_repeated_after_the_upgrade_returns_the_same_lease(accounts):
-    accounts.store.at_level(features.LEASE_OWNERS - 1)
     first = await write(accounts, "shop", commands.grant(60_000, b"once"))
-    accounts.store.at_level(features.LEASE_OWNERS)
+    accounts.store.raise_level(features.LEASE_OWNERS)
     assert (await write(accounts, "shop", commands.grant(60_000, b"once"))).revision == first.revision
 
 

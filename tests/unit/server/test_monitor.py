@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 from kvstore.node.alarms import Alarms
 from kvstore.runtime import monitoring
 from kvstore.runtime.monitoring import Monitor
-from kvstore.state.machine import Machine
+from tests.support.store.machines import new_machine
 
 
 class FakeLoop:
@@ -48,7 +48,7 @@ async def test_the_leader_compares_the_members_and_a_follower_checks_its_members
 def test_peer_checks_do_not_overlap() -> None:
     loop = FakeLoop()
     node: Any = SimpleNamespace(
-        quota=SimpleNamespace(update_alarms=lambda: None), name="n1", alarms=Alarms(), machine=Machine()
+        quota=SimpleNamespace(update_alarms=lambda: None), name="n1", alarms=Alarms(), machine=new_machine()
     )
     node.peer_poll = SimpleNamespace(run_once=AsyncMock())
     monitor = Monitor(node, loop)  # type: ignore[arg-type]

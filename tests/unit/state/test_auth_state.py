@@ -30,7 +30,7 @@ from kvstore.model.results import APPLIED, AUTH_NOT_FOUND, AUTH_OLD, AUTH_REFUSE
 from kvstore.state.machine import Machine
 from kvstore.state.snapshot import CorruptSnapshot
 from tests.support.store import wire
-from tests.support.store.machines import apply, contents_of, header_of, load, with_header, with_settings
+from tests.support.store.machines import apply, contents_of, header_of, load, new_machine, with_header, with_settings
 
 PASSWORD_RECORD = b"\x01record of a password"
 SIGNING_KEY = bytes(range(32))
@@ -44,7 +44,7 @@ def change(machine: Machine, action: int, *arguments: Any) -> OpResult:
 
 def auth_machine() -> Machine:
     """A machine with auth enabled, root, and user `app`, who may read and write keys under a/."""
-    machine = Machine()
+    machine = new_machine()
     for action, *arguments in (
         (USER_ADD, "app", PASSWORD_RECORD),
         (ROLE_ADD, "apps"),
@@ -153,7 +153,7 @@ def test_refused_auth_change_has_no_effect(change_: tuple[Any, ...], status: int
 
 
 def test_enabling_auth_needs_root_with_a_password() -> None:
-    machine = Machine()
+    machine = new_machine()
     assert change(machine, AUTH_ENABLE, SIGNING_KEY, b"").status == AUTH_REFUSED
     change(machine, USER_ADD, "root", b"")
     assert change(machine, AUTH_ENABLE, SIGNING_KEY, b"").status == AUTH_REFUSED
@@ -201,7 +201,7 @@ def test_auth_limits_are_replicated_settings() -> None:
 
 
 def test_snapshot_includes_auth_state_only_if_used() -> None:
-    assert "auth" not in header_of(list(Machine().snapshot()))
+    assert "auth" not in header_of(list(new_machine().snapshot()))
     machine = auth_machine()
     apply(machine, checked(put(b"a/1", b"v"), machine.auth.revision))
     frames = list(machine.snapshot())
@@ -244,7 +244,7 @@ def test_snapshot_with_invalid_auth_rows_is_refused(rows: list[Any]) -> None:
 
 def test_digest_covers_users() -> None:
     one, other = auth_machine(), auth_machine()
-    assert one.digest == other.digest != Machine().digest
+    assert one.digest == other.digest != new_machine().digest
     change(other, USER_REVOKE, "app", "apps")
     assert one.digest != other.digest
 
@@ -260,7 +260,7 @@ def test_restored_cluster_keeps_users_drops_signing_keys_and_may_disable_auth() 
         assert machine.auth.revision > revision
         again = load(list(machine.snapshot()))
         assert again.digest == machine.digest
-    plain = Machine()
+    plain = new_machine()
     plain.reset_for_new_cluster(without_auth=True)
     assert plain.auth.revision == 0
 
@@ -287,7 +287,7 @@ def test_restored_cluster_keeps_users_drops_signing_keys_and_may_disable_auth() 
 def test_malformed_auth_operations_are_rejected(op: Any) -> None:
     assert not wire.is_accepted(op)
     with pytest.raises(UnknownCommand):
-        apply(Machine(), op)
+        apply(new_machine(), op)
 
 
 def test_wrapping_an_operation_with_its_auth_revision_preserves_its_properties() -> None:
@@ -308,9 +308,9 @@ def test_no_message_shows_a_secret() -> None:
     secret = commands.auth(KEY_ADD, marker, 0)
     for op in (secret, checked(secret, 3)):
         assert "MARKER" not in commands.redact_op(op)
-        data = commands.encode([put(b"k", b"v"), op], Machine().last_stamp)
+        data = commands.encode([put(b"k", b"v"), op], new_machine().last_stamp)
         assert "MARKER" not in commands.redact_command(data)
     with pytest.raises(UnknownCommand) as raised:
-        apply(Machine(), (12, KEY_ADD, (marker, 7)))
+        apply(new_machine(), (12, KEY_ADD, (marker, 7)))
     assert "MARKER" not in str(raised.value)
-    assert "poison" in commands.redact_command(commands.encode([put(b"k", b"poison")], Machine().last_stamp))
+    assert "poison" in commands.redact_command(commands.encode([put(b"k", b"poison")], new_machine().last_stamp))

@@ -9,16 +9,16 @@ import pytest
 from kvstore.limits import DOWNTIME_CREDIT_DELAY_MS
 from kvstore.model import commands, steps, stream_actions
 from kvstore.model.commands import KEEP_LEASE, KIND_OPS, ClockReading, Command, Origin, UnknownCommand
+from kvstore.model.features import DEADLINES
 from kvstore.model.primitives import Stamp
 from kvstore.model.streams import pack_fields
 from kvstore.state import deadline_index
 from kvstore.state.deadline_index import DeadlineIndex
 from kvstore.state.expiry_deadlines import DEADLINE_BYTES
 from kvstore.state.leases import LEASE_BYTES
-from kvstore.state.machine import Machine
 from kvstore.state.snapshot import CorruptSnapshot
 from tests.support.store import wire
-from tests.support.store.machines import apply, apply_hints, header_of, hint_put, load
+from tests.support.store.machines import apply, apply_hints, header_of, hint_put, load, new_machine
 
 HOUR_MS = 3_600_000
 EVENT = (b"", pack_fields([b"n", b"1"]), None, 0)
@@ -54,7 +54,7 @@ def restore_copy(machine):
 
 @pytest.mark.parametrize("kind", CREATE_STEPS)
 def test_key_of_any_type_expires_even_after_rename(kind):
-    machine = Machine()
+    machine = new_machine()
     apply(
         machine, batch_op(CREATE_STEPS[kind], expire_step(b"k", 300), steps.Rename((b"k", b"new"), 0)), clock_ms=1_000
     )
@@ -83,14 +83,14 @@ def test_key_of_any_type_expires_even_after_rename(kind):
     ],
 )
 def test_operation_that_clears_a_ttl_removes_its_deadline(kind, op):
-    machine = Machine()
+    machine = new_machine()
     apply(machine, batch_op(CREATE_STEPS[kind], expire_step(b"k", 300)), clock_ms=0)
     apply(machine, op, clock_ms=1)
     assert not len(restore_copy(machine).deadlines)
 
 
 def test_put_keeps_the_deadline_only_if_it_keeps_the_lease():
-    machine = Machine()
+    machine = new_machine()
     apply(machine, batch_op(put_step(b"k", 300)), clock_ms=0)
     apply(machine, commands.put(b"k", b"w", lease=KEEP_LEASE), batch_op(put_step(b"k", steps.KEEP_TTL)), clock_ms=100)
     assert machine.remaining_ms(b"k") == 200
@@ -99,7 +99,7 @@ def test_put_keeps_the_deadline_only_if_it_keeps_the_lease():
 
 
 def test_string_and_stream_of_one_name_have_their_own_deadlines():
-    machine = Machine()
+    machine = new_machine()
     apply(machine, batch_op(CREATE_STEPS["stream"], expire_step(b"k", 500)), commands.put(b"k", b"v"), clock_ms=0)
     apply(machine, batch_op(expire_step(b"k", 900)), clock_ms=0)
     assert (machine.remaining_ms(b"k"), machine.remaining_ms(b"k", stream=True)) == (900, 500)
@@ -108,14 +108,14 @@ def test_string_and_stream_of_one_name_have_their_own_deadlines():
 
 
 def test_expiry_removes_a_bounded_number_of_earliest_keys_at_one_revision():
-    machine = Machine()
+    machine = new_machine()
     apply(machine, batch_op(*(put_step(b"%d" % number, 100 - number) for number in range(10))), clock_ms=0)
     assert expire_due(machine, 200, count=4) == 4
     assert [(revision, key) for revision, key, *_ in machine.changes(1, 100)] == [(2, b"%d" % n) for n in (6, 7, 8, 9)]
 
 
 def test_deadlines_count_in_the_digest_and_not_against_leases_max():
-    first, second = Machine(), Machine()
+    first, second = new_machine(), new_machine()
     for machine, ttl_ms in ((first, 500), (second, 501)):
         apply(machine, commands.set_setting("leases_max", 1_000), clock_ms=0)
         apply(machine, batch_op(*(put_step(b"%d" % number, ttl_ms) for number in range(1_001))), clock_ms=0)
@@ -126,7 +126,7 @@ def test_deadlines_count_in_the_digest_and_not_against_leases_max():
 @pytest.mark.long
 def test_deadline_takes_at_most_100_bytes_and_is_counted():
     def filled(ttl_ms):
-        machine = Machine()
+        machine = new_machine()
         tracemalloc.start()
         for number in range(5_000):
             apply(machine, batch_op(put_step(b"session:%09d" % number, ttl_ms)), clock_ms=number)
@@ -140,7 +140,7 @@ def test_deadline_takes_at_most_100_bytes_and_is_counted():
 
 
 def test_snapshot_has_the_deadlines_as_of_its_start():
-    machine = Machine()
+    machine = new_machine()
     apply(machine, batch_op(put_step(b"a", 100), put_step(b"b", 200)), clock_ms=0)
     digest, frames = machine.digest, machine.snapshot()
     apply(machine, batch_op(put_step(b"b", 0), put_step(b"c", 300)), commands.expire_keys(10), clock_ms=150)
@@ -149,7 +149,7 @@ def test_snapshot_has_the_deadlines_as_of_its_start():
 
 
 def test_snapshot_uses_format_4_only_once_the_expiry_clock_runs():
-    machine = Machine()
+    machine = new_machine(DEADLINES - 1)
     apply(machine, batch_op(put_step(b"k", 5_000)))
     assert (header_of(list(machine.snapshot()))["format"], len(machine.leases)) == (3, 1)
     apply(machine, clock_ms=0)
@@ -169,7 +169,7 @@ def test_snapshot_uses_format_4_only_once_the_expiry_clock_runs():
     ],
 )
 def test_snapshot_with_wrong_deadlines_is_corrupt(rows):
-    machine = Machine()
+    machine = new_machine()
     apply(machine, batch_op(put_step(b"k", 100)), clock_ms=0)
     with pytest.raises(CorruptSnapshot):
         load([*list(machine.snapshot())[:-1], msgpack.packb((12, rows))])
@@ -178,7 +178,7 @@ def test_snapshot_with_wrong_deadlines_is_corrupt(rows):
 @pytest.mark.parametrize("reading", [ClockReading("1"), ClockReading(1, 1)])
 def test_malformed_clock_reading_is_an_unknown_command(reading):
     with pytest.raises(UnknownCommand):
-        Machine().apply(2, 1, commands.decode(wire.entry(KIND_OPS, [], Stamp(1, 0, "n1", 0), None, None, reading)))
+        new_machine().apply(2, 1, commands.decode(wire.entry(KIND_OPS, [], Stamp(1, 0, "n1", 0), None, None, reading)))
 
 
 # -- downtime
@@ -190,7 +190,7 @@ def apply_with_resumed_clock(machine, *ops, at, clock_ms):
 
 
 def test_downtime_is_deducted_after_ten_minutes_and_only_from_older_ttls():
-    machine, delay = Machine(), DOWNTIME_CREDIT_DELAY_MS
+    machine, delay = new_machine(), DOWNTIME_CREDIT_DELAY_MS
     apply(machine, batch_op(put_step(b"old", 10 * HOUR_MS)), commands.grant(10 * HOUR_MS), at=1_000, clock_ms=1_000)
     apply_with_resumed_clock(machine, batch_op(put_step(b"new", HOUR_MS)), at=2 * HOUR_MS, clock_ms=1_000)
     machine = restore_copy(machine)
@@ -203,7 +203,7 @@ def test_downtime_is_deducted_after_ten_minutes_and_only_from_older_ttls():
 
 
 def test_downtimes_in_quick_succession_add_up():
-    machine = Machine()
+    machine = new_machine()
     apply(machine, batch_op(put_step(b"first", 10 * HOUR_MS)), at=0, clock_ms=0)
     apply_with_resumed_clock(machine, batch_op(put_step(b"second", 10 * HOUR_MS)), at=HOUR_MS, clock_ms=0)
     apply_with_resumed_clock(machine, at=3 * HOUR_MS, clock_ms=0)
@@ -219,7 +219,7 @@ def test_downtimes_in_quick_succession_add_up():
 
 
 def test_only_long_leases_have_checkpoints_which_end_with_the_lease():
-    machine = Machine()
+    machine = new_machine()
     apply(machine, commands.grant(60_000), commands.grant(HOUR_MS), clock_ms=0)
     apply(machine, commands.checkpoint(2, [(2, 5)]), clock_ms=1_000)  # of another term
     assert [restore_copy(machine).lease_remaining_ms(lease) for lease in (1, 2, 3)] == [60_000, HOUR_MS - 1_000, None]
@@ -230,7 +230,7 @@ def test_only_long_leases_have_checkpoints_which_end_with_the_lease():
 
 
 def test_leases_count_as_stored_data_from_the_upgrade_on():
-    machine = Machine()
+    machine = new_machine()
     apply(machine, commands.grant(5_000))
     apply(machine, commands.grant(5_000), commands.grant(5_000), commands.revoke(2), clock_ms=0)
     assert restore_copy(machine).data_bytes == LEASE_BYTES
@@ -239,7 +239,7 @@ def test_leases_count_as_stored_data_from_the_upgrade_on():
 
 
 def test_upgrade_converts_only_leases_that_certainly_belong_to_redis_keys():
-    machine, cached, shared, renewed = Machine(), b"__db1__:cached", b"__db1__:shared", b"__db1__:renewed"
+    machine, cached, shared, renewed = new_machine(), b"__db1__:cached", b"__db1__:shared", b"__db1__:renewed"
     names = (cached, shared, renewed, b"database 0")
     apply(
         machine,

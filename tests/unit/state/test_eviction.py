@@ -3,11 +3,11 @@
 import random
 
 from kvstore.model import commands, steps, stream_actions
+from kvstore.model.features import EVICTION_BY_USE
 from kvstore.model.streams import pack_fields
 from kvstore.state.databases import database_of
 from kvstore.state.eviction import policies
-from kvstore.state.machine import Machine
-from tests.support.store.machines import apply, load
+from tests.support.store.machines import apply, load, new_machine
 
 
 def write(machine, *to_apply, guarded=()):
@@ -19,7 +19,7 @@ def put_step(key, ttl_ms=0):
 
 
 def bounded_machine(bytes_max, evict=1):
-    machine = Machine()
+    machine = new_machine(EVICTION_BY_USE - 1)
     apply(
         machine, commands.set_setting("db2_bytes_max", bytes_max), commands.set_setting("db2_evict", evict), clock_ms=0
     )
@@ -36,7 +36,7 @@ def test_only_exact_prefixes_name_a_database():
 
 
 def test_sizes_of_databases_add_up_and_survive_a_snapshot():
-    rng, machine = random.Random(1), Machine()
+    rng, machine = random.Random(1), new_machine()
     for _ in range(600):
         name, other = (b"__db%d__:%d" % (rng.choice((1, 12)), rng.randrange(4)) for _ in range(2))
         step = rng.choice(

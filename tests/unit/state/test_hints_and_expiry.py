@@ -5,7 +5,7 @@ import pytest
 
 from kvstore.model import commands, steps
 from kvstore.model.commands import Origin
-from kvstore.model.features import DEADLINES, EXPIRY_KEEPS_STAMP, FEATURE_LEVEL
+from kvstore.model.features import DEADLINES, EXPIRY_KEEPS_STAMP, FEATURE_LEVEL, LEVEL
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import APPLIED, SUPERSEDED
 from kvstore.state.snapshot import CorruptSnapshot
@@ -23,9 +23,9 @@ REMOVALS = {
 }
 
 
-def machine_with_value(write=WITH_DEADLINE, level=EXPIRY_KEEPS_STAMP, **settings):
-    machine = small_machine(**settings)
-    apply(machine, commands.set_setting(FEATURE_LEVEL, level), *write, at=WRITTEN_MS, clock_ms=0)
+def machine_with_value(write=WITH_DEADLINE, level=LEVEL, **settings):
+    machine = small_machine(level, **settings)
+    apply(machine, *write, at=WRITTEN_MS, clock_ms=0)
     return machine
 
 

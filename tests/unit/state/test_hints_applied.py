@@ -28,6 +28,7 @@ from tests.support.store.machines import (
     contents_of,
     hint_delete,
     hint_put,
+    new_machine,
     small_machine,
 )
 
@@ -42,7 +43,7 @@ def hand_off(machine: Machine, *ops: Op, at: int = 0, node: str = "n2", wall_ms:
 
 
 def test_applied_hint_keeps_its_nodes_stamp_and_its_sequence_number() -> None:
-    machine = Machine()
+    machine = new_machine()
     apply(machine, put(b"other", b""), at=5_000)
     results = hand_off(machine, hint_put(b"a", b"1", 4_990, 3), hint_put(b"b", b"2", 5_600, 0), at=5_001)
     assert results == [OpResult(APPLIED, 2, 1), OpResult(APPLIED, 3, 1)]
@@ -52,7 +53,7 @@ def test_applied_hint_keeps_its_nodes_stamp_and_its_sequence_number() -> None:
 
 def test_an_older_hint_does_not_overwrite_a_newer_write() -> None:
     for clients_write in (True, False):
-        machine = Machine()
+        machine = new_machine()
         if clients_write:
             apply(machine, put(b"k", b"new"), at=1_000)
         else:
@@ -67,7 +68,7 @@ def test_an_older_hint_does_not_overwrite_a_newer_write() -> None:
 
 
 def test_a_newer_hint_overwrites() -> None:
-    machine = Machine()
+    machine = new_machine()
     apply(machine, put(b"k", b"old"), at=1_000)
     assert hand_off(machine, hint_put(b"k", b"new", 1_000, 1)) == [OpResult(APPLIED, 2, 2)]
     assert machine.get(b"k") == Record(b"new", 1, 2, 2, 0, Stamp(1_000, 1, "n2", 1))
@@ -86,7 +87,7 @@ def test_stamps_order_by_time_counter_and_node_not_arrival(
 ) -> None:
     contents = []
     for first, second in ((one, other), (other, one)):
-        machine = Machine()
+        machine = new_machine()
         for ms, counter, node in (first, second):
             hand_off(machine, hint_put(b"k", node.encode(), ms, counter), at=900, node=node)
         contents.append(machine.get(b"k"))
@@ -94,7 +95,7 @@ def test_stamps_order_by_time_counter_and_node_not_arrival(
 
 
 def test_a_deleted_key_is_not_resurrected_by_an_older_hint() -> None:
-    machine = Machine()
+    machine = new_machine()
     apply(machine, put(b"k", b"v"), at=1_000)
     apply(machine, delete(b"k"), at=1_010)
     before = (machine.revision, machine.digest)
@@ -145,7 +146,7 @@ def test_dropping_a_tombstone_with_an_older_stamp_does_not_lower_the_floor() -> 
 
 
 def test_deleting_an_absent_key_takes_a_revision_and_leaves_a_tombstone() -> None:
-    machine = Machine()
+    machine = new_machine()
     digest = machine.digest
     assert hand_off(machine, hint_delete(b"k", 1_000), at=1_000) == [OpResult(APPLIED, 1, 0)]
     assert (machine.revision, machine.tombstone_count, len(machine)) == (1, 1, 0)
@@ -165,9 +166,9 @@ def test_tombstones_of_hints_are_bounded_like_others() -> None:
 
 
 def test_hint_stamp_is_ahead_of_its_entry_by_at_most_the_drift_limit() -> None:
-    machine = Machine()
+    machine = new_machine()
     for ms, bounded in ((5_999, 5_999), (6_000, 6_000), (6_001, 6_000), (2**60, 6_000)):
-        fresh = Machine()
+        fresh = new_machine()
         hand_off(fresh, hint_put(b"k", b"v", ms), at=5_000)
         assert fresh.stamp_of(b"k") == Stamp(bounded, 0, "n2", 1)
     hand_off(machine, hint_put(b"past", b"v", 1), at=5_000)
@@ -175,14 +176,14 @@ def test_hint_stamp_is_ahead_of_its_entry_by_at_most_the_drift_limit() -> None:
 
 
 def test_hint_stamp_is_capped_at_its_entry_when_log_time_is_ahead_of_the_clock() -> None:
-    machine = Machine()
+    machine = new_machine()
     apply(machine, at=9_000)
     hand_off(machine, hint_put(b"k", b"v", 20_000), at=5_000, wall_ms=5_000)
     assert machine.stamp_of(b"k") == Stamp(9_000, 1, "n2", 1)
 
 
 def test_a_node_whose_clock_is_far_ahead_does_not_drive_log_time() -> None:
-    machine = Machine()
+    machine = new_machine()
     session = apply(machine, open_session(), at=5_000)[0].revision
     for number in range(600):
         at = 5_000 + number
@@ -194,7 +195,7 @@ def test_a_node_whose_clock_is_far_ahead_does_not_drive_log_time() -> None:
 
 
 def test_hints_of_a_node_whose_clock_is_far_ahead_keep_their_order() -> None:
-    machine = Machine()
+    machine = new_machine()
     results = hand_off(
         machine,
         hint_put(b"k", b"1", 6_000, 7),
@@ -210,7 +211,7 @@ def test_hints_of_a_node_whose_clock_is_far_ahead_keep_their_order() -> None:
 
 
 def test_client_write_is_stamped_above_every_applied_hint() -> None:
-    machine = Machine()
+    machine = new_machine()
     hand_off(machine, hint_put(b"k", b"ahead", 5_900, 4), at=5_000)
     assert machine.last_stamp == Stamp(5_900, 4, "n2", 1)
     assert apply(machine, put(b"k", b"later"), at=5_001) == [OpResult(APPLIED, 2, 2)]
@@ -220,7 +221,7 @@ def test_client_write_is_stamped_above_every_applied_hint() -> None:
 
 
 def test_superseded_hint_raises_stamp_but_duplicate_does_not() -> None:
-    machine = Machine()
+    machine = new_machine()
     apply(machine, at=5_000)
     hand_off(machine, hint_put(b"k", b"new", 5_900), at=5_000)
     hand_off(machine, hint_put(b"k", b"old", 5_800), at=5_000, node="n3")
@@ -231,7 +232,7 @@ def test_superseded_hint_raises_stamp_but_duplicate_does_not() -> None:
 
 
 def test_one_batch_can_hold_applied_superseded_and_duplicate_hints() -> None:
-    machine = Machine()
+    machine = new_machine()
     apply(machine, put(b"new", b"x"), put(b"old", b"x"), at=1_000)
     first = [hint_put(b"a", b"1", 1_001), hint_put(b"a", b"2", 1_002)]
     hand_off(machine, *first)
@@ -259,7 +260,7 @@ def test_one_batch_can_hold_applied_superseded_and_duplicate_hints() -> None:
 
 
 def test_per_key_digests_sum_to_the_machines_digest() -> None:
-    machine = Machine()
+    machine = new_machine()
     apply(machine, put(b"a", b"1"), put(b"b", b"2"), at=1_000)
     hand_off(machine, hint_put(b"c", b"3", 1_100), hint_delete(b"a", 1_100), hint_delete(b"d", 1_100), at=1_000)
     seen = {key: machine.inspect(key) for key in (b"a", b"b", b"c", b"d", b"never")}
@@ -345,7 +346,7 @@ VALID_ORIGIN = Origin("n2", 7, 0, 1)
     ],
 )
 def test_malformed_command_changes_nothing_even_after_valid_operations(broken: RawEntry) -> None:
-    machine = Machine()
+    machine = new_machine()
     apply(
         machine,
         open_session(),
@@ -365,7 +366,7 @@ def test_malformed_command_changes_nothing_even_after_valid_operations(broken: R
 
 
 def test_the_longest_name_and_the_highest_stamp_are_applied_and_restored() -> None:
-    machine = Machine()
+    machine = new_machine()
     node = "n" * NAME_CHARS_MAX
     highest = 2**63 - 1
     machine.apply(2, 1, Command(0, [put(b"a", b"")], Stamp(highest, highest, node, highest)))

@@ -12,7 +12,6 @@ from kvstore.model.results import (
     SUPERSEDED,
     OpResult,
 )
-from kvstore.state.machine import Machine
 from tests.support.store.machines import (
     apply,
     apply_hints,
@@ -20,6 +19,7 @@ from tests.support.store.machines import (
     hint_delete,
     hint_put,
     load,
+    new_machine,
     small_machine,
 )
 
@@ -32,7 +32,7 @@ def origin(first_sequence: int = 1) -> Origin:
 
 
 def test_repeated_request_executes_once_with_the_same_result() -> None:
-    machine = Machine()
+    machine = new_machine()
     writes = [
         put(b"k", b"a", 0, b"one"),
         put(b"k", b"b", 0, b"two"),
@@ -48,7 +48,7 @@ def test_repeated_request_executes_once_with_the_same_result() -> None:
 
 
 def test_reusing_an_idempotency_key_for_another_request_is_a_conflict() -> None:
-    machine = Machine()
+    machine = new_machine()
     apply(machine, put(b"k", b"v", None, b"once"))
     others = [
         put(b"k", b"w", None, b"once"),
@@ -115,7 +115,7 @@ def test_idempotency_key_of_a_hint_is_stored_even_when_the_table_is_full() -> No
 
 
 def test_write_held_by_two_nodes_under_one_idempotency_key_is_applied_once() -> None:
-    machine = Machine()
+    machine = new_machine()
     one = apply_hints(machine, Origin("n2", 7, 0, 1), hint_put(b"k", b"v", 1_000, 0, b"once"), at=1_000)
     other = apply_hints(machine, Origin("n3", 8, 0, 1), hint_put(b"k", b"v", 1_005, 3, b"once"), at=1_010)
     assert one == other == [OpResult(APPLIED, 1, 1)]
@@ -128,7 +128,7 @@ def test_write_held_by_two_nodes_under_one_idempotency_key_is_applied_once() -> 
 
 
 def test_hints_and_client_writes_share_idempotency_keys() -> None:
-    machine = Machine()
+    machine = new_machine()
     apply(machine, delete(b"absent", None, b"gone"), put(b"k", b"v", 0, b"conditional"), at=1_000)
     results = apply_hints(
         machine,
@@ -144,7 +144,7 @@ def test_hints_and_client_writes_share_idempotency_keys() -> None:
 
 
 def test_retry_of_a_superseded_hint_is_still_superseded() -> None:
-    machine = Machine()
+    machine = new_machine()
     apply(machine, put(b"k", b"new"), at=1_000)
     assert apply_hints(machine, origin(), hint_put(b"k", b"old", 900, 0, b"once"), at=1_000) == [
         OpResult(SUPERSEDED, 0, 0)
@@ -173,7 +173,7 @@ def test_keys_expire_oldest_first(keys: int) -> None:
 
 
 def test_idempotency_keys_are_scoped_per_user() -> None:
-    machine = Machine()
+    machine = new_machine()
     mine, theirs = (put(b"k", user.encode(), None, user_scoped_key(user, b"once")) for user in ("ann", "ben"))
     first = apply(machine, mine, theirs)
     assert [each.revision for each in first] == [1, 2]

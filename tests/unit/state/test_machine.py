@@ -25,7 +25,7 @@ from kvstore.model.results import APPLIED, NOT_FOUND, PRECONDITION_FAILED, OpRes
 from kvstore.model.transactions import LESS, TARGET_CHANGE, transaction, unpack_results
 from kvstore.state.machine import Compacted, Machine, OutOfOrder
 from tests.support.store import wire
-from tests.support.store.machines import load, small_machine
+from tests.support.store.machines import load, new_machine, small_machine
 
 PAGE_BYTES = 1 << 20
 
@@ -40,7 +40,7 @@ def apply(machine: Machine, *ops: Op, at: int = 0) -> list[OpResult]:
 
 def machine_after(*ops: Op) -> Machine:
     """A machine that has applied each operation in its own entry, one millisecond apart."""
-    machine = Machine()
+    machine = new_machine()
     for ms, op in enumerate(ops, 1):
         apply(machine, op, at=ms)
     return machine
@@ -52,7 +52,7 @@ def keys(machine: Machine, start: bytes = b"", end: bytes | None = None, **optio
 
 
 def test_new_machine_starts_after_the_first_no_op() -> None:
-    machine = Machine()
+    machine = new_machine()
     assert (machine.applied_index, machine.applied_term, machine.revision, machine.digest, len(machine)) == (
         1,
         0,
@@ -64,7 +64,7 @@ def test_new_machine_starts_after_the_first_no_op() -> None:
 
 
 def test_a_put_creates_and_the_next_one_overwrites() -> None:
-    machine = Machine()
+    machine = new_machine()
     assert apply(machine, put(b"k", b"a"), at=5) == [OpResult(APPLIED, 1, 1)]
     assert machine.get(b"k") == Record(b"a", 1, 1, 1, 0, stamp(5))
     assert apply(machine, put(b"x", b""), put(b"k", b"b"), at=9) == [OpResult(APPLIED, 2, 1), OpResult(APPLIED, 3, 2)]
@@ -155,7 +155,7 @@ def test_conditions_compare_presence_and_mod_revision(present: bool, condition: 
 
 
 def test_operations_of_one_envelope_see_each_other_in_order() -> None:
-    machine = Machine()
+    machine = new_machine()
     results = apply(machine, put(b"k", b"a", 0), put(b"k", b"b", 0), put(b"k", b"c", 1), delete(b"k", 2), delete(b"k"))
     assert results == [
         OpResult(APPLIED, 1, 1),
@@ -167,7 +167,7 @@ def test_operations_of_one_envelope_see_each_other_in_order() -> None:
 
 
 def test_stamps_rise_when_the_clock_of_a_new_leader_is_behind() -> None:
-    machine = Machine()
+    machine = new_machine()
     apply(machine, put(b"a", b"1"), put(b"b", b"1"), at=100)
     apply(machine, put(b"c", b"1"), at=100)
     machine.apply(4, 2, Command(0, [put(b"d", b"1")], stamp(50, "n2")))
@@ -270,7 +270,7 @@ def test_different_contents_have_different_digests(one: list[Op], other: list[Op
 
 def test_the_digest_covers_the_stamp_of_records_and_of_tombstones() -> None:
     def written_at(put_ms: int, delete_ms: int) -> int:
-        machine = Machine()
+        machine = new_machine()
         apply(machine, put(b"a", b"1"), at=put_ms)
         apply(machine, put(b"b", b"1"), at=5)
         apply(machine, delete(b"b"), at=delete_ms)
@@ -281,7 +281,7 @@ def test_the_digest_covers_the_stamp_of_records_and_of_tombstones() -> None:
 
 def test_the_digest_does_not_depend_on_operations_that_changed_nothing() -> None:
     plain = machine_after(put(b"a", b"1"))
-    noisy = Machine()
+    noisy = new_machine()
     apply(noisy, delete(b"a"), put(b"a", b"1"), put(b"a", b"2", 0), delete(b"b", -1), at=1)
     noisy.skip(3, 1)
     assert noisy.digest == plain.digest
@@ -316,7 +316,7 @@ def test_range_honours_its_bounds() -> None:
 
 
 def test_records_do_not_burden_the_garbage_collector() -> None:
-    machine = Machine()
+    machine = new_machine()
     apply(machine, put(b"first", b"v"))
     gc.collect()
     before = len(gc.get_objects())
@@ -332,8 +332,8 @@ _HISTORY_PROGRAM = """
 import hashlib, random, sys
 from kvstore.model.commands import Command, delete, put
 from kvstore.model.primitives import Stamp
-from kvstore.state.machine import Machine
-machine, dice = Machine(), random.Random(7)
+from tests.support.store.machines import new_machine
+machine, dice = new_machine(), random.Random(7)
 for index in range(2, 400):
     ops = [put(b"%d" % dice.randrange(500), b"%d" % index) for _ in range(5)] + [delete(b"%d" % dice.randrange(500))]
     machine.apply(index, 1, Command(0, ops, Stamp(index, 0, "n1", 0)))
@@ -370,7 +370,7 @@ def test_snapshot_matches_when_a_revision_drops_its_own_tombstones() -> None:
 
 
 def test_revision_at_maps_time_to_revision() -> None:
-    machine = Machine()
+    machine = new_machine()
     for at, op in ((1_000, put(b"a", b"1")), (2_000, delete(b"a")), (3_000, put(b"b", b"2")), (4_000, delete(b"b"))):
         apply(machine, op, at=at)
     apply(machine, grant(5_000), at=9_000)

@@ -8,12 +8,13 @@ import pytest
 
 from kvstore.limits import SNAPSHOT_FRAME_BYTES_MAX, SNAPSHOT_FRAME_RECORDS, VALUE_BYTES_MAX
 from kvstore.model.commands import Command, Op, delete, put
+from kvstore.model.features import FEATURE_LEVEL, LEVEL
 from kvstore.model.primitives import Stamp
 from kvstore.model.settings import default_settings
 from kvstore.state.keyspace import Keyspace
 from kvstore.state.machine import Machine
 from kvstore.state.snapshot import CorruptSnapshot, SnapshotActive
-from tests.support.store.machines import header_of, load, with_header, with_settings
+from tests.support.store.machines import contents_of, header_of, load, new_machine, with_header, with_settings
 
 
 def apply(machine: Machine, *ops: Op) -> None:
@@ -21,8 +22,8 @@ def apply(machine: Machine, *ops: Op) -> None:
     machine.apply(index, machine.applied_term or 1, Command(0, list(ops), Stamp(index, 0, "n1", 0)))
 
 
-def filled_machine(count: int, *, deleted: int = 0) -> Machine:
-    machine = Machine()
+def filled_machine(count: int, *, deleted: int = 0, level: int = LEVEL) -> Machine:
+    machine = new_machine(level)
     for number in range(count + deleted):
         apply(machine, put(b"%06d" % number, b"value %d" % number))
     for number in range(deleted):
@@ -52,7 +53,7 @@ def test_restored_machine_equals_the_original(count: int, deleted: int) -> None:
 
 def test_snapshot_header_counts_the_contents() -> None:
     header = header_of(list(filled_machine(3, deleted=2).snapshot()))
-    assert header["format"] == 3
+    assert header["format"] == 5
     assert (header["records"], header["tombstones"], header["revision"]) == (3, 2, 7)
     assert [header[name] for name in ("sessions", "idempotency_keys", "origins", "runs")] == [0, 0, 0, 0]
     assert header["sessions_next"] == 1
@@ -60,13 +61,18 @@ def test_snapshot_header_counts_the_contents() -> None:
     assert (header["history"], header["compaction_revision"]) == (7, 0)
 
 
-def test_frames_hold_a_bounded_number_of_records() -> None:
-    frames = [msgpack.unpackb(frame) for frame in filled_machine(2 * SNAPSHOT_FRAME_RECORDS + 1).snapshot()]
-    assert [len(rows) for kind, rows in frames if kind == 1] == [SNAPSHOT_FRAME_RECORDS, SNAPSHOT_FRAME_RECORDS, 1]
+def records_per_frame(frames: list[bytes]) -> list[int]:
+    return [len(records) for frame in frames[1:] if (records := contents_of([frames[0], frame])["records"])]
+
+
+@pytest.mark.parametrize("level", [1, LEVEL])
+def test_frames_hold_a_bounded_number_of_records(level: int) -> None:
+    frames = list(filled_machine(2 * SNAPSHOT_FRAME_RECORDS + 1, level=level).snapshot())
+    assert records_per_frame(frames) == [SNAPSHOT_FRAME_RECORDS, SNAPSHOT_FRAME_RECORDS, 1]
 
 
 def test_frames_are_bounded_in_bytes() -> None:
-    machine = Machine()
+    machine = new_machine()
     for number in range(13):
         apply(machine, put(b"%d" % number, b"x" * VALUE_BYTES_MAX))
     frames = list(machine.snapshot())
@@ -76,11 +82,11 @@ def test_frames_are_bounded_in_bytes() -> None:
 
 
 def test_oversized_record_gets_its_own_frame() -> None:
-    machine = Machine()
+    machine = new_machine()
     for number in range(3):
         apply(machine, put(b"%d" % number, b"x" * (SNAPSHOT_FRAME_BYTES_MAX + 1)))
     frames = list(machine.snapshot())
-    assert [len(rows) for kind, rows in map(msgpack.unpackb, frames) if kind == 1] == [1, 1, 1]
+    assert records_per_frame(frames) == [1, 1, 1]
     assert load(frames).digest == machine.digest
 
 
@@ -228,15 +234,20 @@ def test_missing_swapped_or_repeated_frame_is_refused() -> None:
         load([])
 
 
-def test_every_flipped_bit_in_records_or_tombstones_is_detected() -> None:
-    frames = list(filled_machine(3, deleted=2).snapshot())
+@pytest.mark.parametrize("level", [1, LEVEL])
+def test_no_flipped_bit_changes_records_or_tombstones_undetected(level: int) -> None:
+    frames = list(filled_machine(3, deleted=2, level=level).snapshot())
     for number in (1, 2):
         assert msgpack.unpackb(frames[number])[0] == number
         for position in range(len(frames[number]) * 8):
             damaged = bytearray(frames[number])
             damaged[position // 8] ^= 1 << position % 8
-            with pytest.raises(CorruptSnapshot):
-                load([*frames[:number], bytes(damaged), *frames[number + 1 :]])
+            try:
+                loaded = load([*frames[:number], bytes(damaged), *frames[number + 1 :]])
+            except CorruptSnapshot:
+                continue
+            # The newest format also stores what the loader can work out again, such as the hash of each record.
+            assert (level, list(loaded.snapshot())) == (LEVEL, frames)
 
 
 @pytest.mark.parametrize("frame", [b"", b"\xc1", b"junk", msgpack.packb(1), msgpack.packb((99, [])), b"\x91" * 5000])
@@ -297,7 +308,7 @@ def test_a_header_without_a_setting_of_this_build_is_refused(name: str) -> None:
 
 
 def test_settings_of_a_newer_build_are_kept() -> None:
-    newer = default_settings() | {"tombstones_max": 5, "leases_max": 60_000}
+    newer = default_settings() | {"tombstones_max": 5, "leases_max": 60_000, FEATURE_LEVEL: LEVEL}
     restored = load(with_header(list(filled_machine(3).snapshot()), settings=newer))
     assert restored.settings == newer
     assert load(restored.snapshot()).settings == newer

@@ -5,8 +5,7 @@ import pytest
 from kvstore.model.commands import Op, Origin, put
 from kvstore.model.results import APPLIED, DUPLICATE, GAP, SUPERSEDED, WRONG_EPOCH, OpResult
 from kvstore.state import applied_hints
-from kvstore.state.machine import Machine
-from tests.support.store.machines import apply, apply_hints, contents_of, hint_put, load, small_machine
+from tests.support.store.machines import apply, apply_hints, contents_of, hint_put, load, new_machine, small_machine
 
 DUPLICATE_RESULT = OpResult(DUPLICATE, 0, 0)
 WRONG_EPOCH_RESULT = OpResult(WRONG_EPOCH, 0, 0)
@@ -21,7 +20,7 @@ def statuses(results: list[OpResult]) -> list[int]:
 
 
 def test_hints_apply_in_sequence_and_advance_the_high_water_mark() -> None:
-    machine = Machine()
+    machine = new_machine()
     assert machine.hint_progress("n2") == (0, 0)
     assert apply_hints(machine, Origin("n2", 7, 0, 1), *hint_puts(2)) == [
         OpResult(APPLIED, 1, 1),
@@ -33,7 +32,7 @@ def test_hints_apply_in_sequence_and_advance_the_high_water_mark() -> None:
 
 
 def test_duplicates_are_skipped_and_rest_of_batch_applied() -> None:
-    machine = Machine()
+    machine = new_machine()
     apply_hints(machine, Origin("n2", 7, 0, 1), *hint_puts(3))
     before = (machine.revision, machine.digest)
     assert apply_hints(machine, Origin("n2", 7, 0, 1), *hint_puts(3)) == [DUPLICATE_RESULT] * 3
@@ -50,7 +49,7 @@ def test_duplicates_are_skipped_and_rest_of_batch_applied() -> None:
 
 @pytest.mark.parametrize("first", [5, 6, 2**63])
 def test_batch_after_a_sequence_gap_is_refused_with_the_last_applied_number(first: int) -> None:
-    machine = Machine()
+    machine = new_machine()
     apply_hints(machine, Origin("n2", 7, 0, 1), *hint_puts(3))
     before = (machine.revision, machine.digest, machine.hint_progress("n2"))
     assert apply_hints(machine, Origin("n2", 7, 0, first), *hint_puts(2)) == [OpResult(GAP, 3, 0)] * 2
@@ -58,7 +57,7 @@ def test_batch_after_a_sequence_gap_is_refused_with_the_last_applied_number(firs
 
 
 def test_unknown_node_must_start_at_sequence_one() -> None:
-    machine = Machine()
+    machine = new_machine()
     assert apply_hints(machine, Origin("n2", 7, 0, 2), *hint_puts(1)) == [OpResult(GAP, 0, 0)]
     assert apply_hints(machine, Origin("n2", 7, 6, 1), *hint_puts(1)) == [WRONG_EPOCH_RESULT]
     assert machine.hint_progress("n2") == (0, 0)
@@ -66,7 +65,7 @@ def test_unknown_node_must_start_at_sequence_one() -> None:
 
 
 def test_new_epoch_must_name_the_current_one() -> None:
-    machine = Machine()
+    machine = new_machine()
     apply_hints(machine, Origin("n2", 7, 0, 1), *hint_puts(2))
     before = (machine.revision, machine.digest, machine.hint_progress("n2"))
     for previous in (0, 6, 8):
@@ -79,7 +78,7 @@ def test_new_epoch_must_name_the_current_one() -> None:
 
 
 def test_a_late_copy_of_an_older_epoch_is_never_applied_again() -> None:
-    machine = Machine()
+    machine = new_machine()
     apply_hints(machine, Origin("n2", 7, 0, 1), *hint_puts(2))
     apply_hints(machine, Origin("n2", 8, 7, 1), *hint_puts(1, 3))
     apply_hints(machine, Origin("n2", 9, 8, 1), *hint_puts(1, 4))
@@ -90,28 +89,28 @@ def test_a_late_copy_of_an_older_epoch_is_never_applied_again() -> None:
 
 
 def test_later_batches_need_not_name_the_previous_epoch() -> None:
-    machine = Machine()
+    machine = new_machine()
     apply_hints(machine, Origin("n2", 7, 0, 1), *hint_puts(1))
     apply_hints(machine, Origin("n2", 8, 7, 1), *hint_puts(1, 2))
     assert statuses(apply_hints(machine, Origin("n2", 8, 0, 2), *hint_puts(1, 3))) == [APPLIED]
 
 
 def test_each_node_has_its_own_sequence() -> None:
-    machine = Machine()
+    machine = new_machine()
     for node in ("n1", "n2", "n3"):
         assert statuses(apply_hints(machine, Origin(node, 7, 0, 1), *hint_puts(1))) != [DUPLICATE]
     assert [machine.hint_progress(node) for node in ("n1", "n2", "n3")] == [(7, 1)] * 3
 
 
 def test_an_empty_batch_begins_its_epoch() -> None:
-    machine = Machine()
+    machine = new_machine()
     assert apply_hints(machine, Origin("n2", 7, 0, 1)) == []
     assert machine.hint_progress("n2") == (7, 0)
     assert statuses(apply_hints(machine, Origin("n2", 8, 7, 1), *hint_puts(1))) == [APPLIED]
 
 
 def test_results_are_kept_for_each_hint() -> None:
-    machine = Machine()
+    machine = new_machine()
     apply(machine, put(b"new", b"x"), at=5_000)
     results = apply_hints(
         machine,
@@ -135,7 +134,7 @@ def test_results_are_kept_for_each_hint() -> None:
 
 
 def test_consecutive_results_of_one_kind_are_stored_as_one_run() -> None:
-    machine = Machine()
+    machine = new_machine()
     for first in range(1, 301, 100):
         apply_hints(machine, Origin("n2", 7, 0, first), *hint_puts(100, first))
     assert contents_of(machine.snapshot())["runs"] == [["n2", 7, 1, 300, APPLIED, 1]]
@@ -149,7 +148,7 @@ def few_epochs(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("few_epochs")
 def test_results_of_earlier_epochs_are_kept_for_a_while() -> None:
-    machine = Machine()
+    machine = new_machine()
     for epoch in range(1, 21):
         apply_hints(machine, Origin("n2", epoch, epoch - 1, 1), *hint_puts(1, epoch))
     known = [machine.hint_result("n2", epoch, 1) for epoch in range(1, 21)]
@@ -157,7 +156,7 @@ def test_results_of_earlier_epochs_are_kept_for_a_while() -> None:
 
 
 def test_receipts_survive_a_hundred_restarts_before_handoff() -> None:
-    machine = Machine()
+    machine = new_machine()
     for epoch in range(1, 101):
         apply_hints(machine, Origin("n2", epoch, epoch - 1, 1), *hint_puts(3, 3 * epoch))
     for each in (machine, load(machine.snapshot())):
@@ -218,7 +217,7 @@ def test_the_next_hints_of_a_forgotten_node_are_refused() -> None:
 
 @pytest.mark.usefixtures("few_epochs")
 def test_empty_epoch_evicts_no_results_even_after_restore() -> None:
-    machine = Machine()
+    machine = new_machine()
     for epoch in range(1, 9):
         apply_hints(machine, Origin("n2", epoch, epoch - 1, 1), *hint_puts(1, epoch))
     apply_hints(machine, Origin("n2", 9, 8, 1))
@@ -234,7 +233,7 @@ def test_empty_epoch_evicts_no_results_even_after_restore() -> None:
 
 @pytest.mark.usefixtures("few_epochs")
 def test_reused_epoch_becomes_newest_even_after_restore() -> None:
-    machine = Machine()
+    machine = new_machine()
     for epoch, previous in ((1, 0), (2, 1), (1, 2)):
         apply_hints(machine, Origin("n2", epoch, previous, 1), *hint_puts(1, epoch))
     restored = load(machine.snapshot())

@@ -7,9 +7,8 @@ import pytest
 
 from kvstore.model import commands
 from kvstore.state import keyspace
-from kvstore.state.machine import Machine
 from kvstore.state.past import PastOverrides
-from tests.support.store.machines import apply
+from tests.support.store.machines import apply, new_machine
 
 
 def key(number):
@@ -19,7 +18,7 @@ def key(number):
 @pytest.mark.parametrize("seed", range(6))
 def test_pages_at_a_past_revision_equal_those_read_at_that_time(seed, monkeypatch):
     monkeypatch.setattr(keyspace, "_CHUNK_KEYS", 3)
-    chance, machine = random.Random(seed), Machine()
+    chance, machine = random.Random(seed), new_machine()
     apply(machine, *(commands.put(key(number), b"old") for number in chance.sample(range(300), 25)))
     queries = [
         {"start": key(chance.randrange(150)), "end": chance.choice([None, key(chance.randrange(300))])}
@@ -38,7 +37,7 @@ def test_pages_at_a_past_revision_equal_those_read_at_that_time(seed, monkeypatc
 
 @pytest.mark.parametrize("reverse", [False, True])
 def test_past_range_examines_few_of_the_keys_created_since(reverse):
-    machine = Machine()
+    machine = new_machine()
     apply(machine, *(commands.put(key(number), b"") for number in (0, 2_500, 5_000)))
     apply(machine, *(commands.put(key(number), b"") for number in range(5_000)))
     overrides = machine.overrides_at(3)

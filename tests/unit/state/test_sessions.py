@@ -5,7 +5,7 @@ import random
 import pytest
 
 from kvstore.model.commands import Op, close_session, delete, open_session, put, set_setting
-from kvstore.model.features import FEATURE_LEVEL, SESSION_EVICTION
+from kvstore.model.features import SESSION_EVICTION
 from kvstore.model.results import (
     APPLIED,
     EXPIRED,
@@ -18,7 +18,7 @@ from kvstore.model.results import (
 )
 from kvstore.state.machine import Machine
 from kvstore.state.sessions import NODE_USER
-from tests.support.store.machines import apply, load, small_machine
+from tests.support.store.machines import apply, load, new_machine, small_machine
 
 EXPIRED_RESULTS = [OpResult(EXPIRED, 0, 0)]
 
@@ -30,7 +30,7 @@ def new_session(machine: Machine, at: int = 0) -> int:
 
 
 def test_session_numbers_rise_and_are_never_reused() -> None:
-    machine = Machine()
+    machine = new_machine()
     assert [new_session(machine), new_session(machine)] == [1, 2]
     assert apply(machine, close_session(2), close_session(2)) == [OpResult(APPLIED, 0, 0), OpResult(NOT_FOUND, 0, 0)]
     assert new_session(machine) == 3
@@ -39,7 +39,7 @@ def test_session_numbers_rise_and_are_never_reused() -> None:
 
 @pytest.mark.parametrize("number", [0, 1, 2, 2**64 - 1])
 def test_a_session_that_was_closed_or_never_opened_executes_nothing(number: int) -> None:
-    machine = Machine()
+    machine = new_machine()
     apply(machine, close_session(new_session(machine)))
     assert apply(machine, put(b"k", b"v", idempotency_token=(number, 1, 1))) == EXPIRED_RESULTS
     assert (len(machine), machine.revision) == (0, 0)
@@ -96,7 +96,7 @@ def test_backward_clock_jump_neither_expires_nor_renews_sessions() -> None:
 
 
 def test_retry_gets_the_first_result_despite_later_changes() -> None:
-    machine = Machine()
+    machine = new_machine()
     session = new_session(machine)
     writes = [
         put(b"k", b"a", 0, (session, 1, 1)),
@@ -114,14 +114,14 @@ def test_retry_gets_the_first_result_despite_later_changes() -> None:
 
 
 def test_retry_within_one_entry_is_deduplicated() -> None:
-    machine = Machine()
+    machine = new_machine()
     write = put(b"k", b"v", idempotency_token=(new_session(machine), 1, 1))
     assert apply(machine, write, write, write) == [OpResult(APPLIED, 1, 1)] * 3
     assert machine.revision == 1
 
 
 def test_reusing_a_sequence_number_for_another_request_is_a_conflict() -> None:
-    machine = Machine()
+    machine = new_machine()
     session = new_session(machine)
     name = (session, 1, 1)
     apply(machine, put(b"k", b"v", None, name))
@@ -138,7 +138,7 @@ def test_reusing_a_sequence_number_for_another_request_is_a_conflict() -> None:
 
 
 def test_sessions_do_not_share_sequences() -> None:
-    machine = Machine()
+    machine = new_machine()
     one, other = new_session(machine), new_session(machine)
     assert apply(
         machine, put(b"k", b"1", idempotency_token=(one, 1, 1)), put(b"k", b"2", idempotency_token=(other, 1, 1))
@@ -149,7 +149,7 @@ def test_sessions_do_not_share_sequences() -> None:
 
 
 def test_sequence_numbers_above_the_session_floor_may_arrive_in_any_order() -> None:
-    machine = Machine()
+    machine = new_machine()
     session = new_session(machine)
     results = [
         apply(machine, put(b"k", b"%d" % each, idempotency_token=(session, each, 1)))[0] for each in (5, 2, 9, 1)
@@ -159,7 +159,7 @@ def test_sequence_numbers_above_the_session_floor_may_arrive_in_any_order() -> N
 
 @pytest.mark.parametrize("result_count", [3, 40])
 def test_sequence_number_below_the_session_floor_is_never_executed(result_count: int) -> None:
-    machine = Machine()
+    machine = new_machine()
     session = new_session(machine)
     for sequence in range(1, result_count + 1):
         apply(machine, put(b"k", b"v", idempotency_token=(session, sequence, 1)))
@@ -177,7 +177,7 @@ def test_sequence_number_below_the_session_floor_is_never_executed(result_count:
 
 
 def test_write_below_the_session_floor_that_it_declares_is_not_executed() -> None:
-    machine = Machine()
+    machine = new_machine()
     session = new_session(machine)
     assert apply(machine, put(b"k", b"v", idempotency_token=(session, 4, 5))) == EXPIRED_RESULTS
     assert apply(machine, put(b"k", b"v", idempotency_token=(session, 4, 1))) == EXPIRED_RESULTS
@@ -266,7 +266,7 @@ def test_high_write_rate_stays_exactly_once_with_few_results_kept() -> None:
     """Five seconds of log time with the default settings, in entries of 100 writes. One write in 50 is sent again, one
     or two entries later.
     """
-    machine, rng = Machine(), random.Random(5)
+    machine, rng = new_machine(), random.Random(5)
     sessions = [new_session(machine) for _ in range(4)]
     again: dict[int, list[tuple[Op, OpResult]]] = {}
     kept_max = repeated = 0
@@ -300,7 +300,7 @@ def test_idempotency_keys_are_refused_once_their_table_is_full() -> None:
 
 
 def test_session_keeps_its_owner_across_snapshots() -> None:
-    machine = Machine()
+    machine = new_machine()
     (mine,), (shared,) = apply(machine, open_session("ann")), apply(machine, open_session())
     written = put(b"k", b"v", None, (mine.revision, 1, 1))
     results = apply(machine, written)
@@ -315,14 +315,8 @@ def test_session_keeps_its_owner_across_snapshots() -> None:
     assert machine.session_user(mine.revision) == ""
 
 
-def evicting_machine(**settings: int) -> Machine:
-    machine = small_machine(**settings)
-    apply(machine, set_setting(FEATURE_LEVEL, SESSION_EVICTION))
-    return machine
-
-
 def test_longest_idle_session_makes_room_and_its_retry_is_not_applied() -> None:
-    machine = evicting_machine(sessions_max=3)
+    machine = small_machine(sessions_max=3)
     (of_node,) = (result.revision for result in apply(machine, open_session(NODE_USER), at=1_000))
     sessions = [of_node, new_session(machine), new_session(machine)]
     apply(machine, *(put(b"k", b"v", idempotency_token=(each, 1, 1)) for each in sessions), at=1_000)
@@ -334,7 +328,7 @@ def test_longest_idle_session_makes_room_and_its_retry_is_not_applied() -> None:
 
 
 def test_results_of_idle_sessions_do_not_restrict_an_active_one() -> None:
-    machine = evicting_machine(answers_max=64, session_answers_max=31)
+    machine = small_machine(answers_max=64, session_answers_max=31)
     for session in [new_session(machine, at=1_000) for _ in range(4)]:
         apply(machine, *(put(b"k", b"v", idempotency_token=(session, number, 1)) for number in range(1, 17)))
     active = new_session(machine, at=6_000)
@@ -343,6 +337,6 @@ def test_results_of_idle_sessions_do_not_restrict_an_active_one() -> None:
 
 
 def test_no_session_is_evicted_before_the_feature_level_allows_it() -> None:
-    machine = small_machine(sessions_max=1)
+    machine = small_machine(SESSION_EVICTION - 1, sessions_max=1)
     apply(machine, put(b"k", b"v", idempotency_token=(new_session(machine, at=1_000), 1, 1)))
     assert apply(machine, open_session(), at=60_000) == [bound_reached("sessions_max")]

@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvstore.errors import UnknownFeatureLevel
 from kvstore.limits import SNAPSHOT_FRAME_BYTES_MAX, SNAPSHOT_FRAME_RECORDS
 from kvstore.model.commands import Origin, close_session, compact, delete, grant, open_session, put
 from kvstore.model.results import APPLIED, EXPIRED, GAP, WRONG_EPOCH, OpResult
@@ -19,6 +20,7 @@ from tests.support.store.machines import (
     hint_delete,
     hint_put,
     load,
+    new_machine,
     small_machine,
     with_header,
 )
@@ -103,7 +105,7 @@ def test_restored_machine_behaves_like_the_original(rows: int) -> None:
 
 
 def test_restored_machine_does_not_reuse_session_numbers() -> None:
-    machine = Machine()
+    machine = new_machine()
     apply(machine, open_session(), open_session(), close_session(2), close_session(1))
     restored = load(machine.snapshot())
     assert restored.sessions_open == 0
@@ -138,7 +140,7 @@ def test_snapshot_has_all_rows_in_order() -> None:
 
 
 def test_frames_of_each_kind_are_bounded() -> None:
-    machine = Machine()
+    machine = new_machine()
     for _ in range(101):
         apply(machine, *(open_session() for _ in range(10)))
     for number in range(SNAPSHOT_FRAME_RECORDS + 1):
@@ -206,7 +208,7 @@ def test_header_with_wrong_counts_is_refused(name: str, value: Any) -> None:
 
 def snapshot_with_rows(kind: int, rows: Any) -> list[bytes]:
     """A snapshot in which the frame of this kind holds `rows`, with a header that has the matching count."""
-    machine = Machine()
+    machine = new_machine()
     apply(
         machine,
         open_session(),
@@ -345,13 +347,13 @@ def damaged_frames(draw: st.DrawFn) -> list[bytes]:
 
 
 def check_damaged(frames: list[bytes]) -> None:
-    """Assert that loading raises CorruptSnapshot or gives a consistent machine.
+    """Assert that loading is refused or gives a consistent machine.
 
     Checksums are verified elsewhere, by the snapshot store.
     """
     try:
         machine = load(frames)
-    except CorruptSnapshot:
+    except (CorruptSnapshot, UnknownFeatureLevel):
         return
     # The loaded machine round-trips, and the keys' contents are unchanged.
     again = list(machine.snapshot())

@@ -34,7 +34,7 @@ from kvstore.node.datatypes.streams import check_claim_bound
 from kvstore.state import stream_store
 from kvstore.state.machine import Machine
 from tests.support.store import wire
-from tests.support.store.machines import apply, contents_of, load, with_settings
+from tests.support.store.machines import apply, contents_of, load, new_machine, with_settings
 
 STREAM = b"orders"
 
@@ -63,7 +63,7 @@ def event_ids(result: OpResult) -> list[str]:
 
 
 def machine_with_group(*values: bytes, **bounds: int) -> Machine:
-    machine = Machine()
+    machine = new_machine()
     if bounds:
         settings = {"events": 0, "size": 0, "ms": 0, "discard": 0} | bounds
         apply_op(machine, stream(STREAM, stream_actions.SetBounds(*settings.values())))
@@ -74,7 +74,7 @@ def machine_with_group(*values: bytes, **bounds: int) -> Machine:
 
 
 def test_event_ids_follow_log_time_and_strictly_increase() -> None:
-    machine = Machine()
+    machine = new_machine()
     results = [show_id(apply_op(machine, add_op(), at).detail) for at in (50, 50, 70, 60)]
     assert results == ["50-0", "50-1", "70-0", "70-1"]
     assert apply_op(machine, add_op(event_id="70-1")).status == EVENT_ID_LOW
@@ -92,7 +92,7 @@ def test_invalid_event_id_is_refused(text: str) -> None:
 
 
 def test_event_records_the_preceding_store_revision() -> None:
-    machine = Machine()
+    machine = new_machine()
     apply(machine, put(b"k", b"v"))
     apply_op(machine, add_op())
     found = machine.streams.get(STREAM)
@@ -219,7 +219,7 @@ def test_bytes_are_limited_per_stream_and_across_all_streams() -> None:
     machine = machine_with_group(b"x" * 1_000, size=3_000)
     assert apply_op(machine, add_op(b"x" * 5_000)).status == TOO_LARGE
     assert [apply_op(machine, add_op(b"x" * 900)).status for _ in range(3)] == [APPLIED, STREAM_FULL, STREAM_FULL]
-    machine = with_settings(Machine(), streams_bytes_max=2_000)
+    machine = with_settings(new_machine(), streams_bytes_max=2_000)
     assert [apply_op(machine, add_op(b"x" * 900)).status for _ in range(3)] == [APPLIED, APPLIED, STREAM_FULL]
     assert apply_op(machine, stream(STREAM, stream_actions.Trim(stream_actions.KeepNewest(1, 0)))).version == 1
     assert apply_op(machine, add_op(b"x" * 900)).status == APPLIED
@@ -228,7 +228,7 @@ def test_bytes_are_limited_per_stream_and_across_all_streams() -> None:
 
 
 def test_any_write_expires_old_events_by_log_time() -> None:
-    machine = Machine()
+    machine = new_machine()
     apply_op(machine, stream(STREAM, stream_actions.SetBounds(0, 0, 5_000, 0)))
     for at in (10_000, 12_000, 14_000):
         apply_op(machine, add_op(), at)
@@ -243,7 +243,7 @@ def test_any_write_expires_old_events_by_log_time() -> None:
 
 
 def test_event_is_atomic_with_its_transaction() -> None:
-    machine = Machine()
+    machine = new_machine()
     absent = (TARGET_EXISTS, b"k", EQUAL, 0)
     body = stream(STREAM, stream_actions.Add(b"", pack_fields([b"f", b"v"]), None, 0))
     op = wire.typed((OP_TXN, [absent], [(0, b"k", b"v", 0), body], ()))
@@ -367,7 +367,7 @@ def random_op(rng: random.Random) -> Op:
 @pytest.mark.parametrize("seed", range(8))
 def test_restored_streams_behave_like_the_original(seed: int) -> None:
     rng = random.Random(seed)
-    machine = restored = Machine()
+    machine = restored = new_machine()
     at = 0
     for _ in range(300):
         at += rng.choice([0, 1, 2, 700])
