@@ -7,8 +7,8 @@ import pytest
 
 from kvstore.errors import StreamFull
 from kvstore.model import stream_actions
-from kvstore.model.commands import OP_TXN, Op, consume, delete, put, set_setting, stream, user_scoped_key, with_token
-from kvstore.model.features import CONSUMER_EVICTION, FEATURE_LEVEL, STREAMS
+from kvstore.model.commands import OP_TXN, Op, consume, delete, put, stream, user_scoped_key, with_token
+from kvstore.model.features import CONSUMER_EVICTION, LEVEL, STREAMS
 from kvstore.model.operations import is_well_formed, required_level, within_limits
 from kvstore.model.results import (
     APPLIED,
@@ -62,8 +62,8 @@ def event_ids(result: OpResult) -> list[str]:
     return [show_id(each.id if isinstance(each, Event) else each) for each in unpack_delivered(result.detail).events]
 
 
-def machine_with_group(*values: bytes, **bounds: int) -> Machine:
-    machine = new_machine()
+def machine_with_group(*values: bytes, level: int = LEVEL, **bounds: int) -> Machine:
+    machine = new_machine(level)
     if bounds:
         settings = {"events": 0, "size": 0, "ms": 0, "discard": 0} | bounds
         apply_op(machine, stream(STREAM, stream_actions.SetBounds(*settings.values())))
@@ -146,8 +146,8 @@ def test_idle_pending_events_can_be_claimed() -> None:
 )
 def test_idle_consumers_without_pending_events_make_room(monkeypatch, arrival, level, pending, status, remaining):
     monkeypatch.setattr(stream_store, "_CONSUMERS_EVICTED_AT_ONCE_MAX", 1)
-    machine = with_settings(machine_with_group(*[b"v"] * pending), stream_consumers_max=3)
-    apply(machine, set_setting(FEATURE_LEVEL, level), clock_ms=0)
+    machine = with_settings(machine_with_group(*[b"v"] * pending, level=level), stream_consumers_max=3)
+    apply(machine, clock_ms=0)
     for at, name in enumerate((b"oldest", b"older", b"latest"), 1):
         consume_new(machine, name, count=1, at=at)
     assert apply_op(machine, arrival, at=9).status == status
