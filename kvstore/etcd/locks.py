@@ -122,7 +122,9 @@ class Locks(KeyValues, Leases):
             while before := await self._predecessor(prefix, own_key, call):
                 waits = True
                 await self._wait(before.kvs[0].key, False, before.header.revision, call)
-                if not (await self.range(RangeRequest(key=key), _with_default_deadline(call))).kvs:
+                # A key that was deleted and created again is at the end of the queue.
+                same_key = RangeRequest(key=key, max_create_revision=own_key.create_revision)
+                if not (await self.range(same_key, _with_default_deadline(call))).kvs:
                     raise EtcdError(*LEASE_NOT_FOUND)
         except BaseException:
             # Also when the client has disconnected: its key would block all later waiters.

@@ -3,15 +3,18 @@
 import asyncio
 from collections.abc import AsyncIterator
 
+import grpc
 import pytest
 
 from kvstore.client import AsyncClient, LockTimeout
 from kvstore.etcd.proto import lock_pb2
+from kvstore.etcd.records import LEASES_FROM
 from kvstore.http import HttpServer
 from kvstore.telemetry.metrics import Metrics
 from tests.support.programs.etcd import Stub, channel
 from tests.support.programs.etcdctl import ETCDCTL, AsyncEtcdctl
 from tests.support.servers.etcd_server import EtcdFixture
+from tests.support.steady import eventually
 
 
 @pytest.fixture
@@ -68,3 +71,21 @@ async def test_kv_lock_and_the_lock_service_exclude_each_other(endpoints: tuple[
         assert await is_held_by_another(client)
         await stub.Unlock(lock_pb2.UnlockRequest(key=held.key))
         assert not await is_held_by_another(client)
+
+
+@pytest.mark.parametrize("loss", ["lease revoked", "key deleted", "key created again"])
+async def test_waiter_that_lost_its_place_does_not_get_the_lock(endpoints: tuple[AsyncClient, str], loss: str) -> None:
+    client, etcd_address = endpoints
+    lease = await client.grant(60)
+    request = lock_pb2.LockRequest(name=b"job", lease=lease + LEASES_FROM)
+    key = f"job/{request.lease:x}"
+    async with channel(etcd_address) as grpc_channel:
+        async with client.lock("job"):
+            waiting = asyncio.ensure_future(Stub(grpc_channel).Lock(request))
+            await eventually(lambda: client.get(key))
+            await (client.revoke(lease) if loss == "lease revoked" else client.delete(key))
+            await client.put("job/next-holder", "")
+            if loss == "key created again":
+                await client.put(key, "", lease=lease)
+        with pytest.raises(grpc.aio.AioRpcError, match="lease not found"):
+            await waiting
