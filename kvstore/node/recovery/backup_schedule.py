@@ -195,7 +195,9 @@ class ScheduledBackups:
 
     def _prepare_directory(self) -> float:
         """Create the directory and remove partial backups. Returns the time of the newest backup, or 0."""
-        self._disk.mkdir(self.schedule.directory)
+        if not self._disk.exists(self.schedule.directory):
+            self._disk.mkdir(self.schedule.directory)
+            self._disk.sync_dir(os.path.dirname(os.path.normpath(self.schedule.directory)) or ".")
         for name in self._disk.list(self.schedule.directory):
             if name.startswith(self._stem) and name.endswith(_SUFFIX + _PARTIAL_SUFFIX):
                 self._disk.remove(self._path(name))

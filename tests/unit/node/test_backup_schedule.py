@@ -2,13 +2,19 @@
 
 import asyncio
 import threading
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from kvstore.node.alarms import Alarms
 from kvstore.node.recovery.backup_schedule import Schedule, ScheduledBackups
+from kvstore.node.recovery.new_cluster import verify
 from kvstore.storage.disk import OsDisk
+from kvstore.testing.disk import SimDisk
+from tests.support.servers.memory_store import MemoryBackup
+from tests.support.steady import eventually
+from tests.support.store.backups import busy_machine, write_backup
 
 NOW_MS = 1_700_000_000_000
 
@@ -40,6 +46,34 @@ def start(directory, take, disk=None, every_s=3_600.0, keep_daily=0, not_ready=l
     return scheduled, alarms
 
 
+async def attempt_backup(data):
+    """Let the schedule copy `data` to a simulated disk, and return that disk and the alarms."""
+    disk, backup = SimDisk(), MemoryBackup(data)
+
+    async def take(_level, _timeout_s):
+        return backup
+
+    scheduled, alarms = start("backups", take, disk)
+    await eventually(lambda: scheduled.made_total + scheduled.failed_total)
+    await scheduled.close()
+    assert not backup.open
+    return disk, [alarm.code for alarm in alarms]
+
+
+async def test_finished_backup_survives_a_power_loss(tmp_path):
+    machine = busy_machine()
+    disk, alarms = await attempt_backup(Path(write_backup(machine, tmp_path)).read_bytes())
+    disk = disk.after_crash(lambda _states: 0)  # whatever was not synced is lost
+    (name,) = disk.list("backups")
+    assert (name.endswith(".kvsnap"), alarms) == (True, [])
+    assert verify(disk, f"backups/{name}")[1].digest == machine.digest
+
+
+async def test_damaged_backup_raises_the_alarm_and_leaves_no_file(tmp_path):
+    disk, alarms = await attempt_backup(Path(write_backup(busy_machine(), tmp_path)).read_bytes()[:-1])
+    assert (disk.list("backups"), alarms) == ([], ["backup_failed"])
+
+
 async def test_backups_are_retried_after_a_fault_and_raise_an_alarm(tmp_path, monkeypatch):
     monkeypatch.setattr("kvstore.limits.BACKUP_RETRY_S_MAX", 0.001)
     attempts = asyncio.Semaphore(0)
@@ -56,7 +90,7 @@ async def test_backups_are_retried_after_a_fault_and_raise_an_alarm(tmp_path, mo
     await scheduled.close()
 
 
-@pytest.mark.parametrize("call", ["mkdir", "open"])
+@pytest.mark.parametrize("call", ["list", "open"])
 async def test_a_blocked_directory_raises_the_alarm_and_does_not_block_the_stop(tmp_path, monkeypatch, call):
     monkeypatch.setattr("kvstore.limits.BACKUP_STALLED_S_MAX", 0.01)
     monkeypatch.setattr("kvstore.limits.BACKUP_CLOSE_S_MAX", 0.01)
