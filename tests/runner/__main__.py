@@ -1,6 +1,7 @@
 """Runs the project's checks and tests in stages: style, layers and types, then the tests from quick to slow.
 
   ./tests/run.sh                  the stages that belong in every change; ends at the first failure
+  ./tests/run.sh --changed        the checks, and the in-process tests of the packages with uncommitted changes
   ./tests/run.sh --long           every stage that has not passed on this commit yet: several hours on two cores
   ./tests/run.sh unit seeds-1     these stages; `long`, `fuzz` and `seeds` stand for all that begin so
   ./tests/run.sh --long seeds     of these stages, those that have not passed on this commit yet
@@ -10,12 +11,14 @@ Temporary files are kept only after a failure.
 
 import argparse
 import signal
+import subprocess
 import sys
 from pathlib import Path
 
+from tests.runner.changes import changed_files, related_tests
 from tests.runner.record import Record
 from tests.runner.run import Run
-from tests.runner.stages import Stage, all_stages, select
+from tests.runner.stages import Stage, all_stages, select, stages_for_changes
 
 ROOT = Path(__file__).parents[2]
 
@@ -38,10 +41,20 @@ def main() -> int:
     parser.add_argument("stages", nargs="*", metavar="STAGE")
     parser.add_argument("--long", action="store_true", help="include the long stages, resume, and go on after failures")
     parser.add_argument("--list", action="store_true", help="list the stages, and the commit on which each last passed")
+    parser.add_argument(
+        "--changed", nargs="?", const="HEAD", metavar="COMMIT", help="test only the packages that differ from COMMIT"
+    )
     options = parser.parse_intermixed_args()
     record = Record(ROOT)
     stages = all_stages(record.commit)
-    if options.stages:
+    if options.changed:
+        if options.stages or options.long:
+            parser.error("--changed goes with neither stages nor --long")
+        try:
+            stages = stages_for_changes(stages, related_tests(ROOT, changed_files(ROOT, options.changed)))
+        except subprocess.CalledProcessError:
+            parser.error(f"git cannot compare the work tree with {options.changed}")
+    elif options.stages:
         try:
             stages = select(stages, options.stages)
         except KeyError as error:

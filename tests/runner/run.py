@@ -51,9 +51,10 @@ class Run:
             for process in self._running.values():
                 process.stop()
                 process.remove_scratch()
-        print("", *self._rows.values(), f"{time.monotonic() - started_at:5.0f} s  in all", sep="\n")
+        seconds = time.monotonic() - started_at  # less than the sum of the stages, because some overlap
+        print("", *self._rows.values(), f"{seconds:5.0f} s  in all", sep="\n")
         if self._pytest_summaries:
-            print(pytest_summaries.add(self._pytest_summaries))
+            print(pytest_summaries.add(self._pytest_summaries, seconds))
         return status
 
     def _start(self, stage: Stage) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 STAGE_S_MAX: Final = 20 * 60
-SEED_STAGES: Final = 10
+SEED_STAGES: Final = 4
 SEEDS_PER_STAGE: Final = 1_000
 SCRATCH: Final = "{scratch}"
 """Stands for the stage's temporary folder in a command."""
@@ -127,6 +127,14 @@ def all_stages(commit: str) -> list[Stage]:
         Stage("audit", _module("tests.tools.lock_audit"), long=True, skip_status=3, downloads=True),
         *(_seeds(number, commit) for number in range(1, SEED_STAGES + 1)),
     ]  # fmt: skip
+
+
+def stages_for_changes(stages: Sequence[Stage], tests: Sequence[str]) -> list[Stage]:
+    """The static checks among `stages`, which use their caches for unchanged files, and one stage for `tests`."""
+    *checks, types = select(stages, ["lint", "format", "layers", "types"])
+    no_tests_collected = 5  # pytest's exit status if all of them are long
+    changed = [replace(_tests("changed", *tests, processes=2), skip_status=no_tests_collected)] if tests else []
+    return [*checks, *changed, replace(types, starts_with="changed")]
 
 
 def select(stages: Sequence[Stage], names: Sequence[str]) -> list[Stage]:

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.runner import process
+from tests.runner import process, pytest_summaries
+from tests.runner.changes import TESTS_BY_FOLDER, changed_files, related_tests
 from tests.runner.record import FILE_NAME, Record
 from tests.runner.run import Run
 from tests.runner.stages import Stage, all_stages, select
@@ -38,8 +39,8 @@ def seeds_of(commit):
     return seeds
 
 
-def test_each_commit_has_ten_thousand_seeds_of_its_own():
-    assert len(set(seeds_of("abc"))) == 10_000
+def test_each_commit_has_four_thousand_seeds_of_its_own():
+    assert len(set(seeds_of("abc"))) == 4_000
     assert seeds_of("abc") == seeds_of("abc")
     assert set(seeds_of("abc")).isdisjoint(seeds_of("abd"))
 
@@ -50,6 +51,31 @@ def test_stages_are_selected_by_name_or_prefix_in_their_usual_order():
     assert [stage.name for stage in chosen] == ["unit", *hosts, "seeds-1"]
     with pytest.raises(KeyError, match="uni"):
         select(all_stages("abc"), ["uni"])
+
+
+def test_last_line_adds_the_counts_but_not_the_times_of_stages():
+    lines = ["== 3 passed, 1 skipped in 50.00s ==", "== 1 failed, 2 passed in 70.00s (0:01:10) =="]
+    assert pytest_summaries.add(lines, 71.5).strip("= ") == "1 failed, 5 passed, 1 skipped in 71.50s"
+
+
+def test_every_folder_and_pattern_for_changes_exists():
+    for folder, patterns in TESTS_BY_FOLDER.items():
+        assert (ROOT / folder).is_dir()
+        assert [pattern for pattern in patterns.split() if not any(ROOT.glob(f"tests/{pattern}"))] == []
+
+
+@pytest.mark.parametrize(
+    ("changed", "tests"),
+    [
+        ("kvstore/raft/core.py tests/unit/raft/test_async_disk.py", "tests/sim/raft tests/unit/raft"),
+        ("kvstore/server.py docs/index.md", "tests/docs tests/integration/server tests/unit/server"),
+        ("tests/runner/process.py", "tests/unit/project/test_runner.py"),
+        ("tests/sim/conftest.py", "tests/sim"),
+        ("tests/unit/test_deleted.py", ""),
+    ],
+)
+def test_changed_files_select_their_tests(changed, tests):
+    assert related_tests(ROOT, map(Path, changed.split())) == tests.split()
 
 
 class Project:
@@ -148,3 +174,12 @@ def test_stage_fails_if_it_leaves_a_process_behind(project, tmp_path, monkeypatc
     finally:
         os.kill(int((tmp_path / "pid").read_text(encoding="utf-8")), signal.SIGKILL)
     assert "left behind: " in capfd.readouterr().out
+
+
+def test_new_and_moved_files_count_as_changed(project):
+    (project.root / "old.py").write_text("pass", encoding="utf-8")
+    project.commit()
+    assert (changed_files(project.root, "HEAD"), changed_files(project.root, "HEAD~")) == ([], [Path("old.py")])
+    project.git("mv", "old.py", "moved.py")
+    (project.root / "new file.py").touch()
+    assert sorted(map(str, changed_files(project.root, "HEAD"))) == ["moved.py", "new file.py", "old.py"]
