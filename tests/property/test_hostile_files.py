@@ -18,14 +18,16 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from kvstore.encryption.envelope import NO_KEYS, Vault, WrongKey
-from kvstore.errors import CorruptData
+from kvstore.errors import CorruptData, UnknownFeatureLevel
 from kvstore.model.membership import Configuration
 from kvstore.node.recovery.new_cluster import verify
+from kvstore.state.machine import Machine
 from kvstore.storage.disk import OsDisk
 from kvstore.storage.encrypted_file import check_if_encrypted
 from kvstore.storage.journal import Journal
 from kvstore.storage.snapshots import SnapshotStore
 from tests.support.store.backups import busy_machine, write_backup
+from tests.support.store.machines import contents_of
 from tests.support.store.vaults import vault
 
 MEMORY_BYTES_MAX = 24 << 20
@@ -219,12 +221,14 @@ def test_lengths_of_4_gib_take_no_memory() -> None:
 
 
 FRAMES = [msgpack.unpackb(frame, use_list=True) for frame in busy_machine().snapshot()]
+CONTENTS = contents_of(map(msgpack.packb, FRAMES))
 INVALID_VALUES = st.sampled_from([None, -1, 0, 1 << 63, b"", "x", [], {}, 2.5, True, [[[]]]])
 
 
 @EXAMPLES
 @given(st.integers(0, 1 << 32), INVALID_VALUES)
-def test_a_backup_with_right_checksums_and_wrong_contents_is_refused(seed: int, odd: Any) -> None:
+def test_an_odd_value_anywhere_in_a_backup_is_refused_or_leaves_the_keys_intact(seed: int, odd: Any) -> None:
+    """Some values are valid, for example a counter of 0, and the digest covers only the data."""
     rng = random.Random(seed)
     frames = msgpack.unpackb(msgpack.packb(FRAMES))
     where: Any = rng.choice(frames)
@@ -239,14 +243,32 @@ def test_a_backup_with_right_checksums_and_wrong_contents_is_refused(seed: int, 
         where[rng.choice(sorted(where))] = odd
     elif where:
         where[rng.randrange(len(where))] = odd
+    try:
+        loaded = contents_of(verify_frames(frames).snapshot())
+    except (CorruptData, UnknownFeatureLevel):
+        return
+    assert (loaded["records"], loaded["tombstones"]) == (CONTENTS["records"], CONTENTS["tombstones"])
+
+
+def verify_frames(frames: list[Any]) -> Machine:
+    """Write a backup with right checksums, and load it."""
     with temporary_directory() as directory:
-        store = SnapshotStore(OsDisk(), str(directory))
-        writer = store.writer(900, 4, Configuration(0, ()))
+        header = CONTENTS["header"]
+        writer = SnapshotStore(OsDisk(), str(directory)).writer(header["index"], header["term"], Configuration(0, ()))
         for frame in frames:
             writer.add(msgpack.packb(frame))
-        path = writer.commit().path
-        with suppress(CorruptData):
-            verify(OsDisk(), path)
+        return verify(OsDisk(), writer.commit().path)[1]
+
+
+def test_a_backup_with_right_checksums_and_wrong_contents_is_refused() -> None:
+    assert contents_of(verify_frames(FRAMES).snapshot()) == CONTENTS
+    missing = [FRAMES[:at] + FRAMES[at + 1 :] for at in range(len(FRAMES))]
+    repeated = [FRAMES[: at + 1] + FRAMES[at:] for at in range(len(FRAMES))]
+    edits = {b"v699": b"v000", b"0699": b"0700", b"0003": b"000!"}  # a value, a key and a tombstone
+    edited = [msgpack.unpackb(msgpack.packb(FRAMES).replace(*edit)) for edit in edits.items()]
+    for frames in (*missing, *repeated, *edited):
+        with pytest.raises(CorruptData):
+            verify_frames(frames)
 
 
 def test_unmutated_sample_files_are_valid(tmp_path: Path) -> None:

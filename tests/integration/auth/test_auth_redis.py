@@ -323,3 +323,17 @@ async def test_expired_keys_are_named_only_to_users_who_may_watch_their_database
     node.store.apply(expire_keys(1))
     await root.call("PUBLISH", "news", "hello")
     assert [(await conn.read())[-1] for conn in (cache, channels)] == ["k", "hello"]
+
+
+@pytest.mark.parametrize("position", range(3))
+@pytest.mark.parametrize(
+    "form", ["SET {} v", "SET {} v EX 100", "INCR {}", "RPUSH {} v", "HSET {} f v", "ZADD {} 1 v", "XADD {} * f v"]
+)
+async def test_each_command_of_a_pipeline_is_authorized(node: AuthRedisFixture, form: str, position: int) -> None:
+    node.add_user("app", "app", ["read", "write", "delete", "lease"], b"a/")
+    conn, root = await node.connect("app"), await node.connect("root")
+    keys = ["a/x", "a/y"]
+    keys.insert(position, "b/x")
+    conn.writer.write(b"".join(hiredis.pack_command(tuple(form.format(key).split())) for key in keys))
+    assert [key for key in keys if str(await conn.read()).startswith("NOPERM")] == ["b/x"]
+    assert [key for key in keys if await root.call("EXISTS", key)] == ["a/x", "a/y"]

@@ -27,6 +27,23 @@ async def server(request):
 before_and_after_upgrade = pytest.mark.parametrize("server", [6, 7, LEVEL], indirect=True)
 
 
+@pytest.mark.parametrize(
+    ("command", "source", "destination"),
+    [
+        ("RPOPLPUSH from to", "a", "bxy"),
+        ("BRPOPLPUSH from to 0", "a", "bxy"),
+        ("LMOVE from to RIGHT LEFT", "a", "bxy"),
+        ("LMOVE from to RIGHT RIGHT", "a", "xyb"),
+        ("LMOVE from to LEFT LEFT", "b", "axy"),
+        ("BLMOVE from to LEFT RIGHT 0", "b", "xya"),
+    ],
+)
+async def test_moves_use_the_right_end_of_each_list(redis, command, source, destination):
+    for each in ("RPUSH from a b", "RPUSH to x y", command):
+        await redis(each)
+    assert [await redis("LRANGE from 0 -1"), await redis("LRANGE to 0 -1")] == [list(source), list(destination)]
+
+
 # Blocking pops.
 
 

@@ -10,7 +10,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from hiredis import Reader
+from hiredis import Reader, pack_command
 
 from kvjepsen.checking.redis import model, scripts
 from kvjepsen.checking.redis.commands import BY_TYPE, CommandSource, parse_forms, random_command
@@ -86,10 +86,14 @@ class TypedConnection:
         self.reader, self.writer = reader, writer
 
     async def send(self, *words):
-        self.writer.write(
-            "".join([f"*{len(words)}\r\n", *(f"${len(word.encode())}\r\n{word}\r\n" for word in words)]).encode()
-        )
+        self.writer.write(pack_command(words))
         return await asyncio.wait_for(self.reply(), 30)
+
+    async def pipeline(self, commands):
+        """The normalized replies."""
+        self.writer.write(b"".join(pack_command(tuple(words)) for words in commands))
+        async with asyncio.timeout(30):
+            return [normalize(words, await self.reply()) for words in commands]
 
     async def reply(self):
         line = (await self.reader.readline()).decode().rstrip()
@@ -169,6 +173,37 @@ async def test_random_commands_get_the_replies_of_redis(servers, protocol, datab
                 )
                 break
     assert not differences, "\n".join(map(str, differences[:30]))
+
+
+# For each type: its commands, those that fill the keys, and the one that reads a whole key.
+TYPES = {
+    "string": (STRING_COMMANDS, "MSET a 1 b xy f 1.5; RPUSH d x", "GET {}"),
+    "key": (KEY_COMMANDS, "RPUSH a x y; RPUSH b z; SET d x", "LRANGE {} 0 -1"),
+    "list": (LIST_COMMANDS, "RPUSH a x y 1 x z x; RPUSH b z -7 y; SET d x", "LRANGE {} 0 -1"),
+    "hash": (HASH_COMMANDS, "HSET a x 1 y z F 2; HSET b z -7; SET d x", "HGETALL {}"),
+    "set": (SET_COMMANDS, "SADD a x y z 1; SADD b y z -7; SET d x", "SMEMBERS {}"),
+    "sorted set": (
+        SORTED_SET_COMMANDS,
+        "ZADD a 0 x 1 y 1 z 2 1; ZADD b 2 x -1 y; ZADD LEX 0 x 0 y 0 z; SET d x",
+        "ZRANGE {} 0 -1 WITHSCORES",
+    ),
+}
+
+
+@pytest.mark.parametrize("draws", [12, pytest.param(300, marks=pytest.mark.long)])
+@pytest.mark.parametrize("kind", TYPES)
+async def test_every_command_leaves_the_contents_that_redis_has(servers, kind, draws):
+    """A reply does not show what was written. Keys a and b are filled, c is absent, and d has another type."""
+    forms, fill, read = TYPES[kind]
+    values = {name: words.split() for name, words in (PLACEHOLDERS | {"k": "a a a b b b c d"}).items()}
+    keys = ("a", "b", "c", "d", "f", "LEX")
+    setup = [("DEL", *keys), *parse_forms(fill), ("EXPIRE", "a", "2000")]
+    for form in parse_forms(forms):
+        rng = random.Random(" ".join(form))
+        for command in sorted({random_command(rng, [form], values) for _ in range(draws)}):
+            reads = [each.format(key).split() for key in keys if key in command for each in (read, "TTL {}")]
+            expected, actual = [await connection.pipeline([*setup, command, *reads]) for connection in servers]
+            assert actual == expected, command
 
 
 @pytest.mark.parametrize("count", [600, pytest.param(20_000, marks=pytest.mark.long)])

@@ -18,7 +18,7 @@ from kvstore.transport import framing
 from kvstore.transport.messages import Append, TimeoutNow
 from kvstore.transport.peer_tls import PeerTls
 from tests.support.security.pki import Pki
-from tests.support.store.peers import CLUSTER, Node, RawPeer, on_every_loop, pair, raw_listener, started
+from tests.support.store.peers import CLUSTER, Node, RawPeer, on_every_loop, open_sockets, pair, raw_listener, started
 
 pytestmark = pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
 
@@ -266,13 +266,15 @@ async def test_peer_hanging_in_the_handshake_is_dropped_and_redialed() -> None:
         limits.TLS_HANDSHAKE_S_MAX = original  # type: ignore[misc]
 
 
-@on_every_loop
 async def test_close_during_handshakes_leaks_nothing() -> None:
     async with tls_peers() as peers:
-        for turns in (0, 1, 2, 5, 20):
+        sockets, tasks = open_sockets(), asyncio.all_tasks()
+        for turns in (*range(8), 20):
             a, b = peers.node("a"), peers.node("b")
             async with started(a, b):
                 a.transport.add_peer("b", b.address)
                 b.transport.add_peer("a", a.address)
                 for _ in range(turns):
                     await asyncio.sleep(0)
+            await asyncio.sleep(0)  # a closed transport releases its socket one iteration later
+            assert (open_sockets() - sockets, asyncio.all_tasks() - tasks) == (set(), set()), f"after {turns} turns"

@@ -1,6 +1,7 @@
 """Clusters that run out of room, in memory or on disk, and recover when keys are deleted."""
 
 import random
+from contextlib import closing
 
 import pytest
 
@@ -134,6 +135,21 @@ def test_follower_that_is_low_on_memory_stops_all_growth_but_no_delete_or_lock(c
     else:
         cluster.run_for(limits.LOW_MEMORY_REPORT_S)
     write(cluster, other, b"new", VALUE)
+
+
+def test_learner_that_is_low_on_memory_stops_no_writes(monkeypatch):
+    monkeypatch.setattr("kvstore.raft.membership.PROMOTION_LAG_ENTRIES_MAX", -1)  # it is never promoted
+    with closing(SimCluster(NODES, spares=["n4"])) as cluster:
+        cluster.start_all()
+        cluster.run_for(2.0)
+        cluster.run(cluster.call("n1", lambda node: node.add_member("n4", "n4:8481", timeout_s=5)))
+        cluster.start("n4")
+        cluster.run_for(2.0)
+        cluster.run(cluster.call("n4", lambda node: node.low_memory.report("little is left")))
+        assert ("memory_low", "n4") in alarms(cluster, "n1")
+        for name in NODES:
+            write(cluster, name, name.encode(), VALUE)
+            assert value(cluster, name, name.encode()) == VALUE
 
 
 def test_data_size_is_unchanged_by_restart(cluster):

@@ -7,7 +7,7 @@ from typing import Any
 
 import jwt
 
-SECRET = b"MARKER-secret-of-at-least-32-bytes-xx"
+SECRET = b"MARKER-secret-of-at-least-48-bytes-as-HS384-requires"
 
 
 def b64(data: bytes) -> str:

@@ -199,7 +199,17 @@ async def test_explicit_format_is_honoured() -> None:
     )
 
 
-async def test_every_kind_of_damaged_source_is_reported() -> None:
+@pytest.mark.parametrize("name", [name for name in SOURCES if name != "dotenv"])
+@pytest.mark.parametrize("damage", ["cut off", "lost quote", "stray bracket", "invalid escape"])
+async def test_every_kind_of_damaged_source_is_reported(name: str, damage: str) -> None:
+    before, _, after = SOURCES[name].rpartition('"')
+    endings = {"cut off": "", "lost quote": after, "stray bracket": f'"[{after}', "invalid escape": f'\\q"{after}'}
+    keys, problems = await read(before + endings[damage])
+    assert problems
+    assert keys.items() <= KEYS.items()
+
+
+async def test_randomly_damaged_source_yields_keys_or_problems() -> None:
     rng = random.Random(7)
     pieces_of = [
         b'"',
@@ -222,7 +232,8 @@ async def test_every_kind_of_damaged_source_is_reported() -> None:
         for _ in range(rng.randint(1, 3)):
             at = rng.randrange(len(data) + 1)
             data[at : at + rng.choice((0, 0, 20))] = rng.choice(pieces_of)
-        await read(bytes(data), rng.choice((None, None, "json", "env", "etcd", "consul")))
+        keys, problems = await read(bytes(data), rng.choice((None, None, "json", "env", "etcd", "consul")))
+        assert keys or problems, data
 
 
 async def test_an_empty_source_has_no_keys() -> None:

@@ -245,7 +245,8 @@ def snapshot_with_rows(kind: int, rows: Any) -> list[bytes]:
     ],
 )
 def test_valid_rows_are_accepted(kind: int, rows: list[Any]) -> None:
-    load(snapshot_with_rows(kind, rows))
+    frames = snapshot_with_rows(kind, rows)
+    assert contents_of(load(frames).snapshot()) == contents_of(frames)
 
 
 @pytest.mark.parametrize(

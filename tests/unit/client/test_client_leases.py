@@ -1,0 +1,67 @@
+"""When a client sends keepalives, and when it treats its lease as lost. The tests run on virtual time."""
+
+import asyncio
+import math
+
+import pytest
+
+from kvstore.client.leases import AsyncLease
+from kvstore.client.results import KeptAlive
+from kvstore.client.retry import Pacing
+from kvstore.testing.loop import SimLoop, VirtualTime
+
+TTL_S = 30.0
+REPLY_S = 4.0
+
+
+class SlowCluster:
+    """Replies after REPLY_S, and falls silent after `renewals` keepalives. `sent_at` has the time of each request."""
+
+    def __init__(self, renewals=math.inf):
+        self.time = VirtualTime()
+        self.loop = SimLoop(self.time, name="client")
+        self.sent_at = []
+        self._renewals = renewals
+
+    def lease(self):
+        return AsyncLease(self, TTL_S, 60.0, Pacing(now=self.loop.time))
+
+    def run(self, coroutine):
+        task = self.loop.create_task(coroutine)
+        self.time.run(task.done, self.time.now + 1_000)
+        return task.result()
+
+    async def grant(self, ttl_seconds, *, timeout_s):
+        self.sent_at.append(self.loop.time())
+        await asyncio.sleep(REPLY_S)
+        return 1
+
+    async def keep_alive(self, lease_ids, *, timeout_s):
+        self.sent_at.append(self.loop.time())
+        self._renewals -= 1
+        await asyncio.sleep(REPLY_S if self._renewals >= 0 else 3_600)
+        return KeptAlive(dict.fromkeys(lease_ids, TTL_S), [])
+
+    async def revoke(self, lease_id, *, timeout_s):
+        return 0
+
+
+@pytest.mark.parametrize("renewals", [0, 1, 3])
+def test_lease_counts_from_the_sending_of_the_last_successful_request(renewals):
+    """The leader may have started to count at once. Counting from the reply would let a lock have two holders."""
+    cluster = SlowCluster(renewals)
+    lease = cluster.lease()
+    cluster.run(lease.begin())
+    assert cluster.run(lease.wait_lost())
+    assert cluster.loop.time() == pytest.approx(cluster.sent_at[renewals] + TTL_S, abs=0.01)
+    cluster.run(lease.end())
+
+
+def test_keepalive_is_sent_after_each_third_of_the_time_to_live():
+    cluster = SlowCluster()
+    lease = cluster.lease()
+    cluster.run(lease.begin())
+    assert not cluster.run(lease.wait_lost(41))
+    assert cluster.sent_at == pytest.approx([0, 10, 20, 30, 40], abs=0.01)
+    assert lease.remaining_s == pytest.approx(25, abs=0.01)
+    cluster.run(lease.end())
