@@ -1,0 +1,98 @@
+"""Plants one-line bugs in the code whose failure loses data or grants access, and lists those that no test catches.
+
+  python -m tests.mutation --seed 1 --count 200               the first 200 mutants of that seed
+  python -m tests.mutation --seed 1 --skip 200 --count 60     the next 60
+  python -m tests.mutation --seed 1 --retry tests/unit/node   the survivors again, after strengthening these tests
+
+A mutant meets the default in-process tests that cover its line, the quickest first, until one fails. Tests of real
+processes do not take part. Results are kept in .mutation/, so a repeated command continues where it stopped. Delete
+that folder after changing the product: a line that is newer than the measured coverage counts as not covered.
+
+For each survivor, strengthen a test, delete the needless code, or explain in tests/mutation/equivalent.toml why nothing
+observable changes.
+"""
+
+import argparse
+import math
+import os
+import sys
+import time
+import tomllib
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+
+from tests.mutation.campaign import Campaign, Results
+from tests.mutation.mutants import Mutant, draw, mutants_of
+from tests.support.commands import ROOT
+
+# Patterns of modules in kvstore/.
+TARGETS = {
+    "access": "service/* auth/* redis/connections/access",
+    "locks and leases": "node/lease* state/leases client/leases client/lock* etcd/lease etcd/locks",
+    "level one": "node/hinted/* state/applied_hints",
+    "backups": "node/recovery/backup* node/recovery/new_cluster state/new_cluster",
+    "Redis writes": "redis/connections/pipeline redis/transactions/executor redis/transactions/batching "
+    "redis/commands/strings redis/commands/lists redis/commands/hashes redis/commands/*sets redis/commands/ttl",
+}
+TESTS = [
+    *(f"tests/unit/{folder}" for folder in ("client", "etcd", "http", "node", "redis", "server", "state")),
+    *(f"tests/integration/{folder}" for folder in ("auth", "client", "etcd", "http", "redis", "server")),
+    *(f"tests/sim/{folder}" for folder in ("redis", "storage", "store")),
+    *(f"tests/property/test_{name}.py" for name in ("auth_model", "hint_log", "machine_model", "redis_equivalence")),
+]
+STATE = ROOT / ".mutation"
+EQUIVALENT = tomllib.loads(Path(__file__).with_name("equivalent.toml").read_text(encoding="utf-8"))
+
+
+def all_mutants() -> list[Mutant]:
+    patterns = " ".join(TARGETS.values()).split()
+    paths = {path for pattern in patterns for path in Path("kvstore").glob(f"{pattern}.py") if path.stem != "__init__"}
+    return [mutant for path in sorted(paths) for mutant in mutants_of(path)]
+
+
+def report(drawn: Sequence[Mutant], verdicts: Results) -> None:
+    relevant = [mutant for mutant in drawn if mutant.id not in EQUIVALENT]
+    tried = [mutant for mutant in relevant if mutant.id in verdicts]
+    survivors = [mutant for mutant in tried if not verdicts[mutant.id]["killer"]]
+    for mutant in sorted(survivors, key=lambda mutant: (mutant.path, mutant.original.lineno)):
+        print(mutant, "(survived {tried} of {covering} covering tests)".format(**verdicts[mutant.id]))
+    print(
+        f"{len(drawn)} mutants: {len(tried) - len(survivors)} caught, {len(survivors)} survived,",
+        f"{len(drawn) - len(relevant)} equivalent, {len(relevant) - len(tried)} not tried yet",
+    )
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        "python -m tests.mutation", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("tests", nargs="*", default=TESTS, help="test files or folders; by default those of the store")
+    parser.add_argument("--seed", type=int, required=True, help="decides the order of the mutants")
+    parser.add_argument("--count", type=int, default=200, help="how many mutants to draw (default: 200)")
+    parser.add_argument("--skip", type=int, default=0, help="how many to leave out first")
+    parser.add_argument("--retry", action="store_true", help="also try the survivors again")
+    parser.add_argument("--budget-s", type=float, default=30, help="seconds of tests for one mutant (default: 30)")
+    parser.add_argument("--minutes", type=float, default=math.inf, help="start nothing after that; 0 only reports")
+    parser.add_argument("--jobs", type=int, default=2, help="processes that run tests (default: 2)")
+    options = parser.parse_args()
+    deadline = time.monotonic() + 60 * options.minutes
+    os.chdir(ROOT)
+    mutants, coverage, verdicts = all_mutants(), Results(STATE / "coverage"), Results(STATE / "verdicts")
+    drawn = draw(mutants, options.seed)[options.skip :][: options.count]
+
+    def is_open(mutant: Mutant) -> bool:
+        return mutant.id not in verdicts or (options.retry and not verdicts[mutant.id]["killer"])
+
+    status = 0
+    to_try = [mutant for mutant in drawn if mutant.id not in EQUIVALENT and is_open(mutant)]
+    if to_try and options.minutes:
+        campaign = Campaign(mutants, to_try, coverage, verdicts, options.budget_s, options.jobs, deadline)
+        status = pytest.main(["-qq", "--capture=no", "--tb=line", "-m", "not long", *options.tests], [campaign])
+    report(drawn, verdicts)
+    return status
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,46 @@
+"""The mutation tool plants the bug that it names, and its draws are reproducible."""
+
+import runpy
+
+import pytest
+
+from tests.mutation.mutants import draw, mutants_of, plant
+
+SOURCE = """
+def bounded(limit):
+    def add(items, item):
+        if len(items) < limit:
+            items.append(item)
+        return items
+
+    return add
+"""
+
+
+@pytest.fixture
+def module(tmp_path):
+    path = tmp_path / "module.py"
+    path.write_text(SOURCE, encoding="utf-8")
+    return path
+
+
+@pytest.mark.parametrize(
+    ("change", "result"),
+    [("-> False and len(items) < limit", []), ("-> len(items) <= limit", ["a", "b"]), ("append(item) -> removed", [])],
+)
+def test_planted_bug_reaches_existing_and_new_closures(module, monkeypatch, change, result):
+    bounded = runpy.run_path(str(module))["bounded"]
+    existing = bounded(1)
+    assert existing(existing([], "a"), "b") == ["a"]
+    monkeypatch.setattr("tests.mutation.mutants._all_functions", lambda: [bounded, existing])
+    (mutant,) = [each for each in mutants_of(module) if str(each).endswith(change)]
+    plant(mutant)
+    assert [add(add([], "a"), "b") for add in (existing, bounded(1))] == [result, result]
+
+
+def test_new_code_changes_neither_the_ids_nor_the_order_of_other_mutants(module):
+    before = [mutant.id for mutant in draw(mutants_of(module), seed=1)]
+    module.write_text(f"def following(number):\n    return number + 1\n{SOURCE}", encoding="utf-8")
+    after = [mutant.id for mutant in draw(mutants_of(module), seed=1)]
+    assert (len(set(before)), len(set(after))) == (3, 5)
+    assert [each for each in after if each in before] == before
