@@ -244,30 +244,37 @@ def _token_of(reply: Reply) -> tuple[str, float] | None:
 #
 # A node keeps its next stamps above one that it receives. So a client's write at level ONE through one node is ordered
 # after what it has read or written through another, even if the two nodes cannot reach each other.
+#
+# A stamp with a sequence names a pending write at level ONE. The last one of each node goes into KV-Pending, so that a
+# request at QUORUM waits for it at any node. It stays there until the KV-Pending of a response omits it.
 
 _HEADER: Final = "KV-Stamp"
+_PENDING_HEADER: Final = "KV-Pending"
 # The format that nodes accept; anything else is not sent back.
 _STAMP: Final = re.compile(r"([0-9]{1,18})\.([0-9]{1,18})\.((?:[a-z0-9][a-z0-9_.-]*)?)\.([0-9]{1,18})")
 
 
 class StampedTransport:
-    """A transport that remembers the highest stamp of any response, and sends it with every request."""
+    """A transport that sends the highest stamp of any response, and those of pending writes, with every request."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
         self._highest: tuple[int, int, str, int] = (0, 0, "", 0)
         self._text = ""
+        self._pending: dict[str, tuple[int, str]] = {}  # node -> the sequence and the text of a stamp
 
     async def send(self, endpoint: str, request: Request, *, total_s: float, idle_s: float) -> Reply:
         """See Transport.send."""
-        reply = await self._transport.send(endpoint, self._stamped(request), total_s=total_s, idle_s=idle_s)
-        self._observe(reply.headers.get(_HEADER))
+        request = self._stamped(request)
+        reply = await self._transport.send(endpoint, request, total_s=total_s, idle_s=idle_s)
+        self._observe(request, reply.headers)
         return reply
 
     async def open(self, endpoint: str, request: Request, *, begin_s: float, idle_s: float) -> Stream:
         """See Transport.open."""
-        stream = await self._transport.open(endpoint, self._stamped(request), begin_s=begin_s, idle_s=idle_s)
-        self._observe(stream.headers.get(_HEADER))
+        request = self._stamped(request)
+        stream = await self._transport.open(endpoint, request, begin_s=begin_s, idle_s=idle_s)
+        self._observe(request, stream.headers)
         return stream
 
     async def close(self) -> None:
@@ -277,17 +284,36 @@ class StampedTransport:
     def _stamped(self, request: Request) -> Request:
         if not self._text:
             return request
-        return request._replace(headers={**request.headers, _HEADER: self._text})
+        headers = {**request.headers, _HEADER: self._text}
+        if self._pending:
+            headers[_PENDING_HEADER] = ",".join([text for _, text in self._pending.values()])
+        return request._replace(headers=headers)
 
-    def _observe(self, text: str | None) -> None:
+    def _observe(self, request: Request, headers: Mapping[str, str]) -> None:
+        if self._pending and (still_pending := headers.get(_PENDING_HEADER)) is not None:
+            self._forget({*request.headers.get(_PENDING_HEADER, "").split(",")} - {*still_pending.split(",")})
+        text = headers.get(_HEADER)
         if text is None or text == self._text:
             return
         match = _STAMP.fullmatch(text)
         if match is None:
             return
-        stamp = int(match[1]), int(match[2]), match[3], int(match[4])
+        node, sequence = match[3], int(match[4])
+        stamp = int(match[1]), int(match[2]), node, sequence
         if stamp > self._highest:
             self._highest, self._text = stamp, text
+        if sequence:
+            # The responses to concurrent writes arrive in any order.
+            self._pending[node] = max(self._pending.pop(node, (0, "")), (sequence, text))
+            if len(self._pending) > limits.MEMBERS_MAX:
+                del self._pending[next(iter(self._pending))]
+
+    def _forget(self, settled: set[str]) -> None:
+        """Stop naming the writes that have the `settled` stamps, in both headers."""
+        self._pending = {node: last for node, last in self._pending.items() if last[1] not in settled}
+        ms, counter, node, _ = self._highest
+        if node not in self._pending:
+            self._text = f"{ms}.{counter}.{node}.0"
 
 
 # Trace context: the caller's request id and `traceparent`, sent with every request.

@@ -12,24 +12,35 @@ from msgspec import UNSET, Meta, UnsetType
 from kvstore import limits
 from kvstore.errors import BadRequest, Forbidden, KeyTooLong, KvError, TooLarge
 from kvstore.http import parse
-from kvstore.http.answer import JSON, MSGPACK, Answer, ProblemBody, RecordBody, WriteBody, encode_elements
+from kvstore.http.answer import (
+    JSON,
+    MSGPACK,
+    Answer,
+    ProblemBody,
+    RecordBody,
+    WriteBody,
+    content_type,
+    encode,
+    encode_elements,
+    stamp_line,
+)
 from kvstore.http.leases import Seconds
-from kvstore.http.operations import BODY_ERRORS, STAMP, WRITE_ERRORS, Operation, Schema, ref, stamped
+from kvstore.http.operations import BODY_ERRORS, ORDER_HEADERS, WRITE_ERRORS, Operation, Schema, ref, stamped
 from kvstore.http.request import (
     Request,
     Services,
     has_idempotency_headers,
     media_type,
-    observe_stamp,
     plain_bytes,
     read_body,
-    structured_answer,
+    stamp_header,
     structured_offer,
 )
 from kvstore.model import commands
 from kvstore.model.commands import MUST_BE_ABSENT, MUST_EXIST, NO_LEASE, IdempotencyToken
 from kvstore.model.primitives import Level
 from kvstore.model.results import Record, WriteAnswer
+from kvstore.node.hinted.receipts import acknowledgement_stamp
 from kvstore.service.batch import BatchItem, BatchResult, execute_batch
 from kvstore.util import slices
 
@@ -127,7 +138,7 @@ POST_BATCH: Final = Operation(
     parse.WRITE,
     {200: stamped(_RESULTS, "One result for each operation.")},
     (*WRITE_ERRORS, *BODY_ERRORS),
-    headers=(STAMP,),
+    headers=ORDER_HEADERS,
     body={JSON: BatchBody, MSGPACK: PackedBatchBody},
 )
 
@@ -140,7 +151,6 @@ async def post_batch(services: Services, request: Request, raw_key: str, query: 
             "a batch takes no idempotency header; give each operation an idempotency_key, or use session, floor and "
             "sequence"
         )
-    observe_stamp(services, request)
     with services.budget.account("requests") as held:
         body, took_s = await read_body(request, limits.BATCH_BODY_BYTES_MAX, held, timeout_s)
         await slices.take(1, _DECODING_COST * len(body))
@@ -156,20 +166,29 @@ async def post_batch(services: Services, request: Request, raw_key: str, query: 
         answers = await execute_batch(services.store, ops, timeout_s=timeout_s - took_s) if ops else []
     for place, answer in zip(places, answers, strict=True):
         results[place] = answer
+    offer = structured_offer(request)
     bodies = await encode_elements(
         services.budget,
         lambda pair: _result_body(*pair, level),
         list(zip(batch.ops, results, strict=True)),
-        structured_offer(request),
+        offer,
         lambda pair: len(pair[1].value) if isinstance(pair[1], Record) else 0,
         read_only=all(item.op is None for item in ops),
     )
-    answered = structured_answer(services, request, 200, BatchAnswerBody(bodies))
-    answered.level = level.value
+    headers = content_type(offer) + _stamp_header(services, answers)
+    answered = Answer(200, headers, encode(BatchAnswerBody(bodies), offer), level.value)
     if services.audited:
         refused = [op.key for op, each in zip(ops, answers, strict=True) if isinstance(each, Forbidden)]
         answered.about = {"keys": [op.key for op in ops], "refused": refused}
     return answered
+
+
+def _stamp_header(services: Services, results: list[BatchResult]) -> bytes:
+    """The KV-Stamp line, which names the last pending write of the batch if it has any."""
+    highest = services.store.stamp()
+    receipts = (each.receipt for each in results if type(each) is WriteAnswer and each.receipt)
+    last = max((acknowledgement_stamp(highest, receipt) for receipt in receipts), default=None)
+    return stamp_header(services) if last is None else stamp_line(last)
 
 
 _NOT_YET: Final = KvError("not executed yet")

@@ -200,7 +200,7 @@ POST_RESTORE: Final = Operation(
 async def post_restore(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Writes dumped keys. Part 0 replaces what a key holds; later parts append to it."""
     given = POST_RESTORE.query.parse(query)
-    level, at, idempotency_token = _WRITE_LEVEL.of(given), _deadline(given), idempotency_token_of(services, request)
+    level, at, idempotency_token = _WRITE_LEVEL.of(given), _deadline(given), idempotency_token_of(request)
     body, _ = await read_body_as(
         services, request, RestoreBody, timeout_s=_left_s(at), bytes_max=limits.RESTORE_BODY_BYTES_MAX
     )

@@ -51,9 +51,9 @@ from kvstore.http.operations import (
     BYTES,
     IDEMPOTENCY_HEADERS,
     IDEMPOTENT_WRITE_ERRORS,
+    ORDER_HEADERS,
     READ_ERRORS,
     REVISION,
-    STAMP,
     STAMPED,
     TEXT,
     WHOLE,
@@ -73,7 +73,6 @@ from kvstore.http.request import (
     Services,
     awaited,
     idempotency_token_of,
-    observe_stamp,
     structured_answer,
 )
 from kvstore.model import commands
@@ -81,6 +80,7 @@ from kvstore.model.commands import IdempotencyToken
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult, RangeAnswer, ReadAnswer, Record, WriteAnswer
 from kvstore.node import queries
+from kvstore.node.hinted.receipts import acknowledgement_stamp
 from kvstore.node.refusals import refusal
 from kvstore.node.store import Entry, Result
 from kvstore.util import slices
@@ -144,7 +144,7 @@ class _Write(KeyCall):
             self.offer = JSON
             return
         self.condition = _condition(self, deleting=deleting)
-        self.idempotency_token = idempotency_token_of(self.services, self)
+        self.idempotency_token = idempotency_token_of(self)
         accept = self.headers.get(hdrs.ACCEPT)
         self.offer = JSON if accept is None else parse.preferred(accept, _WRITE_OFFERS)
 
@@ -188,7 +188,7 @@ class _Write(KeyCall):
     def _accepted(self, receipt: str) -> Answer:
         """The response at level ONE."""
         body = WriteBody.of(WriteAnswer(self.key, None, None, Level.ONE, 1, 1, "pending", receipt))
-        stamp = stamp_line(self.services.store.stamp())
+        stamp = stamp_line(acknowledgement_stamp(self.services.store.stamp(), receipt))
         headers = b"%bLocation: /v1/receipts/%b\r\n%b" % (_WRITE_TYPE[self.offer], receipt.encode(), stamp)
         return Answer(202, headers, encode(body, self.offer), Level.ONE.value)
 
@@ -282,7 +282,7 @@ GET: Final = Operation(
     headers=(
         Header("If-Match", "Answer 412 if the key has another mod_revision.", _TAGS),
         Header("If-None-Match", "Answer 304 if the key still has this mod_revision.", _TAGS),
-        STAMP,
+        *ORDER_HEADERS,
     ),
 )
 
@@ -305,7 +305,6 @@ class GetCall(KeyCall):
         if self.routine:
             self.offer = OCTETS
             return timeout_s
-        observe_stamp(self.services, self)
         accept = self.headers.get(hdrs.ACCEPT)
         self.offer = OCTETS if accept is None else parse.preferred(accept, _READ_OFFERS)
         return timeout_s
@@ -429,14 +428,13 @@ GET_RANGE: Final = Operation(
         )
     },
     (*READ_ERRORS, Compacted),
-    headers=(STAMP,),
+    headers=ORDER_HEADERS,
 )
 
 
 async def get_range(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """A page of the range, all at one revision; as ndjson, page after page until the range or the limit ends."""
     options = parse.range_options(query)
-    observe_stamp(services, request)
     offer = parse.preferred(request.headers.get(hdrs.ACCEPT, JSON), _OFFERS)
     if offer == NDJSON and options.count_only:
         raise BadRequest("count_only has no ndjson form; accept application/json")

@@ -112,7 +112,7 @@ GRANT: Final = Operation(
 async def grant(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """A new lease. Body: {"ttl_seconds"}. It ends with its keys unless it is kept alive that often."""
     timeout_s = parse.timeout_option(query)
-    idempotency_token = idempotency_token_of(services, request)
+    idempotency_token = idempotency_token_of(request)
     body, took_s = await read_body_as(services, request, GrantBody, timeout_s=timeout_s)
     ttl_ms = round(body.ttl_seconds * 1000)
     granted = await services.store.write(commands.grant(ttl_ms, idempotency_token), timeout_s=timeout_s - took_s)
@@ -185,9 +185,7 @@ async def revoke(services: Services, request: Request, raw_key: str, query: str)
     """Ends a lease now; its keys are deleted."""
     timeout_s = parse.timeout_option(query)
     lease = parse.number_of(raw_key, "lease")
-    revoked = await services.store.write(
-        commands.revoke(lease, idempotency_token_of(services, request)), timeout_s=timeout_s
-    )
+    revoked = await services.store.write(commands.revoke(lease, idempotency_token_of(request)), timeout_s=timeout_s)
     return structured_answer(services, request, 200, RevokedBody(lease, revoked.result.version))
 
 

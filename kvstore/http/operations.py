@@ -94,6 +94,13 @@ STAMP: Final = Header(
     matching(parse.STAMP.pattern, "1795472243071.0.n1.0"),
 )
 STAMPED: Final = STAMP._replace(always=True)
+_PENDING: Final = Header(
+    "KV-Pending",
+    "The stamps of the client's writes at level one, the last of each node. The response lists those still pending.",
+    matching(parse.PENDING_STAMPS.pattern, "1795472243071.0.n1.1000000000007"),
+)
+ORDER_HEADERS: Final = (STAMP, _PENDING)
+"""What orders a request after its client's earlier ones."""
 RETRY_AFTER: Final = Header("Retry-After", "Seconds to wait before a retry.", WHOLE)
 WWW_AUTHENTICATE: Final = Header("WWW-Authenticate", "The authentication scheme: Bearer.", TEXT)
 REVISION: Final = Header("KV-Revision", "The revision of the write, or of the state that answered.", WHOLE, True)
@@ -109,8 +116,8 @@ _SESSION: Final = Header(
     "SESSION/SEQUENCE/FLOOR: identifies a write within a session.",
     matching(parse.SESSION.pattern, "41/7/6"),
 )
-IDEMPOTENCY_HEADERS: Final = (STAMP, _IDEMPOTENCY_KEY, _SESSION)
-"""What `kvstore.http.request.idempotency_token_of` reads."""
+IDEMPOTENCY_HEADERS: Final = (*ORDER_HEADERS, _IDEMPOTENCY_KEY, _SESSION)
+"""The headers of a write that can be repeated."""
 
 # -- errors
 

@@ -262,6 +262,8 @@ ENTITY_TAG: Final = re.compile(r'"([1-9][0-9]{0,18})"')
 _ENTITY_TAGS: Final = re.compile(r'(?:W/)?"[^"]*"')
 SESSION: Final = re.compile(r"([1-9][0-9]{0,18})/([1-9][0-9]{0,18})/([1-9][0-9]{0,18})")
 STAMP: Final = re.compile(r"([0-9]{1,18})\.([0-9]{1,18})\.([a-z0-9][a-z0-9_.-]*)?\.([0-9]{1,18})")
+NO_STAMPS: Final = "none"
+PENDING_STAMPS: Final = re.compile(rf"{NO_STAMPS}|{STAMP.pattern}(?:, ?{STAMP.pattern}){{0,{limits.MEMBERS_MAX - 1}}}")
 # Revision and number of keys of the range.
 _CURSOR: Final = Struct(">QQ")
 _MEDIA_RANGE: Final = re.compile(r"\s*([^\s;/]+)/([^\s;/]+)\s*(?:;(.*))?")
@@ -561,7 +563,15 @@ def stamp(text: str) -> Stamp:
     match = STAMP.fullmatch(text.strip())
     if match is None:
         raise BadRequest("KV-Stamp must be a stamp from a response: MS.COUNTER.NODE.SEQUENCE")
-    return Stamp(int(match[1]), int(match[2]), match[3] or "", int(match[4]))
+    ms, counter, node, sequence = match.groups("")
+    return tuple.__new__(Stamp, (int(ms), int(counter), node, int(sequence)))  # cheaper than the constructor
+
+
+def pending_stamps(text: str) -> list[Stamp]:
+    """The stamps in a header KV-Pending. Raises BadRequest."""
+    if PENDING_STAMPS.fullmatch(text) is None:
+        raise BadRequest(f"KV-Pending must be up to {limits.MEMBERS_MAX} stamps from responses, separated by commas")
+    return [] if text == NO_STAMPS else [stamp(each) for each in text.split(",")]
 
 
 def number_of(raw: str, what: str) -> int:

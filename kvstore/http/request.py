@@ -29,6 +29,7 @@ from kvstore.http.answer import (
 from kvstore.http.report_files import Reports
 from kvstore.model.commands import IdempotencyToken
 from kvstore.model.permissions import may_read_any_key
+from kvstore.model.primitives import Stamp
 from kvstore.node.datatypes.keys import DumpCopyCache
 from kvstore.node.store import Pending
 from kvstore.service import Store
@@ -129,6 +130,7 @@ class LongWaits:
 _IDEMPOTENCY_KEY: Final = "Idempotency-Key"
 _SESSION: Final = "KV-Session"
 _STAMP: Final = "KV-Stamp"
+_PENDING: Final = "KV-Pending"
 REQUEST_ID: Final = "X-Request-Id"
 TRACEPARENT: Final = "traceparent"
 
@@ -220,10 +222,9 @@ def too_large(bytes_max: int) -> TooLarge:
     return TooLarge(f"the body is larger than {bytes_max} bytes")
 
 
-def idempotency_token_of(services: Services, request: Request) -> IdempotencyToken | None:
-    """The idempotency key or session sequence of a request, if it has one. Also observes its stamp."""
+def idempotency_token_of(request: Request) -> IdempotencyToken | None:
+    """The idempotency key or session sequence of a request, if it has one."""
     headers = request.headers
-    observe_stamp(services, request)
     if has_idempotency_headers(request):
         return parse.idempotency_token(headers.getall(_IDEMPOTENCY_KEY, ()), headers.getall(_SESSION, ()))
     return None
@@ -234,11 +235,24 @@ def has_idempotency_headers(request: Request) -> bool:
     return _IDEMPOTENCY_KEY in request.headers or _SESSION in request.headers
 
 
-def observe_stamp(services: Services, request: Request) -> None:
-    """Advances the node's clock to the client's KV-Stamp, if it sends one."""
-    stamp = request.headers.get(_STAMP)
-    if stamp is not None:
-        services.store.observe_stamp(parse.stamp(stamp))
+def observe_stamp(services: Services, headers: MultiMapping[str]) -> bool:
+    """Advances the node's clock to the client's KV-Stamp, if it sends one. Raises BadRequest.
+
+    Returns whether the request names pending writes at level ONE. Only their stamps have a sequence.
+    """
+    if _STAMP in headers:
+        services.store.observe_stamp(stamp := parse.stamp(headers[_STAMP]))
+        if stamp.sequence:
+            return True
+    return _PENDING in headers
+
+
+def pending_stamps_of(headers: MultiMapping[str]) -> list[Stamp]:
+    """The stamps of the pending writes that a request names. Raises BadRequest."""
+    stamps = parse.pending_stamps(",".join(headers.getall(_PENDING, ())) or parse.NO_STAMPS)
+    if _STAMP in headers and (highest := parse.stamp(headers[_STAMP])) not in stamps:
+        stamps.append(highest)
+    return stamps
 
 
 def stamp_header(services: Services) -> bytes:

@@ -44,14 +44,18 @@ from kvstore.http.request import (
     LongWaits,
     Request,
     Services,
+    observe_stamp,
+    pending_stamps_of,
     stamp_header,
     too_large,
 )
 from kvstore.http.routes import ITEM_PATH, TEMPLATES, Route, by_path, refused_headers
 from kvstore.model import permissions
+from kvstore.model.primitives import Level
 from kvstore.net.listener import Listener
 from kvstore.node.store import NodeStore
 from kvstore.service import Service
+from kvstore.service.ordered_store import OrderedStore
 from kvstore.telemetry.metrics import HttpMeter, Metrics
 from kvstore.telemetry.slow_requests import SlowRequests
 from kvstore.tls.reloader import CertificateReloader
@@ -176,14 +180,20 @@ class HttpServer:
         else:
             meter, services = endpoint.meter, self._anonymous
             outcome: Answer | Exception
+            ordered: OrderedStore | None = None
             try:
-                services = self._admit(endpoint, request)
-                outcome = await self._handle(endpoint.route, services, request, argument, query)
+                services = handler_services = self._admit(endpoint, request)
+                if not self._is_open(endpoint.route) and observe_stamp(services, request.headers):
+                    ordered = self._ordered_store(services, request)
+                    handler_services = replace(services, store=ordered)
+                outcome = await self._handle(endpoint.route, handler_services, request, argument, query)
                 if methods is self._key_endpoints and len(outcome.body) > limits.BUFFER_SMALL_BYTES:
                     outcome = self._admit_response(endpoint.route, outcome)
             except Exception as error:
                 outcome = error
             answer = self._finish(endpoint.route, request, services, request_id, outcome)
+            if ordered:
+                _add_pending_header(answer, ordered)
         took_s = time.perf_counter() - began
         meter.done(answer.status, answer.level, took_s, answer.outcome)
         if took_s > self._service.slow.threshold_s:
@@ -239,9 +249,22 @@ class HttpServer:
             timeout_s = call.parse()
             if body and len(body) > call.BODY_BYTES_MAX > 0:
                 raise too_large(call.BODY_BYTES_MAX)
+            if not call.routine and observe_stamp(call.services, call.headers) and call.level is not Level.ONE:
+                self._use_ordered_store(call)
             call.execute(body, self._loop.time() + timeout_s)
         except Exception as error:
-            self._reply(call, self._stale_credentials(call) or error)
+            call.reply(call, self._stale_credentials(call) or error)
+
+    def _use_ordered_store(self, call: KeyCall) -> None:
+        """Give `call` a store that waits for its client's pending writes, until it replies."""
+        services = call.services
+        ordered = self._ordered_store(services, call)
+
+        def reply(finished: KeyCall, outcome: Answer | Exception) -> None:
+            finished.services = services
+            self._reply(finished, outcome, ordered)
+
+        call.services, call.reply = replace(services, store=ordered), reply
 
     def _stale_credentials(self, call: KeyCall) -> KvError | None:
         """A request with a cached token has failed before the store could check the token. If that is no longer valid,
@@ -254,7 +277,7 @@ class HttpServer:
                 return error
         return None
 
-    def _reply(self, call: KeyCall, outcome: Answer | Exception) -> None:
+    def _reply(self, call: KeyCall, outcome: Answer | Exception, ordered: OrderedStore | None = None) -> None:
         may_be_withheld = self._authenticator.enabled and call.services is self._anonymous
         if isinstance(outcome, Answer) and len(outcome.body) > limits.BUFFER_SMALL_BYTES:
             outcome = self._admit_response(call.endpoint.route, outcome)
@@ -273,6 +296,8 @@ class HttpServer:
             ):
                 services = self._anonymous  # the cached token had expired on arrival: it identifies no user
             answer = self._finish(call.endpoint.route, call, services, call.request_id.decode(), outcome)
+        if ordered:
+            _add_pending_header(answer, ordered)
         took_s = time.perf_counter() - call.began
         call.endpoint.meter.done(answer.status, answer.level, took_s, answer.outcome)
         if took_s > self._service.slow.threshold_s:
@@ -302,6 +327,9 @@ class HttpServer:
         if (need := route.permission.precheck) is not permissions.any_user:
             services.store.check(need)
         return services
+
+    def _ordered_store(self, services: Services, request: Request) -> OrderedStore:
+        return OrderedStore(self._node, self._authenticator, services.caller, pending_stamps_of(request.headers))
 
     def _is_open(self, route: Route) -> bool:
         scope = route.permission.of
@@ -444,6 +472,13 @@ class HttpServer:
     def disconnected(self, connection: asyncio.BaseProtocol) -> None:
         """A client has disconnected."""
         self._anonymous.waiting.lost(connection)
+
+
+def _add_pending_header(answer: Answer, ordered: OrderedStore) -> None:
+    """Like KV-Stamp, the header reveals when others write. So only a client that receives that one gets it."""
+    if b"KV-Stamp:" in answer.headers:
+        stamps = ",".join(map(str, ordered.pending_stamps())) or parse.NO_STAMPS
+        answer.headers += b"KV-Pending: %b\r\n" % stamps.encode()
 
 
 def _log_fields(request: Request, request_id: str) -> dict[str, str]:

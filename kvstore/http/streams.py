@@ -319,7 +319,7 @@ async def append(services: Services, request: Request, raw_key: str, query: str)
     name, (level, timeout_s), idempotency_token = (
         parse.key_of(raw_key),
         parse.transaction_options(query),
-        idempotency_token_of(services, request),
+        idempotency_token_of(request),
     )
     wanted, cloud_event = b"", await _cloud_event(services, request, timeout_s)
     if cloud_event is not None:
@@ -445,7 +445,7 @@ REMOVE: Final = Operation(
 
 async def remove(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Removes a stream with its events and groups."""
-    (level, timeout_s), idempotency_token = parse.transaction_options(query), idempotency_token_of(services, request)
+    (level, timeout_s), idempotency_token = parse.transaction_options(query), idempotency_token_of(request)
     op = commands.stream(parse.key_of(raw_key), stream_actions.Remove(), idempotency_token=idempotency_token)
     result = await _change(services, op, timeout_s, level)
     if result.status == NOT_FOUND:
@@ -486,7 +486,7 @@ async def add_group(services: Services, request: Request, raw_key: str, query: s
     name, timeout_s, idempotency_token = (
         parse.key_of(raw_key),
         parse.timeout_option(query),
-        idempotency_token_of(services, request),
+        idempotency_token_of(request),
     )
     body, took_s = await read_body_as(services, request, NewGroupBody, timeout_s=timeout_s)
     after = b"" if body.after is None else event_id_of(body.after)
@@ -621,7 +621,7 @@ async def acknowledge(services: Services, request: Request, raw_key: str, query:
     name, timeout_s, idempotency_token = (
         parse.key_of(raw_key),
         parse.timeout_option(query),
-        idempotency_token_of(services, request),
+        idempotency_token_of(request),
     )
     body, took_s = await read_body_as(
         services, request, AcknowledgeBody, timeout_s=timeout_s, bytes_max=limits.LEASES_BODY_BYTES_MAX

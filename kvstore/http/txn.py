@@ -216,7 +216,7 @@ TRANSACT: Final = Operation(
 async def transact(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Executes one of two lists of operations at one revision, depending on comparisons."""
     level, timeout_s = parse.transaction_options(query)
-    idempotency_token = idempotency_token_of(services, request)
+    idempotency_token = idempotency_token_of(request)
     body, took_s = await read_body_as(
         services, request, TxnBody, timeout_s=timeout_s, bytes_max=limits.TXN_BODY_BYTES_MAX
     )
@@ -258,7 +258,7 @@ DELETE_RANGE: Final = Operation(
 async def delete_range(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Deletes all keys of a range at one revision; `dry_run` only counts them."""
     options = parse.range_delete_options(query)
-    idempotency_token = idempotency_token_of(services, request)
+    idempotency_token = idempotency_token_of(request)
     if options.dry_run:
         page = await services.store.view(
             queries.key_range(options.start, options.end, limit=1), timeout_s=options.timeout_s

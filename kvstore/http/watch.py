@@ -31,9 +31,9 @@ from kvstore.http.answer import (
     text_or_bytes,
 )
 from kvstore.http.operations import (
+    ORDER_HEADERS,
     READ_ERRORS,
     REVISION,
-    STAMP,
     STAMPED,
     WHOLE,
     Header,
@@ -43,7 +43,7 @@ from kvstore.http.operations import (
     matching,
     ref,
 )
-from kvstore.http.request import Request, Services, observe_stamp
+from kvstore.http.request import Request, Services
 from kvstore.model.lineage import began_ms
 from kvstore.model.results import Change
 from kvstore.node.store import Watch
@@ -109,7 +109,7 @@ GET_WATCH: Final = Operation(
             "The last id received from a watch: resume after it.",
             matching(parse.DIGITS.pattern.decode(), "42"),
         ),
-        STAMP,
+        *ORDER_HEADERS,
     ),
 )
 
@@ -117,7 +117,6 @@ GET_WATCH: Final = Operation(
 async def get_watch(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """The changes from `from` on, or from now; a stream that does not end by itself."""
     options = parse.watch_options(query, request.headers.get(_LAST_EVENT_ID))
-    observe_stamp(services, request)
     watch = await services.store.watch(
         options.key, prefix=options.prefix, start=options.start, timeout_s=options.timeout_s
     )

@@ -15,9 +15,10 @@ import structlog
 from kvstore.errors import CorruptData, KvError, StorageFull, UnknownFeatureLevel
 from kvstore.model import commands
 from kvstore.model.commands import Op
+from kvstore.model.footprints import ALL_KEYS, Footprint
 from kvstore.model.membership import Configuration
 from kvstore.model.primitives import HybridClock, Level
-from kvstore.model.results import ClusterView, Receipt
+from kvstore.model.results import ClusterView, LeaseAnswer, Receipt
 from kvstore.node.alarms import FORMER_MEMBER, Alarms
 from kvstore.node.all_reads import ReplicaComparison
 from kvstore.node.applied import AppliedState
@@ -33,6 +34,7 @@ from kvstore.node.expiry import KeyExpiry
 from kvstore.node.feature_level import Announcements, FeatureLevel
 from kvstore.node.fence import Fence
 from kvstore.node.health import Health, join_instructions
+from kvstore.node.hinted.barrier import HintBarrier
 from kvstore.node.hinted.drains import Drains
 from kvstore.node.hinted.handoff import Forwarder
 from kvstore.node.hinted.hints import HintLog
@@ -115,6 +117,7 @@ class Node(AppliedState):
     It implements `NodeStore`, `kvstore.raft.interfaces.Host` and `TransportEvents`.
     """
 
+    reads: Reads
     _next_lease_id: int
 
     def __init__(
@@ -243,6 +246,10 @@ class Node(AppliedState):
             self._context, self.announcements, self._proposals, self._revision_base.propose_if_due
         )
         self.forwarder: Forwarder = Forwarder(self._context, self._proposals, self._hints, self._applied_waits)
+        self._barrier = HintBarrier(
+            self._context, self._hints, self.forwarder, self._drained_waits, lambda at: self.reads.catch_up(at)
+        )
+        self.wait_for_stamps = self._barrier.wait_for_stamps
         self._writes = Writes(
             self._context,
             self._proposals,
@@ -250,6 +257,7 @@ class Node(AppliedState):
             self._clock,
             self._feature_level,
             LocalWrites(self.name, self._hints, self._status, self, self.deadlines),
+            self._barrier,
             lambda op: check_claim_bound(self.machine, op),
         )
         self.submit = self._writes.submit
@@ -258,7 +266,7 @@ class Node(AppliedState):
         self.read_index = QuorumReads(self._context, self._revision_base)
         self.reads = reads = Reads(
             self._context,
-            self._hints,
+            self._barrier,
             self._status,
             self.read_index,
             ReplicaComparison(self._context, self._drains, self.read_index, self._applied_waits, self.alarms),
@@ -274,7 +282,7 @@ class Node(AppliedState):
     def _init_expiry(self, clock: Clock) -> None:
         context = self._context
         self.leases = leases = LeaseKeeper(context, self._proposals, self.expiry_clock, self.reads.catch_up)
-        self.keep_alive, self.lease, self.remaining_ms = leases.keep_alive, leases.lease, leases.remaining_ms
+        self.keep_alive, self.remaining_ms = leases.keep_alive, leases.remaining_ms
         self.expiry = KeyExpiry(context, self._proposals, self.expiry_clock)
         self.clock_monitor = ClockMonitor(
             context, clock, self.clock, self._clock, self._log_clock, self.expiry_clock, self._hints, self.alarms
@@ -397,7 +405,21 @@ class Node(AppliedState):
 
     async def backup(self, *, level: Level, timeout_s: float) -> Backup:
         """See NodeStore."""
+        if level is not Level.ONE:
+            timeout_s = await self._wait_for_hints(ALL_KEYS, timeout_s)
         return await self.backups.take(level, timeout_s)
+
+    async def lease(self, lease: int, *, timeout_s: float) -> LeaseAnswer:
+        """See NodeStore. A write at level ONE detaches its key from the lease."""
+        timeout_s = await self._wait_for_hints(self.machine.lease_keys(lease), timeout_s)
+        return await self.leases.lease(lease, timeout_s=timeout_s)
+
+    async def _wait_for_hints(self, footprint: Footprint, timeout_s: float) -> float:
+        """Wait for this node's pending writes within `footprint`, and return what is left of `timeout_s`."""
+        overlay, at = self._hints.overlay, self._context.deadline_in(timeout_s)
+        if overlay.newest_position:
+            await self._barrier.wait_for_position(overlay.last_position(footprint), at)
+        return at - self._loop.time()
 
     async def write(self, op: Op, *, level: Level = Level.QUORUM, timeout_s: float) -> Written:
         """See NodeStore."""
@@ -446,10 +468,12 @@ class Node(AppliedState):
     ) -> Watch:
         """See NodeStore."""
         self.fence.check(read=True, level=Level.QUORUM)
+        target = WatchTarget(key, prefix, within)
         if start is None:
-            await self.reads.wait_until_fresh(Level.QUORUM, self._context.deadline_in(timeout_s))
+            at = self._context.deadline_in(timeout_s)
+            await self.reads.wait_until_fresh(Level.QUORUM, at, footprint=[target.key_range])
             start = self.machine.revision + 1
-        return self.watches.open(WatchTarget(key, prefix, within), start)
+        return self.watches.open(target, start)
 
     # -- the cluster
 
@@ -588,6 +612,8 @@ class Node(AppliedState):
         if self._hints.due:
             self._hints.settle(index, self._journal.durable_commit)
             self._drained_waits.reached(self._hints.drained_position)
+        if self._barrier.waiting:
+            self._barrier.on_applied()
         if self._applied_waits.waiting:
             self._applied_waits.reached(index)
         if self._revision_waits.waiting:

@@ -15,6 +15,7 @@ from kvstore import limits
 from kvstore.errors import Compacted, DeadlineExceeded
 from kvstore.model import permissions
 from kvstore.model.auth import READ
+from kvstore.model.footprints import Footprint
 from kvstore.model.permissions import Need
 from kvstore.model.primitives import Stamp, successor
 from kvstore.model.results import RangeAnswer, ReadAnswer, Record
@@ -67,6 +68,8 @@ class Query(NamedTuple, Generic[T]):
     """The node waits until it has applied this revision."""
     max_staleness_s: float | None = None
     """At level ONE: the node waits until its state is at most this many seconds old."""
+    footprint: Footprint = ()
+    """The keys whose present values it reads. At QUORUM the node waits for its pending writes to them."""
     items: Callable[[T], int] | None = None
     """For a query that can be expensive: the cost of a result, in the items of `kvstore.util.slices`."""
     prepare: Callable[[Machine], bool] | None = None
@@ -114,7 +117,8 @@ def get(
             raise _compacted_error(error) from None
 
     wait_for = min_revision if revision is None else revision
-    return Query("get", permissions.on_key(READ, key), run, key, wait_for, max_staleness_s)
+    footprint = (key,) if revision is None else ()
+    return Query("get", permissions.on_key(READ, key), run, key, wait_for, max_staleness_s, footprint)
 
 
 def key_range(
@@ -143,8 +147,7 @@ def key_range(
         read_at = machine.revision if revision is None else revision
         return RangeAnswer(read_at, total, records, next_key, machine.applied_index, state.leader, state.stamp)
 
-    need, prepare = permissions.on_range(READ, start, end), partial(_prepare_past_read, revision)
-    return Query("range", need, run, min_revision=revision, items=lambda page: len(page.records), prepare=prepare)
+    return _range_query(start, end, revision, run, lambda page: len(page.records))
 
 
 class NamePage(NamedTuple):
@@ -169,8 +172,15 @@ def key_names(
         last = names[limit - 1] if len(names) > limit else None
         return NamePage(machine.revision if revision is None else revision, names[:limit], last)
 
+    return _range_query(start, end, revision, run, lambda page: len(page.names))
+
+
+def _range_query(
+    start: bytes, end: bytes | None, revision: int | None, run: Callable[[State], T], items: Callable[[T], int]
+) -> Query[T]:
     need, prepare = permissions.on_range(READ, start, end), partial(_prepare_past_read, revision)
-    return Query("range", need, run, min_revision=revision, items=lambda page: len(page.names), prepare=prepare)
+    footprint = [(start, end)] if revision is None else []
+    return Query("range", need, run, min_revision=revision, footprint=footprint, items=items, prepare=prepare)
 
 
 def _overrides(
@@ -233,7 +243,7 @@ def users_and_roles() -> Query[Auth]:
 def stream(name: bytes, read: Callable[[Stream | None], T], *, as_consumer: bool = False) -> Query[T]:
     """A query that calls `read` with the stream `name` (None if it does not exist), and returns the result."""
     need = permissions.consumer(name) if as_consumer else permissions.on_key(READ, name)
-    return Query("stream", need, lambda state: read(state.machine.streams.get(name)), items=_length)
+    return Query("stream", need, lambda state: read(state.machine.streams.get(name)), footprint=(name,), items=_length)
 
 
 def streams(prefix: bytes) -> Query[list[tuple[bytes, int, int]]]:

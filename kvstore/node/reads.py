@@ -17,11 +17,12 @@ from kvstore.errors import (
     NoQuorum,
     Overloaded,
 )
+from kvstore.model.footprints import Footprint
 from kvstore.model.primitives import HybridClock, Level
 from kvstore.model.results import ReadAnswer, Record
 from kvstore.node.all_reads import ReplicaComparison
 from kvstore.node.context import NodeContext
-from kvstore.node.hinted.hints import HintLog
+from kvstore.node.hinted.barrier import HintBarrier
 from kvstore.node.hinted.local_writes import VoterStatus
 from kvstore.node.queries import Query, State, execute
 from kvstore.node.read_index import NODE_FAULT_DETAIL, NOT_CONFIRMED_DETAIL, QuorumReads
@@ -37,10 +38,14 @@ _new_tuple: Final = tuple.__new__
 class AwaitedFreshness(Pending):
     """A `Pending` with a future, so that a coroutine can wait for the state to be fresh enough."""
 
-    __slots__ = ("future",)
+    __slots__ = ("_footprint", "future")
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, footprint: Footprint = ()) -> None:
         self.future: asyncio.Future[None] = loop.create_future()
+        self._footprint = footprint
+
+    def footprint(self) -> Footprint:
+        return self._footprint
 
     def on_fresh(self) -> None:
         if not self.future.done():
@@ -57,7 +62,7 @@ class Reads:
     def __init__(
         self,
         context: NodeContext,
-        hints: HintLog,
+        barrier: HintBarrier,
         status: VoterStatus,
         read_index: QuorumReads,
         all_reads: ReplicaComparison,
@@ -69,7 +74,8 @@ class Reads:
         self._clock_ms = clock_ms
         self._context = context
         self._state = context.state
-        self._hints = hints
+        self._barrier = barrier
+        self._overlay = barrier.overlay
         self._status = status
         self._read_index = read_index
         self._all_reads = all_reads
@@ -112,6 +118,10 @@ class Reads:
     def _request_read_index(self) -> None:
         """Requests one read index for all reads that have arrived together."""
         reads, self._arrived = self._arrived, []
+        if self._overlay.newest_position:
+            for pending in reads:
+                if (position := self._overlay.last_position(pending.footprint())) and not pending.ended:
+                    self._continue_in_task(pending, position)
         if not self._read_index.request(partial(self._on_read_index, reads), len(reads)):
             self._on_read_index(reads, 0, NoLeader("no leader is known", read=True))
 
@@ -155,23 +165,27 @@ class Reads:
         except Exception:
             log.exception("answer_failed")
 
-    def _continue_in_task(self, pending: Pending) -> None:
-        """Continue a read in a task, because no leader is known or the read needs more than a read index."""
+    def _continue_in_task(self, pending: Pending, hint_position: int = 0) -> None:
+        """Continue a read in a task, because no leader is known or the read needs more than a read index.
+
+        `hint_position` is that of the last pending write at level ONE which it has to see.
+        """
         if pending.deadline_bucket is not None:
             pending.deadline_bucket.pop(pending, None)
             pending.deadline_bucket = None
         pending.ended = True  # only the task completes it now
-        task = self._context.loop.create_task(self._wait_in_task(pending))
+        task = self._context.loop.create_task(self._wait_in_task(pending, hint_position))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _wait_in_task(self, pending: Pending) -> None:
+    async def _wait_in_task(self, pending: Pending, hint_position: int) -> None:
         try:
             if pending.level is Level.ALL:
                 await self._all_reads.verify_key_on_all_voters(pending.key, pending.at)
                 await self.wait_until_fresh(Level.ONE, pending.at)
             else:
                 await self._wait_for_freshness(pending.level, pending.at)
+                await self._barrier.wait_for_position(hint_position, pending.at)
         except Exception as error:
             self.open -= 1
             if not isinstance(error, KvError):
@@ -184,13 +198,18 @@ class Reads:
     # -- reads for coroutines
 
     async def wait_until_fresh(
-        self, level: Level, at: float, min_revision: int | None = None, staleness_s_max: float | None = None
+        self,
+        level: Level,
+        at: float,
+        min_revision: int | None = None,
+        staleness_s_max: float | None = None,
+        footprint: Footprint = (),
     ) -> None:
         """Returns once the state is as fresh as `level` requires, has reached `min_revision`, and has every write
-        that was acknowledged more than `staleness_s_max` before this call.
+        that was acknowledged more than `staleness_s_max` before this call. For `footprint`, see `Query`.
         """
         if staleness_s_max is None or level is not Level.ONE:
-            waiting = AwaitedFreshness(self._context.loop)
+            waiting = AwaitedFreshness(self._context.loop, footprint)
             self.wait(waiting, level, at)
             await waiting.future
         else:
@@ -210,7 +229,7 @@ class Reads:
         """See `kvstore.node.store.DataStore`."""
         at = self._context.deadline_in(timeout_s)
         if level is not Level.ALL:
-            await self.wait_until_fresh(level, at, query.min_revision, query.max_staleness_s)
+            await self.wait_until_fresh(level, at, query.min_revision, query.max_staleness_s, query.footprint)
         elif query.key is None:
             raise BadRequest(f"level all reads single keys only; read a {query.name} at level one or quorum", read=True)
         else:
@@ -219,7 +238,7 @@ class Reads:
         return await execute(query, lambda: self._state_for_query(level), at)
 
     def _state_for_query(self, level: Level) -> State:
-        overlay = self._hints.overlay if level is Level.ONE else None
+        overlay = self._overlay if level is Level.ONE else None
         return State(self._state.machine, overlay, self._context.engine.leader, self._clock.highest(), self._clock_ms())
 
     # -- the applied state, without waiting
@@ -234,12 +253,12 @@ class Reads:
 
     def pending_keys(self, start: bytes, end: bytes | None) -> Iterable[bytes]:
         """See `kvstore.node.store.NodeStore`."""
-        return self._hints.overlay.keys(start, end)
+        return self._overlay.keys(start, end)
 
     def record_now(self, key: bytes, level: Level) -> Record | None:
         """See `kvstore.node.store.NodeStore`."""
         machine = self._state.machine
-        return self._hints.overlay.record(machine, key) if level is Level.ONE else machine.get(key)
+        return self._overlay.record(machine, key) if level is Level.ONE else machine.get(key)
 
     # -- waiting
 

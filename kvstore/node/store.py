@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 from kvstore.errors import KvError
 from kvstore.model.commands import Op
+from kvstore.model.footprints import Footprint
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import ClusterView, LeaseAnswer, OpResult, ReadAnswer, Receipt, Record
 from kvstore.model.streams import EventId
@@ -113,6 +114,10 @@ class Pending:
     def on_fresh(self) -> None:
         """Called once the applied state is fresh enough for this read's level. By default, performs the read."""
         self.on_read(self.owner.read_now(self.key, self.level))
+
+    def footprint(self) -> Footprint:
+        """The keys of this request's read. At QUORUM it waits for this node's pending writes to them."""
+        return (self.key,)
 
     def context(self) -> RequestContext | None:
         """The request id and trace context to send along when this request's writes are forwarded to the leader."""
@@ -311,6 +316,12 @@ class NodeStore(DataStore, Protocol):
         """The outcome of the write at level ONE whose receipt id is `text`.
 
         Raises MembersUnreachable if only the node that accepted the write knows the outcome, and it is unreachable.
+        """
+
+    async def wait_for_stamps(self, stamps: Sequence[Stamp], *, timeout_s: float) -> None:
+        """Wait until the writes at level ONE that other nodes have acknowledged with `stamps` are applied here.
+
+        A write that its node cannot hand off is skipped (`kvstore.node.hinted.barrier`).
         """
 
     def clock_ms(self) -> int:

@@ -25,6 +25,7 @@ from weakref import WeakKeyDictionary
 
 from kvstore import limits
 from kvstore.errors import Compacted, Overloaded
+from kvstore.model.footprints import KeyRange
 from kvstore.model.primitives import prefix_end, successor
 from kvstore.model.results import Change, Record
 from kvstore.node.request_timeouts import RequestTimeouts
@@ -61,13 +62,18 @@ class WatchTarget(NamedTuple):
     prefix: bool
     within: _Range | None = None
 
+    @property
+    def key_range(self) -> KeyRange:
+        """The range that contains the watched keys."""
+        return self.within or (self.key, prefix_end(self.key) if self.prefix else successor(self.key))
+
     def simplified(self) -> "WatchTarget":
         """Return this target without its range restriction `within`, if that restriction is redundant.
 
         It is redundant if it equals the range of the watched key or prefix. Otherwise return the target unchanged.
         """
-        whole = self.key, prefix_end(self.key) if self.prefix else successor(self.key)
-        return self._replace(within=None) if self.within == whole else self
+        whole = self._replace(within=None)
+        return whole if self.within == whole.key_range else self
 
 
 class WatchEnd(NamedTuple):

@@ -2,6 +2,7 @@
 
     service.py          authenticates a request, finds its `Store`, writes the audit log and the slow log
     store.py            the node as one caller may use it: `write(op)`, `view(query)`, watches, members
+    ordered_store.py    the same for a request that has to follow its client's pending writes on other nodes
     authorization.py    the permission check, and the retry of a write when users or roles change under it
     login.py            the caller of a connection that authenticates once: its checks and its audit entries
     guards.py           ends long-lived requests when their caller loses the permission

@@ -9,6 +9,7 @@ All groups run concurrently, so a read may or may not see a write of the same ba
 import asyncio
 import copy
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from kvstore import limits
@@ -22,6 +23,7 @@ from kvstore.model.results import Record, WriteAnswer
 from kvstore.node import queries
 from kvstore.node.awaited_writes import submit_future, write_answer
 from kvstore.node.queries import Query, State
+from kvstore.node.store import Entry, Result
 from kvstore.node.writes import parts
 from kvstore.service.store import Store
 from kvstore.util import slices
@@ -73,8 +75,13 @@ class _Batch:
 
     async def write(self, level: Level, positions: list[int]) -> None:
         ops = [op for position in positions if (op := self._items[position].op) is not None]
-        futures = []
+        futures: list[asyncio.Future[tuple[Sequence[Result], Entry]]] = []
+        submitted_keys: set[bytes] = set()
         for part in parts(ops, lambda op: (1, op_bytes(op))):
+            keys = set(map(attrgetter("key"), part))
+            if level is Level.QUORUM and not keys.isdisjoint(submitted_keys):
+                await asyncio.wait(futures)  # an earlier write of the key may be waiting for a write at level ONE
+            submitted_keys |= keys
             await slices.take(_WRITE_ITEMS * len(part))
             futures.append(submit_future(self._store, part, level, self._at))
         submitted = zip(positions, ops, strict=True)
@@ -95,9 +102,10 @@ class _Batch:
             await asyncio.gather(*(worker() for _ in range(min(len(positions), limits.BATCH_ALL_READS_MAX))))
             return
 
+        keys = [self._items[position].key for position in positions]
+
         def run(state: State) -> None:
-            for position in positions:
-                key = self._items[position].key
+            for position, key in zip(positions, keys, strict=True):
                 try:
                     if self._store.caller is not None:
                         self._store.check(permissions.on_key(READ, key))
@@ -106,7 +114,7 @@ class _Batch:
                     self._fail([position], error)
 
         try:
-            query = Query("batch", permissions.any_user, run, items=lambda _: len(positions))
+            query = Query("batch", permissions.any_user, run, footprint=keys, items=lambda _: len(positions))
             await self._store.view(query, level=level, timeout_s=self.left_s)
         except KvError as error:
             self._fail(positions, error)

@@ -14,6 +14,7 @@ from kvstore import limits
 from kvstore.errors import AuthChanged, DeadlineExceeded, KvError
 from kvstore.model import permissions
 from kvstore.model.commands import ops_from_wire
+from kvstore.model.footprints import Footprint
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import AUTH_OLD, ClusterView, OpResult
 from kvstore.node.hinted.overlay import OverlayEntry
@@ -64,10 +65,14 @@ class _Writes(Pending):
 class _Reads(Pending):
     """A group of a worker's reads."""
 
-    __slots__ = ("_respond",)
+    __slots__ = ("_footprint", "_respond")
 
-    def __init__(self, respond: Respond) -> None:
+    def __init__(self, respond: Respond, footprint: Footprint) -> None:
         self._respond = respond
+        self._footprint = footprint
+
+    def footprint(self) -> Footprint:
+        return self._footprint
 
     def on_fresh(self) -> None:
         self._respond(None)
@@ -110,6 +115,7 @@ class Feed:
         )
         link.serve(
             wait_until_fresh=self._wait_until_fresh,
+            wait_for_stamps=self._wait_for_stamps,
             check_fence=self._check_fence,
             keep_alive=lambda leases, timeout_s: node.keep_alive(leases, timeout_s=timeout_s),
             lease=lambda lease, timeout_s: node.lease(lease, timeout_s=timeout_s),
@@ -272,13 +278,16 @@ class Feed:
         """Whether a permission check at `auth_revision` no longer counts (rule WK4)."""
         return self._node.auth.enabled and auth_revision != self._node.auth.revision
 
-    def _ensure_fresh(self, respond: Respond, level: str, timeout_s: float) -> None:
-        self._node.ensure_fresh(_Reads(respond), Level(level), self._loop.time() + timeout_s)
+    def _ensure_fresh(self, respond: Respond, level: str, timeout_s: float, footprint: Footprint) -> None:
+        self._node.ensure_fresh(_Reads(respond, footprint), Level(level), self._loop.time() + timeout_s)
 
     async def _wait_until_fresh(self, name: str, conditions: Sequence[Any], level: str, timeout_s: float) -> None:
-        """Waits as for a query with these `conditions`: key, minimum revision and maximum staleness."""
+        """Waits as for a query with these `conditions`: key, minimum revision, maximum staleness and footprint."""
         query = Query(name, permissions.any_user, lambda _state: None, *conditions)
         await self._node.view(query, level=Level(level), timeout_s=timeout_s)
+
+    async def _wait_for_stamps(self, stamps: Sequence[Any], timeout_s: float) -> None:
+        await self._node.wait_for_stamps([Stamp(*stamp) for stamp in stamps], timeout_s=timeout_s)
 
     async def _check_fence(self) -> None:
         self._node.fence.check(read=True, level=Level.QUORUM)

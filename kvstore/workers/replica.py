@@ -18,6 +18,7 @@ from kvstore import limits
 from kvstore.errors import KvError
 from kvstore.model import commands
 from kvstore.model.commands import PUT_AND_DELETE, Op
+from kvstore.model.footprints import Footprint, footprint_of
 from kvstore.model.membership import Configuration
 from kvstore.model.operations import op_bytes
 from kvstore.model.primitives import ZERO_STAMP, Level, Stamp
@@ -208,9 +209,14 @@ class Replica(AppliedState):
         # change of leader only if all are idempotent, and forwards it with one trace context.
         context = pending.context()
         alone = id(pending) if not plain or (context is not None and context.traceparent) else 0
+        if self._overlay.newest_position and self._overlaps_hints(level, footprint_of(ops, self.machine.lease_keys)):
+            alone = id(pending)  # its wait must not delay the writes of other keys
         group = level, int(at / DEADLINE_TOLERANCE_S), self._auth_revision, idempotent, alone
         self._writes.setdefault(group, []).append(pending)
         self.link.flush_soon()
+
+    def _overlaps_hints(self, level: Level, footprint: Footprint) -> bool:
+        return level is Level.QUORUM and self._overlay.last_position(footprint) > 0
 
     async def write(self, op: Op, *, level: Level = Level.QUORUM, timeout_s: float) -> Written:
         """See NodeStore."""
@@ -271,11 +277,24 @@ class Replica(AppliedState):
             self.link.flush_soon()
 
     def _send_reads(self, group: list[Pending], level: Level) -> None:
-        at = group[-1].at
-        done = partial(self._freshened, group)
-        self.link.request(
-            "ensure_fresh", (level, at - self._loop.time()), done, at=at + limits.WORKER_GRACE_S, read=True
-        )
+        self._request_freshness(level, group[-1].at, (), partial(self._on_group_fresh, group))
+
+    def _request_freshness(
+        self, level: Level, at: float, footprint: Footprint, done: Callable[[KvError | None], None]
+    ) -> None:
+        arguments = level, at - self._loop.time(), tuple(footprint)
+        self.link.request("ensure_fresh", arguments, done, at=at + limits.WORKER_GRACE_S, read=True)
+
+    def _on_group_fresh(self, group: list[Pending], error: KvError | None) -> None:
+        """Only now is the overlay known to be current (rule WK1). A read that overlaps it waits once more, alone."""
+        if error is not None or not self._overlay.newest_position:
+            self._freshened(group, error)
+            return
+        for read in group:
+            if self._overlaps_hints(read.level, read.footprint()):
+                self._request_freshness(read.level, read.at, read.footprint(), partial(self._freshened, [read]))
+            else:
+                self._freshened([read], None)
 
     def _freshened(self, group: list[Pending], error: KvError | None) -> None:
         for pending in group:
@@ -287,8 +306,8 @@ class Replica(AppliedState):
             except Exception:
                 log.exception("answer_failed")
 
-    async def _fresh(self, level: Level, timeout_s: float) -> None:
-        waiting = AwaitedFreshness(self._loop)
+    async def _fresh(self, level: Level, footprint: Footprint, timeout_s: float) -> None:
+        waiting = AwaitedFreshness(self._loop, footprint)
         self.ensure_fresh(waiting, level, self._loop.time() + timeout_s)
         await waiting.future
 
@@ -297,9 +316,9 @@ class Replica(AppliedState):
         at = self._loop.time() + timeout_s
         reached = query.min_revision is None or query.min_revision <= self.machine.revision
         if level is not Level.ALL and reached and query.max_staleness_s is None:
-            await self._fresh(level, timeout_s)
+            await self._fresh(level, query.footprint, timeout_s)
         else:
-            conditions = query.key, query.min_revision, query.max_staleness_s
+            conditions = query.key, query.min_revision, query.max_staleness_s, tuple(query.footprint)
             await self.link.call("wait_until_fresh", query.name, conditions, level, timeout_s, timeout_s=timeout_s)
         return await execute(query, lambda: self._state(level), at)
 
@@ -331,12 +350,13 @@ class Replica(AppliedState):
         timeout_s: float,
     ) -> Watch:
         """See NodeStore."""
+        target = WatchTarget(key, prefix, within)
         if start is None:
-            await self._fresh(Level.QUORUM, timeout_s)
+            await self._fresh(Level.QUORUM, [target.key_range], timeout_s)
             start = self.machine.revision + 1
         else:
             await self.link.call("check_fence", timeout_s=timeout_s)
-        return self.watches.open(WatchTarget(key, prefix, within), start)
+        return self.watches.open(target, start)
 
     # -- state that is not replicated
 
@@ -373,6 +393,10 @@ class Replica(AppliedState):
     async def receipt(self, text: str, *, timeout_s: float) -> Receipt:
         """See NodeStore."""
         return _parse(await self.link.call("receipt", text, timeout_s, timeout_s=timeout_s), Receipt)
+
+    async def wait_for_stamps(self, stamps: Sequence[Stamp], *, timeout_s: float) -> None:
+        """See NodeStore."""
+        await self.link.call("wait_for_stamps", stamps, timeout_s, timeout_s=timeout_s)
 
     def _send_subscribers(self, source: Source, rows: Sequence[Row] | None) -> None:
         if source == THIS_PROCESS:

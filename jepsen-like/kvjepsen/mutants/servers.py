@@ -105,7 +105,7 @@ def job_never_released() -> Iterator[None]:
 def redis_get_served_locally() -> Iterator[None]:
     """A GET at QUORUM is served from the node's local state, without a read index."""
 
-    def fresh(self: Batcher, level: Level, done: Any) -> None:
+    def fresh(self: Batcher, level: Level, done: Any, _keys: Any = ()) -> None:
         done(None)
 
     with mock.patch.object(Batcher, "when_fresh", fresh):

@@ -11,6 +11,7 @@ from kvstore.errors import Compacted
 from kvstore.model import permissions
 from kvstore.model.auth import DELETE, READ
 from kvstore.model.dumps import KeyInfo, KeyPart, database_of
+from kvstore.model.footprints import prefix_range
 from kvstore.model.primitives import prefix_end
 from kvstore.model.results import Record
 from kvstore.node.protection import unprotected
@@ -112,7 +113,13 @@ def listing(
             page = [info for info in page if info.key in names]
         return page, following, inventory.counts(machine, start, end)
 
-    return Query("keys", permissions.on_range(READ, start, end), run, items=lambda page: _KEY_COST_ITEMS * len(page[0]))
+    return Query(
+        "keys",
+        permissions.on_range(READ, start, end),
+        run,
+        footprint=[(start, end)],
+        items=lambda page: _KEY_COST_ITEMS * len(page[0]),
+    )
 
 
 def dump(
@@ -128,7 +135,13 @@ def dump(
             detail = f"{name} has changed since its first part was read, and this node has no copy of it; start again"
             raise Compacted(detail, read=True) from None
 
-    return Query("dump", permissions.on_range(READ, start, end), run, items=lambda _: _KEY_COST_ITEMS * limit)
+    return Query(
+        "dump",
+        permissions.on_range(READ, start, end),
+        run,
+        footprint=[(start, end)],
+        items=lambda _: _KEY_COST_ITEMS * limit,
+    )
 
 
 def usage(prefix: bytes, database: int | None, first: Position, depth: int, largest: int) -> Query[Usage]:
@@ -146,7 +159,11 @@ def usage(prefix: bytes, database: int | None, first: Position, depth: int, larg
         return Usage(inventory.usage_by_prefix(keys, prefix, depth), by_size, following)
 
     return Query(
-        "usage", permissions.on_prefix(READ, prefix), run, items=lambda _: _KEY_COST_ITEMS * limits.USAGE_PAGE_KEYS_MAX
+        "usage",
+        permissions.on_prefix(READ, prefix),
+        run,
+        footprint=[prefix_range(prefix)],
+        items=lambda _: _KEY_COST_ITEMS * limits.USAGE_PAGE_KEYS_MAX,
     )
 
 
@@ -171,5 +188,6 @@ def next_to_delete(start: bytes, end: bytes | None) -> Query[tuple[list[bytes], 
         "next_to_delete",
         permissions.on_range(DELETE, start, end),
         run,
+        footprint=[(start, end)],
         items=lambda part: _KEY_COST_ITEMS * len(part[0]),
     )

@@ -19,6 +19,7 @@ from kvstore.errors import (
     BadRequest,
     KvError,
     NoLeader,
+    StorageFull,
 )
 from kvstore.model import operations
 from kvstore.model.commands import HintedPut, HintedWrite, Origin, UnknownCommand, hints_from_wire
@@ -55,6 +56,8 @@ class Forwarder:
         self._applied = applied
         self._task: asyncio.Task[None] | None = None
         self.batches_total = 0
+        self.leader_is_full = False
+        """Whether the leader has refused the last batch for lack of disk space."""
         context.calls.serve(CALL_HINTS, self._serve_hints_call)
 
     def wake(self) -> None:
@@ -67,8 +70,10 @@ class Forwarder:
             while batch := self._hints.batch():
                 try:
                     index = await self._send(batch[0].epoch, batch[0].sequence, [hint.op for hint in batch])
+                    self.leader_is_full = False
                     await self._wait_until_applied(index)
                 except (KvError, NotSent, PeerGone, NotProposed, Expired) as error:
+                    self.leader_is_full = isinstance(error, StorageFull)
                     log.debug("intents_wait", pending=len(self._hints), why=repr(error))
                     await self._context.leaders.sleep_before_retry()
                 except Exception:

@@ -54,6 +54,13 @@ log = structlog.get_logger()
 DIRECTORY: Final = "intents"
 _EPOCH_RANDOM_BITS: Final = 32
 _APPLIED_POSITIONS_KEPT_MAX: Final = 1_024
+_NUMBERS_PER_EPOCH: Final = 10**12
+_NUMBERS: Final = 10**18  # a field of a stamp has at most 18 digits
+
+
+def hint_number(epoch: int, sequence: int) -> int:
+    """One number for a hint, which rises across the epochs of its node. Clients receive it in a stamp."""
+    return ((epoch >> _EPOCH_RANDOM_BITS) * _NUMBERS_PER_EPOCH + sequence) % _NUMBERS
 
 
 class Hint(NamedTuple):
@@ -174,6 +181,11 @@ class HintLog:
     def last_position(self) -> int:
         """The position of the newest pending write; `drained_position` if none is pending."""
         return self._pending[-1].position if self._pending else self.drained_position
+
+    @property
+    def last_number(self) -> int:
+        """The `hint_number` of the newest pending write; 0 if none is pending."""
+        return hint_number(self._pending[-1].epoch, self._pending[-1].sequence) if self._pending else 0
 
     def append_write(self, key: bytes, value: bytes | None, idempotency_key: bytes | None) -> "asyncio.Future[Hint]":
         """Append a write to the hint log, and return a future that yields its `Hint` once it is durable.
@@ -333,7 +345,8 @@ class HintLog:
         recover after a restart. A hint is dropped from disk only if it was applied at or before `durable_index`.
         """
         epoch, mark = self._state.machine.hint_progress(self._node)
-        if epoch > self.epoch:
+        # Another directory's epoch with the same counter would share its hint numbers with this one.
+        if epoch != self.epoch and epoch >> _EPOCH_RANDOM_BITS >= self.epoch >> _EPOCH_RANDOM_BITS:
             self._start_new_epoch(epoch, since=self._first_own_epoch)
         pending, before = self._pending, self.drained_position
         while pending and (pending[0].epoch < epoch or (pending[0].epoch == epoch and pending[0].sequence <= mark)):

@@ -8,14 +8,17 @@ The result is a prediction and has no revision.
 
 from collections import deque
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from sortedcontainers import SortedDict
 
+from kvstore.model.footprints import Footprint
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import Record
 from kvstore.state.machine import Machine
 from kvstore.state.past import Overrides
+
+_SCANNED_KEYS_MAX: Final = 256
 
 
 class OverlayEntry(NamedTuple):
@@ -43,6 +46,8 @@ class Overlay:
     def __init__(self) -> None:
         self._keys: SortedDict[bytes, deque[OverlayEntry]] = SortedDict()
         self.subscribers: Sequence[OverlaySubscriber] = ()
+        self.newest_position = 0
+        """No hint has a higher position. It is 0 while the overlay is empty, which every request checks."""
 
     def __len__(self) -> int:
         return len(self._keys)
@@ -57,6 +62,7 @@ class Overlay:
         if of_key is None:
             of_key = self._keys[key] = deque()
         of_key.append(pending)
+        self.newest_position = max(self.newest_position, pending.position)
         for subscriber in self.subscribers:
             subscriber.on_hint_added(key, pending)
 
@@ -69,8 +75,27 @@ class Overlay:
             of_key.popleft()
         if not of_key:
             del self._keys[key]
+            if not self._keys:
+                self.newest_position = 0
         for subscriber in self.subscribers:
             subscriber.on_hints_removed(key, position)
+
+    def last_position(self, footprint: Footprint) -> int:
+        """The hint log position of the newest hint within `footprint`; 0 if there is none.
+
+        To bound the work, ranges with many hints count as overlapping all hints.
+        """
+        position = scanned = 0
+        for part in footprint:
+            if isinstance(part, tuple):
+                for key in self.keys(*part):
+                    scanned += 1
+                    if scanned > _SCANNED_KEYS_MAX:
+                        return self.newest_position
+                    position = max(position, self._keys[key][-1].position)
+            elif part in self._keys:
+                position = max(position, self._keys[part][-1].position)
+        return position
 
     def record(self, machine: Machine, key: bytes) -> Record | None:
         """The record of `key` as a read at level ONE sees it."""

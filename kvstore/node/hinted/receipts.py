@@ -15,11 +15,11 @@ from kvstore.errors import (
     InternalError,
     MembersUnreachable,
 )
-from kvstore.model.primitives import Level
+from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import APPLIED, IDEMPOTENCY_CONFLICT, SUPERSEDED, OpResult, Receipt
 from kvstore.node.calls import NotSent, PeerGone
 from kvstore.node.context import NodeContext
-from kvstore.node.hinted.hints import Hint, HintLog
+from kvstore.node.hinted.hints import Hint, HintLog, hint_number
 from kvstore.node.request_timeouts import Expired
 from kvstore.util.request_context import current_context
 
@@ -59,6 +59,12 @@ def parse_receipt_id(text: str) -> ReceiptId:
     if str(parsed) != text or not in_bounds:
         raise BadRequest("a receipt id must have the form NODE.EPOCH.SEQUENCE", read=True)
     return parsed
+
+
+def acknowledgement_stamp(highest: Stamp, receipt: str) -> Stamp:
+    """The stamp for the client of the write `receipt`: the node's `highest` one, with the write's `hint_number`."""
+    node, epoch, sequence = receipt.rsplit(".", 2)
+    return Stamp(highest.ms, highest.counter, node, hint_number(int(epoch, 16), int(sequence)))
 
 
 class Receipts:

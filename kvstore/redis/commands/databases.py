@@ -157,7 +157,7 @@ async def flush(client: Client, arguments: list[bytes]) -> Reply:
     prefix = b"" if everything else client.session.prefix
     need, start, end = permissions.on_prefix(DELETE, prefix), prefix, prefix_end(prefix)
     client.permit(need)
-    await services.executor.wait_until_fresh(Level.QUORUM, ())
+    await services.batcher.wait_until_fresh(Level.QUORUM, [(start, end)])
     while names := list(islice(services.store.machine.names(start, end), limits.REDIS_FLUSHED_KEYS_MAX)):
         start = successor(names[-1])
         visible = [name for name in dict.fromkeys(names) if everything or _is_visible(name, prefix)]

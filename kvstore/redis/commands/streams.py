@@ -113,7 +113,7 @@ async def check_are_streams(client: Client, names: Sequence[bytes], level: Level
     """
     store = client.services.store
     if any(store.machine.streams.get(name) is None for name in names):
-        await client.services.executor.wait_until_fresh(level, ())
+        await client.services.batcher.wait_until_fresh(Level.ONE if level is Level.ONE else Level.QUORUM, names)
         if any(store.machine.streams.get(name) is None and store.machine.kind_of(name) is not None for name in names):
             raise wrong_type()
 

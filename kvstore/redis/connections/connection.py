@@ -356,7 +356,7 @@ class Connection(asyncio.Protocol):
             queue.popleft()
         self._busy = True
         self._batch_auth_revision = self.services.service.auth_revision
-        self.services.batcher.when_fresh(level, self._read_done)
+        self.services.batcher.when_fresh(level, self._read_done, keys)
 
     def _read_done(self, failed: KvError | None) -> None:
         keys = self._batch_keys

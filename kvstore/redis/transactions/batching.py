@@ -15,6 +15,7 @@ import structlog
 from kvstore import limits
 from kvstore.errors import InternalError, KvError
 from kvstore.model.commands import Op, checked
+from kvstore.model.footprints import Footprint
 from kvstore.model.operations import op_bytes
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult
@@ -33,7 +34,9 @@ Done = Callable[[Sequence[Result]], None]
 class _Waiting(Pending):
     """A pending request, with its start time and its callback."""
 
-    __slots__ = ("batcher", "began_s", "callback", "kind", "submitting")
+    __slots__ = ("batcher", "began_s", "callback", "keys", "kind", "submitting")
+
+    keys: Footprint
 
     def __init__(self, batcher: "Batcher", kind: str, callback: Callable[[Any], None]) -> None:
         self.batcher = batcher
@@ -52,6 +55,9 @@ class _Waiting(Pending):
                 ]
                 break
         self.complete(outcome)
+
+    def footprint(self) -> Footprint:
+        return self.keys
 
     def on_fresh(self) -> None:
         self.complete(None)
@@ -92,10 +98,10 @@ class Batcher:
         tagged = self._authenticator.enabled and level is not Level.ONE
         return checked(op, self._store.auth.revision) if tagged else op
 
-    def when_fresh(self, level: Level, done: Fresh) -> None:
-        """Calls `done(None)` once the state is as fresh as `level`, ONE or QUORUM, requires, else with the error."""
+    def when_fresh(self, level: Level, done: Fresh, keys: Footprint = ()) -> None:
+        """Calls `done(None)` once `keys` are as fresh as `level`, ONE or QUORUM, requires, else with the error."""
         waiting = _Waiting(self, "read", done)
-        waiting.level = level
+        waiting.level, waiting.keys = level, keys
         try:
             self._store.ensure_fresh(waiting, level, waiting.began_s + limits.REDIS_COMMAND_S_MAX)
         except Exception as error:
@@ -116,10 +122,10 @@ class Batcher:
             waiting.complete([InternalError("the server failed; see its log")] * len(ops))
         waiting.submitting = False
 
-    async def wait_until_fresh(self, level: Level) -> None:
+    async def wait_until_fresh(self, level: Level, keys: Footprint = ()) -> None:
         """The awaitable form of `when_fresh`. Raises KvError."""
         future: asyncio.Future[KvError | None] = self.loop.create_future()
-        self.when_fresh(level, future.set_result)
+        self.when_fresh(level, future.set_result, keys)
         if (failed := await future) is not None:
             raise failed
 

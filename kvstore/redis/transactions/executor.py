@@ -14,7 +14,7 @@ for each other, and those that wait together are computed one on top of the othe
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from types import CoroutineType
 from typing import Final, NamedTuple, Protocol, TypeVar
@@ -35,6 +35,7 @@ from kvstore.errors import (
 )
 from kvstore.model import commands
 from kvstore.model.features import COLLECTIONS, COUNTERS
+from kvstore.model.footprints import ALL_KEYS, Footprint, KeyRange
 from kvstore.model.operations import within_limits
 from kvstore.model.primitives import Level
 from kvstore.model.steps import Guard, Step, StepResult
@@ -57,6 +58,7 @@ _log = structlog.get_logger("kvstore.redis")
 
 
 _CALL_ITEMS: Final = 8
+_Computed = tuple[View, list[Reply]]
 
 
 class Watched(NamedTuple):
@@ -142,10 +144,10 @@ class Executor:
 
     # -- reads
 
-    async def wait_until_fresh(self, level: Level, keys: Sequence[bytes]) -> None:
-        """Wait until what this node has applied of `keys` is as fresh as `level` requires. Raises KvError."""
+    async def wait_until_fresh(self, level: Level, keys: Sequence[bytes], ranges: Iterable[KeyRange] = ()) -> None:
+        """Wait until this node's `keys` and `ranges` are as fresh as `level` requires. Raises KvError."""
         if level is not Level.ALL or not keys:  # without a key, the voters have nothing to compare
-            await self._batcher.wait_until_fresh(Level.ONE if level is Level.ONE else Level.QUORUM)
+            await self._batcher.wait_until_fresh(Level.ONE if level is Level.ONE else Level.QUORUM, (*keys, *ranges))
             return
         at = self._loop.time() + limits.REDIS_COMMAND_S_MAX
         left = iter(dict.fromkeys(keys))
@@ -301,8 +303,8 @@ class Executor:
                 self._claims.release(claim)
         raise contended()
 
-    async def _catch_up(self, attempts: _Attempts) -> None:
-        await self._batcher.wait_until_fresh(Level.QUORUM)
+    async def _catch_up(self, attempts: _Attempts, footprint: Footprint = ()) -> None:
+        await self._batcher.wait_until_fresh(Level.QUORUM, footprint)
         attempts.caught_up = True
 
     async def _attempt(self, attempts: _Attempts, claim: int | None, until: float) -> list[Reply]:
@@ -311,12 +313,12 @@ class Executor:
         compute = partial(self._compute, attempts.calls, level, attempts.watched, attempts.aborted)
         at = self._service.auth_revision if all(call.check is not None for call in attempts.calls) else 0
         view, replies = await self._with_ttls(compute, known_ttls)
-        if view.changes and view.maybe_stale and not attempts.caught_up:
-            await self._catch_up(attempts)
-            view, replies = await self._with_ttls(compute, known_ttls)
+        if view.changes and view.maybe_stale and (view.ranges or not attempts.caught_up):
+            await self._catch_up(attempts, view.footprint)
+            view, replies = await self._recompute(attempts, compute, view)
         if not view.changes:
-            await self.wait_until_fresh(level, list(view.reads))
-            view, replies = await self._with_ttls(compute, known_ttls)
+            await self.wait_until_fresh(level, list(view.reads), view.ranges)
+            view, replies = await self._recompute(attempts, compute, view)
             if not view.changes and self._is_current(view):
                 return replies
         guards = view.guards()
@@ -340,6 +342,20 @@ class Executor:
             attempts.since = {}  # an older member cannot compare that: the check at this node has to do
         raise Outdated(guards)
 
+    async def _recompute(
+        self, attempts: _Attempts, compute: Callable[[dict[int, int]], Awaitable[_Computed]], earlier: View
+    ) -> _Computed:
+        """Compute the calls again, after a wait for the footprint of the `earlier` computation.
+
+        A script may now read other keys. It then waits for all of this node's pending writes at level ONE.
+        """
+        if attempts.level is not Level.ONE and any(self._store.pending_keys(b"", None)):
+            view, replies = await self._with_ttls(compute, attempts.known_ttls)
+            if view.footprint <= earlier.footprint:
+                return view, replies
+            await self._batcher.wait_until_fresh(Level.QUORUM, ALL_KEYS)
+        return await self._with_ttls(compute, attempts.known_ttls)
+
     async def _waits_for_claims(self, view: View, claim: int | None, until: float) -> bool:
         """Wait for the claims of others on the names that `view` changes; False if there are none."""
         ends = self._claims.ahead(set(view.changed_names), claim)
@@ -354,7 +370,7 @@ class Executor:
         watched: Mapping[bytes, Watched],
         aborted: dict[int, Reply],
         known_ttls: dict[int, int],
-    ) -> tuple[View, list[Reply]]:
+    ) -> _Computed:
         """A view with the changes of `calls`, and their replies. Scripts that were stopped are noted in `aborted`."""
         await slices.take(min(_CALL_ITEMS * len(calls), limits.SLICE_ITEMS_MAX))
         view, machine = self.new_view(level, known_ttls), self._store.machine

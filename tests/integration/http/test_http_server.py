@@ -279,7 +279,7 @@ async def test_level_one_write_is_accepted_with_a_receipt(node: HttpFixture) -> 
     assert (put.status, put.json["outcome"], put.json["revision"], put.json["version"]) == (202, "pending", None, None)
     assert put.headers["Location"] == f"/v1/receipts/{put.json['receipt']}"
     assert {"ETag", "KV-Revision", "KV-Version"}.isdisjoint(put.headers)
-    assert put.headers["KV-Stamp"] == "1700000000000.1.n1.0"
+    assert put.headers["KV-Stamp"] == "1700000000000.1.n1.1"
     receipt = await conn.request("GET", put.headers["Location"])
     assert (receipt.status, receipt.json["state"]) == (200, "pending")
     assert receipt.headers["KV-Stamp"] == "1700000000000.1.n1.0"

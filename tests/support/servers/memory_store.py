@@ -193,6 +193,9 @@ class MemoryStore:
         pending.owner, pending.key, pending.level = self, key, level
         self._start(self._when_fresh(pending, "get", key, level, None, None, at - asyncio.get_running_loop().time()))
 
+    async def wait_for_stamps(self, stamps: Sequence[Stamp], *, timeout_s: float) -> None:
+        """There is no other node to wait for."""
+
     def ensure_fresh(self, pending: Pending, level: Level, at: float) -> None:
         self._start(self._when_fresh(pending, "ensure_fresh", level))
 

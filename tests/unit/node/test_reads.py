@@ -13,6 +13,7 @@ from kvstore.node.alarms import Alarms
 from kvstore.node.calls import Calls
 from kvstore.node.context import NodeContext
 from kvstore.node.fence import Fence
+from kvstore.node.hinted.overlay import Overlay
 from kvstore.node.leader_tracker import LeaderTracker
 from kvstore.node.read_index import QuorumReads
 from kvstore.node.reads import AwaitedFreshness, Reads
@@ -54,7 +55,7 @@ async def reads() -> Reads:
     unused: Any = None
     return Reads(
         context,
-        unused,
+        SimpleNamespace(overlay=Overlay()),
         cast(Any, status),
         QuorumReads(context, SimpleNamespace(proposal=None)),
         unused,

@@ -30,6 +30,7 @@ from kvstore.node.context import NodeContext
 from kvstore.node.feature_level import Announcements, FeatureLevel
 from kvstore.node.fence import Fence
 from kvstore.node.hinted.drains import Drains
+from kvstore.node.hinted.overlay import Overlay
 from kvstore.node.leader_tracker import LeaderTracker
 from kvstore.node.proposals import Proposals
 from kvstore.node.request_timeouts import Expired, RequestTimeouts
@@ -67,7 +68,15 @@ def stalled_writes() -> tuple[Writes, Proposals]:
     context = NodeContext(loop, deadlines, engine, calls, leaders, fence, SimpleNamespace(machine=new_machine()))
     proposals = Proposals(loop, engine, lambda: ZERO_STAMP, lambda: 0)
     feature_level = FeatureLevel(context, Announcements(context, None), proposals, lambda: None)
-    writes = Writes(context, proposals, cast(Drains, None), cast(HybridClock, None), feature_level, cast(Any, None))
+    writes = Writes(
+        context,
+        proposals,
+        cast(Drains, None),
+        cast(HybridClock, None),
+        feature_level,
+        None,
+        SimpleNamespace(overlay=Overlay()),
+    )
     return writes, proposals
 
 

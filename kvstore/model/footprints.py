@@ -1,0 +1,56 @@
+"""The footprint of a request: the keys and key ranges that it reads or changes."""
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, assert_never
+
+from kvstore.model import commands, steps, txn_steps
+from kvstore.model.commands import Op
+from kvstore.model.primitives import prefix_end
+from kvstore.model.transactions import Transaction
+
+KeyRange = tuple[bytes, bytes | None]
+"""The keys from a start to before an end. An end of None means no upper bound."""
+
+Footprint = Iterable[bytes | KeyRange]
+
+ALL_KEYS: Final[Footprint] = ((b"", None),)
+
+
+def prefix_range(prefix: bytes) -> KeyRange:
+    """The range of the keys that begin with `prefix`."""
+    return prefix, prefix_end(prefix)
+
+
+def footprint_of(ops: Iterable[Op], lease_keys: Callable[[int], Iterable[bytes]]) -> Iterator[bytes | KeyRange]:
+    """The footprint of `ops`. `lease_keys` returns the keys that are attached to a lease."""
+    for op in map(commands.plain, ops):
+        match op:
+            case commands.Put() | commands.Delete() | commands.PutLeased() | commands.PutTtl():
+                yield op.key
+            case commands.DeleteRange():
+                yield op.start, op.end
+            case commands.Txn() | commands.LargeTxn():
+                yield from _transaction_footprint(op)
+            case commands.AtomicBatch():
+                yield from (guard.name for guard in op.guards)
+                yield from (name for step in op.steps if type(step) is not steps.Publish for name in step.names)
+            case commands.ChangeStream() | commands.Consume():
+                yield op.stream
+            case commands.Revoke():
+                yield from lease_keys(op.lease)
+
+
+def _transaction_footprint(transaction: Transaction) -> Iterator[bytes | KeyRange]:
+    yield from (comparison.key for comparison in transaction.comparisons)
+    for step in (*transaction.then, *transaction.otherwise):
+        match step:
+            case txn_steps.Put() | txn_steps.Delete() | txn_steps.Get():
+                yield step.key
+            case txn_steps.DeleteRange() | txn_steps.Range():
+                yield step.start, step.end
+            case txn_steps.ChangeStream():
+                yield step.stream
+            case txn_steps.Nested():
+                yield from _transaction_footprint(step)
+            case _:
+                assert_never(step)

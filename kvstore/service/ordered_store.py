@@ -1,0 +1,102 @@
+"""The store for one request whose client has pending writes at level ONE, possibly on other nodes."""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final, TypeVar
+
+from kvstore.auth import Authenticator, Caller
+from kvstore.errors import KvError
+from kvstore.model.commands import Op
+from kvstore.model.primitives import Level, Stamp
+from kvstore.model.results import LeaseAnswer
+from kvstore.node.hinted.barrier import is_applied, write_refusal
+from kvstore.node.queries import Query
+from kvstore.node.store import NO_ENTRY, Backup, NodeStore, Pending, Watch
+from kvstore.service.store import Store
+
+T = TypeVar("T")
+
+_TASKS: Final[set[asyncio.Task[None]]] = set()  # the event loop keeps only weak references to tasks
+
+
+class OrderedStore(Store):
+    """Reads and writes at QUORUM wait for the writes that were acknowledged with `stamps`.
+
+    Level ONE never waits, and level ALL waits for the pending writes of all voters anyway.
+    """
+
+    def __init__(
+        self, node: NodeStore, authenticator: Authenticator, caller: Caller | None, stamps: Sequence[Stamp]
+    ) -> None:
+        super().__init__(node, authenticator, caller)
+        self._loop = asyncio.get_running_loop()
+        self._local = [stamp for stamp in stamps if stamp.node == node.name]  # the node finds those by their keys
+        self._awaited = [stamp for stamp in stamps if stamp.node != node.name and not is_applied(stamp, node.machine)]
+
+    def pending_stamps(self) -> list[Stamp]:
+        """The stamps that the client has to send again: their writes are neither applied nor abandoned."""
+        return [stamp for stamp in (*self._local, *self._awaited) if not is_applied(stamp, self._node.machine)]
+
+    async def _wait(self, level: Level, timeout_s: float) -> float:
+        """Wait for the writes of other nodes, and return what is left of `timeout_s`. Raises KvError."""
+        if level is not Level.QUORUM or not self._awaited:
+            return timeout_s
+        at = self._loop.time() + timeout_s
+        await self._node.wait_for_stamps(self._awaited, timeout_s=timeout_s)
+        self._awaited = []
+        return at - self._loop.time()
+
+    def _after_wait(
+        self, level: Level, at: float, proceed: Callable[[], None], fail: Callable[[KvError], None]
+    ) -> None:
+        """`_wait` with callbacks."""
+        if level is not Level.QUORUM or not self._awaited:
+            proceed()
+            return
+
+        async def wait() -> None:
+            try:
+                await self._wait(level, at - self._loop.time())
+            except KvError as error:
+                fail(error)
+            else:
+                proceed()
+
+        task = self._loop.create_task(wait())
+        _TASKS.add(task)
+        task.add_done_callback(_TASKS.discard)
+
+    def submit(self, pending: Pending, ops: Sequence[Op], level: Level, at: float) -> None:
+        def refuse(error: KvError) -> None:
+            pending.count = len(ops)
+            pending.on_result([write_refusal(error)] * len(ops), 0, NO_ENTRY)
+
+        self._after_wait(level, at, partial(super().submit, pending, ops, level, at), refuse)
+
+    def read(self, pending: Pending, key: bytes, level: Level, at: float) -> None:
+        self._after_wait(level, at, partial(super().read, pending, key, level, at), pending.on_error)
+
+    async def view(self, query: Query[T], *, level: Level = Level.QUORUM, timeout_s: float) -> T:
+        if query.footprint:
+            timeout_s = await self._wait(level, timeout_s)
+        return await super().view(query, level=level, timeout_s=timeout_s)
+
+    async def watch(
+        self,
+        key: bytes,
+        *,
+        prefix: bool,
+        start: int | None,
+        within: tuple[bytes, bytes | None] | None = None,
+        timeout_s: float,
+    ) -> Watch:
+        if start is None:
+            timeout_s = await self._wait(Level.QUORUM, timeout_s)
+        return await super().watch(key, prefix=prefix, start=start, within=within, timeout_s=timeout_s)
+
+    async def backup(self, *, level: Level, timeout_s: float) -> Backup:
+        return await super().backup(level=level, timeout_s=await self._wait(level, timeout_s))
+
+    async def lease(self, lease: int, *, timeout_s: float) -> LeaseAnswer:
+        return await super().lease(lease, timeout_s=await self._wait(Level.QUORUM, timeout_s))
