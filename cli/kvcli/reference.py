@@ -26,6 +26,9 @@ _HEAD: Final = """# The command line
 `kv --help` lists the commands, and `kv help put` (or `kv put --help`) explains one. `kv help` also has topics:
 options, exit codes, settings, levels, output. A mistyped word gets suggestions.
 
+Every SECONDS also takes units: `500ms`, `90s`, `5m`, `1h30m`, `7d`. A prefix is written `--prefix P` or `P --prefix`;
+`kv export` and `kv import`, whose argument is a file, take only the first form.
+
 Data goes to standard output and messages to standard error. Colour and animation are used only on a terminal, and
 not with `NO_COLOR`. An error says what happened, whether it took effect, what to do, and which nodes are down:
 

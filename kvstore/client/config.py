@@ -23,6 +23,7 @@ from urllib.parse import unquote
 
 from kvstore.client.endpoints import DEFAULT_ENDPOINT, parse_endpoints
 from kvstore.tls.certificates import Tls
+from kvstore.util.durations import parse_seconds
 from kvstore.util.text_files import NotText, first_line
 
 T = TypeVar("T")
@@ -205,11 +206,8 @@ def secret_in(data: bytes, path: str) -> str:
 
 
 def parse_timeout(text: str) -> float:
-    """Seconds. Raises ValueError."""
-    try:
-        seconds = float(text)
-    except ValueError:
-        raise ValueError(f"{text!r} is not a number of seconds") from None
+    """Seconds, or a duration with units. Raises ValueError."""
+    seconds = parse_seconds(text)
     if not 0 < seconds <= _TIMEOUT_S_MAX:
         raise ValueError(f"{text} is not between 0 and {_TIMEOUT_S_MAX:g} seconds")
     return seconds

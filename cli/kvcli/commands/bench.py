@@ -12,6 +12,7 @@ from kvcli.bench.protocols import PROTOCOLS
 from kvcli.help.pages import Choice, group
 from kvcli.options import global_options, output_mode, settings
 from kvcli.output import Mode
+from kvcli.parsing.seconds import Seconds
 from kvstore import limits as store_limits
 
 if TYPE_CHECKING:
@@ -62,12 +63,12 @@ def _load_options(command: F) -> F:
         click.option("--keep", is_flag=True, help="Do not delete the keys afterwards."),
         click.option("--seed", type=click.IntRange(min=0), default=0, show_default=True, metavar="N",
                      help="Seed for values and key order."),
-        click.option("--warmup", "warmup_s", type=click.FloatRange(0, limits.BENCH_WARMUP_S_MAX), default=0.5,
+        click.option("--warmup", "warmup_s", type=Seconds(0, limits.BENCH_WARMUP_S_MAX), default=0.5,
                      show_default=True, metavar="SECONDS",
                      help="Warm-up time; only errors are counted."),
         click.option("--count", type=click.IntRange(1, limits.BENCH_CALLS_MAX), metavar="N",
                      help="Stop after N requests."),
-        click.option("--seconds", type=click.FloatRange(0, limits.BENCH_S_MAX, min_open=True), metavar="SECONDS",
+        click.option("--seconds", type=Seconds(0, limits.BENCH_S_MAX, min_open=True), metavar="SECONDS",
                      help=f"[default: 5; with --count {limits.BENCH_S_MAX:g}]"),
         click.option("--keys", type=click.IntRange(1, limits.BENCH_KEYS_MAX), default=1_000, show_default=True,
                      metavar="N"),
@@ -204,7 +205,7 @@ def watch(**options: Any) -> int:
 @click.option(
     "--attempt",
     "attempt_s",
-    type=click.FloatRange(0.02, 10),
+    type=Seconds(0.02, 10),
     default=0.1,
     show_default=True,
     metavar="SECONDS",

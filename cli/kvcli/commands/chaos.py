@@ -18,6 +18,7 @@ from kvcli.exit_codes import Exit
 from kvcli.help.pages import Choice, group
 from kvcli.options import global_options, output_mode
 from kvcli.output import Mode
+from kvcli.parsing.seconds import Seconds
 from kvjepsen import limits
 
 if TYPE_CHECKING:
@@ -131,7 +132,7 @@ def simulate(
         with closing(results):
             _watch(results, totals, seeds)
     except KeyboardInterrupt:
-        _print_totals(totals, time.monotonic() - started)
+        _print_totals(totals, time.monotonic() - started, interrupted=True)
         if one is None:
             _print_replay_commands(totals, members, mutant)
         output.message(f"interrupted after {totals.seeds:,} of {seeds:,} runs")
@@ -150,7 +151,7 @@ def simulate(
 @click.option("--model", type=Choice(("register", "kv")), default="kv", show_default=True, help="Data model.")
 @click.option(
     "--seconds-per-key",
-    type=click.FloatRange(0, min_open=True),
+    type=Seconds(0, min_open=True),
     metavar="SECONDS",
     default=limits.CHECK_KEY_S_MAX,
     show_default=True,
@@ -200,18 +201,19 @@ def _watch(results: "Iterable[Result]", totals: "Totals", seeds: int) -> None:
                 output.message(f"seed {result.seed}: {result.problem}")
 
 
-def _print_totals(totals: "Totals", seconds: float) -> None:
+def _print_totals(totals: "Totals", seconds: float, *, interrupted: bool = False) -> None:
     mode = output_mode()
     document = {**totals.to_json(), "wall_seconds": round(seconds, 1)}
     if mode in (Mode.JSON, Mode.RAW):
         output.write_json(document)
         return
     runs, failed = f"{totals.seeds:,} run{'s' * (totals.seeds != 1)}", len(totals.failures)
-    output.write_line(
-        f"Failed: a guarantee was violated in {failed:,} of {runs}"
-        if failed
-        else f"Passed: every guarantee held in {runs}"
-    )
+    if failed:
+        output.write_line(f"Failed: a guarantee was violated in {failed:,} of {runs}")
+    elif interrupted:
+        output.write_line(f"Interrupted: no verdict after {runs}")
+    else:
+        output.write_line(f"Passed: every guarantee held in {runs}")
     rows = [[label, f"{document[name]:,}"] for name, label in _COUNTERS.items() if document.get(name)]
     output.write_rows(["what was simulated", "amount"], rows, mode)
 

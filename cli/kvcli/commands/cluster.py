@@ -15,6 +15,7 @@ from kvcli.help import completing
 from kvcli.help.pages import group
 from kvcli.options import global_options, output_mode
 from kvcli.output import Mode
+from kvcli.parsing.seconds import Seconds
 from kvstore import limits
 
 if TYPE_CHECKING:
@@ -38,7 +39,7 @@ _wait_option = click.option(
     "--wait",
     "wait_s",
     metavar="SECONDS",
-    type=click.FloatRange(0, 600),
+    type=Seconds(0, 600),
     default=30,
     show_default=True,
     help="How long to wait until nodes are ready.",

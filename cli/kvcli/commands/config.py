@@ -99,7 +99,10 @@ def _read_secret(setting: str, *, alone: bool) -> str:
     if sys.stdin.isatty():
         return str(click.prompt(setting, hide_input=True, err=True))
     if alone:
-        return sys.stdin.read().removesuffix("\n") or os.environ.get(setting, "")
+        value = sys.stdin.read().removesuffix("\n") or os.environ.get(setting, "")
+        if not value:
+            output.warn(f"standard input is empty, so {setting} is empty")
+        return value
     if not os.environ.get(setting):
         raise click.UsageError(f"several secrets are read from the environment, and {setting} is not set there")
     return os.environ[setting]

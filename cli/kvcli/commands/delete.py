@@ -14,6 +14,7 @@ from kvcli.help import completing
 from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode, printable
+from kvcli.parsing.prefixes import PrefixOption, key_and_prefix
 from kvstore.errors import KvError, LocalError, NotFound, TooLarge
 from kvstore.util.plurals import plural
 
@@ -32,6 +33,7 @@ class _Range(NamedTuple):
 @write_options
 @click.option(
     "--prefix",
+    cls=PrefixOption,
     metavar="PREFIX",
     shell_complete=completing.keys,
     help="Delete every key with this prefix; '' means all keys.",
@@ -62,6 +64,7 @@ def delete(
 
     Levels, receipts and idempotency keys work as in 'kv put'.
     """
+    key, prefix = key_and_prefix(key, prefix)
     ranged = prefix is not None or start is not None or end is not None
     if (key is not None) == ranged:
         raise click.UsageError("Give either a KEY or a range (--prefix, or --start and --end).")

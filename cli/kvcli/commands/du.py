@@ -9,6 +9,7 @@ from kvcli.help import completing
 from kvcli.help.pages import Choice, command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode, printable
+from kvcli.parsing.prefixes import prefix_switch
 from kvstore import limits
 from kvstore.util.plurals import plural
 
@@ -21,6 +22,7 @@ _CELL_CHARS = 80
 
 @command(short_help="Show memory by prefix, and the largest keys.")
 @click.argument("prefix", default="", shell_complete=completing.keys)
+@prefix_switch
 @click.option(
     "--database",
     type=click.IntRange(0, limits.REDIS_DATABASES - 1),

@@ -9,6 +9,7 @@ from kvcli.exit_codes import Exit
 from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode, printable
+from kvcli.parsing.seconds import Seconds
 from kvcli.process.child import WithCommand, child_command, release_or_warn, run_and_release
 
 if TYPE_CHECKING:
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 @click.argument("value", required=False, default="")
 @click.option(
     "--ttl",
-    type=click.FloatRange(min=1),
+    type=Seconds(min=1),
     default=10.0,
     show_default=True,
     metavar="SECONDS",

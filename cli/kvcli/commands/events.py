@@ -12,6 +12,8 @@ from kvcli.help.pages import group
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode, visible
 from kvcli.parsing.dates import parse_past
+from kvcli.parsing.prefixes import prefix_switch
+from kvcli.parsing.seconds import Seconds
 from kvfleet import limits as fleet_limits
 from kvstore import limits
 from kvstore.util.plurals import plural
@@ -111,6 +113,7 @@ def _show(event: "Event") -> None:
 
 @events.command("list", short_help="List streams.")
 @click.argument("prefix", required=False, default="")
+@prefix_switch
 @global_options
 def list_(prefix: str) -> None:
     """List all streams, or those that begin with PREFIX, with their events and bytes."""
@@ -144,7 +147,7 @@ def show(stream: str) -> None:
 @click.argument("stream")
 @click.option("--events", "count", type=click.IntRange(min=0), default=0, metavar="N", help="Maximum number of events.")
 @click.option("--bytes", "size", type=click.IntRange(min=0), default=0, metavar="N", help="Maximum total size.")
-@click.option("--seconds", type=click.FloatRange(min=0), default=0.0, metavar="X", help="Maximum age.")
+@click.option("--seconds", type=Seconds(min=0), default=0.0, metavar="SECONDS", help="Maximum age.")
 @click.option("--discard", is_flag=True, help="Also drop events that a group still needs.")
 @global_options
 def limit(stream: str, count: int, size: int, seconds: float, discard: bool) -> None:

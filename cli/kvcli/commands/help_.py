@@ -15,7 +15,8 @@ from kvcli.parsing.setting_flags import notes_of
 def _options(root: click.Context, formatter: click.HelpFormatter) -> None:
     formatter.write_text(
         "Every command takes these, before its name or after it. The one nearest to the command wins; then the "
-        "variable; then KV_URL; then the table [client] of the TOML file that KV_CONFIG names; then the default."
+        "variable; then KV_URL; then the table [client] of the TOML file that KV_CONFIG names; then the default. "
+        "SECONDS also takes units, in every command: 500ms, 90s, 5m, 1h30m, 7d."
     )
     with formatter.section("Options of every command"):
         formatter.write_dl(common_options(root))

@@ -15,6 +15,7 @@ from kvcli import limits, output
 from kvcli.exit_codes import Exit
 from kvcli.help.pages import Choice, command
 from kvcli.options import global_options, key_bytes, run_with_client
+from kvcli.parsing.seconds import Seconds
 from kvstore import limits as store_limits
 from kvstore.errors import LocalError
 from kvstore.util.plurals import plural
@@ -71,7 +72,7 @@ class _Source(click.Path):
 )
 @click.option(
     "--give-up",
-    type=click.FloatRange(min=0, max=86_400),
+    type=Seconds(min=0, max=86_400),
     default=60.0,
     show_default=True,
     metavar="SECONDS",

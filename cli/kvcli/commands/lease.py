@@ -10,6 +10,7 @@ from kvcli.help import completing
 from kvcli.help.pages import group
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode, printable
+from kvcli.parsing.seconds import Seconds
 from kvstore import limits
 
 if TYPE_CHECKING:
@@ -29,7 +30,7 @@ def lease() -> None:
 @click.argument(
     "ttl_seconds",
     metavar="SECONDS",
-    type=click.FloatRange(limits.LEASE_TTL_MS_MIN / 1000, limits.LEASE_TTL_MS_MAX / 1000),
+    type=Seconds(limits.LEASE_TTL_MS_MIN / 1000, limits.LEASE_TTL_MS_MAX / 1000),
 )
 @global_options
 def grant(ttl_seconds: float) -> None:

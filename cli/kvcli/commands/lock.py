@@ -11,6 +11,7 @@ from kvcli import output
 from kvcli.exit_codes import Exit
 from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client
+from kvcli.parsing.seconds import Seconds
 from kvcli.process.child import WithCommand, child_command, run_and_release
 
 if TYPE_CHECKING:
@@ -25,7 +26,7 @@ _QUERY_S: Final = 2.0
 @click.argument("name")
 @click.option(
     "--ttl",
-    type=click.FloatRange(min=1),
+    type=Seconds(min=1),
     default=10.0,
     show_default=True,
     metavar="SECONDS",
@@ -34,7 +35,7 @@ _QUERY_S: Final = 2.0
 @click.option(
     "--wait",
     "wait_s",
-    type=click.FloatRange(min=0),
+    type=Seconds(min=0),
     metavar="SECONDS",
     help="Give up after this time; 0 tries once. [default: no limit]",
 )

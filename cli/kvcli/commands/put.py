@@ -10,7 +10,9 @@ from kvcli.connection.once import idempotent, write_options
 from kvcli.help import completing
 from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
+from kvcli.parsing.seconds import Seconds
 from kvstore import limits
+from kvstore.errors import TooLarge
 
 if TYPE_CHECKING:
     from kvstore.client import LevelName
@@ -31,7 +33,7 @@ if TYPE_CHECKING:
 )
 @click.option(
     "--ttl",
-    type=click.FloatRange(limits.LEASE_TTL_MS_MIN / 1000, limits.LEASE_TTL_MS_MAX / 1000),
+    type=Seconds(limits.LEASE_TTL_MS_MIN / 1000, limits.LEASE_TTL_MS_MAX / 1000),
     metavar="SECONDS",
     help="Delete the key after this time.",
 )
@@ -88,4 +90,9 @@ def put(
 
 def _standard_input() -> bytes:
     # One byte above the limit is enough to detect an oversized value.
-    return sys.stdin.buffer.read(limits.VALUE_BYTES_MAX + 1)
+    data = sys.stdin.buffer.read(limits.VALUE_BYTES_MAX + 1)
+    if len(data) > limits.VALUE_BYTES_MAX:
+        raise TooLarge(f"standard input has more than the {limits.VALUE_BYTES_MAX:,} bytes that a value may have")
+    if not data:
+        output.warn("standard input is empty, so the value is empty")
+    return data

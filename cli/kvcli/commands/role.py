@@ -12,6 +12,7 @@ from kvcli.help.pages import group
 from kvcli.help.usage_errors import did_you_mean
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode
+from kvcli.parsing.prefixes import PrefixOption, key_and_prefix
 from kvstore.model.auth import VERBS
 from kvstore.model.primitives import prefix_end
 
@@ -64,8 +65,11 @@ def _range_options(command: Any) -> Any:
     for option in (
         click.option("--end", metavar="KEY", help="End of the range (exclusive)."),
         click.option("--start", metavar="KEY", help="First key of the range."),
-        click.option("--prefix", metavar="PREFIX", help="All keys with this prefix; '' means all keys."),
+        click.option(
+            "--prefix", cls=PrefixOption, metavar="PREFIX", help="All keys with this prefix; '' means all keys."
+        ),
         click.option("--only", "key", metavar="KEY", help="A single key."),
+        click.argument("argument", metavar="[PREFIX]", required=False),
         click.argument("verbs", metavar="VERB,...", callback=_verbs),
         click.argument("name", shell_complete=completing.roles),
     ):
@@ -102,6 +106,7 @@ def revoke(name: str, verbs: list[str], **keys: str | None) -> None:
 
 
 def _given(keys: dict[str, str | None]) -> dict[str, Any]:
+    keys["argument"], keys["prefix"] = key_and_prefix(keys["argument"], keys["prefix"])
     given = {name: key_bytes(key) for name, key in keys.items() if key is not None}
     if set(given) not in ({"key"}, {"prefix"}, {"start"}, {"end"}, {"start", "end"}):
         raise click.UsageError("Give one of --only, --prefix ('' means all keys), or --start and --end.")
@@ -115,12 +120,15 @@ def _show(roles: list[dict[str, Any]]) -> None:
         return
     rows = []
     for each in roles:
-        for permission in each["permissions"]:
-            start, end = _bytes(permission, "start") or b"", _bytes(permission, "end")
-            rows.append([each["name"], ",".join(permission["verbs"]), _range(start, end)])
+        rows += [[each["name"], *describe_permission(permission)] for permission in each["permissions"]]
         if not each["permissions"]:
             rows.append([each["name"], "-", "-"])
     output.write_rows(["ROLE", "VERBS", "KEYS"], rows, mode)
+
+
+def describe_permission(permission: dict[str, Any]) -> tuple[str, str]:
+    """The verbs and the keys of a role's permission, as text."""
+    return ",".join(permission["verbs"]), _range(_bytes(permission, "start") or b"", _bytes(permission, "end"))
 
 
 def _bytes(permission: dict[str, Any], name: str) -> bytes | None:

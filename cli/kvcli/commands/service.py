@@ -10,6 +10,7 @@ from kvcli.exit_codes import Exit
 from kvcli.help.pages import group
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode, visible
+from kvcli.parsing.seconds import Seconds
 
 if TYPE_CHECKING:
     from kvfleet.client import AgentClient, FoundInstance
@@ -109,7 +110,9 @@ def resolve(name: str, tag: str | None) -> int:
 @click.option("--host", default="", metavar="ADDRESS", help="Its address. [default: the host's]")
 @click.option("--http", default="", metavar="PATH", help="Check it by a GET of this path.")
 @click.option("--tcp", is_flag=True, help="Check it by a connection.")
-@click.option("--interval", type=float, default=10.0, show_default=True, metavar="SECONDS", help="Time between checks.")
+@click.option(
+    "--interval", type=Seconds(0), default=10.0, show_default=True, metavar="SECONDS", help="Time between checks."
+)
 @click.option("--tag", "tags", multiple=True, metavar="TAG", help="A tag; several may be given.")
 @global_options
 def register(

@@ -8,12 +8,14 @@ import click
 
 from kvcli import output
 from kvcli.commands.auth import report_change
+from kvcli.commands.role import describe_permission
 from kvcli.connection.credentials import new_password
 from kvcli.help import completing
 from kvcli.help.pages import group
 from kvcli.help.sizes import duration
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode
+from kvcli.parsing.seconds import Seconds
 from kvstore import limits
 from kvstore.model import features
 from kvstore.model.auth import (
@@ -118,7 +120,7 @@ def admit(name: str, out: Path | None, redis_db: tuple[int, ...], **prefixes: tu
         raise click.UsageError("Give at least one of --keys, --read, --locks, --redis-db and --channels.")
     application_profile.check_owner(folder, name)
 
-    async def set_up(client: "AsyncClient") -> None:
+    async def set_up(client: "AsyncClient") -> tuple[list[dict[str, Any]], bool]:
         if all(each["name"] != role for each in await client.roles()):
             await client.add_role(role)
         for verbs, prefix in grants:
@@ -126,8 +128,16 @@ def admit(name: str, out: Path | None, redis_db: tuple[int, ...], **prefixes: tu
         if all(each["name"] != name for each in await client.users()):
             await client.add_user(name, application_profile.new_password(folder))
         await client.grant_role(name, role)
+        return (await client.role(role))["permissions"], (await client.auth_status())["enabled"]
 
-    run_with_client(set_up)
+    permissions, is_enforced = run_with_client(set_up)
+    for verbs, keys in map(describe_permission, permissions):
+        output.message(f"{role!r} allows {verbs} on {keys}")
+    for option, given in prefixes.items():
+        if "" in given:
+            output.warn(f"--{option} '' is an empty prefix, which matches everything. To undo it: kv role revoke")
+    if not is_enforced:
+        output.warn("authentication is off, so every client may do everything. To turn it on: kv auth enable")
     has_password = (folder / application_profile.PASSWORD).exists()
     profile = application_profile.write(folder, name, settings()) if has_password else None
     if settings().output is Mode.JSON:
@@ -186,13 +196,13 @@ def list_() -> None:
 @click.option("--no-password", is_flag=True, help="Remove the password.")
 @click.option(
     "--keep-old",
-    type=click.IntRange(0, limits.OLD_PASSWORD_S_MAX),
+    type=Seconds(0, limits.OLD_PASSWORD_S_MAX),
     metavar="SECONDS",
     help="Keep the old password and its tokens valid this long.",
 )
 @_new_password_file
 @global_options
-def passwd(name: str, no_password: bool, keep_old: int | None, new_password_file: str | None) -> None:
+def passwd(name: str, no_password: bool, keep_old: float | None, new_password_file: str | None) -> None:
     """Change the password of NAME and invalidate its tokens. Changing another user's password needs the admin
     permission.
     """

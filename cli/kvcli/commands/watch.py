@@ -1,6 +1,5 @@
 """`kv watch`: print every change of a key or prefix, or run a command for it."""
 
-import asyncio
 import json
 import os
 from collections.abc import Sequence
@@ -14,7 +13,8 @@ from kvcli.help import completing
 from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode, printable
-from kvcli.process.child import CHILD_GRACE_S_MAX, WithCommand, child_command
+from kvcli.parsing.prefixes import PrefixOption, key_and_prefix
+from kvcli.process.child import WithCommand, child_command, run_with_input
 from kvstore import limits
 
 if TYPE_CHECKING:
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 @click.argument("key", required=False, shell_complete=completing.keys)
 @click.option(
     "--prefix",
+    cls=PrefixOption,
     metavar="PREFIX",
     shell_complete=completing.keys,
     help="Watch every key with this prefix; '' means all keys.",
@@ -48,9 +49,11 @@ def watch(key: str | None, prefix: str | None, start: int | None, previous: bool
 
     'kv watch KEY -- CMD ARGUMENT...' runs the command for each change, one at a time. It gets KV_WATCH_KEY,
     KV_WATCH_EVENT (put or delete) and KV_WATCH_REVISION in its environment, and the value (with -o json the document)
-    on standard input. If it fails, the watch exits with its exit code.
+    on standard input. If it fails, the watch exits with its exit code. As under 'kv lock', a run lasts until its whole
+    process group has exited, and signals are forwarded to that group.
     """
     handler = child_command()
+    key, prefix = key_and_prefix(key, prefix)
     if key is None and prefix is None and handler:
         # `kv watch -- KEY` is for a key that looks like an option; the command then follows a second --.
         key, *handler = handler
@@ -62,7 +65,7 @@ def watch(key: str | None, prefix: str | None, start: int | None, previous: bool
     one, many = (None if each is None else key_bytes(each) for each in (key, prefix))
     try:
         return run_with_client(lambda client: _follow(client, one, many, start, previous, limit, mode, handler))
-    except KeyboardInterrupt:
+    except (KeyboardInterrupt, click.Abort):
         return Exit.INTERRUPTED
 
 
@@ -100,24 +103,7 @@ async def _run_handler(event: "WatchEvent", handler: Sequence[str], mode: Mode) 
     if b"\0" not in event.key:  # a variable cannot contain NUL; the JSON document has the key
         variables["KV_WATCH_KEY"] = os.fsdecode(event.key)
     given = json.dumps(event.to_json()).encode() if mode is Mode.JSON else event.value or b""
-    try:
-        child = await asyncio.create_subprocess_exec(
-            *handler, env={**os.environ, **variables}, stdin=asyncio.subprocess.PIPE
-        )
-    except OSError as error:
-        output.message(f"{handler[0]} could not be run: {error.strerror}")
-        return 127 if isinstance(error, FileNotFoundError) else 126
-    try:
-        await child.communicate(given)
-    finally:
-        if child.returncode is None:
-            child.terminate()
-            try:
-                await asyncio.wait_for(child.wait(), CHILD_GRACE_S_MAX)
-            except TimeoutError:
-                child.kill()
-    assert child.returncode is not None
-    return child.returncode if child.returncode >= 0 else 128 - child.returncode
+    return await run_with_input(handler, variables, given)
 
 
 def _show(event: "WatchEvent", previous: bool, mode: Mode) -> None:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from kvcli import limits, output
+from kvcli.parsing.seconds import Seconds
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -22,7 +23,7 @@ def interval_option(default_s: float, about: str) -> Callable[[Callable[..., Any
     return click.option(
         "--interval",
         "interval_s",
-        type=click.FloatRange(limits.TOP_INTERVAL_S_MIN, limits.TOP_INTERVAL_S_MAX),
+        type=Seconds(limits.TOP_INTERVAL_S_MIN, limits.TOP_INTERVAL_S_MAX),
         default=default_s,
         show_default=True,
         metavar="SECONDS",

@@ -14,6 +14,7 @@ from kvcli.catalog import CHANGES
 from kvcli.help.examples import EXAMPLES, Example
 from kvcli.help.usage_errors import did_you_mean, extra_arguments_message, unknown_command_message
 from kvcli.options import Common, output_mode
+from kvcli.parsing import prefixes
 
 COLUMNS: Final = 80
 LINES_MAX: Final = 50
@@ -55,7 +56,7 @@ class Command(click.Command):
         # click would echo extra arguments, which may be parts of a secret value.
         takes_more, ctx.allow_extra_args = ctx.allow_extra_args, True
         try:
-            rest = super().parse_args(ctx, args)
+            rest = super().parse_args(ctx, prefixes.normalized(args, self.get_params(ctx)))
         except click.UsageError as error:
             error.ctx = error.ctx or ctx
             raise

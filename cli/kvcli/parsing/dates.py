@@ -6,8 +6,8 @@ import re
 from datetime import datetime, timedelta
 from typing import Final
 
-_AGO: Final = re.compile(r"(\d+)\s*(s|sec|second|m|min|minute|h|hour|d|day|w|week)s?(?:\s+ago)?")
-_UNITS: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
+from kvstore.util.durations import parse_with_units
+
 _CLOCK: Final = re.compile(r"(\d{1,2})(?::(\d\d))?(?::(\d\d))?\s*(am|pm)?")
 _DAYS: Final = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
 FORMS: Final = "'yesterday 17:00', '2 hours ago', '2026-12-17 17:00' or 2026-12-17T17:00:00Z"
@@ -26,9 +26,9 @@ def parse_past(text: str, now: datetime) -> datetime:
 def _parse(text: str, now: datetime) -> datetime | None:
     if text == "now":
         return now.astimezone()
-    if match := _AGO.fullmatch(text):
+    if (ago_s := parse_with_units(text.removesuffix(" ago"))) is not None:
         try:
-            return (now.astimezone() - timedelta(**{_UNITS[match[2][0]]: int(match[1])})).astimezone()
+            return (now.astimezone() - timedelta(seconds=ago_s)).astimezone()
         except OverflowError:
             return None
     day, _, clock = text.partition(" ")

@@ -1,4 +1,4 @@
-"""Run a command while a lock or leadership is held, and stop it before that is lost.
+"""Run a command for a watch, or while a lock or leadership is held, and stop it before that is lost.
 
 1. The command leads its own process group. The lock is released when the whole group has exited. The exit code is the
    command's, or 128 plus the number of a fatal signal, as in shells.
@@ -105,9 +105,34 @@ async def release_or_warn(release: Callable[[], Awaitable[None]]) -> None:
 
 async def run_while_held(command: Sequence[str], environment: Mapping[str, str], held: Held, what: str) -> int:
     """Run `command` until its process group has exited or `held` is lost. Returns the exit code."""
-    job = _Job(held)
+    return await _run(_Job(held), command, environment, what)
+
+
+async def run_with_input(command: Sequence[str], environment: Mapping[str, str], data: bytes) -> int:
+    """Run `command` with `data` on its standard input, until its process group has exited. Returns the exit code.
+    Raises click.Abort instead if this process got a termination signal meanwhile.
+    """
+    reading, writing = os.pipe()
+    pipe, _ = await asyncio.get_running_loop().connect_write_pipe(asyncio.Protocol, os.fdopen(writing, "wb"))
+    job = _Job(None, stdin=reading)
+    try:
+        pipe.write(data)
+        pipe.close()  # once the data is written
+        code = await _run(job, command, environment, "the next change")
+    finally:
+        if pipe.get_write_buffer_size():  # the command has not read all of it
+            pipe.abort()
+        os.close(reading)
+    if job.signals_received.intersection(_PASSED_ON):
+        raise click.Abort
+    return code
+
+
+async def _run(job: "_Job", command: Sequence[str], environment: Mapping[str, str], what: str) -> int:
+    held = job.held
     handlers = {signal.SIGCHLD: job.on_child_signal, signal.SIGTSTP: job.suspend, signal.SIGCONT: job.on_continue}
-    with _handling_signals(handlers | {number: partial(job.forward, number) for number in _PASSED_ON}):
+    handlers |= {number: partial(job.forward, number) for number in _PASSED_ON}
+    with _handling_signals(handlers, job.signals_received):
         try:
             job.start(command, {**os.environ, **environment})
         except OSError as error:
@@ -116,7 +141,7 @@ async def run_while_held(command: Sequence[str], environment: Mapping[str, str],
         ended = asyncio.ensure_future(
             job.wait(f"{command[0]} has exited; {what} is held until its child processes exit")
         )
-        lost = asyncio.ensure_future(_wait_until_nearly_lost(held))
+        lost = asyncio.Future[None]() if held is None else asyncio.ensure_future(_wait_until_nearly_lost(held))
         terminating = asyncio.ensure_future(job.terminating.wait())
         grace_s = CHILD_GRACE_S_MAX
         try:
@@ -124,7 +149,7 @@ async def run_while_held(command: Sequence[str], environment: Mapping[str, str],
             if terminating.done():
                 await asyncio.wait((ended, lost), timeout=grace_s, return_when=asyncio.FIRST_COMPLETED)
                 grace_s = 0.0
-            if lost.done() and not ended.done():
+            if held is not None and lost.done() and not ended.done():
                 grace_s = max(held.remaining_seconds, _LOST_GRACE_S)
                 job.terminate()
                 _message(f"{what} is lost; terminating {command[0]}")
@@ -139,10 +164,12 @@ async def run_while_held(command: Sequence[str], environment: Mapping[str, str],
 class _Job:
     """The process group of the command."""
 
-    def __init__(self, held: Held) -> None:
+    def __init__(self, held: Held | None, stdin: int | None = None) -> None:
         self.terminating = asyncio.Event()
         """Set once termination has been requested."""
-        self._held = held
+        self.held = held
+        self.signals_received: set[int] = set()
+        self._stdin = stdin
         self._first: subprocess.Popen[bytes]
         self._group = 0
         self._first_ended = asyncio.Event()
@@ -152,7 +179,9 @@ class _Job:
 
     def start(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
         """Raises OSError."""
-        self._first = subprocess.Popen(command, env=environment, process_group=0, preexec_fn=_terminate_with_parent())
+        self._first = subprocess.Popen(
+            command, stdin=self._stdin, env=environment, process_group=0, preexec_fn=_terminate_with_parent()
+        )
         self._group = self._first.pid
         self._terminal = Terminal.ours()
         if self._terminal and self._terminal.is_foreground(os.getpgrp()) and not in_pipeline():
@@ -216,7 +245,7 @@ class _Job:
 
     def _continue(self) -> None:
         """Resume the group, unless the lock was lost meanwhile."""
-        if self._held.remaining_seconds:
+        if self.held is None or self.held.remaining_seconds:
             self._send(signal.SIGCONT)
 
     def on_child_signal(self) -> None:
@@ -281,15 +310,16 @@ async def _wait_until_nearly_lost(held: Held) -> None:
 
 
 @contextmanager
-def _handling_signals(handlers: Mapping[signal.Signals, Callable[[], None]]) -> Iterator[None]:
+def _handling_signals(handlers: Mapping[signal.Signals, Callable[[], None]], received: set[int]) -> Iterator[None]:
     """Handle these signals in the event loop. Signals that were ignored at startup stay ignored, also for the command,
-    as nohup requires.
+    as nohup requires. `received` collects the signals, also one that arrives too late for its handler.
     """
     loop = asyncio.get_running_loop()
     before = {number: signal.getsignal(number) for number in handlers}
     taken = [number for number in handlers if before[number] != signal.SIG_IGN or number == signal.SIGCHLD]
     for number in taken:
         loop.add_signal_handler(number, handlers[number])
+        signal.signal(number, lambda got, _frame: received.add(got))  # the loop learns of it from its wakeup descriptor
     try:
         yield
     finally:

@@ -25,6 +25,8 @@ def print_summary(summary: Summary, total: int | None = None) -> int:
         output.message("interrupted. The same command may be run again.")
     elif summary.fatal is not None:
         output.message(f"gave up: {explain(summary.fatal)} The same command may be run again.")
+    elif not (summary.keys or summary.problems or summary.expired):
+        output.warn("nothing was imported: the source is empty, or no key of it was selected")
     if settings().output is Mode.JSON:
         output.write_json(summary.to_json())
     elif summary.keys or not summary.problems:  # otherwise the errors are the summary

@@ -63,7 +63,19 @@ def test_narrow_verbs_are_widened_with_a_warning_below_their_feature_level(kv: K
         return [each["verbs"] for each in kv.json("role", "show", f"app-{user}")["permissions"]]
 
     assert verbs_of("new") == [["publish", "subscribe"], ["read", "consume"]]
-    assert b"warning" not in b"".join(kv.output)
+    assert b"warning: granting" not in b"".join(kv.output)
     monkeypatch.setattr(features, "NARROW_VERBS", features.LEVEL + 1)
     assert verbs_of("old") == [["write", "watch"], ["read", "watch"]]
     assert b"warning: granting write,watch on the keys" in b"".join(kv.output)
+
+
+def test_admit_shows_its_grants_an_empty_prefix_and_that_auth_is_off(kv: Kv, monkeypatch: pytest.MonkeyPatch) -> None:
+    kv("user", "admit", "shop", "--keys", "")
+    for text in (b"read,write,delete,watch,lease on all keys", b"matches everything", b"authentication is off"):
+        assert text in kv.output[-1]
+    for name in ("KV_NEW_PASSWORD", "KV_PASSWORD"):
+        monkeypatch.setenv(name, "long enough")
+    kv("auth", "enable")
+    kv("user", "admit", "blog", "--read", "flags/", "--user", "root")
+    assert b"read,consume on prefix flags/" in kv.output[-1]
+    assert b"warning" not in kv.output[-1]

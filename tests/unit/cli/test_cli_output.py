@@ -149,7 +149,7 @@ class TestExitCodes:
     def test_oversized_value_on_standard_input_is_refused(self, kv) -> None:
         done = kv("put", "k", "-", stdin=bytes(limits.VALUE_BYTES_MAX + 1))
         assert done.returncode == Exit.INVALID
-        assert b"1,048,577 bytes" in done.stderr
+        assert b"more than the 1,048,576 bytes" in done.stderr
 
     def test_internal_error_never_looks_like_an_absent_key(self, monkeypatch: pytest.MonkeyPatch) -> None:
         def fails(*_: object, **__: object) -> None:

@@ -1,0 +1,49 @@
+"""The spellings of a prefix: `--prefix P`, `--prefix=P` and `P --prefix` mean the same.
+
+A command declares `--prefix` as a switch for its argument, or as a `PrefixOption`. `normalized` adds the spellings that
+click would refuse. Its own optional values do not serve, because they cannot begin with a dash.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+import click
+
+_NAME: Final = "--prefix"
+# The value of a `PrefixOption` that was written as a switch. No command line can contain it.
+_SWITCH: Final = "\0"
+
+prefix_switch = click.option(_NAME, "as_prefix", is_flag=True, expose_value=False, help="Optional, as in 'kv get'.")
+"""For a command whose argument is always a prefix."""
+
+
+class PrefixOption(click.Option):
+    """`--prefix P`, which may also be a switch for the command's argument. Pass both to `key_and_prefix`."""
+
+
+def normalized(words: list[str], parameters: Sequence[click.Parameter]) -> list[str]:
+    """`words`, with the prefix spelled as the command with these `parameters` declares it."""
+    options = {name: each for each in parameters if isinstance(each, click.Option) for name in each.opts}
+    if _NAME not in options:
+        return words
+    result: list[str] = []
+    for at, word in enumerate(words):
+        if word == "--":
+            return result + words[at:]
+        if options[_NAME].is_flag and word.startswith(f"{_NAME}="):
+            result += word.split("=", 1)
+        elif isinstance(options[_NAME], PrefixOption) and word == _NAME:
+            following = words[at + 1].partition("=")[0] if at + 1 < len(words) else "--"
+            result += [word, _SWITCH] if following == "--" or following in options else [word]
+        else:
+            result.append(word)
+    return result
+
+
+def key_and_prefix(argument: str | None, option: str | None) -> tuple[str | None, str | None]:
+    """The key and the prefix that a command's argument and its `PrefixOption` name. Raises click.UsageError."""
+    if option != _SWITCH:
+        return argument, option
+    if argument is None:  # an empty shell variable must not select all keys
+        raise click.UsageError("--prefix needs a prefix. For all keys, write --prefix ''.")
+    return None, argument

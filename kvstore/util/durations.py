@@ -1,0 +1,34 @@
+"""Durations as people write them: `90`, `500ms`, `5m`, `1h30m`, `2 days`."""
+
+import math
+import re
+from typing import Final
+
+_UNITS: Final = (
+    (0.001, "ms"),
+    (1, "s sec secs second seconds"),
+    (60, "m min mins minute minutes"),
+    (3_600, "h hour hours"),
+    (86_400, "d day days"),
+    (604_800, "w week weeks"),
+)
+_SECONDS_OF_UNIT: Final = {name: seconds for seconds, names in _UNITS for name in names.split()}
+_TERM: Final = rf"(\d+(?:\.\d+)?) *({'|'.join(_SECONDS_OF_UNIT)})(?![a-z]) *"
+
+
+def parse_seconds(text: str) -> float:
+    """The seconds of a duration. A number without a unit is in seconds. Raises ValueError."""
+    try:
+        seconds: float | None = float(text)
+    except ValueError:
+        seconds = parse_with_units(text)
+    if seconds is None or math.isnan(seconds):
+        raise ValueError(f"{text!r} is not a number of seconds, or a duration such as 500ms, 5m or 1h30m")
+    return seconds
+
+
+def parse_with_units(text: str) -> float | None:
+    """The seconds of a duration in which every number has a unit; None for any other text."""
+    if re.fullmatch(f"(?:{_TERM})+", text) is None:
+        return None
+    return sum(float(number) * _SECONDS_OF_UNIT[unit] for number, unit in re.findall(_TERM, text))

@@ -1,0 +1,57 @@
+"""Commands that read a pipe, and the command that `kv watch` feeds through one."""
+
+import re
+import signal
+from pathlib import Path
+
+import pytest
+
+from tests.support.cli.kv_command import Kv
+
+
+@pytest.fixture
+def kv(kv_store, monkeypatch, capfdbinary):
+    return Kv([kv_store.endpoint], monkeypatch, capfdbinary)
+
+
+def test_import_restores_one_key_and_warns_if_the_read_failed(kv):
+    kv("put", "other", "v")
+    for value in ("red", "blue"):
+        kv("put", "color", value)
+    kv("import", "-", stdin=kv("get", "color", "--revision", "1", "-o", "json", code=1))
+    assert b"warning: nothing was imported" in kv.output[-1]
+    assert kv("get", "color") == "blue"
+    kv("import", "-", stdin=kv("get", "color", "--revision", "2", "-o", "json"))
+    assert kv("get", "color") == "red"
+
+
+def test_manual_pipes_no_read_into_a_command_that_would_store_empty_input():
+    pages = list((Path(__file__).parents[3] / "docs").rglob("*.md"))
+    assert pages
+    assert [page.name for page in pages if re.search(r"kv .*\| kv (put|config set) ", page.read_text())] == []
+
+
+def test_put_describes_empty_and_oversized_input(kv):
+    kv("put", "a", "-")
+    assert b"standard input is empty" in kv.output[-1]
+    kv("put", "a", "-", stdin="x" * 2_000_000, code=7)
+    assert b"more than the 1,048,576 bytes" in kv.output[-1]
+
+
+@pytest.mark.parametrize(("script", "printed"), [("wc -c", "1000000"), ("echo unread", "unread")])
+def test_command_of_a_watch_may_read_or_ignore_a_large_value(kv, script, printed):
+    for _ in range(2):
+        kv("put", "a", "-", stdin="x" * 1_000_000)
+    assert kv("watch", "a", "--from", "1", "--limit", "2", "--", "sh", "-c", script).split() == [printed] * 2
+
+
+@pytest.mark.parametrize("trap", ["", "trap 'exit 0' TERM;"])
+def test_stopped_watch_ends_every_process_of_its_command(kv, trap):
+    kv("put", "a", "v")
+    script = f"{trap} sh -c 'echo began; exec sleep 90'; echo finished"
+    with kv.start("watch", "a", "--from", "1", "--", "sh", "-c", script) as watch:
+        assert watch.stdout.readline() == "began\n"
+        watch.send_signal(signal.SIGTERM)
+        # The output ends only when no process has it open.
+        assert watch.communicate(timeout=60)[0] == ""
+    assert watch.returncode == 130
