@@ -8,6 +8,7 @@ connections, handshakes and files together, and no count is needed: the highest 
 
 import asyncio
 import resource
+import socket
 import sys
 
 from kvstore import limits
@@ -21,17 +22,23 @@ def current_limit() -> int:
 
 def may_serve(transport: asyncio.BaseTransport) -> bool:
     """Whether a client connection is within the budget."""
-    return _has_spare_descriptors(transport, limits.OPEN_FILES_RESERVED + limits.OPEN_FILES_FOR_REFUSALS)
+    return _has_spare_descriptors(
+        transport.get_extra_info("socket"), limits.OPEN_FILES_RESERVED + limits.OPEN_FILES_FOR_REFUSALS
+    )
 
 
 def may_hold(transport: asyncio.BaseTransport) -> bool:
     """Whether a client connection may stay open at least for a TLS handshake and a refusal."""
-    return _has_spare_descriptors(transport, limits.OPEN_FILES_RESERVED)
+    return may_accept(transport.get_extra_info("socket"))
 
 
-def _has_spare_descriptors(transport: asyncio.BaseTransport, descriptors: int) -> bool:
-    """Whether so many descriptors lie above that of `transport`. Under a very low limit, proportionally fewer do."""
-    sock = transport.get_extra_info("socket")
+def may_accept(client: socket.socket | None) -> bool:
+    """`may_hold` for a socket that has no transport yet."""
+    return _has_spare_descriptors(client, limits.OPEN_FILES_RESERVED)
+
+
+def _has_spare_descriptors(sock: socket.socket | None, descriptors: int) -> bool:
+    """Whether so many descriptors lie above that of `sock`. Under a very low limit, proportionally fewer do."""
     if sock is None:
         return True
     limit = current_limit()

@@ -8,18 +8,17 @@ is chosen to serve it calls `adopt`.
 """
 
 import asyncio
-import os
 import socket
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import Final, Literal, Protocol, cast
 
 import structlog
 
 from kvstore import limits
 from kvstore.net import descriptors
+from kvstore.net.acceptor import Acceptor, listen_at
 from kvstore.tls.listener import TlsListener
 from kvstore.tls.reloader import CertificateReloader
 
@@ -59,7 +58,7 @@ class Listener:
         self._listen = listen
         self._tls = tls
         self._handshakes: TlsListener | None = None
-        self._server: asyncio.Server | None = None
+        self._acceptors: list[Acceptor] = []
         self._accept: Callable[[], asyncio.BaseProtocol] | None = None
         self._address: tuple[str, int] | None = None
         self._passed = 0
@@ -105,34 +104,44 @@ class Listener:
                 self._protocol, context, accept, tls.counts, self._refusals.not_tls, descriptors.may_hold
             )
         if self._address is None:
-            await self._open_socket(accept if self.divert is None else partial(_Diverted, self.divert), listening)
+            await self._open_socket(listening)
         self._accept = accept
 
-    async def _open_socket(self, accept: Callable[[], asyncio.BaseProtocol], listening: socket.socket | None) -> None:
+    async def _open_socket(self, listening: socket.socket | None) -> None:
         backlog = limits.REDIS_BACKLOG_CONNECTIONS if self._protocol == "redis" else limits.HTTP_BACKLOG_CONNECTIONS
-        loop = asyncio.get_running_loop()
-        if listening is None:
-            self._server = await loop.create_server(accept, *self._listen, backlog=backlog)
-        else:
-            self._server = await loop.create_server(accept, sock=listening, backlog=backlog)
-        self._address = self._server.sockets[0].getsockname()[:2]
+        sockets = await listen_at(*self._listen, backlog) if listening is None else [listening]
+        self._address = sockets[0].getsockname()[:2]
+        self._acceptors = [Acceptor(each, self._on_accepted) for each in sockets]
 
-    def adopt(self, client: socket.socket, on_closed: Callable[[], None]) -> None:
-        """Serves a connection that was accepted elsewhere, and calls `on_closed` after its end."""
+    def _on_accepted(self, client: socket.socket, address: str) -> None:
+        if not descriptors.may_accept(client):
+            # Closed at once: a batch of these would otherwise use up the descriptors that the journal needs.
+            with client, suppress(OSError):
+                refusal = self._refusals.too_many_connections(self._report_open_files())
+                if self._tls is None:
+                    client.send(refusal)
+        elif self.divert is None:
+            self.adopt(client)
+        else:
+            self.divert(client, address)
+
+    def adopt(self, client: socket.socket, on_closed: Callable[[], None] | None = None) -> None:
+        """Serves a connection that was accepted here or elsewhere, and calls `on_closed` after its end."""
         task = asyncio.get_running_loop().create_task(self._adopt(client, on_closed))
         self._adopting.add(task)
         task.add_done_callback(self._adopting.discard)
 
-    async def _adopt(self, client: socket.socket, on_closed: Callable[[], None]) -> None:
+    async def _adopt(self, client: socket.socket, on_closed: Callable[[], None] | None) -> None:
         assert self._accept is not None
         loop = asyncio.get_running_loop()
         try:
             transport, protocol = await loop.connect_accepted_socket(self._accept, client)
         except OSError:
             client.close()
-            on_closed()
+            transport = None
+        if on_closed is None:
             return
-        if transport.is_closing():
+        if transport is None or transport.is_closing():
             on_closed()
             return
         self._adopted[transport if self._tls is None else protocol] = transport, on_closed
@@ -170,8 +179,7 @@ class Listener:
         elif self._of_address[address] >= self.per_address:
             detail = f"{self.per_address} connections of this address are open already"
         elif not descriptors.may_serve(transport):
-            detail = f"the limit of {descriptors.current_limit()} open files leaves no room for another connection"
-            self._warn_of_open_files()
+            detail = self._report_open_files()
         else:
             self._open[transport] = address
             self._count(address, 1)
@@ -181,7 +189,8 @@ class Listener:
         rejected.connection_made(transport)
         return False
 
-    def _warn_of_open_files(self) -> None:
+    def _report_open_files(self) -> str:
+        """Warns in the log from time to time, and returns the reason for the client."""
         if (now_s := asyncio.get_running_loop().time()) >= self._warn_from_s:
             self._warn_from_s = now_s + _WARN_EVERY_S
             log.warning(
@@ -190,6 +199,7 @@ class Listener:
                 open_files_limit=descriptors.current_limit(),
                 advice="raise it: ulimit -n, or LimitNOFILE of the systemd unit",
             )
+        return f"the limit of {descriptors.current_limit()} open files leaves no room for another connection"
 
     def release(self, transport: asyncio.Transport) -> None:
         """An admitted connection has ended."""
@@ -201,9 +211,9 @@ class Listener:
 
     async def stop_accepting(self) -> None:
         """Closes the socket, and the connections that are still in their TLS handshake."""
-        if self._server is not None:
-            self._server.close()
-        if self._adopting:
+        while self._acceptors:
+            self._acceptors.pop().close()
+        if self._adopting:  # not cancelled: uvloop might then call `connection_made`, but never `connection_lost`
             await asyncio.wait(self._adopting)
         if self._handshakes is not None:
             await self._handshakes.close()
@@ -221,33 +231,13 @@ class Listener:
             transport.abort()
         if self._sweep_timer is not None:
             self._sweep_timer.cancel()
-        if self._server is not None:
-            await self._server.wait_closed()
+        await asyncio.sleep(0)  # an aborted transport calls `connection_lost` in the next turn
 
 
 def client_address(transport: asyncio.BaseTransport | None) -> str:
     """The IP address at the other end, without a port; empty if it is unknown."""
     peer = None if transport is None else transport.get_extra_info("peername")
     return str(peer[0]) if isinstance(peer, tuple) else ""
-
-
-class _Diverted(asyncio.Protocol):
-    """Gives a new connection to `divert` before anything is read from it."""
-
-    def __init__(self, divert: Callable[[socket.socket, str], None]) -> None:
-        self._divert = divert
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        address = client_address(transport)
-        try:
-            if not descriptors.may_hold(transport):
-                return
-            client = socket.socket(fileno=os.dup(transport.get_extra_info("socket").fileno()))
-        except OSError:
-            return  # no descriptor is free
-        finally:
-            cast(asyncio.Transport, transport).abort()  # closes only its own descriptor
-        self._divert(client, address)
 
 
 class _Rejected(asyncio.Protocol):
