@@ -13,11 +13,12 @@ handshake, its deadline and its end are implemented here:
 6. The end: our close_notify, the other side's, the end of the stream. Theirs is waited for a moment only, but it is:
    some clients (uvloop's) forget what they have not read yet when the stream ends. An end without a close_notify is an
    end too: every protocol here detects a truncated message by itself.
+7. OpenSSL's memory buffers never shrink. So data passes through them one record at a time, in both directions.
 """
 
 import asyncio
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final, Protocol, cast
 
@@ -25,6 +26,15 @@ from kvstore import limits
 from kvstore.tls.reasons import CLOSED, GARBLED, NOT_TLS, REASONS, TIMEOUT, describe_error, reason_of
 
 _HANDSHAKE_RECORD: Final = 0x16
+
+
+def _in_records(data: bytes | bytearray | memoryview) -> Sequence[bytes | bytearray | memoryview]:
+    """`data` in parts of at most the size of a record, without copying it."""
+    size = limits.TLS_RECORD_BYTES
+    if len(data) <= size:
+        return (data,)
+    view = memoryview(data)
+    return [view[start : start + size] for start in range(0, len(view), size)]
 
 
 class Handshakes(Protocol):
@@ -90,15 +100,19 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         if self._aborted:
             return
         if self._protocol is not None:
-            self._in.write(data)
             if self._closing:
+                self._in.write(data)
                 self._discard_input()
             else:
-                self._deliver()
+                self._deliver(data)
             return
         if self._server_side and not self._bytes and data[0] != _HANDSHAKE_RECORD:
             self._raw.write(self._plain_answer())
             self.refuse(NOT_TLS)
+            return
+        if self._has_sent and len(data) > limits.TLS_RECORD_BYTES:  # a large request may follow the handshake's end
+            self.data_received(data[: limits.TLS_RECORD_BYTES])
+            self.data_received(data[limits.TLS_RECORD_BYTES :])
             return
         self._bytes += len(data)
         self._in.write(data)
@@ -191,24 +205,17 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
 
     # -- in
 
-    def _deliver(self) -> None:
-        """Decrypt the received data and pass it to the application protocol."""
+    def _deliver(self, data: bytes = b"") -> None:
+        """Decrypt what was received before and `data`, and pass it to the application protocol."""
         if self._paused or self._closing or self._protocol is None:
+            self._in.write(data)
             return
         pieces: list[bytes] = []
         ended, error = False, None
-        read, waiting = self._ssl.read, self._in
         try:
-            while waiting.pending or self._ssl.pending():
-                piece = read(limits.TLS_RECORD_BYTES)
-                if not piece:
-                    ended = True
-                    break
-                pieces.append(piece)
-                if not waiting.pending and len(piece) < limits.TLS_RECORD_BYTES:
-                    break  # that was all of a record, and there is no other
-        except ssl.SSLWantReadError:
-            pass
+            for part in _in_records(data):
+                self._in.write(part)
+                self._decrypt_into(pieces)
         except ssl.SSLZeroReturnError:
             ended = True
         except ssl.SSLError as exc:
@@ -221,6 +228,20 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             self._end()
         elif self._out.pending:  # an answer of TLS itself: to a change of keys
             self._flush()
+
+    def _decrypt_into(self, pieces: list[bytes]) -> None:
+        """Append the contents of all complete records. Raises SSLZeroReturnError at a close_notify, or SSLError."""
+        read, waiting = self._ssl.read, self._in
+        try:
+            while waiting.pending or self._ssl.pending():
+                piece = read(limits.TLS_RECORD_BYTES)
+                if not piece:
+                    raise ssl.SSLZeroReturnError
+                pieces.append(piece)
+                if not waiting.pending and len(piece) < limits.TLS_RECORD_BYTES:
+                    break  # that was all of a record, and there is no other
+        except ssl.SSLWantReadError:
+            pass
 
     def _discard_input(self) -> None:
         """After this side has closed, discard incoming data until the other side closes too."""
@@ -272,16 +293,17 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self._closing or self._error is not None or not data:
             return
+        records = []
         try:
-            sent = self._ssl.write(data)
-            if sent < len(data):
-                left = memoryview(data)[sent:]
-                while left:
-                    left = left[self._ssl.write(left) :]
+            for part in _in_records(data):
+                sent = self._ssl.write(part)
+                while sent < len(part):  # the other side may have negotiated smaller records
+                    sent += self._ssl.write(part[sent:])
+                records.append(self._out.read())
         except ssl.SSLError as error:
             self._fail(error)
             return
-        self._raw.write(self._out.read())
+        self._raw.write(b"".join(records))
 
     def can_write_eof(self) -> bool:
         return self._raw.can_write_eof()

@@ -18,8 +18,10 @@ from kvstore.redis import RedisServer
 from kvstore.redis.client import RedisClient
 from kvstore.telemetry.metrics import Metrics
 from kvstore.tls.reloader import CertificateReloader
+from kvstore.tls.stream import TlsStream
 from tests.support.security.pki import Pki
 from tests.support.servers.memory_store import MemoryStore
+from tests.support.servers.redis_server import RedisFixture
 
 PATIENCE_S = 20.0
 PROTOCOLS = ("http", "redis")
@@ -320,3 +322,27 @@ def test_large_values_and_pipelines_pass_and_replies_follow_half_close(
             writer.close()
 
     run(main())
+
+
+async def test_large_values_pass_through_the_buffers_of_openssl_in_small_parts(tmp_path, monkeypatch):
+    """Those buffers keep their largest size until the connection ends."""
+    sizes, pki, value = [], Pki(tmp_path), bytes(range(256)) * 4_000
+
+    class MeasuredBuffer:
+        def __init__(self, buffer):
+            self._buffer = buffer
+
+        def __getattr__(self, name):
+            sizes.append(self._buffer.pending)
+            return getattr(self._buffer, name)
+
+    def connection_made(stream, transport, original=TlsStream.connection_made):
+        original(stream, transport)
+        stream._in, stream._out = MeasuredBuffer(stream._in), MeasuredBuffer(stream._out)
+
+    monkeypatch.setattr(TlsStream, "connection_made", connection_made)
+    async with RedisFixture(tls=pki.reloader("n1"), drain_s=0.0) as node:
+        client = await node.connect(ssl=pki.context())
+        await client.call("SET", "page", value)
+        assert await client.call("GET", "page") == value
+    assert limits.TLS_RECORD_BYTES <= max(sizes) < 2 * limits.TLS_RECORD_BYTES
