@@ -31,7 +31,8 @@ that they can report which level they lack (`check_known`).
         a step on a stream fails if its name holds a string, and names the limit that it has reached;
         a step that adds an event only to an existing stream needs no room if there is none;
         the steps `Replace` and `NextRevision`, and the condition ANY_TYPE of OP_PUT
-    10  idle consumers make room in a full group; a key that outgrows its cache is evicted before the others
+    10  idle consumers make room in a full group; a key that outgrows its cache is evicted before the others;
+        a process that is late with published messages slows the publishers at other nodes
 """
 
 from typing import Final
@@ -76,6 +77,7 @@ EXPIRY_CLOCK_QUERY: Final = 9
 EVICTION_BY_USE: Final = 9
 CONSUMER_EVICTION: Final = 10
 OVERSIZED_KEY_EVICTION: Final = 10
+DELIVERY_LAG_NOTICES: Final = 10
 
 
 def check_known(level: object) -> None:

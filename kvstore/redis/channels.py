@@ -1,50 +1,45 @@
-"""Channels of PUBLISH. A message travels through the log, and every node delivers it to its own subscribers."""
+"""Channels of PUBLISH. A message travels through the log, and every node delivers it to its own subscribers.
+
+Messages wait in one backlog, and are delivered in batches: a subscriber gets its part of a batch in one write, in the
+order of the log. While the backlog is late, publishers are slowed (`publisher_throttle`).
+"""
 
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
+from operator import itemgetter
 from typing import Final, NamedTuple, Protocol
 
 from kvstore import limits
 from kvstore.errors import Overloaded
 from kvstore.model.permissions import Need
+from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
 from kvstore.node.store import NodeStore
 from kvstore.node.subscriber_counts import THIS_PROCESS, Row, Source
+from kvstore.redis import publisher_throttle
 from kvstore.redis.patterns import Glob, match_size
 from kvstore.redis.transactions import claims
 from kvstore.redis.wire.error_replies import LAGGED, CommandError
-from kvstore.redis.wire.replies import Push, Reply, encode
+from kvstore.redis.wire.replies import RESP2, Reply, bulk
 from kvstore.util import slices
 
 _DELIVERY_ITEMS: Final = 4
-_MESSAGE_OVERHEAD_BYTES: Final = 200
+_MESSAGES_PER_ITEM: Final = 16
+_MESSAGE_OVERHEAD_BYTES: Final = 250
+_BATCH_BYTES_MAX: Final = limits.BUFFER_SMALL_BYTES
 
 
-class Message:
-    """A message for many subscribers, encoded once for each protocol."""
-
-    __slots__ = ("_encoded", "_push")
-
-    def __init__(self, push: Push) -> None:
-        self._push = push
-        self._encoded: dict[int, bytes] = {}
-
-    def encoded(self, protocol: int) -> bytes:
-        """In RESP2 or RESP3."""
-        if protocol not in self._encoded:
-            self._encoded[protocol] = encode(self._push, protocol)
-        return self._encoded[protocol]
-
-
-class _Published(NamedTuple):
+class _Message(NamedTuple):
     number: int
     channel: bytes
-    payload: bytes
+    body: bytes
+    """The channel and the payload, encoded once for all subscribers."""
+    applied_at: float
 
     @property
     def size(self) -> int:
-        return len(self.channel) + len(self.payload) + _MESSAGE_OVERHEAD_BYTES
+        return len(self.channel) + len(self.body) + _MESSAGE_OVERHEAD_BYTES
 
 
 class _Subscription(NamedTuple):
@@ -57,8 +52,12 @@ class _Subscription(NamedTuple):
 class Subscriber(Protocol):
     """A connection."""
 
-    def deliver(self, message: Message) -> None:
-        """Send a message, or end a subscriber that is too slow."""
+    @property
+    def protocol(self) -> int:
+        """RESP2 or RESP3."""
+
+    def deliver(self, messages: bytes) -> None:
+        """Send encoded messages, or end a subscriber that is too slow."""
 
     def permit(self, need: Need) -> None:
         """Raises CommandError unless the client has the permission."""
@@ -67,10 +66,57 @@ class Subscriber(Protocol):
         """Send `last` and close the connection."""
 
 
-class Channels:
-    """The subscriptions of one node. Messages wait in a backlog, and are delivered in order and in slices."""
+class _Feed(NamedTuple):
+    """The messages of one batch for a channel or, if there is one, for `pattern`."""
 
-    def __init__(self, store: NodeStore, loop: asyncio.AbstractEventLoop) -> None:
+    pattern: bytes | None
+    messages: list[_Message]
+    subscriptions: dict[Subscriber, _Subscription]
+
+    def head(self, protocol: int) -> bytes:
+        """What precedes the body of each message."""
+        mark = b"*" if protocol == RESP2 else b">"
+        if self.pattern is None:
+            return mark + b"3\r\n$7\r\nmessage\r\n"
+        return mark + b"4\r\n$8\r\npmessage\r\n" + bulk(self.pattern)
+
+    def messages_for(self, subscriber: Subscriber) -> list[_Message]:
+        """Those that it gets. Raises CommandError if it has lost its permission."""
+        if subscriber not in self.subscriptions:
+            return []
+        need, first, accepts = self.subscriptions[subscriber]
+        subscriber.permit(need)
+        if accepts is None and first <= self.messages[0].number:
+            return self.messages
+        return [each for each in self.messages if each.number >= first and (accepts is None or accepts(each.channel))]
+
+
+def _send(subscriber: Subscriber, feeds: list[_Feed]) -> None:
+    """Send a subscriber its messages of one batch. Raises CommandError."""
+    if len(feeds) == 1:  # the usual case needs no sorting
+        head = feeds[0].head(subscriber.protocol)
+        if bodies := [each.body for each in feeds[0].messages_for(subscriber)]:
+            subscriber.deliver(head.join([b"", *bodies]))
+        return
+    numbered = []
+    for feed in feeds:
+        head = feed.head(subscriber.protocol)
+        numbered += [(each.number, head, each.body) for each in feed.messages_for(subscriber)]
+    data = bytearray()
+    for _, head, body in sorted(numbered, key=itemgetter(0)):
+        data += head + body
+        if len(data) >= _BATCH_BYTES_MAX:  # many patterns of one subscriber may match a large message
+            subscriber.deliver(bytes(data))
+            data.clear()
+    if data:
+        subscriber.deliver(bytes(data))
+
+
+class Channels:
+    """The subscriptions of one process."""
+
+    def __init__(self, store: NodeStore, loop: asyncio.AbstractEventLoop, atomic_batches: AtomicBatchWriter) -> None:
+        self.throttle = publisher_throttle.PublisherThrottle(store, loop, atomic_batches)
         self._store = store
         self._loop = loop
         self.by_channel: dict[bytes, dict[Subscriber, _Subscription]] = {}
@@ -80,7 +126,7 @@ class Channels:
         """The patterns of the whole cluster, and some that are no longer in use."""
         self._counts.observers.append(self._compile_patterns)
         self._published = 0
-        self._backlog: deque[_Published] = deque()
+        self._backlog: deque[_Message] = deque()
         self._account = store.budget.account("messages", self._drop_backlog)
         self._delivering: asyncio.Task[None] | None = None
         store.on_collections_changed(self._on_applied)
@@ -134,46 +180,67 @@ class Channels:
     def _on_applied(self, filled: Iterable[bytes] | None, published: Sequence[tuple[bytes, bytes]]) -> None:
         if filled is None:
             self._disconnect_all()  # a snapshot has replaced entries that may have held messages
-        elif published and (self.by_channel or self.by_pattern):
-            public = (each for each in published if each[0] != claims.CHANNEL)
-            added = [_Published(number, *each) for number, each in enumerate(public, self._published)]
-            self._published += len(added)
-            self._backlog.extend(added)
-            self._account.add(sum(each.size for each in added))
-            if self._delivering is None:
-                self._delivering = self._loop.create_task(self._deliver_backlog())
+            return
+        for channel, payload in published:
+            if channel == publisher_throttle.CHANNEL:
+                self.throttle.on_notice()
+            elif channel != claims.CHANNEL and (channel in self.by_channel or self.by_pattern):
+                message = _Message(self._published, channel, bulk(channel) + bulk(payload), self._loop.time())
+                self._published += 1
+                self._backlog.append(message)
+                self._account.add(message.size)
+        if self._backlog and self._delivering is None:
+            self._delivering = self._loop.create_task(self._deliver_backlog())
 
     async def _deliver_backlog(self) -> None:
         try:
             while self._backlog:
-                published, account = self._backlog.popleft(), self._account
-                await slices.take()
-                await self._deliver(published, [b"message"], self.by_channel.get(published.channel, {}))
-                weight = 1 + match_size(published.channel) // limits.SLICE_ITEM_BYTES
-                async for globs in slices.split([(each, self._globs[each]) for each in self.by_pattern], weight=weight):
-                    for pattern in [pattern for pattern, glob in globs if glob.matches(published.channel)]:
-                        await self._deliver(published, [b"pmessage", pattern], self.by_pattern.get(pattern, {}))
-                account.add(-published.size)
+                batch, account = [self._backlog.popleft()], self._account
+                size = batch[0].size
+                while self._backlog and size + self._backlog[0].size <= _BATCH_BYTES_MAX:
+                    batch.append(self._backlog.popleft())
+                    size += batch[-1].size
+                await self._deliver(batch)
+                account.add(-size)
         finally:
             self._delivering = None
 
-    async def _deliver(
-        self, published: _Published, head: list[bytes], subscribers: dict[Subscriber, _Subscription]
-    ) -> None:
-        message, size = Message(Push([*head, published.channel, published.payload])), published.size
-        for subscriber in list(subscribers):
-            if size > limits.BUFFER_SMALL_BYTES:
-                await self._wait_for_room(size)
-            await slices.take(_DELIVERY_ITEMS, size)
-            subscription = subscribers.get(subscriber)
-            if subscription is not None and subscription.first <= published.number:
-                try:
-                    subscriber.permit(subscription.need)
-                except CommandError as error:
-                    subscriber.end(error.reply)
-                else:
-                    if subscription.accepts is None or subscription.accepts(published.channel):
-                        subscriber.deliver(message)
+    async def _deliver(self, batch: list[_Message]) -> None:
+        feeds_of: dict[Subscriber, list[_Feed]] = {}
+        for feed in await self._feeds(batch):
+            await slices.take(1 + len(feed.subscriptions) // _MESSAGES_PER_ITEM)
+            for subscriber in feed.subscriptions:
+                feeds_of.setdefault(subscriber, []).append(feed)
+        mean_bytes = sum(len(each.body) for each in batch) // len(batch)
+        for subscriber, feeds in feeds_of.items():
+            if mean_bytes > limits.BUFFER_SMALL_BYTES:
+                await self._wait_for_room(mean_bytes)
+            count = sum(len(feed.messages) for feed in feeds)
+            await slices.take(_DELIVERY_ITEMS + len(feeds) + count // _MESSAGES_PER_ITEM, count * mean_bytes)
+            self.throttle.on_delivery(batch[0].applied_at)
+            try:
+                _send(subscriber, feeds)
+            except CommandError as error:
+                subscriber.end(error.reply)
+
+    async def _feeds(self, batch: list[_Message]) -> list[_Feed]:
+        """The messages by channel, followed by the messages by pattern."""
+        await slices.take(len(batch))
+        of_channel: dict[bytes, list[_Message]] = {}
+        of_pattern: dict[bytes, list[_Message]] = {}
+        for message in batch:
+            of_channel.setdefault(message.channel, []).append(message)
+        for channel, messages in of_channel.items():
+            weight = 1 + match_size(channel) // limits.SLICE_ITEM_BYTES
+            async for globs in slices.split([(each, self._globs[each]) for each in self.by_pattern], weight=weight):
+                for pattern, glob in globs:
+                    if glob.matches(channel):
+                        of_pattern.setdefault(pattern, []).extend(messages)
+        feeds = [_Feed(None, messages, self.by_channel.get(name, {})) for name, messages in of_channel.items()]
+        for pattern, messages in of_pattern.items():
+            await slices.take(1 + len(messages) // _MESSAGES_PER_ITEM)
+            feeds.append(_Feed(pattern, sorted(messages), self.by_pattern.get(pattern, {})))
+        return feeds
 
     async def _wait_for_room(self, size: int) -> None:
         """Give subscribers time to read large messages, unless the backlog grows meanwhile."""

@@ -14,7 +14,8 @@ from kvstore import limits
 from kvstore.model.permissions import Need
 from kvstore.model.primitives import Level, database_prefix
 from kvstore.node.datatypes.queues import Handouts, Waiters
-from kvstore.redis.channels import Channels, Message
+from kvstore.redis.channels import Channels
+from kvstore.redis.deadline import Deadline
 from kvstore.redis.lua import Interpreter
 from kvstore.redis.patterns import Glob
 from kvstore.redis.sentinel import Sentinel
@@ -50,12 +51,21 @@ class Client(Protocol):
     def push(self, *replies: Reply) -> None:
         """Send a message that is not a reply, or one of several replies to a command before its last."""
 
-    def deliver(self, message: Message) -> None:
-        """Sends a published message, or ends a subscriber that is too slow."""
+    @property
+    def protocol(self) -> int:
+        """RESP2 or RESP3."""
 
-    def call(self, command: Command, arguments: list[bytes], *, nested: bool = False) -> Call:
+    def new_deadline(self) -> Deadline:
+        """The deadline of a command that arrives now."""
+
+    def deliver(self, messages: bytes) -> None:
+        """Sends encoded messages, or ends a subscriber that is too slow."""
+
+    def call(
+        self, command: Command, arguments: list[bytes], *, nested: bool = False, deadline: Deadline | None = None
+    ) -> Call:
         """The pure form of `command` for this client, authorized at each attempt. `nested`: in a transaction or a
-        script, where popped elements are not handed out.
+        script, where popped elements are not handed out. `deadline`: that of the transaction.
         """
 
     def permit(self, need: Need) -> None:
@@ -343,7 +353,7 @@ class Services:
         self.executor = Executor(store, loop, self.batcher)
         self.waiters = Waiters(store, loop)
         self.handouts = Handouts(self.executor.atomic_batches, loop)
-        self.channels = Channels(store, loop)
+        self.channels = Channels(store, loop, self.executor.atomic_batches)
         self.sentinel_events = SentinelEvents(store)
         self.lua = Interpreter()
         self.cursors = Cursors()

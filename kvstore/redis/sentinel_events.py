@@ -8,10 +8,10 @@ from typing import Final, NamedTuple
 
 from kvstore.model import permissions
 from kvstore.node.store import NodeStore
-from kvstore.redis.channels import Message, Subscriber
+from kvstore.redis.channels import Subscriber
 from kvstore.redis.patterns import Glob
 from kvstore.redis.wire.error_replies import CommandError
-from kvstore.redis.wire.replies import Push
+from kvstore.redis.wire.replies import Push, encode
 from kvstore.util import slices
 
 _DELIVERY_ITEMS: Final = 4
@@ -86,4 +86,4 @@ class SentinelEvents:
                     continue
                 head = [b"message"] if pattern is None else [b"pmessage", pattern]
                 for message in messages_for(subscriber):
-                    subscriber.deliver(Message(Push([*head, channel, message])))
+                    subscriber.deliver(encode(Push([*head, channel, message]), subscriber.protocol))

@@ -193,7 +193,9 @@ def publish(view: View, arguments: list[bytes]) -> Reply:
     if check_key(channel).startswith(RESERVED) or channel in sentinel_events.CHANNELS:
         raise CommandError("only the store publishes to keyspace channels and to those of Sentinel's events")
     subscribers = view.context.subscribers
-    return view.step(steps.Publish((channel,), message), shape=lambda _: subscribers(channel))
+    # Counted first, because a subscriber may leave as soon as it has the message. Another may arrive just in time.
+    count = subscribers(channel)
+    return view.step(steps.Publish((channel,), message), shape=lambda _: count or subscribers(channel))
 
 
 async def pubsub(client: Client, arguments: list[bytes]) -> Reply:

@@ -130,9 +130,10 @@ async def serve_script(client: Client, arguments: list[bytes]) -> Reply:
 
 
 async def run_script(client: Client, view: View, script: bytes, keys: list[bytes], argv: list[bytes]) -> Reply:
-    """The reply of a Lua script, whose changes are added to `view`. Raises ScriptAborted, KvError."""
+    """The reply of a Lua script, whose changes are added to `view`. Raises QueueTimeout, ScriptAborted, KvError."""
     view.suspend()
-    return await client.services.lua.run(script, keys, argv, _ScriptCommands(client, view, script))
+    deadline = view.context.deadline or client.new_deadline()
+    return await client.services.lua.run(script, keys, argv, _ScriptCommands(client, view, script), deadline)
 
 
 class _ScriptCommands:
@@ -251,7 +252,7 @@ async def script(client: Client, arguments: list[bytes]) -> Reply:
 async def _compile(client: Client, text: bytes) -> Reply:
     digest, script = _load(text)
     try:
-        reply = None if isinstance(script, Idiom) else await client.services.lua.compile(text)
+        reply = None if isinstance(script, Idiom) else await client.services.lua.compile(text, client.new_deadline())
     except lua.ScriptAborted as aborted:
         reply = aborted.reply
     if type(reply) is not Error:

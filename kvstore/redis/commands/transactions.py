@@ -43,7 +43,8 @@ async def exec_(client: Client, arguments: list[bytes]) -> Reply:
     session.end_transaction()
     if aborted:
         raise CommandError("Transaction discarded because of previous errors.", "EXECABORT")
-    calls = await slices.each(lambda queued: client.call(*queued, nested=True), queue)
+    deadline = client.new_deadline()
+    calls = await slices.each(lambda queued: client.call(*queued, nested=True, deadline=deadline), queue)
     try:
         if not any(command.writes for command, _ in queue):
             return await executor.commit(calls, session.read_level, watched)

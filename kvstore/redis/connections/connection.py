@@ -4,8 +4,8 @@ Commands are executed one after the other. Consecutive GETs, and consecutive SET
 of one state are indistinguishable, and the writes of a batch are applied in order. Those two need no task: the node
 calls back. Other consecutive writes that read nothing share an atomic batch (`pipeline`).
 
-Everything is bounded. While the queue is full, nothing is read; while the client does not read, nothing is executed;
-a client that does not read for REDIS_WRITE_S_MAX is disconnected.
+Everything is bounded. The client is slowed while the queue is full (`input`); while it does not read, nothing is
+executed; a client that does not read for REDIS_WRITE_S_MAX is disconnected.
 """
 
 import asyncio
@@ -27,7 +27,6 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult
 from kvstore.net.tcp import tcp_state
 from kvstore.node.store import Result
-from kvstore.redis.channels import Message
 from kvstore.redis.command import COLLECTION_GROUPS, Command, Services, Session
 from kvstore.redis.commands import BY_NAME, find
 from kvstore.redis.commands.scripts import run_script
@@ -38,6 +37,7 @@ from kvstore.redis.connections.handouts import Deliveries
 from kvstore.redis.connections.input import EndOfInput, Input
 from kvstore.redis.connections.output import Output
 from kvstore.redis.connections.pipeline import Pipeline, may_pipeline
+from kvstore.redis.deadline import Deadline
 from kvstore.redis.transactions.view import Call, Context, View
 from kvstore.redis.wire.error_replies import (
     LAGGED,
@@ -107,6 +107,8 @@ class Connection(asyncio.Protocol):
         self._tasks: set[asyncio.Task[None]] = set()
         self._wait: asyncio.Task[Any] | None = None
         self._eof = False
+        self._deliveries_caused = 0
+        """By the messages that the current commands have published."""
 
     # -- asyncio.Protocol
 
@@ -119,7 +121,9 @@ class Connection(asyncio.Protocol):
         self.session.buffered_bytes = lambda: (self._input.queued_bytes, self._output.unsent_bytes)
         self._access = Access(self.services.service, self.session)
         self._output = Output(self._transport, self.services.loop, self.services.store.budget, self._evict_output)
-        self._input = Input(self._transport, self.session, self.services.store.budget, self._pump, self._on_peer_closed)
+        self._input = Input(
+            self._transport, self._output, self.session, self.services.store.budget, self._pump, self._on_peer_closed
+        )
         self._queue = self._input.queue
         self._out, self._flush = self._output.replies, self._output.flush
         self._tcp = tcp_state(transport)
@@ -147,6 +151,7 @@ class Connection(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self._output.pause()
+        self._input.on_output_paused()
 
     def resume_writing(self) -> None:
         self._output.resume()
@@ -210,12 +215,16 @@ class Connection(asyncio.Protocol):
         if self._wait is not None:
             self._wait.cancel()
 
-    def deliver(self, message: Message) -> None:
+    @property
+    def protocol(self) -> int:
+        return self.session.protocol
+
+    def deliver(self, messages: bytes) -> None:
         if self._output.unsent_bytes > limits.REDIS_SUBSCRIBER_BYTES_MAX:
             self.end(LAGGED)
         elif not self._ending:
             self._input.touch()
-            self._out.append(message.encoded(self.session.protocol))
+            self._out.append(messages)
             self._flush()
 
     def end(self, last: Reply | None = None) -> None:
@@ -246,7 +255,7 @@ class Connection(asyncio.Protocol):
     @property
     def idle(self) -> bool:
         """Whether no command is running or queued."""
-        return not self._busy and not self._queue and not self._input.unparsed
+        return not self._busy and self._input.is_empty
 
     # -- in
 
@@ -492,6 +501,7 @@ class Connection(asyncio.Protocol):
                 self._access.audit(_SET, [b"SET", _put_of(op).key], reply)
         if failed < len(results):
             meter.done(_WAS_SET, len(results) - failed)
+        self._batch_ops = []  # an idle connection must not keep their values
         self._resume()
 
     def _resume(self) -> None:
@@ -505,14 +515,28 @@ class Connection(asyncio.Protocol):
 
     # -- what it may do
 
-    def call(self, command: Command, arguments: list[bytes], *, nested: bool = False) -> Call:
+    def call(
+        self, command: Command, arguments: list[bytes], *, nested: bool = False, deadline: Deadline | None = None
+    ) -> Call:
         assert command.pure is not None
         check = partial(self.permit, need_of(command, arguments)) if self.services.authenticator.enabled else None
         on_handout = None if nested else self._deliveries.popped.append
-        subscribers, bytes_max = self.services.channels.count, self.services.store.budget.admitted_bytes_max
+        subscribers, bytes_max = self._count_subscribers, self.services.store.budget.admitted_bytes_max
         keys = self._access.script_keys(arguments) if command.group == "scripting" else None
-        context = Context(self.session.prefix, subscribers, on_handout, self.permit, self._run_script, bytes_max, keys)
+        if not nested:
+            deadline = self.new_deadline()
+        context = Context(
+            self.session.prefix, subscribers, on_handout, self.permit, self._run_script, bytes_max, keys, deadline
+        )
         return Call(command.pure, arguments, check, context)
+
+    def new_deadline(self) -> Deadline:
+        return Deadline(self.services.loop.time, lambda: self._eof or self._lost)
+
+    def _count_subscribers(self, channel: bytes) -> int:
+        count = self.services.channels.count(channel)
+        self._deliveries_caused += count
+        return count
 
     def _run_script(self, view: View, *script: Any) -> Coroutine[Any, Any, Reply]:
         return run_script(self, view, *script)
@@ -594,6 +618,9 @@ class Connection(asyncio.Protocol):
             await self._serve_pipeline(command, arguments)
         else:
             await self._serve_alone(command, arguments)
+        if self._deliveries_caused:
+            await self.services.channels.throttle.wait(self._deliveries_caused)
+            self._deliveries_caused = 0
         self._resume()
 
     async def _serve_pipeline(self, command: Command, arguments: list[bytes]) -> None:

@@ -1,7 +1,12 @@
 """The commands of one connection between the socket and their execution.
 
-Large input is parsed in slices.
-Nothing is read while some is unparsed, the queue is full, or an argument waits for memory.
+Large input is parsed in slices, and only while the queue has room. Reading pauses while some input is unparsed, the
+queue is full, or an argument waits for memory.
+
+The exception is a client that does not read its replies, because it sends its whole pipeline first. Pausing would
+deadlock, so its input is read ahead as far as the memory budget admits. If it stalls there, the budget evicts it. Each
+remaining command then gets an error before the connection ends: a client that only lost its connection would repeat the
+commands that were executed.
 """
 
 import asyncio
@@ -13,16 +18,25 @@ from kvstore import limits
 from kvstore.errors import Overloaded
 from kvstore.net.tcp import tcp_state
 from kvstore.redis.command import Session
-from kvstore.redis.wire.error_replies import error_reply
+from kvstore.redis.connections.output import Output
+from kvstore.redis.wire.error_replies import error_reply, too_large
 from kvstore.redis.wire.replies import Error
-from kvstore.redis.wire.requests import Item, ProtocolError, Requests, memory_of
+from kvstore.redis.wire.requests import Item, ProtocolError, Refused, Requests, memory_of
 from kvstore.util import slices
 from kvstore.util.memory_budget import MemoryBudget
 
 # Input up to this size is parsed at once, and is not worth the bookkeeping of the memory budget.
 _SMALL_BYTES: Final = 1 << 10
 _PIECE_BYTES: Final = 64 << 10
+_PIECE_OVERHEAD_BYTES: Final = 48
 _LINES_PER_ITEM: Final = 4
+# The least cost of a piece. It bounds the pieces of one turn, which are parsed in nested calls.
+_PARSE_ITEMS: Final = 32
+# Reading ahead leaves this share of the budget to the large requests and replies that must be admitted meanwhile.
+_HEADROOM_SHARE: Final = 0.125
+_PIPELINE_TOO_LONG: Final = Refused(
+    too_large("not executed: the pipeline is too long for buffer_bytes_max; send it in parts").reply
+)
 
 
 class EndOfInput:
@@ -49,14 +63,20 @@ class Input:
     def __init__(
         self,
         transport: asyncio.Transport,
+        output: Output,
         session: Session,
         budget: MemoryBudget,
         on_commands: Callable[[], None],
         on_peer_closed: Callable[[], None],
     ) -> None:
         self.queue: deque[Item | EndOfInput] = deque()
-        self.unparsed: deque[bytes] = deque()
+        self._unparsed: deque[bytes] = deque()
+        self._unparsed_bytes = 0
+        self._parse_scheduled = False
+        self._refusals_due: int | None = None
+        """Once a pipeline was too long: how many discarded commands have yet to get their error."""
         self._transport = transport
+        self._output = output
         self._session = session
         self._budget = budget
         self._on_commands = on_commands
@@ -70,39 +90,53 @@ class Input:
         self._paused = False
         self._eof = False
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether all commands that were received have been taken."""
+        return not (self.queue or self._unparsed or self._refusals_due)
+
     def feed(self, data: bytes) -> None:
         """Take bytes from the socket."""
         if self._account.closed:
             return
-        if len(data) <= _SMALL_BYTES and not self.unparsed and not self._account.size:
+        if len(data) <= _SMALL_BYTES and not self._unparsed and not self._account.size and self._refusals_due is None:
             commands = self._requests.take(data)
             self.queue.extend(commands)
             self.queued_bytes += len(data)
             if self._blocked_since_s is not None:
                 self._retry_later()
             self._on_commands()
-            if self.queue or self.unparsed or not commands:
+            if self.queue or self._unparsed or not commands:
                 self._update()
             return
-        parsing = bool(self.unparsed)
-        self.unparsed.extend(_pieces(data))
-        if not parsing:
-            slices.call(self._parse_piece)
-        if self.unparsed:
+        for piece in _pieces(data):
+            self._unparsed.append(piece)
+            self._unparsed_bytes += len(piece)
+        self._schedule_parse()
+        if self._unparsed:
             self._update()
 
     def feed_eof(self) -> None:
         """The client has closed its side."""
         self._eof = True
-        if not self.unparsed:
+        if not self._unparsed and self._refusals_due is None:
             self.queue.append(EndOfInput())
             self._on_commands()
 
     def drained(self) -> None:
-        """All commands have been executed."""
+        """All commands in the queue have been executed."""
         self.queued_bytes = 0
+        if self._unparsed:
+            self._schedule_parse()
+        elif self._refusals_due is not None:
+            self._queue_refusals(self._refusals_due)
         if self._paused or self._account.size or self._session.memory:
             self._update()
+
+    def on_output_paused(self) -> None:
+        """The client does not read its replies, perhaps because it is still sending."""
+        if self._paused:
+            asyncio.get_running_loop().call_soon(self._pause_or_resume)  # it may evict, so not in the middle of a write
 
     def touch(self) -> None:
         """The client is active although it sends nothing, as a subscriber is."""
@@ -111,7 +145,8 @@ class Input:
     def close(self) -> None:
         """Drop everything, and ignore further input."""
         self.queue.clear()
-        self.unparsed.clear()
+        self._drop_unparsed()
+        self._refusals_due = None
         self._requests = Requests(lambda _: False)
         self._account.close()
 
@@ -122,42 +157,80 @@ class Input:
         if self._close_check is not None:
             self._close_check.cancel()
 
+    def _is_queue_full(self) -> bool:
+        if len(self.queue) > limits.REDIS_PIPELINE_COMMANDS_MAX:
+            return True
+        return bool(self.queue) and self.queued_bytes > limits.REDIS_PIPELINE_BYTES_MAX
+
+    def _schedule_parse(self) -> None:
+        if self._unparsed and not self._parse_scheduled and not self._is_queue_full():
+            self._parse_scheduled = True
+            slices.call(self._parse_piece, _PARSE_ITEMS)
+
     def _parse_piece(self) -> None:
-        if not self.unparsed:  # closed meanwhile
+        if not self._unparsed:  # closed meanwhile
             return
-        piece = self.unparsed.popleft()
+        piece = self._unparsed.popleft()
+        self._unparsed_bytes -= len(piece)
         commands = self._requests.take(piece)
         slices.spend(min(piece.count(b"\n") // _LINES_PER_ITEM, limits.TURN_ITEMS_MAX), len(piece))
         if self._account.closed:
             return
-        self.queue.extend(commands)
-        self.queued_bytes += sum(map(memory_of, commands))
-        if commands and type(commands[-1]) is ProtocolError:
-            self.unparsed.clear()
+        self._enqueue(commands)
         if blocked := self._blocked_since_s is not None:
             self._retry_later()
-        if self._eof and not self.unparsed:
+        if self._eof and not self._unparsed and self._refusals_due is None:
             self.queue.append(EndOfInput())
         self._on_commands()
         self._update()
-        if self.unparsed and not blocked:
-            slices.call(self._parse_piece)
+        if not blocked:
+            self._parse_scheduled = False
+            self._schedule_parse()
+
+    def _enqueue(self, commands: list[Item]) -> None:
+        is_malformed = bool(commands) and type(commands[-1]) is ProtocolError
+        if self._refusals_due is None:
+            self.queue.extend(commands)
+            self.queued_bytes += sum(map(memory_of, commands))
+        else:
+            self._refusals_due += len(commands)
+        if is_malformed:
+            self._drop_unparsed()
+            self._requests = Requests(self._admit_argument)
+
+    def _queue_refusals(self, due: int) -> None:
+        """Queue the next errors for a pipeline that was too long, and after the last one the end."""
+        count = min(due, limits.REDIS_PIPELINE_COMMANDS_MAX)
+        self._refusals_due = due - count
+        self.queue.extend([_PIPELINE_TOO_LONG] * count if count else [EndOfInput()])
+        asyncio.get_running_loop().call_soon(slices.call, self._on_commands, count)
+
+    def _drop_unparsed(self) -> None:
+        self._unparsed.clear()
+        self._unparsed_bytes = 0
 
     def _retry_later(self) -> None:
-        self.unparsed.appendleft(b"")
+        self._unparsed.appendleft(b"")
+        self._parse_scheduled = True
         asyncio.get_running_loop().call_later(limits.BUFFER_POLL_S, slices.call, self._parse_piece)
 
     def _update(self) -> None:
         """Charge the memory budget, and pause or resume reading. Each call is a sign of progress."""
-        size = self.queued_bytes + self._requests.waiting + self._session.memory + sum(map(len, self.unparsed))
+        size = self.queued_bytes + self._requests.waiting + self._session.memory
         self._account.touch()
+        if self._unparsed:
+            size += self._unparsed_bytes + _PIECE_OVERHEAD_BYTES * len(self._unparsed)
+            self._output.touch()
         self._account.set(size if size > _SMALL_BYTES else 0)
-        if self._account.closed:
-            return
-        full = len(self.queue) > limits.REDIS_PIPELINE_COMMANDS_MAX or (
-            bool(self.queue) and self.queued_bytes > limits.REDIS_PIPELINE_BYTES_MAX
-        )
-        pause = full or bool(self.unparsed)
+        self._pause_or_resume()
+
+    def _may_read_ahead(self) -> bool:
+        if not self._output.paused or self._refusals_due is not None:
+            return False
+        return self._budget.admits(int(self._budget.bytes_max * _HEADROOM_SHARE))
+
+    def _pause_or_resume(self) -> None:
+        pause = (bool(self._unparsed) or self._is_queue_full()) and not self._may_read_ahead()
         if pause != self._paused and not self._transport.is_closing():
             self._paused = pause
             if pause:
@@ -178,11 +251,14 @@ class Input:
             self._on_peer_closed()
         else:
             self._check_for_close_later()
+            self._pause_or_resume()  # the budget may have room by now, or evict this client as stalled
 
     def _admit_argument(self, size: int) -> bool | Error:
         """A large argument waits for room in the memory budget, for a bounded time."""
         now_s, since_s = self._budget.clock(), self._blocked_since_s
         self._blocked_since_s = None
+        if self._refusals_due is not None:
+            return _PIPELINE_TOO_LONG.reply
         if self._account.admits(size):
             return True
         if since_s is not None and now_s - since_s >= limits.BUFFER_WAIT_S_MAX:
@@ -191,8 +267,17 @@ class Input:
         return False
 
     def _evict(self, reason: Overloaded) -> None:
-        """The error answers the first of the dropped commands; one that is running gets its own reply before."""
-        self.close()
+        """The first error answers the first of the dropped commands; one that is running gets its own reply before."""
+        loop = asyncio.get_running_loop()
         self._session.end_transaction()
-        self.queue.append(ProtocolError(reason.detail, "OVERLOADED"))
-        asyncio.get_running_loop().call_soon(self._on_commands)
+        if self._output.paused and self._unparsed and self._refusals_due is None:
+            self._refusals_due = len(self.queue)
+            self.queue.clear()
+            self.queued_bytes = 0
+            self._account = self._budget.account("requests", self._evict)  # for the rest, until it is counted
+            self._output.touch()
+            loop.call_soon(self._schedule_parse)
+        else:
+            self.close()
+            self.queue.append(ProtocolError(reason.detail, "OVERLOADED"))
+            loop.call_soon(self._on_commands)

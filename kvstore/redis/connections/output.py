@@ -85,6 +85,10 @@ class Output:
         in_transport = max(last_write_bytes, self._transport.get_write_buffer_size()) if self.paused else 0
         self._account.set(in_transport + self._backlog_bytes + _CHUNK_OVERHEAD_BYTES * len(self._backlog))
 
+    def touch(self) -> None:
+        """The client is active although it reads nothing, because it is still sending."""
+        self._account.touch()
+
     def pause(self) -> None:
         """The transport is above its high-water mark."""
         self.paused = True

@@ -4,18 +4,20 @@ import asyncio
 import signal
 import sys
 from asyncio.subprocess import Process
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import cache, partial
 from hashlib import sha1
 from importlib.util import find_spec
 from itertools import chain
 from subprocess import DEVNULL, PIPE
 from typing import Any, Final, Protocol
+from weakref import WeakValueDictionary
 
 import msgspec
 
 from kvstore import limits
+from kvstore.redis.deadline import Deadline, QueueTimeout
 from kvstore.redis.lua import child
 from kvstore.redis.wire.replies import (
     NIL_ARRAY,
@@ -73,13 +75,16 @@ class Interpreter:
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
+        self._script_locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
         self._process: Process | None = None
 
-    async def run(self, script: bytes, keys: Sequence[bytes], arguments: Sequence[bytes], commands: Commands) -> Reply:
-        """The reply of a script. Raises ScriptAborted, and what `commands` raises."""
+    async def run(
+        self, script: bytes, keys: Sequence[bytes], arguments: Sequence[bytes], commands: Commands, deadline: Deadline
+    ) -> Reply:
+        """The reply of a script. Raises QueueTimeout, ScriptAborted, and what `commands` raises."""
         run = _Run(script, commands)
         try:
-            reply = await self._exchange([script, keys, arguments], run.serve)
+            reply = await self._exchange([script, keys, arguments], run.serve, deadline)
         except ScriptAborted:
             if run.exception is None:
                 raise
@@ -87,16 +92,31 @@ class Interpreter:
             raise run.exception
         return run.error or reply
 
-    async def compile(self, script: bytes) -> Reply:
-        """An Error if `script` is not valid Lua. Raises ScriptAborted."""
+    async def compile(self, script: bytes, deadline: Deadline) -> Reply:
+        """An Error if `script` is not valid Lua. Raises QueueTimeout, ScriptAborted."""
 
         async def result(process: Process) -> Reply:
             return _from_lua((await _receive(process))[2])
 
-        return await self._exchange([script, None, ()], result)
+        return await self._exchange([script, None, ()], result, deadline)
 
-    async def _exchange(self, request: list[Any], serve: Callable[[Process], Awaitable[Reply]]) -> Reply:
-        async with self._lock:
+    @asynccontextmanager
+    async def _turn(self, script: bytes, deadline: Deadline) -> AsyncIterator[None]:
+        """Hold the process. Only one call of each script queues for it, so a flood of one starves no other."""
+        async with AsyncExitStack() as held:
+            try:
+                async with asyncio.timeout_at(deadline.at):
+                    await held.enter_async_context(self._script_locks.setdefault(script, asyncio.Lock()))
+                    await held.enter_async_context(self._lock)
+            except TimeoutError:
+                raise QueueTimeout from None
+            deadline.begin()
+            yield
+
+    async def _exchange(
+        self, request: list[Any], serve: Callable[[Process], Awaitable[Reply]], deadline: Deadline
+    ) -> Reply:
+        async with self._turn(request[0], deadline):
             started = False
             try:
                 process, started = await self._started(), True

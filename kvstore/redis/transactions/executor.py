@@ -43,6 +43,7 @@ from kvstore.node import queries
 from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
 from kvstore.node.store import NodeStore
 from kvstore.redis.cache_reads import CacheReads
+from kvstore.redis.deadline import QueueTimeout
 from kvstore.redis.lua import ScriptAborted
 from kvstore.redis.transactions.batching import Batcher, check_size
 from kvstore.redis.transactions.before_level_7 import TransactionWriter, needs_atomic_batch
@@ -228,7 +229,9 @@ class Executor:
             replies: list[Reply]
             try:
                 async with self.key_locks.hold((key,)):
-                    together = [queue.popleft() for _ in range(min(len(queue), limits.REDIS_COMBINED_CALLS_MAX))]
+                    together = _next_group(queue)
+                    if not together:
+                        break
                     replies = await self._commit_combined([call for call, _ in together], level)
             except Exception as failed:
                 if not together:  # it did not get the lock
@@ -269,6 +272,8 @@ class Executor:
         if not keys:
             return await self.commit(calls, level, watched)
         async with self.key_locks.hold(keys):
+            if _is_overdue(calls[0]):
+                raise QueueTimeout
             await slices.pause(len(keys))
             return await self.commit(calls, level, watched)
 
@@ -388,6 +393,10 @@ class Executor:
             if type(reply) is CoroutineType:
                 try:
                     reply = await reply
+                except QueueTimeout as timeout:
+                    if calls[0].context.deadline is calls[-1].context.deadline:
+                        raise  # the calls are one transaction, which is refused as a whole
+                    reply = aborted[position] = timeout.reply
                 except ScriptAborted as error:
                     aborted[position] = error.reply
                     return await self._compute(calls, level, watched, aborted, known_ttls)
@@ -432,6 +441,22 @@ class Executor:
             )
         finally:
             self._batcher.meter.waited("write", level.value, self._loop.time() - began_s)
+
+
+def _is_overdue(call: Call) -> bool:
+    return call.context.deadline is not None and call.context.deadline.has_passed
+
+
+def _next_group(queue: "deque[tuple[Call, asyncio.Future[Reply]]]") -> "list[tuple[Call, asyncio.Future[Reply]]]":
+    """Take the calls for one commit from `queue`, and refuse the overdue ones on the way."""
+    group: list[tuple[Call, asyncio.Future[Reply]]] = []
+    while queue and len(group) < limits.REDIS_COMBINED_CALLS_MAX:
+        call, future = queue.popleft()
+        if not _is_overdue(call):
+            group.append((call, future))
+        elif not future.done():
+            future.set_result(QueueTimeout().reply)
+    return group
 
 
 def _spend(view: View) -> None:

@@ -29,6 +29,7 @@ from kvstore.model.primitives import prefix_end, successor
 from kvstore.model.results import Record
 from kvstore.model.steps import EVENTS, STRING, Guard, Step, StepResult
 from kvstore.model.streams import EventId
+from kvstore.redis.deadline import Deadline
 from kvstore.redis.transactions.merged_steps import MergedSteps, is_mergeable
 from kvstore.redis.transactions.script_keys import ScriptKeys
 from kvstore.redis.wire.error_replies import (
@@ -78,7 +79,7 @@ class Context(NamedTuple):
     channel. `on_handout`: receives the hand-outs of pops; without it, popped elements are gone at once.
     `permit`: raises CommandError unless the client has a permission. `run_script`: takes a view, the script, KEYS and
     ARGV. `reply_bytes_max`: the bound on a range of events, which the memory budget sets. `script_keys`: where a script
-    records its keys, if there is an audit log.
+    records its keys, if there is an audit log. `deadline`: until when the command may queue.
     """
 
     prefix: bytes = b""
@@ -88,6 +89,7 @@ class Context(NamedTuple):
     run_script: Callable[["View", bytes, list[bytes], list[bytes]], Coroutine[Any, Any, Reply]] | None = None
     reply_bytes_max: int = limits.REDIS_REPLY_BYTES_MAX
     script_keys: ScriptKeys | None = None
+    deadline: Deadline | None = None
 
 
 Function = Callable[["View", list[bytes]], Reply]

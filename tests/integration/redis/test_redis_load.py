@@ -262,7 +262,7 @@ async def test_messages_reach_many_subscribers_in_slices_and_in_order(server, re
         for subscriber in subscribers:
             assert [(await subscriber.read())[-1] for _ in range(11)] == [*ELEMENTS[:10], "last"]
     assert await late.read() == ["message", "news", "last"]
-    assert meter.total > 40 * 11 * 4
+    assert meter.total > 40 * 4  # at least one write for each subscriber
     assert meter.longest <= 2 * limits.TURN_ITEMS_MAX
 
 
