@@ -1,4 +1,4 @@
-"""Checker for stability under load: no election, lost lease, node exit or failed request without an injected fault.
+"""Checker for stability under load: no election, lost lease, node exit, failed request or starved bystander.
 
 The nemesis `overload` is load, not a fault. Instability is tolerated during a real fault and for `SETTLE_NS` after it.
 """
@@ -16,6 +16,7 @@ EXITED: Final = "exited"
 LOST_LEASE: Final = "lost_lease"
 FAILED_OPERATION: Final = "failed_operation"
 EXCESS_MEMORY: Final = "excess_memory"
+STARVED: Final = "starved"
 
 SETTLE_NS: Final = 3_000_000_000
 
@@ -80,5 +81,7 @@ def _check_observation(observation: Observation, term: int | None, load: str, fi
         findings.add("exit", f"{node} exited under {load}", observation.i)
     if EXCESS_MEMORY in view:
         findings.add("memory", f"{node} has used {view[EXCESS_MEMORY]:,} MiB under {load}", observation.i)
+    if STARVED in view:
+        findings.add("bystander", f"{load}: {view[STARVED]}", observation.i)
     if FAILED_OPERATION in view:
         findings.add("failed operation", f"{load}: {view[FAILED_OPERATION]}", observation.i)

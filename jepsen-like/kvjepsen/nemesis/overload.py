@@ -1,7 +1,7 @@
 """The nemesis `overload`: it runs heavy but legal operations (`kvjepsen.overload`), which must not destabilize nodes.
 
-While an operation runs, the nemesis keeps a lease alive. A lost lease or a node exit is recorded for
-`kvjepsen.checking.stability`.
+While an operation runs, the nemesis keeps a lease alive, and a bystander sends small requests. What goes wrong is
+recorded for `kvjepsen.checking.stability`.
 """
 
 import asyncio
@@ -15,9 +15,10 @@ from typing import Final
 import msgspec
 
 from kvcluster import faults
-from kvjepsen.checking.stability import EXCESS_MEMORY, EXITED, FAILED_OPERATION, LOST_LEASE, OVERLOAD
+from kvjepsen.checking.stability import EXCESS_MEMORY, EXITED, FAILED_OPERATION, LOST_LEASE, OVERLOAD, STARVED
 from kvjepsen.nemesis.fault import Fault, FaultContext, Injection
 from kvjepsen.overload import OPERATIONS, Operation, Target
+from kvjepsen.overload.bystander import Bystander
 from kvjepsen.overload.operation import Job
 from kvstore.errors import KvError, LocalError
 
@@ -62,10 +63,14 @@ class Overload(Fault):
                 await context.in_thread(faults.throttle, context.cluster.topology, None, operation.link_mbit)
             stack.callback(asyncio.create_task(_keep_lease_alive(context, node.name)).cancel)
             target = Target(node.http, node.redis, node.etcd, context.access)
+            bystander = Bystander(target, operation.wait_s_max)
+            await stack.enter_async_context(bystander.watching())
             served, message = await _run_in_subprocess(
                 Job(operation.name, size, target, may_be_refused=context.memory_mib > 0)
             )
-        injection.effects.append(message)
+        injection.effects += [message, f"the bystander waited up to {bystander.longest_s:.1f} s"]
+        for problem in bystander.problems:
+            context.observe(node.name, {STARVED: problem})
         if not served:
             context.observe(node.name, {FAILED_OPERATION: message})
         for name in context.names:

@@ -6,11 +6,12 @@ async with operation.load(target, operation.size) as run:  # writes the data, op
 
 from typing import Final
 
-from kvjepsen.overload import etcd, http, redis
+from kvjepsen.overload import etcd, http, queues, redis
 from kvjepsen.overload.operation import Operation, Target, WrongReply
 
 __all__ = ["OPERATIONS", "Operation", "Target", "WrongReply"]
 
 OPERATIONS: Final[dict[str, Operation]] = {
-    operation.name: operation for operation in (*http.OPERATIONS, *redis.OPERATIONS, *etcd.OPERATIONS)
+    operation.name: operation
+    for operation in (*http.OPERATIONS, *redis.OPERATIONS, *queues.OPERATIONS, *etcd.OPERATIONS)
 }

@@ -13,8 +13,8 @@ import msgspec
 
 from kvjepsen import limits
 from kvjepsen.overload import OPERATIONS, WrongReply
-from kvjepsen.overload.operation import Job
-from kvstore.errors import KvError, LocalError, Overloaded, StorageFull
+from kvjepsen.overload.operation import Job, is_refusal
+from kvstore.errors import KvError, LocalError
 from kvstore.runtime.open_files import raise_limit
 
 
@@ -23,12 +23,6 @@ async def _run(job: Job) -> float:
         began = time.monotonic()
         await run()
         return time.monotonic() - began
-
-
-def _is_refusal(error: BaseException) -> bool:
-    """Whether the node has said that it lacks room for the request."""
-    cause = error.__cause__ if isinstance(error, WrongReply) else error
-    return isinstance(cause, StorageFull | Overloaded)
 
 
 def main() -> int:
@@ -40,7 +34,7 @@ def main() -> int:
         took_s = asyncio.run(_run(job))
     except (WrongReply, KvError, LocalError, OSError, EOFError) as error:
         print(f"{type(error).__name__}: {error}")
-        return 0 if job.may_be_refused and _is_refusal(error) else 1
+        return 0 if job.may_be_refused and is_refusal(error) else 1
     print(f"served in {took_s:.1f} s")
     return 0
 

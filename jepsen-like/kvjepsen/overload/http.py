@@ -69,7 +69,8 @@ class _Api:
 
 
 @asynccontextmanager
-async def _open_api(target: Target) -> AsyncIterator[_Api]:
+async def open_api(target: Target) -> AsyncIterator[_Api]:
+    """Yield a client with connections of its own."""
     access = target.access
     try:
         async with aiohttp.ClientSession(
@@ -101,7 +102,7 @@ async def _read_events(watch: aiohttp.ClientResponse, kind: bytes, count: int) -
 @asynccontextmanager
 async def _watch_fanout(target: Target, watchers: int) -> AsyncIterator[Run]:
     """One write of 100 kB to a key that many clients watch."""
-    async with client_with_keys(target) as client, _open_api(target) as api:
+    async with client_with_keys(target) as client, open_api(target) as api:
         watches = await run_in_batches(watchers, lambda _: api.open("GET", f"/v1/watch?key={key(0)}"))
 
         async def run() -> None:
@@ -114,7 +115,7 @@ async def _watch_fanout(target: Target, watchers: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _watch_resume(target: Target, watchers: int) -> AsyncIterator[Run]:
     """Many watchers, each of one key, resume at once from an old revision. Each replays six changes."""
-    async with client_with_keys(target) as client, _open_api(target) as api:
+    async with client_with_keys(target) as client, open_api(target) as api:
         start = await current_revision(client) + 1
         await put_keys(client, [*range(watchers)] * 6)
 
@@ -128,7 +129,7 @@ async def _watch_resume(target: Target, watchers: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _watched_delete(target: Target, count: int) -> AsyncIterator[Run]:
     """One request deletes all keys under a prefix, while fifty clients watch that prefix."""
-    async with client_with_keys(target, count), _open_api(target) as api:
+    async with client_with_keys(target, count), open_api(target) as api:
         watches = await run_in_batches(50, lambda _: api.open("GET", f"/v1/watch?prefix={PREFIX}&previous=true"))
 
         async def run() -> None:
@@ -156,7 +157,7 @@ async def large_values(target: Target, count: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _prepare_range(target: Target, count: int) -> AsyncIterator[Run]:
     """Several clients read the largest allowed page of keys in each format, and the whole range as a stream."""
-    async with client_with_keys(target, count), _open_api(target) as api:
+    async with client_with_keys(target, count), open_api(target) as api:
 
         async def run() -> None:
             page = f"/v1/kv?prefix={PREFIX}&limit={limits.RANGE_LIMIT_MAX}"
@@ -174,7 +175,7 @@ async def _prepare_range(target: Target, count: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _prepare_batch(target: Target, count: int) -> AsyncIterator[Run]:
     """A batch of puts, and then batches of gets from several clients."""
-    async with client_with_keys(target), _open_api(target) as api:
+    async with client_with_keys(target), open_api(target) as api:
 
         async def run() -> None:
             puts = [{"op": "put", "key": key(number), "value": "v" * 1_000} for number in range(count)]
@@ -189,7 +190,7 @@ async def _prepare_batch(target: Target, count: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _prepare_transaction(target: Target, count: int) -> AsyncIterator[Run]:
     """Several clients send transactions that read a key range. Then one transaction deletes the range."""
-    async with client_with_keys(target, count), _open_api(target) as api:
+    async with client_with_keys(target, count), open_api(target) as api:
 
         async def run() -> None:
             step = {"op": "range", "prefix": PREFIX, "limit": min(count, 5_000)}  # an answer has 1 MiB at most
@@ -203,7 +204,7 @@ async def _prepare_transaction(target: Target, count: int) -> AsyncIterator[Run]
 @asynccontextmanager
 async def _prepare_keyspace_requests(target: Target, count: int) -> AsyncIterator[Run]:
     """Keys of all types are listed, measured, dumped, restored and deleted, with the largest pages."""
-    async with client_with_keys(target, count), _open_api(target) as api:
+    async with client_with_keys(target, count), open_api(target) as api:
 
         async def run() -> None:
             expect_equal("keys", (await api.from_all_clients("GET", f"/v1/keys?prefix={PREFIX}"))["strings"], count)
@@ -224,7 +225,7 @@ async def _append_events(api: _Api, streams: list[str]) -> None:
 @asynccontextmanager
 async def _prepare_stream(target: Target, count: int) -> AsyncIterator[Run]:
     """Read, consume and acknowledge as many events as one request allows. Then trim and remove the stream."""
-    async with _open_api(target) as api:
+    async with open_api(target) as api:
         path, limit = f"/v1/streams/{_STREAM_KEY}", min(count, limits.EVENTS_AT_ONCE_MAX)
         await _append_events(api, [_STREAM_KEY] * count)
         await api.read("POST", f"{path}/groups", {"group": "g", "after": "0"})
@@ -245,7 +246,7 @@ async def _prepare_stream(target: Target, count: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _many_streams(target: Target, count: int) -> AsyncIterator[Run]:
     """List many streams, and list the job queues among them."""
-    async with _open_api(target) as api:
+    async with open_api(target) as api:
         names = [f"{_STREAM_KEY}-{number}" for number in range(count)]
         await _append_events(api, names)
 
@@ -261,7 +262,7 @@ async def _many_streams(target: Target, count: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _many_leases(target: Target, count: int) -> AsyncIterator[Run]:
     """Many leases are listed, and renewed in one request."""
-    async with target.client() as client, _open_api(target) as api:
+    async with target.client() as client, open_api(target) as api:
         leases = await run_in_batches(count, lambda _: client.grant(_LEASE_TTL_S))
 
         async def run() -> None:
@@ -277,7 +278,7 @@ async def _many_leases(target: Target, count: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _large_lease(target: Target, count: int) -> AsyncIterator[Run]:
     """A lease with many keys is read and revoked."""
-    async with client_with_keys(target) as client, _open_api(target) as api:
+    async with client_with_keys(target) as client, open_api(target) as api:
         lease = await client.grant(_LEASE_TTL_S)
         puts = [{"op": "put", "key": key(number), "value": "v", "lease": lease} for number in range(count)]
         await api.read("POST", "/v1/batch", {"ops": puts})
@@ -294,7 +295,7 @@ async def _large_lease(target: Target, count: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _prepare_maintenance_requests(target: Target, count: int) -> AsyncIterator[Run]:
     """Take a backup, compact the whole history, and request the largest diagnostic reports."""
-    async with client_with_keys(target, count) as client, _open_api(target) as api:
+    async with client_with_keys(target, count) as client, open_api(target) as api:
 
         async def run() -> None:
             await api.read("GET", "/v1/snapshot")
@@ -310,7 +311,7 @@ async def _prepare_maintenance_requests(target: Target, count: int) -> AsyncIter
 @asynccontextmanager
 async def _new_connections(target: Target, count: int) -> AsyncIterator[Run]:
     """Many clients connect at once, with TLS if the node has it."""
-    async with _open_api(target) as api:
+    async with open_api(target) as api:
 
         async def run() -> None:
             await run_concurrently(api.get_without_timeout("/livez") for _ in range(count))
@@ -322,7 +323,7 @@ async def _new_connections(target: Target, count: int) -> AsyncIterator[Run]:
 async def _scrapes(target: Target, count: int) -> AsyncIterator[Run]:
     """Many clients, which are already connected, request the metrics at once."""
     async with AsyncExitStack() as stack:
-        clients = [await stack.enter_async_context(_open_api(target)) for _ in range(count // _POOL_CONNECTIONS)]
+        clients = [await stack.enter_async_context(open_api(target)) for _ in range(count // _POOL_CONNECTIONS)]
         for api in clients:
             await run_concurrently(api.get_without_timeout("/livez") for _ in range(_POOL_CONNECTIONS))
 

@@ -9,7 +9,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeVar
 from kvjepsen.run.access import NO_CREDENTIALS, Access
 from kvstore import limits
 from kvstore.client import AsyncClient, Put
-from kvstore.errors import KvError, LocalError
+from kvstore.errors import KvError, LocalError, Overloaded, StorageFull
 
 T = TypeVar("T")
 
@@ -47,7 +47,8 @@ class Operation(NamedTuple):
     `covers` lists the routes, commands or methods that it sends. `size` is a typical size, and `size_max` is either ten
     times the typical size or the documented maximum. `load(target, size)` is a context manager that writes the data,
     yields a function that runs the operation once, and removes the data. If the operation is heavy only on a slow
-    network, `link_mbit` is the bandwidth between the nodes of that network.
+    network, `link_mbit` is the bandwidth between the nodes of that network. `wait_s_max` is how long other clients may
+    have to wait; it is higher only for the large atomic writes that docs/operations/load.md lists.
     """
 
     name: str
@@ -57,6 +58,7 @@ class Operation(NamedTuple):
     size_max: int
     load: Callable[[Target, int], AbstractAsyncContextManager[Run]]
     link_mbit: int = 0
+    wait_s_max: float = 2.0
 
 
 class Job(NamedTuple):
@@ -71,6 +73,21 @@ class Job(NamedTuple):
 
 class WrongReply(Exception):
     """The node refused a legal request, or its reply was incomplete."""
+
+
+def is_refusal(error: BaseException) -> bool:
+    """Whether the node has said that it lacks room for the request."""
+    cause = error.__cause__ if isinstance(error, WrongReply) else error
+    if isinstance(cause, KvError) and cause.detail.startswith("LOADING OVERLOADED"):  # its form for job libraries
+        return True
+    return isinstance(cause, StorageFull | Overloaded)
+
+
+async def read_metric(target: Target, name: str) -> float:
+    """The sum of a metric's samples."""
+    async with target.client() as client:
+        lines = (await client.metrics()).splitlines()
+    return sum(float(line.split()[-1]) for line in lines if line.startswith((f"{name} ", f"{name}{{")))
 
 
 def expect_equal(what: str, actual: object, expected: object) -> None:

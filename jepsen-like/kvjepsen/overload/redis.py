@@ -38,22 +38,23 @@ _EXPIRY_LEAD: Final = 4
 """Setting the deadlines takes at most so many times as long as writing the keys."""
 
 
-def _connect(target: Target) -> closing[RedisClient]:
+def connect(target: Target) -> closing[RedisClient]:
+    """A client of the database that is reserved for these operations."""
     assert target.redis is not None
     return closing(target.access.redis(target.redis, (b"SELECT", _DATABASE)))
 
 
-async def _connect_many(target: Target, count: int, stack: ExitStack) -> list[RedisClient]:
+async def connect_many(target: Target, count: int, stack: ExitStack) -> list[RedisClient]:
     """Connect clients in batches, because a listener bounds its concurrent TLS handshakes. `stack` closes them."""
-    clients = [stack.enter_context(_connect(target)) for _ in range(count)]
-    await run_in_batches(count, lambda number: _pipeline(clients[number], [(b"PING",)]))
+    clients = [stack.enter_context(connect(target)) for _ in range(count)]
+    await run_in_batches(count, lambda number: pipeline(clients[number], [(b"PING",)]))
     return clients
 
 
 @asynccontextmanager
-async def _empty_database(target: Target) -> AsyncIterator[RedisClient]:
+async def empty_database(target: Target) -> AsyncIterator[RedisClient]:
     """Yield a client of the Redis database that is reserved for these operations."""
-    with _connect(target) as client:
+    with connect(target) as client:
         await client.one(b"FLUSHDB", timeout_s=TIMEOUT_S)
         try:
             yield client
@@ -61,7 +62,8 @@ async def _empty_database(target: Target) -> AsyncIterator[RedisClient]:
             await client.one(b"FLUSHDB", timeout_s=TIMEOUT_S)
 
 
-async def _pipeline(client: RedisClient, commands: Sequence[Command]) -> list[Any]:
+async def pipeline(client: RedisClient, commands: Sequence[Command]) -> list[Any]:
+    """The replies to `commands`. Raises the first error among them."""
     replies = await client.request(*commands, timeout_s=TIMEOUT_S)
     for reply in replies:
         if isinstance(reply, (KvError, LocalError)):
@@ -119,15 +121,15 @@ def _collection_operation(
 
     @asynccontextmanager
     async def load(target: Target, size: int) -> AsyncIterator[Run]:
-        async with _empty_database(target) as writer:
+        async with empty_database(target) as writer:
             for template in fill:
                 for commands in _fill_pipelines(template, size):
                     for at in range(0, len(commands), _TRANSACTION_COMMANDS):  # batched, to share commits
-                        await _pipeline(writer, [(b"MULTI",), *commands[at : at + _TRANSACTION_COMMANDS], (b"EXEC",)])
+                        await pipeline(writer, [(b"MULTI",), *commands[at : at + _TRANSACTION_COMMANDS], (b"EXEC",)])
 
             async def run() -> None:
                 with ExitStack() as stack:
-                    readers = [stack.enter_context(_connect(target)) for _ in range(_READER_COUNT)]
+                    readers = [stack.enter_context(connect(target)) for _ in range(_READER_COUNT)]
                     for template in reads:
                         await run_concurrently(send(reader, template, size) for reader in readers)
                 for template in writes:
@@ -177,7 +179,7 @@ _SET_STORE_OPERATION: Final = _collection_operation(
     (10_000, _POP_ELEMENTS_MAX),
     ["SADD s m#", "SADD t m#"],
     [],
-    _split_commands("SINTERSTORE u s t; SUNIONSTORE u s t; SDIFFSTORE u s absent"),
+    _split_commands("SINTERSTORE u s t; SUNIONSTORE u s t; SDIFFSTORE u s absent; ZINTERSTORE u 2 s t"),
 )
 _SORTED_SET_OPERATION: Final = _collection_operation(
     "redis-sorted-set",
@@ -196,7 +198,7 @@ _SORTED_SET_OPERATION: Final = _collection_operation(
 # The most expensive single command: to remove more than half, the rest is copied instead.
 _LARGE_REMOVAL: Final = _collection_operation(
     "redis-large-removal", (100_000, _ELEMENTS_MAX), ["ZADD z 0,m#"], [], ["ZREMRANGEBYRANK z 1 {half}"]
-)
+)._replace(wait_s_max=10.0)
 _STRING_OPERATION: Final = _collection_operation(
     "redis-strings",
     (10_000, limits.REDIS_KEYS_MAX),
@@ -232,13 +234,13 @@ _STREAM_OPERATION: Final = _collection_operation(
 @asynccontextmanager
 async def _scan_pages(target: Target, fields: int) -> AsyncIterator[Run]:
     """Thirty clients ask for a small page of a large hash."""
-    async with _empty_database(target) as writer:
+    async with empty_database(target) as writer:
         for commands in _fill_pipelines("HSET h m#,v", fields):
-            await _pipeline(writer, commands)
+            await pipeline(writer, commands)
 
         async def scan() -> None:
-            with _connect(target) as client:
-                await _pipeline(client, [(b"HSCAN", b"h", b"0", b"COUNT", b"10")])
+            with connect(target) as client:
+                await pipeline(client, [(b"HSCAN", b"h", b"0", b"COUNT", b"10")])
 
         async def run() -> None:
             await run_concurrently(scan() for _ in range(30))
@@ -249,17 +251,17 @@ async def _scan_pages(target: Target, fields: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _prepare_transaction(target: Target, count: int) -> AsyncIterator[Run]:
     """Send a transaction with many commands, and a script that runs the same number of commands."""
-    async with _empty_database(target) as client:
+    async with empty_database(target) as client:
 
         async def run() -> None:
             writes = [(b"SET", b"k%d" % number, b"v") for number in range(count)]
             expect_equal(
-                "replies to EXEC", len((await _pipeline(client, [(b"MULTI",), *writes, (b"EXEC",)]))[-1]), count
+                "replies to EXEC", len((await pipeline(client, [(b"MULTI",), *writes, (b"EXEC",)]))[-1]), count
             )
             script = b"for n = 1, tonumber(ARGV[1]) do redis.call('HSET', KEYS[1], n, n) end return 1"
-            (digest,) = await _pipeline(client, [(b"SCRIPT", b"LOAD", script)])
+            (digest,) = await pipeline(client, [(b"SCRIPT", b"LOAD", script)])
             for call in ((b"EVAL", script), (b"EVALSHA", digest)):
-                await _pipeline(client, [(*call, b"1", b"h", b"%d" % (count // 4))])
+                await pipeline(client, [(*call, b"1", b"h", b"%d" % (count // 4))])
 
         yield run
 
@@ -267,12 +269,12 @@ async def _prepare_transaction(target: Target, count: int) -> AsyncIterator[Run]
 @asynccontextmanager
 async def _script_replies(target: Target, count: int) -> AsyncIterator[Run]:
     """A script reads a long list, and returns it."""
-    async with _empty_database(target) as client:
+    async with empty_database(target) as client:
         for commands in _fill_pipelines("RPUSH l m#", count):
-            await _pipeline(client, commands)
+            await pipeline(client, commands)
 
         async def run() -> None:
-            (reply,) = await _pipeline(client, [(b"EVAL", b"return redis.call('LRANGE', KEYS[1], 0, -1)", b"1", b"l")])
+            (reply,) = await pipeline(client, [(b"EVAL", b"return redis.call('LRANGE', KEYS[1], 0, -1)", b"1", b"l")])
             expect_equal("elements", len(reply), count)
 
         yield run
@@ -281,17 +283,17 @@ async def _script_replies(target: Target, count: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _blocked_workers(target: Target, workers: int) -> AsyncIterator[Run]:
     """Many clients wait in a blocking pop, and one command pushes a job for each of them."""
-    async with _empty_database(target) as producer:
+    async with empty_database(target) as producer:
         with ExitStack() as stack:
-            clients = await _connect_many(target, workers, stack)
+            clients = await connect_many(target, workers, stack)
 
             async def push() -> None:
                 while b"blocked_clients:%d\r" % workers not in await producer.one(b"INFO", timeout_s=TIMEOUT_S):
                     await asyncio.sleep(0.1)
-                await _pipeline(producer, [_expand_template("RPUSH jobs m#", workers)])
+                await pipeline(producer, [_expand_template("RPUSH jobs m#", workers)])
 
             async def run() -> None:
-                pops = [_pipeline(client, [(b"BLPOP", b"jobs", b"0")]) for client in clients]
+                pops = [pipeline(client, [(b"BLPOP", b"jobs", b"0")]) for client in clients]
                 popped, _ = await asyncio.gather(run_concurrently(pops), push())
                 expect_equal("distinct jobs", len({job for ((_, job),) in popped}), workers)
 
@@ -301,11 +303,11 @@ async def _blocked_workers(target: Target, workers: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _concurrent_writes(target: Target, clients: int) -> AsyncIterator[Run]:
     """Many clients each write 2,000 fields of a hash at the same time."""
-    async with _empty_database(target):
+    async with empty_database(target):
 
         async def write(number: int) -> None:
-            with _connect(target) as client:
-                await _pipeline(client, [_expand_template(f"HSET h{number} m#,v", _FILL_BATCH_ELEMENTS)])
+            with connect(target) as client:
+                await pipeline(client, [_expand_template(f"HSET h{number} m#,v", _FILL_BATCH_ELEMENTS)])
 
         async def run() -> None:
             await run_concurrently(map(write, range(clients)))
@@ -316,15 +318,15 @@ async def _concurrent_writes(target: Target, clients: int) -> AsyncIterator[Run]
 @asynccontextmanager
 async def _write_backlog(target: Target, clients: int) -> AsyncIterator[Run]:
     """Many clients each send one short command that searches a long list. Some may be refused, but not all."""
-    async with _empty_database(target) as writer:
+    async with empty_database(target) as writer:
         for commands in _fill_pipelines("RPUSH l m#", _ELEMENTS_MAX // 1_000 * clients):
-            await _pipeline(writer, commands)
+            await pipeline(writer, commands)
         with ExitStack() as stack:
-            searchers = await _connect_many(target, clients, stack)
+            searchers = await connect_many(target, clients, stack)
 
             async def is_applied(client: RedisClient) -> bool:
                 try:
-                    await _pipeline(client, [(b"LREM", b"l", b"1", b"mxxxxxxx")])
+                    await pipeline(client, [(b"LREM", b"l", b"1", b"mxxxxxxx")])
                 except KvError as error:
                     if "OVERLOADED" not in error.detail:
                         raise
@@ -340,15 +342,15 @@ async def _write_backlog(target: Target, clients: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _large_values(target: Target, clients: int) -> AsyncIterator[Run]:
     """Many clients each read a value of 1 MB four times, in a pipeline."""
-    async with _empty_database(target) as writer:
-        await _pipeline(writer, [(b"SET", b"large", bytes(1_000_000))])
+    async with empty_database(target) as writer:
+        await pipeline(writer, [(b"SET", b"large", bytes(1_000_000))])
 
         async def read(client: RedisClient) -> None:
-            expect_equal("bytes", sum(map(len, await _pipeline(client, [(b"GET", b"large")] * 4))), 4_000_000)
+            expect_equal("bytes", sum(map(len, await pipeline(client, [(b"GET", b"large")] * 4))), 4_000_000)
 
         async def run() -> None:
             with ExitStack() as stack:
-                await run_concurrently(map(read, await _connect_many(target, clients, stack)))
+                await run_concurrently(map(read, await connect_many(target, clients, stack)))
 
         yield run
 
@@ -356,23 +358,23 @@ async def _large_values(target: Target, clients: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _prepare_expiry(target: Target, count: int) -> AsyncIterator[Run]:
     """Many keys get the same deadline, and expire together."""
-    async with _empty_database(target) as client:
+    async with empty_database(target) as client:
         began_s = time.time()
         for commands in _fill_pipelines("each SET k# v", count):
-            await _pipeline(client, commands)
+            await pipeline(client, commands)
         filling_s = time.time() - began_s
 
         async def run() -> None:
             deadline_ms = int(1_000 * (time.time() + _EXPIRY_LEAD * filling_s))
             for commands in _fill_pipelines(f"each PEXPIREAT k# {deadline_ms}", count):
-                await _pipeline(client, [(b"MULTI",), *commands, (b"EXEC",)])
+                await pipeline(client, [(b"MULTI",), *commands, (b"EXEC",)])
             while await client.one(b"DBSIZE", timeout_s=TIMEOUT_S):
                 await asyncio.sleep(0.1)
 
         yield run
 
 
-class _Subscriber:
+class Subscriber:
     """A connection that receives Pub/Sub messages, which RedisClient does not support."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -381,7 +383,8 @@ class _Subscriber:
         self._parser = hiredis.Reader()
 
     @classmethod
-    async def open(cls, target: Target, stack: ExitStack) -> "_Subscriber":
+    async def open(cls, target: Target, stack: ExitStack) -> "Subscriber":
+        """Connect and authenticate. `stack` closes the connection."""
         assert target.redis is not None
         access = target.access
         context = None if access.tls is None else access.tls.context()
@@ -393,10 +396,19 @@ class _Subscriber:
         return subscriber
 
     async def send(self, command: Command, replies: int) -> None:
+        """Send a command, and read so many replies."""
         self._writer.write(hiredis.pack_command(command))  # type: ignore[arg-type]
         await self.read(replies)
 
+    async def skip(self, size: int) -> None:
+        """Read so many bytes without parsing them."""
+        while size:
+            data = await self._reader.read(size)
+            expect_equal("the subscriber is connected", bool(data), True)
+            size -= len(data)
+
     async def read(self, replies: int) -> None:
+        """Read so many replies or messages. Raises WrongReply for an error."""
         while replies:
             reply = self._parser.gets()
             if reply is False:
@@ -412,12 +424,12 @@ class _Subscriber:
 @asynccontextmanager
 async def _prepare_publish(target: Target, count: int) -> AsyncIterator[Run]:
     """Publish one message of 100 kB to many subscribers."""
-    with _connect(target) as publisher, ExitStack() as stack:
-        subscribers = await run_in_batches(count, lambda _: _Subscriber.open(target, stack))
+    with connect(target) as publisher, ExitStack() as stack:
+        subscribers = await run_in_batches(count, lambda _: Subscriber.open(target, stack))
         await run_in_batches(count, lambda number: subscribers[number].send((b"SUBSCRIBE", b"overload"), 1))
 
         async def run() -> None:
-            await _pipeline(publisher, [(b"PUBLISH", b"overload", bytes(100_000))])
+            await pipeline(publisher, [(b"PUBLISH", b"overload", bytes(100_000))])
             await run_concurrently(subscriber.read(1) for subscriber in subscribers)
 
         yield run
@@ -432,12 +444,12 @@ async def _prepare_subscriptions(target: Target, count: int) -> AsyncIterator[Ru
             assert target.redis is not None
             with ExitStack() as stack:
                 writer = stack.enter_context(closing(target.access.redis(target.redis)))
-                subscriber = await _Subscriber.open(target, stack)
+                subscriber = await Subscriber.open(target, stack)
                 await subscriber.send(_expand_template("SUBSCRIBE c#", count), count)
-                await _pipeline(writer, [(b"PUBSUB", b"CHANNELS", b"*7*")])
+                await pipeline(writer, [(b"PUBSUB", b"CHANNELS", b"*7*")])
                 await subscriber.send((b"UNSUBSCRIBE",), count)
                 await subscriber.send((b"PSUBSCRIBE", f"__keyspace@0__:{PREFIX}*".encode()), 1)
-                await _pipeline(writer, [_expand_template(f"MSET {PREFIX}#,v", count)])
+                await pipeline(writer, [_expand_template(f"MSET {PREFIX}#,v", count)])
                 await subscriber.read(count)
                 await subscriber.send((b"PUNSUBSCRIBE",), 1)
 

@@ -3,6 +3,7 @@
 The checker blames the load for instability only if no fault explains it.
 """
 
+import asyncio
 import inspect
 import io
 import re
@@ -12,8 +13,9 @@ import pytest
 
 from kvjepsen.checking import stability
 from kvjepsen.checking.verdict import Verdict
-from kvjepsen.overload import OPERATIONS
+from kvjepsen.overload import OPERATIONS, Target, bystander
 from kvjepsen.records import Line, Pairing, Recorder
+from kvstore.errors import Overloaded
 from kvstore.etcd.methods import METHODS
 from kvstore.http.routes import ROUTES
 from kvstore.redis.commands import COMMANDS
@@ -118,6 +120,7 @@ def test_load_that_causes_no_instability_is_valid():
         ({"lost_lease": 7}, "lost lease"),
         ({"role": None, "exited": True}, "exit"),
         ({"failed_operation": "429"}, "failed operation"),
+        ({"starved": "the probe took 4.0 s"}, "bystander"),
     ],
 )
 def test_instability_is_found_during_and_after_the_load(view, kind):
@@ -131,3 +134,36 @@ def test_fault_explains_elections_only_until_the_cluster_has_settled():
     killed = (1, "overload"), (2, "overload ends"), (3, "kill"), (4, {"term": 2}), (5, "kill ends"), (6, {"term": 3})
     assert check_events(*killed, (20, {"term": 3})).verdict is Verdict.VALID
     assert check_events(*killed, (20, {"term": 4})).elections == 1
+
+
+@pytest.mark.parametrize(
+    ("wait_s_max", "during", "after", "buffered", "problem"),
+    [
+        (60, None, None, 0, None),
+        (60, Overloaded("busy"), None, 0, None),
+        (60, ConnectionResetError(), None, 0, "ConnectionResetError"),
+        (-1, None, None, 0, "probe took"),
+        (60, None, Overloaded("busy"), 0, "after the load"),
+        (60, None, None, 1 << 30, "buffers hold"),
+    ],
+)
+async def test_bystander_accepts_only_timely_answers_and_refusals(
+    monkeypatch, wait_s_max, during, after, buffered, problem
+):
+    errors, sent_under_load = [after, during, None], asyncio.Event()
+
+    async def probe(_target):
+        error = errors.pop()
+        if len(errors) == 1:
+            sent_under_load.set()
+        if error is not None:
+            raise error
+
+    monkeypatch.setattr(bystander, "RECOVERY_S_MAX", 0)
+    monkeypatch.setattr(bystander, "_PAUSE_S", 0)
+    monkeypatch.setattr(bystander, "read_metric", lambda *_: asyncio.sleep(0, buffered))
+    client = bystander.Bystander(Target(""), wait_s_max)
+    client._requests = {"probe": probe}
+    async with client.watching():
+        await sent_under_load.wait()
+    assert [problem in each for each in client.problems] == ([True] if problem else [])
