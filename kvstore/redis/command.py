@@ -22,7 +22,7 @@ from kvstore.redis.sentinel import Sentinel
 from kvstore.redis.sentinel_events import SentinelEvents
 from kvstore.redis.transactions.batching import Batcher
 from kvstore.redis.transactions.executor import Executor, Watched
-from kvstore.redis.transactions.view import Call, Function
+from kvstore.redis.transactions.view import Call, Function, View
 from kvstore.redis.wire.error_replies import CommandError, too_large
 from kvstore.redis.wire.replies import RESP2, Reply
 from kvstore.service import Login, Service
@@ -35,6 +35,8 @@ T = TypeVar("T")
 # There are three kinds. `pure` ones are functions on the keys (`view`): what they need is read for them, what they
 # change is written for them, and they may stand between MULTI and EXEC. `local` ones are answered at once. `served`
 # ones wait for something, one at a time for each connection; a row may have a pure form too, for transactions.
+# Scripts can call pure forms. A `queued` form is only for transactions, because no guard covers what it reads. A
+# command without either form touches no key, and runs once its transaction is applied.
 
 
 class Client(Protocol):
@@ -88,9 +90,14 @@ class Client(Protocol):
 
 Local = Callable[[Client, list[bytes]], Reply]
 Served = Callable[[Client, list[bytes]], Awaitable[Reply]]
+Queued = Callable[[Client, View, list[bytes]], Reply]
 
 
 COLLECTION_GROUPS: Final = frozenset(("list", "hash", "set", "sorted-set"))
+# Apart from the first two, these would change the user, the level or the form of replies within one atomic write.
+_NOT_IN_TRANSACTIONS: Final = frozenset(
+    ("MULTI", "WATCH", "AUTH", "HELLO", "KV.LEVEL", "SUBSCRIBE", "PSUBSCRIBE", "UNSUBSCRIBE", "PUNSUBSCRIBE")
+)
 
 
 class Command(NamedTuple):
@@ -120,6 +127,12 @@ class Command(NamedTuple):
     needs_for: Callable[[Sequence[bytes]], str] | None = None
     keys_in: Callable[[Sequence[bytes]], Sequence[int]] | None = None
     blind: bool | Callable[[Sequence[bytes]], bool] = False
+    queued: Queued | None = None
+
+    @property
+    def in_transactions(self) -> bool:
+        """Whether it may stand between MULTI and EXEC."""
+        return self.name not in _NOT_IN_TRANSACTIONS
 
     @property
     def writes(self) -> bool:
@@ -216,6 +229,8 @@ class Session:
         """Of the last write at level ONE."""
         self.queue: list[tuple[Command, list[bytes]]] | None = None
         """The commands behind MULTI."""
+        self.queued_prefix = b""
+        """What `prefix` will be after them, since they may include SELECT."""
         self.queued_bytes = 0
         self.queued_memory = 0
         """`queued_bytes` with the overhead of their objects."""

@@ -18,10 +18,10 @@ _TOPICS = {
 
 def commands_table() -> str:
     """The supported commands."""
-    rows = [
-        f"| `{each.name}` | {each.summary} | {'no' if each.pure is None else 'yes'} | {each.needs} | {each.differs} |"
-        for each in COMMANDS
-    ]
+    rows = []
+    for each in COMMANDS:
+        in_multi = "yes" if each.in_transactions else "no"
+        rows.append(f"| `{each.name}` | {each.summary} | {in_multi} | {each.needs} | {each.differs} |")
     return "\n".join(
         ["| command | meaning | in `MULTI` | needs | differs from Redis |", "|---|---|---|---|---|", *rows]
     )

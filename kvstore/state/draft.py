@@ -2,7 +2,7 @@
 
 The keys are copied into an empty state, and the steps are applied there by the same code that applies the log. A large
 collection is not copied but wrapped in an overlay, which records changes. A stream is copied without its consumer
-groups.
+groups, unless they are requested.
 """
 
 from typing import Final
@@ -23,20 +23,21 @@ _COPIED_ELEMENTS_MAX: Final = 64
 class Draft:
     """A scratch copy of a few keys, on which the steps of an atomic batch are tried without changing the real state.
 
-    Read the copied keys through the attribute `machine`. The draft's expiry clock stays at `now_ms`.
+    Read the copied keys through the attribute `machine`. The draft's expiry clock stays at `now_ms`, and its log
+    time at `log_ms`.
     """
 
-    def __init__(self, now_ms: int) -> None:
+    def __init__(self, now_ms: int, log_ms: int = 0) -> None:
         self._contents = Contents()
         self._contents.deadlines.running, self._contents.deadlines.clock_ms = True, now_ms
         self._contents.leases.next_id = _FIRST_DRAFT_LEASE_ID
         self._loaded: set[bytes] = set()
-        self._apply = steps.step_applier(self._contents, self._contents.last_stamp)
+        self._apply = steps.step_applier(self._contents, (log_ms, *self._contents.last_stamp[1:]))
         self.machine = Machine(self._contents)
         self.overlaid: list[bytes] = []
         """The draft is valid only while these names are unchanged in their source."""
 
-    def load(self, source: Machine, name: bytes) -> None:
+    def load(self, source: Machine, name: bytes, *, with_groups: bool = False) -> None:
         """Copy the key `name` from `source` into the draft, unless it was copied before."""
         if name in self._loaded:
             return
@@ -53,7 +54,10 @@ class Draft:
         elif collection is not None:
             contents.collections.store(name, collection.copy())
         elif (stream := source.streams.get(name)) is not None:
-            contents.streams.adopt(name, stream.without_groups())
+            copied = stream.without_groups()
+            if with_groups:
+                copied.groups = {group: each.copy() for group, each in stream.groups.items()}
+            contents.streams.adopt(name, copied)
             contents.collections.expire(name, source.collections.lease_of(name))
         self._copy_deadline(contents.deadlines.others, source, name, stream=True)
 

@@ -102,6 +102,15 @@ class Group:
         self.counted_bytes = 0
         self._hashes = seeded_hasher(b"pending", stream, name)
 
+    def copy(self) -> "Group":
+        """A copy that can be changed independently."""
+        copied = copy(self)
+        copied.pending = self.pending.copy()
+        copied.consumers = {name: copy(consumer) for name, consumer in self.consumers.items()}
+        for consumer in copied.consumers.values():
+            consumer.pending = SortedList(consumer.pending)
+        return copied
+
     def consumer(self, name: bytes, now_ms: int) -> Consumer:
         """The consumer `name`, created if it is new, and marked as seen at `now_ms`."""
         consumer = self.consumers.get(name)

@@ -101,12 +101,17 @@ async def _caller(client: Client, user: str, secret: str) -> Caller:
     )
 
 
-def select(client: Client, arguments: list[bytes]) -> Reply:
-    """SELECT index"""
-    database = integer(arguments[1])
+def database_number(written: bytes) -> int:
+    """Parse the argument of SELECT. Raises CommandError."""
+    database = integer(written)
     if not 0 <= database < limits.REDIS_DATABASES:
         raise CommandError("DB index is out of range")
-    client.session.select(database)
+    return database
+
+
+def select(client: Client, arguments: list[bytes]) -> Reply:
+    """SELECT index"""
+    client.session.select(database_number(arguments[1]))
     return OK
 
 

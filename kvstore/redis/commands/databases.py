@@ -13,7 +13,7 @@ from kvstore.model.auth import DELETE, READ
 from kvstore.model.primitives import DATABASE_PREFIXES, Level, database_prefix, prefix_end, successor
 from kvstore.node import queries
 from kvstore.node.protection import unprotected
-from kvstore.redis.command import Client, Command, Cursors, integer, options, pattern, upper, value_of
+from kvstore.redis.command import Client, Command, integer, options, pattern, upper, value_of
 from kvstore.redis.commands.keys import TYPE_NAMES
 from kvstore.redis.commands.rows import NO_KEYS
 from kvstore.redis.patterns import Glob, match_size
@@ -21,10 +21,13 @@ from kvstore.redis.transactions.view import View
 from kvstore.redis.wire.error_replies import CommandError, syntax_error, too_large
 from kvstore.redis.wire.replies import OK, Error, Reply
 from kvstore.state import work
+from kvstore.state.databases import database_of
 from kvstore.state.machine import Machine
 from kvstore.util import slices
 
 T = TypeVar("T")
+
+_QUEUED_FLUSH_KEYS_MAX: Final = limits.REDIS_QUEUED_COMMANDS_MAX
 
 
 def _is_visible(name: bytes, database: bytes) -> bool:
@@ -76,8 +79,9 @@ def _scan_options(arguments: list[bytes]) -> tuple[Glob, int, bytes | None]:
     return pattern(match), min(count, limits.REDIS_SCAN_COUNT_MAX), wanted
 
 
-def scan_in_script(cursors: Cursors, view: View, arguments: list[bytes]) -> Reply:
-    """SCAN on a view. Its cursors are valid outside the script, too."""
+def queued_scan(client: Client, view: View, arguments: list[bytes]) -> Reply:
+    """SCAN in a transaction or a script. Its cursors are valid outside, too."""
+    cursors = client.services.cursors
     (glob, count, wanted), database = _scan_options(arguments), view.context.prefix
     view.context.permit(permissions.on_prefix(READ, database + glob.prefix))
     names = list(islice(view.names(database + glob.prefix, cursors.key_of(arguments[1])), count))
@@ -149,11 +153,41 @@ async def dbsize(client: Client, arguments: list[bytes]) -> Reply:
     return count_keys(machine, client.session.database) + (pending if client.session.read_level is Level.ONE else 0)
 
 
-async def flush(client: Client, arguments: list[bytes]) -> Reply:
-    """FLUSHDB [ASYNC | SYNC], and FLUSHALL"""
+def _queued_dbsize(client: Client, view: View, arguments: list[bytes]) -> Reply:
+    machine, prefix = client.services.store.machine, view.context.prefix
+    client.permit(permissions.on_prefix(READ, prefix))
+    view.maybe_stale = True
+    database, changed = database_of(prefix), dict.fromkeys(view.changed_names)
+    view.charge(len(changed) + len(machine.streams), work.CHANGE_COST)
+    added = sum(
+        view.has(name) - (machine.kind_of(name) is not None) for name in changed if database_of(name) == database
+    )
+    return count_keys(machine, database) + added
+
+
+def _flushes_everything(arguments: list[bytes]) -> bool:
+    """Whether the command is FLUSHALL. Raises CommandError for a wrong option."""
     if [upper(each) for each in arguments[1:]] not in ([], ["ASYNC"], ["SYNC"]):
         raise syntax_error()
-    services, everything = client.services, upper(arguments[0]) == "FLUSHALL"
+    return upper(arguments[0]) == "FLUSHALL"
+
+
+def _queued_flush(client: Client, view: View, arguments: list[bytes]) -> Reply:
+    everything = _flushes_everything(arguments)
+    prefix = b"" if everything else view.context.prefix
+    client.permit(permissions.on_prefix(DELETE, prefix))
+    names = list(islice(view.names(prefix), _QUEUED_FLUSH_KEYS_MAX + 1))
+    view.charge(len(names), work.CHANGE_COST)
+    if len(names) > _QUEUED_FLUSH_KEYS_MAX:
+        raise too_large(f"a transaction can flush at most {_QUEUED_FLUSH_KEYS_MAX:,} keys; send it outside MULTI")
+    visible = [name for name in names if everything or _is_visible(name, prefix)]
+    doomed = unprotected(client.services.store.machine, visible)
+    return _delete_entirely(view, [b"DEL", *doomed]) if doomed else OK
+
+
+async def flush(client: Client, arguments: list[bytes]) -> Reply:
+    """FLUSHDB [ASYNC | SYNC], and FLUSHALL"""
+    services, everything = client.services, _flushes_everything(arguments)
     prefix = b"" if everything else client.session.prefix
     need, start, end = permissions.on_prefix(DELETE, prefix), prefix, prefix_end(prefix)
     client.permit(need)
@@ -186,8 +220,10 @@ _FLUSHDB: Final = Command(
     "server",
     "1.0.0",
     "Deletes the keys of the selected database.",
-    f"Not atomic: {limits.REDIS_FLUSHED_KEYS_MAX} keys at a time. See Databases.",
+    f"Not atomic: {limits.REDIS_FLUSHED_KEYS_MAX} keys at a time. In `MULTI` it is atomic, for up to "
+    f"{_QUEUED_FLUSH_KEYS_MAX:,} keys. See Databases.",
     served=flush,
+    queued=_queued_flush,
     needs="database",
 )
 
@@ -203,6 +239,7 @@ COMMANDS: Final = (
         f"A cursor is valid at the node that returned it, which keeps the last {limits.REDIS_SCAN_CURSORS_MAX:,}. "
         f"COUNT is {limits.REDIS_SCAN_COUNT_MAX:,} at most. {_NOT_AT_ALL}",
         served=scan,
+        queued=queued_scan,
         needs="keys",
     ),
     Command(
@@ -228,6 +265,7 @@ COMMANDS: Final = (
         "The number of keys.",
         _NOT_AT_ALL,
         served=dbsize,
+        queued=_queued_dbsize,
         needs="keys",
     ),
     _FLUSHDB,

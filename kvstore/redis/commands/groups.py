@@ -1,14 +1,17 @@
 """Groups of consumers that share the events of a stream."""
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import islice, takewhile
 from typing import Any, Final, NoReturn
+
+from msgspec.structs import replace
 
 from kvstore import limits
 from kvstore.errors import GroupExists, StreamNotFound
 from kvstore.model import commands, steps, stream_actions
 from kvstore.model.commands import ChangeStream, Consume, Op
-from kvstore.model.results import STREAM_NOT_FOUND, OpResult
+from kvstore.model.results import GROUP_EXISTS, STREAM_NOT_FOUND, OpResult
 from kvstore.model.streams import (
     FIRST_ID,
     LAST_ID,
@@ -22,9 +25,9 @@ from kvstore.node.datatypes.streams import deliver_next_events
 from kvstore.redis.command import Client, Command, integer, upper
 from kvstore.redis.commands.streams import (
     NO_KEYS,
-    READ,
     SECOND,
     SHORT_READ,
+    GroupReader,
     ReadOptions,
     as_step,
     bound,
@@ -33,8 +36,10 @@ from kvstore.redis.commands.streams import (
     count_of,
     counting_row,
     event_reply,
+    group_read_row,
     id_of,
     ids_of,
+    no_such_group,
     read_keys,
     read_options,
     read_stream,
@@ -43,13 +48,14 @@ from kvstore.redis.commands.streams import (
     shown,
     store_of,
 )
-from kvstore.redis.transactions.view import View
+from kvstore.redis.transactions.view import Deferred, View
 from kvstore.redis.wire.error_replies import CommandError, syntax_error, wrong_number
-from kvstore.redis.wire.replies import NIL_ARRAY, OK, Reply
+from kvstore.redis.wire.replies import NIL_ARRAY, OK, Error, Reply
 from kvstore.service.groups import create_group
 from kvstore.state.stream_types import UNKNOWN, Group, PendingEntry, Stream
 
 _COUNT_DEFAULT: Final = 100
+_IN_XREADGROUP: Final = " in XREADGROUP with GROUP option"
 
 _Claim = tuple[Consume, Callable[[Delivered], Reply]]
 """An operation that claims events, and the function that makes its reply."""
@@ -58,12 +64,6 @@ _Claim = tuple[Consume, Callable[[Delivered], Reply]]
 async def xreadgroup(client: Client, arguments: list[bytes]) -> Reply:
     """XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key... id..."""
     options = read_options(arguments, "xreadgroup")
-    if b"$" in options.ids:
-        raise CommandError(
-            "The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by "
-            "specifying a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result "
-            "set."
-        )
     wanted = dict(zip(options.names, options.ids, strict=True))
     after = {name: id_of(written) for name, written in wanted.items() if written != b">"}
     new = [name for name in wanted if name not in after]
@@ -75,7 +75,43 @@ async def xreadgroup(client: Client, arguments: list[bytes]) -> Reply:
             given |= await _read_new(client, options, new, wait=not after)
     except StreamNotFound:
         await _no_group(client, options)
-    return by_stream(client, [(name, _events_reply(given[name].events)) for name in wanted if name in given])
+    return by_stream(
+        client, client.session.prefix, [(name, _events_reply(given[name].events)) for name in wanted if name in given]
+    )
+
+
+def _queued_xreadgroup(client: Client, view: View, arguments: list[bytes]) -> Reply:
+    options, prefix = read_options(arguments, "xreadgroup"), view.context.prefix
+    group, consumer = options.group, options.consumer
+    size = limits.EVENTS_BYTES_AT_ONCE_MAX // len(options.names)
+    requests: dict[bytes, stream_actions.Request] = {}
+    for name, written in zip(options.names, options.ids, strict=True):
+        # Checked first if there are several, because the error would hide the events of the other streams.
+        if len(options.names) > 1:
+            _group(view.stream_with_groups(name), name.removeprefix(prefix), group, _IN_XREADGROUP)
+        if written == b">":
+            requests[name] = stream_actions.ReadNew(group, consumer, options.most, size, int(options.no_ack))
+        else:
+            requests[name] = stream_actions.ReadOwn(group, consumer, options.most, size, id_of(written))
+
+    def events_of(name: bytes, result: OpResult) -> Reply:
+        if result.status == STREAM_NOT_FOUND:
+            raise _no_group_error(name.removeprefix(prefix), group, _IN_XREADGROUP)
+        return _events_reply(unpack_delivered(result.detail).events)
+
+    reads = [as_step(view, commands.consume(name, each), partial(events_of, name)) for name, each in requests.items()]
+
+    def reply(*values: Any) -> Reply:
+        found, refusal = [], None
+        for name, read, value in zip(requests, reads, values, strict=True):
+            events = read.shape(value)
+            if type(events) is Error:
+                refusal = events
+            elif events or type(requests[name]) is stream_actions.ReadOwn:
+                found.append((name, events))
+        return refusal if refusal and not found else by_stream(client, prefix, found)
+
+    return Deferred(range(reads[0].positions.start, reads[-1].positions.stop), reply)
 
 
 def _events_reply(events: Sequence[Any]) -> Reply:
@@ -128,10 +164,7 @@ async def _no_group(client: Client, options: ReadOptions) -> NoReturn:
         exists = await read_stream(client, name, lambda stream: stream is not None and options.group in stream.groups)
         if not exists:
             break
-    raise CommandError(
-        f"No such key '{shown(name)}' or consumer group '{shown(options.group)}' in XREADGROUP with GROUP option",
-        "NOGROUP",
-    )
+    raise _no_group_error(name.removeprefix(client.session.prefix), options.group, _IN_XREADGROUP)
 
 
 # Groups.
@@ -167,7 +200,7 @@ class ScriptAcks:
             if view.stream(name) is None:
                 return 0
             raise CommandError(
-                "a script cannot call XACK after its transaction has replaced the stream or claimed events"
+                "a script cannot call XACK after its transaction has replaced the stream or changed a group"
             )
         view.charge(len(events))
         remaining = (event for event in events if (name, group, event) not in self._acknowledged)
@@ -182,20 +215,27 @@ class ScriptAcks:
         for step in view.steps[self._steps_seen :]:
             if isinstance(step, steps.ChangeStream) and isinstance(step.action, stream_actions.Ack):
                 self._acknowledged.update((step.name, step.action.group, event) for event in step.action.ids)
-            elif isinstance(step, steps.Delete | steps.Rename | steps.Replace | steps.Consume):
+            elif isinstance(step, steps.Delete | steps.Rename | steps.Replace | steps.Consume) or _drops_pending(step):
                 self._unpredictable.update(step.names)
         self._steps_seen = len(view.steps)
 
 
-def _no_group_error(key: bytes, group: bytes) -> CommandError:
-    return CommandError(f"No such key '{shown(key)}' or consumer group '{shown(group)}'", "NOGROUP")
+def _drops_pending(step: steps.Step) -> bool:
+    return isinstance(step, steps.ChangeStream) and isinstance(
+        step.action, stream_actions.DestroyGroup | stream_actions.DeleteConsumer
+    )
 
 
-async def xpending(client: Client, arguments: list[bytes]) -> Reply:
+def _no_group_error(key: bytes, group: bytes, where: str = "") -> CommandError:
+    """`key` is without the prefix of its database."""
+    return CommandError(f"No such key '{shown(key)}' or consumer group '{shown(group)}'{where}", "NOGROUP")
+
+
+def _xpending(client: Client, prefix: bytes, arguments: list[bytes]) -> GroupReader:
     """XPENDING key group [[IDLE min-idle-time] start end count [consumer]]"""
-    _, key, name, *rest = arguments
+    key, name, rest = arguments[1].removeprefix(prefix), arguments[2], arguments[3:]
     if not rest:
-        return await read_stream(client, key, lambda stream: _summary(_group(stream, key, name)))
+        return lambda stream: _summary(_group(stream, key, name))
     idle_ms = 0
     if upper(rest[0]) == "IDLE" and len(rest) > 1:
         idle_ms = integer(rest[1])
@@ -216,13 +256,13 @@ async def xpending(client: Client, arguments: list[bytes]) -> Reply:
         wanted = ((event, entry) for event in events if at_ms - (entry := group.pending[event])[1] >= idle_ms)
         return rows_reply([*islice(wanted, count)], row_of)
 
-    return await read_stream(client, key, listed)
+    return listed
 
 
-def _group(stream: Stream | None, key: bytes, name: bytes) -> Group:
+def _group(stream: Stream | None, key: bytes, name: bytes, where: str = "") -> Group:
     result = None if stream is None else stream.groups.get(name)
     if result is None:
-        raise _no_group_error(key, name)
+        raise _no_group_error(key, name, where)
     return result
 
 
@@ -318,7 +358,7 @@ _XGROUP: Final = {
 }
 
 
-async def xgroup(client: Client, arguments: list[bytes]) -> Reply:
+def _parse_xgroup(arguments: list[bytes]) -> stream_actions.Change:
     """XGROUP CREATE key group id | $ [MKSTREAM] [ENTRIESREAD count] | SETID key group id | $ [ENTRIESREAD count]
     | DESTROY key group | CREATECONSUMER key group consumer | DELCONSUMER key group consumer
     """
@@ -328,20 +368,49 @@ async def xgroup(client: Client, arguments: list[bytes]) -> Reply:
     least, most = _XGROUP[action]
     if not least <= len(arguments) <= most:
         raise wrong_number(f"xgroup|{action.lower()}")
-    key, group = arguments[2:4]
+    if action in ("CREATE", "SETID"):
+        return _parse_position(action, arguments)
+    if action == "DESTROY":
+        return stream_actions.DestroyGroup(arguments[3])
+    kind = stream_actions.CreateConsumer if action == "CREATECONSUMER" else stream_actions.DeleteConsumer
+    return kind(arguments[3], arguments[4])
+
+
+async def xgroup(client: Client, arguments: list[bytes]) -> Reply:
+    """XGROUP outside a transaction."""
+    action, key = _parse_xgroup(arguments), arguments[2]
     try:
-        if action in ("CREATE", "SETID"):
-            return await _set_position(client, action, arguments)
-        if action == "DESTROY":
-            return (await change(client, commands.stream(key, stream_actions.DestroyGroup(group)))).version
-        kind = stream_actions.CreateConsumer if action == "CREATECONSUMER" else stream_actions.DeleteConsumer
-        return (await change(client, commands.stream(key, kind(group, arguments[4])))).version
+        if isinstance(action, stream_actions.CreateGroup):
+            await create_group(store_of(client), key, action, lambda each: change(client, commands.stream(key, each)))
+            return OK
+        result = await change(client, commands.stream(key, action))
     except GroupExists:
-        raise CommandError("Consumer Group name already exists", "BUSYGROUP") from None
+        raise _busy_group() from None
     except StreamNotFound:
         if await read_stream(client, key, lambda stream: stream is None):
             raise _no_key() from None
-        raise CommandError(f"No such consumer group '{shown(group)}' for key name '{shown(key)}'", "NOGROUP") from None
+        raise no_such_group(key.removeprefix(client.session.prefix), arguments[3]) from None
+    return OK if isinstance(action, stream_actions.SetGroupId) else result.version
+
+
+def _queued_xgroup(client: Client, view: View, arguments: list[bytes]) -> Reply:
+    action, key, prefix = _parse_xgroup(arguments), arguments[2], view.context.prefix
+    if isinstance(action, stream_actions.CreateGroup) and action.create_stream and view.has(key):
+        action = replace(action, create_stream=0)  # which needs fewer permissions
+    client.permit(stream_actions.permission(key, action))
+
+    def reply(result: OpResult) -> Reply:
+        if result.status == GROUP_EXISTS:
+            raise _busy_group()
+        if result.status == STREAM_NOT_FOUND:
+            raise no_such_group(key.removeprefix(prefix), arguments[3]) if result.version else _no_key()
+        return OK if isinstance(action, stream_actions.CreateGroup | stream_actions.SetGroupId) else result.version
+
+    return as_step(view, commands.stream(key, action), reply)
+
+
+def _busy_group() -> CommandError:
+    return CommandError("Consumer Group name already exists", "BUSYGROUP")
 
 
 def _no_key() -> CommandError:
@@ -351,8 +420,8 @@ def _no_key() -> CommandError:
     )
 
 
-async def _set_position(client: Client, action: str, arguments: list[bytes]) -> Reply:
-    key, group, start, *rest = arguments[2:]
+def _parse_position(action: str, arguments: list[bytes]) -> stream_actions.Change:
+    group, start, *rest = arguments[3:]
     make, read = 0, UNKNOWN
     while rest:
         name = upper(rest.pop(0))
@@ -367,11 +436,8 @@ async def _set_position(client: Client, action: str, arguments: list[bytes]) -> 
     ends = {b"$": b"", b"-": FIRST_ID, b"+": LAST_ID} if action == "SETID" else {b"$": b""}
     begin = ends[start] if start in ends else id_of(start)
     if action == "CREATE":
-        creation = stream_actions.CreateGroup(group, begin, read, make)
-        await create_group(store_of(client), key, creation, lambda each: change(client, commands.stream(key, each)))
-    else:
-        await change(client, commands.stream(key, stream_actions.SetGroupId(group, begin, read)))
-    return OK
+        return stream_actions.CreateGroup(group, begin, read, make)
+    return stream_actions.SetGroupId(group, begin, read)
 
 
 _NEEDS: Final = "read consume"
@@ -389,16 +455,17 @@ def _claim_row(name: str, parse: Callable[[list[bytes]], _Claim], summary: str, 
         try:
             return shape(unpack_delivered((await _consumed(client, op)).detail))
         except StreamNotFound:
-            raise _no_group_error(*arguments[1:3]) from None
+            raise _no_group_error(arguments[1].removeprefix(client.session.prefix), arguments[2]) from None
 
     def pure(view: View, arguments: list[bytes]) -> Reply:
         op, shape = parse(arguments)
         if isinstance(op.action, stream_actions.Claim) and op.action.options.force:
             raise CommandError("XCLAIM with FORCE is not supported in a transaction")
+        key = arguments[1].removeprefix(view.context.prefix)
 
         def reply(result: OpResult) -> Reply:
             if result.status == STREAM_NOT_FOUND:
-                raise _no_group_error(*arguments[1:3])
+                raise _no_group_error(key, arguments[2])
             return shape(unpack_delivered(result.detail))
 
         return as_step(view, op, reply)
@@ -409,7 +476,16 @@ def _claim_row(name: str, parse: Callable[[list[bytes]], _Claim], summary: str, 
 
 
 COMMANDS: Final = (
-    row("XGROUP", -2, xgroup, "Makes, moves and removes groups and consumers.", _NEEDS, keys=SECOND, flags=("write",)),
+    row(
+        "XGROUP",
+        -2,
+        xgroup,
+        "Makes, moves and removes groups and consumers.",
+        _NEEDS,
+        keys=SECOND,
+        flags=("write",),
+        queued=_queued_xgroup,
+    ),
     row(
         "XREADGROUP",
         -7,
@@ -420,9 +496,10 @@ COMMANDS: Final = (
         flags=("write", "blocking"),
         differs=SHORT_READ,
         keys_in=read_keys,
+        queued=_queued_xreadgroup,
     ),
     counting_row("XACK", -4, _xack, "Acknowledges events.", _NEEDS)._replace(pure=_queued_xack),
-    row("XPENDING", -3, xpending, "The events that are not acknowledged yet.", "read", flags=READ),
+    group_read_row("XPENDING", -3, _xpending, "The events that are not acknowledged yet.", key_at=1),
     _claim_row("XCLAIM", _xclaim, "Takes events over from other consumers.", "5.0.0"),
     _claim_row("XAUTOCLAIM", _xautoclaim, "Takes over events that have been pending for long.", "6.2.0"),
 )

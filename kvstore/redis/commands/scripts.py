@@ -6,6 +6,7 @@ again if a guard fails. The idioms of locks and counters need no interpreter (`i
 
 from collections import Counter, OrderedDict
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from hashlib import sha1
 from typing import Final
@@ -142,6 +143,7 @@ class _ScriptCommands:
     def __init__(self, client: Client, view: View, script: bytes) -> None:
         self._client = client
         self._view = view
+        self._prefix = view.context.prefix
         self._read_only = b"no-writes" in _flags(script)
         self._repeated: Counter[bytes] = Counter()
         self._acks = ScriptAcks()
@@ -155,8 +157,8 @@ class _ScriptCommands:
             command = _command_of(client, words)
             if self._read_only and command.writes:
                 raise CommandError("Write commands are not allowed from read-only scripts.")
-            command.add_key_prefix(words, client.session.prefix)
-            call = client.call(command, words, nested=True)
+            command.add_key_prefix(words, self._prefix)
+            call = client.call(command, words, nested=True).in_database(self._prefix)
             if command.name in _STREAM_CHANGES:
                 change = streams.xadd_in_script if command.name == "XADD" else call.function
                 call = call._replace(function=partial(_change_stream, change))
@@ -215,16 +217,17 @@ async def _decoded_events(events: Paged) -> Reply:
 def _command_of(client: Client, words: list[bytes]) -> Command:
     command = client.services.commands.get(upper(words[0])) if words else None
     if command is None:
-        raise CommandError("Unknown Redis command called from script")
+        name = streams.shown(words[0]) if words else ""
+        raise CommandError(f"Unknown Redis command called from script: '{name}'")
     if not command.fits(len(words)):
         raise CommandError("Wrong number of args calling Redis command from script")
     if command.name == "SCAN":
-        return command._replace(pure=partial(databases.scan_in_script, client.services.cursors))
+        return command._replace(pure=partial(databases.queued_scan, client))
     if command.name == "XACK" and client.services.store.machine.feature_level < PENDING_GUARDS:
         raise CommandError(f"XACK in a script needs feature level {PENDING_GUARDS}: finish the upgrade of the cluster")
     changes_group = command.group == "stream" and command.writes and command.name not in (*_STREAM_CHANGES, "XACK")
     if command.pure is None or command.group in ("scripting", "transactions") or changes_group:
-        raise CommandError("This Redis command is not allowed from script")
+        raise CommandError(f"This Redis command is not allowed from script: '{command.name}'")
     if any(len(word) > limits.VALUE_BYTES_MAX for word in words):
         raise too_large(f"an argument may have at most {limits.VALUE_BYTES_MAX:,} bytes")
     if command.group in COLLECTION_GROUPS:
@@ -247,6 +250,13 @@ async def script(client: Client, arguments: list[bytes]) -> Reply:
     if name in ("LOAD", "EXISTS"):
         raise wrong_number(f"script|{name.lower()}")
     raise CommandError(f"SCRIPT {name} is not supported")
+
+
+def preload(arguments: list[bytes]) -> None:
+    """Cache the script of a queued SCRIPT LOAD, so that an EVALSHA in the same transaction finds it."""
+    if len(arguments) == 3 and upper(arguments[1]) == "LOAD":
+        with suppress(CommandError):  # it is reported when the command runs
+            _load(arguments[2])
 
 
 async def _compile(client: Client, text: bytes) -> Reply:

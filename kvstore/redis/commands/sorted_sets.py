@@ -1,8 +1,9 @@
 """Sorted sets."""
 
-from collections.abc import Callable, Sequence
+import math
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from itertools import takewhile
+from itertools import islice, takewhile
 from typing import Any, Final
 
 from kvstore.model import steps
@@ -14,6 +15,7 @@ from kvstore.redis.commands.rows import (
     blocking,
     count_of,
     counted_keys,
+    keys_after_count,
     listing,
     multi_pop_arguments,
     number,
@@ -25,9 +27,9 @@ from kvstore.redis.commands.rows import (
     timeout_of,
 )
 from kvstore.redis.transactions.view import Function, View
-from kvstore.redis.wire.error_replies import CommandError, syntax_error
+from kvstore.redis.wire.error_replies import CommandError, syntax_error, too_large
 from kvstore.redis.wire.replies import NIL_ARRAY, Pairs, Reply, double
-from kvstore.state.collection_types import SortedSet, index_range
+from kvstore.state.collection_types import Set, SortedSet, index_range
 
 _FLAGS: Final = {
     "NX": steps.ONLY_NEW,
@@ -245,6 +247,69 @@ def zscan(view: View, arguments: list[bytes]) -> Reply:
     return [cursor, view.counted(part for member in page for part in (member, double(source.scores[member])))]
 
 
+# Intersections.
+
+# An intersection is computed in one turn: each member of the smallest source is looked up in every source.
+_INTERSECTION_LOOKUPS_MAX: Final = 200_000
+_Aggregate = Callable[[float, float], float]
+
+
+def _zero_if_nan(score: float) -> float:
+    """As in Redis, infinity times zero and the sum of opposite infinities are zero."""
+    return 0.0 if math.isnan(score) else score
+
+
+_AGGREGATES: Final[dict[str, _Aggregate]] = {
+    "SUM": lambda total, score: _zero_if_nan(total + score),
+    "MIN": min,
+    "MAX": max,
+}
+
+
+def _intersection_options(arguments: list[bytes], count: int) -> tuple[list[float], _Aggregate]:
+    weights, aggregate = [1.0] * count, _AGGREGATES["SUM"]
+    for name, rest in options(arguments, 3 + count):
+        if name == "WEIGHTS" and len(written := list(islice(rest, count))) == count:
+            weights = [number(each, "weight value is not a float") for each in written]
+        elif name == "AGGREGATE" and (chosen := upper(value_of(rest))) in _AGGREGATES:
+            aggregate = _AGGREGATES[chosen]
+        else:
+            raise syntax_error()
+    return weights, aggregate
+
+
+def _source_scores(view: View, key: bytes) -> Mapping[bytes, float | bytes | None]:
+    """A source may also be a set, whose members have no scores."""
+    return view.collection(key, Set).fields if view.kind(key) == steps.SET else view.collection(key, SortedSet).scores
+
+
+def _weighted(score: object, weight: float) -> float:
+    return score * weight if isinstance(score, float) else weight
+
+
+def zinterstore(view: View, arguments: list[bytes]) -> Reply:
+    """ZINTERSTORE destination numkeys key... [WEIGHTS weight...] [AGGREGATE SUM | MIN | MAX]"""
+    if integer(arguments[2]) < 1:
+        raise CommandError("at least 1 input key is needed for 'zinterstore' command")
+    sources = [_source_scores(view, arguments[position]) for position in keys_after_count(arguments, 2)]
+    weights, aggregate = _intersection_options(arguments, len(sources))
+    (smallest, weight), *others = sorted(zip(sources, weights, strict=True), key=lambda pair: len(pair[0]))
+    if len(smallest) * len(sources) > _INTERSECTION_LOOKUPS_MAX:
+        raise too_large(f"the smallest of these sets may have {_INTERSECTION_LOOKUPS_MAX // len(sources):,} members")
+    view.charge(len(smallest) * len(sources))
+    totals = {member: _zero_if_nan(_weighted(score, weight)) for member, score in smallest.items()}
+    for scores, weight in others:
+        totals = {
+            member: aggregate(total, _weighted(scores[member], weight))
+            for member, total in totals.items()
+            if member in scores
+        }
+    changes: list[steps.Step] = [steps.Delete((arguments[1],))]
+    if totals:
+        changes.append(steps.Score((arguments[1],), tuple(part for pair in totals.items() for part in pair), 0))
+    return view.defer(changes, lambda *_: len(totals))
+
+
 _row: Final = rows_of("sorted-set")
 _BLOCKS: Final[dict[str, Any]] = {"keys": (1, -2, 1), "served": blocking(SORTED_SET)}
 
@@ -260,6 +325,16 @@ COMMANDS: Final = (
     _row("ZREMRANGEBYRANK", 4, zremrangebyrank, "write", "Removes a range of ranks."),
     _row("ZREMRANGEBYSCORE", 4, zremrangebyscore, "write", "Removes a range of scores."),
     _row("ZREMRANGEBYLEX", 4, zremrangebylex, "write", "Removes a range of members.", blind=False),
+    _row(
+        "ZINTERSTORE",
+        -4,
+        zinterstore,
+        "read write delete",
+        "Stores the intersection.",
+        differs=f"The number of sources times the size of the smallest is {_INTERSECTION_LOOKUPS_MAX:,} at most.",
+        keys_in=lambda arguments: [1, *counted_keys(2)(arguments)],
+        blind=False,
+    ),
     _row("ZPOPMIN", -2, _pop(lowest=1), POPS, "Pops the members with the lowest scores."),
     _row("ZPOPMAX", -2, _pop(lowest=0), POPS, "Pops the members with the highest scores."),
     _row("ZMPOP", -4, zmpop, POPS, "Pops from the first of several sets.", keys=NO_KEYS, keys_in=counted_keys(1)),

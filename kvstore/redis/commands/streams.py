@@ -1,6 +1,7 @@
 """Streams: events, and groups of consumers that share them (`kvstore.state.stream_store`, whose one model this is)."""
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -12,7 +13,7 @@ from kvstore.model import commands, steps, stream_actions
 from kvstore.model.commands import ChangeStream, Consume, Op
 from kvstore.model.features import STREAM_STEPS_CHECK_TYPE
 from kvstore.model.primitives import Level
-from kvstore.model.results import EVENT_ID_LOW, NOT_FOUND, STREAM_NOT_FOUND, WRONG_TYPE, OpResult
+from kvstore.model.results import EVENT_ID_LOW, GROUP_EXISTS, NOT_FOUND, STREAM_NOT_FOUND, WRONG_TYPE, OpResult
 from kvstore.model.streams import (
     FIRST_ID,
     LAST_ID,
@@ -27,8 +28,8 @@ from kvstore.model.streams import (
 )
 from kvstore.node import queries
 from kvstore.node.refusals import refusal
-from kvstore.redis.command import Client, Command, integer, upper
-from kvstore.redis.transactions.view import Function, View
+from kvstore.redis.command import Client, Command, Queued, integer, upper
+from kvstore.redis.transactions.view import Deferred, Function, View
 from kvstore.redis.wire.error_replies import (
     CommandError,
     above_budget,
@@ -47,11 +48,15 @@ from kvstore.util import slices
 T = TypeVar("T")
 _Reader = Callable[[Stream | None, int], Reply]
 """Takes a stream, and the most bytes that a reply may have."""
+GroupReader = Callable[[Stream | None], Reply]
+"""Takes a stream with its consumer groups."""
 
 _SEQUENCE_MAX: Final = (1 << 64) - 1
 _ID_LOW: Final = "The ID specified in XADD is equal or smaller than the target stream top item"
 _IDS_EXHAUSTED: Final = "The stream has exhausted the last possible ID, unable to add more items"
 _TYPED_ACTIONS: Final = (stream_actions.Add, stream_actions.CreateGroup, stream_actions.Trim, stream_actions.Delete)
+# The failures for which each command has Redis' own error.
+_SHAPED_FAILURES: Final = (EVENT_ID_LOW, GROUP_EXISTS, STREAM_NOT_FOUND)
 _UNBOUNDED: Final = 1 << 62
 # The cost of decoding an event, which may consist of many short fields.
 _EVENT_ITEMS: Final = 2
@@ -118,7 +123,7 @@ async def check_are_streams(client: Client, names: Sequence[bytes], level: Level
             raise wrong_type()
 
 
-def as_step(view: View, op: ChangeStream | Consume, shape: Callable[[OpResult], Reply]) -> Reply:
+def as_step(view: View, op: ChangeStream | Consume, shape: Callable[[OpResult], Reply]) -> Deferred:
     """An operation on a stream as part of a transaction. The reply is what `shape` makes of its result."""
     name = op.stream
     if view.holds_string_only(name):
@@ -128,7 +133,7 @@ def as_step(view: View, op: ChangeStream | Consume, shape: Callable[[OpResult], 
         result = OpResult(*value)
         if result.status == WRONG_TYPE:
             raise wrong_type()
-        error = None if result.status in (EVENT_ID_LOW, STREAM_NOT_FOUND) else refusal(result, Level.QUORUM, None)
+        error = None if result.status in _SHAPED_FAILURES else refusal(result, Level.QUORUM, None)
         return shape(result) if error is None else error_reply(error)
 
     step = steps.consume(name, op.action) if isinstance(op, Consume) else steps.change_stream(name, op.action)
@@ -138,6 +143,11 @@ def as_step(view: View, op: ChangeStream | Consume, shape: Callable[[OpResult], 
 def shown(name: bytes) -> str:
     """`name` as text for an error message."""
     return name[:128].decode("utf-8", "backslashreplace")
+
+
+def no_such_group(key: bytes, group: bytes) -> CommandError:
+    """The error of XGROUP and XINFO. `key` is without the prefix of its database."""
+    return CommandError(f"No such consumer group '{shown(group)}' for key name '{shown(key)}'", "NOGROUP")
 
 
 # Arguments.
@@ -422,6 +432,16 @@ def read_options(arguments: list[bytes], command: str) -> ReadOptions:
     if command == "xreadgroup" and group is None:
         raise CommandError("Missing GROUP option for XREADGROUP")
     half = len(rest) // 2
+    if command == "xread" and b">" in rest[half:]:
+        raise CommandError(
+            "The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option."
+        )
+    if command == "xreadgroup" and b"$" in rest[half:]:
+        raise CommandError(
+            "The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by "
+            "specifying a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result "
+            "set."
+        )
     return ReadOptions(rest[:half], rest[half:], count, wait_s, *(group or (b"", b"")), no_ack)
 
 
@@ -435,21 +455,17 @@ def _block_s(written: bytes) -> float:
     return ms / 1_000 if ms else float(_UNBOUNDED)
 
 
-def by_stream(client: Client, result: list[tuple[bytes, list[Reply]]]) -> Reply:
+def by_stream(client: Client, prefix: bytes, result: list[tuple[bytes, list[Reply]]]) -> Reply:
     """The events of each stream, in the form of the client's protocol."""
     if not result:
         return NIL_ARRAY
-    result = [(name.removeprefix(client.session.prefix), events) for name, events in result]
+    result = [(name.removeprefix(prefix), events) for name, events in result]
     return dict(result) if client.session.protocol == RESP3 else [list(each) for each in result]
 
 
 async def xread(client: Client, arguments: list[bytes]) -> Reply:
     """XREAD [COUNT count] [BLOCK milliseconds] STREAMS key... id..."""
     options = read_options(arguments, "xread")
-    if b">" in options.ids:
-        raise CommandError(
-            "The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option."
-        )
     store, loop = store_of(client), client.services.loop
     behind: dict[bytes, EventId] = {}
     for name, written in zip(options.names, options.ids, strict=True):
@@ -458,37 +474,53 @@ async def xread(client: Client, arguments: list[bytes]) -> Reply:
             if written == b"$"
             else id_of(written)
         )
-
-    def after(event: EventId) -> Callable[[Stream | None], Reply]:
-        start, size = id_after(event), limits.REDIS_REPLY_BYTES_MAX // len(behind)
-        return lambda stream: (
-            []
-            if stream is None or start is None
-            else _events_reply([*stream.records(start, LAST_ID, options.most, size)])
-        )
-
     until = loop.time() + (options.wait_s or 0.0)
     level = client.session.read_level
     while True:
         result = []
         for name, event in behind.items():
             events = await store.view(
-                queries.stream(name, after(event)), level=level, timeout_s=limits.REDIS_COMMAND_S_MAX
+                queries.stream(name, partial(_events_after, options, event)),
+                level=level,
+                timeout_s=limits.REDIS_COMMAND_S_MAX,
             )
             if events:
                 result.append((name, events))
         left_s = until - loop.time()
         if result or options.wait_s is None or left_s <= 0:
-            return by_stream(client, result)
+            return by_stream(client, client.session.prefix, result)
         level = client.session.read_level
         if await client.block(store.wait_for_events(behind, level=level, timeout_s=left_s), level):
             level = Level.ONE
 
 
+def _queued_xread(client: Client, view: View, arguments: list[bytes]) -> Reply:
+    options, result = read_options(arguments, "xread"), []
+    for name, written in dict(zip(options.names, options.ids, strict=True)).items():
+        after = LAST_ID if written == b"$" else id_of(written)
+        if events := _events_after(options, after, view.stream(name)):
+            _charge_events(view, events)
+            result.append((name, events))
+    return by_stream(client, view.context.prefix, result)
+
+
+def _events_after(options: ReadOptions, event: EventId, stream: Stream | None) -> Reply:
+    start, size = id_after(event), limits.REDIS_REPLY_BYTES_MAX // len(options.names)
+    if stream is None or start is None:
+        return []
+    return _events_reply([*stream.records(start, LAST_ID, options.most, size)])
+
+
+def _charge_events(view: View, events: list[Reply] | Paged) -> None:
+    view.charge(len(events), work.CHANGE_COST)
+    if isinstance(events, list):
+        view.counted(part for _, fields in events for part in fields)
+
+
 # What there is.
 
 
-async def xinfo(client: Client, arguments: list[bytes]) -> Reply:
+def _xinfo(client: Client, prefix: bytes, arguments: list[bytes]) -> GroupReader:
     """XINFO STREAM key [FULL [COUNT count]] | GROUPS key | CONSUMERS key group"""
     action = upper(arguments[1])
     if action not in ("STREAM", "GROUPS", "CONSUMERS"):
@@ -506,16 +538,14 @@ async def xinfo(client: Client, arguments: list[bytes]) -> Reply:
         if action == "CONSUMERS":
             group = stream.groups.get(arguments[3])
             if group is None:
-                raise CommandError(
-                    f"No such consumer group '{shown(arguments[3])}' for key name '{shown(arguments[2])}'", "NOGROUP"
-                )
+                raise no_such_group(arguments[2].removeprefix(prefix), arguments[3])
             return [
                 {"name": name, "pending": len(one.pending), "idle": max(at_ms - one.seen_ms, 0)}
                 for name, one in sorted(group.consumers.items())
             ]
         return _stream_row(stream, arguments[3:], client.services.store.budget.admitted_bytes_max)
 
-    return await read_stream(client, arguments[2], read)
+    return read
 
 
 def _group_row(stream: Stream, name: bytes, group: Group) -> Reply:
@@ -600,6 +630,7 @@ def row(
     needs_for: Callable[[Sequence[bytes]], str] | None = None,
     keys_in: Callable[[Sequence[bytes]], Sequence[int]] | None = None,
     pure: Function | None = None,
+    queued: Queued | None = None,
 ) -> Command:
     """A row of the table of commands."""
     return Command(
@@ -617,6 +648,7 @@ def row(
         needs_for=needs_for,
         blind="write" in flags,
         keys_in=keys_in,
+        queued=queued,
     )
 
 
@@ -648,13 +680,34 @@ def _read_row(
         except CommandError:  # the range may have been copied to measure it
             view.charge(0 if stream is None else len(stream))
             raise
-        if isinstance(reply, list | Paged):  # of events
-            view.charge(len(reply), work.CHANGE_COST)
-        if isinstance(reply, list):
-            view.counted(part for _, fields in reply for part in fields)
+        if isinstance(reply, list | Paged):
+            _charge_events(view, reply)
         return reply
 
     return row(name, arity, served, summary, "read", flags=READ, differs=differs, pure=pure)
+
+
+def group_read_row(
+    name: str, arity: int, reader: Callable[[Client, bytes, list[bytes]], GroupReader], summary: str, *, key_at: int
+) -> Command:
+    """The row of a command that reads consumer groups. `reader` takes the prefix of the database, and the arguments."""
+
+    async def served(client: Client, arguments: list[bytes]) -> Reply:
+        read = reader(client, client.session.prefix, arguments)
+        return await read_stream(client, arguments[key_at], read)
+
+    def queued(client: Client, view: View, arguments: list[bytes]) -> Reply:
+        read = reader(client, view.context.prefix, arguments)
+        stream = view.stream_with_groups(arguments[key_at])
+        if stream is not None:  # an upper bound on what the command visits
+            view.charge(sum(1 + len(group.pending) + len(group.consumers) for group in stream.groups.values()))
+        reply = read(stream)
+        if isinstance(reply, dict):  # of XINFO STREAM
+            ends = [reply[end] for end in ("first-entry", "last-entry") if reply.get(end)]
+            _charge_events(view, reply.get("entries", ends))
+        return reply
+
+    return row(name, arity, served, summary, "read", keys=(key_at, key_at, 1), flags=READ, queued=queued)
 
 
 COMMANDS: Final = (
@@ -680,9 +733,10 @@ COMMANDS: Final = (
         flags=("readonly", "blocking"),
         differs=SHORT_READ,
         keys_in=read_keys,
+        queued=_queued_xread,
     ),
     _read_row("XLEN", 2, lambda _: lambda stream, _: 0 if stream is None else len(stream), "The number of events."),
     counting_row("XDEL", -3, _xdel, "Deletes events.", "delete"),
     counting_row("XTRIM", -4, _xtrim, "Deletes the oldest events.", "delete", differs=_EXACT),
-    row("XINFO", -2, xinfo, "Describes a stream, its groups or its consumers.", "read", keys=SECOND, flags=READ),
+    group_read_row("XINFO", -2, _xinfo, "Describes a stream, its groups or its consumers.", key_at=2),
 )

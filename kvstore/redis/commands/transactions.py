@@ -1,19 +1,35 @@
 """MULTI and EXEC: what was queued is computed on one view and written in one transaction, at one revision.
 
 WATCH takes a guard of each key; EXEC checks it when the transaction is applied.
+
+Commands that touch no key, such as CLIENT or SCRIPT, cannot be undone or repeated like the others. They run once the
+transaction is applied.
 """
 
+from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from kvstore import limits
+from kvstore.errors import KvError
 from kvstore.model import permissions
 from kvstore.model.auth import READ
-from kvstore.model.primitives import Level
-from kvstore.redis.command import Client, Command, name_memory
+from kvstore.model.primitives import Level, database_prefix
+from kvstore.redis.command import Client, Command, Session, name_memory
+from kvstore.redis.commands import scripts
+from kvstore.redis.commands.connection import database_number
 from kvstore.redis.transactions.executor import Watched, WatchLost
-from kvstore.redis.wire.error_replies import CommandError, too_large
+from kvstore.redis.transactions.view import Call
+from kvstore.redis.wire.error_replies import CommandError, error_reply, reply_too_large, too_large
+from kvstore.redis.wire.large_replies import estimate_bytes
 from kvstore.redis.wire.replies import NIL_ARRAY, OK, Reply
+from kvstore.redis.wire.requests import memory_of
 from kvstore.util import slices
+
+_Queue = list[tuple[Command, list[bytes]]]
+
+_AFTER_COMMIT: Final = object()
+"""In place of the reply of a command that touches no key."""
 
 
 def multi(client: Client, arguments: list[bytes]) -> Reply:
@@ -21,9 +37,30 @@ def multi(client: Client, arguments: list[bytes]) -> Reply:
     session = client.session
     if session.queue is not None:
         raise CommandError("MULTI calls can not be nested")
-    session.queue = []
+    session.queue, session.queued_prefix = [], session.prefix
     session.settle()
     return OK
+
+
+def enqueue(session: Session, command: Command, arguments: list[bytes]) -> None:
+    """Add a command that has passed its checks to the open transaction."""
+    assert session.queue is not None
+    if session.aborted:
+        return
+    session.queue.append((command, arguments))
+    session.queued_bytes += sum(map(len, arguments))
+    session.queued_memory += memory_of(arguments)
+    session.queued_prefix = _prefix_after(command, arguments, session.queued_prefix)
+    if command.name == "SCRIPT":
+        scripts.preload(arguments)
+
+
+def _prefix_after(command: Command, arguments: list[bytes], prefix: bytes) -> bytes:
+    """The prefix of the database that is selected after a queued command."""
+    if command.name == "SELECT":
+        with suppress(CommandError):  # it is reported when the command runs
+            return database_prefix(database_number(arguments[1]))
+    return prefix
 
 
 def discard(client: Client, arguments: list[bytes]) -> Reply:
@@ -43,17 +80,59 @@ async def exec_(client: Client, arguments: list[bytes]) -> Reply:
     session.end_transaction()
     if aborted:
         raise CommandError("Transaction discarded because of previous errors.", "EXECABORT")
-    deadline = client.new_deadline()
-    calls = await slices.each(lambda queued: client.call(*queued, nested=True, deadline=deadline), queue)
+    calls = await _calls_of(client, queue)
     try:
-        if not any(command.writes for command, _ in queue):
-            return await executor.commit(calls, session.read_level, watched)
-        keys = [
-            key for command, given in queue if executor.may_conflict(command, given) for key in command.keys_of(given)
-        ]
-        return await executor.lock_and_commit(keys, calls, session.write_level, watched)
+        if any(command.writes for command, _ in queue):
+            keys = [
+                key
+                for command, given in queue
+                if executor.may_conflict(command, given)
+                for key in command.keys_of(given)
+            ]
+            replies = await executor.lock_and_commit(keys, calls, session.write_level, watched)
+        else:
+            replies = await executor.commit(calls, session.read_level, watched)
     except WatchLost:
         return NIL_ARRAY
+    room = limits.REDIS_REPLY_BYTES_MAX
+    for position, reply in enumerate(replies):
+        if reply is _AFTER_COMMIT:
+            replies[position] = await _run_keyless(client, *queue[position]) if room > 0 else reply_too_large().reply
+            room -= estimate_bytes(replies[position])
+    return replies
+
+
+async def _calls_of(client: Client, queue: _Queue) -> list[Call]:
+    calls, prefix, deadline = [], client.session.prefix, client.new_deadline()
+    async for part in slices.split(queue):
+        for command, arguments in part:
+            call = client.call(_with_pure_form(client, command), arguments, nested=True, deadline=deadline)
+            calls.append(call.in_database(prefix))
+            prefix = _prefix_after(command, arguments, prefix)
+    return calls
+
+
+def _with_pure_form(client: Client, command: Command) -> Command:
+    if command.pure is not None:
+        return command
+    if command.queued is not None:
+        return command._replace(pure=partial(command.queued, client))
+    return command._replace(pure=lambda _view, _arguments: _AFTER_COMMIT)
+
+
+async def _run_keyless(client: Client, command: Command, arguments: list[bytes]) -> Reply:
+    await slices.take(limits.SLICE_SMALL_ITEMS_MAX)
+    if command.name == "WAIT":  # nothing blocks in a transaction, so it waits for no replica
+        arguments = [arguments[0], b"0", arguments[2]]
+    try:
+        if command.local is not None:
+            return command.local(client, arguments)
+        assert command.served is not None
+        return await command.served(client, arguments)
+    except CommandError as error:
+        return error.reply
+    except KvError as error:
+        return error_reply(error, read=True)
 
 
 async def watch(client: Client, arguments: list[bytes]) -> Reply:

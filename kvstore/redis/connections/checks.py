@@ -38,7 +38,7 @@ def check_command(client: Client, command: Command | None, arguments: list[bytes
             f"Can't execute '{command.name.lower()}': only (P)SUBSCRIBE / (P)UNSUBSCRIBE / PING / QUIT / RESET are "
             "allowed in this context"
         )
-    command.add_key_prefix(arguments, session.prefix)
+    command.add_key_prefix(arguments, session.prefix if session.queue is None else session.queued_prefix)
     if client.services.authenticator.enabled and command.needs != "open":
         client.permit(need_of(command, arguments))
     queued = session.queue is not None and command.name not in CONTROL
@@ -48,7 +48,7 @@ def check_command(client: Client, command: Command | None, arguments: list[bytes
             "LEVELONE",
         )
     if queued:
-        if command.pure is None:
+        if not command.in_transactions:
             raise CommandError(f"{command.name} is not supported between MULTI and EXEC")
         if len(session.queue or ()) >= limits.REDIS_QUEUED_COMMANDS_MAX:
             raise too_large(f"a transaction may have at most {limits.REDIS_QUEUED_COMMANDS_MAX:,} commands")

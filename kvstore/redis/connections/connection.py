@@ -31,6 +31,7 @@ from kvstore.redis.command import COLLECTION_GROUPS, Command, Services, Session
 from kvstore.redis.commands import BY_NAME, find
 from kvstore.redis.commands.scripts import run_script
 from kvstore.redis.commands.streams import check_are_streams
+from kvstore.redis.commands.transactions import enqueue
 from kvstore.redis.connections.access import Access, need_of
 from kvstore.redis.connections.checks import CONTROL, check_command
 from kvstore.redis.connections.handouts import Deliveries
@@ -62,7 +63,7 @@ from kvstore.redis.wire.replies import (
     encode_small,
     error,
 )
-from kvstore.redis.wire.requests import ProtocolError, Refused, memory_of
+from kvstore.redis.wire.requests import ProtocolError, Refused
 from kvstore.service import Login
 from kvstore.util import slices
 
@@ -577,10 +578,7 @@ class Connection(asyncio.Protocol):
         assert command is not None
         self._note_use_of_collections(command)
         if session.queue is not None and command.name not in CONTROL:
-            if not session.aborted:
-                session.queue.append((command, arguments))
-                session.queued_bytes += sum(map(len, arguments))
-                session.queued_memory += memory_of(arguments)
+            enqueue(session, command, arguments)
             return QUEUED
         session.last_command = command.name.lower()
         if command.local is not None:

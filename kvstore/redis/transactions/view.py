@@ -104,6 +104,10 @@ class Call(NamedTuple):
     check: Callable[[], None] | None = None
     context: Context = Context()
 
+    def in_database(self, prefix: bytes) -> "Call":
+        """The same call in the database with `prefix`, which a SELECT in its transaction has chosen."""
+        return self if prefix == self.context.prefix else self._replace(context=self.context._replace(prefix=prefix))
+
 
 class Deferred(NamedTuple):
     """A reply that depends on the results of steps: `shape` is called with the value of each."""
@@ -203,7 +207,7 @@ class View:
         """The ranges whose names were listed."""
         self.maybe_stale = False
         """Whether a command has read something that no guard covers, so that it needs a fresh state: a list of names,
-        or that an event to acknowledge is not pending.
+        consumer groups, or that an event to acknowledge is not pending.
         """
 
     def run(self, call: Call) -> Reply:
@@ -379,6 +383,29 @@ class View:
         if stream is not None and name in self._undrafted and self._has_unknown_ids:
             raise CommandError("a transaction cannot read a stream after XADD with the id *")
         return stream
+
+    def stream_with_groups(self, name: bytes) -> Stream | None:
+        """Like `stream`, with its consumer groups. No guard covers those; see `maybe_stale`."""
+        self.maybe_stale = True
+        stream = self.stream(name)
+        if stream is None or name not in self._undrafted:
+            return stream
+        # The view's own draft omits groups, which are expensive to copy. So the steps are tried on another.
+        draft = Draft(self._clock_ms, log_ms=self.host_clock.wall_ms())
+        names, earlier = {name}, []
+        self.charge(len(self.steps))
+        for step in reversed(self.steps):
+            if names.intersection(_names_of(step)):
+                names.update(step.names)  # the source of a rename
+                earlier.append(step)
+        for each in sorted(names):
+            draft.load(self._machine, each, with_groups=True)
+            if self._machine.streams.get(each) is not None:
+                self.charge(self._machine.streams.rename_cost(each))
+        for step in reversed(earlier):
+            self._spend(work.CHANGE_COST + draft.work(step))
+            draft.apply(step)
+        return draft.machine.streams.get(name)
 
     def was_pending(self, name: bytes, group: bytes, event: EventId) -> bool:
         """Whether `event` was pending before all steps. The write depends on that, but not on the whole stream."""

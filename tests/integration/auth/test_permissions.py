@@ -26,8 +26,9 @@ from kvstore.http.routes import ROUTES
 from kvstore.model import commands, stream_actions
 from kvstore.model.auth import NAMES, PART_OF, VERBS, verb_names
 from kvstore.redis import RedisServer
-from kvstore.redis.commands import COMMANDS
+from kvstore.redis.commands import COMMANDS, find
 from kvstore.redis.connections.access import BY_ITSELF
+from kvstore.redis.connections.checks import CONTROL
 from kvstore.telemetry.metrics import Metrics
 from tests.support.programs.etcd import channel
 from tests.support.security.permission_table import OPEN_ROUTES, OPERATIONS, Etcd, Http, Operation, Redis
@@ -93,20 +94,31 @@ async def http_sender(accounts: Accounts) -> AsyncIterator[Send]:
 
 
 @asynccontextmanager
-async def redis_sender(accounts: Accounts) -> AsyncIterator[Send]:
+async def redis_sender(accounts: Accounts, *, in_transaction: bool = False) -> AsyncIterator[Send]:
     async def send(request: Redis, token: str | None) -> str:
         conn = await connect()
         if token is not None:
             await conn.send(hiredis.pack_command(("AUTH", token)))
             assert await conn.reader.readline() == b"+OK\r\n"
+        if in_transaction:
+            await conn.send(b"MULTI\r\n")
+            await conn.reader.readline()
         await conn.send(hiredis.pack_command(request.words))
         word = (await conn.reader.readline()).split()[0]
+        if word == b"+QUEUED":
+            await conn.send(b"EXEC\r\n")
+            assert await conn.reader.readline() == b"*1\r\n"
+            word = (await conn.reader.readline()).split()[0]
         return {b"-NOPERM": FORBIDDEN, b"-NOAUTH": UNAUTHENTICATED}.get(word, ALLOWED)
 
     async with running_server(
         RedisServer(accounts.store, Metrics(), gate=accounts.gate, drain_s=0.05, **SERVER_OPTIONS)
     ) as connect:
         yield send
+
+
+def redis_transaction_sender(accounts: Accounts) -> Any:
+    return redis_sender(accounts, in_transaction=True)
 
 
 def etcd_server(accounts: Accounts) -> EtcdServer:
@@ -159,7 +171,11 @@ async def gateway_sender(accounts: Accounts) -> AsyncIterator[Send]:
 def senders_for(request: Http | Redis | Etcd) -> list[Any]:
     if isinstance(request, Etcd):
         return [grpc_sender, gateway_sender] if request.method in GATEWAY_PATHS else [grpc_sender]
-    return [http_sender if isinstance(request, Http) else redis_sender]
+    if isinstance(request, Http):
+        return [http_sender]
+    command = find(request.words[0].encode())
+    has_own_path = command.pure is None and command.in_transactions and command.name not in CONTROL
+    return [redis_sender, redis_transaction_sender] if has_own_path else [redis_sender]
 
 
 def accounts_with_stream() -> Accounts:

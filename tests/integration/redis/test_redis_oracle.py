@@ -5,8 +5,10 @@ So do those of the model against which the simulator checks replies.
 
 import asyncio
 import random
+import re
 import shutil
 import subprocess
+from hashlib import sha1
 from pathlib import Path
 
 import pytest
@@ -17,6 +19,7 @@ from kvjepsen.checking.redis.commands import BY_TYPE, CommandSource, parse_forms
 from kvjepsen.checking.redis.history import Exchange, check
 from kvjepsen.checking.verdict import Verdict
 from kvstore.redis import RedisServer
+from kvstore.redis.commands import COMMANDS
 from kvstore.telemetry.metrics import Metrics
 from tests.support.servers.memory_store import MemoryStore
 from tests.support.servers.redis_server import TextRedisConnection
@@ -74,7 +77,7 @@ ZMSCORE k e e; ZRANK k e; ZREVRANK k e; ZCOUNT k b b; ZRANGE k i i ?REV ?WITHSCO
 ZRANGE k b b BYSCORE ?REV LIMIT n n; ZRANGEBYSCORE k b b ?WITHSCORES; ZREVRANGEBYSCORE k b b LIMIT n n ?WITHSCORES
 ZREMRANGEBYRANK k i i; ZREMRANGEBYSCORE k b b; ZPOPMIN k ?n; ZPOPMAX k ?n; BZPOPMIN k k 0.001; BZPOPMAX k 0.001
 ZMPOP 2 k k MIN|MAX COUNT n; BZMPOP 0.001 1 k MIN; ZADD LEX 0 e 0 e; ZRANGEBYLEX LEX l l; ZREVRANGEBYLEX LEX l l
-ZLEXCOUNT LEX l l; ZREMRANGEBYLEX LEX l l
+ZLEXCOUNT LEX l l; ZREMRANGEBYLEX LEX l l; ZINTERSTORE k 2 k k
 """
 UNORDERED_REPLIES = {"SMEMBERS", "SINTER", "SUNION", "SDIFF", "SPOP", "SRANDMEMBER", "KEYS"}
 
@@ -100,8 +103,8 @@ class TypedConnection:
         mark, rest = line[0], line[1:]
         if mark in "*~%" and rest != "-1":
             return [mark, *[await self.reply() for _ in range(int(rest) * (2 if mark == "%" else 1))]]
-        if mark == "$" and rest != "-1":
-            return "$" + (await self.reader.readexactly(int(rest) + 2)).decode("latin-1")[:-2]
+        if mark in "$=" and rest != "-1":
+            return mark + (await self.reader.readexactly(int(rest) + 2)).decode("latin-1")[:-2]
         return line
 
 
@@ -216,6 +219,82 @@ async def test_bit_commands_get_the_replies_of_redis(servers, count):
         assert actual == expected, words
 
 
+async def test_intersections_get_the_replies_of_redis(servers):
+    rng, values = random.Random(0), {name: words.split() for name, words in PLACEHOLDERS.items()}
+    forms = parse_forms(
+        "ZADD k s x s y; ZADD k s x; SADD k x z; DEL k; SET d e; ZINTERSTORE k i k k; ZINTERSTORE k 1 k WEIGHTS ?s;"
+        "ZINTERSTORE k 2 k k WEIGHTS s s; ZINTERSTORE k 2 k k WEIGHTS s s AGGREGATE SUM|MIN|MAX|e;"
+        + "ZADD k 1 x 2 y;"
+        * 4
+    )
+    for _ in range(500):
+        words = random_command(rng, forms, values)
+        for command in (words, ("ZRANGE", words[1], "0", "-1", "WITHSCORES")):
+            expected, actual = [await connection.send(*command) for connection in servers]
+            assert actual == expected, words
+
+
+# Each line is a transaction. Together with the forms above, they have every command that can be queued.
+TRANSACTIONS = """
+XADD s 1 f v; XADD s 2 f v; XGROUP CREATE s g 0; XGROUP CREATE s g 0; XGROUP CREATE t g $ MKSTREAM; XINFO GROUPS t
+XREADGROUP GROUP g c COUNT 1 BLOCK 0 STREAMS s t > >; XPENDING s g; XREADGROUP GROUP g c STREAMS s t 0 0
+XPENDING s g; XINFO GROUPS s; XREAD BLOCK 0 STREAMS s t 1 0; XREAD BLOCK 0 STREAMS s $; XLEN s; XREVRANGE s + -
+XCLAIM s g d 0 1; XPENDING s g; XAUTOCLAIM s g e 0 0; XPENDING s g IDLE 900000 - + 9; XACK s g 1; XPENDING s g
+XREADGROUP GROUP g c STREAMS s none > >; XREADGROUP GROUP g c STREAMS s >; XREADGROUP GROUP g c STREAMS s >
+RENAME s u; XPENDING u g; RENAME u s; XGROUP CREATECONSUMER s g f; XGROUP DELCONSUMER s g c; XGROUP SETID s g 0
+XGROUP DESTROY s g; XGROUP SETID none g 0; XDEL s 1; XRANGE s - +; XTRIM s MAXLEN 0; XINFO STREAM none
+XPENDING s g; XCLAIM s g c 0 1; XAUTOCLAIM s g c 0 0; XINFO CONSUMERS s g; XGROUP SETID s g 0
+XREADGROUP GROUP g c STREAMS s >; PING
+DBSIZE; SET a 1; DEL t; DBSIZE; SCAN 0 MATCH a; FLUSHDB; DBSIZE; FLUSHDB; SET b 1; KEYS *; XPENDING b g
+SELECT 2; SET b 2; KEYS *; SELECT 99; EVAL return(redis.call('GET','b')) 0; DBSIZE; SELECT 1; GET b; SELECT 2
+GET b; FLUSHALL; SELECT 1; DBSIZE
+SCRIPT LOAD return(7); EVALSHA {digest} 0; SCRIPT EXISTS {digest} 0; SCRIPT FLUSH
+CLIENT SETNAME me; CLIENT GETNAME; CONFIG GET databases; COMMAND GETKEYS GET a; PUBSUB NUMSUB c; ECHO e; UNWATCH
+SETEX a 1000 1; PSETEX a 1000000 1; INCRBY a 2; DECR a; DECRBY a 2; TOUCH a; UNLINK a; PTTL a; PEXPIRE a 1
+EXPIREAT a 1; PEXPIREAT a 1; HSET h f v; HRANDFIELD h; SADD m x; SSCAN m 0; ZADD z 1 x; ZSCAN z 0; ZRANDMEMBER z
+""".format(digest=sha1(b"return(7)").hexdigest())
+# Their replies describe the server, or a single redis-server lacks them.
+INCOMPARABLE = "TIME; INFO; ROLE; WAIT 9 0; READONLY; READWRITE; KV.RECEIPT; SENTINEL MYID"
+
+
+@pytest.mark.parametrize("protocol", ["2", "3"])
+async def test_every_command_gets_the_reply_of_redis_in_a_transaction(servers, protocol):
+    pytest.importorskip("lupa")
+    rng, values = random.Random(protocol), {name: words.split() for name, words in PLACEHOLDERS.items()}
+    transactions = [[each.split() for each in line.split(";")] for line in TRANSACTIONS.strip().splitlines()]
+    for text in (
+        STRING_COMMANDS,
+        KEY_COMMANDS,
+        BIT_COMMANDS,
+        LIST_COMMANDS,
+        HASH_COMMANDS,
+        SET_COMMANDS,
+        SORTED_SET_COMMANDS,
+    ):
+        forms = [[name, *form[1:]] for form in parse_forms(text) for name in form[0].split("|")]
+        transactions.append([["FLUSHDB"], *(random_command(rng, [form], values) for form in forms)])
+    for connection in servers:
+        await connection.send("HELLO", protocol)
+        await connection.send("SELECT", "1")
+    for commands in transactions:
+        expected, actual = [await replies_of(connection, commands) for connection in servers]
+        for words, of_redis, ours in zip(commands, expected, actual, strict=True):
+            assert ours == of_redis, words
+    others = parse_forms(INCOMPARABLE)
+    assert [reply for reply in await replies_of(servers[1], others) if reply[0] == "-"] == []
+    tried = {words[0] for commands in (*transactions, others) for words in commands}
+    assert {each.name for each in COMMANDS if each.in_transactions} - tried == {"EXEC", "DISCARD", "QUIT", "RESET"}
+
+
+async def test_missing_groups_get_the_errors_of_redis_in_another_database(servers):
+    for words in parse_forms(
+        "SELECT 1; XADD s 1 f v; XPENDING s g; XCLAIM s g c 0 1; XAUTOCLAIM s g c 0 0; XINFO CONSUMERS s g;"
+        "XGROUP SETID s g 0; XGROUP DELCONSUMER s g c; XREADGROUP GROUP g c STREAMS s >"
+    ):
+        expected, actual = [await connection.send(*words) for connection in servers]
+        assert actual == expected
+
+
 async def replies_of(connection, commands):
     if len(commands) == 1:
         replies = [await connection.send(*commands[0])]
@@ -239,6 +318,8 @@ async def test_scripts_get_the_replies_of_redis(servers, protocol):
         await connection.send("SELECT", "1")
     for script in (line.replace("<newline>", "\n") for line in SCRIPTS if line and not line.startswith("--")):
         expected, actual = [await connection.send("EVAL", script, "1", "key", "argument") for connection in servers]
+        if isinstance(actual, str):  # unlike Redis, this server names the command that it refuses
+            actual = re.sub(r"(from script): '\w*'", r"\1", actual)
         if expected != actual:
             differences.append(f"{script}\n    Redis: {expected}\n    here:  {actual}")
     assert not differences, "\n".join(differences)

@@ -138,15 +138,6 @@ async def test_events_are_appended_atomically_with_other_transaction_writes(redi
     assert await redis.call("XRANGE", "t", "-", "+") == [[other, ["order", "9"]]]
 
 
-@pytest.mark.parametrize("words", ["XGROUP DESTROY s g", "XREAD STREAMS s 0", "XPENDING s g"])
-async def test_other_stream_commands_are_refused_in_a_transaction(redis: JsonConnection, words: str) -> None:
-    await redis.call("MULTI")
-    reply = await redis.call(*words.split())
-    assert reply.startswith(f"error: ERR {words.split()[0]} ")
-    assert "between MULTI and EXEC" in reply
-    assert (await redis.call("EXEC")).startswith("error: EXECABORT")
-
-
 async def test_events_are_acknowledged_atomically_with_other_transaction_writes(redis: JsonConnection) -> None:
     ids = [await redis.call("XADD", "s", "*", "n", str(number)) for number in range(3)]
     await redis.call("XGROUP", "CREATE", "s", "g", "0")

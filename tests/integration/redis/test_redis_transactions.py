@@ -128,7 +128,7 @@ async def test_invalid_transactions_are_refused(node: RedisFixture, monkeypatch:
     await conn.call("SET", "k", 1)
     assert await conn.call("DISCARD") == b"OK"
     assert node.value(b"k") is None
-    for words in (("GET",), ("NONSENSE",), ("SCAN", 0), ("GEOPOS", "a"), ("WAIT", 1, 1)):
+    for words in (("GET",), ("NONSENSE",), ("SUBSCRIBE", "c"), ("GEOPOS", "a"), ("HELLO", 3), ("KV.LEVEL", "all")):
         await conn.call("MULTI")
         await conn.call("SET", "k", 1)
         error_text(await conn.call(*words))
