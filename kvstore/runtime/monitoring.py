@@ -4,6 +4,7 @@ import asyncio
 import os
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Final
 
 import structlog
@@ -198,6 +199,17 @@ def publish_settings(metrics: Metrics, config: ServerConfig) -> None:
     metrics.watch("kv_raft_election_timeout_seconds", lambda: config.election_ms_min / 1000)
     rows: dict[tuple[str, ...], float] = dict.fromkeys(summarize(config).items(), 1.0)
     metrics.watch("kv_setting_info", lambda: rows)
+    if config.tls_cert:
+        metrics.watch("kv_plan_generation", lambda: _plan_generation(Path(config.tls_cert).with_name("generation")))
+
+
+def _plan_generation(path: Path) -> dict[str, float]:
+    """The installer of bundles keeps this file next to the certificate, and changes it while the node runs."""
+    try:
+        number, generation_id = path.read_text(encoding="ascii").split()
+        return {generation_id: int(number)}
+    except (OSError, ValueError):
+        return {}
 
 
 def publish_memory(metrics: Metrics, guard: MemoryGuard) -> None:

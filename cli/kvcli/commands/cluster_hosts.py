@@ -4,7 +4,6 @@ import shlex
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar, get_args
 
@@ -39,15 +38,8 @@ _dir_option = click.option(
     "--dir",
     "path",
     type=click.Path(path_type=Path, file_okay=False),
-    help=f"The directory of 'kv cluster init'. [default: that of KV_CONFIG, or {_DEFAULT_DIRECTORY}]",
-)
-_new_dir_option = partial(
-    click.option,
-    "--dir",
-    "path",
-    type=click.Path(path_type=Path, file_okay=False),
-    default=_DEFAULT_DIRECTORY,
-    show_default=True,
+    help=f"The directory of 'kv cluster init'. [default: that of KV_CONFIG, or {_DEFAULT_DIRECTORY}; "
+    "required if they differ]",
 )
 _password_option = click.option(
     "--sudo-password-file", metavar="FILE", help="The password for sudo, in place of a prompt; - is standard input."
@@ -83,7 +75,14 @@ def _ports(_context: click.Context, _parameter: click.Parameter, given: tuple[st
     help="Another port for http (8480), peer (8481), redis or etcd; repeatable.",
 )
 @click.option("--set", "assignments", metavar="SETTING=VALUE", multiple=True, help="As 'kv cluster set'; repeatable.")
-@_new_dir_option(help="A new directory.")
+@click.option(
+    "--dir",
+    "path",
+    type=click.Path(path_type=Path, file_okay=False),
+    default=_DEFAULT_DIRECTORY,
+    show_default=True,
+    help="A new directory.",
+)
 @global_options
 def init(
     hosts: tuple[str, ...], redis: bool, etcd: bool, ports: dict[str, int], assignments: tuple[str, ...], path: Path
@@ -104,8 +103,10 @@ def init(
     directory.write()
     _print_bundles(directory, [*directory.plan.members], f"wrote {path}; install the cluster, and check it:")
     _print_export(directory)
-    output.continued("kv cluster apply")
+    output.continued(f"kv cluster apply{_dir_flag(path)}")
     output.continued("kv doctor --production")
+    if (other := cluster_directory()) is not None and not other.samefile(path):
+        output.warn(f"KV_CONFIG still names the cluster of {other}")
     _warn_if_even_size(directory)
 
 
@@ -115,7 +116,7 @@ def init(
 @click.option("--finalize", is_flag=True, help="Release the feature level. This cannot be undone.")
 @click.option("--rollback", is_flag=True, help="Go back to the version before the upgrade, and stay there.")
 @click.option("--upgrade", is_flag=True, help="Upgrade again after --rollback.")
-@click.option("--replace-data", is_flag=True, help="Also replace another cluster; its data is moved aside.")
+@click.option("--replace-data", is_flag=True, help="Replace data without asking, also another cluster's.")
 @click.option("--force", is_flag=True, help="Go on even if that takes the majority away.")
 @_password_option
 @_dir_option
@@ -124,7 +125,7 @@ def apply(
 ) -> None:
     """Compare each host with the directory, show the differences, and remove them. This carries out init, set, renew,
     add, replace, remove and restore, and upgrades the hosts to the version of this kv. It uses your ssh configuration,
-    and sudo.
+    and sudo. An outdated copy of the directory is refused; 'kv cluster adopt' updates it.
 
     Nodes restart one at a time, the leader last, and only while the others are a majority. If a node does not come
     back, its host gets its previous software and settings, and the command stops. It can be interrupted and repeated.
@@ -135,30 +136,35 @@ def apply(
     chosen = [request for request in get_args(Request) if requests[request]]
     if len(chosen) > 1:
         raise click.UsageError(f"--{chosen[0]} and --{chosen[1]} cannot be combined.")
+    options = Options(dry_run, force, replace_data, next(iter(chosen), None), _confirm if sys.stdin.isatty() else None)
     directory = _open(path)
     with _sessions(sudo_password_file) as hosts:
-        apply(directory, hosts, Options(dry_run, force, replace_data, *chosen), _print_progress)
+        apply(directory, hosts, options, _print_progress)
 
 
-@command(short_help="Hosts: rebuild a lost directory, over ssh.")
+@command(short_help="Hosts: update or rebuild the directory, over ssh.")
 @click.argument("addresses", metavar="HOST...", nargs=-1, required=True)
 @_password_option
-@_new_dir_option(help="A new directory, or an outdated one of this cluster.")
-def adopt(addresses: tuple[str, ...], sudo_password_file: str | None, path: Path) -> None:
-    """Rebuild the directory of 'kv cluster init' from the cluster that runs on HOST; its other hosts are discovered.
-    Needs ssh and sudo on each.
+@_dir_option
+def adopt(addresses: tuple[str, ...], sudo_password_file: str | None, path: Path | None) -> None:
+    """Update an outdated copy of the directory of 'kv cluster init', or rebuild a lost one, from the cluster that runs
+    on HOST or NAME=HOST; its other hosts are discovered. Needs ssh and sudo.
 
-    The directory gets a new CA, which the nodes then trust in addition to the old one. Nothing else changes, and no
-    node restarts. Can be repeated.
+    A copy keeps its unapplied changes, or lists those that you must repeat. A rebuilt directory gets a new CA, which
+    the nodes then trust in addition to the old one. No node restarts. Can be repeated.
     """
     from kvcluster.production.adopt import adopt
 
+    path = path or _only_directory()
     with _sessions(sudo_password_file) as hosts:
-        directory = adopt(path, addresses, hosts, _print_progress)
+        directory, has_new_ca = adopt(path, addresses, hosts, _print_progress)
+    if not has_new_ca:
+        output.message(f"{path} is up to date")
+        return
     output.message(f"wrote {path}. First give {directory.ca_file} to every application, then move to the new CA:")
     _print_export(directory)
     for line in ("kv cluster apply", "kv cluster renew --drop-old-ca", "kv cluster apply"):
-        output.continued(line)
+        output.continued(line + _dir_flag(path))
 
 
 @command(short_help="Hosts: install a bundle with this kv, without pip.")
@@ -250,11 +256,13 @@ def replace(name: str, host: str | None, path: Path | None) -> None:
 @global_options
 def renew(days: int, drop_old_ca: bool, path: Path | None) -> None:
     """Issue new certificates for the nodes, the administrator and Prometheus, and write new bundles. Works also after
-    the old certificates have expired.
+    the old certificates have expired. Certificates of applications are listed, not renewed.
 
     Bundles contain the kvstore that writes them, so this also upgrades a cluster. A node whose software and settings
     stay the same is not restarted.
     """
+    from kvcluster.production.directory import OWN_USERS
+
     directory = _open(path)
     if drop_old_ca:
         directory.drop_old_authorities()
@@ -266,6 +274,11 @@ def renew(days: int, drop_old_ca: bool, path: Path | None) -> None:
     if expires == ca_expires:
         output.warn(f"they expire with the CA, not after {plural(days, 'day')}: replace it (docs/operations/tls.md)")
     output.message(f"if Prometheus has a copy of {directory.prometheus.parent}, copy that again")
+    for user, certificate in directory.client_certificates().items():
+        if user not in OWN_USERS:
+            is_current = certificate.issuer == directory.authorities()[0].subject
+            validity = f"is valid until {certificate.expires:%Y-%m-%d}" if is_current else "is from an earlier CA"
+            output.warn(f"the certificate of {user} {validity}. To renew it: {directory.renewal_advice(user)}")
 
 
 @command("set", short_help="Hosts: change settings of nodes, and write new bundles.")
@@ -335,9 +348,34 @@ def _open(path: Path | None) -> "Directory":
     """Open the directory, and lock it until the command ends."""
     from kvcluster.production.directory import Directory
 
-    directory = Directory.open(path or cluster_directory() or _DEFAULT_DIRECTORY)
+    directory = Directory.open(path or _only_directory())
     click.get_current_context().with_resource(directory.lock())
     return directory
+
+
+def _nearby_directories() -> list[Path]:
+    """The directories of clusters that the working directory suggests: ./kv-production, and itself."""
+    from kvcluster.production.directory import PLAN_FILE
+
+    return [path for path in (_DEFAULT_DIRECTORY, Path()) if (path / PLAN_FILE).is_file() and (path / "ca").is_dir()]
+
+
+def _only_directory() -> Path:
+    """The directory that a command without --dir means. Raises click.UsageError if there are several."""
+    candidates = {path.resolve(): path for path in (*_nearby_directories(), cluster_directory()) if path is not None}
+    if len(candidates) > 1:
+        choices = " or ".join(f"--dir {shlex.quote(str(path))}" for path in candidates)
+        raise click.UsageError(f"KV_CONFIG and the working directory suggest different directories. Add {choices}.")
+    return next(iter(candidates.values()), _DEFAULT_DIRECTORY)
+
+
+def _dir_flag(path: Path) -> str:
+    """What a suggested command needs to mean `path`, once KV_CONFIG names it."""
+    return "" if all(map(path.samefile, _nearby_directories())) else f" --dir {shlex.quote(str(path))}"
+
+
+def _confirm(question: str) -> bool:
+    return click.confirm(f"kv: {question}", err=True)
 
 
 @contextmanager

@@ -1,15 +1,19 @@
 """Compares the running nodes with the directory of `kv cluster init`: members, data, settings, certificates, version.
 
-It uses what the nodes report, so it needs no ssh, and also finds a node that was not restarted.
+It uses what the nodes report, so it needs no ssh, and also finds a node that was not restarted. It also checks the
+directory itself: its generation, and the certificates of clients.
 """
 
+import shlex
 from pathlib import Path
 from typing import Final
 
+from kvcli.doctor.node_checks import CERTIFICATE_S_SOON
 from kvcli.doctor.report import Evidence, Finding, Outcome
 from kvcli.exit_codes import Exit
+from kvcli.help.sizes import duration
 from kvcli.metrics.metrics_text import Samples
-from kvcluster.production.directory import Directory
+from kvcluster.production.directory import OWN_USERS, Directory
 from kvcluster.production.installer import SECRET_FILES
 from kvcluster.production.installer.guards import WRITTEN_PATH_SETTINGS
 from kvcluster.production.installer.node import DEFAULT_BACKUP_DIR
@@ -24,14 +28,50 @@ _NOT_COMPARED: Final = {"data_dir", "log_format", *SECRET_FILES}
 
 def hosts(evidence: Evidence, path: Path) -> Outcome:
     """Whether the nodes run what the directory `path` describes."""
-    if not evidence.views:
-        return Outcome(None, skipped="no node answers")
     try:
         directory = Directory.open(path)
-        findings = [*_members(evidence, directory), *_nodes(evidence, directory), *_unfinished(directory)]
+        findings = _client_certificates(evidence, directory)
+        if not evidence.views:
+            return Outcome("no node answers", findings) if findings else Outcome(None, skipped="no node answers")
+        if outdated := _outdated(evidence, directory):
+            # Any other advice would be based on the old plan.
+            return Outcome(f"{path} is out of date", [outdated])
+        findings += [*_members(evidence, directory), *_nodes(evidence, directory), *_unfinished(directory)]
     except (LocalError, OSError) as error:
         return Outcome("unknown", [Finding("unchecked", f"the hosts cannot be compared with {path}: {error}")])
     return Outcome(f"compared with {directory.plan_file}", findings)
+
+
+def _outdated(evidence: Evidence, directory: Directory) -> Finding | None:
+    for name, samples in evidence.nodes("kv_plan_generation").items():
+        for labels, number in samples.rows("kv_plan_generation"):
+            if not directory.history.has_generation(int(number), labels["id"]):
+                detail = (
+                    f"{directory.path} is an old copy: {name} has generation {number:.0f} of the plan, from another"
+                )
+                member = directory.plan.members.get(name)
+                command = ["kv", "cluster", "adopt", member.host if member else "HOST", "--dir", str(directory.path)]
+                return Finding("directory_outdated", detail, f"update it: {shlex.join(command)}")
+    return None
+
+
+def _client_certificates(evidence: Evidence, directory: Directory) -> list[Finding]:
+    """The nodes report only their own certificates."""
+    findings, signer = [], directory.authorities()[0].subject
+    for user, certificate in directory.client_certificates().items():
+        subject, todo = f"the certificate of the user {user}", directory.renewal_advice(user)
+        left_s = certificate.expires.timestamp() - evidence.now_s
+        if user not in OWN_USERS:
+            todo += "; if it is unused, delete it"
+        if left_s <= 0:
+            findings.append(
+                Finding("certificate_expired", f"{subject} expired on {certificate.expires:%Y-%m-%d}", todo)
+            )
+        elif left_s < CERTIFICATE_S_SOON:
+            findings.append(Finding("certificate_expires", f"{subject} expires in {duration(left_s)}", todo, Exit.OK))
+        elif certificate.issuer != signer:
+            findings.append(Finding("certificate_of_old_ca", f"{subject} is from an earlier CA", todo, Exit.OK))
+    return findings
 
 
 def _members(evidence: Evidence, directory: Directory) -> list[Finding]:
@@ -40,7 +80,7 @@ def _members(evidence: Evidence, directory: Directory) -> list[Finding]:
     if actual == planned:
         return []
     detail = f"the members are {', '.join(actual)}, but {directory.plan_file} has {', '.join(planned)}"
-    return [Finding("members_differ", detail, _APPLY)]
+    return [Finding("members_differ", detail, "after a restore: kv cluster apply. Otherwise: kv cluster adopt HOST")]
 
 
 def _nodes(evidence: Evidence, directory: Directory) -> list[Finding]:

@@ -1,93 +1,121 @@
-"""`kv cluster adopt`: rebuilds the operator's directory from what the hosts have.
+"""`kv cluster adopt`: updates an outdated copy of the operator's directory from the hosts, or rebuilds a lost one.
 
-The CA's key is on no host, so the directory gets a new CA. The only change on the hosts is that they trust it too. They
-keep their certificates until the next `kv cluster apply`, because applications must trust the new CA first.
+1. Read the histories of all hosts that can be reached, and merge them.
+2. Give the directory that history. Its own unapplied changes stay, unless they conflict with it.
+3. Take the members from the running cluster, because a change of members begins there.
+
+The CA's key is on no host, so a rebuilt directory gets a new CA, and the hosts trust that too. They keep their
+certificates until the next `kv cluster apply`, because applications must trust the new CA first.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Final, NamedTuple
+
+import msgspec
 
 from kvcluster import limits
+from kvcluster.production import entries, takeover
 from kvcluster.production.directory import PLAN_FILE, Directory
 from kvcluster.production.installer import InstallError
-from kvcluster.production.installer.installation import setting_text
-from kvcluster.production.installer.node import DEFAULT_BACKUP_DIR, Inventory
+from kvcluster.production.installer.history import CLUSTER, Entries, History, changes_between, with_changes
+from kvcluster.production.installer.node import Inventory
 from kvcluster.production.installer.probe import member_hosts, split_address
 from kvcluster.production.installer.system import Report
-from kvcluster.production.plan import AUDIT_LOG_OFF, LISTEN_SETTINGS, RESERVED_SETTINGS, Member, Origin, Plan, PlanError
-from kvcluster.production.ssh import Host, Hosts, Unreachable
-from kvstore.tls.authority import LEAF_DAYS
+from kvcluster.production.plan import Member, Plan, PlanError
+from kvcluster.production.ssh import Host, Hosts
+from kvcluster.production.wheel import Software
+from kvstore.config import summary
+from kvstore.model.results import ClusterView
+from kvstore.tls.authority import read_certificates
+
+# The kinds of entries that a restore changes.
+_RESTORED: Final = (CLUSTER, "member", "setting", "certificate")
 
 
-def adopt(path: Path, addresses: Sequence[str], hosts: Hosts, report: Report) -> Directory:
-    """Rebuild the directory `path` for the cluster that has nodes at `addresses`; its other members are discovered. An
-    existing directory of that cluster keeps its CA. Raises InstallError, PlanError, CertError, OSError.
+class Adopted(NamedTuple):
+    """The directory, and whether the nodes have yet to get certificates of its CA."""
+
+    directory: Directory
+    has_new_ca: bool
+
+
+def adopt(path: Path, addresses: Sequence[str], hosts: Hosts, report: Report) -> Adopted:
+    """Update or rebuild the directory `path` for the cluster that has nodes at `addresses`; its other members are
+    discovered. Raises InstallError, PlanError, CertError, OSError.
     """
-    sessions: dict[str, Host] = {}
-    for given in addresses:
-        name, _, address = given.rpartition("=")
-        host = hosts.connect(address)
-        sessions[name or _only_node(host)] = host
-    found = {name: host.inventory(name) for name, host in sessions.items()}
-    for name, inventory in found.items():
-        if not _is_member(inventory, next(iter(found.values())).token):
-            raise InstallError(
-                f"{name} lacks its data, or the hosts belong to different clusters; name one healthy host"
-            )
-    directory = _open_or_create(path, plan_of(found))
+    survey = _Survey(hosts, report)
+    survey.start_at(addresses)
+    exists = (path / PLAN_FILE).exists()
+    directory = Directory.open(path) if exists else Directory.create(path, Plan({}))
     with directory.lock():
-        _exchange_trust(directory, sessions, found, report)
-        members = _members(directory, found, report)
-        others: dict[str, Host] = {}
-        for name in sorted(members.keys() - found.keys()):
+        if exists and not directory.history.is_related(survey.history()):
+            raise PlanError(f"{path} belongs to another cluster; move it away, or give another --dir")
+        return _Adoption(directory, survey, report).run()
+
+
+class _Node(NamedTuple):
+    name: str
+    host: Host
+    found: Inventory
+
+
+class _Survey:
+    """What the hosts of one cluster have."""
+
+    def __init__(self, hosts: Hosts, report: Report) -> None:
+        self._hosts, self._report = hosts, report
+        self._visited: set[tuple[str, str]] = set()
+        self.nodes: dict[tuple[str, str], _Node] = {}
+        """By name and address; also those of other clusters, and those that are not installed."""
+
+    def start_at(self, addresses: Sequence[str]) -> None:
+        """Read these hosts, each given as HOST or NAME=HOST, and those of all members that they know."""
+        for given in addresses:
+            name, _, address = given.rpartition("=")
+            host = self._hosts.connect(address)
+            name = name or _only_node(host)
+            found = host.inventory(name)
+            if found.settings:  # the given address may be an alias
+                address = split_address(found.settings["advertise"])[0]
+            self.nodes[name, address] = _Node(name, host, found)
+            if not self._belongs(found):
+                raise InstallError(
+                    f"{name} lacks its data, or the hosts belong to different clusters; name one healthy host"
+                )
+        self.visit(set())
+
+    def visit(self, members: set[tuple[str, str]]) -> None:
+        """Also read the hosts of these members, and of all members that they know."""
+        while pending := (members | self._known_members()) - self._visited - self.nodes.keys():
+            name, address = min(pending)
+            self._visited.add((name, address))
             try:
-                host = hosts.connect(members[name])
-            except Unreachable as error:
-                report(str(error))
-                continue
-            if _is_member(inventory := host.inventory(name), directory.plan.token):
-                others[name], found[name] = host, inventory
-        if found.keys().isdisjoint(members):
-            raise InstallError(f"name the host of a present member: {', '.join(members.values())}")
-        directory.plan = plan_of({name: found[name] for name in sorted(members) if name in found})
-        for name in sorted(members.keys() - found.keys()):
-            report(f"{name} was not adopted. Repeat this command when it is back, or: kv cluster replace {name}")
-            directory.plan.members[name] = Member(members[name], "join")
-        directory.state.installed |= {member.data_id for member in directory.plan.members.values()}
-        _exchange_trust(directory, others, found, report)
-    return directory
+                host = self._hosts.connect(address, limits.FORMER_HOST_RESPONSE_S_MAX)
+                self.nodes[name, address] = _Node(name, host, host.inventory(name))
+            except InstallError as error:
+                self._report(str(error))
 
+    def _known_members(self) -> set[tuple[str, str]]:
+        if recorded := self.recorded():
+            return {(name, each.host) for name, each in entries.to_members(recorded.entries()).items()}
+        return {each for node in self.own_nodes() for each in member_hosts(node.found.settings).items()}
 
-def plan_of(found: Mapping[str, Inventory]) -> Plan:
-    """The plan that gives these nodes the settings that they have."""
-    first = next(iter(found.values()))
-    ports = {
-        protocol: split_address(first.settings[setting])[1]
-        for protocol, setting in LISTEN_SETTINGS.items()
-        if len({str(each.settings.get(setting, "")).rpartition(":")[2] for each in found.values()}) == 1
-        and setting in first.settings
-    }
-    plan = Plan(ports, token=first.token)
-    for name, each in found.items():
-        assert each.data_id
-        # Not "first": on a host that has lost its data, such a bundle would start an empty cluster.
-        origin: Origin = "join" if "join" in each.settings else "restore"
-        plan.members[name] = Member(split_address(each.settings["advertise"])[0], origin, each.data_id)
-    chosen = {name: _chosen_settings(each.settings, plan.node_settings(name)) for name, each in found.items()}
-    plan.settings = dict(sorted(set.intersection(*(set(each.items()) for each in chosen.values()))))
-    for name, settings in chosen.items():
-        plan.members[name].settings = {key: value for key, value in settings.items() if key not in plan.settings}
-    return plan
+    def _belongs(self, found: Inventory) -> bool:
+        first = next(iter(self.nodes.values())).found
+        return found.history.is_related(first.history) or found.is_member(first.token)
 
+    def own_nodes(self) -> list[_Node]:
+        """The present and former members of this cluster."""
+        return [node for node in self.nodes.values() if self._belongs(node.found)]
 
-def _chosen_settings(installed: dict[str, Any], defaults: dict[str, Any]) -> dict[str, str]:
-    defaults = defaults | {"backup_dir": DEFAULT_BACKUP_DIR}
-    return {
-        name: setting_text(value)
-        for name, value in ({"audit_log": AUDIT_LOG_OFF} | installed).items()
-        if name not in RESERVED_SETTINGS and value != defaults.get(name)
-    }
+    def recorded(self) -> History:
+        """The merged histories of the hosts."""
+        return History(each for node in self.own_nodes() for each in node.found.history.generations)
+
+    def history(self) -> History:
+        """Like `recorded`, but also for hosts that have no history yet."""
+        return self.recorded() or takeover.history_of({node.name: node.found for node in self.own_nodes()})
 
 
 def _only_node(host: Host) -> str:
@@ -99,38 +127,193 @@ def _only_node(host: Host) -> str:
     return names[0]
 
 
-def _is_member(inventory: Inventory, token: str) -> bool:
-    return bool(inventory.settings and inventory.data_id) and inventory.token == token
+class _Adoption:
+    def __init__(self, directory: Directory, survey: _Survey, report: Report) -> None:
+        self._directory, self._survey, self._report = directory, survey, report
+        self._signer = directory.authorities()[0]
+        # The directory as it was. The history of a new one is empty.
+        self._old_history, self._old_plan, self._old_entries = directory.history, directory.plan, directory.entries()
+        self._old_installed = set(directory.state.installed)
 
+    def run(self) -> Adopted:
+        directory = self._directory
+        self._update(None)
+        # Only now can a directory with a new CA, or with expired certificates, query the cluster.
+        if (view := self._view()) is not None:
+            self._survey.visit({(each.name, split_address(each.peer)[0]) for each in view.members})
+            self._update(view)
+        members = self._installed_members(directory.plan).values()
+        if self._survey.history().entries().get(entries.SIGNER) != entries.authority_name(self._signer):
+            for node in members:
+                node.host.record(node.name, directory.history, directory.previous_software)
+        self._report_result()
+        issuers = {each.issuer for node in members for each in read_certificates(node.found.certificate)}
+        return Adopted(directory, has_new_ca=bool(issuers - {self._signer.subject}))
 
-def _open_or_create(path: Path, plan: Plan) -> Directory:
-    plan.check()
-    if not (path / PLAN_FILE).exists():
-        return Directory.create(path, plan)
-    directory = Directory.open(path)
-    if directory.plan.token != plan.token:
-        raise PlanError(f"{path} belongs to another cluster; move it away, or give another --dir")
-    # The plan is replaced only once all hosts are known. Until then it must merely lead to the named ones.
-    known_hosts = {member.host for member in directory.plan.members.values()}
-    directory.plan.members |= {name: each for name, each in plan.members.items() if each.host not in known_hosts}
-    return directory
+    def _view(self) -> ClusterView | None:
+        """The cluster's own list of its members, if it can be relied on."""
+        plan = self._directory.plan
+        nodes = [self._survey.nodes.get((name, member.host)) for name, member in plan.members.items()]
+        if any(node and node.found.token not in ("", plan.token) for node in nodes):
+            return None  # during a restore, the replaced cluster may answer
+        view = self._directory.view(wait_s=limits.MAJORITY_WAIT_S)
+        if view is None or view.leader is None:
+            self._report("warning: no node with a leader answers this machine, so the members are taken from the hosts")
+            return None
+        return view
 
+    def _update(self, view: ClusterView | None) -> None:
+        """Rewrite the directory, and make the members trust its CA."""
+        directory, history = self._directory, self._survey.history()
+        wanted, token = self._without_pending_restore(history)
+        kept = self._changes_to_keep(history, wanted)
+        wanted = with_changes(wanted, kept)
+        wanted = with_changes(wanted, dict.fromkeys(entries.dropped_authorities(history)))
+        signer = entries.authority_name(self._signer)
+        if wanted.get(entries.SIGNER) != signer or signer not in wanted:
+            raise InstallError(
+                f"the CA of {directory.path} has been replaced, and the key of the new one is on no host. Use a copy "
+                "of the directory that has it. If that is lost, move this one away, and repeat this command"
+            )
+        plan = entries.to_plan(wanted, token)
+        self._complete_members(plan, view)
+        plan.check()
+        if self._survey.recorded():  # before 0.13, only the directory knew of an upgrade
+            directory.state.upgrade = entries.to_upgrade(wanted)
+            directory.previous_software = self._previous_software(wanted.get(entries.PREVIOUS_SOFTWARE))
+        self._replace_plan(plan, view)
+        directory.set_authorities(entries.to_authorities(wanted))
+        for name in plan.members:
+            self._update_certificate(name, wanted)
+        directory.issue_client_certificates()
+        # Kept changes keep their time, or they would override later ones on a host that is down now.
+        directory.history = history | (self._old_history - history).restricted_to({*kept, entries.SOFTWARE})
+        directory.write(keep_restore=token == self._old_plan.token)
+        for node in self._installed_members(plan).values():
+            if node.host.call("trust", node.name, self._signer.pem):
+                self._report(f"{node.host.address}: added the CA of {directory.path} to those that {node.name} trusts")
 
-def _exchange_trust(
-    directory: Directory, sessions: Mapping[str, Host], found: Mapping[str, Inventory], report: Report
-) -> None:
-    """Save the directory, and make it and these hosts trust each other's CAs."""
-    for name in sessions:
-        directory.trust(found[name].ca)
-    directory.write(renew_days=LEAF_DAYS)  # an outdated directory may have certificates for other hosts
-    for name, host in sessions.items():
-        host.call("trust", name, directory.authorities()[0].pem)
-        report(f"{host.address}: added the CA of {directory.path} to those that {name} trusts")
+    # -- the plan
 
+    def _without_pending_restore(self, history: History) -> tuple[Entries, str]:
+        """The plan of `history`, and its token. If another copy has recorded a restore but installed it on no host,
+        only that copy has its backup and its token, so the plan goes back to the cluster that the hosts have.
+        """
+        known = [self._old_plan.token, *(node.found.token for node in self._survey.nodes.values())]
+        tokens = {summary.digest(token): token for token in known}
+        wanted = history.entries()
+        restores = [number for number, each in enumerate(history.generations) if number and CLUSTER in each.changes]
+        while wanted[CLUSTER] not in tokens:
+            members = {(name, each.host) for name, each in entries.to_members(wanted).items()}
+            if not restores or not members <= self._survey.nodes.keys():
+                addresses = ", ".join(sorted(address for _, address in members))
+                raise InstallError(f"no present member was found; repeat this command when ssh reaches {addresses}", 3)
+            number = restores.pop()
+            before = history.up_to(number).entries()
+            names = [name for name in history.generations[number].changes if entries.kind_of(name) in _RESTORED]
+            wanted = with_changes(wanted, {name: before.get(name) for name in names})
+        return wanted, tokens[wanted[CLUSTER]]
 
-def _members(directory: Directory, found: Mapping[str, Inventory], report: Report) -> dict[str, str]:
-    """The host of each member: according to the cluster or, if it does not answer, to the nodes' settings."""
-    if (view := directory.view(wait_s=limits.MAJORITY_WAIT_S)) is not None:
-        return {member.name: split_address(member.peer)[0] for member in view.members}
-    report("warning: no node answers this machine, so the members are taken from the nodes' settings")
-    return {name: host for each in found.values() for name, host in member_hosts(each.settings).items()}
+    def _changes_to_keep(self, history: History, wanted: Entries) -> dict[str, str | None]:
+        """The directory's unapplied changes of entries that no other copy has changed.
+
+        A restore, the step of an upgrade and the drop of a CA cannot be undone, so they must be repeated.
+        """
+        if not self._old_history:
+            return dict(entries.from_authorities([self._signer]))
+        base = entries.common_base(self._old_history, history)
+        kinds = ["CA", entries.SIGNER]
+        if self._old_entries[CLUSTER] == wanted[CLUSTER]:
+            kinds += ["port", "member", "setting", "certificate"]
+        kept = {}
+        for name, value in changes_between(base, self._old_entries).items():
+            kind = entries.kind_of(name)
+            drops_ca = kind == "CA" and value is None
+            if kind in kinds and not drops_ca and wanted.get(name) == base.get(name):
+                kept[name] = value
+        return kept
+
+    def _complete_members(self, plan: Plan, view: ClusterView | None) -> None:
+        """Give `plan` the members of `view`, and read from their hosts those that no history describes."""
+        if view is not None:
+            actual = {each.name: split_address(each.peer)[0] for each in view.members}
+            plan.members = {name: each for name, each in plan.members.items() if actual.get(name) == each.host}
+            for each in view.members:
+                if each.name not in plan.members:
+                    member = plan.members[each.name] = Member(actual[each.name], "join")
+                    if each.voter or each.reachable:  # otherwise it has been added, and not yet installed
+                        member.data_id = takeover.UNKNOWN_DATA_ID
+        for name, node in self._installed_members(plan).items():
+            if plan.members[name].data_id == takeover.UNKNOWN_DATA_ID:
+                takeover.add_member(plan, name, node.found)
+
+    def _replace_plan(self, plan: Plan, view: ClusterView | None) -> None:
+        directory = self._directory
+        for name, member in directory.plan.members.items():
+            if name not in plan.members or plan.members[name].host != member.host:
+                directory.retire(name, member)
+        directory.plan = plan
+        # Members from another copy count as installed, so that none of them is started a second time without data.
+        learners = {each.name for each in view.members if not each.voter} if view else set()
+        voters = {member.data_id for name, member in plan.members.items() if name not in learners}
+        own = {member.data_id for member in self._old_plan.members.values()}
+        directory.state.installed = self._old_installed | (voters - own)
+
+    def _installed_members(self, plan: Plan) -> dict[str, _Node]:
+        nodes = (self._survey.nodes.get((name, member.host)) for name, member in plan.members.items())
+        return {node.name: node for node in nodes if node and node.found.is_member(plan.token)}
+
+    # -- files that the history only names
+
+    def _previous_software(self, digest: str | None) -> Software | None:
+        own = self._directory.previous_software
+        if digest is None:
+            return None
+        if own is not None and own.digest == digest:
+            return own
+        for node in self._survey.own_nodes():
+            if stored := node.host.call("previous_software", node.name, digest):
+                return msgspec.json.decode(stored, type=Software)
+        if self._directory.state.upgrade == "none":
+            return None
+        raise InstallError("an upgrade is not finalized, and no host that ssh reaches has the previous software", 3)
+
+    def _update_certificate(self, name: str, wanted: Entries) -> None:
+        """Keep or fetch the certificate that the plan names. A new one would make all other copies outdated."""
+        directory = self._directory
+
+        def is_wanted(pem: str) -> bool:
+            chain = read_certificates(pem)
+            if not chain or chain[0].issuer != self._signer.subject:
+                return False
+            return entries.from_certificates({name: chain[0]}).items() <= wanted.items()
+
+        own = directory.certificates().get(name)
+        if own is not None and is_wanted(own.pem):
+            return
+        node = self._installed_members(directory.plan).get(name)
+        if node is not None and is_wanted(node.found.certificate):
+            directory.store_certificate(name, node.found.certificate, node.host.call("private_key", name))
+        else:
+            directory.issue_certificate(name)
+
+    def _report_result(self) -> None:
+        directory, history = self._directory, self._survey.history()
+        for name, member in directory.plan.members.items():
+            if member.data_id == takeover.UNKNOWN_DATA_ID:
+                self._report(
+                    f"{name} was not adopted. Repeat this command when it is back, or: kv cluster replace {name}"
+                )
+        new = directory.entries()
+        if new[CLUSTER] != history.entries()[CLUSTER]:
+            self._report("warning: another copy has begun a restore that no host has installed; this copy cancels it")
+        if not self._old_history:
+            return
+        base = entries.common_base(self._old_history, history)
+        unapplied = changes_between(base, self._old_entries)
+        unapplied.pop(entries.SOFTWARE, None)  # it follows the installed kv
+        discarded = {name: value for name, value in unapplied.items() if new.get(name) != value}
+        if lines := entries.describe(self._old_entries, new):
+            self._report(f"changed in {directory.path}:{lines}")
+        if lines := entries.describe(new, with_changes(new, discarded)):
+            self._report(f"warning: these unapplied changes were discarded; repeat those that you still want:{lines}")

@@ -1,7 +1,8 @@
 """`kv cluster apply`: makes the hosts match the operator's directory.
 
-1. Compare. Each host gets its bundle, runs the installer's guards, and lists its differences. A dry run ends here.
-2. Prepare all hosts, and install their certificates. No node stops, so a failure up to here costs nothing.
+1. Compare. The directory must contain the history of every host (`installer.history`). Each host gets its bundle, runs
+   the installer's guards, and lists its differences. A dry run ends here.
+2. Prepare all hosts, store the history on them, and install their certificates. No node stops.
 3. Uninstall former members. In a restore, stop all nodes of the cluster that it replaces.
 4. Activate one host at a time: first those that do not serve, the leader last. Before a node stops, the others must be
    a ready majority. A host whose node does not come back rolls back, and the run ends.
@@ -10,9 +11,10 @@
 Each run starts from what the hosts have, so it can follow an interrupted one.
 """
 
+import shlex
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import combinations
 from typing import NamedTuple
@@ -20,30 +22,33 @@ from typing import NamedTuple
 import msgspec
 
 from kvcluster import limits
-from kvcluster.production import upgrade
+from kvcluster.production import entries, takeover, upgrade
 from kvcluster.production.directory import HOLD_SETTING, Directory
 from kvcluster.production.installer import InstallError, guards
+from kvcluster.production.installer.history import History
 from kvcluster.production.installer.installation import Changes
 from kvcluster.production.installer.node import NOT_RUNNING, Inventory
 from kvcluster.production.installer.system import Report
 from kvcluster.production.ssh import Host, Hosts, Unreachable
 from kvcluster.production.state import FormerMember
 from kvcluster.production.wheel import Software
+from kvstore.model.auth import ROOT
 from kvstore.tls.authority import read_certificates
 
 
 class Options(NamedTuple):
-    """The flags of `kv cluster apply`."""
+    """The flags of `kv cluster apply`. `confirm` puts a question to the operator; it is None without a terminal."""
 
     dry_run: bool = False
     force: bool = False
     replace_data: bool = False
     request: upgrade.Request | None = None
+    confirm: Callable[[str], bool] | None = None
 
 
 def apply(directory: Directory, hosts: Hosts, options: Options, report: Report) -> None:
     """Make the hosts match `directory`. Raises InstallError, PlanError, CertError, OSError."""
-    directory.plan.check()
+    directory.check()
     _Run(directory, options, report).run(hosts)
 
 
@@ -57,9 +62,15 @@ class _Run:
         """What these hosts had at the beginning."""
         self._former: dict[FormerMember, Host] = {}
         """The former members that are still installed."""
+        self._histories: dict[str, History] = {}
+        """What the hosts of present and former members have recorded about this cluster, by NAME=HOST."""
 
     def run(self, hosts: Hosts) -> None:
         self._connect(hosts)
+        self._check_history()
+        if not self._hosts or (self._restores() and self._state.restore is not None):
+            self._require_all_hosts()
+        self._check_expiry()
         self._check_data()
         if not self._options.force:
             self._check_members()
@@ -71,6 +82,7 @@ class _Run:
                 self._report("then finalize the upgrade: restart each node without its hold, if it has one")
             self._require_all_hosts()
             return
+        self._confirm_replacement()
         self._directory.write(keep_restore=True)
         self._install(changed)
         self._require_all_hosts()
@@ -79,6 +91,8 @@ class _Run:
             self._finalize()
         self._state.former_members.clear()
         self._directory.write()
+        self._record()
+        self._check_expiry()
         self._report_result()
 
     # -- what the hosts have
@@ -100,14 +114,18 @@ class _Run:
             for host in machines:
                 with self._tolerating_former_host(host):
                     host.call("lock")
-        self._found = {name: host.inventory(name) for name, host in self._hosts.items()}
+        self._found = {name: self._read_inventory(name, host) for name, host in self._hosts.items()}
         self._state.installed |= {self._members[name].data_id for name in self._hosts if self._had_data(name)}
         for each, host in self._each_former():
             with self._tolerating_former_host(host):
-                if not self._is_still_installed(each, host.inventory(each.name)):
+                if not self._is_still_installed(each, self._read_inventory(each.name, host)):
                     del self._former[each]
-        if not self._hosts or (self._restores() and self._state.restore is not None):
-            self._require_all_hosts()
+
+    def _read_inventory(self, name: str, host: Host) -> Inventory:
+        found = host.inventory(name)
+        if (history := found.history).is_related(self._directory.history):
+            self._histories[f"{name}={host.address}"] = history
+        return found
 
     def _open_sessions(self, hosts: Hosts, current: set[str], former: set[str]) -> tuple[dict[str, Host], list[Host]]:
         """The sessions of the machines that can be reached: by address, of which a machine may have several, and in
@@ -175,45 +193,83 @@ class _Run:
 
     # -- guards that need more than one host
 
+    def _recorded(self) -> History:
+        return History(each for history in self._histories.values() for each in history.generations)
+
+    def _check_history(self) -> None:
+        """Refuse an outdated copy, also with --force: updating it is always possible, and loses nothing."""
+        own, recorded = self._directory.history, self._recorded()
+        if ahead := [node for node, history in self._histories.items() if not own.contains(history)]:
+            changes = entries.describe(entries.common_base(own, recorded), recorded.entries())
+            generations = f"it is based on generation {len(own & recorded)}, and the hosts have {len(recorded)}"
+            raise self._outdated(generations + changes, ahead)
+        members = {name: found for name, found in self._found.items() if found.is_member(self._directory.plan.token)}
+        if members and not recorded and (changes := takeover.later_changes(own, members)):
+            raise self._outdated(f"the hosts were changed later{changes}")
+
+    def _outdated(self, difference: str, nodes: Sequence[str] = ()) -> InstallError:
+        path = self._directory.path
+        nodes = nodes or [f"{name}={host.address}" for name, host in self._hosts.items() if self._had_data(name)]
+        command = shlex.join(["kv", "cluster", "adopt", *(nodes or ["HOST"]), "--dir", str(path)])
+        return InstallError(f"{path} is out of date: {difference}\nNothing was changed. Update it with: {command}")
+
+    def _check_expiry(self) -> None:
+        certificates = self._directory.client_certificates() | self._directory.certificates()
+        for owner in (*self._members, ROOT):
+            if owner in certificates:
+                guards.check_not_expired(owner, certificates[owner].expires.timestamp())
+
     def _check_data(self) -> None:
         for name, found in self._found.items():
             if self._is_new(name) or self._had_data(name):
                 continue
             if found.data_id:
-                raise self._outdated(f"{name} has other data")
+                raise InstallError(
+                    f"{name} has other data than the plan says. If another copy of the directory has begun a restore "
+                    "or a replacement, finish it there, or repeat it here. Otherwise: kv cluster adopt HOST"
+                )
             raise InstallError(guards.lost_data_message(name))
         moves = self._restores() and all(found.data_id is None for found in self._found.values())
-        if not moves or self._options.replace_data:
-            return
-        serving = []
-        for each, host in self._each_former():
-            with self._tolerating_former_host(host):
-                if host.call("not_ready", each.name) is None:
-                    serving.append(each.name)
-        if serving:
+        if moves and not self._options.replace_data and (serving := self._serving_former_members()):
             raise InstallError(
                 f"this restore is on new hosts, and would shut down the healthy cluster of {', '.join(serving)}. If "
                 "that is intended, add --replace-data. To rehearse a restore, see docs/operations/backups.md"
             )
 
+    def _serving_former_members(self) -> list[str]:
+        serving = []
+        for each, host in self._each_former():
+            with self._tolerating_former_host(host):
+                if host.call("not_ready", each.name) is None:
+                    serving.append(each.name)
+        return serving
+
+    def _confirm_replacement(self) -> None:
+        confirm = self._options.confirm
+        if confirm is None or self._options.replace_data or not self._restores():
+            return
+        serving = [name for name in filter(self._is_new, self._hosts) if not self._hosts[name].call("not_ready", name)]
+        serving += self._serving_former_members()
+        cluster = f"the cluster of {self._directory.path} ({', '.join(serving)})"
+        if serving and not confirm(f"{cluster} is healthy. Replace its data with the backup?"):
+            raise InstallError("nothing was changed. To cancel the restore, see docs/runbooks/restore.md")
+
     def _check_members(self) -> None:
+        """A change of members begins in the running cluster, before any host records it."""
         view = None if self._restores() else self._directory.view()
         if view is None or view.leader is None:
             return
         if (names := {member.name for member in view.members}) != self._members.keys():
             raise self._outdated(f"the cluster has the members {', '.join(sorted(names))}")
 
-    def _outdated(self, difference: str) -> InstallError:
-        return InstallError(
-            f"{self._directory.path} is out of date: {difference}. Repeat an interrupted change of members, use the "
-            "newest copy of the directory, or rebuild it: kv cluster adopt HOST"
-        )
-
     def _check_certificates(self) -> None:
         """While certificates are replaced, each node must accept the old and the new ones of all others."""
         signer = self._directory.authorities()[0].subject
+        in_use = {each.subject for each in entries.to_authorities(self._recorded().entries())}
         for name in filter(self._had_data, self._hosts):
             found = self._found[name]
+            if in_use and any(each.issuer not in in_use for each in read_certificates(found.certificate)):
+                continue  # it was down while its CA was dropped, so the others refuse it already
             trusts_new = not found.ca or signer in {each.subject for each in read_certificates(found.ca)}
             if not trusts_new or not self._has_trusted_certificate(name):
                 raise InstallError(
@@ -239,12 +295,22 @@ class _Run:
         known = {each.digest: each for each in (directory.previous_software, directory.own_software) if each}
         running = {self._found[name].wheel_digest: name for name in filter(self._had_data, self._hosts)}
         others = [
-            known.get(digest) or msgspec.convert(self._hosts[name].call("export_software", name), Software)
+            known.get(digest) or self._software_of(name)
             for digest, name in running.items()
             if digest not in ("", directory.own_software.digest)
         ]
         request = self._options.request
         upgrade.decide(directory, request, others, directory.feature_level() if request == "rollback" else None)
+
+    def _software_of(self, name: str) -> Software:
+        files = msgspec.convert(self._hosts[name].call("export_software", name), dict[str, bytes])
+        try:
+            return Software.from_files(files)
+        except ValueError as error:
+            raise InstallError(
+                f"the software of {name} cannot be read: {error}. Delete a damaged /opt/kvstore on its host, and "
+                "repeat this command"
+            ) from None
 
     def _compare(self) -> list[str]:
         """Send each host its bundle, and report the differences. Returns the members that have some."""
@@ -268,10 +334,19 @@ class _Run:
 
     # -- the changes
 
+    def _record(self) -> None:
+        for name, host in self._hosts.items():
+            host.record(name, self._directory.history, self._directory.previous_software)
+        for each, host in self._each_former():
+            with self._tolerating_former_host(host):
+                host.record(each.name, self._directory.history)
+
     def _install(self, names: list[str]) -> None:
-        for step in ("prepare", "install_certificates"):
-            for name in names:
-                self._hosts[name].call(step)
+        for name in names:
+            self._hosts[name].call("prepare")
+        self._record()
+        for name in names:
+            self._hosts[name].call("install_certificates")
         for each, host in self._each_former():
             self._report(f"{host.address}: uninstall {each.name}; its data stays in /var/lib/kvstore/{each.name}")
             with self._tolerating_former_host(host):
@@ -300,7 +375,8 @@ class _Run:
         is_guarded = Changes(*host.call("changes")).stops_node and not self._options.force
         answered = is_guarded and self._directory.view(name) is not None
         if is_guarded:
-            guards.check_majority(name, self._voters)
+            guards.check_majority(name, len(self._members), self._voters)
+        self._check_expiry()
         host.call("activate")
         # A node can be ready on its host, and yet closed to clients by its address or its TLS settings.
         if answered and self._directory.view(name, wait_s=limits.MAJORITY_WAIT_S) is None:

@@ -2,6 +2,7 @@
 
 __main__.py, kvcluster/        the installer
 manifest.json                  `installer.Manifest`
+history.json                   `installer.history`
 kvstore-VERSION-...whl         the software; its dependencies come from the host's package index
 kvstore@.service               the systemd unit
 ca.pem, node.pem, node-key.pem, cluster-token
@@ -36,7 +37,7 @@ sys.exit(installer.main(os.path.dirname(__file__), sys.argv[1:]))
 
 
 def write(file: IO[bytes], manifest: installer.Manifest, software: Software, files: Mapping[str, bytes | Path]) -> None:
-    """Write a bundle. `files` are its certificates, its token and its backup, by name."""
+    """Write a bundle. `files` are its certificates, its token, its history and its backup, by name."""
     with zipfile.ZipFile(file, "w", strict_timestamps=False) as archive:
         archive.writestr("__main__.py", _MAIN_SCRIPT)
         add_installer(archive)

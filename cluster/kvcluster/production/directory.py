@@ -2,6 +2,7 @@
 
     cluster.json    the plan
     state.json      see `state`
+    history.json    see `installer.history`
     ca/             the CA, and the certificates that it has issued
     admin.toml      a client profile for the user root
     NAME.pyz        the bundle of each member
@@ -16,6 +17,7 @@ import asyncio
 import fcntl
 import json
 import os
+import shlex
 import shutil
 import time
 import zipfile
@@ -29,8 +31,9 @@ from typing import IO, Any, Final, TypeVar
 import msgspec
 
 from kvcluster import limits
-from kvcluster.production import bundle, state, wheel
+from kvcluster.production import bundle, entries, state, wheel
 from kvcluster.production.installer import manifest
+from kvcluster.production.installer.history import Entries, History
 from kvcluster.production.plan import FORMAT, METRICS_USER, Member, Plan, PlanError, parse_settings
 from kvcluster.production.wheel import Software
 from kvstore.client import AsyncClient, Tls
@@ -45,6 +48,8 @@ from kvstore.util.atomic_file import replacing, write_atomically
 T = TypeVar("T")
 
 PLAN_FILE: Final = "cluster.json"
+OWN_USERS: Final = (ROOT, METRICS_USER)
+"""The users whose certificates the directory issues and renews."""
 HOLD_SETTING: Final = "feature_level_max"
 
 _PROMETHEUS_CONFIG: Final = """\
@@ -69,6 +74,13 @@ scrape_configs:
 """
 
 
+class _Bundled(msgspec.Struct):
+    """Fields of a bundle's manifest, in any of its formats."""
+
+    wheel: str
+    written_s: float = 0.0
+
+
 class Directory:
     """The directory in which the operator keeps a cluster's plan, CA and bundles. To update the files, modify `plan`
     and then call `write`.
@@ -86,6 +98,8 @@ class Directory:
         self._previous_software_file = path / "previous-software.json"
         self.state = _read_file(self._state_file, state.State, state.FORMAT) or state.State()
         self.previous_software = _read_file(self._previous_software_file, Software, None)
+        self._history_file = path / manifest.HISTORY_FILE
+        self.history = History()
 
     @classmethod
     def create(cls, path: Path, plan: Plan) -> "Directory":
@@ -108,7 +122,22 @@ class Directory:
                 f"{path / PLAN_FILE} does not exist; give the directory of 'kv cluster init' with --dir. If it is "
                 "lost: kv cluster adopt HOST"
             )
-        return cls(path, plan)
+        directory = cls(path, plan)
+        directory.history = directory._read_history()
+        return directory
+
+    def _read_history(self) -> History:
+        try:
+            return History.decode(self._history_file.read_text(encoding="utf-8-sig"))
+        except FileNotFoundError:
+            # From before 0.13. Equal copies get the same generation, so that either can continue it.
+            written_s = [each.written_s for name in self.plan.members if (each := self._bundled_manifest(name))]
+            return History.starting_with(self.entries(), max(written_s, default=0.0))
+        except ValueError as error:
+            raise PlanError(
+                f"{self._history_file} cannot be read: {error}. If it is damaged, delete it, and run: kv cluster adopt "
+                "HOST"
+            ) from None
 
     @contextmanager
     def lock(self) -> Iterator[None]:
@@ -148,15 +177,27 @@ class Directory:
             settings[HOLD_SETTING] = str(previous.feature_level)
         return settings
 
+    def entries(self) -> Entries:
+        """The plan, the certificates and the state of an upgrade, as the history stores them."""
+        current = entries.from_plan(self.plan) | entries.from_upgrade(self.state.upgrade)
+        current |= entries.from_authorities(self.authorities()) | entries.from_certificates(self.certificates())
+        if self.previous_software is not None:
+            current[entries.PREVIOUS_SOFTWARE] = self.previous_software.digest
+        return current
+
     def bundle(self, name: str) -> Path:
         """The path of a member's bundle."""
         return self.path / f"{name}{bundle.SUFFIX}"
 
     def bundled_version(self, name: str) -> str | None:
         """The version of kvstore in a member's bundle; None if that is missing or damaged."""
+        bundled = self._bundled_manifest(name)
+        return None if bundled is None else manifest.version_of(bundled.wheel)
+
+    def _bundled_manifest(self, name: str) -> _Bundled | None:
         try:
             with zipfile.ZipFile(self.bundle(name)) as archive:
-                return manifest.version_of(json.loads(archive.read(manifest.MANIFEST_FILE))["wheel"])
+                return msgspec.json.decode(archive.read(manifest.MANIFEST_FILE), type=_Bundled)
         except (FileNotFoundError, zipfile.BadZipFile):
             return None
 
@@ -170,15 +211,49 @@ class Directory:
         """A member's certificate."""
         return _read_certificates(authority.paths(self._ca, f"node-{name}")[0])[0]
 
-    def trust(self, pem: str) -> None:
-        """Also trust these CAs."""
-        self._write_authorities([*self.authorities(), *authority.read_certificates(pem)])
+    def certificates(self) -> dict[str, authority.Certificate]:
+        """The members' certificates by name, without missing and damaged ones."""
+        return {name: each for name, each in self._issued("node").items() if name in self.plan.members}
+
+    def client_certificates(self) -> dict[str, authority.Certificate]:
+        """The certificates of OWN_USERS, and those that `kv cert client` has issued to applications, by user."""
+        return self._issued("client")
+
+    def _issued(self, kind: str) -> dict[str, authority.Certificate]:
+        return {
+            path.stem.removeprefix(f"{kind}-"): chain[0]
+            for path in sorted(self._ca.glob(f"{kind}-*.pem"))
+            if (chain := authority.read_certificates(path.read_text(errors="replace")))
+        }
+
+    def renewal_advice(self, user: str) -> str:
+        """How to renew a client's certificate."""
+        if user in OWN_USERS:
+            return "kv cluster renew, then kv cluster apply"
+        command = shlex.join(["kv", "cert", "client", user, "--dir", str(self._ca), "--force"])
+        return f"{command}, then give the new files to the application"
+
+    def issue_certificate(self, name: str, days: int = authority.LEAF_DAYS) -> None:
+        """Give a member a new certificate."""
+        authority.make_node(self._ca, name, [self.plan.members[name].host], days=days, force=True)
+
+    def issue_client_certificates(self, days: int = authority.LEAF_DAYS) -> None:
+        """Give OWN_USERS new certificates."""
+        for user in OWN_USERS:
+            authority.make_client(self._ca, user, days=days, force=True)
+
+    def store_certificate(self, name: str, certificate: str, key: str) -> None:
+        """Give a member a certificate that another copy of the directory has issued."""
+        certificate_file, key_file = authority.paths(self._ca, f"node-{name}")
+        _write_file(key_file, key.encode())
+        _write_file(certificate_file, certificate.encode(), 0o644)
 
     def drop_old_authorities(self) -> None:
         """Trust only the CA that issues the certificates."""
-        self._write_authorities(self.authorities()[:1])
+        self.set_authorities(self.authorities()[:1])
 
-    def _write_authorities(self, authorities: Sequence[authority.Certificate]) -> None:
+    def set_authorities(self, authorities: Sequence[authority.Certificate]) -> None:
+        """Trust exactly these CAs. The directory must have the key of the first one."""
         _write_file(self.ca_file, "".join(dict.fromkeys(each.pem for each in authorities)).encode(), 0o644)
 
     # -- the running cluster
@@ -219,12 +294,24 @@ class Directory:
 
     # -- changes
 
-    def write(self, *, renew_days: int | None = None, keep_restore: bool = False) -> None:
-        """Save the plan and the state, and regenerate the other files of the directory. Missing certificates are
-        issued; if `renew_days` is given, all certificates are reissued. A backup stays in the bundles only with
-        `keep_restore`, so that no later change carries out a forgotten restore. Raises PlanError, CertError, OSError.
-        """
+    def check(self) -> None:
+        """Raises PlanError if a node would refuse its settings, or would trust a CA that was dropped."""
         self.plan.check()
+        dropped = entries.dropped_authorities(self.history)
+        for each in self.authorities():
+            if entries.authority_name(each) in dropped:
+                raise PlanError(
+                    f"{self.ca_file} has {each.subject}, which was dropped. To trust the same CAs as the hosts: "
+                    "kv cluster adopt HOST"
+                )
+
+    def write(self, *, renew_days: int | None = None, keep_restore: bool = False) -> None:
+        """Save the plan and the state, add a generation if they have changed, and regenerate the other files. Missing
+        certificates are issued; with `renew_days`, also all others of members and OWN_USERS. A backup stays in the
+        bundles only with `keep_restore`, so that no later change carries out a forgotten restore. Raises PlanError,
+        CertError, OSError.
+        """
+        self.check()
         self._issue_certificates(renew_days)
         if not keep_restore:
             self.state.restore = None
@@ -232,6 +319,10 @@ class Directory:
             _write_file(self._previous_software_file, msgspec.json.encode(self.previous_software))
         self.save_state()
         _write_file(self.plan_file, msgspec.json.format(msgspec.json.encode(self.plan)) + b"\n")
+        # After the plan: an old plan with an adopted history would look like the intention to undo that history.
+        software = f"{self.software}, build {self.software.digest[:8]}"
+        self.history = self.history.extended_to(self.entries() | {entries.SOFTWARE: software})
+        _write_file(self._history_file, self.history.encode().encode())
         for name in self.plan.members:
             with replacing(self.bundle(name), mode=0o600) as file:
                 self.write_bundle(file, name)
@@ -253,6 +344,7 @@ class Directory:
             manifest.CA_FILE: self.ca_file,
             manifest.CERTIFICATE_FILE: certificate,
             manifest.KEY_FILE: key,
+            manifest.HISTORY_FILE: self.history.encode().encode(),
             manifest.TOKEN_FILE: f"{self.plan.token}\n".encode(),
         }
         needs_backup = member.origin == "restore" and member.data_id not in self.state.installed
@@ -270,6 +362,7 @@ class Directory:
             settings=settings,
             written_s=time.time(),
             restore=restore,
+            expires_s=self.certificate(name).expires.timestamp(),
         )
         bundle.write(file, description, self.software, files)
 
@@ -310,12 +403,11 @@ class Directory:
             return renew_days is not None or not authority.paths(self._ca, stem)[0].exists()
 
         days = renew_days or authority.LEAF_DAYS
-        for name, member in self.plan.members.items():
+        for name in self.plan.members:
             if is_due(f"node-{name}"):
-                authority.make_node(self._ca, name, [member.host], days=days, force=True)
-        for user in (ROOT, METRICS_USER):
-            if is_due(f"client-{user}"):
-                authority.make_client(self._ca, user, days=days, force=True)
+                self.issue_certificate(name, days)
+        if any(is_due(f"client-{user}") for user in OWN_USERS):
+            self.issue_client_certificates(days)
 
     def _write_profile(self) -> None:
         certificate, key = authority.paths(self._ca.relative_to(self.path), f"client-{ROOT}")

@@ -16,10 +16,14 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import IO, Any, Final
 
+import msgspec
+
 from kvcluster import limits
 from kvcluster.production import bundle
+from kvcluster.production.installer.history import History
 from kvcluster.production.installer.node import Inventory
 from kvcluster.production.installer.system import InstallError, Report
+from kvcluster.production.wheel import Software
 
 _PASSWORD_PROMPT: Final = "kvstore-sudo-password:"
 _GREETING: Final = "kvstore-session:"
@@ -104,6 +108,12 @@ class Host:
     def inventory(self, name: str) -> Inventory:
         """What the host has of the node `name`."""
         return Inventory(*self.call("inventory", name))
+
+    def record(self, name: str, history: History, previous: Software | None = None) -> None:
+        """Store the plan's history for the node `name`, and before it the software that a rollback needs."""
+        if previous is not None and not self.call("has_previous_software", name, previous.digest):
+            self.call("store_previous_software", name, previous.digest, msgspec.json.encode(previous).decode())
+        self.call("record", name, history.encode())
 
     def close(self) -> None:
         """End the session. The host finishes a request that it has begun."""

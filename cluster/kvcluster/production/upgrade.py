@@ -40,7 +40,9 @@ def decide(directory: Directory, request: Request | None, others: Sequence[Softw
 def _check_rollback(directory: Directory, level: int | None) -> None:
     previous = directory.previous_software
     if previous is None:
-        raise InstallError(f"{directory.path} has no earlier software: no upgrade was applied from it", 2)
+        raise InstallError(
+            f"{directory.path} has no earlier software: 'kv cluster apply' has not upgraded its hosts", 2
+        )
     if level is None:  # a rollback must be possible when the new version has brought the cluster down
         level = (directory.own_software if directory.state.upgrade == "none" else previous).feature_level
     if level > previous.feature_level:

@@ -9,7 +9,7 @@ import importlib.util
 import io
 import re
 import zipfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -27,6 +27,7 @@ _PACKAGE_DIR: Final = Path(__file__).parents[1]
 DEPLOY_DIR: Final = _PACKAGE_DIR / "deploy" if (_PACKAGE_DIR / "deploy").is_dir() else _PACKAGE_DIR.parent / "deploy"
 """Units, alert rules and manifests: inside the package if it was installed from a wheel, else in cluster/deploy."""
 
+_METADATA_FILES: Final = ("METADATA", "entry_points.txt", "licenses/LICENSE")
 _WHEEL_METADATA: Final = b"Wheel-Version: 1.0\nGenerator: kvstore\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
 
 
@@ -48,6 +49,18 @@ class Software(msgspec.Struct, frozen=True):
     def installed(cls) -> "Software":
         """The version that runs this process. Raises PlanError."""
         return cls(pack(), LEVEL, [setting.name for setting in SETTINGS])
+
+    @classmethod
+    def from_files(cls, files: Mapping[str, bytes]) -> "Software":
+        """The version whose installed files these are. They are read, not run, so this depends on how the sources of
+        every version since 0.11 declare the feature level and the settings. Raises ValueError.
+        """
+        stems = [name.removesuffix(".dist-info/METADATA") for name in files if name.endswith(".dist-info/METADATA")]
+        level = re.search(rb"(?m)^LEVEL: Final = (\d+)", files.get("kvstore/model/features.py", b""))
+        settings = re.findall(rb'(?m)^    _\w+\(\s*"(\w+)",', files.get("kvstore/config/settings.py", b""))
+        if len(stems) != 1 or level is None or not settings:
+            raise ValueError("it is damaged, or newer than this kv")
+        return cls(_build(stems[0], files), int(level[1]), [name.decode() for name in settings])
 
     @property
     def digest(self) -> str:
@@ -80,10 +93,18 @@ def pack() -> Wheel:
             "dependencies the bundles would get. In the clone, run: pip install '.[tls]'"
         )
     stem = f"kvstore-{distribution.version}"
-    files = {name: path.read_bytes() for name, path in sorted(dict(_package_files()).items())}
-    for name in ("METADATA", "entry_points.txt", "licenses/LICENSE"):
+    files = {name: path.read_bytes() for name, path in _package_files()}
+    for name in _METADATA_FILES:
         if (text := distribution.read_text(name)) is not None:
             files[f"{stem}.dist-info/{name}"] = text.encode()
+    return _build(stem, files)
+
+
+def _build(stem: str, installed: Mapping[str, bytes]) -> Wheel:
+    """The wheel of these files, without the metadata that pip adds when it installs them."""
+    names = sorted(name for name in installed if not name.startswith(f"{stem}.dist-info/"))
+    names += [f"{stem}.dist-info/{name}" for name in _METADATA_FILES]
+    files = {name: installed[name] for name in names if name in installed}
     files[f"{stem}.dist-info/WHEEL"] = _WHEEL_METADATA
     record = f"{stem}.dist-info/RECORD"
     lines = [f"{name},sha256={_digest(content)},{len(content)}\n" for name, content in files.items()]

@@ -2,147 +2,30 @@
 ones.
 """
 
-import io
 import sys
-import zipfile
-from contextlib import nullcontext
-from copy import copy
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
-import msgspec
 import pytest
 
 from kvcli.doctor import host_checks
 from kvcli.doctor.report import Evidence
 from kvcli.metrics.metrics_text import Samples
-from kvcluster import limits
-from kvcluster.production import wheel
-from kvcluster.production.adopt import adopt
-from kvcluster.production.apply import Options, apply
-from kvcluster.production.directory import Directory
+from kvcluster.production import members
 from kvcluster.production.installer import InstallError
 from kvcluster.production.installer.manifest import Bundle
-from kvcluster.production.installer.node import DEFAULT_BACKUP_DIR, NOT_RUNNING, Inventory
-from kvcluster.production.plan import new_plan, parse_settings
-from kvcluster.production.ssh import Unreachable
+from kvcluster.production.installer.node import DEFAULT_BACKUP_DIR
+from kvcluster.production.plan import PlanError, parse_settings
 from kvstore.config.summary import summarize
 from kvstore.model.features import LEVEL
-from kvstore.model.results import ClusterView, MemberView
-
-EMPTY = Inventory({}, None, "", "", "", "")
-
-
-def small_wheel(version: str) -> wheel.Wheel:
-    content = io.BytesIO()
-    with zipfile.ZipFile(content, "w") as archive:
-        archive.writestr(zipfile.ZipInfo("kvcluster/deploy/systemd/kvstore@.service"), version)
-    return wheel.Wheel(f"kvstore-{version}-py3-none-any.whl", content.getvalue())
-
-
-class ModelHost:
-    """Has the interface of `ssh.Host`. Its node has the name of the host."""
-
-    def __init__(self, address: str, events: list[str]) -> None:
-        self.address, self.events = address, events
-        self.installed = self.bundled = EMPTY
-        self.reachable, self.starts, self.running = True, True, False
-        self.software, self.failing, self.may_replace_data = None, "", False
-
-    def inventory(self, _name: str) -> Inventory:
-        self.call("inventory")
-        return self.installed
-
-    def call(self, method: str, *arguments, upload=None):
-        if method == self.failing:
-            raise InstallError("Input/output error")
-        if method == "load":
-            self.may_replace_data = arguments[1]
-            bundle = Bundle(upload)
-            token, ca, certificate = map(bundle.text, ("cluster-token", "ca.pem", "node.pem"))
-            settings, data_id = bundle.manifest.settings, bundle.manifest.data_id
-            self.bundled = Inventory(settings, data_id, token.strip(), ca, certificate, bundle.wheel_digest)
-        elif method == "trust":
-            self.installed = self.installed._replace(ca=arguments[1] + self.installed.ca)
-        elif method in ("activate", "stop", "uninstall"):
-            self.events.append(f"{method} {self.address}")
-            if not self.starts:
-                raise InstallError("rolled back")
-            self.running = method == "activate"
-            self.installed = {"activate": self.bundled, "stop": self.installed, "uninstall": EMPTY}[method]
-        changes = (["differs"] if self.installed != self.bundled or not self.running else [], self.running)
-        return {
-            "load": changes,
-            "changes": changes,
-            "machine_id": self.address,
-            "names": [self.address],
-            "not_ready": None if self.running else NOT_RUNNING,
-            "export_software": msgspec.to_builtins(self.software),
-        }.get(method)
-
-
-class ModelSite:
-    """Has the interface of `ssh.Hosts`. kv1 leads."""
-
-    def __init__(self, path: Path) -> None:
-        self.path, self.events, self.alarms = path, [], []
-        self.hosts = {f"kv{number}": ModelHost(f"kv{number}", self.events) for number in range(1, 7)}
-
-    def connect(self, address: str, timeout_s: float | None = None) -> ModelHost:
-        if not self.hosts[address].reachable:
-            raise Unreachable(address)
-        self.hosts[address].timeout_s = timeout_s
-        return self.hosts[address]
-
-    def view(self) -> ClusterView | None:
-        members = [
-            MemberView(name, "", True, host.running, None, f"{name}:8481", 0, 0, 0, None)
-            for name, host in self.hosts.items()
-            if host.installed.settings
-        ]
-        return ClusterView("id", "kv1", "kv1", 1, 1, 1, members, self.alarms) if members else None
-
-    def create(self, size: int, *settings: str) -> None:
-        Directory.create(self.path, new_plan([*self.hosts][:size], ["redis"], {}, settings)).write()
-        self.apply()
-
-    def set(self, *assignments: str) -> None:
-        directory = Directory.open(self.path)
-        directory.plan.change_settings(assignments)
-        directory.write()
-
-    def restore(self, *hosts: str) -> None:
-        Directory.open(self.path).prepare_restore(Path(__file__), 1, hosts)
-
-    def apply(self, refusal: str = "", **options) -> str:
-        self.events.clear()
-        with pytest.raises(InstallError, match=refusal) if refusal else nullcontext():
-            apply(Directory.open(self.path), self, Options(**options), print)
-        return ", ".join(self.events)
-
-    def lose(self, *names: str) -> None:
-        for name in names:
-            self.hosts[name].reachable = self.hosts[name].running = False
-
-    def run_version(self, version: str, level: int) -> None:
-        known = [name for name in self.hosts["kv1"].installed.settings if name != "backup_keep_daily"]
-        for host in self.hosts.values():
-            host.software = wheel.Software(small_wheel(version), level, known)
-            host.installed = host.installed._replace(wheel_digest=host.software.digest)
-
-    def setting(self, name: str) -> list:
-        return [host.installed.settings.get(name) for host in self.hosts.values() if host.installed.settings]
+from kvstore.tls import authority
+from tests.support.cluster.model_hosts import EMPTY, ModelSite
 
 
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ModelSite:
-    site = ModelSite(tmp_path / "kv-production")
-    monkeypatch.setattr(wheel, "pack", lambda: small_wheel("1.0.0"))
-    monkeypatch.setattr(limits, "MAJORITY_WAIT_S", 0)
-    monkeypatch.setattr("os.fsync", lambda _: None)  # it would take most of the time
-    monkeypatch.setattr(Directory, "view", lambda *_, **__: site.view())
-    monkeypatch.setattr(Directory, "feature_level", lambda _: None)
-    return site
+    return ModelSite(tmp_path / "kv-production", monkeypatch)
 
 
 def test_stopped_nodes_go_first_and_the_leader_last(site: ModelSite) -> None:
@@ -196,27 +79,25 @@ def test_a_restore_that_replaces_an_unapplied_one_still_finds_the_running_cluste
 
 
 @pytest.mark.parametrize("request_", ["machine_id", "lock", "inventory", "uninstall"])
-def test_a_broken_former_host_does_not_block_its_replacement(site: ModelSite, capsys, request_: str) -> None:
+def test_a_broken_former_host_does_not_block_its_replacement(site: ModelSite, request_: str) -> None:
     site.create(2)
     site.restore("kv1", "kv3")
     site.hosts["kv2"].failing = site.hosts["kv3"].failing = "inventory"
     assert site.apply("Input/output error") == ""
     site.hosts["kv2"].failing, site.hosts["kv3"].failing = request_, ""
-    capsys.readouterr()
     assert site.apply() == "stop kv1, activate kv1, activate kv3"
-    assert "the former member kv2 may still be installed; wipe that host" in capsys.readouterr().out
+    assert "the former member kv2 may still be installed; wipe that host" in "".join(site.printed)
     assert [name for name in ("kv1", "kv2", "kv3") if site.hosts[name].timeout_s] == ["kv2"]
 
 
-def test_a_restore_on_new_hosts_asks_the_other_former_hosts_when_one_fails(site: ModelSite, capsys) -> None:
+def test_a_restore_on_new_hosts_asks_the_other_former_hosts_when_one_fails(site: ModelSite) -> None:
     site.create(2)
     site.restore("kv3", "kv4")
     site.hosts["kv1"].failing = "not_ready"
     assert site.apply("would shut down the healthy cluster of kv2") == ""
     site.hosts["kv2"].running = False
-    capsys.readouterr()
     assert site.apply() == "uninstall kv2, activate kv3, activate kv4"
-    assert "the former member kv1 may still be installed; wipe that host" in capsys.readouterr().out
+    assert "the former member kv1 may still be installed; wipe that host" in "".join(site.printed)
 
 
 @pytest.mark.parametrize("is_own", [True, False])
@@ -226,7 +107,7 @@ def test_data_without_a_certificate_is_replaced_only_if_it_is_known(site: ModelS
     host = site.hosts["kv1"]
     host.installed = EMPTY._replace(data_id=host.installed.data_id if is_own else "")
     site.restore()
-    site.apply(dry_run=True)
+    site.apply("" if is_own else "--replace-data", dry_run=True)
     assert host.may_replace_data == is_own
 
 
@@ -256,16 +137,17 @@ def test_an_alarm_keeps_an_upgrade_from_finalizing_itself(site: ModelSite) -> No
 def test_one_machine_is_recognized_under_two_addresses(site: ModelSite, monkeypatch: pytest.MonkeyPatch) -> None:
     site.create(1)
     site.restore("kv1=alias")
-    monkeypatch.setattr(site, "connect", lambda *_: copy(site.hosts["kv1"]))
+    monkeypatch.setattr(site, "connect", lambda *_: Mock(wraps=site.hosts["kv1"]))
     assert site.apply() == "stop kv1, activate kv1"
 
 
 def test_an_interrupted_adoption_keeps_the_plan(site: ModelSite) -> None:
     site.create(3, "kv2:workers=2")
-    before = Directory.open(site.path).plan
+    before = site.open().plan
+    site.after_change = sys.exit
     with pytest.raises(SystemExit):
-        adopt(site.path, ["kv2"], site, sys.exit)
-    assert Directory.open(site.path).plan == before
+        site.adopt("kv2")
+    assert site.open().plan == before
 
 
 def test_an_older_kv_downgrades_no_host(site: ModelSite) -> None:
@@ -274,45 +156,210 @@ def test_an_older_kv_downgrades_no_host(site: ModelSite) -> None:
     assert site.apply("this kv is older") == ""
 
 
-def test_adoption_finds_the_plan_and_replaces_the_ca_only_in_safe_steps(site: ModelSite) -> None:
+@pytest.mark.parametrize("has_history", [True, False])
+def test_adoption_finds_the_plan_and_replaces_the_ca_only_in_safe_steps(site: ModelSite, has_history: bool) -> None:
     site.create(3, "backup_dir=/mnt/backups", "kv2:workers=2", "kv3:audit_log=off")
-    lost, site.path = Directory.open(site.path).plan, site.path.with_name("new")
+    if not has_history:
+        site.forget_history()
+    lost, site.path = site.open().plan, site.path.with_name("new")
     site.hosts["kv3"].reachable = False
-    adopt(site.path, ["kv2"], site, print)
+    site.adopt("kv2")
     assert site.apply("ssh cannot reach") == ""
     site.hosts["kv3"].reachable = True
-    directory = adopt(site.path, ["kv2"], site, print)
+    directory = site.adopt("kv2")
     for member in lost.members.values():
-        member.origin = "restore"
+        member.origin = "first" if has_history else "restore"
     assert directory.plan == lost
     directory.drop_old_authorities()
     assert site.apply("would refuse each other") == ""
-    adopt(site.path, ["kv2"], site, print)
+    site.adopt("kv2")
     assert site.apply().count("activate") == 3
 
 
-def test_the_doctor_names_what_was_not_applied(site: ModelSite) -> None:
-    site.create(1, "data_bytes_max=1GiB")
-    node = site.hosts["kv1"].installed
+def test_an_outdated_copy_is_refused_and_keeps_its_change_when_it_is_updated(site: ModelSite) -> None:
+    site.create(3)
+    first, second = site.path, site.copy()
+    site.renew()
+    site.set("backup_dir=/mnt/backups", "workers=2")
+    site.apply()
+    certificates, site.path = site.open().certificates(), second
+    site.set("slow_request_ms=900", "workers=1")
+    site.lose("kv1", "kv2")
+    refusal = r"(?s)generation 1, .* have 3.*certificate kv1: .*backup_dir: \(none\) -> /mnt/backups.*adopt kv3=kv3"
+    assert site.apply(refusal, force=True) == ""
+    site.boot("kv1", "kv2")
+    assert site.adopt("kv3").certificates() == certificates
+    assert site.printed[-1].endswith("still want:\n    setting workers: 2 -> 1")
+    assert site.open().plan.settings == {"backup_dir": "/mnt/backups", "workers": "2", "slow_request_ms": "900"}
+    site.path = first
+    assert site.apply() == ""
+
+
+def test_copies_that_reached_different_hosts_are_merged(site: ModelSite) -> None:
+    site.create(2)
+    for path, down, change in ((site.copy(), "kv1", "workers=2"), (site.path, "kv2", "backup_keep=5")):
+        site.path = path
+        site.lose(down)
+        site.set(change)
+        site.apply("ssh cannot reach")
+        site.boot(down)
+    assert site.apply("is out of date") == ""
+    site.adopt("kv2")
+    site.apply()
+    assert (site.setting("workers"), site.setting("backup_keep")) == (["2"] * 2, ["5"] * 2)
+
+
+def test_another_copy_keeps_a_hold_and_can_roll_back(site: ModelSite) -> None:
+    site.create(3)
+    site.run_version("0.9.0", LEVEL - 1)
+    second, old = site.copy(), site.hosts["kv1"].installed.wheel_digest
+    site.apply(request="hold")
+    site.path = second
+    assert site.apply("hold: .* -> on") == ""
+    site.adopt("kv1")
+    assert site.apply() == site.apply(request="upgrade") == ""
+    site.apply(request="rollback")
+    assert site.hosts["kv1"].installed.wheel_digest == old
+
+
+@pytest.mark.parametrize("has_history", [True, False])
+def test_a_dropped_ca_does_not_return(site: ModelSite, has_history: bool) -> None:
+    site.create(3)
+    lost, site.path = site.open(), site.path.with_name("new")
+    site.adopt("kv1")
+    site.apply()
+    with_both = site.copy()
+    site.renew(drop_old_ca=True)
+    site.apply()
+    site.open().set_authorities([*site.open().authorities(), *lost.authorities()])
+    with pytest.raises(PlanError, match="which was dropped"):
+        site.apply(force=True)
+    if not has_history:
+        site.forget_history(lost.path, with_both)
+    site.path = lost.path
+    site.apply("is out of date", force=True)
+    with pytest.raises(InstallError, match="has been replaced"):
+        site.adopt("kv1")
+    site.path = with_both
+    site.apply("CA .*: dropped")
+    site.adopt("kv1")
+    site.apply()
+    assert not any(lost.authorities()[0].pem in host.installed.ca for host in site.hosts.values())
+
+
+@pytest.mark.parametrize("version", ["0.11", "0.12"])
+def test_only_a_current_copy_takes_over_hosts_without_a_history(site: ModelSite, version: str) -> None:
+    site.create(1)
+    current, old = site.path, site.copy()
+    if version == "0.11":
+        site.renew()
+    site.set("workers=2")
+    site.apply()
+    site.set("backup_keep=5")
+    site.forget_history(current, old)
+    if version == "0.11":
+        site.hosts["kv1"].written_s = 0.0
+    site.path = old
+    site.set("slow_request_ms=900")
+    assert site.apply(r"workers: \(none\) -> 2") == ""
+    assert site.adopt("kv1").plan.settings == {"workers": "2", "slow_request_ms": "900"}
+    site.apply(dry_run=True)
+    site.path = current
+    assert site.apply() == "activate kv1"
+
+
+def test_an_old_copy_follows_a_cluster_that_has_moved(site: ModelSite) -> None:
+    site.create(1)
+    old = site.copy()
+    site.restore("kv2")
+    site.apply(replace_data=True)
+    plan, site.path = site.open().plan, old
+    assert site.apply("the restore of a backup") == ""
+    assert site.adopt("kv1").plan == plan
+    assert site.apply() == ""
+
+
+def test_two_voters_are_not_restarted_while_their_third_is_missing(site: ModelSite) -> None:
+    site.create(3)
+    site.lose("kv3", "kv4")
+    site.change_members(members.replace, "kv3", "kv4")
+    site.set("workers=1")
+    assert site.apply("would take the majority away: a new member") == ""
+    site.boot("kv4")
+    assert site.apply() == "activate kv4, activate kv2, activate kv1"
+
+
+def test_replacing_the_data_of_a_healthy_cluster_is_confirmed_first(site: ModelSite) -> None:
+    site.create(3)
+    site.restore()
+    assert site.apply("nothing was changed", confirm=lambda _: False) == ""
+    site.adopt("kv1")  # cancels it
+    assert site.apply(confirm=pytest.fail) == ""
+    site.restore()
+    assert "activate" in site.apply(confirm=lambda question: "(kv1, kv2, kv3) is healthy" in question)
+    site.restore()
+    site.hosts["kv1"].running = site.hosts["kv2"].running = False
+    assert "activate" in site.apply(confirm=pytest.fail)
+
+
+def test_expired_certificates_must_be_renewed_first(site: ModelSite) -> None:
+    site.create(3)
+    site.wait(days=366)
+    site.apply("kv cluster renew")
+    site.set("workers=1")
+    assert site.apply("kv cluster renew", force=True) == ""
+    site.renew()
+    assert site.apply().count("activate") == 3
+
+
+def doctor(site: ModelSite) -> str:
+    """The findings about kv1, with their remedies."""
+    node, history = site.hosts["kv1"].installed, site.hosts["kv1"].history()
     settings = summarize(
         parse_settings(node.settings | {"cluster_token": node.token, "backup_dir": DEFAULT_BACKUP_DIR})
     )
     assert node.token not in str(settings)
-    expires = Directory.open(site.path).certificate("kv1").expires
+    expires = authority.read_certificates(node.certificate)[0].expires
     metrics = {
         "kv_setting_info": {frozenset({"name": name, "value": value}.items()): 1 for name, value in settings.items()},
+        "kv_plan_generation": {frozenset({("id", history.generations[-1].id)}): len(history)},
         "kv_node_info": {frozenset({("version", "1.0.0")}): 1},
         "kv_tls_certificate_expires_seconds": {frozenset(): expires.timestamp()},
     }
-    evidence = Evidence([SimpleNamespace(endpoint="", name="kv1", view=site.view(), metrics=Samples(metrics))])
+    scrape = SimpleNamespace(endpoint="", name="kv1", view=site.view(site.open()), metrics=Samples(metrics))
+    findings = host_checks.hosts(Evidence([scrape], now_s=site.now().timestamp()), site.path).findings
+    return "".join(f"{each.detail}\n{each.todo}\n" for each in findings)
 
-    def findings() -> str:
-        return "".join(finding.detail for finding in host_checks.hosts(evidence, site.path).findings)
 
-    assert findings() == ""
+def test_the_doctor_names_what_was_not_applied(site: ModelSite) -> None:
+    site.create(1, "data_bytes_max=1GiB")
+    assert doctor(site) == ""
     site.set("data_bytes_max=1024MiB", "workers=2")
-    assert findings().endswith(": workers is the default, not 2")
-    Directory.open(site.path).write(renew_days=30)
-    assert "another certificate" in findings()
+    assert ": workers is the default, not 2\n" in doctor(site)
+    site.renew()
+    assert "another certificate" in doctor(site)
     site.restore()
-    assert "the restore has not been installed" in findings()
+    assert "the restore has not been installed" in doctor(site)
+
+
+def test_the_doctor_does_not_recommend_applying_an_old_copy(site: ModelSite) -> None:
+    site.create(1)
+    old = site.copy()
+    site.renew()
+    site.apply()
+    site.path = old
+    site.set("workers=1")  # both are now at generation 2
+    assert "is an old copy" in doctor(site)
+    assert "cluster apply" not in doctor(site)
+    site.adopt("kv1")
+    assert "workers is the default, not 1" in doctor(site)
+
+
+def test_the_doctor_names_the_certificates_of_applications(site: ModelSite) -> None:
+    site.create(1)
+    authority.make_client(site.path / "ca", "shop", days=30)
+    assert doctor(site) == ""
+    site.wait(days=20)
+    assert "the user shop expires in" in doctor(site)
+    site.wait(days=20)
+    assert "the user shop expired on 2030-01-31\nkv cert client shop" in doctor(site)

@@ -1,8 +1,10 @@
 """`kv cluster init`, and bundles that are installed below a root prefix. No node runs, and the host is not touched."""
 
+import datetime
 import functools
 import io
 import json
+import re
 import shutil
 import stat
 import subprocess
@@ -19,7 +21,8 @@ from kvcluster.production import wheel
 from kvcluster.production.directory import Directory
 from kvcluster.production.installer.probe import Probe
 from kvcluster.production.plan import PlanError, new_plan
-from kvstore.config import load
+from kvstore.config import SETTINGS, load
+from kvstore.model.features import LEVEL
 from kvstore.node.recovery.directory import lock_directory
 from kvstore.node.recovery.lineage import token_digest
 from kvstore.tls import authority
@@ -101,7 +104,9 @@ def test_renew_and_set_commands_change_only_their_own_files(kv: Kv) -> None:
         kv("cluster", *command)
         install(kv)
         return {path.name for path, content in files_below("host").items() if before[path] != content} - {
-            "installed.json"
+            "installed.json",
+            "history.json",
+            "generation",
         }
 
     install(kv)
@@ -182,14 +187,72 @@ def test_an_older_bundle_needs_force(kv: Kv) -> None:
     kv("cluster", "install", "old.pyz", "--root", "host", "--force")
 
 
-def test_a_bundle_of_format_1_installs(kv: Kv) -> None:
+@pytest.mark.parametrize(("number", "lacks"), [(1, ["written_s", "restore", "expires_s"]), (2, ["expires_s"])])
+def test_a_bundle_of_an_earlier_format_installs(kv: Kv, number: int, lacks: list[str]) -> None:
     with zipfile.ZipFile("kv-production/kv1.pyz") as new, zipfile.ZipFile("old.pyz", "w") as old:
         files = {name: new.read(name) for name in new.namelist()}
-        manifest = json.loads(files["manifest.json"]) | {"format": 1}
-        del manifest["written_s"], manifest["restore"]
+        manifest = json.loads(files["manifest.json"]) | {"format": number}
+        manifest = {name: value for name, value in manifest.items() if name not in lacks}
+        del files["history.json"]
         for name, content in (files | {"manifest.json": json.dumps(manifest)}).items():
             old.writestr(name, content)
     assert "start a new, empty cluster" in kv("cluster", "install", "old.pyz", "--root", "host")
+    install(kv)
+    kv("cluster", "install", "old.pyz", "--root", "host", code=4)
+
+
+def test_a_later_bundle_from_an_outdated_copy_is_refused(kv: Kv) -> None:
+    shutil.copytree("kv-production", "copy")
+    kv("cluster", "renew")
+    install(kv)
+    kv("cluster", "set", "workers=1", "--dir", "copy")
+    kv("cluster", "install", "copy/kv1.pyz", "--root", "host", code=4)
+    assert b"kv cluster adopt" in kv.output[-1]
+
+
+def test_a_bundle_with_an_expired_certificate_is_refused(kv: Kv, monkeypatch: pytest.MonkeyPatch) -> None:
+    last_year = authority._now() - datetime.timedelta(days=366)
+    monkeypatch.setattr(authority, "_now", lambda: last_year)
+    kv("cluster", "renew")
+    install(kv, "--force", code=4)
+    assert b"First run: kv cluster renew" in kv.output[-1]
+
+
+def test_with_two_directories_one_must_be_named(kv: Kv, monkeypatch: pytest.MonkeyPatch) -> None:
+    production = Path("kv-production").absolute()
+    monkeypatch.setenv("KV_CONFIG", str(production / "admin.toml"))
+    kv("cluster", "renew")
+    before = files_below(production)
+    Path("rehearsal").mkdir()
+    monkeypatch.chdir("rehearsal")
+    kv("cluster", "init", "spare")
+    assert b"KV_CONFIG still names" in kv.output[-1]
+    for folder in (".", "kv-production"):
+        monkeypatch.chdir(folder)
+        for command in ("apply", "renew", "set workers=1", "add a", "remove a", "replace a", "adopt a", "restore"):
+            kv("cluster", *command.split(), *([str(BACKUP)] if command == "restore" else []), code=2)
+            assert b"suggest different directories" in kv.output[-1]
+    kv("cluster", "restore", str(BACKUP), "--dir", ".")
+    assert files_below(production) == before
+
+
+def test_renew_names_the_certificates_of_applications(kv: Kv) -> None:
+    issued = authority.make_client(Path("kv-production/ca"), "shop", days=3)
+    kv("cluster", "renew")
+    assert f"shop is valid until {issued.expires:%Y-%m-%d}. To renew it: kv cert client shop".encode() in kv.output[-1]
+
+
+def test_a_damaged_history_is_named(kv: Kv) -> None:
+    for content in (
+        b"",
+        b"\xff",
+        b"[]",
+        b'{"generations": [[1, {"a": 1}, true]]}',
+        b'{"format": 2, "generations": []}',
+    ):
+        Path("kv-production/history.json").write_bytes(content)
+        kv("cluster", "renew", code=2)
+        assert b"history.json cannot be read" in kv.output[-1]
 
 
 def test_a_host_takes_another_member_only_after_uninstalling(kv: Kv) -> None:
@@ -199,7 +262,7 @@ def test_a_host_takes_another_member_only_after_uninstalling(kv: Kv) -> None:
     assert b"--uninstall kv2" in kv.output[-1]
     assert install(kv, "--uninstall") == "kv1 is not installed on this host\n"
     install(kv, "--uninstall", "kv2")
-    assert {path.name for path in files_below("host")} == {"bundle-data-id", "encryption-key"}
+    assert {path.name for path in files_below("host")} == {"bundle-data-id", "encryption-key", "history.json"}
     install(kv)
 
 
@@ -250,6 +313,18 @@ def test_the_wheel_of_a_bundle_has_every_package_and_the_unit() -> None:
         assert any(name.startswith(target["sources"].get(source, Path(source).name) + "/") for name in names), source
     assert "kvcluster/deploy/systemd/kvstore@.service" in names
     assert not [name for name in names if name.endswith(".pyc")]
+
+
+def test_installed_software_is_read_without_running_it() -> None:
+    with zipfile.ZipFile(io.BytesIO(cached_pack().content)) as archive:
+        files = {name: archive.read(name) for name in archive.namelist()}
+    assert wheel.Software.from_files(files) == wheel.Software(cached_pack(), LEVEL, [each.name for each in SETTINGS])
+
+
+def test_hosts_get_the_versions_of_the_lock() -> None:
+    files = (ROOT / "requirements-image.lock", wheel.DEPLOY_DIR / "constraints.txt")
+    locked, pinned = (re.findall(r"(?m)^\S+==\S+", path.read_text()) for path in files)
+    assert pinned == locked, "run .ci/lock"
 
 
 def test_updated_code_is_not_packed_under_its_earlier_version(monkeypatch: pytest.MonkeyPatch) -> None:

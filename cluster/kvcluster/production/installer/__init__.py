@@ -7,6 +7,7 @@ command        `python3 NAME.pyz`
 session        the same operations for `kv cluster apply`, over ssh
 installation   the steps of an installation, and their rollback
 guards         what the installer refuses
+history        the generations of the plan, which protect a host from outdated bundles
 manifest       reads a bundle
 node           the files and the service of an installed node
 releases       the installed versions of kvstore

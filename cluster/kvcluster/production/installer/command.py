@@ -55,7 +55,8 @@ def _install(node: Node, bundle: Bundle, options: Options, report: Report) -> No
     manifest = bundle.manifest
     guards.check_no_other_node(node, bundle)
     if not options.force:
-        guards.check_not_older(node, bundle)
+        guards.check_history(node, bundle.history)
+    guards.check_not_expired(node.name, manifest.expires_s)
     guards.check(node, bundle, options)
     has_data = node.data_id() == manifest.data_id
     if has_data and node.receipt().written_s == manifest.written_s:
@@ -64,12 +65,14 @@ def _install(node: Node, bundle: Bundle, options: Options, report: Report) -> No
         report("nothing is replaced or restored: the node has this bundle's data already. Is this the current bundle?")
     installation = Installation(node, bundle, options, report)
     installation.prepare()
+    if bundle.history and not options.dry_run:
+        node.record(bundle.history)
     installation.install_certificates()
     ends_cluster = not has_data and manifest.origin != "join"
     if node.service is not None and not (options.force or ends_cluster) and installation.changes().stops_node:
         # The node still listens where its installed settings say, but the bundle has the newer list of members.
         settings = (node.settings() or manifest.settings) | {"peers": manifest.settings["peers"]}
-        guards.check_majority(node.name, node.probe(settings).members)
+        guards.check_majority(node.name, len(settings["peers"]), node.probe(settings).members)
     installation.activate()
 
 

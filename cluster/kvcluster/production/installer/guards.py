@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvcluster import limits
+from kvcluster.production.installer.history import History
 from kvcluster.production.installer.manifest import (
     CA_FILE,
     METRICS_CLIENT_FILE,
@@ -42,18 +43,20 @@ def path_problem(setting: str, path: str) -> str | None:
     return None
 
 
-def check_majority(name: str, voters: Callable[[], Mapping[str, str | None]]) -> None:
+def check_majority(name: str, planned_size: int, voters: Callable[[], Mapping[str, str | None]]) -> None:
     """Refuse to stop the running node `name` if the majority needs it. `voters` returns why each voter is not ready,
     or None for a ready one.
 
-    One or two voters have none to spare, and a lost majority cannot be taken away. It counts as lost only if no voter
-    is ready for longer than an election.
+    A cluster that is planned with one or two members has none to spare, and a lost majority cannot be taken away. It
+    counts as lost only if no voter is ready for longer than an election.
     """
+    if planned_size <= 2:
+        return
     deadline_s, has_served = time.monotonic() + limits.MAJORITY_WAIT_S, False
     while True:
         reasons = voters()
         ready = {each for each, reason in reasons.items() if reason is None}
-        if len(reasons) <= 2 or len(ready - {name}) > len(reasons) // 2:
+        if len(ready - {name}) > len(reasons) // 2:
             return
         has_served |= bool(ready)
         if time.monotonic() >= deadline_s:
@@ -61,19 +64,28 @@ def check_majority(name: str, voters: Callable[[], Mapping[str, str | None]]) ->
         time.sleep(limits.POLL_S)
     if has_served:
         down = "; ".join(f"{each} is not ready ({why})" for each, why in reasons.items() if why and each != name)
+        down = down or "a new member does not vote yet"
         raise InstallError(
             f"stopping {name} would take the majority away: {down}. Bring that back or replace it first "
             "(docs/runbooks/node-down.md), or accept an outage with --force"
         )
 
 
-def check_not_older(node: Node, bundle: Bundle) -> None:
-    """Refuse a bundle that is older than the installed one."""
-    written_s, installed_s = bundle.manifest.written_s, node.receipt().written_s
-    if written_s < installed_s:
+def check_history(node: Node, history: History) -> None:
+    """Refuse a plan that lacks a generation of the host's. `check` deals with the plan of another cluster."""
+    stored = node.history()
+    if (not history or history.is_related(stored)) and not history.contains(stored):
         raise InstallError(
-            f"this bundle, of {format_time(written_s)}, is older than the installed one, of "
-            f"{format_time(installed_s)}. Copy the current bundle, or add --force"
+            f"this plan is older than the installed one, generation {len(stored)}, or from an outdated copy of the "
+            "directory. Use the current bundle, or update that copy: kv cluster adopt HOST"
+        )
+
+
+def check_not_expired(owner: str, expires_s: float) -> None:
+    """Refuse an expired certificate: a node does not start with one."""
+    if expires_s <= time.time():
+        raise InstallError(
+            f"the certificate of {owner} expired at {format_time(expires_s)}. First run: kv cluster renew"
         )
 
 

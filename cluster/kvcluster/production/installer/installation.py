@@ -34,7 +34,7 @@ from kvcluster.production.installer.manifest import (
 )
 from kvcluster.production.installer.node import DEFAULT_BACKUP_DIR, SERVICE_USER, Node, Receipt
 from kvcluster.production.installer.probe import certificates_in, split_address
-from kvcluster.production.installer.releases import stamp_of
+from kvcluster.production.installer.releases import describe_stamp, stamp_of
 from kvcluster.production.installer.system import (
     CURRENT_USER,
     InstallError,
@@ -51,6 +51,11 @@ MEMBER_LIST_SETTINGS: Final = ("peers", "join")
 """A running node learns its members from the log, so a change of these needs no restart."""
 
 _TLS_FILES: Final = (CA_FILE, KEY_FILE, CERTIFICATE_FILE)
+# `$0` is the script `kv`, whose first line names its interpreter. systemd would only report that `kv` does not exist.
+_CHECK_INTERPRETER: Final = (
+    'read -r line < "$0"; test -x "${line#??}" && exit; '
+    'echo "The Python of this node is gone. To install the node for the present one, run: kv cluster apply"; exit 1'
+)
 _NEW_DATA: Final = {
     "first": "start a new, empty cluster",
     "join": "join the cluster as a new member",
@@ -92,8 +97,10 @@ class Installation:
             return Changes([*aside, f"install the node, and {_NEW_DATA[self._manifest.origin]}"], running)
         lines = []
         if self._release not in ("", node.releases.current()):
-            version = version_of(self._manifest.wheel)
-            lines.append(f"software: build {node.releases.current()[:8]} -> {self._release[:8]} (version {version})")
+            builds = " -> ".join(map(describe_stamp, (node.releases.current(), self._release)))
+            lines.append(f"software: {builds} (version {version_of(self._manifest.wheel)})")
+        elif self._release and not node.releases.has(self._release):
+            lines.append("software: install it again, because its Python is gone")
         installed = node.settings()
         for name in sorted(installed.keys() | self._settings.keys()):
             old, new = installed.get(name), self._settings.get(name)
@@ -140,7 +147,7 @@ class Installation:
         node = self._node
         lacks_release = self._release and not node.releases.has(self._release)
         if lacks_release and self._announce(f"install {self._manifest.wheel} in {node.releases.path}"):
-            node.releases.install(self._bundle)
+            node.releases.install(self._bundle, self._report)
         if node.on_host and node.owner() == CURRENT_USER and self._announce(f"create the user {SERVICE_USER}"):
             useradd = shutil.which("useradd", path=f"/usr/sbin:/sbin:{os.defpath}") or "useradd"
             home = ["--home-dir", str(node.data.parent), "--shell", "/usr/sbin/nologin"]
@@ -340,7 +347,11 @@ class Installation:
     def _render_drop_in(self) -> str:
         command = " ".join(map(_quote_for_unit, self._command))
         writable = " ".join(_quote_for_unit(f"-{folder}") for folder in self._writable_folders())
-        return f"[Service]\nEnvironmentFile=\nExecStart=\nExecStart={command}\nReadWritePaths={writable}\n"
+        lines = ["[Service]", "EnvironmentFile=", "ExecStart=", f"ExecStart={command}", f"ReadWritePaths={writable}"]
+        if self._release:
+            check = ["/bin/sh", "-c", _CHECK_INTERPRETER, str(self._node.releases.kv)]
+            lines.append(f"ExecStartPre={' '.join(map(_quote_for_unit, check)).replace('$', '$$')}")
+        return "\n".join(lines) + "\n"
 
 
 def _render_settings(settings: dict[str, Any]) -> str:

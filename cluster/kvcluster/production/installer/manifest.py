@@ -2,17 +2,20 @@
 
 import hashlib
 import json
+import math
 import time
 import zipfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 
+from kvcluster.production.installer.history import History
 from kvcluster.production.installer.system import InstallError
 
-FORMAT: Final = 2
-"""Format 1 lacks the manifest's `written_s` and `restore`."""
+FORMAT: Final = 3
+"""Format 1 lacks the manifest's `written_s` and `restore`. Format 2 lacks its `expires_s`, and the history."""
 MANIFEST_FILE: Final = "manifest.json"
+HISTORY_FILE: Final = "history.json"
 UNIT_FILE: Final = "kvstore@.service"
 BACKUP_FILE: Final = "backup.kvsnap"
 METRICS_CLIENT_FILE: Final = "metrics-client.pem"
@@ -43,7 +46,7 @@ class Restore(NamedTuple):
 
 class Manifest(NamedTuple):
     """Describes the node that a bundle installs. `origin` and `data_id`: see `plan.Member`. `wheel` is the name of the
-    wheel file in the bundle. `written_s` is when the bundle was written.
+    wheel file in the bundle. `written_s` is when the bundle was written, and `expires_s` when its certificate expires.
     """
 
     name: str
@@ -55,6 +58,7 @@ class Manifest(NamedTuple):
     format: int = FORMAT
     written_s: float = 0.0
     restore: Restore | None = None
+    expires_s: float = math.inf
 
 
 class Options(NamedTuple):
@@ -87,6 +91,7 @@ class Bundle:
             if any(name != Path(name).name or name.startswith(".") for name in (document["name"], document["wheel"])):
                 raise ValueError("a name is a path")
             self.wheel_digest = hashlib.sha256(self.archive.read(self.manifest.wheel)).hexdigest()
+            self.history = History.decode(self.text(HISTORY_FILE)) if self.manifest.format >= 3 else History()
         except (zipfile.BadZipFile, KeyError, TypeError, ValueError) as error:
             raise InstallError(f"{file.name} is not a complete bundle ({error}); copy it again", 7) from None
         self.has_backup = BACKUP_FILE in self.archive.namelist()

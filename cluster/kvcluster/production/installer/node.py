@@ -1,6 +1,6 @@
 """The files and the service of a node on this host.
 
-/etc/kvstore/NAME/                   settings, certificates, cluster token; the node can only read them
+/etc/kvstore/NAME/                   settings, certificates, cluster token, history; the node cannot write here
 /var/lib/kvstore/NAME/               the data directory
 /var/backups/kvstore/                backups, unless `backup_dir` names another place
 /etc/systemd/system/kvstore@.service and a drop-in for NAME
@@ -17,9 +17,11 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvcluster import limits
+from kvcluster.production.installer.history import History
 from kvcluster.production.installer.manifest import (
     CA_FILE,
     CERTIFICATE_FILE,
+    HISTORY_FILE,
     KEY_FILE,
     SECRET_FILES,
     TOKEN_FILE,
@@ -49,7 +51,7 @@ class Receipt(NamedTuple):
 
 class Inventory(NamedTuple):
     """What a host has of a node. `data_id`: see `Node.data_id`. `wheel_digest` is empty unless the node runs software
-    from a bundle. `ca` and `certificate` are PEM.
+    from a bundle. `ca` and `certificate` are PEM. `written_s`: see `Receipt`.
     """
 
     settings: dict[str, Any]
@@ -58,6 +60,17 @@ class Inventory(NamedTuple):
     ca: str
     certificate: str
     wheel_digest: str
+    written_s: float = 0.0
+    encoded_history: str = ""
+
+    @property
+    def history(self) -> History:
+        """See `Node.history`."""
+        return History.decode(self.encoded_history) if self.encoded_history else History()
+
+    def is_member(self, token: str) -> bool:
+        """Whether the node is installed, with its data, for the cluster that has this token."""
+        return bool(self.settings and self.data_id) and self.token == token
 
 
 def installed_names(root: Path | None = None) -> list[str]:
@@ -78,6 +91,8 @@ class Node:
         self.etc = self.root / "etc/kvstore" / name
         self.config = self.etc / "kvstore.toml"
         self.receipt_file = self.etc / "installed.json"
+        self.history_file = self.etc / HISTORY_FILE
+        self.generation_file = self.etc / "generation"
         self.started_file = self.etc / "started-with"
         self.rollback_file = self.etc / "rollback.json"
         self.data = self.root / "var/lib/kvstore" / name
@@ -116,6 +131,27 @@ class Node:
         """What was installed last."""
         return Receipt(*json.loads(read_text(self.receipt_file) or "[]"))
 
+    def history(self) -> History:
+        """The plan's history, as far as this host knows it; empty before 0.13. Raises InstallError."""
+        try:
+            return History.decode(self.history_file.read_text())
+        except FileNotFoundError:
+            return History()
+        except ValueError as error:
+            raise InstallError(f"{self.history_file} cannot be read: {error}. If it is damaged, delete it", 7) from None
+
+    def record(self, history: History) -> None:
+        """Add `history` to the stored one, or replace that of another cluster."""
+        if history.is_related(stored := self.history()):
+            history |= stored
+        write_text(self.history_file, history.encode(), 0o600)
+        # The node publishes this as a metric, so that `kv doctor` recognizes an outdated directory without ssh.
+        self.write(self.generation_file, f"{len(history)} {history.generations[-1].id}\n")
+
+    def previous_software_file(self, digest: str) -> Path:
+        """Holds the software from before the last upgrade, so that every copy of the directory can roll back."""
+        return self.releases.path / "previous" / self.name / f"{digest}.json"
+
     def external_kv(self) -> list[str]:
         """The `kv` command of a node that `kv cluster install` has installed; empty if it runs a bundle's software."""
         found = re.search(r'^ExecStart=(.+) "serve" ', read_text(self.drop_in), re.MULTILINE)
@@ -126,7 +162,10 @@ class Node:
         """Read what is installed."""
         token, ca, certificate = (read_text(self.etc / file) for file in (TOKEN_FILE, CA_FILE, CERTIFICATE_FILE))
         wheel_digest = "" if self.external_kv() else self.releases.current().partition("[")[0]
-        return Inventory(self.settings(), self.data_id(), token.strip(), ca, certificate, wheel_digest)
+        written_s, history = self.receipt().written_s, self.history().encode()
+        return Inventory(
+            self.settings(), self.data_id(), token.strip(), ca, certificate, wheel_digest, written_s, history
+        )
 
     def probe(self, settings: dict[str, Any]) -> Probe:
         """A probe for the members in `settings`, with the installed certificates."""
@@ -181,7 +220,7 @@ class Node:
 
     def uninstall(self, *, keep_software: bool = False) -> None:
         """Remove the service, the settings and the keys, and the software unless another service uses it. Data, backups
-        and logs stay.
+        and logs stay. So does the history, without which an outdated directory would install the node again.
         """
         self.stop()
         units = self.unit.parent
@@ -199,7 +238,14 @@ class Node:
         # Only the installer's files: the operator may keep the key of the data here. The settings go last, because
         # they mark the node as installed.
         secrets = [self.etc / file for file in SECRET_FILES.values()]
-        for path in (*secrets, self.receipt_file, self.started_file, self.rollback_file, self.config):
+        for path in (
+            *secrets,
+            self.receipt_file,
+            self.started_file,
+            self.rollback_file,
+            self.generation_file,
+            self.config,
+        ):
             path.unlink(missing_ok=True)
         if self.etc.is_dir() and not any(self.etc.iterdir()):
             self.etc.rmdir()

@@ -3,40 +3,41 @@ running node, and a rollback needs no package index.
 
     /opt/kvstore/releases/ID/     a release; complete once it has the file `bundle-wheel`
     /opt/kvstore/bin/kv           a link into the current release
+    /opt/kvstore/previous/        see `Node.previous_software_file`
 
 Installers of 0.11 made /opt/kvstore itself the environment. It becomes a release at the first upgrade.
 """
 
+import base64
 import hashlib
-import json
+import importlib.metadata
 import os
+import re
 import shutil
 import sys
 import tempfile
+import zipfile
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from kvcluster.production.installer.manifest import Bundle
-from kvcluster.production.installer.system import create_folder, read_text, run, write_text
+from kvcluster.production.installer.system import InstallError, Report, create_folder, read_text, run, write_text
 
 _STAMP_FILE: Final = "bundle-wheel"
-# Runs in every version since 0.11. Its output is a `wheel.Software`.
-_EXPORT_SCRIPT: Final = """\
-import base64, json
-from kvcluster.production.wheel import pack
-from kvstore.config import SETTINGS
-from kvstore.model.features import LEVEL
-name, content = pack()
-wheel = [name, base64.b64encode(content).decode()]
-print(json.dumps({"wheel": wheel, "feature_level": LEVEL, "settings": [each.name for each in SETTINGS]}))
-"""
+_PIN: Final = r"[\w.-]+==\S+"
+_CONSTRAINTS_FILE: Final = "kvcluster/deploy/constraints.txt"
 
 
 def stamp_of(bundle: Bundle) -> str:
     """Identifies the release that `bundle` needs: its wheel, its extras, and the version of Python."""
     extras = ",".join(bundle.manifest.extras)
     return f"{bundle.wheel_digest}[{extras}] {sys.version_info.major}.{sys.version_info.minor}"
+
+
+def describe_stamp(stamp: str) -> str:
+    """A stamp, for messages."""
+    return f"build {stamp[:8]} for Python {stamp.rpartition(' ')[2]}" if stamp else "none"
 
 
 class Releases:
@@ -51,22 +52,23 @@ class Releases:
         return read_text(self.kv.resolve().parents[1] / _STAMP_FILE)
 
     def has(self, stamp: str) -> bool:
-        """Whether this release is installed."""
-        return stamp == self.current() or (self._folder(stamp) / _STAMP_FILE).exists()
+        """Whether this release is installed, and its interpreter still exists."""
+        is_complete = stamp == self.current() or (self._folder(stamp) / _STAMP_FILE).exists()
+        return is_complete and (self._environment(stamp) / "bin/python").exists()
 
     def command(self, stamp: str) -> Path:
         """The `kv` of an installed release."""
         return self.kv if stamp == self.current() else self._folder(stamp) / "bin/kv"
 
-    def install(self, bundle: Bundle) -> None:
+    def install(self, bundle: Bundle, report: Report) -> None:
         """Install the release of `bundle`, without making it current. Raises InstallError."""
         folder = self._folder(stamp_of(bundle))
-        run([sys.executable, "-m", "venv", "--clear", str(folder)], "On Debian and Ubuntu: apt install python3-venv")
+        # The environment links to this path. An upgrade of the system points `python3` at another version.
+        python = os.path.realpath(sys.executable)
+        run([python, "-m", "venv", "--clear", str(folder)], "On Debian and Ubuntu: apt install python3-venv")
         with tempfile.TemporaryDirectory() as directory:
             wheel = bundle.archive.extract(bundle.manifest.wheel, directory)
-            pip = [str(folder / "bin/python"), "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
-            advice = "The dependencies come from the package index that pip is configured to use (/etc/pip.conf)"
-            run([*pip, f"{wheel}[{','.join(bundle.manifest.extras)}]"], advice)
+            _install_wheel(folder, Path(wheel), bundle.manifest.extras, report)
         run(["sync", "--file-system", str(folder)])
         write_text(folder / _STAMP_FILE, stamp_of(bundle))
 
@@ -99,15 +101,47 @@ class Releases:
         if self.current() and not _is_in_use(self.path):
             shutil.rmtree(self.path, ignore_errors=True)  # a mount point stays
 
-    def export(self) -> dict[str, Any]:
-        """The current release as a wheel, with the feature level and the settings that it knows."""
-        python = self.kv.resolve().with_name("python")
-        if not python.exists():  # the environment of 0.11
-            python = self.kv.with_name("python")
-        return dict(json.loads(run([str(python), "-I", "-c", _EXPORT_SCRIPT])))
+    def export(self) -> dict[str, str]:
+        """The installed files of the current release, in base64 by name. It is not run: its interpreter may be gone."""
+        folders = [str(each) for each in self._environment(self.current()).glob("lib/python*/site-packages")]
+        return {
+            str(file): base64.b64encode(file.read_binary()).decode()
+            for distribution in importlib.metadata.distributions(name="kvstore", path=folders)
+            for file in distribution.files or ()
+            if file.parts[0] != ".." and "__pycache__" not in file.parts
+        }
+
+    def _environment(self, stamp: str) -> Path:
+        folder = self._folder(stamp)
+        return folder if (folder / "pyvenv.cfg").exists() else self.path  # the latter is that of 0.11
 
     def _folder(self, stamp: str) -> Path:
         return self.path / "releases" / hashlib.sha256(stamp.encode()).hexdigest()[:12]
+
+
+def _install_wheel(environment: Path, wheel: Path, extras: list[str], report: Report) -> None:
+    """Install `wheel` with the tested versions of its dependencies, except those that the host cannot get."""
+    with zipfile.ZipFile(wheel) as archive:
+        tested = archive.read(_CONSTRAINTS_FILE).decode() if _CONSTRAINTS_FILE in archive.namelist() else ""
+    pins = all_pins = set(re.findall(_PIN, tested))
+    constraints = wheel.with_name("constraints.txt")
+    # Not --quiet, with which pip does not name the constraint that it cannot meet.
+    pip = [str(environment / "bin/python"), "-m", "pip", "install", "--disable-pip-version-check"]
+    advice = "The dependencies come from the package index that pip is configured to use (/etc/pip.conf)"
+    while True:
+        constraints.write_text("\n".join(sorted(pins)))
+        try:
+            run([*pip, "--constraint", str(constraints), f"{wheel}[{','.join(extras)}]"], advice)
+            break
+        except InstallError as error:
+            if not pins:
+                raise
+            unavailable = pins & set(re.findall(rf"\(constraint\) ({_PIN})", str(error)))
+            # pip names none if, for example, a tested version does not build for this Python.
+            pins = pins - unavailable if unavailable else set()
+    if pins != all_pins:
+        missing = ", ".join(sorted(all_pins - pins)) if pins else "the tested versions of the dependencies"
+        report(f"warning: pip could not install {missing}, and has chosen other versions")
 
 
 def _is_in_use(folder: Path) -> bool:

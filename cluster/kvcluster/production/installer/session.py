@@ -12,16 +12,17 @@ import os
 import signal
 import sys
 import tempfile
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from kvcluster import limits
 from kvcluster.production.installer import guards
+from kvcluster.production.installer.history import History
 from kvcluster.production.installer.installation import Changes, Installation
-from kvcluster.production.installer.manifest import CA_FILE, Bundle, Options
+from kvcluster.production.installer.manifest import CA_FILE, HISTORY_FILE, KEY_FILE, Bundle, Options
 from kvcluster.production.installer.node import Inventory, Node, installed_names
-from kvcluster.production.installer.system import InstallError, host_lock, read_text
+from kvcluster.production.installer.system import InstallError, create_folder, host_lock, read_text, write_text
 
 _CHUNK_BYTES: Final = 64 << 10
 
@@ -66,11 +67,13 @@ class Session:
 
     def __init__(self, resources: ExitStack) -> None:
         self._resources = resources
+        self._is_locked = False
         self._installation: Installation
 
     def lock(self) -> None:
         """Exclude other installers until the session ends."""
         self._resources.enter_context(host_lock(_report))
+        self._is_locked = True
 
     def machine_id(self) -> str:
         """The same for all addresses of this host. /etc/machine-id would not do: cloned machines share it."""
@@ -78,8 +81,8 @@ class Session:
         return f"{boot_id} {os.uname().nodename} {os.stat('/run').st_dev}"  # containers share the boot id
 
     def names(self) -> list[str]:
-        """The nodes on this host."""
-        return installed_names()
+        """The nodes on this host or, without any, the uninstalled ones."""
+        return installed_names() or sorted(path.parent.name for path in Path("/etc/kvstore").glob(f"*/{HISTORY_FILE}"))
 
     def inventory(self, name: str) -> Inventory:
         """See `Node.inventory`."""
@@ -89,15 +92,44 @@ class Session:
         """See `Node.not_ready`."""
         return Node(name).not_ready()
 
-    def export_software(self, name: str) -> dict[str, Any]:
+    def export_software(self, name: str) -> dict[str, str]:
         """See `Releases.export`."""
         return Node(name).releases.export()
 
-    def trust(self, name: str, ca: str) -> None:
-        """Add a CA to those that the node trusts. A running node notices that within seconds."""
+    def private_key(self, name: str) -> str:
+        """The key of the node's certificate."""
+        return read_text(Node(name).etc / KEY_FILE)
+
+    def trust(self, name: str, ca: str) -> bool:
+        """Add a CA to those that the node trusts, and return whether it is new. The node loads it within seconds."""
         node = Node(name)
-        if ca not in (trusted := read_text(node.etc / CA_FILE)):
-            node.write(node.etc / CA_FILE, ca + trusted)
+        if ca in (trusted := read_text(node.etc / CA_FILE)):
+            return False
+        node.write(node.etc / CA_FILE, ca + trusted)
+        return True
+
+    def record(self, name: str, encoded_history: str) -> None:
+        """Compare and swap the node's history."""
+        node, history = Node(name), History.decode(encoded_history)
+        with nullcontext() if self._is_locked else host_lock(_report):
+            guards.check_history(node, history)
+            node.record(history)
+
+    def has_previous_software(self, name: str, digest: str) -> bool:
+        """See `Node.previous_software_file`."""
+        return Node(name).previous_software_file(digest).exists()
+
+    def previous_software(self, name: str, digest: str) -> str:
+        """The content of `Node.previous_software_file`; empty if the host lacks it."""
+        return read_text(Node(name).previous_software_file(digest))
+
+    def store_previous_software(self, name: str, digest: str, content: str) -> None:
+        """Write `Node.previous_software_file`, and delete that of an earlier upgrade."""
+        path = Node(name).previous_software_file(digest)
+        create_folder(path.parent)
+        write_text(path, content)
+        for earlier in set(path.parent.iterdir()) - {path}:
+            earlier.unlink()
 
     def load(self, size: int, replace_data: bool, force: bool, leaving: list[str]) -> Changes:
         """Receive a bundle of `size` bytes for the following steps, run the guards, and compare it with its node.

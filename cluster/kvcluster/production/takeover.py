@@ -1,0 +1,83 @@
+"""Hosts that 0.11 or 0.12 has installed have no history. This module derives one from the files of their nodes."""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from kvcluster.production import entries
+from kvcluster.production.installer.history import History
+from kvcluster.production.installer.installation import setting_text
+from kvcluster.production.installer.node import DEFAULT_BACKUP_DIR, Inventory
+from kvcluster.production.installer.probe import member_hosts, split_address
+from kvcluster.production.plan import AUDIT_LOG_OFF, LISTEN_SETTINGS, RESERVED_SETTINGS, Member, Origin, Plan
+from kvstore.tls.authority import Certificate, read_certificates
+
+UNKNOWN_DATA_ID: Final = "unknown"
+"""Marks a member whose host could not be read."""
+
+
+def history_of(found: Mapping[str, Inventory]) -> History:
+    """A history whose only generation describes these installed members, and names the others."""
+    certificates = {name: chain[0] for name, each in found.items() if (chain := read_certificates(each.certificate))}
+    plan = entries.from_plan(_plan_of(found)) | entries.from_certificates(certificates)
+    if authorities := _authorities(found, {each.issuer for each in certificates.values()}):
+        plan |= entries.from_authorities(authorities)
+    return History.starting_with(plan, max(each.written_s for each in found.values()))
+
+
+def later_changes(history: History, found: Mapping[str, Inventory]) -> str:
+    """Describes what another copy has changed on these hosts, judging by the dates of their bundles and certificates.
+    Empty if the directory with this `history` was current when its history began.
+    """
+    began, installed = history.up_to(1), history_of(found)
+    old, new = began.entries(), installed.entries()
+    certificates = entries.of_kind(old, "certificate")
+    # 0.11 did not record the date of a bundle.
+    is_renewed = any(each > certificates.get(name, each) for name, each in entries.of_kind(new, "certificate").items())
+    if not is_renewed and installed.generations[0].time_s <= began.generations[0].time_s:
+        return ""
+    compared = {name for name in old | new if entries.kind_of(name) in ("setting", "CA")}
+    compared |= {f"certificate {name}" for name in found}
+    return entries.describe(*({name: each[name] for name in compared & each.keys()} for each in (old, new)))
+
+
+def add_member(plan: Plan, name: str, found: Inventory) -> None:
+    """Put an installed member into `plan`, with the settings in which it differs from the plan."""
+    assert found.data_id
+    # Not "first": on a host that has lost its data, such a bundle would start an empty cluster.
+    origin: Origin = "join" if "join" in found.settings else "restore"
+    member = plan.members[name] = Member(split_address(found.settings["advertise"])[0], origin, found.data_id)
+    member.settings = _chosen_settings(found.settings, plan.node_settings(name))
+
+
+def _plan_of(found: Mapping[str, Inventory]) -> Plan:
+    newest = max(found.values(), key=lambda each: each.written_s)
+    ports = {
+        protocol: split_address(newest.settings[setting])[1]
+        for protocol, setting in LISTEN_SETTINGS.items()
+        if len({str(each.settings.get(setting, "")).rpartition(":")[2] for each in found.values()}) == 1
+        and setting in newest.settings
+    }
+    members = {name: Member(host, "join", UNKNOWN_DATA_ID) for name, host in member_hosts(newest.settings).items()}
+    plan = Plan(ports, members, token=newest.token)
+    for name, each in found.items():
+        add_member(plan, name, each)
+    plan.settings = dict(sorted(set.intersection(*(set(members[name].settings.items()) for name in found))))
+    for member in members.values():
+        member.settings = {key: value for key, value in member.settings.items() if key not in plan.settings}
+    return plan
+
+
+def _chosen_settings(installed: dict[str, Any], defaults: dict[str, Any]) -> dict[str, str]:
+    defaults = {"backup_dir": DEFAULT_BACKUP_DIR, "audit_log": AUDIT_LOG_OFF} | defaults
+    return {
+        name: setting_text(value)
+        for name, value in ({"audit_log": AUDIT_LOG_OFF} | installed).items()
+        if name not in RESERVED_SETTINGS and value != defaults.get(name)
+    }
+
+
+def _authorities(found: Mapping[str, Inventory], issuers: set[str]) -> list[Certificate]:
+    """The CAs that all nodes trust, or that are in use. Any other may have been dropped while a host was down."""
+    newest_first = sorted(found.values(), key=lambda each: -each.written_s)
+    trusted = [read_certificates(each.ca) for each in newest_first]
+    return [ca for ca in trusted[0] if ca.subject in issuers or all(ca in each for each in trusted)]

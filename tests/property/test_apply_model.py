@@ -1,0 +1,231 @@
+"""Two operators, each with a copy of the directory, run every `kv cluster` command while hosts fail, commands are
+interrupted, and time passes. No change is undone unasked, no majority is stopped, no dropped CA is trusted, and "ready"
+is true.
+"""
+
+import itertools
+import re
+import shutil
+import tempfile
+from collections import defaultdict
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+from hypothesis import note, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
+
+from kvcluster.production import members
+from kvcluster.production.directory import HOLD_SETTING
+from kvcluster.production.installer import InstallError
+from kvstore.errors import LocalError, MembershipRefused
+from kvstore.model.features import LEVEL
+from kvstore.tls.authority import read_certificates
+from tests.support.cluster.model_hosts import NAMES, Interrupted, ModelHost, ModelSite
+
+SETTINGS = ("slow_request_ms", "backup_keep")
+COPIES = st.sampled_from(["first", "second"])
+HOSTS = st.sampled_from(NAMES[:4])
+# The number of changes on hosts after which a command is killed.
+INTERRUPTIONS = st.none() | st.none() | st.integers(1, 14)
+# What follows a change of the directory. Most changes are applied at once, or few would ever reach a host.
+THEN = st.sampled_from(["apply", "update and apply", "update and apply", "nothing"]) | st.integers(1, 14)
+
+
+def authorities_of(host: ModelHost) -> set[str]:
+    return {each.subject for each in read_certificates(host.installed.ca)}
+
+
+class Operators(RuleBasedStateMachine):
+    def __init__(self) -> None:
+        super().__init__()
+        self.folder, self.monkeypatch = Path(tempfile.mkdtemp()), pytest.MonkeyPatch()
+        self.site = ModelSite(self.folder / "first", self.monkeypatch)
+        # No command asks for the same value twice, so a host that returns to a value has had a change undone.
+        self.numbers = itertools.count(100)
+        self.values = defaultdict(list)
+        self.asked_to_drop, self.trusted, self.dropped = set(), defaultdict(set), defaultdict(set)
+        self.request, self.held, self.changes_left = None, set(), None
+
+    def teardown(self) -> None:
+        self.monkeypatch.undo()
+        shutil.rmtree(self.folder)
+
+    @initialize(size=st.sampled_from([3, 3, 1, 2, 4]), upgrades=st.booleans(), has_history=st.booleans())
+    def install(self, size, upgrades, has_history):
+        self.site.after_change = self.check_host
+        self.site.create(size)
+        if upgrades:
+            self.site.run_version("0.9.0", LEVEL - 1)
+        if not has_history:
+            self.site.forget_history(self.site.path)
+        self.site.copy("second")
+
+    # -- the properties
+
+    def check_host(self, host: ModelHost) -> None:
+        if host.installed.settings:
+            self.check_nothing_is_undone(host)
+            self.check_hold(host)
+            self.check_authorities(host)
+        if self.changes_left is not None:
+            self.changes_left -= 1
+            if not self.changes_left:
+                raise Interrupted
+
+    def check_nothing_is_undone(self, host: ModelHost) -> None:
+        node = host.installed
+        facts = {name: node.settings.get(name) for name in SETTINGS}
+        for name, value in (facts | {"certificate": node.certificate, "data": node.data_id}).items():
+            earlier = self.values[host.address, name]
+            if earlier[-1:] != [value]:
+                assert value not in earlier, f"{host.address} has returned to an earlier {name}"
+                earlier.append(value)
+
+    def check_hold(self, host: ModelHost) -> None:
+        has_hold = HOLD_SETTING in host.installed.settings
+        if self.request == "hold" and has_hold and self.site.open().state.upgrade == "held":
+            self.held.add(host.address)
+        elif self.request in ("finalize", "rollback"):
+            self.held.clear()
+        assert has_hold or host.address not in self.held, "the hold has ended unasked"
+
+    def check_authorities(self, host: ModelHost) -> None:
+        name, trusted = host.address, authorities_of(host)
+        self.dropped[name] |= (self.trusted[name] - trusted) & self.asked_to_drop
+        self.trusted[name] = trusted
+        assert not trusted & self.dropped[name], "a dropped CA is trusted"
+
+    def check_majority(self) -> None:
+        plan = self.site.open().plan
+        # A restore ends a cluster with another token.
+        assert len(plan.members) <= 2 or plan.token not in self.site.outages, "the majority was stopped"
+
+    def check_ready(self) -> None:
+        directory = self.site.open()
+        assert self.site.printed[-1].endswith(f"ready: {', '.join(directory.plan.members)}")
+        assert self.site.clusters[directory.plan.token].voters == directory.plan.members.keys()
+        for name in directory.plan.members:
+            host = self.site.hosts[name]
+            assert host.is_ready()
+            assert not host.has_expired()
+            assert host.installed.settings == directory.node_settings(name)
+            assert host.installed.wheel_digest == directory.software.digest
+            assert host.installed.certificate == directory.certificate(name).pem
+            assert host.history().generations == directory.history.generations
+
+    # -- commands
+
+    @contextmanager
+    def command(self, copy: str, interruption: int | None = None):
+        self.site.path, self.changes_left, self.refusal = self.folder / copy, interruption, ""
+        try:
+            with suppress(Interrupted):
+                yield
+        except (InstallError, LocalError, MembershipRefused) as error:
+            self.refusal = str(error)
+            note(f"# {error}")
+
+    def follow_up(self, copy: str, then: str | int, request: str | None = None) -> None:
+        if then == "nothing":
+            return
+        self.run_apply(copy, request, then if isinstance(then, int) else None)
+        advice = re.search(r"Update it with: kv cluster adopt (kv.*) --dir", self.refusal)
+        if advice and then == "update and apply":
+            with self.command(copy):
+                self.site.adopt(*advice[1].split())
+            if not self.refusal:
+                self.run_apply(copy, request, None)
+                assert "is based on generation" not in self.refusal, "the suggested command has not updated the copy"
+
+    def run_apply(self, copy: str, request: str | None, interruption: int | None) -> None:
+        self.request = request
+        with self.command(copy, interruption):
+            self.site.apply(request=request)
+            self.check_ready()
+        self.request = None
+        self.check_majority()
+
+    @rule(copy=COPIES, then=THEN, request=st.sampled_from([None, "hold", "hold", "finalize", "rollback", "upgrade"]))
+    def apply(self, copy, then, request):
+        self.follow_up(copy, then, request)
+
+    @rule(copy=COPIES, name=st.sampled_from(SETTINGS), then=THEN)
+    def change_setting(self, copy, name, then):
+        with self.command(copy):
+            self.site.set(f"{name}={next(self.numbers)}")
+        self.follow_up(copy, then)
+
+    @rule(copy=COPIES, drop_old_ca=st.booleans(), then=THEN)
+    def renew(self, copy, drop_old_ca, then):
+        with self.command(copy):
+            if drop_old_ca:
+                self.asked_to_drop |= {each.subject for each in self.site.open().authorities()[1:]}
+            self.site.renew(drop_old_ca=drop_old_ca)
+        self.follow_up(copy, then)
+
+    @rule(copy=COPIES, host=HOSTS, then=THEN)
+    def add_or_remove(self, copy, host, then):
+        with self.command(copy):
+            if host in self.site.open().plan.members:
+                self.site.change_members(members.remove, host, force=True)
+            else:
+                self.site.change_members(members.add, host)
+        self.follow_up(copy, then)
+
+    @rule(copy=COPIES, old=HOSTS, new=st.none() | HOSTS, then=THEN)
+    def replace(self, copy, old, new, then):
+        self.site.hosts[old].running = False
+        with self.command(copy):
+            self.site.change_members(members.replace, old, new)
+        self.follow_up(copy, then)
+
+    @rule(copy=COPIES, hosts=st.lists(HOSTS, unique=True, max_size=3), then=THEN)
+    def restore(self, copy, hosts, then):
+        with self.command(copy):
+            self.site.restore(*hosts)
+        self.follow_up(copy, then)
+
+    @rule(copy=COPIES, host=HOSTS, interruption=INTERRUPTIONS, then=THEN)
+    def adopt(self, copy, host, interruption, then):
+        with self.command(copy, interruption):
+            self.site.adopt(host)
+        self.follow_up(copy, then)
+
+    @rule(copy=COPIES, host=HOSTS, interruption=INTERRUPTIONS, drops=st.booleans())
+    def rebuild(self, copy, host, interruption, drops):
+        with self.command("new", interruption):
+            self.site.adopt(host)
+        if (self.site.path / "cluster.json").exists():
+            self.replace_copy("new", copy)
+        shutil.rmtree(self.folder / "new", ignore_errors=True)
+        if drops:
+            self.follow_up(copy, "apply")
+            self.renew(copy, True, "apply")
+
+    @rule(copy=COPIES)
+    def share(self, copy):
+        self.replace_copy(copy, "second" if copy == "first" else "first")
+
+    def replace_copy(self, source: str, target: str) -> None:
+        shutil.rmtree(self.folder / target)
+        shutil.copytree(self.folder / source, self.folder / target)
+
+    # -- the world
+
+    @rule(down=st.sets(HOSTS, max_size=2), without_ssh=st.sets(HOSTS, max_size=2))
+    def change_faults(self, down, without_ssh):
+        self.site.boot(*NAMES)
+        self.site.lose(*down)
+        for name in without_ssh:
+            self.site.hosts[name].reachable = False
+
+    @rule(days=st.sampled_from([2, 200, 366]))
+    def wait(self, days):
+        self.site.wait(days)
+
+
+@pytest.mark.parametrize("examples", [5, pytest.param(300, marks=pytest.mark.long)])
+def test_two_copies_of_the_directory_never_harm_the_cluster(examples: int) -> None:
+    run_state_machine_as_test(Operators, settings=settings(max_examples=examples, stateful_step_count=15))
