@@ -1,17 +1,18 @@
-# Three nodes on one machine, to try it out; the HTTP doors are on 127.0.0.1:8480, 8482 and 8484.
+# Three nodes on one machine, to try it out; the HTTP API is at 127.0.0.1:8480, 8482 and 8484.
 #
 #   docker compose -f cluster/deploy/docker/compose.yml up --build
 #
-# The nodes speak without TLS, in a network of their own (`KV_INSECURE_BIND`): not for more than that. Checked here: read
-# by a YAML parser, its variables are settings, its peers, ports and volumes fit together; its three nodes run with its
-# variables and names on a network of their own (tests/e2e/operations/test_named_nodes.py). It is not tested with Docker itself.
+# There is no TLS and no auth: every program on this machine can read and change every key.
+#
+# tests/e2e/operations/test_named_nodes.py runs three nodes with these names, variables and health checks. The file is not
+# tested with Docker itself.
 name: kvstore
 
 x-node: &node
+  # No `image`: services are built in parallel, and a shared tag can collide. Each gets its own, from the same layers.
   build:
     context: ../../..
     dockerfile: cluster/deploy/docker/Dockerfile
-  image: kvstore
   restart: on-failure
   # A leader hands over when it is stopped, and what was taken in is answered.
   stop_grace_period: 30s

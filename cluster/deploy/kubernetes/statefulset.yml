@@ -1,22 +1,37 @@
-# Three nodes with TLS, in the namespace in which it is applied. First an image (cluster/deploy/docker/Dockerfile) and the
-# certificates, whose DNS names are the nodes' and those by which clients come:
+# Three nodes with TLS and auth. First build an image (cluster/deploy/docker/Dockerfile), and make the certificates. Set
+# `ns` to the namespace of your kubectl context:
 #
+#   ns=default
 #   kv cert ca --dir certs
-#   for n in 0 1 2; do kv cert node kvstore-$n --dir certs --host kvstore --host kvstore-all --host kvstore-$n.kvstore-peers; done
+#   kv cert client root --dir certs
+#   for n in 0 1 2; do
+#     kv cert node kvstore-$n --dir certs --host localhost --host 127.0.0.1 \
+#       $(for s in kvstore kvstore-all kvstore-$n.kvstore-peers; do
+#           echo --host $s --host $s.$ns --host $s.$ns.svc --host $s.$ns.svc.cluster.local; done)
+#   done
 #   kubectl create secret generic kvstore-tls --from-file=certs/ca.pem \
 #     $(for n in 0 1 2; do echo --from-file=certs/node-kvstore-$n.pem --from-file=certs/node-kvstore-$n-key.pem; done)
 #   kubectl apply -f cluster/deploy/kubernetes/statefulset.yml
 #
-# Clients go to the Service kvstore, which has the nodes that know a leader; for requests at level one to kvstore-all, which
-# has every node that runs: at that level the last one alive still serves.
+# Anonymous clients are refused. Log in as root with its certificate, and create a user for each application
+# (docs/operations/auth.md):
+#
+#   kubectl port-forward service/kvstore 8480 &
+#   kv status --endpoints https://localhost:8480 --cacert certs/ca.pem --cert certs/client-root.pem --key certs/client-root-key.pem
+#
+# Clients connect to the Service kvstore, which has the ready nodes. For requests at level one, use kvstore-all: it has every
+# running node, and at that level even the last one serves.
+#
+# The certificates last a year. Make new ones with --force, and update the Secret; the nodes reload it. No backups are
+# scheduled (docs/operations/backups.md). Each pod needs a machine of its own; to try it on fewer, remove `affinity`.
 #
 # To encrypt what is on the disk, `kv keyring add keys`, `kubectl create secret generic kvstore-keys --from-file=keys`, mount
 # that Secret as the other one, with defaultMode 0440, at /keys, and set KV_ENCRYPTION_KEY_FILE to /keys/keys.
 #
-# A new member is not a higher `replicas`: add it first (`kv member add`), and let it `--join`. Checked here: read by a
-# YAML parser, its variables are settings, its selectors, ports, volumes and names fit together (tests/unit/cluster/test_deploy.py);
-# the commands for certificates and the command of its container run for three nodes, with its variables and names, on a
-# network of their own (tests/e2e/operations/test_named_nodes.py). It is not tested on Kubernetes itself.
+# Raising `replicas` does not add a member: run `kv member add` first, and give the new pod KV_JOIN.
+#
+# tests/e2e/operations/test_named_nodes.py runs three nodes with these certificates, variables and probes. The file is not
+# tested on Kubernetes itself.
 apiVersion: v1
 kind: Service
 metadata:
@@ -90,6 +105,8 @@ spec:
         runAsUser: 10001
         runAsGroup: 10001
         fsGroup: 10001
+        # Otherwise each start would change the owner and the mode of every data file.
+        fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       affinity:
         podAntiAffinity:
@@ -102,25 +119,20 @@ spec:
           image: kvstore:latest
           # One that was loaded onto the machines is good; "latest" alone would be pulled at each start.
           imagePullPolicy: IfNotPresent
-          # The pod's own address has to be known before it listens.
-          command:
-            - /bin/sh
-            - -ec
-            - |
-              until getent hosts "$KV_NAME.kvstore-peers" > /dev/null; do sleep 1; done
-              exec kv serve
           env:
             - name: KV_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
-            - {name: KV_LISTEN, value: "$(KV_NAME).kvstore-peers:8480"}
-            - {name: KV_LISTEN_PEER, value: "$(KV_NAME).kvstore-peers:8481"}
+            # Every interface, because port-forward connects to the loopback address. With IPv6, write "[::]:8480".
+            - {name: KV_LISTEN, value: "0.0.0.0:8480"}
+            - {name: KV_LISTEN_PEER, value: "0.0.0.0:8481"}
             - name: KV_PEERS
               value: kvstore-0=kvstore-0.kvstore-peers:8481,kvstore-1=kvstore-1.kvstore-peers:8481,kvstore-2=kvstore-2.kvstore-peers:8481
             - {name: KV_DATA_DIR, value: /data/kv}
             - {name: KV_TLS_CERT, value: "/tls/node-$(KV_NAME).pem"}
             - {name: KV_TLS_KEY, value: "/tls/node-$(KV_NAME)-key.pem"}
             - {name: KV_TLS_CA, value: /tls/ca.pem}
+            - {name: KV_AUTH_REQUIRED, value: "true"}
             - {name: KV_LOG_FORMAT, value: json}
           ports:
             - {name: http, containerPort: 8480}

@@ -231,6 +231,7 @@ def test_the_nodes_of_the_compose_file_are_each_others_peers() -> None:
         assert dict(peer.split("=") for peer in variables["KV_PEERS"].split(",")) == {
             other: services[other]["environment"]["KV_LISTEN_PEER"] for other in services
         }
+        assert "image" not in service
         assert service["volumes"] == [f"{name}:/data"]
         assert name in document["volumes"]
         (published,) = service["ports"]
@@ -264,8 +265,6 @@ def test_stateful_set_manifests_are_consistent() -> None:
     # The last node alive has no leader, is not ready, and serves at level one.
     assert services["kvstore-all"]["publishNotReadyAddresses"] is True
     assert "publishNotReadyAddresses" not in services["kvstore"]
-    certified = (DEPLOY / "kubernetes" / "statefulset.yml").read_text().partition("\napiVersion")[0]
-    assert all(f"--host {name} " in certified for name in services if name != spec["serviceName"])
     assert container["imagePullPolicy"] == "IfNotPresent"
     headless = services[spec["serviceName"]]
     assert headless["clusterIP"] == "None"
@@ -279,8 +278,8 @@ def test_stateful_set_manifests_are_consistent() -> None:
         assert http_get["path"] in ("/livez", "/readyz")
     variables = {variable["name"]: variable.get("value", "") for variable in container["env"]}
     assert set(variables) <= VARIABLES
-    assert variables["KV_LISTEN_PEER"] == f"$(KV_NAME).{spec['serviceName']}:{ports['peer']}"
-    assert variables["KV_LISTEN"] == f"$(KV_NAME).{spec['serviceName']}:{ports['http']}"
+    assert variables["KV_LISTEN_PEER"] == f"0.0.0.0:{ports['peer']}"
+    assert variables["KV_LISTEN"] == f"0.0.0.0:{ports['http']}"
     assert any(variables["KV_DATA_DIR"].startswith(mount["mountPath"] + "/") for mount in container["volumeMounts"])
 
 
