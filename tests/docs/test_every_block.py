@@ -50,6 +50,7 @@ TEST_FILE_BY_PAGE = {
             "runbooks/disk-full",
             "runbooks/store-full",
             "runbooks/restore",
+            "runbooks/system-upgrade",
             "runbooks/expired-certificates",
         )
     },

@@ -85,14 +85,38 @@ def free_store_space(hosts: Site) -> None:
 def restore_backup(hosts: Site) -> None:
     hosts.type(commands("operations/backups")[0])
     hosts.type("kv delete --prefix shop/")
-    (block,) = commands("runbooks/restore")
-    restore, rest = block.split("\n", 1)
+    fetch, block, undo = commands("runbooks/restore")
+    save, restore, rest = block.split("\n", 2)
+    hosts.run(save)
     hosts.run(restore)
     assert "the restore has not been installed" in hosts.run(DOCTOR_COMMAND, code=1)
+    assert "is healthy. Replace its data" in hosts.run(f"echo n | script -qec '{APPLY}' /dev/null", code=4)
     run_and_wait_until_healthy(hosts, rest)
     hosts.run("test ! -e kv-production/restore.kvsnap")
     assert hosts.type(f"{SHOP_PROFILE_VARIABLE} kv get shop/color") == ["red"]
     assert "kv1.replaced-" in hosts.hosts["kv1"].shell("ls /var/lib/kvstore")
+    hosts.type(undo.removesuffix(f"{DOCTOR_COMMAND}\n"))
+    hosts.run("kv get shop/color", code=1)
+    hosts.run("kv put shop/color red; rm monday.kvsnap")
+    hosts.type(fetch.replace("FILE", hosts.hosts["kv1"].shell("ls /var/backups/kvstore").split()[0]))
+    hosts.run("kv snapshot verify monday.kvsnap")
+
+
+def replace_python(hosts: Site) -> None:
+    kv3 = hosts.hosts["kv3"]
+    kv3.shell("mv $(realpath /usr/bin/python3) /usr/bin/python3-new; ln -sf python3-new /usr/bin/python3")
+    kv3.shell("! systemctl restart kvstore@kv3")
+    wait_for(lambda: "run: kv cluster apply" in kv3.shell("journalctl -u kvstore@kv3 -o cat"))
+    run_and_wait_until_healthy(hosts, *commands("runbooks/system-upgrade"))
+
+
+def update_old_copy(hosts: Site) -> None:
+    profile = "KV_CONFIG=copy/admin.toml"
+    assert "copy is an old copy" in hosts.run(f"{profile} {DOCTOR_COMMAND}", code=1)
+    refusal = hosts.run(f"{APPLY} --dir copy", code=4)
+    assert "backup_dir: (none) -> /mnt/backups" in refusal
+    hosts.run(refusal.partition("Update it with: ")[2])
+    assert hosts.run(f"{APPLY} --dir copy").count("is up to date") == 3
 
 
 def bring_majority_back(hosts: Site) -> None:
@@ -109,10 +133,13 @@ def bring_majority_back(hosts: Site) -> None:
 def test_runbooks_that_keep_the_hosts(tmp_path: Path) -> None:
     with site(tmp_path, ["kv1", "kv2", "kv3"]) as hosts:
         set_up(hosts)
+        hosts.run("cp -a kv-production copy")
         restore_backup(hosts)
         with hosts.writer():
             change_setting(hosts)
             renew_certificates(hosts)
+            update_old_copy(hosts)
+            replace_python(hosts)
             restart_node(hosts)
             free_disk_space(hosts)
             free_store_space(hosts)

@@ -29,10 +29,8 @@ def add_and_remove_member(hosts: Site) -> None:
     hosts.type_with_interruptions(remove)
     wait_until_healthy(hosts)
     assert hosts.node_pid("kv1") == process
-    assert (
-        hosts.hosts["kv4"].shell("test ! -e /opt/kvstore; find /etc/kvstore /var/lib/kvstore -name kv4")
-        == "/var/lib/kvstore/kv4\n"
-    )
+    kept = hosts.hosts["kv4"].shell("test ! -e /opt/kvstore; ls /etc/kvstore/kv4; ls /var/lib/kvstore")
+    assert kept.split() == ["history.json", "kv4"]
 
 
 def replace_disk_and_host(hosts: Site) -> None:
@@ -58,6 +56,7 @@ def rebuild_directory(hosts: Site) -> None:
     hosts.run("cp kv-production/ca/ca.pem shop-credentials/")
     run_and_wait_until_healthy(hosts, replace_ca)
     assert hosts.run(f"{SHOP_PROFILE_VARIABLE} kv get shop/color") == "red"
+    assert "has been replaced" in hosts.run("kv cluster adopt kv1 --dir lost", code=4)
     hosts.run("! KV_CONFIG=lost/admin.toml kv get shop/color --cacert kv-production/ca/ca.pem")
     assert hosts.node_pid("kv1") == process
 
@@ -84,6 +83,7 @@ def renew_expired_certificates(hosts: Site) -> None:
     imports = "import datetime, pathlib, kvstore.tls.authority as a; from kvcluster.production.directory import *"
     hosts.run(f'python -c "{imports}; {earlier}; {renew}"; {APPLY}')
     wait_for(lambda: "expired" in hosts.run("sleep 5; kv get shop/size", code=None), 120)
+    assert "First run: kv cluster renew" in hosts.run(APPLY, code=4)
     hosts.hosts["kv4"].shell("! systemctl restart kvstore@kv4")
     run_and_wait_until_healthy(hosts, *commands("runbooks/expired-certificates"))
 

@@ -72,7 +72,11 @@ def roll_back_a_node_that_does_not_start(hosts: Site) -> None:
 
 
 def upgrade_and_go_back(hosts: Site) -> None:
+    hosts.run("cp -a kv-production copy")
     hosts.type(HOLD)
+    hosts.run("rm -r kv-production; mv copy kv-production")
+    assert "is out of date" in hosts.run(APPLY, code=4)
+    hosts.run("kv cluster adopt kv2")
     assert (feature_level(hosts), known_levels(hosts)) == (8, [LEVEL] * 3)
     assert "the upgrade is on hold" in hosts.run(APPLY)
     assert ".whl" not in hosts.type(ROLLBACK)[0]  # the hosts still have it
