@@ -52,7 +52,7 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
                 "value",
             ),
             _gauge_row(
-                "kv_plan_generation", "The generation of the plan that `kv cluster` has stored on this host.", "id"
+                "kv_plan_generation", "The generation of the plan that `kv cluster` has stored on this host.", "digest"
             ),
             _gauge_row("kv_feature_level", "The cluster's feature level, as this node has applied it."),
             _gauge_row("kv_feature_level_max", "The level at which this node holds the feature level; 0: no hold."),

@@ -45,7 +45,7 @@ def hosts(evidence: Evidence, path: Path) -> Outcome:
 def _outdated(evidence: Evidence, directory: Directory) -> Finding | None:
     for name, samples in evidence.nodes("kv_plan_generation").items():
         for labels, number in samples.rows("kv_plan_generation"):
-            if not directory.history.has_generation(int(number), labels["id"]):
+            if not directory.history.has_generation(int(number), labels["digest"]):
                 detail = (
                     f"{directory.path} is an old copy: {name} has generation {number:.0f} of the plan, from another"
                 )

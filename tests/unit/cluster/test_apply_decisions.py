@@ -322,7 +322,7 @@ def doctor(site: ModelSite) -> str:
     expires = authority.read_certificates(node.certificate)[0].expires
     metrics = {
         "kv_setting_info": {frozenset({"name": name, "value": value}.items()): 1 for name, value in settings.items()},
-        "kv_plan_generation": {frozenset({("id", history.generations[-1].id)}): len(history)},
+        "kv_plan_generation": {frozenset({("digest", history.generations[-1].id)}): len(history)},
         "kv_node_info": {frozenset({("version", "1.0.0")}): 1},
         "kv_tls_certificate_expires_seconds": {frozenset(): expires.timestamp()},
     }
