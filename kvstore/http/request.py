@@ -202,9 +202,12 @@ async def read_body(
     except TimeoutError:
         if evictions:
             raise evictions[0] from None
+        arrived = f"{size:,} bytes" if declared is None else f"{size:,} of {declared:,} bytes"
+        cause = f"the upload was too slow: {arrived} arrived within"
         if timeout_s < limits.HTTP_BODY_READ_S_MAX:
-            raise Overloaded(f"the body was not complete within the {timeout_s:g} s of the request") from None
-        raise BadRequest(f"the body was not complete within {limits.HTTP_BODY_READ_S_MAX:g} s") from None
+            # Clients retry this status with more time, and at a node that may read faster.
+            raise Overloaded(f"{cause} the {timeout_s:g} s of the request; timeout_ms allows more") from None
+        raise BadRequest(f"{cause} {limits.HTTP_BODY_READ_S_MAX:g} s") from None
     except (web.RequestPayloadError, OSError) as exc:
         raise BadRequest("the body broke off or is malformed") from exc
     except RuntimeError as closed:

@@ -18,6 +18,7 @@ from kvcli.help.pages import command
 from kvcli.help.usage_errors import did_you_mean
 from kvcli.options import given_endpoints, global_options, output_mode, settings
 from kvcli.output import Mode
+from kvcli.parsing.seconds import Seconds
 
 if TYPE_CHECKING:
     from kvjepsen.run.plan import Plan
@@ -113,7 +114,7 @@ _LINE_S: Final = 5.0
 @click.option("--workload", "workloads", metavar="W,...", help="Workloads to run.  [default: all; 'help' lists them]")
 @click.option("--protocol", "--door", "protocols", metavar="P,...", help="http, redis, etcd.  [default: http]")
 @click.option("--nemesis", "faults", metavar="F,...", help="Faults to inject, 'none' or 'all'.  [default: ten kinds]")
-@click.option("--time", "seconds", type=float, metavar="SECONDS", help="Duration of the load.  [default: 60]")
+@click.option("--time", "seconds", type=Seconds(0), metavar="SECONDS", help="Duration of the load.  [default: 60]")
 @click.option("--seed", type=click.IntRange(0), help="Seed for faults and operations.  [default: 1]")
 @click.option(
     "--rate", "rate_hz", type=float, metavar="HZ", help="Operations per second; register adds reads.  [default: 300]"
@@ -202,9 +203,20 @@ def _print_result(result: "RunResult") -> None:
     for check in document["checks"]:
         for finding in check["findings"][:3]:
             output.message(f"{check['check']}: {finding['kind']}: {finding['problem']}")
-    for reason in [*document["vacuous"], *([document["problem"]] if document["problem"] else [])]:
+    for reason in _caveats(document):
         output.message(reason)
     output.message(f"report: {result.directory / 'report.html'} (history and results are in the same directory)")
+
+
+def _caveats(document: dict[str, Any]) -> list[str]:
+    """What the verdict of a run does not cover."""
+    caveats = list(document["vacuous"])
+    if document["problem"]:
+        caveats.append(document["problem"])
+    caveats += [f"never injected: {each['fault']}, because {each['why']}" for each in document["skipped"]]
+    if not_reached := document.get("not_reached"):
+        caveats.append(f"never injected: {', '.join(not_reached)}, because the run ended first (see --time)")
+    return caveats
 
 
 def _counts(counts: dict[str, Any]) -> str:
@@ -336,7 +348,7 @@ def _elapsed_text(status: "Status") -> str:
     "--rounds", type=click.IntRange(1), default=1, show_default=True, help="Repetitions, each with new seeds."
 )
 @click.option(
-    "--time", "seconds", type=float, metavar="SECONDS", help="Duration of each run.  [default: the scenario's]"
+    "--time", "seconds", type=Seconds(0), metavar="SECONDS", help="Duration of each run.  [default: the scenario's]"
 )
 @click.option(
     "--out",
@@ -373,7 +385,7 @@ def run_suite(scenarios: tuple[str, ...], rounds: int, seconds: float | None, ou
             f"{len(done)} of {len(wanted)}: {name}: {document['verdict']}, {operations['ok']:,} operations succeeded, "
             f"{len(document['faults'])} faults"
         )
-        for reason in [*document["vacuous"], *([document["problem"]] if document["problem"] else [])]:
+        for reason in _caveats(document):
             output.message(f"  {reason}")
 
     line = StatusLine()

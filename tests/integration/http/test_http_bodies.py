@@ -154,6 +154,7 @@ async def test_request_deadline_includes_the_time_to_receive_the_body(node: Http
     assert reply.headers["Retry-After"] == "1"
     problem = reply.json
     assert (problem["code"], problem["outcome"], problem["retry_safe"]) == ("overloaded", "not_applied", True)
+    assert problem["detail"].startswith("the upload was too slow: 100 of 600 bytes arrived within the 0.05 s")
     assert node.store.records == {}
 
 

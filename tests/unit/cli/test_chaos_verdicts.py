@@ -1,0 +1,25 @@
+"""`kv chaos` claims no more on the terminal than it has tested."""
+
+import json
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+from tests.support.cli.command_tree import kv
+from tests.support.harness.chaos_runs import write_run
+
+
+def test_interrupted_simulation_has_not_passed(monkeypatch):
+    monkeypatch.setattr("kvcli.commands.chaos._watch", Mock(side_effect=KeyboardInterrupt))
+    code, shown = kv("chaos", "simulate", "--seeds", "1")
+    assert (code, shown.splitlines()[0]) == (130, "Interrupted: no verdict after 0 runs")
+
+
+def test_run_names_the_faults_that_it_never_injected(monkeypatch, tmp_path, capsys):
+    document = json.loads((write_run(tmp_path, "stale") / "results.json").read_text())
+    document |= {"not_reached": ["pause", "kill"], "skipped": [{"fault": "disk-full", "why": "it needs root"}]}
+    result = SimpleNamespace(document=document, verdict=document["verdict"], directory=tmp_path)
+    monkeypatch.setattr("kvjepsen.run.runner.run", Mock(return_value=result))
+    kv("chaos", "run", "--out", str(tmp_path / "new"))
+    messages = capsys.readouterr().err
+    assert "never injected: pause, kill, because the run ended first" in messages
+    assert "never injected: disk-full, because it needs root" in messages
