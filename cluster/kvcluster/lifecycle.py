@@ -16,6 +16,7 @@ from kvcluster.topology import (
     port_is_free,
 )
 from kvstore.tls import authority
+from kvstore.util import secret_files
 
 NODES_DEFAULT: Final = 3
 _START_ATTEMPTS: Final = 3
@@ -67,9 +68,7 @@ def purge(cluster: Cluster) -> bool:
     was running.
     """
     was_running = _stop_and_delete_files(cluster)
-    directory = cluster.topology.directory
-    if not any(directory.iterdir()):
-        directory.rmdir()
+    _remove_if_empty(cluster.topology.directory)
     return was_running
 
 
@@ -83,7 +82,13 @@ def destroy(directory: Path, *, keep: bool = False) -> None:
             cluster.kill(name)
         if not keep:
             purge(cluster)
-    elif directory.exists() and not any(directory.iterdir()):
+    elif directory.exists():
+        _remove_if_empty(directory)
+
+
+def _remove_if_empty(directory: Path) -> None:
+    secret_files.remove_stale_marks(directory)
+    if not any(directory.iterdir()):
         directory.rmdir()
 
 
@@ -124,6 +129,9 @@ def _open_or_create(
         for name in topology.names:
             if topology.home(name).exists():
                 raise BadClusterDirectory(f"{directory} holds {name} but no {FILE_NAME}; move it away first")
+        secret_files.mark_new_folder(directory)
+        for name in (FILE_NAME, *topology.names):
+            secret_files.mark_secret(directory / name)
         if topology.tls is not None:
             _make_certificates(topology.tls, topology.names)
         topology.save()

@@ -16,6 +16,7 @@ from typing import Final
 
 from kvstore.encryption.cipher import KEY_BYTES
 from kvstore.encryption.keys import PLAIN, BadKeys, KeyRing, KeySource
+from kvstore.util import secret_files
 from kvstore.util.atomic_file import remove_leftovers, replacing
 from kvstore.util.text_files import text_of
 
@@ -100,6 +101,8 @@ def _lock_directory(directory: str) -> Iterator[None]:
 def _replace(place: str, content: bytes, about: os.stat_result | None) -> None:
     remove_leftovers(place)  # they hold keys
     Path(place + ".new").unlink(missing_ok=True)  # the temporary file up to 0.10.0
+    if about is None:
+        secret_files.mark_secret(Path(place))
     with replacing(place, mode=0o600 if about is None else stat.S_IMODE(about.st_mode)) as file:
         if about is not None and (about.st_uid, about.st_gid) != (os.geteuid(), os.getegid()):
             os.fchown(file.fileno(), about.st_uid, about.st_gid)

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple
 
 from kvstore import limits
 from kvstore.errors import LocalError
+from kvstore.util import secret_files
 from kvstore.util.atomic_file import write_atomically
 from kvstore.util.text_files import ascii_of
 
@@ -276,6 +277,7 @@ def _write(
     from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
     cert_path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    secret_files.mark_secret(key_path)
     write_atomically(key_path, key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), mode=_KEY_MODE)
     write_atomically(cert_path, cert.public_bytes(Encoding.PEM), mode=_CERT_MODE)
     return IssuedCertificate(cert_path, key_path, cert.not_valid_after_utc)

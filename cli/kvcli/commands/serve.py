@@ -2,6 +2,8 @@
 
 import os
 import textwrap
+from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final
 
 import click
@@ -10,6 +12,7 @@ from kvcli.help.pages import Command, command, own_options
 from kvcli.parsing.setting_flags import setting_flags
 from kvcli.process import stop_signals
 from kvstore.config import load
+from kvstore.util import secret_files
 
 # The flags needed for a first cluster; more would not fit on a screen.
 _FIRST: Final = (
@@ -53,6 +56,10 @@ def serve(config_path: str | None, **flags: Any) -> int:
 
     config = load(flags, os.environ, config_path)
     stop_signals.exit_at_once()
+    if not os.path.isabs(config.data_dir):  # such as the default, which may be inside a project
+        with suppress(OSError):  # the node reports a directory that it cannot use
+            os.makedirs(config.data_dir, mode=0o700)
+            secret_files.mark_new_folder(Path(config.data_dir))
     etcd_socket = None if config.listen_etcd is None else listen_early(*config.listen_etcd)
     import_libraries()
     from kvstore.server import run

@@ -8,6 +8,7 @@ from typing import Final
 import click
 
 from kvcli.connection.settings import Settings
+from kvstore.util import secret_files
 from kvstore.util.atomic_file import write_atomically
 
 PROFILE: Final = "client.toml"
@@ -26,6 +27,8 @@ def new_password(folder: Path) -> str:
     """A random password. It is saved before a user gets it, so that an interruption cannot lose it."""
     password = secrets.token_hex(24)
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    secret_files.mark_new_folder(folder)
+    secret_files.mark_secret(folder / PASSWORD)
     write_atomically(folder / PASSWORD, f"{password}\n", mode=0o600)
     return password
 

@@ -64,9 +64,7 @@ class Request(NamedTuple):
                     f"'package' and {SOURCE_FIELD!r} cannot be combined: both name the source of the code"
                 )
             code = await projects.build(source, spec.python, **build_options)
-            if not code.lock_file and "==" in code.requirements and not source.endswith(".whl"):
-                names = ", ".join(lock_files.LOCK_FILE_NAMES)
-                output.warn(f"the project has none of {names}; it gets today's versions of its packages")
+            _warn_about(code, source)
             return code
         if any(build_options.values()):
             raise click.UsageError("'groups' and 'include' need the project to be built: add --from")
@@ -79,6 +77,18 @@ class Request(NamedTuple):
         if previous.bundle is not None and spec.python not in ("", previous.python):
             raise click.UsageError("another Python needs the project to be built again: add --from")
         return None if previous.bundle is None else previous
+
+
+def _warn_about(code: projects.Code, source: str) -> None:
+    if not code.lock_file and "==" in code.requirements and not source.endswith(".whl"):
+        names = ", ".join(lock_files.LOCK_FILE_NAMES)
+        output.warn(f"the project has none of {names}; it gets today's versions of its packages")
+    if code.withheld:
+        names = output.visible(", ".join(code.withheld))
+        output.warn(f"secrets are not shipped: {names}. To give one to the service, use 'kv config set --file'")
+    if code.untracked:
+        names = output.visible(", ".join(code.untracked))
+        output.warn(f"shipping files that git does not track, readable by every user who may deploy: {names}")
 
 
 def parse(what: str | None, path: str | None, name: str | None, options: dict[str, Any]) -> Request:

@@ -43,6 +43,7 @@ from kvstore.model.auth import ROOT
 from kvstore.model.features import LEVEL
 from kvstore.model.results import ClusterView
 from kvstore.tls import authority
+from kvstore.util import secret_files
 from kvstore.util.atomic_file import replacing, write_atomically
 
 T = TypeVar("T")
@@ -109,6 +110,8 @@ class Directory:
         if path.exists() and any(path.iterdir()):
             raise PlanError(f"{path} is not empty; remove it, or give another --dir")
         directory = cls(path, plan)
+        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        secret_files.mark_new_folder(path)
         authority.make_ca(directory._ca)
         path.chmod(0o700)
         return directory

@@ -37,6 +37,7 @@ from kvfleet.events.webhooks import AllowedNetworks, WebhookDispatcher
 from kvfleet.host import one_offs
 from kvfleet.host.assignments import AssignmentSync
 from kvfleet.host.load import LoadMeter
+from kvfleet.process.program import Program, resolve_user
 from kvfleet.process.runner import TASKS_DIR, Assignment, Runner
 from kvfleet.process.supervisor import Supervisor
 from kvfleet.proxy.certificates import Certificates
@@ -48,6 +49,7 @@ from kvfleet.registry.checks import truncate_line
 from kvfleet.registry.rows import Roles
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest
+from kvstore.util import secret_files
 
 log = structlog.get_logger("kvfleet")
 
@@ -90,6 +92,7 @@ async def serve(
         raise InvalidSettings(f"name: {error}") from None
     async with AsyncExitStack() as stack:
         stack.enter_context(_lock_data_dir(Path(settings.data_dir)))
+        _warn_of_unusable_user(settings.user)
         await agent.start()
         stack.push_async_callback(agent.stop)
         local = local_assignments(services)
@@ -114,6 +117,15 @@ async def serve(
         if stop_tasks_too.is_set():
             await assignments.stop()
             await runner.stop_all_tasks()
+
+
+def _warn_of_unusable_user(user: str) -> None:
+    """It is no error, because each service may name a user of its own."""
+    try:
+        if user:
+            resolve_user(Program(), user)
+    except BadRequest as error:
+        log.warning("user_unusable", user=user, problem=error.detail, effect="services of this user cannot start")
 
 
 async def _start_service_components(
@@ -231,6 +243,7 @@ async def stop_tasks(directory: Path) -> None:
 def _lock_data_dir(directory: Path) -> Iterator[None]:
     """Lock the data directory: two agents that shared one would undo each other's work."""
     directory.mkdir(parents=True, exist_ok=True)
+    secret_files.mark_new_folder(directory)
     file = os.open(directory / _PID_FILE, os.O_RDWR | os.O_CREAT, 0o644)
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -33,7 +33,16 @@ async def unignored_files(folder: Path) -> list[str]:
     """The paths in a work tree that git does not ignore, relative to `folder`. A submodule is listed as a single path,
     without its files.
     """
-    listed = await git(folder, "ls-files", "-z", "--cached", "--others", "--exclude-standard")
+    return await _list_files(folder, "--cached", "--others")
+
+
+async def untracked_files(folder: Path) -> list[str]:
+    """Those of the `unignored_files` that were never added."""
+    return await _list_files(folder, "--others")
+
+
+async def _list_files(folder: Path, *kinds: str) -> list[str]:
+    listed = await git(folder, "ls-files", "-z", *kinds, "--exclude-standard")
     return [name.rstrip("/") for name in listed.split("\0") if name]
 
 

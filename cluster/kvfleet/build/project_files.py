@@ -12,6 +12,7 @@ from typing import Final
 
 from kvfleet.build import git
 from kvfleet.build.installers import CannotInstall
+from kvstore.util import secret_files
 
 # Never shipped: secrets, and what belongs to one machine. Without git, also what it would usually ignore.
 _NEVER_SHIPPED_PATTERNS: Final = (".env", ".env.*", ".envrc", ".git", ".venv", "__pycache__")
@@ -38,6 +39,22 @@ async def shipped_files(folder: Path) -> list[str]:
         elif path.is_dir() and not folder.is_relative_to(path.resolve()):  # a submodule, or a link to a folder
             names += [f"{name}/{each}" for each in await shipped_files(path.resolve())]
     return names
+
+
+def is_secret(path: Path, root: Path) -> bool:
+    """Whether `kv` wrote this file of the project in `root` as a secret. A backup holds the store's signing keys."""
+    return path.suffix == ".kvsnap" or secret_files.is_secret(path, root)
+
+
+async def untracked(folder: Path, names: Iterable[str]) -> list[str]:
+    """Those of the files `names` that git does not track. Outside a repository, that is all of them, and a folder
+    stands for its files.
+    """
+    if await git.work_tree_root(folder) is None:
+        return sorted({"".join(name.partition("/")[:2]) for name in names})
+    others = set(await git.untracked_files(folder))
+    # git lists a nested repository as a single path.
+    return sorted(name for name in names if name in others or others.intersection(map(str, Path(name).parents)))
 
 
 def included_files(folder: Path, patterns: Sequence[str]) -> list[str]:
@@ -81,7 +98,7 @@ async def clean_copy(folder: Path, root: Path, target: Path, extra: Iterable[Pat
         names = _list_files(root, _NEVER_SHIPPED_PATTERNS + _GENERATED_PATTERNS)
     for path in {*(root / name for name in names), *extra}:
         stale = path.is_relative_to(folder) and _STALE_BUILD_OUTPUT.match(path.relative_to(folder).as_posix())
-        if path.is_relative_to(root) and not stale:
+        if path.is_relative_to(root) and not stale and not is_secret(path, root):
             copy = target / path.relative_to(root)
             copy.parent.mkdir(parents=True, exist_ok=True)
             inside = path.resolve().is_relative_to(root) and path.is_symlink() and not path.readlink().is_absolute()

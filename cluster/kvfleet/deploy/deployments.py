@@ -151,8 +151,8 @@ class Deployments:
         """Redeploy an earlier release under a new number. Raises NotFound.
 
         If `number` is given, that release is redeployed with the settings that it had. Otherwise the target is the last
-        completely deployed release whose code differs from that of the newest release, and it gets the current
-        settings. The release command runs only if the earlier release was never deployed completely.
+        completely deployed release whose code differs from that of the release that serves or is being deployed. It
+        gets the current settings. The release command runs only if the target was never deployed completely.
         """
         await self._store.service(name)
         target = await self._last_release_with_different_code(name) if number is None else number
@@ -163,24 +163,29 @@ class Deployments:
             service, rollout = (await self._store.service(member)).row, await self._store.rollout(member)
             group[member] = with_desired_replicas(release, with_serving_replicas(service, rollout), rollout)
         repeated = group[name].repeated or _was_fully_deployed(await self._store.rollout(name), target)
-        return (await self._store.write(group, cause=f"rollback to {target}", repeated=repeated, promoted=True))[name]
+        cause = f"rollback to {target}"
+        if number is None and target == await self._store.base_release_number(name):
+            cause += ", which already serves"
+        return (await self._store.write(group, cause=cause, repeated=repeated, promoted=True))[name]
 
     async def _last_release_with_different_code(self, name: str) -> int:
-        """The number of the last completely deployed release whose code differs from that of the newest release. Raises
-        NotFound.
+        """The number of the last completely deployed release whose code differs from that of the base release. If
+        there is none and the newest release has failed, it is the base release itself. Raises NotFound.
         """
-        service, rollout = (await self._store.service(name)).row, await self._store.rollout(name)
-        newest = await self._store.newest_release(name)
-        newest_group = {} if newest is None else await self._store.release_group(name, newest)
+        current, rollout = await self._store.base_release_number(name), await self._store.rollout(name)
+        base = await find_release(self._client, release_key(name, current))
+        base_group = {} if base is None else await self._store.release_group(name, base)
         complete = {each.release for each in rollout.deployments if each.status is DeploymentStatus.SUCCESS}
-        earlier = sorted((complete | {rollout.good}) - {0, service.release}, reverse=True)
+        earlier = sorted((complete | {rollout.good}) - {0, current}, reverse=True)
         for number in earlier:
             if (release := await find_release(self._client, release_key(name, number))) is not None:
                 earlier_group = await self._store.release_group(name, release)
-                if earlier_group.keys() != newest_group.keys() or not all(
-                    have_same_code(earlier_group[each], newest_group[each]) for each in newest_group
+                if earlier_group.keys() != base_group.keys() or not all(
+                    have_same_code(earlier_group[each], base_group[each]) for each in base_group
                 ):
                     return number
+        if current != (await self._store.service(name)).row.release:
+            return current
         if earlier:
             raise NotFound(
                 f"no recent release of {name!r} has other code: go back to earlier settings with 'kv config rollback', "

@@ -28,6 +28,8 @@ class Code(NamedTuple):
     `bundle`: describes the archive of the project's files, if there is one.
     `archive`: the bytes of that archive; empty if the store already has them.
     `lock_file`: the file that the package versions come from, "" for none.
+    `untracked`: what the archive has although git does not track it.
+    `withheld`: the secrets that were left out although git does not ignore them.
     """
 
     requirements: str = ""
@@ -35,6 +37,8 @@ class Code(NamedTuple):
     bundle: Bundle | None = None
     archive: bytes = b""
     lock_file: str = ""
+    untracked: Sequence[str] = ()
+    withheld: Sequence[str] = ()
 
 
 def is_project_source(text: str) -> bool:
@@ -83,7 +87,10 @@ async def _build_from_project(
 ) -> Code:
     folder = project.folder
     included = project_files.included_files(folder, include)
-    files = {f"{FILES_DIR}/{each}": folder / each for each in [*await project_files.shipped_files(folder), *included]}
+    names = {*await project_files.shipped_files(folder), *included}
+    withheld = {each for each in names if project_files.is_secret(folder / each, folder)}
+    untracked = await project_files.untracked(folder, names - withheld)
+    files = {f"{FILES_DIR}/{each}": folder / each for each in sorted(names - withheld)}
     if not files:
         raise CannotInstall(f"{folder} has no files, or git ignores all of them")
     origin, lines, locked, locked_for = await lock_files.read(project, groups)
@@ -100,4 +107,5 @@ async def _build_from_project(
     requirements = wheels.rewrite_urls(requirements)
     archive = pack(files | wheels.files())
     label = f"{name}@{await git.revision(folder) or hashlib.sha256(archive).hexdigest()[:7]}"
-    return Code(requirements, python, Bundle.from_archive(archive, label, groups, include), archive, origin)
+    bundle = Bundle.from_archive(archive, label, groups, include)
+    return Code(requirements, python, bundle, archive, origin, untracked, sorted(withheld))

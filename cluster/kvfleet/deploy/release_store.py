@@ -130,6 +130,10 @@ class ReleaseStore:
         number, service, rollout = await self._base_release_rows(name)
         return with_desired_replicas(await self.release(name, number), service, rollout)
 
+    async def base_release_number(self, name: str) -> int:
+        """The number of the service's `base_release`. Raises NotFound, NotARow."""
+        return (await self._base_release_rows(name))[0]
+
     async def _base_release_rows(self, name: str) -> tuple[int, Service, Rollout]:
         """Return the number of the service's `base_release`, and the service and rollout rows that determine its number
         of instances. Raises NotFound, NotARow.

@@ -412,7 +412,7 @@ class HostStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     def lacks_secrets(self, host: str, name: str, release: Release) -> str:
         """Why this host cannot read the secrets of a release; "" if it can, or if there are none."""
         if release.readers and not self.public_key:
-            return "cannot read its secrets without the package cryptography"
+            return "cannot read its secrets without the package cryptography (install it, and restart the agent)"
         if release.readers and (known := release.readers.get(host)) != self.public_key:
             if known is None:
                 return "cannot read its secrets before the next deployment"

@@ -78,7 +78,7 @@ class HostKeys:
         it. Raises CannotDecrypt if `cryptography` is not installed.
         """
         if self._host_key is None:
-            raise CannotDecrypt(CRYPTOGRAPHY_MISSING_MESSAGE)
+            raise CannotDecrypt(f"{CRYPTOGRAPHY_MISSING_MESSAGE}, and then restart the agent")
         self._import_keys_from_store()
         if service not in self._key_rows:
             return False

@@ -70,11 +70,14 @@ class Releases:
 
     def rollback(self, number: int | None) -> Release:
         """Apply the release `number` again, as a new release. If `number` is None, choose the last successful release
-        that differs from the newest release. Raises NotFound.
+        that differs from the one that serves or is being deployed. Raises NotFound.
         """
         history = self._history_with_current_status()
         if number is None:
-            earlier = _last_successful_release([each for each in history if each.workload != history[-1].workload])
+            live = [each for each in history if each.status in (DeploymentStatus.SUCCESS, DeploymentStatus.IN_PROGRESS)]
+            earlier = _last_successful_release([each for each in live if each.workload != live[-1].workload])
+            if earlier is None and live and live[-1] is not history[-1]:  # only the failed release can be undone
+                earlier = _last_successful_release(live)
         else:
             earlier = next((each for each in history if each.number == number), None)
         if earlier is None:

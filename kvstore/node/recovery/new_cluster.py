@@ -53,7 +53,7 @@ from kvstore.util import foreign_files
 _CORRUPT_BACKUP_ADVICE: Final = "This backup cannot be used. Take an older one, or save it again."
 _NEWER_VERSION_ADVICE: Final = "A newer version of kvstore has written this backup: use that version, or a later one."
 # Entries that an empty directory may contain: those of a new volume, and those of a refused start.
-_IGNORED_FILE_NAMES: Final = frozenset({"lost+found", LOCK_FILE, f"{UNFINISHED_MARKER_FILE}.tmp"})
+_IGNORED_FILE_NAMES: Final = frozenset({"lost+found", ".gitignore", LOCK_FILE, f"{UNFINISHED_MARKER_FILE}.tmp"})
 _SNAPSHOTS_DIRECTORY: Final = "snapshots"
 # Entries that an interrupted attempt may leave.
 _LEFTOVER_FILE_NAMES: Final = frozenset(

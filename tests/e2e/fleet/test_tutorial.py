@@ -44,6 +44,7 @@ class TutorialEnvironment:
         texts = [block.text for block in blocks("docs/services/tutorial.md")]
         replacements = {
             "https://git.example/team": directory.as_uri(),
+            "~/secrets": str(directory),
             "shop.example": "localhost",
             "api.example": "127.0.0.1",
             "0.0.0.0:80": f"127.0.0.1:{self.proxy}",

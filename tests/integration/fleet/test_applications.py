@@ -24,7 +24,14 @@ from kvfleet.process.program import Program
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, NotFound
 from tests.support.fleet.hosts import RUN_AS
-from tests.support.fleet.in_process_hosts import NEVER_HEALTHY, SLEEPER, client, final_status, hosts
+from tests.support.fleet.in_process_hosts import (
+    NEVER_HEALTHY,
+    SLEEPER,
+    client,
+    final_status,
+    hosts,
+    wait_until_placeable,
+)
 from tests.support.servers.http_server import HttpFixture
 from tests.support.steady import eventually
 
@@ -78,6 +85,7 @@ async def test_services_of_an_application_share_code_secrets_and_releases(
     assert await final_status(deployments, "shop", 3) is FAILED
     assert (await deployments.history("shop"))[-1].reason == "service worker: worker-3-1 on back: ended with status 3"
     assert await final_status(deployments, "shop", await deployments.rollback("worker")) is SUCCESS
+    assert (await deployments._store.release("shop", 4)).change.startswith("rollback to 1, which already serves")
     assert migrations.read_text().split() == ["v1", "broken", "v3"]  # once each, and not for a rollback
     await eventually(lambda: [len([*(tmp_path / name / "releases").iterdir()]) for name in ("web", "back")] == [1, 1])
 
@@ -165,3 +173,12 @@ async def test_application_cannot_be_split(client: AsyncClient) -> None:
 def test_a_host_refuses_a_setting_whose_name_is_a_path(setting: str) -> None:
     with pytest.raises(CannotDecrypt, match="is not the name of a variable"):
         decrypt_settings("shop", Configuration(0, {setting: Value("text", file=True)}), None)
+
+
+async def test_agent_that_cannot_switch_to_the_user_fails_the_deployment(client, hosts, tmp_path, monkeypatch) -> None:
+    await wait_until_placeable(await hosts("one"))
+    monkeypatch.setattr("os.geteuid", lambda: 54_321)
+    deployments = Deployments(client)
+    await deployments.deploy("shop", replace(SLEEPER, user="daemon"), code=project_code(tmp_path, "v1"))
+    assert await final_status(deployments, "shop", 1) is FAILED
+    assert "only root can run something as daemon" in (await deployments.history("shop"))[-1].reason

@@ -22,6 +22,7 @@ from kvfleet.deploy.deployments import Deployments
 from kvfleet.deploy.overview import Overview, overview
 from kvfleet.deploy.releases import Deployment, DeploymentStatus, Release, Rollout, ServiceSpec, rollouts_table
 from kvfleet.host.local_state import StateFile
+from kvfleet.kubernetes import releases as kubernetes
 from kvfleet.process.ports import PortInUse
 from kvfleet.process.program import Program
 from kvfleet.process.runner import Assignment, Runner
@@ -258,3 +259,31 @@ async def test_cancelled_save_does_not_overwrite_a_later_save(tmp_path: Path, mo
     slow_disk.set()
     await asyncio.wait([saving])
     assert (pending, saving.cancelled()) == ({saving}, True)
+
+
+ROLLBACK_TARGETS = {
+    SUCCESS: 2,
+    DeploymentStatus.IN_PROGRESS: 2,
+    DeploymentStatus.FAILED: 1,
+    DeploymentStatus.ROLLBACK: 1,
+}
+
+
+@pytest.mark.parametrize(("third", "target"), ROLLBACK_TARGETS.items())
+async def test_rollback_goes_back_from_the_release_that_serves(client: AsyncClient, third, target) -> None:
+    deployments, history = Deployments(client), {1: SUCCESS, 2: SUCCESS, 3: third}
+    for number in history:
+        await deployments.deploy("shop", replace(SLEEPER, command=f"v{number}"))
+    rows = tuple(Deployment(number, "", status, 0, 0) for number, status in history.items())
+    await rollouts_table(client).put("shop", Rollout(3 if third is SUCCESS else 2, rows))
+    await deployments.rollback("shop")
+    assert (await deployments.spec("shop")).command == f"v{target}"
+
+
+@pytest.mark.parametrize(("third", "target"), ROLLBACK_TARGETS.items())
+def test_rollback_on_kubernetes_has_the_same_target(third, target) -> None:
+    releases = kubernetes.Releases(None, "shop")
+    history = [kubernetes.Release(n, f"v{n}", status) for n, status in enumerate([SUCCESS, SUCCESS, third], 1)]
+    releases._history_with_current_status = lambda: history
+    releases._apply_new_release = lambda history, workload, secret: workload
+    assert releases.rollback(None) == f"v{target}"

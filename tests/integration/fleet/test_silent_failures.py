@@ -4,13 +4,17 @@ import builtins
 import os
 
 import msgspec
+import pytest
+from structlog.testing import capture_logs
 
+from kvfleet.agent.server import _warn_of_unusable_user
 from kvfleet.controller.controller import _status_change_events
 from kvfleet.deploy.configuration import Value
 from kvfleet.deploy.deployments import Deployments
 from kvfleet.deploy.overview import overview
 from kvfleet.deploy.releases import Deployment, DeploymentStatus, HostStatus, Rollout, find_statuses
 from kvfleet.process import shim
+from kvstore.errors import BadRequest
 from tests.support.fleet.in_process_hosts import SLEEPER, client, final_status, hosts, wait_until_placeable
 from tests.support.steady import eventually
 
@@ -90,3 +94,22 @@ def test_memory_is_counted_when_smaps_is_unreadable(monkeypatch) -> None:
 
     monkeypatch.setattr(shim, "open", restricted, raising=False)
     assert shim.memory_bytes(os.getpid(), 1) > 1 << 20
+
+
+def test_agent_warns_at_its_start_of_a_user_that_it_cannot_become(monkeypatch) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: 54_321)
+    with capture_logs() as logs:
+        for user in ("", "daemon", "no-such-user"):
+            _warn_of_unusable_user(user)
+    problems = [each["problem"] for each in logs]
+    assert problems == ["only root can run something as daemon", "this host has no user no-such-user"]
+
+
+async def test_agent_that_started_without_cryptography_says_that_it_needs_a_restart(client, hosts, monkeypatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("kvfleet.deploy.sealing.installed", lambda: False)
+        await wait_until_placeable(await hosts("one"))
+    deployments = Deployments(client)
+    await deployments.deploy("shop", SLEEPER)
+    with pytest.raises(BadRequest, match="restart the agent"):
+        await deployments.configure("shop", ENV_FILE)

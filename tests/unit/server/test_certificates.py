@@ -32,7 +32,7 @@ def test_keys_are_private_and_certificates_are_world_readable(tmp_path: Path) ->
     pki = Pki(tmp_path / "new")
     pki.node("n1")
     pki.client("alice")
-    modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in pki.directory.iterdir()}
+    modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in pki.directory.glob("[!.]*")}
     assert modes == {
         f"{stem}{end}": mode
         for stem in ("ca", "node-n1", "client-alice")

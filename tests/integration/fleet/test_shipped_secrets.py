@@ -1,0 +1,68 @@
+"""The secrets that `kv` writes reach neither git nor a release."""
+
+import asyncio
+import io
+import subprocess
+import zipfile
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from kvcluster.lifecycle import bring_up
+from kvfleet.agent.server import _lock_data_dir
+from kvfleet.build.project_files import clean_copy
+from kvfleet.deploy import projects
+from tests.support.cli.kv_command import Kv
+from tests.support.fleet.package_index import git, write
+
+PUBLIC = {"main.py", "requirements.txt", ".gitignore", "client.toml", "tls/.gitignore", "tls/ca.pem"}
+
+
+@pytest.fixture
+def kv(kv_store, monkeypatch, capfdbinary):
+    return Kv([kv_store.endpoint], monkeypatch, capfdbinary)
+
+
+@pytest.fixture
+def project(kv, tmp_path, monkeypatch):
+    """A project in which commands have written their secrets."""
+    monkeypatch.chdir(write(tmp_path / "shop", {"main.py": "", "requirements.txt": "", ".gitignore": "*.log"}))
+    kv("user", "admit", "shop", "--keys", "shop/")
+    kv("user", "admit", "blog", "--keys", "blog/", "--out", ".")
+    kv("cert", "ca", "--dir", "tls")
+    kv("keyring", "add", "keys [1]")
+    for name in ("kvcluster.supervisor.Cluster.up", "kvstore.server.run", "kvcli.process.stop_signals.exit_at_once"):
+        monkeypatch.setattr(name, Mock())
+    bring_up(Path("kv-cluster"))
+    kv("serve")
+    with _lock_data_dir(Path("kv-agent")):
+        return write(Path.cwd(), {"kv-agent/key": "", "kv-data/journal": ""})
+
+
+def test_git_ignores_secrets(project):
+    git(project, "init")
+    git(project, "add", ".")
+    assert set(subprocess.check_output(["git", "ls-files"], text=True).splitlines()) == PUBLIC
+
+
+@pytest.mark.parametrize("commands", [[], ["init"], ["init", "add --force ."]], ids=str)
+def test_secrets_are_in_no_release_and_no_build(project, commands, tmp_path):
+    (project / "link").symlink_to("shop-credentials/password")
+    (project / "nightly.kvsnap").touch()
+    for command in commands:
+        git(project, *command.split())
+    code = asyncio.run(projects.build(".", include=["*"]))
+    assert set(zipfile.ZipFile(io.BytesIO(code.archive)).namelist()) == {f"app/{name}" for name in PUBLIC}
+    copy = asyncio.run(clean_copy(project, project, tmp_path / "copy"))
+    files = {str(path.relative_to(copy)) for path in copy.rglob("*") if path.is_file() and ".git" not in path.parts}
+    assert files == PUBLIC
+
+
+def test_deploy_names_untracked_files_and_an_unmarked_password(project, kv):
+    git(project, "init")
+    git(project, "add", ".")
+    write(project, {"database-url": "", "old/password": "", "old/client.toml": ""})
+    kv("deploy", "shop", "--from", ".", "--command", "python main.py", "--detach")
+    assert b"who may deploy: database-url, old/client.toml\n" in kv.output[-1]
+    assert b"secrets are not shipped: old/password." in kv.output[-1]
