@@ -37,7 +37,7 @@ def assert_refused_start(result: subprocess.CompletedProcess[str], path: Path) -
     return message
 
 
-async def test_flipped_bit_in_the_synced_journal_stops_the_start(steady_cluster: ClusterFactory) -> None:
+async def test_changed_missing_or_truncated_journal_stops_the_start(steady_cluster: ClusterFactory) -> None:
     cluster = steady_cluster(3)
     await put_keys(cluster, 20)
     cluster.down()
@@ -46,6 +46,11 @@ async def test_flipped_bit_in_the_synced_journal_stops_the_start(steady_cluster:
     flip_bit(segment, offset)
     assert assert_refused_start(serve_until_refused(cluster, "n1"), segment).endswith(".")
     flip_bit(segment, offset)
+    whole = segment.rename(segment.with_suffix(".away"))
+    assert "missing" in assert_refused_start(serve_until_refused(cluster, "n1"), segment.parent)
+    segment.write_bytes(whole.read_bytes()[:offset])
+    assert "truncated" in assert_refused_start(serve_until_refused(cluster, "n1"), segment)
+    whole.rename(segment)
     cluster.up()
 
 
