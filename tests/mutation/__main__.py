@@ -15,6 +15,7 @@ observable changes.
 import argparse
 import math
 import os
+import signal
 import sys
 import time
 import tomllib
@@ -78,6 +79,7 @@ def main() -> int:
     parser.add_argument("--jobs", type=int, default=2, help="processes that run tests (default: 2)")
     options = parser.parse_args()
     deadline = time.monotonic() + 60 * options.minutes
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that running tests are ended too
     os.chdir(ROOT)
     mutants, coverage, verdicts = all_mutants(), Results(STATE / "coverage"), Results(STATE / "verdicts")
     drawn = draw(mutants, options.seed)[options.skip :][: options.count]
