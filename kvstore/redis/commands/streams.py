@@ -310,7 +310,8 @@ async def xadd(client: Client, arguments: list[bytes]) -> Reply:
 
 def _xadd_step(view: View, arguments: list[bytes]) -> Reply:
     add = _parse_xadd(arguments)
-    too_low = _ID_LOW if add.id else _IDS_EXHAUSTED
+    # The step reads nothing. But a request that the last possible id satisfies, such as `*`, fails only after that id.
+    too_low = _IDS_EXHAUSTED if LAST_ID.startswith(add.id) else _ID_LOW
     return as_step(view, commands.stream(arguments[1], add), lambda result: _new_id(result, too_low))
 
 

@@ -218,7 +218,6 @@ async def script_replies(conn: JsonConnection) -> list[Any]:
     return [[" ".join(words), normalize(words, await conn.call(*words))] for words in script_commands()]
 
 
-@pytest.mark.parametrize("store", [8], indirect=True)
 async def test_each_command_gets_the_reply_of_redis(redis: JsonConnection, tmp_path: Path) -> None:
     if os.environ.get("KV_GOLDEN") == "write":
         async with redis_server(tmp_path) as real:
