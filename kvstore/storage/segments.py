@@ -454,7 +454,9 @@ def _replay_last_segment(data: bytes, recovered: RecoveredJournal, path: str, ci
         problem = f"a record that was durable has changed (the group at offset {later} says so)"
         raise CorruptData(path, found.end, problem, form.CORRUPTION_ADVICE)
     recovered.start, recovered.end, recovered.mark, recovered.last_group = start, *found
-    torn = data[found.end :].rstrip(b"\0")
+    # Usually only megabytes of zeros follow, and comparing them is much faster than stripping them.
+    is_clean = data.endswith(bytes(len(data) - found.end))
+    torn = b"" if is_clean else data[found.end :].rstrip(b"\0")
     recovered.tail = data[found.mark : found.end] + bytes(len(torn))
 
 
