@@ -20,6 +20,7 @@ from regressions.schedules import followers, restart
 from tests.support.store.lab import Lab
 
 
+@pytest.mark.long
 def test_published_engine_acknowledges_unsynced_entries(tmp_path: Path) -> None:
     found = run_on_published_engine("never_fsyncs", tmp_path)
     assert found["acknowledged"]
@@ -70,6 +71,7 @@ def test_kvstore_vote_survives_power_loss() -> None:
     assert request_vote_twice(Lab("a", "b", "c")) == [1, 0]
 
 
+@pytest.mark.long
 def test_published_engine_keeps_its_vote_after_a_kill(tmp_path: Path) -> None:
     found = run_on_published_engine("forgets_vote", tmp_path)
     assert found == {"version": "0.3.17", "first_vote": 1, "term_after_restart": 5, "second_vote_in_the_same_term": 0}

@@ -7,6 +7,8 @@ kvstore: `Journal.compact` deletes whole segments that the snapshot covers, and 
 
 from pathlib import Path
 
+import pytest
+
 from kvstore.storage.journal import Journal
 from kvstore.testing.disk import KEPT, LOST, PowerLoss, SimDisk
 from regressions.published import run_on_published_engine
@@ -16,6 +18,7 @@ ENTRY_COUNT = 200
 SNAPSHOT_INDEX = 150
 
 
+@pytest.mark.long
 def test_the_published_engine_loses_acknowledged_entries(tmp_path: Path) -> None:
     runs = run_on_published_engine("killed_while_compacting", tmp_path)["runs"]
     assert not runs[-1]["killed"]

@@ -8,12 +8,15 @@ term.
 
 from pathlib import Path
 
+import pytest
+
 from kvstore.transport import messages as wire
 from regressions.published import run_on_published_engine
 from regressions.schedules import advance, elect, settle
 from tests.support.store.lab import Lab
 
 
+@pytest.mark.long
 def test_published_engine_acknowledges_entries_that_only_the_leader_holds(tmp_path: Path) -> None:
     found = run_on_published_engine("stale_replies", tmp_path)
     assert found["logs_were_equal"]

@@ -22,6 +22,7 @@ def published_results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dic
     return answer
 
 
+@pytest.mark.long
 def test_published_engine_rejoining_node_deposes_the_leader(published_results: dict[str, dict[str, object]]) -> None:
     isolated = published_results["isolated"]
     assert isolated["leader_deposed_at_return"]
@@ -39,6 +40,7 @@ def test_kvstore_rejoining_node_keeps_the_term_and_the_leader() -> None:
     assert {node.member.term for node in lab.nodes.values()} == {term}
 
 
+@pytest.mark.long
 def test_published_engine_isolated_leader_serves_stale_reads_for_30_s(
     published_results: dict[str, dict[str, object]],
 ) -> None:
@@ -58,6 +60,7 @@ def test_kvstore_isolated_leader_steps_down_and_confirms_no_read() -> None:
     assert refused == [True, True]
 
 
+@pytest.mark.long
 def test_published_engine_elects_a_candidate_with_votes_of_one_nonmember(
     published_results: dict[str, dict[str, object]],
 ) -> None:
@@ -95,6 +98,7 @@ def test_kvstore_counts_each_vote_once_and_ignores_nonmembers() -> None:
     assert candidate.leads
 
 
+@pytest.mark.long
 def test_published_engine_leader_does_not_learn_of_a_higher_term(
     published_results: dict[str, dict[str, object]],
 ) -> None:

@@ -34,6 +34,7 @@ class Payload:
         return os.mkdir, (str(self.path),)
 
 
+@pytest.mark.long
 def test_the_published_engine_runs_code_from_the_network_and_from_its_log(tmp_path: Path) -> None:
     ran = run_on_published_engine("unpickles", tmp_path)["ran"]
     assert ran == dict.fromkeys(["frame", "kind-0", "kind-2", "kind-3", "transmission"], True)

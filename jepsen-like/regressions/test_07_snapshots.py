@@ -22,11 +22,13 @@ def published_results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, obj
     return answer
 
 
+@pytest.mark.long
 def test_the_published_engine_forks_with_threads_and_syncs_nothing(published_results: dict[str, object]) -> None:
     assert published_results["threads_at_fork"] == [2]
     assert published_results["synced"] == []
 
 
+@pytest.mark.long
 def test_the_published_engine_starts_empty_on_a_damaged_dump(published_results: dict[str, object]) -> None:
     assert published_results["acknowledged"] == 10
     assert published_results["starts_and_leads"]

@@ -23,6 +23,7 @@ from regressions import directories, published
 TINY_DISK_BYTES = 1 << 20
 
 
+@pytest.mark.long
 def test_the_published_engine_reads_an_altered_value(tmp_path: Path) -> None:
     found = published.run_on_published_engine("no_checksums", tmp_path)
     assert found["acknowledged"]
@@ -63,6 +64,7 @@ def run_on_tiny_disk(module: str, directory: Path) -> subprocess.CompletedProces
     return ended
 
 
+@pytest.mark.long
 def test_the_published_engine_dies_of_a_full_disk(tmp_path: Path) -> None:
     ended = run_on_tiny_disk("regressions.stock.full_disk", tmp_path)
     assert ended.returncode == -signal.SIGBUS, ended.stderr

@@ -20,6 +20,7 @@ from regressions.published import run_on_published_engine
 TIMEOUT_S = 3.0
 
 
+@pytest.mark.long
 def test_published_engine_applies_the_command_and_never_replies(tmp_path: Path) -> None:
     found = run_on_published_engine("lost_reply", tmp_path)
     assert found["lost"] == ["apply_command_response"]

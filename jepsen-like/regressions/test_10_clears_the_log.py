@@ -15,6 +15,7 @@ from regressions import directories
 from regressions.published import run_on_published_engine
 
 
+@pytest.mark.long
 def test_published_engine_loses_entries_acknowledged_after_the_snapshot(tmp_path: Path) -> None:
     found = run_on_published_engine("cleared_log", tmp_path)
     assert found["acknowledged"] == 10

@@ -24,12 +24,14 @@ def published_results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dic
     return answer
 
 
+@pytest.mark.long
 def test_published_engine_follower_reverts_to_a_late_snapshot(published_results: dict[str, dict[str, object]]) -> None:
     case = published_results["second_snapshot"]
     assert case["acknowledged"] == 20
     assert case["applied_index_and_keys"] == [[2, 0], [12, 10], [22, 20], [12, 10], [22, 20]]
 
 
+@pytest.mark.long
 def test_published_engine_starts_empty_without_its_dump(
     published_results: dict[str, dict[str, object]],
 ) -> None:

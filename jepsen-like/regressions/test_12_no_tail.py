@@ -7,6 +7,8 @@ kvstore: `Journal.compact` keeps `log_keep_bytes` of entries before the snapshot
 
 from pathlib import Path
 
+import pytest
+
 from kvstore.storage.journal import Journal
 from kvstore.transport import messages as wire
 from regressions.published import run_on_published_engine
@@ -16,6 +18,7 @@ from tests.support.store.lab import Lab
 SEGMENT_BYTES = 16 << 10
 
 
+@pytest.mark.long
 def test_published_engine_sends_a_snapshot_for_three_missing_entries(tmp_path: Path) -> None:
     found = run_on_published_engine("no_tail", tmp_path)
     assert found["lag_in_entries"] == 3

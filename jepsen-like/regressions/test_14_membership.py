@@ -22,10 +22,12 @@ def published_results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dic
     return answer
 
 
+@pytest.mark.long
 def test_the_published_engine_takes_two_changes_at_once(published_results: dict[str, dict[str, object]]) -> None:
     assert published_results["two_at_once"] == {"denied": 0, "uncommitted_changes": 2, "others": ["b", "c", "d", "e"]}
 
 
+@pytest.mark.long
 def test_published_engine_ignores_a_logged_membership_change_after_restart(
     published_results: dict[str, dict[str, object]],
 ) -> None:

@@ -21,6 +21,7 @@ from regressions.published import run_on_published_engine
 from tests.support.store.lab import Lab
 
 
+@pytest.mark.long
 def test_published_engine_retries_forever_and_stays_leader(tmp_path: Path) -> None:
     found = run_on_published_engine("retried_apply", tmp_path)
     assert found["attempts"] > 50

@@ -21,6 +21,7 @@ from kvjepsen.checking.search import search
 from kvjepsen.checking.verdict import Verdict
 from kvjepsen.checking.witness import find_witness
 from kvjepsen.records import NEVER, Operation
+from tests.support.examples import examples
 from tests.support.harness.oracle import is_linearizable
 from tests.support.harness.random_histories import random_history
 
@@ -82,7 +83,7 @@ def plain_search(calls: list[Call]) -> bool:
     return False
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(200), deadline=None)
 @given(st.randoms(use_true_random=False), st.integers(5, 13), st.booleans())
 def test_search_pruning_does_not_change_the_verdict(rng: random.Random, ops_max: int, versions: bool) -> None:
     operations = random_history(rng, ops_max=ops_max, versions=versions)
@@ -91,7 +92,7 @@ def test_search_pruning_does_not_change_the_verdict(rng: random.Random, ops_max:
     assert search(calls).verdict is expected, format_operations(operations)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(st.randoms(use_true_random=False), st.integers(1, 25))
 def test_the_two_checkers_agree(rng: random.Random, ops_max: int) -> None:
     operations = random_history(rng, ops_max=ops_max, versions=True)
@@ -100,7 +101,7 @@ def test_the_two_checkers_agree(rng: random.Random, ops_max: int) -> None:
     assert second in (first, Verdict.UNKNOWN), format_operations(operations)
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(200), deadline=None)
 @given(st.randoms(use_true_random=False), st.booleans())
 def test_violation_window_fails_alone_and_is_minimal(rng: random.Random, versions: bool) -> None:
     operations = random_history(rng, ops_max=12, versions=versions)
@@ -126,7 +127,7 @@ def test_violation_window_fails_alone_and_is_minimal(rng: random.Random, version
             assert search(trial).verdict is Verdict.VALID
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(200), deadline=None)
 @given(st.randoms(use_true_random=False), st.booleans())
 def test_less_information_never_creates_a_violation(rng: random.Random, versions: bool) -> None:
     """A linearizable history stays linearizable when a response is removed or the history is truncated."""

@@ -52,6 +52,7 @@ from kvstore.model.results import (
 from kvstore.model.settings import SESSION_WINDOW_MS
 from kvstore.service.batch import BatchItem, BatchResult
 from kvstore.state.machine import Machine
+from tests.support.examples import examples
 from tests.support.store.machines import new_machine
 
 FAULTS: Final = (
@@ -361,7 +362,7 @@ def run(faults: list[str], seed: int, *, keyed: bool = False, batching: bool = F
     return done
 
 
-@settings(max_examples=250, deadline=None)
+@settings(max_examples=examples(250), deadline=None)
 @given(st.lists(st.sampled_from(FAULTS), max_size=150), st.integers(0, 1 << 32), st.booleans(), st.booleans())
 def test_every_write_is_applied_as_often_as_its_outcome_says(
     faults: list[str], seed: int, keyed: bool, batching: bool

@@ -28,6 +28,7 @@ from kvstore.node.hinted.hints import Hint
 from kvstore.storage.journal import JournalFailed
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.disk import KEPT, LOST, Fate, PowerLoss
+from tests.support.examples import examples
 from tests.support.store.hint_logs import HintLogFixture, ManualClock, key_and_value
 from tests.support.store.journal_model import node_disk
 
@@ -394,7 +395,7 @@ class HintLogCrashMachine(RuleBasedStateMachine):
 
 
 HintLogCrashMachine.TestCase.settings = settings(
-    max_examples=60, stateful_step_count=40, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+    max_examples=examples(60), stateful_step_count=40, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
 TestHintLogCrashMachine = HintLogCrashMachine.TestCase
 

@@ -7,6 +7,7 @@ from hypothesis import HealthCheck, settings
 
 from kvstore.storage.journal import Journal
 from kvstore.testing.disk import LOST, PowerLoss, SimDisk
+from tests.support.examples import examples
 from tests.support.store.journal_crashes import SEEDS, JournalCrashMachine, crash_outcomes, workload
 from tests.support.store.journal_model import DIRECTORY, JournalModel, node_disk
 
@@ -80,5 +81,5 @@ def test_power_lost_again_during_recovery_loses_nothing_either(crash_at: int) ->
 
 TestJournalOnABadDisk = JournalCrashMachine.TestCase
 TestJournalOnABadDisk.settings = settings(
-    max_examples=60, stateful_step_count=40, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+    max_examples=examples(60), stateful_step_count=40, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )

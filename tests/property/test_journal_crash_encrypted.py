@@ -10,6 +10,7 @@ from hypothesis.stateful import initialize, rule
 from kvstore.errors import StorageFull
 from kvstore.storage.journal import Journal
 from kvstore.testing.disk import KEPT, LOST, PowerLoss, SimDisk
+from tests.support.examples import examples
 from tests.support.store.journal_crashes import JournalCrashMachine, crash_outcomes, workload
 from tests.support.store.journal_model import DIRECTORY, JournalModel, node_disk
 from tests.support.store.vaults import ring, vault
@@ -74,7 +75,7 @@ class EncryptedJournalOnABadDisk(JournalCrashMachine):
 
 TestEncryptedJournalOnABadDisk = EncryptedJournalOnABadDisk.TestCase
 TestEncryptedJournalOnABadDisk.settings = settings(
-    max_examples=60, stateful_step_count=40, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+    max_examples=examples(60), stateful_step_count=40, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
 
 

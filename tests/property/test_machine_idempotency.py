@@ -38,6 +38,7 @@ from kvstore.state import sessions as sessions_module
 from kvstore.state import snapshot as snapshot_module
 from kvstore.state.digest import raw_stamp, tombstone_hasher
 from kvstore.state.records import record_packer
+from tests.support.examples import examples
 from tests.support.store import wire
 from tests.support.store.machines import contents_of, load, small_machine
 
@@ -680,7 +681,7 @@ def assert_contents(frames: list[bytes], model: Model) -> None:
         assert sum(each == node for each, _ in runs) <= EPOCHS_KEPT
 
 
-IdempotencyMachine.TestCase.settings = settings(max_examples=150, stateful_step_count=40, deadline=None)
+IdempotencyMachine.TestCase.settings = settings(max_examples=examples(150), stateful_step_count=40, deadline=None)
 TestIdempotencyMachine = IdempotencyMachine.TestCase
 
 

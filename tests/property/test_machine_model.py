@@ -17,6 +17,7 @@ from kvstore.state import snapshot as snapshot_module
 from kvstore.state.digest import raw_stamp, tombstone_hasher
 from kvstore.state.machine import Machine
 from kvstore.state.records import record_packer
+from tests.support.examples import examples
 from tests.support.store.machines import new_machine
 
 TOMBSTONES_MAX = 3
@@ -218,5 +219,5 @@ class MachineAgainstModel(RuleBasedStateMachine):
         assert_same(self.machine, self.model)
 
 
-MachineAgainstModel.TestCase.settings = settings(max_examples=150, stateful_step_count=40, deadline=None)
+MachineAgainstModel.TestCase.settings = settings(max_examples=examples(150), stateful_step_count=40, deadline=None)
 TestMachineAgainstModel = MachineAgainstModel.TestCase

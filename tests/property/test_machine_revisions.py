@@ -41,6 +41,7 @@ from kvstore.model.results import (
 from kvstore.model.transactions import transaction
 from kvstore.state.machine import Compacted
 from kvstore.state.records import record_of
+from tests.support.examples import examples
 from tests.support.store import wire
 from tests.support.store.machines import apply, contents_of, load, new_machine, small_machine
 
@@ -439,7 +440,7 @@ def as_model_record(record: Any) -> Any:
     return None if record is None else tuple(record[:5])
 
 
-MachineAgainstStates.TestCase.settings = settings(max_examples=80, stateful_step_count=30, deadline=None)
+MachineAgainstStates.TestCase.settings = settings(max_examples=examples(80), stateful_step_count=30, deadline=None)
 TestMachineAgainstStates = MachineAgainstStates.TestCase
 
 

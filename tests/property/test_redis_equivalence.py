@@ -15,6 +15,7 @@ from kvstore.redis.transactions.view import Call
 from kvstore.service import Service
 from kvstore.telemetry.meters import RedisMeter
 from kvstore.telemetry.metrics import Metrics
+from tests.support.examples import examples
 from tests.support.servers.memory_store import MemoryStore
 
 KEYS = st.sampled_from([b"a", b"b", b"c"])
@@ -92,7 +93,7 @@ async def run_sequentially(commands: list[list[bytes]]) -> tuple[StoreFixture, l
     return fixture, replies
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(st.lists(commands_on(KEYS), max_size=8), st.lists(commands_on(KEYS), max_size=8))
 def test_transaction_matches_sequential_execution(before: list[list[bytes]], commands: list[list[bytes]]) -> None:
     async def check() -> None:
@@ -108,7 +109,7 @@ def test_transaction_matches_sequential_execution(before: list[list[bytes]], com
     uvloop.run(check())
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(200), deadline=None)
 @given(st.lists(commands_on(st.just(b"a")), min_size=1, max_size=10))
 def test_concurrent_calls_on_one_key_match_sequential_execution(commands: list[list[bytes]]) -> None:
     async def check() -> None:
@@ -123,7 +124,7 @@ def test_concurrent_calls_on_one_key_match_sequential_execution(commands: list[l
     uvloop.run(check())
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 @given(st.lists(commands_on(KEYS), max_size=12))
 def test_ttl_commands_leave_no_orphaned_lease_or_deadline(commands: list[list[bytes]]) -> None:
     async def check() -> None:

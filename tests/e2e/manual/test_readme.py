@@ -3,6 +3,8 @@
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.support.pages import blocks, run_commands
 
 # This block is not run here: test_quickstart.py covers it.
@@ -20,6 +22,7 @@ def comparable(output: str) -> str:
     return re.sub(r"receipt \S+|\bn[12]\b|[23] \(2 needed", "*", output.partition("\n")[0])
 
 
+@pytest.mark.long
 def test_the_tour_runs_from_top_to_bottom(tmp_path: Path) -> None:
     texts = [block.text for block in blocks("README.md") if block.language == "sh" and block.reason is None]
     assert texts[0].startswith(SET_UP_SCRIPT)

@@ -38,7 +38,7 @@ async def node(tmp_path: Path) -> AsyncIterator[HttpFixture]:
         file.truncate(limits.UI_REPORT_BYTES_MAX + 1)
     node = HttpFixture()
     node.store = MemoryStore()
-    node.server = HttpServer(node.store, Metrics(), listen=("127.0.0.1", 0), reports_dir=str(reports))
+    node.server = HttpServer(node.store, Metrics(), listen=("127.0.0.1", 0), reports_dir=str(reports), drain_s=0.0)
     await node.server.start()
     yield node
     await node.server.close()

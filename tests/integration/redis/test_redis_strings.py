@@ -97,7 +97,9 @@ async def test_concurrent_calls_on_one_key_are_written_together(node: RedisFixtu
     assert node.store.revision <= before + 3
 
 
-async def test_failed_comparison_is_retried_and_unknown_outcome_is_not(node: RedisFixture) -> None:
+async def test_failed_comparison_is_retried_and_unknown_outcome_is_not(
+    node: RedisFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     conn = await node.connect()
     await conn.call("SET", "n", 1)
     store, apply = node.store, node.store.apply_submitted
@@ -114,6 +116,7 @@ async def test_failed_comparison_is_retried_and_unknown_outcome_is_not(node: Red
         apply(op)
         raise DeadlineExceeded("the outcome is unknown")
 
+    monkeypatch.setattr("kvstore.limits.REDIS_COMMAND_S_MAX", 0.2)
     store.apply_submitted = lose_result  # type: ignore[method-assign]
     assert error_text(await conn.call("INCR", "n")).startswith("UNKNOWNOUTCOME ")
     store.apply_submitted = apply  # type: ignore[method-assign]

@@ -49,7 +49,6 @@ def _restore_process_settings() -> Iterator[None]:
     threshold, interval = gc.get_threshold(), sys.getswitchinterval()
     silence_logs()
     yield
-    gc.unfreeze()
     gc.set_threshold(*threshold)
     sys.setswitchinterval(interval)
 
@@ -153,18 +152,19 @@ def key_settings(stored: Path, tmp_path: Path) -> dict[str, str]:
     return {"encryption_key_file": key_file(stored.parent, tmp_path)} if "encrypted" in stored.name else {}
 
 
-def as_param(stored: Path) -> Any:
+def as_param(stored: Path, *, is_variant: bool = False) -> Any:
     """Wraps a data set as a test parameter, marked `long` unless it is part of the default run.
 
     The default run opens the unencrypted single nodes of all releases, and every data set of the first and last
     release. It leaves out `encrypted-cluster`, since `encrypted-hinted` is a later state of the same cluster, and
-    `founded-*` and `restored-*`, which add only their lineage to what `upgraded-*` has.
+    `founded-*` and `restored-*`, which add only their lineage to what `upgraded-*` has. A test that `is_variant` of
+    another one takes only the first and last release.
     """
     releases = sorted({path.parent for path in DIRECTORIES}, key=lambda folder: [*map(int, folder.name.split("."))])
     cluster = stored.name.endswith(("cluster", "hinted"))
     slow = cluster or stored.name.startswith("encrypted")
     similar = stored.name.startswith(("encrypted-cluster", "founded", "restored"))
-    long = similar or (slow and stored.parent in releases[1:-1])
+    long = similar or ((slow or is_variant) and stored.parent in releases[1:-1])
     return pytest.param(stored, marks=[pytest.mark.long] if long else [])
 
 
@@ -199,7 +199,9 @@ async def test_old_data_directory_keeps_its_contents(
         await asyncio.to_thread(compare, servers)
 
 
-@pytest.mark.parametrize("stored", [path for path in DIRECTORIES if path.name == "snapshot"], ids=case_id)
+@pytest.mark.parametrize(
+    "stored", [as_param(path, is_variant=True) for path in DIRECTORIES if path.name == "snapshot"], ids=case_id
+)
 async def test_old_data_directory_keeps_its_contents_years_later(
     stored: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -226,7 +228,7 @@ async def test_directory_encrypted_with_two_keys_needs_both(stored: Path, number
             pass
 
 
-@pytest.mark.parametrize("backup", BACKUPS, ids=case_id)
+@pytest.mark.parametrize("backup", [as_param(path) for path in BACKUPS], ids=case_id)
 async def test_a_backup_is_verified_and_restored(
     backup: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -145,7 +145,7 @@ async def test_unread_queues_stay_within_the_memory_budget_and_eviction_loses_no
     assert budget.used == 0
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(5, 20))])
 async def test_every_change_arrives_once_and_before_later_progress_reports(seed, monkeypatch):
     """With tiny limits, watches pause, catch up from the history and rejoin at every possible point of the dispatch."""
     rng, store = random.Random(seed), WatchedStore()

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from kvstore.redis.patterns import Glob
 from kvstore.redis.wire.replies import NIL_ARRAY, OK, RESP2, RESP3, Error, Push, Simple, encode, error
+from tests.support.examples import examples
 
 
 @pytest.mark.parametrize(
@@ -50,7 +51,7 @@ SIMPLE_REPLIES = st.recursive(
 )
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(200), deadline=None)
 @given(SIMPLE_REPLIES)
 def test_hiredis_decodes_encoded_replies(reply: object) -> None:
     for protocol in (RESP2, RESP3):
@@ -83,7 +84,7 @@ def test_glob_patterns_match_as_in_redis(pattern: bytes, matches: list[bytes], o
     assert all(text.startswith(glob.prefix) for text in matches)
 
 
-@settings(max_examples=500, deadline=None)
+@settings(max_examples=examples(500), deadline=None)
 @given(st.text("ab*?", max_size=8), st.text("ab", max_size=8))
 def test_wildcards_match_like_fnmatch(pattern: str, text: str) -> None:
     assert Glob(pattern.encode()).matches(text.encode()) == fnmatch.fnmatchcase(text, pattern)
@@ -99,7 +100,7 @@ def reference_match(pattern: str, text: str) -> bool:
     return bool(text) and text[0] in members and reference_match(pattern[size:], text[1:])
 
 
-@settings(max_examples=500, deadline=None)
+@settings(max_examples=examples(500), deadline=None)
 @given(st.lists(st.sampled_from(["*", "?", "a", "b", "[ab]", "[bc]"]), max_size=9), st.text("abc", max_size=9))
 def test_glob_agrees_with_backtracking_matcher(parts: list[str], text: str) -> None:
     pattern = "".join(parts)

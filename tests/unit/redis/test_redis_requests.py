@@ -11,6 +11,7 @@ from kvstore import limits
 from kvstore.redis.wire import requests
 from kvstore.redis.wire.replies import error
 from kvstore.redis.wire.requests import ProtocolError, Refused, Requests
+from tests.support.examples import examples
 
 
 def always_has_room(size: int) -> bool:
@@ -38,7 +39,7 @@ COMMANDS = st.lists(
 )
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(COMMANDS, st.lists(st.integers(0, 400), max_size=6))
 def test_commands_parse_the_same_in_any_chunks(commands: list[list[bytes]], offsets: list[int]) -> None:
     reader = Requests(always_has_room)
@@ -51,7 +52,7 @@ def replies_of(items: list[requests.Item]) -> list[object]:
     return [item if isinstance(item, list) else item.reply for item in items]
 
 
-@settings(max_examples=1_000, deadline=None)
+@settings(max_examples=examples(1_000), deadline=None)
 @given(
     st.lists(st.one_of(st.binary(max_size=12), st.sampled_from([b"", b"\r\n", b"$1\r\n"])), min_size=1, max_size=4),
     st.integers(0, 60),
@@ -101,7 +102,7 @@ def test_empty_command_before_a_partial_one_is_skipped() -> None:
     assert reader.take(encode_command([b"PING"])) == [[b"PING"]]
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(st.binary(min_size=1, max_size=80), st.lists(st.integers(0, 80), max_size=4))
 def test_any_bytes_are_read_or_refused(data: bytes, offsets: list[int]) -> None:
     reader = Requests(always_has_room)

@@ -139,6 +139,7 @@ def test_snapshot_has_all_rows_in_order() -> None:
     assert header["stamp_floor"] != [0, 0, "", 0]
 
 
+@pytest.mark.long
 def test_frames_of_each_kind_are_bounded() -> None:
     machine = new_machine()
     for _ in range(101):
@@ -382,8 +383,9 @@ def test_damaged_frame_is_refused_or_loads_consistently(frames: list[bytes]) -> 
 
 
 @pytest.mark.parametrize("index", range(len(FRAMES)))
-def test_every_flipped_bit_is_refused_or_gives_a_consistent_machine(index: int) -> None:
-    for position in range(len(FRAMES[index]) * 8):
+@pytest.mark.parametrize("stride", [7, pytest.param(1, marks=pytest.mark.long)])  # 7 still reaches every byte
+def test_flipped_bit_is_refused_or_gives_a_consistent_machine(index: int, stride: int) -> None:
+    for position in range(0, len(FRAMES[index]) * 8, stride):
         frame = bytearray(FRAMES[index])
         frame[position // 8] ^= 1 << position % 8
         check_damaged([*FRAMES[:index], bytes(frame), *FRAMES[index + 1 :]])
