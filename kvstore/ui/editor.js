@@ -2,7 +2,7 @@
 import { fromHex, fromText, hexOf, shown, textOf } from "./bytes.js";
 import { choice, confirmed, el, field } from "./dom.js";
 import { jsonError } from "./json.js";
-import { put } from "./kv.js";
+import { put, putKeepingExpiry } from "./kv.js";
 import { submitWrite, describePut } from "./writing.js";
 
 export const LEVELS = [
@@ -74,13 +74,17 @@ export function editor({ record, prefix = "", value = record?.value ?? "", writt
       return;
     }
     if (record && !(await mayReplace(record.value, bytes))) return;
+    const expires = typeof record?.ttl_ms === "number";
+    if (expires && level.value === "one" && !(await mayRemoveExpiry())) return;
     const key = record ? record.key : fromText(name.value);
     validation.textContent = "";
     save.disabled = true;
     const expected = condition.value === "unchanged" ? record.mod_revision : condition.value || null;
     const options = { level: level.value, condition: level.value === "one" ? null : expected };
     options.lease = level.value === "one" ? 0 : Number(lease.value || 0);
-    const response = await submitWrite(out, describePut(key), (each) => put(key, bytes, { ...options, name: each }));
+    // A time to live from a Redis client is not a lease, so the field "Lease" does not carry it over.
+    const send = expires && !record.lease && !options.lease && level.value !== "one" ? putKeepingExpiry : put;
+    const response = await submitWrite(out, describePut(key), (each) => send(key, bytes, { ...options, name: each }));
     save.disabled = false;
     if (response) written(key, response, out.firstElementChild);
   }
@@ -123,5 +127,8 @@ async function mayReplace(before, after) {
   if (problem === null) return true;
   return confirmed("Save invalid JSON?", `The current value is valid JSON, but the new one is not. ${problem}.`, "Save anyway");
 }
+
+const mayRemoveExpiry = () =>
+  confirmed("Remove the time to live?", "A write at level one cannot keep it, so the key would never expire.", "Save anyway");
 
 const invalid = (format) => (format === "hex" ? "The value is not hexadecimal. Use pairs from 00 to ff." : "The value is not valid JSON.");

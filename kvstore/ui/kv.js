@@ -1,6 +1,6 @@
 // Calls about keys. Keys and values are byte strings (bytes.js).
 import { readableRanges } from "./access.js";
-import { requestJson, request } from "./api.js";
+import { Problem, requestJson, request } from "./api.js";
 import { encoded, fromBase64, member, prefixEnd, toArray } from "./bytes.js";
 
 export const keyPath = (key) => `/v1/kv/${encoded(key)}`;
@@ -69,6 +69,20 @@ export function put(key, value, { level, condition = null, lease = 0, name }) {
   const headers = { "Idempotency-Key": name, "Content-Type": "application/octet-stream", ...conditionOf(condition) };
   const more = lease ? `&lease=${lease}` : "";
   return requestJson("PUT", `${keyPath(key)}?level=${level}${more}`, { body: toArray(value), headers });
+}
+
+// Like `put`, but the key keeps its time to live. Only a transaction can do that, so there is no level one.
+export async function putKeepingExpiry(key, value, { level, condition = null, name }) {
+  const named = { key_base64: btoa(key) };
+  const comparison = typeof condition === "number" ? { to: condition } : { target: "exists", to: condition === "present" };
+  const json = {
+    compare: condition === null ? [] : [{ ...named, ...comparison }],
+    then: [{ op: "put", ...named, value_base64: btoa(value), keep_lease: true }],
+  };
+  const response = await requestJson("POST", `/v1/txn?level=${level}`, { json, headers: { "Idempotency-Key": name } });
+  if (response.succeeded) return response;
+  const detail = condition === "absent" ? "the key exists" : "the key has changed or expired";
+  throw new Problem(412, { code: "precondition_failed", title: "Precondition failed", outcome: "not_applied", detail });
 }
 
 export function remove(key, { level, condition = null, name }) {

@@ -4,6 +4,7 @@ import time
 from typing import Any
 
 import pytest
+import redis
 
 from kvcluster.supervisor import Cluster
 from kvstore import availability
@@ -521,3 +522,25 @@ def test_page_reports_a_lost_majority_and_reads_at_level_one(page: MonitoredPage
     cluster.wait_ready(("n1", "n2", "n3"), 60.0)
     button(tab, "Save").click()
     tab.get_by_text("Committed", exact=True).wait_for()
+
+
+@pytest.mark.long
+def test_saving_keeps_a_time_to_live_from_redis(page: MonitoredPage, cluster: Cluster) -> None:
+    with redis.Redis.from_url(f"redis://{cluster.topology.nodes[0].redis}") as client:
+        client.set("session", "old", ex=3_600)
+        tab = page.go("keys?key=session")
+        button(tab, "Edit").click()
+        tab.get_by_label("Value", exact=True).fill("né")
+        button(tab, "Save").click()
+        tab.get_by_text("(2 needed)").wait_for()
+        assert client.get("session") == "né".encode()
+        assert 0 < client.ttl("session") <= 3_600
+
+        button(tab, "Edit").click()
+        client.set("session", "concurrent", keepttl=True)
+        button(tab, "Save").click()
+        tab.get_by_text("key has changed or expired").wait_for()
+        tab.locator("form.editor").get_by_label("Level").select_option("one")
+        button(tab, "Save").click()
+        button(tab.get_by_role("dialog", name="Remove the time to live?"), "Cancel").click()
+        assert client.get("session") == b"concurrent"
