@@ -5,6 +5,7 @@ import fcntl
 import os
 import signal
 import socket
+import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, contextmanager
 from pathlib import Path
@@ -92,7 +93,7 @@ async def serve(
         raise InvalidSettings(f"name: {error}") from None
     async with AsyncExitStack() as stack:
         stack.enter_context(_lock_data_dir(Path(settings.data_dir)))
-        _warn_of_unusable_user(settings.user)
+        _warn_of_unusable_user(settings.user, Path(settings.data_dir).absolute())
         await agent.start()
         stack.push_async_callback(agent.stop)
         local = local_assignments(services)
@@ -119,13 +120,18 @@ async def serve(
             await runner.stop_all_tasks()
 
 
-def _warn_of_unusable_user(user: str) -> None:
+def _warn_of_unusable_user(name: str, directory: Path) -> None:
     """It is no error, because each service may name a user of its own."""
     try:
-        if user:
-            resolve_user(Program(), user)
-    except BadRequest as error:
-        log.warning("user_unusable", user=user, problem=error.detail, effect="services of this user cannot start")
+        user = resolve_user(Program(), name) if name else None
+        if user is not None:
+            subprocess.run(
+                ["test", "-x", directory], user=user.uid, group=user.gid, extra_groups=user.groups, check=True
+            )
+    except (BadRequest, OSError) as error:
+        log.warning("user_unusable", user=name, problem=str(error))
+    except subprocess.CalledProcessError:
+        log.warning("user_unusable", user=name, problem=f"it cannot reach the releases in {directory}; move data_dir")
 
 
 async def _start_service_components(

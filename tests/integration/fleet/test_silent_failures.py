@@ -96,13 +96,22 @@ def test_memory_is_counted_when_smaps_is_unreadable(monkeypatch) -> None:
     assert shim.memory_bytes(os.getpid(), 1) > 1 << 20
 
 
-def test_agent_warns_at_its_start_of_a_user_that_it_cannot_become(monkeypatch) -> None:
+def test_agent_warns_at_its_start_of_a_user_that_it_cannot_become(monkeypatch, tmp_path) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 54_321)
     with capture_logs() as logs:
         for user in ("", "daemon", "no-such-user"):
-            _warn_of_unusable_user(user)
+            _warn_of_unusable_user(user, tmp_path)
     problems = [each["problem"] for each in logs]
     assert problems == ["only root can run something as daemon", "this host has no user no-such-user"]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_agent_warns_of_a_directory_that_its_user_cannot_reach(tmp_path) -> None:
+    tmp_path.chmod(0o700)
+    with capture_logs() as logs:
+        for directory in (tmp_path.root, tmp_path):
+            _warn_of_unusable_user("daemon", directory)
+    assert [each["problem"] for each in logs] == [f"it cannot reach the releases in {tmp_path}; move data_dir"]
 
 
 async def test_agent_that_started_without_cryptography_says_that_it_needs_a_restart(client, hosts, monkeypatch) -> None:
