@@ -1,13 +1,16 @@
-"""HTTP requests that check the state of a node. They use only the standard library, and have a short timeout."""
+"""HTTP requests that check the state of a node. They have a short timeout."""
 
 import http.client
 import json
+import re
 from collections.abc import Collection
+from contextlib import suppress
 from typing import Any, Final
 
 from kvcluster.topology import HOST, NodeSpec
-from kvstore.client import Tls
-from kvstore.errors import LocalError
+from kvstore.client import Client, Tls
+from kvstore.client.config import InvalidConfig
+from kvstore.errors import KvError, LocalError, Unauthenticated
 
 PROBE_TIMEOUT_S: Final = 1.0
 
@@ -35,7 +38,32 @@ def readiness_error(node: NodeSpec, addresses: Collection[str]) -> str | None:
 
 def cluster_view(node: NodeSpec) -> dict[str, Any] | None:
     """The node's response to GET /v1/cluster; None if the request fails."""
+    return _parse_view(*_get(node, "/v1/cluster"))
+
+
+def leadership_view(node: NodeSpec) -> dict[str, Any] | None:
+    """Like `cluster_view`, but it also works with auth. Then it has only what the node's metrics show: its own role,
+    and a `leader` if that is the node itself. Raises Unauthenticated if the metrics are private, too, and the
+    environment has no valid credentials.
+    """
     status, body = _get(node, "/v1/cluster")
+    if status != 401:
+        return _parse_view(status, body)
+    metrics = _metrics(node)
+    term, cluster_id = _sample(metrics, "kv_raft_term"), re.search(r'cluster_id="([^"]*)"', metrics)
+    if term is None or cluster_id is None:
+        return None
+    leads = _sample(metrics, "kv_raft_is_leader")
+    return {
+        "cluster_id": cluster_id[1],
+        "node": node.name,
+        "term": int(term),
+        "leader": node.name if leads else None,
+        "members": [{"name": node.name, "role": "leader" if leads else "follower"}],
+    }
+
+
+def _parse_view(status: int, body: bytes) -> dict[str, Any] | None:
     if status != 200:
         return None
     try:
@@ -47,8 +75,27 @@ def cluster_view(node: NodeSpec) -> dict[str, Any] | None:
 
 def metric(node: NodeSpec, name: str) -> float | None:
     """The value of the sample `name` (including its labels) in the node's metrics; None if it is unavailable."""
+    with suppress(Unauthenticated):
+        return _sample(_metrics(node), name)
+    return None
+
+
+def _metrics(node: NodeSpec) -> str:
+    """The node's metrics; "" if it does not respond. Raises Unauthenticated."""
     status, body = _get(node, "/metrics")
-    lines = body.decode(errors="replace").splitlines() if status == 200 else []
+    if status != 401:
+        return body.decode(errors="replace") if status == 200 else ""
+    try:
+        with Client.from_env(endpoints=[node.http], tls=_tls(node), discover=False) as client:
+            return client.metrics()
+    except (Unauthenticated, InvalidConfig) as error:
+        raise Unauthenticated(f"{node.name} needs KV_USER and KV_PASSWORD, or KV_TOKEN: {error}", read=True) from None
+    except (KvError, LocalError):
+        return ""
+
+
+def _sample(metrics: str, name: str) -> float | None:
+    lines = metrics.splitlines()
     return next((float(line.rpartition(" ")[2]) for line in lines if line.rpartition(" ")[0] == name), None)
 
 
@@ -60,11 +107,15 @@ def own_member_entry(view: dict[str, Any] | None) -> dict[str, Any] | None:
     return next((member for member in members if member["name"] == view["node"]), None)
 
 
+def _tls(node: NodeSpec) -> Tls | None:
+    return None if node.tls is None else Tls(str(node.tls.ca), *map(str, node.tls.client))
+
+
 def _get(node: NodeSpec, path: str) -> tuple[int, bytes]:
     connection = http.client.HTTPConnection(HOST, node.http_port, timeout=PROBE_TIMEOUT_S)
     try:
-        if node.tls is not None:
-            context = Tls(str(node.tls.ca), *map(str, node.tls.client)).context()
+        if (tls := _tls(node)) is not None:
+            context = tls.context()
             connection = http.client.HTTPSConnection(HOST, node.http_port, timeout=PROBE_TIMEOUT_S, context=context)
         connection.request("GET", path)
         response = connection.getresponse()

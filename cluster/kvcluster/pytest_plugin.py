@@ -1,7 +1,7 @@
 """Pytest fixtures for testing applications that use kvstore.
 
     kv_store            an empty InProcessStore for one test; `Client.from_env()` connects to it
-    kv_cluster          starts real clusters for one test
+    kv_cluster          starts real clusters for one test; `Client.from_env()` connects to the first
     kv_session_cluster  starts real clusters that last for the whole session
 
 Enable them with `pytest_plugins = ["kvcluster.pytest_plugin"]` in the conftest.py at the root of your tests, or with
@@ -72,11 +72,19 @@ def kv_store(monkeypatch: pytest.MonkeyPatch) -> "Iterator[InProcessStore]":
 
 
 @pytest.fixture
-def kv_cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[ClusterFactory]:
+def kv_cluster(
+    tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[ClusterFactory]:
     """A function that starts clusters. The clusters are killed after the test, and their files are kept only if the
-    test has failed.
+    test has failed. KV_ENDPOINTS points to the first one, unless the test also has `kv_store`.
     """
-    with _cluster_factory(tmp_path, lambda: request.node.stash.get(_TEST_FAILED_KEY, False)) as start:
+
+    def set_environment(cluster: Cluster) -> None:
+        if "kv_store" not in request.fixturenames:
+            for name, value in cluster.environment.items():
+                monkeypatch.setenv(name, value)
+
+    with _cluster_factory(tmp_path, lambda: request.node.stash.get(_TEST_FAILED_KEY, False), set_environment) as start:
         yield start
 
 
@@ -90,7 +98,9 @@ def kv_session_cluster(
 
 
 @contextmanager
-def _cluster_factory(parent: Path, failed: Callable[[], bool]) -> Iterator[ClusterFactory]:
+def _cluster_factory(
+    parent: Path, failed: Callable[[], bool], on_first: Callable[[Cluster], None] = lambda cluster: None
+) -> Iterator[ClusterFactory]:
     started: dict[Path, Cluster | None] = {}
 
     def start(
@@ -109,6 +119,8 @@ def _cluster_factory(parent: Path, failed: Callable[[], bool]) -> Iterator[Clust
         started[directory] = cluster = bring_up(
             directory, nodes, timeout_s, env=env, proxy=proxy, redis=redis, etcd=etcd, tls=tls, program=program
         )
+        if cluster is next(filter(None, started.values())):
+            on_first(cluster)
         return cluster
 
     try:

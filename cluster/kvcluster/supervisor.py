@@ -24,7 +24,7 @@ from kvcluster.processes import Process, State
 from kvcluster.topology import LOG_FILE, PROXIES_PROCESS, Topology, lock_directory, port_is_free
 from kvstore.client import Tls
 from kvstore.config import SETTINGS
-from kvstore.errors import LocalError
+from kvstore.errors import LocalError, Unauthenticated
 from kvstore.util.atomic_file import write_atomically
 
 PROGRAM: Final = "kvcli"
@@ -115,6 +115,14 @@ class Cluster:
         files = self.topology.tls
         return None if files is None else Tls(str(files.ca), *map(str, files.client))
 
+    @property
+    def environment(self) -> dict[str, str]:
+        """The variables that make `Client.from_env()` and `kv` use this cluster."""
+        variables = {"KV_ENDPOINTS": ",".join(self.endpoints)}
+        if (files := self.topology.tls) is not None:
+            variables |= {"KV_CACERT": str(files.ca), "KV_CERT": str(files.client[0]), "KV_KEY": str(files.client[1])}
+        return variables
+
     def process(self, name: str) -> Process | None:
         """The process in the pid file of the node `name`, which may have exited; None if there is no pid file."""
         if name != PROXIES_PROCESS:
@@ -161,8 +169,10 @@ class Cluster:
         return description
 
     def leader(self) -> str | None:
-        """The name of the leader, as reported by the running node with the highest term; None if there is no leader."""
-        views = [view for view in self.views().values() if view is not None and view["leader"] is not None]
+        """The name of the leader, as reported by the running node with the highest term; None if there is no leader.
+        Raises Unauthenticated; see `probe.leadership_view`.
+        """
+        views = [view for view in self._views().values() if view is not None and view["leader"] is not None]
         return max(views, key=lambda view: int(view["term"]))["leader"] if views else None
 
     def wait_leader(self, timeout_s: float = LEADER_TIMEOUT_S) -> str:
@@ -328,14 +338,20 @@ class Cluster:
         return description
 
     def views(self) -> dict[str, dict[str, Any] | None]:
-        """Each running node's response to GET /v1/cluster, by node name. The value is None if the node does not
-        respond.
+        """Each running node's `probe.leadership_view`, by node name. The value is None if the node does not
+        respond. Empty if the nodes show nothing without credentials.
         """
+        try:
+            return self._views()
+        except Unauthenticated:
+            return {}
+
+    def _views(self) -> dict[str, dict[str, Any] | None]:
         running = [node for node in self.topology.nodes if self.state(node.name) == "running"]
         if not running:
             return {}
         with ThreadPoolExecutor(len(running)) as pool:
-            return dict(zip((node.name for node in running), pool.map(probe.cluster_view, running), strict=True))
+            return dict(zip((node.name for node in running), pool.map(probe.leadership_view, running), strict=True))
 
     def _start(self, name: str) -> None:
         if name != PROXIES_PROCESS and self.topology.links:

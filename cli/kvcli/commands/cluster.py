@@ -97,10 +97,10 @@ def env(directory: Path) -> None:
     They are KV_CLUSTER_DIR and KV_ENDPOINTS; with TLS, also KV_CACERT, KV_CERT and KV_KEY; with --redis or --etcd, also
     KV_REDIS_ENDPOINTS, KV_ETCD_ENDPOINTS and those of etcdctl.
     """
-    document = _open(directory).describe()
-    given = {"KV_CLUSTER_DIR": document["dir"], "KV_ENDPOINTS": ",".join(document["endpoints"])}
+    opened = _open(directory)
+    document = opened.describe()
+    given = {"KV_CLUSTER_DIR": document["dir"], **opened.environment}
     files = {name.upper(): path for name, path in document.get("tls", {}).items()}
-    given |= {f"KV_{name}": path for name, path in files.items()}
     for protocol in ("redis", "etcd"):
         if addresses := [node[protocol] for node in document["nodes"] if node.get(protocol)]:
             given[f"KV_{protocol.upper()}_ENDPOINTS"] = ",".join(addresses)
