@@ -3,5 +3,5 @@
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
 setup_venv run
-find_cluster "$@"
-exec "$KV_VENV/bin/kv" cluster down "$@"
+find_cluster ${1+"$@"}
+exec "$KV_VENV/bin/kv" cluster down ${1+"$@"}

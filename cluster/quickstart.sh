@@ -8,4 +8,4 @@
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
 setup_venv run
-exec "$KV_VENV/bin/python" -m kvcli.quickstart "$@"
+exec "$KV_VENV/bin/python" -m kvcli.quickstart ${1+"$@"}

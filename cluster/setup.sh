@@ -8,6 +8,9 @@
 # Afterwards $KV_ROOT is the top folder and $KV_VENV the environment, with bin/kv and bin/python in it. Nothing is done
 # when a stamp in .venv says that these very locks are installed. Messages go to standard error. PYTHON=/path/to/python
 # chooses the interpreter. Run as a program, it does `setup_venv dev`, or what its argument says.
+#
+# These scripts keep to bash 3.2 and BSD tools, for macOS. They pass arguments as ${1+"$@"}, because under `set -u` old
+# versions of bash may take an empty list for an unset variable.
 
 KV_ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 KV_VENV=$KV_ROOT/.venv
@@ -116,7 +119,7 @@ setup_venv() {
 # For the scripts that act on an existing cluster: unless the caller names a directory, use the cluster of quickstart.sh
 # if there is no other. Takes the script's arguments.
 find_cluster() {
-    case " $*" in *" --dir"*) return 0 ;; esac
+    case " ${*-}" in *" --dir"*) return 0 ;; esac
     if [ -n "${KV_CLUSTER_DIR:-}" ] || [ ! -e kv-quickstart/cluster.json ]; then
         return 0
     elif [ -e kv-cluster/cluster.json ]; then

@@ -27,6 +27,9 @@ def _postpone_first_collection() -> None:
 
 def main() -> None:
     """The console script."""
+    if sys.platform == "win32":
+        print("kv: this command needs Linux or macOS; on Windows, use WSL or the Python client", file=sys.stderr)
+        sys.exit(_EXIT_INTERNAL)
     try:
         _run()
     except ImportError:

@@ -3,13 +3,17 @@
 The kernel reuses pids. Together with the boot id and the start time (field 22 of /proc/PID/stat), a pid identifies one
 process for ever, so a reused pid is never signalled. Signals go through a pidfd that is opened before the identity is
 checked, so the pid cannot be reused in between. Where pidfds are unavailable, signals are sent right after the check.
-Linux only.
+
+Without /proc, as on macOS, `ps` gives the state and the start time. That is a date, so it needs no boot id.
 """
 
+import calendar
+import email.utils
 import errno
 import os
 import select
 import signal
+import subprocess
 import time
 from pathlib import Path
 from typing import Final, Literal, NamedTuple
@@ -18,11 +22,12 @@ State = Literal["running", "paused", "dead"]
 
 _POLL_S: Final = 0.02
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
+_HAS_PROC: Final = _BOOT_ID.exists()
 
 
 class Process(NamedTuple):
     """The identity of a process: its `pid`, its start time (`started`, in clock ticks since boot) and the boot id
-    (`boot`).
+    (`boot`). Without /proc, they are seconds since 1970 and "".
     """
 
     pid: int
@@ -111,6 +116,8 @@ def _read_stat(pid: int) -> tuple[str, int] | None:
     """The state letter and start time of `pid`, from /proc/PID/stat. The command name, which precedes them in that
     file, may contain parentheses.
     """
+    if not _HAS_PROC:
+        return _run_ps(pid)
     try:
         fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
     except (FileNotFoundError, ProcessLookupError):
@@ -118,5 +125,20 @@ def _read_stat(pid: int) -> tuple[str, int] | None:
     return fields[0], int(fields[19])
 
 
+def _run_ps(pid: int) -> tuple[str, int] | None:
+    """As `_read_stat`, with options that the ps of BSD and of Linux share."""
+    listed = subprocess.run(
+        ["/bin/ps", "-o", "state=", "-o", "lstart=", "-p", str(pid)],
+        env={"LC_ALL": "C", "TZ": "UTC0"},
+        capture_output=True,
+        text=True,
+        start_new_session=True,  # if Ctrl-C ended it, a live process would look dead
+    ).stdout.strip()
+    if not listed:
+        return None
+    started = email.utils.parsedate(listed.partition(" ")[2])  # unlike strptime, it ignores this program's locale
+    return listed[0], 0 if started is None else calendar.timegm(started)  # a zombie may have no start time
+
+
 def _boot_id() -> str:
-    return _BOOT_ID.read_text().strip()
+    return _BOOT_ID.read_text().strip() if _HAS_PROC else ""

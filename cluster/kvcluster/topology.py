@@ -17,6 +17,7 @@ import os
 import random
 import secrets
 import socket
+import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -38,7 +39,8 @@ CLIENT_CERT_NAME: Final = "admin"
 _TLS_DIR_NAME: Final = "tls"
 _CONTROL_SOCKET_NAME: Final = "control"
 _EPHEMERAL_RANGE_FILE: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
-_EPHEMERAL_RANGE_DEFAULT: Final = (32_768, 60_999)
+_EPHEMERAL_RANGE_DEFAULT: Final = (32_768, 65_535)  # covers those of Linux and macOS
+_SOCKET_PATH_BYTES_MAX: Final = 103  # on macOS; Linux allows 107
 _PORT_MIN: Final = 20_000
 _PORT_MAX: Final = 65_535
 
@@ -322,13 +324,16 @@ def lock_directory(directory: Path) -> Iterator[None]:
 def socket_path(home: Path) -> Iterator[str]:
     """Yield a path to the control socket in `home`. The path is valid only inside the `with` block.
 
-    It refers to the directory by an open file descriptor, because a socket's path is limited to 107 bytes. Linux only.
+    The length of a socket's path is limited, so a long one is replaced by a path through a temporary link.
     """
-    fd = os.open(home, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        yield f"/proc/self/fd/{fd}/{_CONTROL_SOCKET_NAME}"
-    finally:
-        os.close(fd)
+    path = home / _CONTROL_SOCKET_NAME
+    if len(bytes(path)) <= _SOCKET_PATH_BYTES_MAX:
+        yield str(path)
+        return
+    with tempfile.TemporaryDirectory(prefix="kv-", dir="/tmp") as folder:  # TMPDIR may be long, too
+        link = Path(folder, "home")
+        link.symlink_to(home.absolute())
+        yield str(link / _CONTROL_SOCKET_NAME)
 
 
 def _candidate_ports() -> list[int]:

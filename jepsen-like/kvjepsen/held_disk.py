@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from kvstore.storage.disk import OsDisk, OsFile
+from kvstore.util import file_calls
 
 ENV_VARIABLE: Final = "KV_HELD_DISK"
 
@@ -66,7 +67,7 @@ class _FileBuffer:
             if data is not None:
                 _write_fully(fd, data, position)
             elif position > os.fstat(fd).st_size:
-                os.posix_fallocate(fd, 0, position)
+                file_calls.allocate(fd, position)
             else:
                 os.ftruncate(fd, position)
         self._changes.clear()

@@ -15,6 +15,7 @@ from queue import SimpleQueue
 from typing import Protocol
 
 from kvstore import limits
+from kvstore.util import file_calls
 
 
 class File(Protocol):
@@ -116,13 +117,13 @@ class OsFile:
 
     def allocate(self, size: int) -> None:
         if size > self.size():
-            os.posix_fallocate(self._fd, 0, size)
+            file_calls.allocate(self._fd, size)
 
     def truncate(self, size: int) -> None:
         os.ftruncate(self._fd, size)
 
     def sync(self) -> None:
-        os.fdatasync(self._fd)
+        file_calls.sync_data(self._fd)
 
     def close(self) -> None:
         """Close the file without stalling the event loop.
@@ -163,7 +164,7 @@ class OsDisk:
     def sync_dir(self, directory: str) -> None:
         fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            os.fsync(fd)
+            file_calls.sync(fd)
         finally:
             os.close(fd)
 

@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import BinaryIO
 
+from kvstore.util import file_calls
+
 
 @contextmanager
 def replacing(path: str | os.PathLike[str], *, mode: int | None = None, durable: bool = True) -> Iterator[BinaryIO]:
@@ -32,7 +34,7 @@ def replacing(path: str | os.PathLike[str], *, mode: int | None = None, durable:
             yield file
             file.flush()
             if durable:
-                os.fsync(file.fileno())
+                file_calls.sync(file.fileno())
         os.replace(temporary, target)
     except BaseException:
         with suppress(OSError):
@@ -62,6 +64,6 @@ def _sync_directory(directory: str) -> None:
     except PermissionError:
         return  # a drop box: it can be written to, but not opened
     try:
-        os.fsync(descriptor)
+        file_calls.sync(descriptor)
     finally:
         os.close(descriptor)

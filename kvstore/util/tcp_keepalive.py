@@ -12,6 +12,7 @@ def enable_keepalive(sock: socket.socket, silence_s: int) -> None:
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in (
         ("TCP_KEEPIDLE", max(silence_s // 2, 1)),
+        ("TCP_KEEPALIVE", max(silence_s // 2, 1)),  # its name on macOS
         ("TCP_KEEPINTVL", max(silence_s // 12, 1)),
         ("TCP_KEEPCNT", 6),
         ("TCP_USER_TIMEOUT", silence_s * 1_000),  # no probes are sent while data is unacknowledged

@@ -8,6 +8,7 @@ from kvcli import output
 from kvcli.exit_codes import Exit
 from kvcli.help import completing
 from kvcli.help.pages import group
+from kvcli.help.usage_errors import require_linux
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import visible
 
@@ -56,6 +57,7 @@ def agent(
     """Run the agent of this host until SIGINT or SIGTERM. Its services keep running without it, until --stop."""
     if click.get_current_context().invoked_subcommand is not None:
         return Exit.OK
+    require_linux("kv agent")
     import asyncio
     import dataclasses
     from pathlib import Path

@@ -3,6 +3,7 @@
 from kvcli import output
 from kvcli.exit_codes import Exit
 from kvcli.help.pages import command
+from kvcli.help.usage_errors import require_linux
 
 
 @command(short_help="Demonstrate rolling deployments under load.")
@@ -11,6 +12,7 @@ def demo() -> int:
     kill an instance, and the store. Takes about a minute, needs HAProxy and a package index, and cleans up afterwards.
     Exit code 4 if a request failed.
     """
+    require_linux("kv demo")
     import asyncio
 
     from kvfleet.agent.demo import run

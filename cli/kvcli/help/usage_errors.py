@@ -2,12 +2,14 @@
 
 import os
 import re
+import sys
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Final
 
 import click
 
 from kvcli import output
+from kvstore.errors import LocalError
 
 # How similar a known word must be to be suggested.
 
@@ -340,3 +342,9 @@ def _written(bound: float) -> str:
 def needs(what: str, library: str) -> str:
     """The message for a missing optional library, with the command that installs it."""
     return f"{what} needs {library}, which is optional: pip install {library}"
+
+
+def require_linux(what: str) -> None:
+    """Raises LocalError on any other system."""
+    if sys.platform != "linux":
+        raise LocalError(f"{what} needs Linux; run it in a virtual machine or a container")

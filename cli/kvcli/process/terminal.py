@@ -6,7 +6,9 @@ import stat
 import termios
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any, Self
+from typing import Any, Final, Self
+
+_HAS_PROC: Final = os.path.exists("/proc/self/stat")
 
 
 class Terminal:
@@ -54,7 +56,9 @@ class Terminal:
 
 def in_pipeline() -> bool:
     """Whether others of our group may want the terminal, as `less` does behind a pipe."""
-    return (_piped(0) or _piped(1)) and any(pid != os.getpid() for pid in members(os.getpgrp()))
+    if not _piped(0) and not _piped(1):
+        return False
+    return not _HAS_PROC or any(pid != os.getpid() for pid in members(os.getpgrp()))
 
 
 def stop_group(number: int) -> bool:
@@ -78,12 +82,12 @@ def is_group_running(group: int) -> bool:
         return False
     except PermissionError:  # others' processes, which /proc may hide
         return True
-    return not os.path.exists("/proc/self/stat") or any(members(group))
+    return not _HAS_PROC or any(members(group))
 
 
 def members(group: int) -> Iterator[int]:
     """The live processes of `group`, according to /proc."""
-    for name in os.listdir("/proc") if os.path.isdir("/proc") else ():
+    for name in os.listdir("/proc"):
         if name.isdigit():
             with suppress(OSError, ValueError), open(f"/proc/{name}/stat", "rb") as file:  # it may be exiting
                 state, _parent, its_group = file.read().rpartition(b")")[2].split()[:3]

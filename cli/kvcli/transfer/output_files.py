@@ -10,7 +10,8 @@ from typing import BinaryIO, Final, NamedTuple
 
 from kvstore.util.atomic_file import replacing
 
-_OWN_DESCRIPTOR: Final = re.compile(r"/proc/(?:self|thread-self|[0-9]+)(?:/task/[0-9]+)?/fd/([0-9]+)")
+# On Linux /dev/fd is a link into /proc, and on macOS a directory.
+_OWN_DESCRIPTOR: Final = re.compile(r"(?:/dev|/proc/(?:self|thread-self|[0-9]+)(?:/task/[0-9]+)?)/fd/([0-9]+)")
 _LINKS_MAX: Final = 40
 
 
@@ -53,7 +54,7 @@ def _descriptor(file: str) -> int | None:
     for _ in range(_LINKS_MAX):
         where = os.path.join(os.path.realpath(os.path.dirname(file) or "."), os.path.basename(file))
         found = _OWN_DESCRIPTOR.fullmatch(where)
-        if found is not None and where.split("/")[2] in ("self", "thread-self", str(os.getpid())):
+        if found is not None and where.split("/")[2] in ("fd", "self", "thread-self", str(os.getpid())):
             return int(found[1])
         if not os.path.islink(where):
             return None

@@ -20,6 +20,7 @@ from kvjepsen.nemesis.fault import Fault, FaultContext, Injection
 from kvjepsen.overload import OPERATIONS, Operation, Target
 from kvjepsen.overload.bystander import Bystander
 from kvjepsen.overload.operation import Job
+from kvjepsen.run.capabilities import Requirement
 from kvstore.errors import KvError, LocalError
 
 # These operations have caused elections before, so even a short run sends them.
@@ -39,6 +40,7 @@ class Overload(Fault):
     """
 
     name = OVERLOAD
+    needs = Fault.needs | {Requirement.LINUX}
     title = "clients send heavy but legal requests, which must cause no election"
     nodes_min = 1
     conflicts = ("bank", "watch")  # it compacts the history that they read

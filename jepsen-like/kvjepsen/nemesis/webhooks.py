@@ -14,6 +14,7 @@ from kvcluster.topology import HOST, free_ports
 from kvjepsen.nemesis.fault import LONG_DURATION_S, Fault, FaultContext, Injection
 from kvjepsen.programs import receiver
 from kvjepsen.programs.receiver import Receiver
+from kvjepsen.run.capabilities import Requirement
 
 _AGENT_CONFIG: Final = f'[agent]\nname = "webhooks"\naddress = "{HOST}"\nlisten = "{HOST}:0"\nevents = true\n'
 _CONFIG_FILE: Final = "agent.toml"
@@ -31,6 +32,7 @@ class WebhookFault(Fault):
     """
 
     name = "webhook"
+    needs = Fault.needs | {Requirement.LINUX}
     title = "the receiver of webhooks is killed, stopped or cut off, or the agent that sends to it is killed"
     nodes_min = 1
     duration_s = LONG_DURATION_S

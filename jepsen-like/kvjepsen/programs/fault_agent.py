@@ -165,7 +165,7 @@ class _ActiveFaults:
     def _limit_descriptors(self, more: int | None) -> None:
         soft, hard = self._descriptors
         if more is not None:
-            soft = min(soft, max(int(name) for name in os.listdir("/proc/self/fd")) + 1 + more)
+            soft = min(soft, max(int(name) for name in os.listdir("/dev/fd")) + 1 + more)
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
     def _limit_data(self, room: int | None) -> None:

@@ -5,6 +5,7 @@ A fault that cannot be injected is skipped, and reported as skipped, never as pa
 
 import os
 import shutil
+import sys
 import tempfile
 from enum import StrEnum
 from pathlib import Path
@@ -23,6 +24,7 @@ class Requirement(StrEnum):
     MOUNTS = "mounts"  # file systems in images can be mounted
     UNSYNCED = "unsynced"  # unsynced data can be lost, using a disk image or kvjepsen.held_disk
     PACKETS = "packets"  # nftables can drop packets
+    LINUX = "linux"  # an agent can run, and /proc shows the memory of nodes
 
 
 class Capability(NamedTuple):
@@ -49,6 +51,7 @@ def probe(cluster: Cluster | None, *, has_fault_agent: bool = True) -> list[Capa
         Requirement.MOUNTS: external or (_with_fallback_note(mounts) if has_fault_agent else mounts),
         Requirement.UNSYNCED: external or (mounts and no_agent),
         Requirement.PACKETS: external or why_no_nftables(),
+        Requirement.LINUX: "" if sys.platform == "linux" else "it needs Linux",
     }
     return [Capability(need, not why, why) for need, why in reasons.items()]
 

@@ -12,6 +12,15 @@ from kvcluster import processes
 from kvcluster.processes import Process
 
 
+@pytest.fixture(autouse=True, params=["proc", "ps"])
+def _source_of_states(request, monkeypatch):
+    if request.param == "ps":
+        if not os.path.exists("/bin/ps"):
+            pytest.skip("ps is not installed")
+        monkeypatch.setattr(processes, "_HAS_PROC", False)
+        monkeypatch.delattr(os, "pidfd_open", raising=False)
+
+
 @pytest.fixture
 def child() -> Iterator[subprocess.Popen[bytes]]:
     with subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()"]) as started:
@@ -22,6 +31,7 @@ def child() -> Iterator[subprocess.Popen[bytes]]:
 def identify(child: subprocess.Popen[bytes]) -> Process:
     process = processes.identify(child.pid)
     assert process is not None
+    assert process.started > 1
     return process
 
 

@@ -1,0 +1,40 @@
+"""The calls on open files that differ between Linux and macOS."""
+
+import errno
+import fcntl
+import os
+from typing import Final
+
+_ZEROS_BYTES_MAX: Final = 1 << 20
+_UNSUPPORTED: Final = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
+
+
+def sync(fd: int) -> None:
+    """Return once a file or directory is durable. On macOS, fsync alone leaves it in the drive's cache."""
+    if hasattr(fcntl, "F_FULLFSYNC"):
+        try:
+            fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
+            return
+        except OSError as error:
+            # Network file systems lack it. After any other error, a second sync could succeed without the data.
+            if error.errno not in _UNSUPPORTED:
+                raise
+    os.fsync(fd)
+
+
+def sync_data(fd: int) -> None:
+    """Like `sync`, but the file's times may be left out."""
+    if hasattr(os, "fdatasync") and not hasattr(fcntl, "F_FULLFSYNC"):
+        os.fdatasync(fd)
+    else:
+        sync(fd)
+
+
+def allocate(fd: int, size: int) -> None:
+    """Extend a file with zeros to `size` bytes. They take disk space, which those of a truncation would not."""
+    if hasattr(os, "posix_fallocate"):
+        os.posix_fallocate(fd, 0, size)
+        return
+    end = os.fstat(fd).st_size
+    while end < size:
+        end += os.pwrite(fd, bytes(min(size - end, _ZEROS_BYTES_MAX)), end)
