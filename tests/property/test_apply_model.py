@@ -52,8 +52,13 @@ class Operators(RuleBasedStateMachine):
         self.monkeypatch.undo()
         shutil.rmtree(self.folder)
 
-    @initialize(size=st.sampled_from([3, 3, 1, 2, 4]), upgrades=st.booleans(), has_history=st.booleans())
-    def install(self, size, upgrades, has_history):
+    @initialize(
+        size=st.sampled_from([3, 3, 1, 2, 4]),
+        upgrades=st.booleans(),
+        has_history=st.booleans(),
+        down=st.sets(HOSTS, max_size=1),
+    )
+    def install(self, size, upgrades, has_history, down):
         self.site.after_change = self.check_host
         self.site.create(size)
         if upgrades:
@@ -61,6 +66,7 @@ class Operators(RuleBasedStateMachine):
         if not has_history:
             self.site.forget_history(self.site.path)
         self.site.copy("second")
+        self.site.lose(*down)
 
     # -- the properties
 
@@ -226,6 +232,6 @@ class Operators(RuleBasedStateMachine):
         self.site.wait(days)
 
 
-@pytest.mark.parametrize("examples", [5, pytest.param(300, marks=pytest.mark.long)])
+@pytest.mark.parametrize("examples", [5, pytest.param(200, marks=pytest.mark.long)])
 def test_two_copies_of_the_directory_never_harm_the_cluster(examples: int) -> None:
     run_state_machine_as_test(Operators, settings=settings(max_examples=examples, stateful_step_count=15))

@@ -142,13 +142,19 @@ class _Adoption:
         if (view := self._view()) is not None:
             self._survey.visit({(each.name, split_address(each.peer)[0]) for each in view.members})
             self._update(view)
-        members = self._installed_members(directory.plan).values()
+        members = self._installed_members(directory.plan)
         if self._survey.history().entries().get(entries.SIGNER) != entries.authority_name(self._signer):
-            for node in members:
+            for node in members.values():
                 node.host.record(node.name, directory.history, directory.previous_software)
-        self._report_result()
-        issuers = {each.issuer for node in members for each in read_certificates(node.found.certificate)}
-        return Adopted(directory, has_new_ca=bool(issuers - {self._signer.subject}))
+        issuers = {each.issuer for node in members.values() for each in read_certificates(node.found.certificate)}
+        has_new_ca = bool(issuers - {self._signer.subject})
+        for name, member in directory.plan.members.items():
+            if name not in members and (has_new_ca or member.data_id == takeover.UNKNOWN_DATA_ID):
+                self._report(
+                    f"{name} was not adopted. Repeat this command when it is back, or: kv cluster replace {name}"
+                )
+        self._report_changes()
+        return Adopted(directory, has_new_ca)
 
     def _view(self) -> ClusterView | None:
         """The cluster's own list of its members, if it can be relied on."""
@@ -297,13 +303,8 @@ class _Adoption:
         else:
             directory.issue_certificate(name)
 
-    def _report_result(self) -> None:
+    def _report_changes(self) -> None:
         directory, history = self._directory, self._survey.history()
-        for name, member in directory.plan.members.items():
-            if member.data_id == takeover.UNKNOWN_DATA_ID:
-                self._report(
-                    f"{name} was not adopted. Repeat this command when it is back, or: kv cluster replace {name}"
-                )
         new = directory.entries()
         if new[CLUSTER] != history.entries()[CLUSTER]:
             self._report("warning: another copy has begun a restore that no host has installed; this copy cancels it")
