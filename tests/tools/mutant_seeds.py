@@ -50,7 +50,7 @@ def _has_redis_workload(name: str, plan: Schedule) -> bool:
 
 
 # Plans without the features that a mutant does not need are cheaper, and change less often.
-_PLAIN = dict.fromkeys(("ttls", "events", "timing", "queues", "expiry", "redis", "gray", "cache"), False)
+_PLAIN = dict.fromkeys(("ttls", "events", "timing", "queues", "expiry", "redis", "gray", "cache", "order"), False)
 # These must be found by a client's check, and not by a node that crashes on the mutant itself.
 _NO_CRASH = ("Violation", "InvariantBroken", "NotRecovered")
 _EXPIRED = ("Violation: expired early", "Violation: expired late")
@@ -60,6 +60,10 @@ _SEARCHES = {
     **dict.fromkeys(
         EXPIRY_MUTANTS,
         Search(_PLAIN | {"ttls": True, "timing": True, "expiry": True}, _EXPIRED, lambda plan: plan.expiry),
+    ),
+    **dict.fromkeys(
+        ("stamps-ignored", "quorum-overtakes"),
+        Search(_PLAIN | {"order": True}, ("Violation: out of order",), lambda plan: plan.order, 200),
     ),
     "expiry-supersedes": Search({}, ("Violation: superseded by",), lambda plan: plan.cache, 200),
     "ready-on-contact": Search({}, ("Violation: ready without serving",), _has_gray_faults, 200),

@@ -10,6 +10,7 @@ from unittest import mock
 
 from kvstore.errors import KvError
 from kvstore.model.primitives import HybridClock
+from kvstore.node.hinted.barrier import HintBarrier
 from kvstore.node.hinted.drains import Drains
 from kvstore.node.hinted.handoff import Forwarder
 from kvstore.node.hinted.hints import HintLog
@@ -128,6 +129,20 @@ def no_drain() -> Iterator[None]:
 
 
 @contextmanager
+def pending_stamps_ignored() -> Iterator[None]:
+    """A request at QUORUM does not wait for its client's writes at level ONE on other nodes."""
+    with mock.patch.object(HintBarrier, "_is_awaited", return_value=False):
+        yield
+
+
+@contextmanager
+def quorum_overtakes_one() -> Iterator[None]:
+    """A request at QUORUM does not wait for its client's writes at level ONE, not even at the same node."""
+    with pending_stamps_ignored(), mock.patch.object(Overlay, "last_position", return_value=0):
+        yield
+
+
+@contextmanager
 def no_overlay() -> Iterator[None]:
     """A read at level ONE omits the pending writes of its own node."""
     with mock.patch.object(Overlay, "visible_entry", return_value=None):
@@ -200,6 +215,8 @@ LEVEL_MUTANTS = {
     "intents-applied-twice": hints_applied_twice,
     "pruned-when-sent": hints_dropped_when_sent,
     "no-drain": no_drain,
+    "stamps-ignored": pending_stamps_ignored,
+    "quorum-overtakes": quorum_overtakes_one,
     "no-overlay": no_overlay,
     "delay-is-free": message_delay_ignored,
     "clock-not-merged": clock_not_merged,

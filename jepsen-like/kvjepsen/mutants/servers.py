@@ -20,6 +20,7 @@ from kvjepsen.mutants.expiry import (
 )
 from kvjepsen.mutants.levels import (
     level_all_needs_only_a_majority,
+    quorum_overtakes_one,
     quorum_read_served_locally,
     session_retries_reapplied,
 )
@@ -432,6 +433,7 @@ MUTANTS: Final[dict[str, tuple[Mutant, MutantSpec]]] = {
     "keys-swapped": (keys_swapped, MutantSpec(("register", "mixed"), ("kill",))),
     "all-at-a-majority": (level_all_needs_only_a_majority, MutantSpec(("levels",), ("delay", "slow-fsync"))),
     "all-but-one": (level_all_misses_one_voter, MutantSpec(("levels",), ("delay", "slow-fsync"))),
+    "quorum-overtakes": (quorum_overtakes_one, MutantSpec(("order",), ("delay",))),
     "no-fsync": (no_fsync, MutantSpec(("register", "set"), ("power",))),
     "seldom-fsync": (most_fsyncs_skipped, MutantSpec(("register", "set"), ("power",))),
     "vote-forgotten": (vote_forgotten, MutantSpec(("register", "set"), ("kill-all", "kill-leader"), 5)),

@@ -68,6 +68,7 @@ class Schedule(NamedTuple):
     - `expiry`: also check that keys and leases expire on time (`kvjepsen.simulator.expiry`).
     - `redis`: the names of the workloads of Redis clients (`kvjepsen.simulator.redis`).
     - `cache`: also fill a cache, and write at level ONE to keys about to be removed (`kvjepsen.simulator.cache`).
+    - `order`: also check that clients which mix levels keep their order (`kvjepsen.simulator.order`).
     """
 
     seed: int
@@ -80,6 +81,7 @@ class Schedule(NamedTuple):
     expiry: bool = False
     redis: tuple[str, ...] = ()
     cache: bool = False
+    order: bool = False
 
     def lines(self) -> list[str]:
         """The plan as human-readable lines."""
@@ -94,7 +96,8 @@ class Schedule(NamedTuple):
             + (", tight bounds" if self.tight else "")
             + (", times to live" if self.expiry else "")
             + (f", Redis clients ({', '.join(self.redis)})" if self.redis else "")
-            + (", a cache" if self.cache else ""),
+            + (", a cache" if self.cache else "")
+            + (", clients that mix levels" if self.order else ""),
             *faults,
         ]
 
@@ -197,6 +200,7 @@ def make_schedule(
     redis: bool = True,
     gray: bool = True,
     cache: bool = True,
+    order: bool = True,
 ) -> Schedule:
     """Generate the plan for `seed`. Faults start within `seconds`, and each client sends `operations` requests.
 
@@ -214,6 +218,7 @@ def make_schedule(
       those without membership changes); and a leader that loses its followers just after its election (half of those
       with `expiry` and no downtime).
     - `cache`: a cache is filled, and writes at level ONE go to keys that expire or are evicted (a quarter).
+    - `order`: two more clients mix levels on keys of their own (half of those without copies).
     """
     rng = random.Random(f"{seed} schedule")
     nodes = tuple(f"n{number + 1}" for number in range(rng.choice((3, 3, 3, 5))))
@@ -267,8 +272,11 @@ def make_schedule(
         holds = [hold._replace(amount=max(hold.amount, CLOCK_STEPS)) for hold in holds]
     faults += holds
     cache = cache and random.Random(f"{seed} cache").random() < 0.25
+    order = order and random.Random(f"{seed} order").random() < 0.5 and not has_copies
     workloads = draw_workloads(seed, jobs=queues) if redis and not has_copies else ()
-    return Schedule(seed, tight, nodes, spares, tuple(sorted(faults)), clients, sessions, expiry, workloads, cache)
+    return Schedule(
+        seed, tight, nodes, spares, tuple(sorted(faults)), clients, sessions, expiry, workloads, cache, order
+    )
 
 
 def _draw_holds(rng: random.Random, nodes: tuple[str, ...], seconds: float) -> list[Fault]:

@@ -28,6 +28,7 @@ from kvjepsen.simulator.expiry import CREDIT_DELAY_MS, LONG_LEASE_MS, ExpiryWork
 from kvjepsen.simulator.faults import SimNemesis
 from kvjepsen.simulator.liveness import LivenessChecks
 from kvjepsen.simulator.long_turns import check_long_turns
+from kvjepsen.simulator.order import OrderClient
 from kvjepsen.simulator.plan import LONG_TURN, PUT, SET_CLOCK, SLOW_LINK, Operation, Schedule, make_schedule
 from kvjepsen.simulator.redis.linearizable import outlives_run
 from kvjepsen.simulator.redis.run import RedisRun
@@ -127,6 +128,7 @@ class Run:
         self.expiry = ExpiryWorkload(self.cluster, schedule.seed)
         self.redis = RedisRun(self.cluster, schedule.redis)
         self.liveness = LivenessChecks(self.cluster, schedule, self.faults, self.clients)
+        self._order_clients = [OrderClient(self.cluster, schedule, moving=moving) for moving in (False, True)]
         self._evicted = 0
 
     def _trace_line(self, line: str) -> None:
@@ -208,6 +210,7 @@ class Run:
         counts["events"] = self.clients.events.acknowledged
         counts["expired"] = self.expiry.expired
         counts["evicted"] = self._evicted
+        counts["ordered"] = sum(client.checked for client in self._order_clients)
         counts["probes"] = self.liveness.probes
         counts["elections"] = self.cluster.invariants.elections_total
         counts["entries"] = len(self.cluster.invariants.committed)
@@ -233,6 +236,8 @@ class Run:
         eviction = EvictionWorkload(cluster, self.schedule.seed)
         if self.schedule.cache:
             workloads += [CacheWorkload(cluster, self.clients, self.schedule.seed).run(), eviction.run()]
+        if self.schedule.order:
+            workloads += [client.run() for client in self._order_clients]
         cluster.run(asyncio.gather(*map(cluster.loop.create_task, workloads)), timeout_s=600.0)
         if preparing is not None:
             preparing.cancel()

@@ -12,6 +12,7 @@ from kvjepsen.workloads.lease import LeasedKeys
 from kvjepsen.workloads.levels import Levels
 from kvjepsen.workloads.lock import Locks
 from kvjepsen.workloads.mixed import Mixed
+from kvjepsen.workloads.order import Order
 from kvjepsen.workloads.register import Register
 from kvjepsen.workloads.roles import Roles
 from kvjepsen.workloads.set_ import Sets
@@ -24,6 +25,7 @@ _WORKLOAD_CLASSES: Final[tuple[type[Workload], ...]] = (
     Append,
     Counters,
     Levels,
+    Order,
     Mixed,
     Bank,
     Watchers,

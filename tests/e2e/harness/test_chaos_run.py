@@ -54,6 +54,7 @@ def test_run_with_every_workload_passes_with_a_complete_report(tmp_path: Path) -
         "counter": ("acknowledged", "reads"),
         "levels": ("one_after_all", "all_after_one"),
         "staleness": (),
+        "order": ("after_one",),
         "bank": ("acknowledged", "reads_in_pages", "reads_of_the_past"),
         "watch": ("changes", "events"),
         "lock": ("acknowledged",),

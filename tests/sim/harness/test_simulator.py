@@ -88,6 +88,7 @@ def test_all_checks_pass_under_all_faults(seeds: range) -> None:
     assert sum(result.counts["crashes"] for result in results) > len(seeds)
     assert sum(result.counts["elections"] for result in results) > 2 * len(seeds)
     assert sum(result.counts["probes"] for result in results) > len(seeds)
+    assert sum(result.counts["ordered"] for result in results) > len(seeds)
     assert sum(result.counts["evicted"] for result in results) > 0
 
 
@@ -97,7 +98,7 @@ def test_all_checks_pass_under_membership_changes(seeds: range) -> None:
 
 
 # Seeds whose plans found a fault, and still draw the same plan without the features that came later.
-simulate_earlier_plan = partial(simulate, redis=False, gray=False, cache=False)
+simulate_earlier_plan = partial(simulate, redis=False, gray=False, cache=False, order=False)
 REGRESSION_SEEDS = [301630, 305700, 504055, 505552, 506993, 902344, 903919]
 REGRESSION_SEEDS_WITH_COPIES = [20582, 282214348, 282215170, 215443764, 215446403, 215444565, 215444614, 864150300]
 REGRESSION_SEEDS_WITH_MEMBERS = [600087, 600170, 600258, 600386, 600477, 600568, 601004, 601241, 800283, 1401097]
@@ -124,8 +125,8 @@ def test_regression_seeds_pass() -> None:
     replay = partial(simulate_earlier_plan, members=True)
     assert problems([replay(seed, expiry=False) for seed in REGRESSION_SEEDS_WITH_EVERYTHING]) == {}
     assert problems([replay(seed) for seed in REGRESSION_SEEDS_WITH_EXPIRY]) == {}
-    assert problems([simulate(seed, members=True) for seed in REGRESSION_SEEDS_WITH_GRAY_FAULTS]) == {}
-    assert problems([simulate(seed, members=True) for seed in REGRESSION_SEEDS_WITH_HOLDS]) == {}
+    assert problems([simulate(seed, members=True, order=False) for seed in REGRESSION_SEEDS_WITH_GRAY_FAULTS]) == {}
+    assert problems([simulate(seed, members=True, order=False) for seed in REGRESSION_SEEDS_WITH_HOLDS]) == {}
 
 
 def test_node_restarts_even_if_stopping_outlasts_the_fault() -> None:

@@ -32,7 +32,7 @@ APPLY_BATCH, PUT_BACK, DELIVER = steps.apply_batch, steps._BatchExecutor._put_ba
 
 def without_faults(seed, *workloads):
     """A plan that has nothing but these Redis clients."""
-    return make_schedule(seed, copies=False, expiry=False, gray=False, cache=False)._replace(
+    return make_schedule(seed, copies=False, expiry=False, gray=False, cache=False, order=False)._replace(
         redis=workloads, faults=(), clients=()
     )
 

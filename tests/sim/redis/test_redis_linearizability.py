@@ -10,7 +10,7 @@ from kvstore.redis.transactions.view import View
 
 
 def problem_of(seed):
-    plan = make_schedule(seed, copies=False, gray=False, cache=False, expiry=False)
+    plan = make_schedule(seed, copies=False, gray=False, cache=False, order=False, expiry=False)
     cut_off = Fault(1.0, 5.0, "isolate", plan.nodes[:1])
     return run(plan._replace(redis=("linearizable",), clients=plan.clients[:1], faults=(cut_off,))).problem
 

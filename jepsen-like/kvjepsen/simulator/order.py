@@ -1,0 +1,128 @@
+"""Clients of a simulated run that mix levels on keys of their own. `kvjepsen.checking.order` checks the responses."""
+
+import asyncio
+import math
+import random
+from collections.abc import Container
+from functools import partial
+from itertools import count
+from typing import Final
+
+from kvjepsen.checking.order import GIVES_UP_S_MIN, compare
+from kvjepsen.checking.verdict import Findings
+from kvjepsen.records import Operation
+from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.plan import SET_CLOCK, STAYS_FULL, Schedule
+from kvstore.errors import CannotConnect, ConnectionLost, KvError, NotFound, PreconditionFailed
+from kvstore.model.commands import MUST_BE_ABSENT
+from kvstore.model.primitives import ZERO_STAMP, Level, Stamp, successor
+from kvstore.node.hinted.receipts import acknowledgement_stamp
+from kvstore.testing import SimCluster
+from kvstore.testing.cluster import SimNode
+
+_UNTIL_S: Final = 7.0
+_TIMEOUT_S: Final = 2.0
+_RECOVERY_S: Final = 3.0  # for how long after its end a fault may keep a node from handing off its writes
+_REQUESTS_PER_KEY: Final = 6
+_WEIGHTS: Final = {
+    ("write", "one"): 6,
+    ("delete", "one"): 2,
+    ("read", "quorum"): 4,
+    ("write", "quorum"): 1,
+    ("cas", "quorum"): 2,
+    ("delete", "quorum"): 2,
+    ("read", "all"): 0.5,
+    ("delete", "all"): 0.5,
+}
+
+
+class OrderClient:
+    """Uses one new key after another: at one node or, if it is `moving`, at a random node for each request."""
+
+    def __init__(self, cluster: SimCluster, schedule: Schedule, *, moving: bool) -> None:
+        self._cluster = cluster
+        self._schedule = schedule
+        self._moving = moving
+        self._name = "client-moving" if moving else "client-staying"  # below the range that other clients list
+        self._rng = random.Random(f"{schedule.seed} {self._name}")
+        self._numbers = count()
+        self._highest = ZERO_STAMP
+        self.checked = 0
+        """The number of checked responses that depend on a write at ONE."""
+
+    async def run(self) -> None:
+        """Send requests for as long as faults begin. Raises Violation."""
+        while self._cluster.time.now < _UNTIL_S:
+            await asyncio.sleep(self._rng.uniform(0.05, 0.6))
+            findings = Findings()
+            self.checked += compare(await self._use_key(f"{self._name}/{next(self._numbers)}"), findings)
+            if findings:
+                raise Violation(f"out of order: {findings[0].problem}")
+
+    async def _use_key(self, key: str) -> list[Operation]:
+        """Return the operations up to the first one that failed, or that an exception to the promise covers."""
+        cluster, rng, nodes = self._cluster, self._rng, self._schedule.nodes
+        operations: list[Operation] = []
+        pending: dict[str, Stamp] = {}
+        home = rng.choice(nodes)
+        for f, level in rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()), k=_REQUESTS_PER_KEY):
+            name, number, began_s = rng.choice(nodes) if self._moving else home, next(self._numbers), cluster.time.now
+            value = {"write": number, "cas": [None, number]}.get(f)
+            op = Operation(number, None, self._name, f, key, value, node=name, level=level)
+            try:
+                request = cluster.request(name, partial(self._serve, op, list(pending.values())))
+                stamp = await asyncio.wait_for(request, 2 * _TIMEOUT_S)
+            except (KvError, CannotConnect, ConnectionLost, TimeoutError):
+                break
+            cluster.note(f"{f} {key} {value} at {name}, level {level}: {op.error or op.shown}, stamp {stamp}")
+            self._highest = max(self._highest, stamp)
+            if self._is_exempt(op, operations, began_s):
+                break
+            if stamp.sequence and self._moving:
+                pending[name] = stamp
+            operations.append(op)
+        return operations
+
+    async def _serve(self, op: Operation, pending: list[Stamp], node: SimNode) -> Stamp:
+        """Handle the stamps as the HTTP server does, and execute `op`. Returns the stamp of the response."""
+        node.observe_stamp(self._highest)
+        if op.level == "quorum" and pending:
+            await node.wait_for_stamps(pending, timeout_s=_TIMEOUT_S)
+        try:
+            receipt = await self._execute(op, node)
+        except (NotFound, PreconditionFailed) as error:
+            op.error, receipt = error.code, None
+        return node.stamp() if receipt is None else acknowledgement_stamp(node.stamp(), receipt)
+
+    async def _execute(self, op: Operation, node: SimNode) -> str | None:
+        """Returns the receipt of a write at ONE."""
+        key, level = str(op.key).encode(), Level(str(op.level))
+        if op.f == "delete":
+            return (await node.delete(key, level=level, timeout_s=_TIMEOUT_S)).receipt
+        if op.f != "read":
+            condition = MUST_BE_ABSENT if op.f == "cas" else None
+            return (await node.put(key, b"%d" % op.i, level=level, condition=condition, timeout_s=_TIMEOUT_S)).receipt
+        if level is Level.QUORUM and op.i % 2:
+            page = await node.range(key, successor(key), level=level, limit=1, timeout_s=_TIMEOUT_S)
+            record = dict(page.records).get(key)
+        else:
+            record = (await node.get(key, level=level, timeout_s=_TIMEOUT_S)).record
+        op.shown = None if record is None else int(record.value)
+        return None
+
+    def _is_exempt(self, op: Operation, earlier: list[Operation], began_s: float) -> bool:
+        used = {each.node for each in earlier}
+        if used & self._cluster.wiped:
+            return True
+        if op.level == "one":  # only its stamp orders it, so the clocks must be within the allowed drift
+            return bool(earlier) and self._had_fault(-math.inf, (SET_CLOCK, "clock-jump"))
+        may_have_given_up = used - {op.node} and self._cluster.time.now - began_s >= GIVES_UP_S_MIN
+        return self._had_fault(began_s, None if may_have_given_up else ("disk-full", STAYS_FULL))
+
+    def _had_fault(self, since_s: float, kinds: Container[str] | None) -> bool:
+        """Whether a fault of one of `kinds` (None: of any kind) has had effects since `since_s`."""
+        return any(
+            fault.at_s <= self._cluster.time.now and since_s <= fault.until_s + _RECOVERY_S
+            for fault in self._schedule.faults
+            if kinds is None or fault.kind in kinds
+        )

@@ -1,0 +1,416 @@
+"""One client's requests keep their order at any mix of levels, through the real servers and the Python client."""
+
+import asyncio
+from collections.abc import Callable
+from itertools import product
+from typing import NamedTuple
+
+import pytest
+
+from kvjepsen.mutants.rules import MUTANTS
+from kvjepsen.simulator.redis.environment import deterministic
+from kvstore import limits
+from kvstore.client import batches, txn
+from kvstore.errors import NoQuorum, NotFound, Overloaded, PreconditionFailed, StorageFull
+from kvstore.node.hinted.handoff import Forwarder
+from kvstore.testing import SimCluster
+from kvstore.testing.cluster import silence_logs
+from kvstore.testing.workers import SimClusterWithWorkers
+from tests.support.servers.etcd_server import b64
+from tests.support.servers.simulated_protocols import MovingClient, Protocols
+from tests.support.store.sim_levels import NODES, QUORUM, isolate, leader_and_followers, write
+
+DELAY_S = 1.2  # longer than the wait for an unreachable node
+AT_ONCE_S = 0.15
+
+
+class Site:
+    """Three nodes, whose handoff takes `delay_s` longer for each batch."""
+
+    def __init__(self, cluster):
+        self.cluster, self.run, self.delay_s = cluster, cluster.run, DELAY_S
+        self.protocols = cluster.redis = Protocols(cluster)
+        cluster.start_all()
+        cluster.run_for(2.0)
+        self.leader, self.holder, self.other = leader_and_followers(cluster)
+        self.client = MovingClient(self.protocols)
+
+    def put_at_one(self, key="k", name=None):
+        self.run(self.client.at(name or self.holder).put(key, "1", level="one"))
+
+    def get(self, name, key="k", **options):
+        return self.run(self.client.at(name).get_text(key, **options))
+
+    def seconds(self, request):
+        began_s = self.cluster.time.now
+        self.run(request)
+        return self.cluster.time.now - began_s
+
+
+@pytest.fixture(
+    params=[SimCluster, pytest.param(SimClusterWithWorkers, marks=pytest.mark.long)], ids=["main", "workers"]
+)
+def site(request, monkeypatch):
+    async def delayed(*arguments):
+        await asyncio.sleep(started.delay_s)
+        return await send(*arguments)
+
+    send = Forwarder._send
+    monkeypatch.setattr(Forwarder, "_send", delayed)
+    silence_logs()
+    cluster = request.param(NODES, seed=1, segment_bytes=1 << 20)
+    with deterministic(cluster):
+        started = Site(cluster)
+        yield started
+    cluster.close()
+
+
+# -- all pairs of requests, against a dictionary
+
+
+class Kind(NamedTuple):
+    """`send(client, key, value, level)` has to return what `model(dictionary, key, value)` does."""
+
+    levels: tuple[str, ...]
+    send: Callable
+    model: Callable
+
+
+async def put(client, key, value, level):
+    await client.put(key, value, level=level)
+
+
+async def batch_put(client, key, value, level):
+    await client.batch([batches.Put(key, value, level)])
+
+
+async def create(client, key, value, level):
+    try:
+        return bool(await client.put(key, value, level=level, if_absent=True))
+    except PreconditionFailed:
+        return False
+
+
+async def delete(client, key, _value, level):
+    try:
+        return bool(await client.delete(key, level=level))
+    except NotFound:
+        return False
+
+
+async def delete_range(client, key, _value, level):
+    return (await client.delete_range(prefix=key, level=level)).deleted
+
+
+async def transaction(client, key, value, level):
+    return (await client.txn(~txn.exists(key), txn.Put(key, value), level=level)).succeeded
+
+
+async def increment(client, key, _value, _level):
+    return await client.increment(key, 10)
+
+
+async def get(client, key, _value, level):
+    return await client.get_value(key, level=level)
+
+
+async def get_after_revision(client, key, _value, level):
+    record = await client.get(key, level=level, min_revision=1)
+    return record and record.value
+
+
+async def batch_get(client, key, _value, level):
+    (record,) = await client.batch([batches.Get(key, level)])
+    return record and record.value
+
+
+async def get_range(client, key, _value, level):
+    return next((record.value for _, record in (await client.range(prefix=key, level=level)).records), None)
+
+
+async def list_keys(client, key, _value, level):
+    return len([each async for each in client.list_keys(prefix=key, level=level)])
+
+
+def model_increment(model, key, _value):
+    model[key] = b"%d" % (int(model.get(key, 0)) + 10)
+    return int(model[key])
+
+
+def model_create(model, key, value):
+    return model.setdefault(key, value) == value
+
+
+def model_delete(model, key, _value):
+    return model.pop(key, None) is not None
+
+
+def model_get(model, key, _value):
+    return model.get(key)
+
+
+LEVELS = ("one", "quorum", "all")
+WRITES = (
+    Kind(LEVELS, put, dict.__setitem__),
+    Kind(LEVELS, batch_put, dict.__setitem__),
+    Kind(LEVELS, delete, model_delete),
+    Kind(("quorum", "all"), create, model_create),
+    Kind(("quorum", "all"), transaction, model_create),
+    Kind(("quorum", "all"), delete_range, model_delete),
+    Kind(("quorum",), increment, model_increment),
+)
+READS = (
+    Kind(LEVELS, get, model_get),
+    Kind(LEVELS, batch_get, model_get),
+    Kind(("quorum",), get_after_revision, model_get),
+    Kind(("one", "quorum"), get_range, model_get),
+    Kind(("one", "quorum"), list_keys, lambda model, key, _: key in model),
+)
+
+
+def is_promised(first_level, second, second_level, same_node):
+    """The table of reads in docs/internals/consistency.md. A write at level one has no result to compare."""
+    if second_level != "one":
+        return True
+    return second in READS and (first_level == "all" or (first_level == "one" and same_node))
+
+
+async def wrong_pairs(site, first_levels, routes):
+    """Run each pair on its own key and client, and describe those that differ from the dictionary."""
+    firsts = [(kind, level) for kind in WRITES for level in kind.levels if level in first_levels]
+    seconds = [(kind, level) for kind in WRITES + READS for level in kind.levels]
+    wrong = []
+
+    async def run_pair(key, route, first, first_level, second, second_level, present):
+        # At one node, the promise needs no stamps.
+        client, model = MovingClient(site.protocols, stamps=route[0] != route[1], sessions=False, timeout_s=30), {}
+        if present:
+            await put(client.at(route[0]), key, model.setdefault(key, b"0"), "all")
+        await first.send(client.at(route[0]), key, b"1", first_level)
+        first.model(model, key, b"1")
+        result, expected = (
+            await second.send(client.at(route[1]), key, b"2", second_level),
+            second.model(model, key, b"2"),
+        )
+        differs = is_promised(first_level, second, second_level, route[0] == route[1]) and result != expected
+        if differs or await get(client.at(route[0]), key, None, "quorum") != model.get(key):
+            wrong.append((route, first.send.__name__, first_level, second.send.__name__, second_level, present))
+
+    for group, (route, present) in enumerate(product(routes, (False, True))):
+        pairs = enumerate(product(firsts, seconds))
+        await asyncio.gather(*(run_pair(f"{group}/{n}/", route, *one, *two, present) for n, (one, two) in pairs))
+    return wrong
+
+
+def test_pairs_that_begin_with_a_delayed_write_at_level_one(site):
+    assert site.run(wrong_pairs(site, ["one"], product([site.holder], [site.holder, site.other]))) == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("delay_s", [0, DELAY_S])
+def test_all_pairs(site, delay_s):
+    site.delay_s = delay_s
+    routes = [*product([site.holder], NODES), *product([site.leader], [site.leader, site.other])]
+    assert site.run(wrong_pairs(site, LEVELS, routes)) == []
+
+
+@pytest.mark.long
+def test_pairs_find_every_kind_of_request_that_overtakes(site):
+    with MUTANTS["quorum-overtakes"]():
+        wrong = site.run(wrong_pairs(site, ["one"], [(site.holder, site.holder)]))
+    found = {second for *_, second, level, _ in wrong if level == "quorum"}
+    assert found == {kind.send.__name__ for kind in WRITES + READS} - {"put", "batch_put"}  # stamps order those
+
+
+# -- Redis and etcd: a request has the same result after a write at level one as after one at quorum
+
+REDIS_REQUESTS = (
+    *("GET k", "MGET k x", "EXISTS k", "STRLEN k", "TYPE k", "TTL k", "GETBIT k 2", "DBSIZE", "KEYS *", "SCAN 0"),
+    *("SET k 2 NX", "SET k 2 XX", "SET k 2 GET", "SETEX k 900 2", "MSETNX k 2 x 2", "APPEND k 2", "INCR k"),
+    *("DEL k", "GETDEL k", "EXPIRE k 900", "RENAME k x", "FLUSHDB", "INCR k; INCR k"),
+    *("LPUSH k 2", "LPOP k", "BLPOP k 0.01", "HGET k f", "SADD k 2", "XADD k 1-1 f 2", "XLEN k", "XREAD STREAMS k 0"),
+    *("MULTI; GET k; EXEC", "MULTI; GET k; SET x 2; EXEC", "WATCH k; MULTI; SET k 2; EXEC"),
+    *("MULTI; KEYS *; EXEC", "MULTI; KEYS *; SET x 2; EXEC"),
+    "EVAL return(redis.call('GET','k')) 0",
+    "EVAL return(redis.call('SET','x',#redis.call('KEYS','*'))) 0",
+)
+
+
+@pytest.mark.parametrize("first", ["SET k 1", pytest.param("DEL k", marks=pytest.mark.long)])
+def test_redis_commands_follow_a_write_at_level_one(site, first):
+    site.delay_s = 0.1
+    connection = site.run(site.protocols.connect(site.holder))
+
+    def send(text):
+        return site.run(connection.request(*(tuple(command.split()) for command in text.split(";"))))
+
+    def replies(level, second):
+        send("DEL k x; SET k 0" if first == "DEL k" else "DEL k x")
+        assert send(f"KV.LEVEL {level}; {first}; KV.LEVEL quorum")[::2] == [b"OK", b"OK"]
+        return repr(send(f"{second}; MGET k x"))
+
+    assert [second for second in REDIS_REQUESTS if replies("one", second) != replies("quorum", second)] == []
+
+
+def test_script_sees_a_key_that_it_finds_through_another_pending_write(site):
+    pytest.importorskip("lupa")
+    site.delay_s = 0.2
+    site.put_at_one("pointer")
+    site.put_at_one("1")  # in a later batch
+    connection = site.run(site.protocols.connect(site.holder))
+    assert site.run(connection.call("EVAL", "return redis.call('GET', redis.call('GET', 'pointer') or 'x')", 0)) == b"1"
+
+
+def test_etcd_calls_follow_a_write_at_level_one(site):
+    site.delay_s = 0.1
+
+    def call(key, method, /, **request):
+        site.put_at_one(key)
+        return site.run(site.protocols.etcd(site.holder, method, request))
+
+    assert call("a", "range", key=b64("a"))["count"] == "1"
+    assert call("b", "range", key=b64("b"), range_end=b64("c"))["count"] == "1"
+    assert call("c", "deleterange", key=b64("c"))["deleted"] == "1"
+    assert call("d", "put", key=b64("d"), prev_kv=True)["prev_kv"]["value"] == b64("1")
+    assert call("e", "txn", compare=[{"key": b64("e"), "target": "VALUE", "value": b64("1")}])["succeeded"]
+
+
+# -- longer sequences
+
+
+def test_request_follows_pending_writes_on_several_nodes(site):
+    site.put_at_one("slow")
+    site.delay_s = 0
+    site.put_at_one("fast", site.other)
+    assert site.get(site.leader, "slow", level="one") is None
+    assert site.get(site.leader, "slow") == "1"
+
+
+def test_client_stops_sending_the_stamp_of_an_applied_write(site):
+    site.put_at_one()
+    assert site.get(site.holder) == site.get(site.holder) == "1"
+    headers = site.client.last_request.headers
+    assert "KV-Pending" not in headers
+    assert headers["KV-Stamp"].endswith(".0")
+
+
+def test_pending_write_does_not_hide_a_later_one(site):
+    site.put_at_one()
+    client = site.client.at(site.holder)
+    revision = site.run(client.put("k", "2")).revision
+    assert site.run(client.get("k", level="one", min_revision=revision)).value == b"2"
+    assert site.cluster.node(site.holder).hints_pending == 0
+
+
+def test_parts_of_a_batch_keep_their_order_while_one_of_them_waits(site, monkeypatch):
+    monkeypatch.setattr(limits, "BATCH_PART_OPS_MAX", 2)
+    site.put_at_one()
+    site.run(site.client.at(site.holder).batch([batches.Put(*each) for each in ("k2", "x1", "x2")]))
+    assert site.get(site.holder, "x") == "2"
+
+
+@pytest.mark.parametrize("kind", ["backup", "watch"])
+def test_backup_and_new_watch_begin_after_pending_writes(site, kind):
+    async def begin(node):
+        if kind == "backup":
+            (await node.backup(level=QUORUM, timeout_s=5)).close()
+        else:
+            (await node.watch(b"", prefix=True, start=None, timeout_s=5)).close()
+        return node.machine.get(b"k")
+
+    site.put_at_one()
+    assert site.run(site.cluster.request(site.holder, begin)) is not None
+
+
+def test_order_holds_after_the_holder_has_restarted(site):
+    site.put_at_one("before")
+    assert site.get(site.other, "before") == "1"
+    site.cluster.kill(site.holder)
+    site.cluster.start(site.holder)
+    site.cluster.run_for(2.0)
+    site.put_at_one()
+    assert site.get(site.other) == "1"
+
+
+@pytest.mark.parametrize("fault", [SimCluster.kill, SimCluster.pause])
+def test_order_holds_across_an_election(site, fault):
+    site.put_at_one()
+    site.cluster.loop.call_later(0.2, fault, site.cluster, site.leader)
+    assert site.get(site.other) == "1"
+
+
+# -- what does not wait
+
+
+def test_backlog_delays_neither_other_keys_nor_level_one(site):
+    client = site.client.at(site.holder)
+    site.run(client.batch([batches.Put(f"backlog/{number}", "1", "one") for number in range(500)]))
+    start = site.cluster.loop.create_task
+    waiting = [start(client.range(prefix="backlog/")), start(client.put("backlog/7", "2"))]
+    others = [client.put("x", "1"), client.get("x"), client.range(prefix="x"), client.get("backlog/1", level="one")]
+    assert site.seconds(asyncio.gather(*map(start, others))) < AT_ONCE_S
+    assert site.seconds(site.client.at(site.other).put("backlog/1", "2", level="one")) < AT_ONCE_S
+    assert site.run(asyncio.gather(*waiting))[0].count == 500
+
+
+def cut_from_leader(cluster, name):
+    for link in ((name, cluster.leader()), (cluster.leader(), name)):
+        cluster.network.block(*link)
+
+
+@pytest.mark.parametrize("timeout_s", [0.5, 5.0])
+@pytest.mark.parametrize("fault", [SimCluster.kill, SimCluster.pause, isolate, cut_from_leader])
+def test_unreachable_holder_delays_its_client_once_and_for_less_than_a_second(site, fault, timeout_s):
+    site.put_at_one()
+    fault(site.cluster, site.holder)
+    assert site.seconds(site.client.at(site.other).get("k", timeout_s=timeout_s)) < 1.0
+    assert site.seconds(site.client.at(site.leader).put("k", "2")) < AT_ONCE_S
+
+
+@pytest.mark.parametrize("header", ["KV-Stamp", "KV-Pending"])
+def test_forged_stamp_delays_only_its_sender_and_only_once(site, header):
+    site.delay_s = 3.0
+    site.put_at_one()
+    for name, bound_s in product([*NODES, "n9"], [1.0, AT_ONCE_S]):
+        forged = {header: f"1.0.{name}.{10**17}"}
+        assert site.seconds(site.protocols.http(site.other, "GET", "/v1/kv/k", forged)) < bound_s
+    assert site.get(site.other) == "1"
+
+
+def test_malformed_list_of_stamps_is_refused(site):
+    for text, target in product(["n1", "1.0.n1.1,", ",".join(["1.0.n1.1"] * 16)], ["/v1/kv/k", "/v1/kv"]):
+        assert site.run(site.protocols.http(site.other, "GET", target, {"KV-Pending": text})).status == 400
+
+
+def test_full_disks_do_not_block_the_delete_that_frees_room(site, monkeypatch):
+    async def refuse(*_):
+        raise StorageFull("no room")
+
+    monkeypatch.setattr(Forwarder, "_propose", refuse)
+    site.delay_s = 0
+    site.put_at_one()
+    for name in (site.holder, site.other):
+        assert site.seconds(site.client.at(name).delete_range(prefix="k")) < 1.0
+
+
+# -- failures
+
+
+def test_write_that_times_out_while_it_waits_is_never_applied(site):
+    site.delay_s = 3.0
+    site.put_at_one()
+    for name in (site.holder, site.other):
+        with pytest.raises(Overloaded, match="earlier write at level one") as raised:
+            site.run(site.client.at(name).delete("k", timeout_s=0.8))
+        assert raised.value.outcome == "not_applied"
+    assert site.get(site.holder) == "1"
+    assert site.cluster.node(site.holder).writes_pending == (0, 0)
+
+
+def test_node_without_a_majority_refuses_before_the_deadline(site):
+    isolate(site.cluster, site.holder)
+    site.cluster.run_for(3.0)
+    site.put_at_one()
+    with pytest.raises(NoQuorum) as raised:
+        write(site.cluster, site.holder, b"k", None)
+    assert raised.value.outcome == "not_applied"
