@@ -98,7 +98,7 @@ class AsyncClient(
         `discover`: when the member behind an endpoint is removed from the cluster, use a current member instead.
 
         `sessions=False`: writes at levels quorum and all are not retried once their outcome is unknown.
-        `stamps=False`: writes at level one through different nodes are not ordered after what this client has seen.
+        `stamps=False`: with writes at level one, this client's requests keep their order only at the same node.
 
         Raises ValueError for an invalid endpoint, algorithm or weight. `transport` and `pacing` are for tests.
         """

@@ -44,6 +44,7 @@ from kvstore.http.answer import (
     memory_of,
     stamp_line,
     state_lines,
+    text_or_bytes,
 )
 from kvstore.http.operations import (
     APPLIED_INDEX,
@@ -187,10 +188,10 @@ class _Write(KeyCall):
 
     def _accepted(self, receipt: str) -> Answer:
         """The response at level ONE."""
-        body = WriteBody.of(WriteAnswer(self.key, None, None, Level.ONE, 1, 1, "pending", receipt))
+        body = WriteBody(*text_or_bytes(self.key), None, None, Level.ONE, 1, 1, "pending", receipt)
         stamp = stamp_line(acknowledgement_stamp(self.services.store.stamp(), receipt))
         headers = b"%bLocation: /v1/receipts/%b\r\n%b" % (_WRITE_TYPE[self.offer], receipt.encode(), stamp)
-        return Answer(202, headers, encode(body, self.offer), Level.ONE.value)
+        return Answer(202, headers, encode(body, self.offer), Level.ONE._value_)
 
 
 def _shared(entry: Entry, level: Level, stamp: bytes) -> tuple[str, bytes, bytes]:

@@ -183,7 +183,8 @@ class HttpServer:
             ordered: OrderedStore | None = None
             try:
                 services = handler_services = self._admit(endpoint, request)
-                if not self._is_open(endpoint.route) and observe_stamp(services, request.headers):
+                # Only a client that may use the store can move its clock.
+                if endpoint.route.permission.of not in ("open", "metrics") and observe_stamp(services, request.headers):
                     ordered = self._ordered_store(services, request)
                     handler_services = replace(services, store=ordered)
                 outcome = await self._handle(endpoint.route, handler_services, request, argument, query)

@@ -111,7 +111,7 @@ class Overlay:
 
     def keys(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
         """The keys from `start` to before `end` that have pending hints, ascending."""
-        return iter(self._keys.irange(start, end, inclusive=(True, False)))
+        return iter(self._keys.irange(start, end, inclusive=(True, False)) if self._keys else ())
 
     def overrides(self, machine: Machine, start: bytes, end: bytes | None) -> Overrides:
         """The records that replace the applied ones in a read of this range; see `Machine.range`."""

@@ -25,6 +25,7 @@ from kvstore.util.request_context import current_context
 
 CALL_RECEIPT: Final = "receipt"
 _EPOCH_OR_SEQUENCE_MAX: Final = (1 << 63) - 1
+_ID_FORMAT: Final = "%s.%x.%d"
 
 
 class ReceiptId(NamedTuple):
@@ -35,12 +36,12 @@ class ReceiptId(NamedTuple):
     sequence: int
 
     def __str__(self) -> str:
-        return f"{self.node}.{self.epoch:x}.{self.sequence}"
+        return _ID_FORMAT % self
 
 
 def receipt_id(node: str, hint: Hint) -> str:
     """The receipt id, as text, of the write `hint` that the member `node` has acknowledged."""
-    return str(ReceiptId(node, hint.epoch, hint.sequence))
+    return _ID_FORMAT % (node, hint.epoch, hint.sequence)
 
 
 def parse_receipt_id(text: str) -> ReceiptId:

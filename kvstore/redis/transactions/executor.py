@@ -14,7 +14,7 @@ for each other, and those that wait together are computed one on top of the othe
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from types import CoroutineType
 from typing import Final, NamedTuple, Protocol, TypeVar
@@ -35,7 +35,7 @@ from kvstore.errors import (
 )
 from kvstore.model import commands
 from kvstore.model.features import COLLECTIONS, COUNTERS
-from kvstore.model.footprints import ALL_KEYS, Footprint, KeyRange
+from kvstore.model.footprints import ALL_KEYS, Footprint
 from kvstore.model.operations import within_limits
 from kvstore.model.primitives import Level
 from kvstore.model.steps import Guard, Step, StepResult
@@ -145,10 +145,11 @@ class Executor:
 
     # -- reads
 
-    async def wait_until_fresh(self, level: Level, keys: Sequence[bytes], ranges: Iterable[KeyRange] = ()) -> None:
-        """Wait until this node's `keys` and `ranges` are as fresh as `level` requires. Raises KvError."""
-        if level is not Level.ALL or not keys:  # without a key, the voters have nothing to compare
-            await self._batcher.wait_until_fresh(Level.ONE if level is Level.ONE else Level.QUORUM, (*keys, *ranges))
+    async def wait_until_fresh(self, level: Level, footprint: Footprint) -> None:
+        """Wait until what this node has applied of `footprint` is as fresh as `level` requires. Raises KvError."""
+        keys = [part for part in footprint if isinstance(part, bytes)] if level is Level.ALL else ()
+        if not keys:  # without a key, the voters have nothing to compare
+            await self._batcher.wait_until_fresh(Level.ONE if level is Level.ONE else Level.QUORUM, footprint)
             return
         at = self._loop.time() + limits.REDIS_COMMAND_S_MAX
         left = iter(dict.fromkeys(keys))
@@ -322,7 +323,7 @@ class Executor:
             await self._catch_up(attempts, view.footprint)
             view, replies = await self._recompute(attempts, compute, view)
         if not view.changes:
-            await self.wait_until_fresh(level, list(view.reads), view.ranges)
+            await self.wait_until_fresh(level, view.footprint)
             view, replies = await self._recompute(attempts, compute, view)
             if not view.changes and self._is_current(view):
                 return replies
@@ -356,7 +357,7 @@ class Executor:
         """
         if attempts.level is not Level.ONE and any(self._store.pending_keys(b"", None)):
             view, replies = await self._with_ttls(compute, attempts.known_ttls)
-            if view.footprint <= earlier.footprint:
+            if set(view.footprint) <= set(earlier.footprint):
                 return view, replies
             await self._batcher.wait_until_fresh(Level.QUORUM, ALL_KEYS)
         return await self._with_ttls(compute, attempts.known_ttls)

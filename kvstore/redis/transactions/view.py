@@ -23,7 +23,7 @@ from kvstore import limits
 from kvstore.model import steps, stream_actions
 from kvstore.model.commands import KEEP_LEASE, NO_LEASE
 from kvstore.model.features import COLLECTIONS, COUNTERS, PUTS_OF_ANY_TYPE
-from kvstore.model.footprints import KeyRange
+from kvstore.model.footprints import Footprint, KeyRange
 from kvstore.model.permissions import Need
 from kvstore.model.primitives import prefix_end, successor
 from kvstore.model.results import Record
@@ -203,7 +203,7 @@ class View:
         """Before the upgrade: the acknowledged events, by (stream, group)."""
         self.suspended = False
         """Whether a script or another long command has run, during which the applied state can change."""
-        self.ranges: set[KeyRange] = set()
+        self.ranges: list[KeyRange] = []
         """The ranges whose names were listed."""
         self.maybe_stale = False
         """Whether a command has read something that no guard covers, so that it needs a fresh state: a list of names,
@@ -273,9 +273,9 @@ class View:
         return {key: 0 if record is None else record.mod_revision for key, record in self._records.items()}
 
     @property
-    def footprint(self) -> set[bytes | KeyRange]:
+    def footprint(self) -> Footprint:
         """The names and ranges that were read."""
-        return {*self._records, *self.ranges}
+        return [*self._records, *self.ranges]
 
     def guards(self) -> Iterable[Guard]:
         """A guard for each name that was read. Call it before the applied state can change."""
@@ -324,7 +324,7 @@ class View:
         """The names with `prefix` that follow `after`, ascending. No guard covers the result; see `maybe_stale`."""
         self.maybe_stale = True
         start, end = prefix if after is None else max(prefix, successor(after)), prefix_end(prefix)
-        self.ranges.add((start, end))
+        self.ranges.append((start, end))
         changed = {name for name in self.changed_names if name >= start and name.startswith(prefix)}
         if self._pending_keys is not None:
             changed.update(self._pending_keys(start, end))
