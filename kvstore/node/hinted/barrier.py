@@ -126,11 +126,15 @@ class HintBarrier:
             del self._abandoned[next(iter(self._abandoned))]
 
     async def _holder_confirms(self, stamp: Stamp, at: float) -> bool:
+        progress = self._context.state.machine.hint_progress(stamp.node)
         try:
             response = await self._context.calls.call(stamp.node, CALL_LAST_HINT, [], at)
         except Overloaded:
             return True  # it is reachable; the next call decides
-        except (Expired, NotSent, PeerGone, KvError):
+        except (Expired, DeadlineExceeded):
+            # A node that is busy with a backlog may respond late, but its handoff advances.
+            return self._context.state.machine.hint_progress(stamp.node) != progress
+        except (NotSent, PeerGone, KvError):
             return False
         match response:
             case [int(number)]:

@@ -339,6 +339,14 @@ def test_order_holds_across_an_election(site, fault):
     assert site.get(site.other) == "1"
 
 
+def test_order_holds_while_a_slow_holder_works_off_its_backlog(site, monkeypatch):
+    monkeypatch.setattr(limits, "HINTS_BATCH_BYTES_MAX", 1)
+    monkeypatch.setattr(site.cluster.node(site.holder)._barrier, "_catch_up", lambda _at: asyncio.sleep(2.0))
+    site.delay_s = 0.2
+    site.run(site.client.at(site.holder).batch([batches.Put(key, "1", "one") for key in "abcdefghijk"]))
+    assert site.get(site.other) == "1"
+
+
 # -- what does not wait
 
 
