@@ -5,6 +5,8 @@ from typing import Final
 # `kv chaos odds`: the size of a trial cluster, and of a cluster in which every subset of nodes is failed.
 ODDS_TRIAL_NODES_MAX: Final = 9
 ODDS_EXHAUSTIVE_NODES_MAX: Final = 5
+# The number of faults in one combination.
+ODDS_COMBINED_FAULTS_MAX: Final = 3
 # The duration of a trial in which nodes fail and recover at random.
 ODDS_OVER_TIME_S_MAX: Final = 86_400.0
 

@@ -89,6 +89,11 @@ def _chances(context: click.Context, parameter: click.Parameter, text: str) -> l
               help="Mean time to repair, with --over-time.")  # fmt: skip
 @click.option("--simulate", is_flag=True, help="Use simulated clusters, for thousands of trials.")
 @click.option(
+    "--combinations", type=click.IntRange(1, limits.ODDS_COMBINED_FAULTS_MAX), metavar="K",
+    help="With --simulate: try every combination of up to K faults of nodes, disks and links; with --trials, that many "
+    "of exactly K.",
+)  # fmt: skip
+@click.option(
     "--out", type=click.Path(path_type=Path, file_okay=False), metavar="DIR",
     help="Directory for results (odds.json, odds.html); finished trials are not repeated.",
 )  # fmt: skip
@@ -96,6 +101,7 @@ def _chances(context: click.Context, parameter: click.Parameter, text: str) -> l
 def odds(
     nodes: list[int], ps: list[float], trials: int, exhaustive: bool, fault: "Fault", seed: int, jobs: int,
     budget: float, failovers: int, over_time: float | None, mttf: float, mttr: float, simulate: bool, out: Path | None,
+    combinations: int | None,
 ) -> int:  # fmt: skip
     """Fail subsets of the nodes of temporary clusters, and compare the observed availability with the formulas.
 
@@ -109,6 +115,9 @@ def odds(
     from kvjepsen.odds.plan import FailureModel, plan_trials
     from kvjepsen.odds.results import Results, lock_folder
 
+    if combinations:
+        _check_combination_options(nodes, simulate)
+        return _try_combinations(nodes, combinations, trials, seed, jobs, budget, out)
     if over_time and fault != "kill":
         raise click.UsageError("--over-time supports only --fault kill.")
     everything = exhaustive or not (trials or over_time)
@@ -135,6 +144,49 @@ def odds(
         if len(results.observations) > before:
             results.add_run(seconds)
         return _print_result(wanted, results, ps, out, seed, fault, simulate, seconds)
+
+
+def _check_combination_options(nodes: list[int], simulate: bool) -> None:
+    if not simulate:
+        raise click.UsageError("--combinations needs --simulate")
+    if nodes[-1] > limits.ODDS_EXHAUSTIVE_NODES_MAX:
+        raise click.UsageError(f"--combinations supports at most {limits.ODDS_EXHAUSTIVE_NODES_MAX} nodes")
+    context = click.get_current_context()
+    for option in context.command.params:
+        is_given = context.get_parameter_source(str(option.name)) is not ParameterSource.DEFAULT
+        if is_given and option.name in ("ps", "exhaustive", "fault", "failovers", "over_time", "mttf", "mttr"):
+            raise click.UsageError(f"{option.opts[0]} cannot be used with --combinations")
+
+
+def _try_combinations(
+    nodes: list[int], faults_max: int, sample: int, seed: int, jobs: int, budget_s: float, out: Path | None
+) -> int:
+    from kvjepsen.odds.combinations.page import render_page
+    from kvjepsen.odds.combinations.plan import plan_combinations
+    from kvjepsen.odds.combinations.results import COLUMNS, CombinationResults, conclusion, problem_lines, table_rows
+    from kvjepsen.odds.results import lock_folder
+    from kvstore.util.atomic_file import write_atomically
+
+    plan = [each for n in nodes for each in plan_combinations(n, faults_max, seed, sample)]
+    if not plan:
+        raise click.UsageError(f"a single node has no combination of {faults_max} faults")
+    with lock_folder(out):
+        results = CombinationResults(out, seed)
+        with Progress("simulated", len(results.remaining(plan)), unit="combinations") as progress:
+            results.run(plan, jobs=jobs, budget_s=budget_s, each=progress.advance)
+        document = results.document(plan, _command(math.ceil(budget_s)))
+        if out is not None:
+            write_atomically(out / "odds.json", json.dumps(document, indent=1) + "\n")
+            write_atomically(out / "odds.html", render_page(document))
+    mode = output_mode()
+    if mode in (Mode.JSON, Mode.RAW):
+        output.write_json(document)
+    else:
+        output.write_rows(COLUMNS, table_rows(document), mode)
+        output.flush()
+        for line in (*problem_lines(document), conclusion(document)):
+            output.message(line)
+    return _EXIT_CODES[document["verdict"]]
 
 
 def _simulate(wanted: "list[Trial]", results: "Results", fault: "Fault", seed: int, jobs: int, budget_s: float) -> None:
@@ -180,19 +232,23 @@ def _run_over_time(results: "Results", wanted: "list[FailureModel]", simulated: 
             results.add_over_time(evaluate_over_time(record))
 
 
-def _command(results: "Results") -> str:
-    """The command that reproduces `results` in one run: the given options, with a sufficient budget."""
+def _sufficient_budget_s(results: "Results", simulated: bool) -> int:
+    """A budget with which one run reproduces `results`."""
+    # Results of older versions have no durations, and those of simulated trials are virtual.
+    trials_s = 0.0 if simulated else sum(each.seconds for each in results.observations)
+    spent_s = sum(results.runs_s) or trials_s
+    return _BUDGET_STEP_S * math.ceil(_BUDGET_MARGIN * spent_s / _BUDGET_STEP_S)
+
+
+def _command(budget_s: int) -> str:
+    """The command that repeats this run: the given options, with a budget of at least `budget_s`."""
     context = click.get_current_context()
     words = ["kv", "chaos", "odds"]
-    # Results of older versions have no durations, and those of simulated trials are virtual.
-    trials_s = 0.0 if context.params["simulate"] else sum(each.seconds for each in results.observations)
-    spent_s = sum(results.runs_s) or trials_s
-    enough_s = _BUDGET_STEP_S * math.ceil(_BUDGET_MARGIN * spent_s / _BUDGET_STEP_S)
     for option in context.command.params:
         value = context.params.get(str(option.name))
         if option.name == "budget":
-            if enough_s > _BUDGET_S:
-                words += [option.opts[0], str(enough_s)]
+            if budget_s > _BUDGET_S:
+                words += [option.opts[0], str(budget_s)]
         elif context.get_parameter_source(str(option.name)) is not ParameterSource.DEFAULT and value is not None:
             values = value if isinstance(value, list) else [value]
             shown = ",".join(f"{each:g}" if isinstance(each, float) else str(each) for each in values)
@@ -230,7 +286,7 @@ def _print_result(
     failover_s = clusters.summarize_failover(results.failovers_s)
     result = build_document(
         evaluation,
-        command=_command(results),
+        command=_command(_sufficient_budget_s(results, simulated)),
         seed=seed,
         fault=fault,
         simulated=simulated,

@@ -163,7 +163,7 @@ def _y_coordinate(value: float) -> float:
 # The HTML page for odds.json, in the style of all reports: verdict, plots, table of cells, kinds of request,
 # failures over time, and subsets. Pure.
 
-_BANNER_VERDICTS: Final[dict[str, RunVerdict]] = {"confirmed": "passed", "refuted": "failed", "incomplete": "vacuous"}
+BANNER_VERDICTS: Final[dict[str, RunVerdict]] = {"confirmed": "passed", "refuted": "failed", "incomplete": "vacuous"}
 _STYLE: Final = """
 .panels { display: grid; grid-template-columns: repeat(3, 1fr); gap: 8px; }
 @media (max-width: 45em) { .panels { grid-template-columns: 1fr; } }
@@ -221,7 +221,7 @@ def _verdict_section(document: dict[str, Any]) -> Iterator[Html]:
     versions = ", ".join(f"{name} {value}" for name, value in document["versions"].items())
     done = f"{document['trials']:,} trials on {where}, fault {document['fault']}, seed {document['seed']}"
     found = conclusion(document["verdict"], document["documented_refuted"])
-    yield report.banner(_BANNER_VERDICTS[document["verdict"]], f"The odds: {found}", done)
+    yield report.banner(BANNER_VERDICTS[document["verdict"]], f"The odds: {found}", done)
     yield tag("pre", tag("code", document["command"]), class_="command")
     yield markup.note(versions)
     if document["notes"]:

@@ -10,11 +10,13 @@ Each line is written whole and flushed. If a run is killed mid-line, the next ru
 import fcntl
 import json
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final, Literal
+
+import msgspec
 
 from kvjepsen.odds.plan import LEVELS, Trial, is_available
 from kvstore.errors import LocalError
@@ -109,6 +111,40 @@ def lock_folder(folder: Path | None) -> Iterator[None]:
         os.close(fd)
 
 
+class TrialLog:
+    """The file trials.jsonl of a folder. Without a folder, nothing is stored."""
+
+    def __init__(
+        self, folder: Path | None, header: dict[str, Any], load: Callable[[list[dict[str, Any]]], None]
+    ) -> None:
+        """Pass the stored lines to `load`. Raises BadFolder if they have another header, or `load` rejects them."""
+        self._path = path = None if folder is None else folder / TRIALS_FILE
+        if path is None:
+            return
+        path.parent.mkdir(parents=True, exist_ok=True)
+        data = path.read_bytes() if path.exists() else b""
+        complete = data[: data.rfind(b"\n") + 1]
+        if not complete:
+            path.write_text(json.dumps(header) + "\n")
+            return
+        if len(complete) < len(data):
+            with path.open("r+b") as file:
+                file.truncate(len(complete))
+        try:
+            stored_header, *lines = (json.loads(line) for line in complete.splitlines())
+            if stored_header != header:
+                raise BadFolder(f"{path} holds results of {stored_header}, not of {header}; give another folder")
+            load(lines)
+        except (KeyError, TypeError, ValueError, msgspec.ValidationError) as error:
+            raise BadFolder(f"{path} is not a file of this build: {error!r}") from error
+
+    def append(self, line: dict[str, Any]) -> None:
+        """Store one more line."""
+        if self._path is not None:
+            with self._path.open("a") as file:
+                file.write(json.dumps(line) + "\n")
+
+
 class Results:
     """The results of all trials with one seed and one kind of fault. They are persisted only if a folder is given."""
 
@@ -119,11 +155,8 @@ class Results:
         self.failovers_s: list[float] = []
         self.over_time: list[dict[str, Any]] = []
         self.runs_s: list[float] = []
-        self._header = {"odds": _FILE_FORMAT_VERSION, "seed": seed, "fault": fault, "simulated": simulated}
-        self._path = None if folder is None else folder / TRIALS_FILE
-        if self._path is not None:
-            self._path.parent.mkdir(parents=True, exist_ok=True)
-            self._resume(self._path)
+        header = {"odds": _FILE_FORMAT_VERSION, "seed": seed, "fault": fault, "simulated": simulated}
+        self._log = TrialLog(folder, header, self._load)
 
     @property
     def done(self) -> set[str]:
@@ -133,50 +166,31 @@ class Results:
     def add(self, each: Observation) -> None:
         """Store an observation."""
         self.observations.append(each)
-        self._append(each.to_json())
+        self._log.append(each.to_json())
 
     def add_problem(self, problem: str) -> None:
         """Store the error that prevented a trial from running. It is kept even if the trial is repeated later."""
         self.problems.append(problem)
-        self._append({"problem": problem})
+        self._log.append({"problem": problem})
 
     def add_failover(self, n: int, seconds: float) -> None:
         """Store how long writes were unavailable after the leader of n nodes was killed."""
         self.failovers_s.append(seconds)
-        self._append({"n": n, "failover_s": round(seconds, 4)})
+        self._log.append({"n": n, "failover_s": round(seconds, 4)})
 
     def add_over_time(self, found: dict[str, Any]) -> None:
         """Store the result of a run in which nodes failed and recovered at random times."""
         self.over_time.append(found)
-        self._append({"over_time": found})
+        self._log.append({"over_time": found})
 
     def add_run(self, seconds: float) -> None:
         """Store the duration of a run that produced results."""
         self.runs_s.append(seconds)
-        self._append({"run_s": round(seconds, 1)})
+        self._log.append({"run_s": round(seconds, 1)})
 
-    def _append(self, line: dict[str, Any]) -> None:
-        if self._path is not None:
-            with self._path.open("a") as file:
-                file.write(json.dumps(line) + "\n")
-
-    def _resume(self, path: Path) -> None:
-        data = path.read_bytes() if path.exists() else b""
-        complete = data[: data.rfind(b"\n") + 1]
-        if not complete:
-            path.write_text(json.dumps(self._header) + "\n")
-            return
-        if len(complete) < len(data):
-            with path.open("r+b") as file:
-                file.truncate(len(complete))
-        try:
-            header, *lines = (json.loads(line) for line in complete.splitlines())
-            if header != self._header:
-                raise BadFolder(f"{path} holds results of {header}, not of {self._header}; give another folder")
-            self.problems = [str(line["problem"]) for line in lines if "problem" in line]
-            self.failovers_s = [float(line["failover_s"]) for line in lines if "failover_s" in line]
-            self.runs_s = [float(line["run_s"]) for line in lines if "run_s" in line]
-            self.over_time = [dict(line["over_time"]) for line in lines if "over_time" in line]
-            self.observations = [parse_observation(line) for line in lines if not line.keys() & _NON_TRIAL_KEYS]
-        except (KeyError, TypeError, ValueError) as error:
-            raise BadFolder(f"{path} is not a file of this build: {error!r}") from error
+    def _load(self, lines: list[dict[str, Any]]) -> None:
+        self.problems = [str(line["problem"]) for line in lines if "problem" in line]
+        self.failovers_s = [float(line["failover_s"]) for line in lines if "failover_s" in line]
+        self.runs_s = [float(line["run_s"]) for line in lines if "run_s" in line]
+        self.over_time = [dict(line["over_time"]) for line in lines if "over_time" in line]
+        self.observations = [parse_observation(line) for line in lines if not line.keys() & _NON_TRIAL_KEYS]

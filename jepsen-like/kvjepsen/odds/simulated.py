@@ -35,10 +35,11 @@ _REQUEST_TIMEOUT_S: Final = 1.0
 _READ_TIMEOUT_S: Final = 5.0
 _TRIAL_S_MAX: Final = 300.0
 _NO_RESPONSE_ERRORS: Final = (KvError, CannotConnect, ConnectionLost, TimeoutError, Expired)
-_SIMULATION_ERRORS: Final = (InvariantBroken, NodeFailed, NothingLeft, OutOfTime)
+SIMULATION_ERRORS: Final = (InvariantBroken, NodeFailed, NothingLeft, OutOfTime)
 _KINDS: Final = ("ttl", "lease", "transaction", "event", "collection", "setting", READ)
 
 _T = TypeVar("_T")
+_R = TypeVar("_R")
 
 
 async def _serve(kind: str, request: Request, node: SimNode) -> bytes | None:
@@ -192,7 +193,7 @@ def simulate(trial: Trial, fault: Fault, seed: int) -> Observation | str:
         election_ms_max = int(cluster.settings.election_s_max * 1_000)
         work = run_trial(SimulatedCluster(cluster), trial, fault, election_ms_max, new_cluster=True)
         return cluster.run(work, timeout_s=_TRIAL_S_MAX)
-    except (*_SIMULATION_ERRORS, LocalError) as error:
+    except (*SIMULATION_ERRORS, LocalError) as error:
         return f"{trial.id}: {type(error).__name__}: {error}"
     finally:
         cluster.close()
@@ -212,7 +213,7 @@ def simulate_over_time(failure_model: FailureModel, probing: ProbeSettings = SIM
             run_over_time(SimulatedCluster(cluster), failure_model, probing),
             timeout_s=2 * failure_model.seconds + _TRIAL_S_MAX,
         )
-    except (*_SIMULATION_ERRORS, LocalError) as error:
+    except (*SIMULATION_ERRORS, LocalError) as error:
         return f"over time, n{failure_model.n}: {type(error).__name__}: {error}"
     finally:
         cluster.close()
@@ -242,18 +243,21 @@ def run_simulated_trials(
 
 def simulate_all(trials: Sequence[Trial], fault: Fault, seed: int, *, jobs: int = 1) -> Iterator[Observation | str]:
     """Yield the result of each trial, in arbitrary order if `jobs` is more than 1."""
+    return map_simulations(partial(simulate, fault=fault, seed=seed), trials, jobs=jobs, batch_size=BATCH_TRIALS)
+
+
+def map_simulations(run: Callable[[_T], _R], trials: Sequence[_T], *, jobs: int, batch_size: int) -> Iterator[_R]:
+    """Yield `run(trial)` for each trial, from `jobs` processes that take `batch_size` trials at a time."""
     rest = iter(trials)
-    batches = iter(lambda: list(islice(rest, BATCH_TRIALS)), [])
-    run_batch: Callable[[list[Trial]], list[Observation | str]] = partial(_simulate_batch, fault=fault, seed=seed)
+    batches = iter(lambda: list(islice(rest, batch_size)), [])
+    run_batch: Callable[[list[_T]], list[_R]] = partial(_run_batch, run)
     if jobs == 1:
         for batch in batches:
             yield from run_batch(batch)
         return
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(jobs, mp_context=context, initializer=end_with_parent) as pool:
-        pending: set[Future[list[Observation | str]]] = {
-            pool.submit(run_batch, each) for each in islice(batches, 2 * jobs)
-        }
+        pending: set[Future[list[_R]]] = {pool.submit(run_batch, each) for each in islice(batches, 2 * jobs)}
         try:
             while pending:
                 done, pending = wait(pending, return_when=FIRST_COMPLETED)
@@ -264,6 +268,6 @@ def simulate_all(trials: Sequence[Trial], fault: Fault, seed: int, *, jobs: int 
             pool.shutdown(wait=True, cancel_futures=True)
 
 
-def _simulate_batch(trials: list[Trial], fault: Fault, seed: int) -> list[Observation | str]:
+def _run_batch(run: Callable[[_T], _R], trials: list[_T]) -> list[_R]:
     with deferred_gc():
-        return [simulate(trial, fault, seed) for trial in trials]
+        return [run(trial) for trial in trials]

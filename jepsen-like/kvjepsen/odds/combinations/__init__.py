@@ -1,0 +1,5 @@
+"""Tries every combination of a few faults on simulated clusters, and checks that a working majority serves.
+
+`plan` lists the combinations and predicts what each must serve, `trial` runs one, `results` runs and stores many, and
+`page` draws their pauses.
+"""

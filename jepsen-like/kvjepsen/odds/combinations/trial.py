@@ -1,0 +1,311 @@
+"""Runs one combination of faults on a new simulated cluster, with a client at every node.
+
+1. Each level is served, or not served, as `plan.predict` says. Pauses count from the last fault.
+2. Every request to a running node ends by its deadline, and no read at QUORUM misses an acknowledged write.
+3. Readiness is true: a ready node answers reads, and one that answers them promptly is ready. The exception is a node
+   whose disk crawls or hangs, which is not ready if a working majority can do without it.
+4. After the faults have healed, every node is ready and serves level ALL, and has every acknowledged write and no
+   refused one.
+"""
+
+import asyncio
+from collections.abc import Coroutine
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from functools import partial
+from itertools import count, pairwise
+from typing import Any, Final
+
+from kvjepsen.odds.combinations import plan
+from kvjepsen.odds.combinations.plan import Combination, Fault, node_label, predict
+from kvjepsen.odds.plan import LEVELS, node_names
+from kvjepsen.odds.results import Outcome
+from kvjepsen.odds.simulated import SIMULATION_ERRORS
+from kvjepsen.odds.write import ATTEMPT_ERRORS, failed_attempt
+from kvjepsen.simulator.liveness import ADMIT_S
+from kvstore.model.primitives import Level
+from kvstore.raft.context import RaftSettings
+from kvstore.testing import SimCluster
+from kvstore.testing.cluster import SimNode, silence_logs
+
+FAULT_INTERVAL_S: Final = 4.0  # between faults that come one after the other
+WATCH_S: Final = 20.0
+SHORT_WATCH_S: Final = 12.0  # without a working majority
+RECOVERY_S_MAX: Final = 20.0
+
+_TIMEOUT_S: Final = 5.0  # the default of every request
+_LATE_S_MAX: Final = 0.5
+_PROMPT_S: Final = 0.25
+_ROUND_S: Final = 1.0  # in which each client reads and writes at QUORUM
+_POLL_S: Final = 0.1
+
+# A full disk has no effect until the journal has used up its segments. So they are small, and filled at once.
+_SEGMENT_BYTES: Final = 128 << 10
+_FILLER: Final = bytes(_SEGMENT_BYTES // 8)
+_FILLER_COUNT: Final = 24
+_FILL_S: Final = 0.5
+
+
+@dataclass(slots=True)
+class Result:
+    """The result of one combination: the longest pause of writes at each level, and the checks that failed."""
+
+    id: str
+    pauses_s: dict[str, float]
+    problems: list[str]
+
+
+@dataclass(slots=True)
+class _Request:
+    """A write or read by the client of `node`. `ended_s` is None while it waits."""
+
+    node: int
+    level: str
+    key: bytes
+    began_s: float
+    ended_s: float | None = None
+    outcome: Outcome = "unknown"
+
+    def duration_s(self, now_s: float) -> float:
+        return (now_s if self.ended_s is None else self.ended_s) - self.began_s
+
+
+def run_combination(combination: Combination, seed: int) -> Result:
+    """Run `combination`. The result depends only on the arguments."""
+    silence_logs()
+    names, cluster_seed = node_names(combination.n), f"{seed} {combination.id}"
+    with closing(
+        SimCluster(names, seed=cluster_seed, settings=RaftSettings(), segment_bytes=_SEGMENT_BYTES)
+    ) as cluster:
+        trial = _Trial(cluster, combination)
+        try:
+            cluster.run(trial.run())
+        except SIMULATION_ERRORS as error:
+            trial.report(f"{type(error).__name__}: {error}")
+        return trial.result
+
+
+class _Trial:
+    def __init__(self, cluster: SimCluster, combination: Combination) -> None:
+        self._cluster = cluster
+        self._time = cluster.time
+        self._combination = combination
+        self._has_working_majority = bool(predict(combination, "quorum").served)
+        self._names = list(cluster.names)  # by the number of the node
+        self._running = set(range(combination.n))
+        self._writes: list[_Request] = []
+        self._reads: list[_Request] = []
+        self._newest_key = b""  # of the last write that a majority has acknowledged
+        self._tasks: list[asyncio.Task[Any]] = []
+        self.result = Result(combination.id, {}, [])
+
+    def report(self, problem: str) -> None:
+        if problem not in self.result.problems:
+            self.result.problems.append(problem)
+
+    async def run(self) -> None:
+        self._cluster.start_all()
+        await self._wait_until_all_serve()
+        self._names.sort(key=lambda name: name != self._cluster.leader())
+        clients = asyncio.create_task(self._run_clients())
+
+        watch_s = WATCH_S if self._has_working_majority else SHORT_WATCH_S
+        await self._inject_faults(watch_s)
+        last_fault_s = self._time.now
+        await asyncio.sleep(watch_s)
+        clients.cancel()
+        with suppress(asyncio.CancelledError):
+            await clients
+        for level in LEVELS:
+            self._check_level(level, last_fault_s)
+        self._check_deadlines()
+        self._check_overdue_disks_are_reported()
+
+        self._heal()
+        try:
+            await asyncio.wait_for(self._wait_until_all_serve(), RECOVERY_S_MAX)
+        except TimeoutError:
+            self.report(f"the cluster has not recovered {RECOVERY_S_MAX:g} s after healing")
+        else:
+            self._check_contents()
+        for task in self._tasks:
+            if task.done():
+                task.result()  # an unexpected error must not pass for a request without an answer
+
+    def _node(self, node: int) -> SimNode:
+        running = self._cluster.node(self._names[node])
+        assert running is not None
+        return running
+
+    def _start(self, work: Coroutine[Any, Any, Any]) -> None:
+        self._tasks.append(asyncio.create_task(work))
+
+    # -- faults
+
+    async def _inject_faults(self, watch_s: float) -> None:
+        faults = self._combination.faults
+        if self._combination.together:
+            offsets_s = [0.0 if fault.kind == plan.FULL else _FILL_S for fault in faults]
+        else:
+            offsets_s = [place * FAULT_INTERVAL_S for place in range(len(faults))]
+        # A hung sync cannot be cut short, so it ends by itself just after the checks.
+        hung_until_s = self._time.now + max(offsets_s) + watch_s + _POLL_S
+        for offset_s, fault in zip(offsets_s, faults, strict=True):
+            self._cluster.loop.call_later(offset_s, self._inject, fault, hung_until_s)
+        await asyncio.sleep(max(offsets_s))
+
+    def _inject(self, fault: Fault, hung_until_s: float) -> None:
+        cluster = self._cluster
+        name, *others = (self._names[node] for node in fault.nodes)
+        match fault.kind:
+            case plan.KILLED:
+                self._running.remove(fault.nodes[0])
+                cluster.kill(name)
+            case plan.FROZEN:
+                self._running.remove(fault.nodes[0])
+                cluster.pause(name)
+            case plan.BEHIND:
+                cluster.network.fall_behind(name)
+            case plan.SLOW | plan.CRAWLING:
+                cluster.sync_s[name] = plan.SYNC_S[fault.kind]
+            case plan.HUNG:
+                cluster.hang_disk(name, hung_until_s - self._time.now)
+            case plan.FULL:
+                cluster.disks[name].capacity_bytes = 0
+                self._start(self._use_up_segments())
+            case plan.CUT:
+                cluster.partition([name], others)
+            case plan.ONE_WAY:
+                # A member sends only on connections that it has opened.
+                cluster.network.block_dialing(others[0], name)
+
+    async def _use_up_segments(self) -> None:
+        put = partial(SimNode.put, key=b"filler", value=_FILLER, level=Level.QUORUM, timeout_s=_TIMEOUT_S)
+        for _ in range(_FILLER_COUNT):
+            try:
+                await self._cluster.call(self._cluster.leader() or self._names[0], put)
+            except ATTEMPT_ERRORS:
+                await asyncio.sleep(_POLL_S)
+
+    def _heal(self) -> None:
+        cluster = self._cluster
+        cluster.sync_s.clear()
+        cluster.network.heal_all()
+        for name in self._names:
+            cluster.network.catch_up(name)
+            cluster.disks[name].capacity_bytes = 1 << 40
+            cluster.resume(name)
+            cluster.start(name)
+
+    async def _wait_until_all_serve(self) -> None:
+        while True:
+            await asyncio.sleep(_POLL_S)
+            nodes = range(self._combination.n)
+            if any(self._node(node).ready() is not None or self._node(node).hints_pending for node in nodes):
+                continue
+            if all(await asyncio.gather(*(self._write(node, "all") for node in nodes))):
+                return
+
+    # -- clients
+
+    async def _run_clients(self) -> None:
+        """Let the clients take turns. In each round, one of them also writes at ONE and at ALL."""
+        n = self._combination.n
+        for turn in count():
+            round_number, node = divmod(turn, n)
+            if node in self._running:
+                self._check_readiness(node)
+                self._start(self._read(node))
+                self._start(self._write(node, "quorum"))
+                if node == round_number % n:
+                    self._start(self._write(node, "all"))
+                    self._start(self._write(node, "one"))
+            await asyncio.sleep(_ROUND_S / n)
+
+    async def _write(self, node: int, level: str) -> bool:
+        write = _Request(node, level, b"%d" % len(self._writes), self._time.now)
+        self._writes.append(write)
+        put = partial(SimNode.put, key=write.key, value=b"v", level=Level(level), timeout_s=_TIMEOUT_S)
+        try:
+            await self._cluster.call(self._names[node], put)
+        except ATTEMPT_ERRORS as error:
+            write.outcome = failed_attempt(error).outcome
+        else:
+            write.outcome = "acknowledged"
+            if level != "one":
+                self._newest_key = write.key
+        write.ended_s = self._time.now
+        return write.outcome == "acknowledged"
+
+    async def _read(self, node: int) -> None:
+        read = _Request(node, "quorum", self._newest_key, self._time.now)
+        self._reads.append(read)
+        get = partial(SimNode.get, key=read.key, level=Level.QUORUM, timeout_s=_TIMEOUT_S)
+        with suppress(*ATTEMPT_ERRORS):
+            answer = await self._cluster.call(self._names[node], get)
+            read.outcome = "acknowledged"
+            if answer.record is None:
+                self.report(f"a read at {node_label(node)} missed an acknowledged write")
+        read.ended_s = self._time.now
+
+    # -- checks
+
+    def _check_level(self, level: str, last_fault_s: float) -> None:
+        writes = [each for each in self._writes if each.level == level and each.began_s > last_fault_s]
+        served_s = sorted(each.ended_s for each in writes if each.ended_s and each.outcome == "acknowledged")
+        pause_s = max(later - earlier for earlier, later in pairwise([last_fault_s, *served_s, self._time.now]))
+        self.result.pauses_s[level] = round(pause_s, 2)
+        prediction = predict(self._combination, level)
+        if prediction.served and not served_s:
+            self.report(f"level {level} was not served")
+        elif prediction.pause_s_max is not None and pause_s > prediction.pause_s_max:
+            self.report(f"level {level} paused for {pause_s:.1f} s")
+        elif prediction.served is False and served_s:
+            self.report(f"level {level} was served although too few nodes could sync")
+
+    def _check_deadlines(self) -> None:
+        for request in (*self._writes, *self._reads):
+            if request.node in self._running and request.duration_s(self._time.now) > _TIMEOUT_S + _LATE_S_MAX:
+                self.report(f"a request at level {request.level} outlasted its deadline at {node_label(request.node)}")
+
+    def _check_readiness(self, node: int) -> None:
+        """Compare what `node` says about itself with its last reads."""
+        # It may have been able to serve until just before the next read was sent, hence one more.
+        window = round(ADMIT_S / _ROUND_S) + 1
+        reads = [each for each in self._reads if each.node == node][-window:]
+        if len(reads) < window:
+            return
+        answered = [each for each in reads if each.outcome == "acknowledged"]
+        prompt = [each for each in answered if each.duration_s(self._time.now) <= _PROMPT_S]
+        reason = self._node(node).ready()
+        if reason is None and not answered:
+            self._start(self._confirm_recovery(node))
+        elif reason is not None and len(prompt) == window and not self._has_overdue_disk(node):
+            self.report(f"{node_label(node)} answers reads, but is not ready: {reason}")
+
+    async def _confirm_recovery(self, node: int) -> None:
+        """Check a node that is ready although it has answered no read for long. It may have recovered just now."""
+        since_s = self._time.now
+        await asyncio.sleep(ADMIT_S)
+        reads = [each for each in self._reads if each.node == node and each.began_s >= since_s]
+        if len(reads) < ADMIT_S / _ROUND_S or node not in self._running:
+            return  # its client has stopped meanwhile
+        if self._node(node).ready() is None and not any(each.outcome == "acknowledged" for each in reads):
+            self.report(f"{node_label(node)} is ready, but answers no read")
+
+    def _has_overdue_disk(self, node: int) -> bool:
+        return self._combination.state_of(node) in (plan.CRAWLING, plan.HUNG)
+
+    def _check_overdue_disks_are_reported(self) -> None:
+        for node in sorted(self._running):
+            if self._has_working_majority and self._has_overdue_disk(node) and self._node(node).ready() is None:
+                self.report(f"{node_label(node)} is ready although its syncs are overdue")
+
+    def _check_contents(self) -> None:
+        for node in range(self._combination.n):
+            for write in self._writes:
+                is_stored = self._node(node).machine.get(write.key) is not None
+                if write.outcome == "acknowledged" and not is_stored:
+                    self.report(f"{node_label(node)} lacks a write that was acknowledged at level {write.level}")
+                elif write.outcome == "refused" and is_stored:
+                    self.report(f"{node_label(node)} has a write that was refused at level {write.level}")
