@@ -535,15 +535,13 @@ SNAPSHOT_RETRY_S_MIN: Final = 1.0
 # times. And how long that follower may be silent while it loads the snapshot.
 CATCH_UP_LOG_SNAPSHOT_INTERVALS: Final = 4
 SNAPSHOT_LOAD_S_MAX: Final = 300.0
-# On a slow disk the shortest election timeout grows to so many syncs, by this factor at most.
-ELECTION_SYNCS_MIN: Final = 4
-ELECTION_STRETCH_MAX: Final = 20.0
-DISK_SPEED_VALID_S: Final = 10.0
-# A sync that has lasted this long is overdue.
+# A sync that has lasted this long is overdue. A disk that is nearly so does not count as the healthier one.
 SYNC_OVERDUE_S: Final = 3.0
-# A disk hangs once a sync has lasted twice as long as the recent ones, within these bounds.
-DISK_HUNG_S_MIN: Final = 3.0
-DISK_HUNG_S_MAX: Final = 10.0
+SYNC_NEARLY_OVERDUE_S: Final = 2.5
+# How much longer than an election timeout a candidate with a slow disk waits for votes.
+SLOW_VOTES_S_MAX: Final = 10.0
+# The messages that a node keeps until its term is durable. Raft tolerates the loss of further ones.
+HELD_MESSAGES_MAX: Final = 10_000
 # A leader that has stepped down because it could not commit does not campaign for so many election timeouts.
 ABSTAIN_ELECTIONS: Final = 10
 # With more uncommitted bytes than this, a leader blames late replies on its load, and does not step down for them.
@@ -701,8 +699,15 @@ FORMER_MEMBER_SILENCE_S: Final = 5.0
 # The metrics of one node, as the client reads them.
 METRICS_BYTES_MAX: Final = 4 << 20
 
+# Released names of bounds that no longer have an effect.
+ELECTION_SYNCS_MIN: Final = 4
+ELECTION_STRETCH_MAX: Final = 20.0
+DISK_SPEED_VALID_S: Final = 10.0
+DISK_HUNG_S_MAX: Final = 10.0
+
 # The released names of bounds that were renamed.
 _RENAMED: Final = {
+    "DISK_HUNG_S_MIN": "SYNC_OVERDUE_S",
     "INTENTS_PENDING_MAX": "HINTS_PENDING_MAX",
     "INTENTS_PENDING_BYTES_MAX": "HINTS_PENDING_BYTES_MAX",
     "INTENTS_BATCH_BYTES_MAX": "HINTS_BATCH_BYTES_MAX",

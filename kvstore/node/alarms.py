@@ -30,6 +30,7 @@ REMOVED: Final = "removed"
 FORMER_MEMBER: Final = "former_member"
 FENCED: Final = "fenced"
 SNAPSHOT_DAMAGED: Final = "snapshot_damaged"
+SYNC_OVERDUE: Final = "sync_overdue"
 CODES: Final = (
     DIVERGENCE,
     CLOCK_DRIFT,
@@ -47,6 +48,7 @@ CODES: Final = (
     FORMER_MEMBER,
     FENCED,
     SNAPSHOT_DAMAGED,
+    SYNC_OVERDUE,
 )
 
 

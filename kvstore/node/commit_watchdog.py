@@ -1,24 +1,23 @@
-"""Notices that the leader commits nothing in time, and makes it step down if another majority could (rule R16).
+"""Makes a leader that cannot commit in time step down, if another majority could (rule R16).
 
-Check-quorum does not cover this. A leader whose disk hangs, and which reaches only one of two followers, is in contact
-with a majority and cannot commit. That follower ignores the other's vote requests, because it has a leader.
+Check-quorum does not cover this, because contact is not progress. While the leader has one of these symptoms, it asks
+each follower which members answer it promptly and can store entries:
 
-The leader cannot tell a failed link from a failed member. So it asks the followers that have the waiting entries which
-voters they reach. If one of them reaches a majority that can store entries, including a voter that the leader does not
-reach, that follower takes over. Otherwise an election would gain nothing, and the leader goes on serving reads.
+- its own disk is full, or its sync is overdue;
+- a majority replies late, although the load is light;
+- an entry has waited long for its commit.
 
-A leader whose network delivers everything late is in contact too, and commits, but only after its clients have given
-up. Load can have the same effect, and must cause no election. So the leader steps down only if replies stay late under
-light load, and a follower gets prompt answers from a majority, but not from the leader.
+A follower takes over if these members are a majority, and a better one than the leader has. Otherwise an election would
+gain nothing, and the leader goes on serving what it can.
 """
 
 import asyncio
-from collections import deque
 from collections.abc import Awaitable, Callable, Collection
 from typing import Final
 
 import structlog
 
+from kvstore.errors import Unavailable
 from kvstore.raft.context import RaftSettings
 from kvstore.raft.node import RaftNode
 from kvstore.raft.rules import is_majority
@@ -31,19 +30,18 @@ CHECK_EVERY_S: Final = 0.25
 STALLED_S_MIN: Final = 2.0
 # A voter that has sent nothing for so long counts as not reached.
 SILENT_S: Final = 2.0
-# How long an entry may wait for its commit on a leader whose own disk hangs.
-HUNG_LEADER_COMMIT_S_MAX: Final = 1.0
-_SAMPLES_MAX: Final = 64
+# An entry that has waited so long for its commit is a symptom.
+COMMIT_S_MAX: Final = 3.0
 # For how many checks in a row replies must be later than an election timeout, and how late an answer may be then.
 LATE_CHECKS_MIN: Final = 3
 LATE_ANSWER_S_MAX: Final = 10.0
+QUERY_EVERY_S: Final = 0.7
 
 
 class CommitWatchdog:
     """Watches the commit index while this node leads.
 
-    `writable_from(name, delay_s)` returns the members that `name` reaches and that can store entries; None if it is too
-    old to say. Its answer may be late by `delay_s`.
+    `writable_from` is `kvstore.node.membership.overview.Overview.writable_from`.
     """
 
     def __init__(
@@ -59,12 +57,13 @@ class CommitWatchdog:
         self._trace = trace
         self._writable_from = writable_from
         self._timer: asyncio.TimerHandle | None = None
-        self._search: asyncio.Task[None] | None = None
-        self._inquiries: dict[asyncio.Task[None], None] = {}
+        self._queries: dict[asyncio.Task[None], None] = {}
+        self._queried_s = float("-inf")
         self._waiting_at: tuple[int, int] | None = None
         self._waiting_since_s = 0.0
         self._stall_logged = False
-        self._samples: deque[tuple[int, int, float]] = deque()  # term, last index and time of earlier checks
+        self._timed_entry = (0, 0)  # the term and index of the entry whose commit is being timed
+        self._timed_since_s = 0.0
         self._late_after_s = settings.election_s_max
         self._checked_s = 0.0
         self._late_checks = 0  # in a row
@@ -81,7 +80,7 @@ class CommitWatchdog:
 
     def close(self) -> None:
         """Stop the checks."""
-        for running in (self._timer, self._search, *self._inquiries):
+        for running in (self._timer, *self._queries):
             if running is not None:
                 running.cancel()
 
@@ -91,34 +90,16 @@ class CommitWatchdog:
         waiting = self._engine.leads and status.last_index > status.commit_index
         return (status.term, status.commit_index) if waiting else None
 
-    def _oldest_entry_s(self) -> float:
-        """A lower bound on how long the oldest uncommitted entry has been waiting on this leader."""
-        position, samples = self._position(), self._samples
-        while samples and (position is None or samples[0][:2] <= position):
-            samples.popleft()
-        return self._loop.time() - samples[0][2] if samples else 0.0
-
-    def _cannot_commit(self) -> bool:
-        """Whether commits have stopped, or come too late because they depend on a follower that falls behind."""
-        limit_s = self._engine.disk.hung_after_s
-        if self._position() == self._waiting_at and self.stalled_s >= limit_s:
-            return True
-        # On a slow disk an entry waits for two syncs: the running one, and its own.
-        return self._oldest_entry_s() >= (HUNG_LEADER_COMMIT_S_MAX if self._engine.disk_hangs else 2 * limit_s)
-
-    def _are_replies_late(self) -> bool:
-        """Whether a majority replies late, and neither load nor a long turn of this node's loop explains that."""
-        lead, now_s = self._engine.leadership, self._loop.time()
-        if lead is None or now_s - self._checked_s > 2 * CHECK_EVERY_S:
-            return False
-        return lead.has_late_replies(self._late_after_s)
-
     def _check(self) -> None:
         self._timer = self._loop.call_later(CHECK_EVERY_S, self._check) if self._engine.leads else None
         self._track_commits()
-        self._check_replies()
-        if self._cannot_commit() and (self._search is None or self._search.done()):
-            self._search = self._loop.create_task(self._step_down_if_others_could_commit())
+        self._late_checks = self._late_checks + 1 if self._are_replies_late() else 0
+        self._checked_s = self._loop.time()
+        has_symptom = self._engine.leads and (self._may_be_the_obstacle() or self._is_commit_late())
+        if has_symptom and self._checked_s - self._queried_s >= QUERY_EVERY_S:
+            self._query_followers()
+
+    # -- the symptoms
 
     def _track_commits(self) -> None:
         """Note since when entries have been waiting, and log the start and the end of a stall."""
@@ -133,45 +114,64 @@ class CommitWatchdog:
             facts = {"commit": status.commit_index, "last": status.last_index, "match": status.match}
             self._trace("commit_stalled", **facts)
             log.warning("commit_stalled", **facts)
-        if position is not None and len(self._samples) < _SAMPLES_MAX:
-            self._samples.append((position[0], self._engine.status().last_index, self._loop.time()))
+        if position is not None and position >= self._timed_entry:
+            self._timed_entry = self._engine.term, self._engine.status().last_index
+            self._timed_since_s = self._loop.time()
 
-    def _check_replies(self) -> None:
-        """While replies stay late, ask the followers repeatedly which members they reach."""
-        self._late_checks = self._late_checks + 1 if self._are_replies_late() else 0
-        self._checked_s = self._loop.time()
-        if self._late_checks and self._late_checks % LATE_CHECKS_MIN == 0:
-            # Earlier answers may still be on their way, but they can be out of date when they arrive.
-            for name in self._engine.configuration.voters:
-                if name != self._engine.name:
-                    inquiry = self._loop.create_task(self._step_down_if_others_are_prompt(name))
-                    self._inquiries[inquiry] = None
-                    inquiry.add_done_callback(self._inquiries.pop)
+    def _is_commit_late(self) -> bool:
+        position = self._position()
+        is_waiting = position is not None and position < self._timed_entry
+        return is_waiting and self._loop.time() - self._timed_since_s >= COMMIT_S_MAX
 
-    async def _step_down_if_others_are_prompt(self, follower: str) -> None:
-        engine, term = self._engine, self._engine.term
-        prompt = await self._writable_from(follower, LATE_ANSWER_S_MAX) or ()
-        if self._late_checks < LATE_CHECKS_MIN or not self._are_replies_late() or engine.term != term:
+    def _are_replies_late(self) -> bool:
+        """Whether a majority replies late, and neither load nor a long turn of this node's loop explains that."""
+        lead, now_s = self._engine.leadership, self._loop.time()
+        if lead is None or now_s - self._checked_s > 2 * CHECK_EVERY_S:
+            return False
+        return lead.has_late_replies(self._late_after_s)
+
+    def _may_be_the_obstacle(self) -> bool:
+        """Whether this node has a symptom that points at its own disk or network."""
+        if self._engine.full or self._engine.is_sync_overdue():
+            return True
+        return self._late_checks >= LATE_CHECKS_MIN and self._are_replies_late()
+
+    # -- the search for a better majority
+
+    def _query_followers(self) -> None:
+        # Earlier answers may still be on their way, but they can be out of date when they arrive.
+        self._queried_s = self._loop.time()
+        for name in self._engine.configuration.voters:
+            if name != self._engine.name:
+                query = self._loop.create_task(self._step_down_if_better(name))
+                self._queries[query] = None
+                query.add_done_callback(self._queries.pop)
+
+    async def _step_down_if_better(self, follower: str) -> None:
+        engine, lead = self._engine, self._engine.leadership
+        try:
+            writable = await self._writable_from(follower, LATE_ANSWER_S_MAX)
+        except Unavailable:
             return
-        if follower in prompt and engine.name not in prompt and is_majority(prompt, engine.configuration.voters):
-            self._step_down_for(follower)
+        if lead is None or lead is not engine.leadership:
+            return
+        if writable is None:
+            # A follower of 0.11 or earlier cannot say. If this node's disk has failed, assume that it is the only one.
+            has_failed = engine.full or engine.is_sync_overdue()
+            writable = [name for name in lead.peers if has_failed and lead.progress[name].room]
+        if follower in writable and follower not in engine.backlogs() and self._is_better_majority(writable):
+            log.warning("steps_down", reason="it cannot commit in time, and another majority could", successor=follower)
+            engine.step_down_for(follower)
 
-    async def _step_down_if_others_could_commit(self) -> None:
-        engine = self._engine
-        status, voters = engine.status(), engine.configuration.voters
-        for name in sorted(status.match, key=status.match.__getitem__, reverse=True):
-            if name not in voters or status.match[name] <= status.commit_index or not engine.is_responsive(name):
-                continue
-            writable = await self._writable_from(name, 0.0)
-            if not self._cannot_commit():
-                return
-            if writable is None:  # then only this node's own disk is a sure reason
-                writable = set(voters) - {engine.name} if engine.disk_hangs else ()
-            cut_off = (each for each in voters if each != engine.name and not engine.has_contact_within(each, SILENT_S))
-            if name in writable and is_majority(writable, voters) and any(each in writable for each in cut_off):
-                self._step_down_for(name)
-                return
-
-    def _step_down_for(self, successor: str) -> None:
-        log.warning("steps_down", reason="it cannot commit in time, and another majority could", successor=successor)
-        self._engine.step_down_for(successor)
+    def _is_better_majority(self, writable: Collection[str]) -> bool:
+        engine, voters = self._engine, self._engine.configuration.voters
+        if not is_majority(writable, voters):
+            return False
+        if self._may_be_the_obstacle():
+            if engine.name not in writable:
+                return True
+        elif not self._is_commit_late():
+            return False  # the symptom has passed
+        # Load makes commits late too, and must cause no election. But it does not silence a voter.
+        others = (name for name in voters if name in writable and name != engine.name)
+        return any(not engine.has_contact_within(name, SILENT_S) for name in others)

@@ -9,8 +9,8 @@ progress, and it is checked every `HEALTH_CHECK_S`:
 
 A node that has had no evidence for `UNAVAILABLE_AFTER_S`, which is longer than an election, is unavailable. Checks are
 counted instead of seconds, so that a long turn of the node's own event loop does not count against it. It is
-unavailable without that delay if it is fenced, or if it has no leader and cannot find one: it reaches no majority, or
-it has left the consensus because its disk hangs.
+unavailable without that delay if it is fenced, if it has no leader and reaches no majority, or if its syncs are overdue
+(`kvstore.node.overdue_syncs`).
 
 To become available again, as after a start, it needs a fresh state or a read that takes at most half that time. So a
 follower whose lag is near the limit does not flap.
@@ -28,6 +28,7 @@ from kvstore import limits
 from kvstore.errors import KvError, Unavailable
 from kvstore.model.membership import majority
 from kvstore.node.context import NodeContext
+from kvstore.node.overdue_syncs import OverdueSyncs
 from kvstore.raft.context import RaftSettings
 from kvstore.raft.node import RaftNode
 from kvstore.util import slices
@@ -50,7 +51,9 @@ class Health:
         settings: RaftSettings,
         quorum_read: Callable[[float], Awaitable[None]],
         on_check: Callable[[str | None], None],
+        syncs: OverdueSyncs,
     ) -> None:
+        self._syncs = syncs
         self._context = context
         self._loop = context.loop
         self._engine = engine
@@ -72,6 +75,7 @@ class Health:
 
     def close(self) -> None:
         """Stop the checks."""
+        self._syncs.close()
         for running in (self._timer, self._probe):
             if running is not None:
                 running.cancel()
@@ -96,7 +100,8 @@ class Health:
 
     def _check(self) -> None:
         self._timer = self._loop.call_later(limits.HEALTH_CHECK_S, self._check)
-        if self._engine.leader is None and (self._engine.disk_hangs or self._has_lost_quorum()):
+        self._syncs.check()
+        if self._syncs.not_ready is not None or self._has_lost_quorum():
             self._on_stuck()
         elif self._is_fresh():
             self._on_progress()
@@ -114,8 +119,10 @@ class Health:
         return self._engine.staleness_s() <= min(self._staleness_s_max, self._loop.time() - self._started_s)
 
     def _has_lost_quorum(self) -> bool:
+        if self._engine.leader is not None:
+            return False
         # With slow disks, the voters are silent for long even during an ordinary election.
-        return not self._engine.disk.may_be_slow and not self._reaches_majority()
+        return not self._engine.disk_may_be_slow and not self._reaches_majority()
 
     def _reaches_majority(self) -> bool:
         voters = len(self._engine.configuration.voters)
@@ -133,6 +140,8 @@ class Health:
             self._on_progress()
 
     def _on_progress(self) -> None:
+        if self._syncs.not_ready is not None:
+            return  # the state stays fresh without a disk
         if self._has_served and not self._serving:
             log.info("available")
         self._serving = self._has_served = True
@@ -149,6 +158,8 @@ class Health:
         """The most likely cause of the lack of progress, for the operator."""
         engine = self._engine
         name, leader = engine.name, engine.leader
+        if self._syncs.not_ready is not None:
+            return self._syncs.not_ready
         if leader is None:
             return self._why_no_leader()
         if engine.full:
@@ -163,8 +174,6 @@ class Health:
 
     def _why_no_leader(self) -> str:
         configuration = self._engine.configuration
-        if self._engine.disk_hangs:
-            return f"the disk of {self._engine.name} does not respond"
         if configuration.index == 0:
             return join_instructions(self._engine)
         if waits_for := self._engine.waits_for:

@@ -49,6 +49,7 @@ from kvstore.node.membership.members import Membership
 from kvstore.node.membership.overview import DIGEST_EVERY_ENTRIES, Overview
 from kvstore.node.membership.priority import PriorityHandover
 from kvstore.node.membership.removal import RemovalCheck
+from kvstore.node.overdue_syncs import OverdueSyncs
 from kvstore.node.proposals import Proposals
 from kvstore.node.quota import Quota
 from kvstore.node.read_index import QuorumReads
@@ -290,7 +291,6 @@ class Node(AppliedState):
 
     def _init_membership(self, opened: DataDirectory, settings: RaftSettings) -> None:
         context, identity = self._context, opened.identity
-        self.health = Health(context, self.engine, settings, self.reads.catch_up, self.unavailable.on_check)
         self.membership = Membership(
             context, self._applied_waits, self._retirement, self._feature_level, identity.identity
         )
@@ -301,6 +301,9 @@ class Node(AppliedState):
         own = self.announcements.own._replace(priority=settings.priority)
         self._overview = Overview(context, identity.cluster_id, self._hints, self.alarms, own, self.ready)
         self.peer_poll = self._overview.peer_poll
+        logs = (self.engine.disk, self._hints.syncs)
+        syncs = OverdueSyncs(context, logs, self.clock.monotonic, self.alarms, self._overview)
+        self.health = Health(context, self.engine, settings, self.reads.catch_up, self.unavailable.on_check, syncs)
         self.commit_watchdog = CommitWatchdog(
             self._loop, self.engine, settings, self.trace.note, self._overview.writable_from
         )

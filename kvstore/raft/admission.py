@@ -30,17 +30,14 @@ class ProposalAppender:
         self._pending = pending
         self.requested = False
 
-    def append_waiting(self, lead: Leadership) -> bool:
-        """Append the waiting proposals to the log.
-
-        Returns False if another node should lead, because this node's disk is full while a majority still has space.
-        """
+    def append_waiting(self, lead: Leadership) -> None:
+        """Append the waiting proposals to the log."""
         context = self._context
         if context.full or context.reserve_used or not context.journal.fits_current_segment(context.burst_bytes):
             context.update_free_space_flags()
         full = lead.storage_full
         if context.full and not full:
-            return False
+            return  # they wait for the next leader (R16)
         uncommitted = context.journal.bytes_since(context.core.commit_index)
         if not full:
             if uncommitted < context.burst_bytes and not lead.is_own_disk_behind():
@@ -49,7 +46,6 @@ class ProposalAppender:
             self._append(full=True, bytes_max=0)
         elif not uncommitted:
             self._append(full=True, bytes_max=context.burst_bytes)
-        return True
 
     def _append(self, *, full: bool, bytes_max: int) -> None:
         core, journal = self._context.core, self._context.journal

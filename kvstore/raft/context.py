@@ -4,10 +4,10 @@ from typing import NamedTuple
 
 from kvstore import limits
 from kvstore.raft.core import Core
-from kvstore.raft.disk_speed import DiskSpeed
 from kvstore.raft.staleness import TokenClock
 from kvstore.storage.journal import Journal
 from kvstore.storage.snapshots import SnapshotStore
+from kvstore.storage.sync_latency import SyncLatency
 from kvstore.telemetry.protocol_trace import Trace, untraced
 from kvstore.transport.interfaces import Transport
 from kvstore.transport.messages import AppendReply, Message, SnapshotReply
@@ -55,15 +55,10 @@ class Context:
         # A burst is the size of the largest entry, but at most a quarter of a segment.
         self.burst_bytes = min(limits.ENTRY_BYTES_MAX, journal.segment_bytes // 4)
         self.held: list[tuple[str, int, Message]] = []  # to be sent once what they depend on is durable
-        self.disk = DiskSpeed(settings.heartbeat_s, settings.election_s_min, snapshots)
+        self.syncs = SyncLatency()
         self._partial_reply: tuple[str, int, Message] | None = (
             None  # the last reply that acknowledged less than it received
         )
-
-    @property
-    def election_s_min(self) -> float:
-        """The minimum election timeout in seconds, lengthened while this node's disk is slow."""
-        return self.settings.election_s_min * self.disk.election_timeout_factor(self.now_s)
 
     @property
     def voters(self) -> tuple[str, ...]:
@@ -94,7 +89,10 @@ class Context:
         None is sent before the term and the vote are durable. While a sync is running, append replies acknowledge only
         the entries that are already durable.
         """
-        if not self.held or not self.journal.is_term_durable:
+        if not self.held:
+            return
+        if not self.journal.is_term_durable:
+            del self.held[limits.HELD_MESSAGES_MAX :]  # on a hung disk, every heartbeat adds a reply
             return
         held, self.held = self.held, []
         core, commit_durable = self.core, self.journal.durable_commit

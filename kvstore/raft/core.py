@@ -50,7 +50,6 @@ PRIVATE_METHODS: Final = (
     "__setCurrentTerm", "__setState",
 )  # fmt: skip
 
-_NO_TIMEOUT: Final = (float("-inf"), 0.0)
 
 _now_s = 0.0
 
@@ -229,7 +228,6 @@ class Core(SyncObj):
         self._rng = rng
         self._elected = False
         self._election_s = (election_s_min, election_s_max)
-        self._timeout = _NO_TIMEOUT  # when the running election timeout began, and its length
         self._peers: dict[str, _Peer] = {}
         conf = SyncObjConf(
             autoTick=False,
@@ -252,8 +250,7 @@ class Core(SyncObj):
     # -- replaced handlers (see the head of this file)
 
     def _SyncObj__generateRaftTimeout(self) -> float:  # noqa: N802
-        self._timeout = (self.now_s, self._rng.uniform(*self._election_s))
-        return self._timeout[1]
+        return self._rng.uniform(*self._election_s)
 
     def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
         return False
@@ -371,26 +368,12 @@ class Core(SyncObj):
         """Reset the election timeout to a new random duration."""
         self._SyncObj__raftElectionDeadline = self.now_s + self._SyncObj__generateRaftTimeout()
 
-    def stretch_timeout(self, factor: float) -> bool:
-        """Extend the current election timeout to `factor` times its original length.
-
-        Returns False if even the extended timeout has already expired.
-        """
-        began_s, length_s = self._timeout
-        deadline = began_s + factor * length_s
-        if deadline <= self.now_s:
-            return False
-        self._SyncObj__raftElectionDeadline = deadline
-        return True
-
     def hasten_election(self, within_s: float) -> None:
         """Start the next election at a random time within `within_s` seconds, unless it is already due sooner."""
-        self._timeout = _NO_TIMEOUT
         soon = self.now_s + self._rng.uniform(0.0, within_s)
         self._SyncObj__raftElectionDeadline = min(self._SyncObj__raftElectionDeadline, soon)
 
     def expire_election_timeout(self) -> None:
         """Expire the election timeout, so that the next tick starts an election."""
-        self._timeout = _NO_TIMEOUT
         self._SyncObj__raftElectionDeadline = self.now_s - 1.0
         self._SyncObj__transferInProgress = False

@@ -159,12 +159,12 @@ class Elections:
         if self._pre_vote_won:
             self._pre_vote_won = False
             return
-        if core.stretch_timeout(context.disk.election_timeout_factor(context.now_s)):
-            return
         former = core.leader
         core.postpone_election()
         core.forget_leader()
         if context.name not in context.voters or self._first_election.must_wait:
+            return
+        if self._awaits_slow_disks():
             return
         if context.now_s < self._abstains_until_s or self._defers_to_priority(former):
             return
@@ -175,6 +175,15 @@ class Elections:
         for peer in context.voters:
             if peer != context.name:
                 context.send(peer, VoteRequest(self._pre_term, index, term, pre=True, transfer=False))
+
+    def _awaits_slow_disks(self) -> bool:
+        """Whether the current election may still succeed, once its votes are durable. A new one would discard them."""
+        context = self._context
+        if not context.journal.is_term_durable:
+            return True
+        # The voters' disks may be as slow as the candidate's, and a vote may have to wait for a running sync.
+        wait_s = min(2 * context.syncs.last_s, limits.SLOW_VOTES_S_MAX)
+        return context.core.role == CANDIDATE and context.now_s < context.syncs.last_ended_s + wait_s
 
     def _defers_to_priority(self, former_leader: str | None) -> bool:
         """Whether to skip one election timeout, so that a connected voter with a higher priority campaigns first."""
@@ -199,7 +208,7 @@ class Elections:
             transfer=message.transfer,
             leads=core.role == LEADER,
             since_leader_s=context.now_s - self._leader_contact_s,
-            election_s_min=context.election_s_min,
+            election_s_min=context.settings.election_s_min,
         )
         # The candidate counts the response only if this node votes in its configuration. So a learner responds too: it
         # may have been promoted by an entry that it has not received yet, and then its vote is needed.
@@ -209,7 +218,11 @@ class Elections:
             return
         candidate_last = (message.last_term, message.last_index)
         if message.pre:
-            if rules.grants_pre_vote(core.term, message.term, context.journal.last_term_and_index, candidate_last):
+            if not context.journal.is_term_durable:
+                # A new term would discard the vote that is being synced. If syncs take longer than an election timeout,
+                # that would happen in every term.
+                context.send(peer, VoteReply(context.journal.durable_term, granted=False, pre=True))
+            elif rules.grants_pre_vote(core.term, message.term, context.journal.last_term_and_index, candidate_last):
                 context.send(peer, VoteReply(message.term, granted=True, pre=True))
             else:
                 context.send_after_sync(peer, VoteReply(core.term, granted=False, pre=True))

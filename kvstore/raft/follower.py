@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 
+from kvstore import limits
 from kvstore.errors import CorruptData, StorageFull
 from kvstore.raft import membership, rules
 from kvstore.raft.context import Context
@@ -195,7 +196,11 @@ class Follower:
             self._reply(peer, message, success=False, index=fit.hint_index, hint_term=fit.hint_term)
             return
         self._verified_term = message.term
-        if not self._has_room_for(fit.entries, message.reserve):
+        # Until its term is durable, this node cannot reply, so a new leader does not know how much it holds unsynced.
+        is_backlogged = (
+            not journal.is_term_durable and journal.bytes_since(journal.durable_index) > limits.LOG_UNSYNCED_BYTES_MAX
+        )
+        if is_backlogged or not self._has_room_for(fit.entries, message.reserve):
             self._record_contact(peer, message.term)
             self._reply(peer, message, success=True, index=fit.prev_index)
             return
@@ -291,6 +296,11 @@ class Follower:
         if message.index <= core.commit_index:
             self.abort_snapshot()
             context.send_after_sync(peer, SnapshotReply(core.term, message.seq, message.index, message.size, done=True))
+            return
+        if context.syncs.is_overdue(context.now_s):
+            # Installing a snapshot syncs on the event loop, and would block every request. The leader tries again.
+            self.abort_snapshot()
+            context.send_after_sync(peer, SnapshotReply(core.term, message.seq, message.index, 0, False, room=False))
             return
         self._replaced_term = message.term
         snapshot_id = (message.index, message.index_term, message.size)

@@ -162,9 +162,8 @@ class Engine(Protocol):
     def full(self) -> bool:
         """Whether this node's disk has no space for new entries, apart from the journal's reserve."""
 
-    @property
-    def disk_hangs(self) -> bool:
-        """Whether a sync of the journal is overdue by far more than a slow disk would explain."""
+    def is_sync_overdue(self, limit_s: float = ...) -> bool:
+        """Whether the journal's syncs take `limit_s` or longer."""
 
     def configuration_at(self, index: int) -> Configuration:
         """The configuration that was in effect at log index `index`."""

@@ -36,19 +36,25 @@ class JournalSync:
         self._synced = synced
         self._in_step = False  # whether the caller of `sync` is still waiting
 
+    @property
+    def may_be_slow(self) -> bool:
+        """Whether waiting for a sync could delay a heartbeat: the last one did, or a large snapshot is written."""
+        context = self._context
+        return context.syncs.last_s > context.settings.heartbeat_s or context.snapshots.writes_large_snapshot
+
     def sync(self, lead: Leadership | None, *, commit_too: bool) -> None:
         """Start a sync of the buffered records, unless one is running.
 
         With `commit_too`, sync even if only the commit index has changed. Raises StorageFull and JournalFailed; the
         failure may be that of an earlier sync.
         """
-        journal, disk = self._context.journal, self._context.disk
+        journal = self._context.journal
         if journal.failed:
             journal.check()
         if journal.background_sync:
-            disk.observe_running(self._context.now_s)
-        elif journal.dirty or (commit_too and journal.commit_index > journal.durable_commit):
-            self._start_background_sync(waits=(lead is None or not lead.peers) and not disk.may_be_slow)
+            return
+        if journal.dirty or (commit_too and journal.commit_index > journal.durable_commit):
+            self._start_background_sync(waits=(lead is None or not lead.peers) and not self.may_be_slow)
             if lead is not None and not journal.background_sync:
                 self._synced()  # the only voter commits by its own sync, at the next step
 
@@ -63,15 +69,14 @@ class JournalSync:
         finally:
             self._in_step = False
         if context.journal.background_sync:
-            context.disk.syncing_since_s = began
+            context.syncs.begin(began)
         elif context.journal.failed:
             context.journal.check()
 
     def _on_background_sync_done(self, began: float) -> None:
-        self._context.disk.syncing_since_s = None
-        ended = self._clock.monotonic()
-        self._context.disk.observe(began, ended)
-        self._on_duration(ended - began)
+        syncs = self._context.syncs
+        syncs.end(began, self._clock.monotonic())
+        self._on_duration(syncs.last_s)
         self._context.acknowledge_synced_entries()
         if not self._in_step:
             self._synced()

@@ -229,7 +229,7 @@ class Leadership:
             for _, progress in self._followers:
                 progress.excused_until_s = min(progress.silent_since_s + late_s, context.now_s)
         self._majority_until_s = (
-            self._majority_contact_time_s(map(_get_silent_since_s, self._voters)) + context.election_s_min
+            self._majority_contact_time_s(map(_get_silent_since_s, self._voters)) + context.settings.election_s_min
         )
         return self._context.now_s < self._majority_until_s
 
@@ -248,11 +248,6 @@ class Leadership:
     def is_own_disk_behind(self) -> bool:
         """Whether so many entries were committed without this node's disk that no more may be appended."""
         return self._is_sync_backlog(self._context.journal.durable_index, self._context.core.commit_index)
-
-    def gives_up_on_hung_disk(self) -> bool:
-        """Whether to resign because writes wait for this node's hung disk, while the other voters could commit them."""
-        self.cannot_commit = self.is_own_disk_behind() and self._context.disk.hangs(self._context.now_s)
-        return self.cannot_commit
 
     def _is_sync_backlog(self, durable: int, last: int) -> bool:
         """Whether the entries after `durable`, up to `last`, are more than a member may hold unsynced."""
@@ -280,7 +275,7 @@ class Leadership:
         for peer, progress in self._followers:
             sending = progress.snapshot
             index = progress.match if sending is None else sending.info.index
-            patience_s = context.election_s_min if sending is None else limits.SNAPSHOT_LOAD_S_MAX
+            patience_s = context.settings.election_s_min if sending is None else limits.SNAPSHOT_LOAD_S_MAX
             live = progress.room and context.transport.peer(peer) is not None and self.silence_s(peer) <= patience_s
             if live and index >= journal.log.first_index and journal.bytes_since(index) <= bytes_max:
                 needed.append(index)

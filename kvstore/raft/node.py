@@ -38,7 +38,6 @@ from kvstore.raft.busy_reports import BusyReports
 from kvstore.raft.compaction import LogCompaction
 from kvstore.raft.context import Context, RaftSettings
 from kvstore.raft.core import LEADER, ROLE_NAMES, Core
-from kvstore.raft.disk_speed import DiskSpeed
 from kvstore.raft.elections import Elections, FirstElection
 from kvstore.raft.follower import Follower
 from kvstore.raft.interfaces import Backlog, DoneCallback, Host, Loop, Objection, ProposalCallback, ReadCallback, Status
@@ -53,6 +52,7 @@ from kvstore.raft.transfer import LeadershipTransfer, best_transfer_target
 from kvstore.storage.disk import DiskExecutor
 from kvstore.storage.journal import Journal
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore
+from kvstore.storage.sync_latency import SyncLatency
 from kvstore.telemetry.protocol_trace import Trace, untraced
 from kvstore.transport import messages as wire
 from kvstore.transport.interfaces import Peer, Transport
@@ -224,14 +224,18 @@ class RaftNode:
         return self._context.full
 
     @property
-    def disk(self) -> DiskSpeed:
-        """The tracker of this node's recent fsync durations."""
-        return self._context.disk
+    def disk(self) -> SyncLatency:
+        """The durations of the journal's recent syncs."""
+        return self._context.syncs
 
     @property
-    def disk_hangs(self) -> bool:
-        """Whether a sync of the journal is overdue by far more than a slow disk would explain."""
-        return self._context.disk.hangs(self._clock.monotonic())
+    def disk_may_be_slow(self) -> bool:
+        """Whether a sync of the journal is running, or the next one may take longer than a heartbeat interval."""
+        return self._journal.background_sync or self._journal_sync.may_be_slow
+
+    def is_sync_overdue(self, limit_s: float = limits.SYNC_OVERDUE_S) -> bool:
+        """Whether the journal's syncs take `limit_s` or longer."""
+        return self._context.syncs.is_overdue(self._clock.monotonic(), limit_s)
 
     def configuration_at(self, index: int) -> Configuration:
         """The configuration that was in effect at log index `index`, for a snapshot that ends there."""
@@ -251,7 +255,7 @@ class RaftNode:
         """The voters to which this node has no connection. A leader adds those silent for an election timeout."""
         others = [name for name in self._context.voters if name != self.name]
         self._read_clock()
-        lead, patience = self.leadership, self._context.election_s_min
+        lead, patience = self.leadership, self._context.settings.election_s_min
         return [
             name
             for name in others
@@ -266,7 +270,7 @@ class RaftNode:
             lead is not None
             and lead.has_replied_since(name, since_s)
             and self._context.transport.peer(name) is not None
-            and lead.seconds_since_reply(name) <= self._context.election_s_min
+            and lead.seconds_since_reply(name) <= self._context.settings.election_s_min
         )
 
     def has_contact_within(self, name: str, seconds: float) -> bool:
@@ -344,7 +348,7 @@ class RaftNode:
         self._schedule_step()
 
     def step_down_for(self, successor: str) -> None:
-        """Stop leading, and ask `successor` to campaign at once (R16). Unlike a transfer, this needs no disk."""
+        """Stop leading, and ask `successor` to campaign at once (R16). Unlike a transfer, this awaits no reply."""
         if (lead := self.leadership) is not None:
             self._read_clock()
             self._context.send(successor, wire.TimeoutNow(lead.term))
@@ -457,9 +461,7 @@ class RaftNode:
             return
         try:
             self._context.now_s = self._core.now_s = self._clock.monotonic()
-            if self.leadership is None and self._context.disk.hangs(self._context.now_s):
-                self._wait_for_disk()
-            elif not self._allows_lean_step():
+            if not self._allows_lean_step():
                 self._full_step()
             elif self.leadership is None:
                 self._lean_follower_step()
@@ -600,11 +602,11 @@ class RaftNode:
             lead.on_read_reply(peer, message)
 
     def _advance_leader(self, lead: Leadership) -> None:
-        """On the leader: commit (R13), step down without a majority (R10) or a disk, and schedule heartbeats."""
+        """On the leader: commit (R13), step down without a majority (R10), and schedule heartbeats."""
         if self._core.role != LEADER or self._core.term != lead.term:
             return
         lead.commit()
-        if not lead.has_majority() or lead.gives_up_on_hung_disk():
+        if not lead.has_majority():
             self._core.resign()
         elif lead.heartbeat_due():
             self._append_due = True
@@ -650,7 +652,7 @@ class RaftNode:
         """After a sync has completed or failed, schedule a step if there is anything left to do."""
         lead, journal = self.leadership, self._journal
         may_commit = lead is not None and journal.durable_index > self._core.commit_index and lead.sync_could_commit()
-        is_awaited = self._context.held or self._transfer is not None or (lead is not None and lead.level_all_waiters)
+        is_awaited = self._context.held or (lead is not None and lead.level_all_waiters)
         if may_commit or is_awaited or journal.dirty or journal.failed:
             self._schedule_step()
 
@@ -665,8 +667,7 @@ class RaftNode:
         """Append the waiting proposals. Also rechecks disk space, at each heartbeat and while the disk is full."""
         if self._transfer is not None or not (self._appender.requested or self._append_due or self._context.full):
             return
-        if not self._appender.append_waiting(lead) and self._append_due:
-            self.transfer(None, lambda _error: None)  # waiting proposals go to the next leader
+        self._appender.append_waiting(lead)
 
     def _send_to_followers(self, lead: Leadership) -> None:
         if self._append_due:
@@ -683,13 +684,6 @@ class RaftNode:
         commit_too = self._follower.sync_commit or (lead is not None and lead.must_sync_commit_index)
         self._follower.sync_commit = False
         self._journal_sync.sync(lead, commit_too=commit_too)
-
-    def _wait_for_disk(self) -> None:
-        """Take no part in Raft while the disk hangs, since no vote or entry can become durable (R16)."""
-        self._inbox.clear()
-        self._core.step_down(self._core.term)
-        self._handle_role_change()
-        self._pending.resolve()
 
     def _stall_on_full_disk(self) -> None:
         """Pause Raft because even the space reserved for elections is full. Nothing that needs a sync is sent."""

@@ -113,6 +113,11 @@ class Progress:
         """The time of the follower's last message, plus any later time in which either node was busy (R14, R17)."""
         return max(self.last_message_s, self.excused_until_s)
 
+    @property
+    def syncs_promptly(self) -> bool:
+        """Whether its disk keeps up with the majority. A slower follower applies entries before it has synced them."""
+        return self.match >= self.applied
+
     def may_send(self) -> bool:
         """Whether the flow-control window has room for another append with entries."""
         return (

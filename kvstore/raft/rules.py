@@ -19,7 +19,7 @@ R6  A vote may be given again to the same candidate in the same term (Raft 5.2):
 R7  While a leader's message has arrived within the minimum election timeout, vote requests are ignored, unless that
     leader requested the election itself (dissertation 4.2.3).
 R8  Before campaigning, a candidate asks whether it would win (pre-vote, dissertation 9.6): no term is raised in vain.
-    Fact 5.
+    A node whose term or vote is still being synced neither requests nor grants a pre-vote. Fact 5.
 R9  A message of an older term is answered with the present term (Raft 5.1), so that its sender steps down at once.
     The answer has no sequence number: its receiver may have become leader of the present term meanwhile, and must not
     mistake it for the rejection of a request of this term (R4).
@@ -38,9 +38,9 @@ R14 A node must not mistake its own stall for a silent peer. A follower reads it
 R15 Bulk data between a leader and its follower carries keepalives of the term in which it was sent, and its arrival
     counts as contact for R7, R8 and R10. It never counts for reads, staleness or changes of members. A former leader
     sends no keepalives, so its traffic prevents no election.
-R16 Contact is not progress. A leader that cannot commit steps down if another majority could, and does not campaign for
-    a while (`kvstore.node.commit_watchdog`). A node whose disk hangs can make nothing durable: unless it leads, it
-    ignores all Raft messages until the sync returns.
+R16 Contact is not progress. A leader that cannot commit in time steps down if another majority could, and does not
+    campaign for a while (`kvstore.node.commit_watchdog`). A node whose sync is overdue goes on taking part in Raft, but
+    leaves the leadership and its clients to a healthier majority (`kvstore.node.overdue_syncs`).
 R17 A node that computes for long without a turn of its event loop is reported as busy by a process of its own. Between
     a leader and its follower of the same term, a report counts as contact for R7, R8, R10 and R16, for at most
     BUSY_TURN_S_MAX after the last Raft message. It never counts for reads, staleness, readiness or changes of members.

@@ -4,6 +4,7 @@ The transfer is aborted after one election timeout, and proposals resume. The fo
 `transfer`, so that voters that are still in contact with the leader respond anyway (rule R7).
 """
 
+from kvstore import limits
 from kvstore.errors import NoLeader
 from kvstore.raft.context import Context
 from kvstore.raft.interfaces import DoneCallback
@@ -19,9 +20,9 @@ class LeadershipTransfer:
         self._context = context
         self._lead = lead
         self._done = done
-        self._deadline_s = context.now_s + context.settings.election_s_max * context.disk.election_timeout_factor(
-            context.now_s
-        )
+        # The target's disk may be as slow as this one. It ends a running sync, and syncs the last entries and its vote.
+        syncs_s = min(3 * context.syncs.last_s, limits.SYNC_OVERDUE_S)
+        self._deadline_s = context.now_s + context.settings.election_s_max + syncs_s
         self._timeout_now_sent = False
 
     def step(self) -> bool:
@@ -37,10 +38,7 @@ class LeadershipTransfer:
             self._done(NoLeader(f"{self.target} was removed meanwhile; this node still leads"))
             return False
         last = context.journal.entries[-1][1]
-        if (
-            not self._timeout_now_sent
-            and self._lead.progress[self.target].match == last == context.journal.durable_index
-        ):
+        if not self._timeout_now_sent and self._lead.progress[self.target].match == last:
             self._timeout_now_sent = True
             context.send(self.target, TimeoutNow(self._lead.term))
         return True
@@ -59,13 +57,15 @@ def best_transfer_target(context: Context, lead: Leadership) -> str | None:
     alive = [
         peer
         for peer in lead.peers
-        if lead.seconds_since_reply(peer) <= context.election_s_min
+        if lead.seconds_since_reply(peer) <= context.settings.election_s_min
         and lead.progress[peer].room
         and lead.progress[peer].match > 0
     ]
     behind = lead.backlogs()
 
     def rank(peer: str) -> tuple[int, int, str]:
-        return -1 if peer in behind else context.priority_of(peer), lead.progress[peer].match, peer
+        progress = lead.progress[peer]
+        keeps_up = peer not in behind and progress.syncs_promptly
+        return context.priority_of(peer) if keeps_up else -1, progress.match, peer
 
     return max(alive, key=rank, default=None)

@@ -16,6 +16,7 @@ class SyncLatency:
     def __init__(self) -> None:
         self.last_s = 0.0
         """The duration of the last completed sync."""
+        self.last_ended_s = float("-inf")
         self._began_s: float | None = None  # of the running sync
         self._latest: deque[tuple[float, float]] = deque(maxlen=limits.LATEST_SYNCS_MAX)  # start and end of each
 
@@ -27,6 +28,7 @@ class SyncLatency:
         """Record the end of the sync that started at `began_s`."""
         self._began_s = None
         self.last_s = now_s - began_s
+        self.last_ended_s = now_s
         self._latest.append((began_s, now_s))
 
     def running_s(self, now_s: float) -> float:
@@ -38,13 +40,10 @@ class SyncLatency:
         running_s = self.running_s(now_s)
         if running_s >= limit_s:
             return True
-        if self.last_s < limit_s:
-            return False
-        _, ended_s = self._latest[-1]
-        idle_s = now_s - running_s - ended_s
-        return idle_s < _PROBATION_S
+        idle_s = now_s - running_s - self.last_ended_s
+        return self.last_s >= limit_s and idle_s < _PROBATION_S
 
-    def longest_recent_s(self, now_s: float) -> float:
+    def longest_recent_sync_s(self, now_s: float) -> float:
         """The duration of the longest recent sync, including a running one; 0 if there was none."""
         since_s = now_s - limits.LATEST_SYNCS_S_MAX
         completed_s = (end - start for start, end in self._latest if end >= since_s)

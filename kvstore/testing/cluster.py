@@ -517,6 +517,10 @@ class SimCluster:
         self.note(f"the disk of {name} hangs")
         self._hung_until_s[name] = max(self._hung_until_s.get(name, 0.0), self.time.now + seconds)
 
+    def disk_hangs(self, name: str) -> bool:
+        """Whether `hang_disk` is in effect on the host `name`."""
+        return self.time.now < self._hung_until_s.get(name, 0.0)
+
     def _on_sync(self, process: SimProcess) -> None:
         if not process.loop.in_thread and process.node is not None and process.node.engine.leads:
             self._record_error(NodeFailed(f"{process.name} has synced on its event loop while it leads"))

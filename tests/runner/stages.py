@@ -76,9 +76,20 @@ def _fuzzing_only(target: str) -> Stage:
     return _fuzzing(f"fuzz-{target}", *(f"{option}=0" for other, option in _FUZZ_OPTIONS.items() if other != target))
 
 
+def _seed_of(commit: str) -> int:
+    return int.from_bytes(hashlib.sha256(commit.encode()).digest()[:5])
+
+
+def _combinations(name: str, commit: str, *options: str) -> Stage:
+    """An enumeration of fault combinations. Its budget is so large that a slow machine does not fail it."""
+    seed = _seed_of(commit)
+    command = _program("kv", "chaos", "odds", "--simulate", f"--seed={seed}", "--budget=86400", *options)
+    return Stage(f"combinations-{name}", command, long=True, detail=f"seed {seed}")
+
+
 def _seeds(number: int, commit: str) -> Stage:
     """A range of simulator seeds that depends on the commit, so that repeating a failed stage repeats its failure."""
-    first = int.from_bytes(hashlib.sha256(commit.encode()).digest()[:5]) + (number - 1) * SEEDS_PER_STAGE
+    first = _seed_of(commit) + (number - 1) * SEEDS_PER_STAGE
     options = ("--members", "--seed", str(first), "--seeds", str(SEEDS_PER_STAGE), "--jobs", "2", "--dir", SCRATCH)
     detail = f"seeds {first} to {first + SEEDS_PER_STAGE - 1}"
     return Stage(f"seeds-{number}", _program("kv", "chaos", "simulate", *options), long=True, detail=detail)
@@ -125,6 +136,9 @@ def all_stages(commit: str) -> list[Stage]:
         _fuzzing("fuzz-tls", "--tls", "--frames=20000", "--requests=5000", "--api-requests=0", "--commands=5000",
                  "--calls=100000"),
         Stage("audit", _module("tests.tools.lock_audit"), long=True, skip_status=3, downloads=True),
+        _combinations("three", commit, "--nodes=3", "--combinations=3"),
+        _combinations("five-pairs", commit, "--nodes=5", "--combinations=2"),
+        _combinations("five-triples", commit, "--nodes=5", "--combinations=3", "--trials=1000"),
         *(_seeds(number, commit) for number in range(1, SEED_STAGES + 1)),
     ]  # fmt: skip
 

@@ -16,6 +16,7 @@ from kvstore.util.plurals import plural
 _DATABASE_ADVICE: Final = (
     "delete keys ('kv du --database N'), raise the bound, or let it evict: docs/runbooks/store-full.md"
 )
+_DISK_ADVICE: Final = "repair its disk, or replace the member: docs/runbooks/lost-disk.md"
 # The remedy for each alarm. Some alarms name their own.
 _ADVICE: Final = {
     "divergence": "keep the data directory of the member that differs, and replace that member: "
@@ -28,6 +29,7 @@ _ADVICE: Final = {
     "database_full": _DATABASE_ADVICE,
     "former_member": "stop it, and wipe its data directory: docs/operations/backups.md#former-members",
     "fenced": "use the restored cluster, and wipe this node; to go back instead: kv member unfence --help",
+    "sync_overdue": _DISK_ADVICE,
     "clock_drift": "synchronize its clock with NTP or chrony",
     "backup_failed": "check that its backup directory is mounted, writable and not full",
     "snapshot_damaged": "check its disk, and replace the member if this recurs: docs/operations/snapshots.md#damage",
@@ -43,7 +45,7 @@ _FENCED: Final = ("divergence", "runs_twice", "removed", "fenced")
 # Parts of the reasons for which a node cannot serve, each with its remedy and exit code.
 _NOT_READY_REMEDIES: Final = {
     "is full": ("make room on its disk: docs/runbooks/disk-full.md", Exit.ABSENT),
-    "does not respond": ("repair its disk, or replace the member: docs/runbooks/lost-disk.md", Exit.ABSENT),
+    "does not respond": (_DISK_ADVICE, Exit.ABSENT),
     "after its start": ("wait; kv status --watch shows the progress", Exit.OK),
     "has not registered": ("wait a moment", Exit.OK),
 }
@@ -307,5 +309,8 @@ def _margin(view: ClusterView) -> tuple[int, int, int]:
     """Voters that are reachable, all voters, and how many more may fail. One that cannot serve has failed already."""
     voters = [member for member in view.members if member.voter]
     alive = sum(member.reachable for member in voters)
-    stuck = sum(member.ready is False for member in voters) if view.leader is not None else 0
+    failed = {alarm.get("node") for alarm in view.alarms if alarm.get("code") == "sync_overdue"}
+    if view.leader is not None:
+        failed.update(member.name for member in voters if member.ready is False)
+    stuck = sum(member.name in failed for member in voters)
     return alive, len(voters), alive - stuck - majority(len(voters))

@@ -5,10 +5,11 @@ Once all other faults have healed, clients at every node read at level QUORUM, a
 1. A node serves or says that it cannot. If it says that it is ready, it has answered a read that was sent within the
    last `ADMIT_S`. A blocked process answers nothing, so it claims nothing either. A node that was blocked or not ready,
    and has applied entries since, gets `ADMIT_S` anew: it may have been able to serve between two reads.
-2. A node does not say so without cause. It is ready once it has answered every read promptly for `ADMIT_S`.
+2. A node does not say so without cause. It is ready once it has answered every read promptly for `ADMIT_S`, unless
+   its disk hangs.
 3. A healthy, connected majority serves. A majority of the nodes acknowledges every kind of write within `SERVE_S`, if
-   the client repeats it. That includes every node that no fault touches. After slow syncs, which lengthen the election
-   timeouts, it gets two such timeouts more.
+   the client repeats it. That includes every node that no fault touches. After slow syncs it gets the time
+   of one slow election more.
 """
 
 import asyncio
@@ -23,7 +24,6 @@ from kvjepsen.simulator.clients import Clients
 from kvjepsen.simulator.faults import SimNemesis
 from kvjepsen.simulator.plan import GET, PUT, SLOW_SYNC, STAYS_FULL, Operation, Schedule
 from kvjepsen.simulator.requests import TIMEOUT_S, try_write
-from kvstore import limits
 from kvstore.errors import CannotConnect, ConnectionLost
 from kvstore.model import commands, steps, stream_actions, txn_steps
 from kvstore.model.commands import NO_LEASE
@@ -31,13 +31,13 @@ from kvstore.model.membership import majority
 from kvstore.model.settings import TOMBSTONES_MAX
 from kvstore.model.streams import pack_fields
 from kvstore.model.transactions import transaction
-from kvstore.raft.context import RaftSettings
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import SIM_SEGMENT_BYTES, SimNode
 
 ADMIT_S: Final = 5.0
 SERVE_S: Final = 6.0
 
+_ELECTION_SYNCS: Final = 4  # the candidate and then the voter end a running sync, and sync their vote
 _READ_INTERVAL_S: Final = 0.5
 _PROMPT_S: Final = 0.25
 _WRITE_INTERVAL_S: Final = 1.2
@@ -83,7 +83,7 @@ class LivenessChecks:
         self._clients = clients
         self._values = count()
         sync_ms = max((fault.amount for fault in schedule.faults if fault.kind == SLOW_SYNC), default=0)
-        self._serve_s = SERVE_S + 2 * _election_timeout_increase_s(sync_ms / 1_000)
+        self._serve_s = SERVE_S + _ELECTION_SYNCS * sync_ms / 1_000
         self.probes = 0
 
     async def run(self) -> None:
@@ -146,7 +146,7 @@ class LivenessChecks:
         # The node may have been able to serve until just before the next read was sent.
         if reason is None and now_s - served_at_s > ADMIT_S + _READ_INTERVAL_S:
             raise Violation(f"ready without serving: {name} has answered no read since {seen.current_at_s:.3f} s")
-        if reason is not None and now_s - seen.prompt_since_s > ADMIT_S:
+        if reason is not None and now_s - seen.prompt_since_s > ADMIT_S and not self._cluster.disk_hangs(name):
             raise Violation(f"not ready without cause: {name} serves since {seen.prompt_since_s:.3f} s, but {reason}")
 
     def _applied_index(self, name: str) -> int:
@@ -189,12 +189,6 @@ class LivenessChecks:
     async def _put(self, name: str) -> bool:
         put = Operation(0.0, PUT, "k0", name, "quorum", None, 0, TIMEOUT_S)
         return (await self._clients.operate(put, b"gray.%d." % next(self._values))).outcome == "ok"
-
-
-def _election_timeout_increase_s(sync_s: float) -> float:
-    """How much longer the longest election timeout is after syncs of this duration (`kvstore.raft.disk_speed`)."""
-    settings = RaftSettings()
-    return max(limits.ELECTION_SYNCS_MIN * sync_s / settings.election_s_min - 1, 0.0) * settings.election_s_max
 
 
 async def _why_not_ready(node: SimNode) -> str | None:

@@ -10,10 +10,11 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from kvstore.errors import KvError
+from kvstore import limits
+from kvstore.errors import KvError, Unavailable
 from kvstore.model.membership import Member
 from kvstore.model.results import ClusterView, MemberView
-from kvstore.node.alarms import DIVERGENCE, Alarm, Alarms, minority_nodes
+from kvstore.node.alarms import DIVERGENCE, SYNC_OVERDUE, Alarm, Alarms, minority_nodes
 from kvstore.node.calls import NotSent, PeerGone
 from kvstore.node.context import NodeContext
 from kvstore.node.hinted.hints import HintLog
@@ -121,7 +122,9 @@ class Overview:
 
     def _local_health(self) -> _MemberHealth:
         engine = self._engine
-        return _MemberHealth(self._ready(), not (engine.full or engine.disk_hangs or self._context.fence.reason))
+        # Disks that stall together, as on shared storage, become overdue moments apart. None of them is healthier.
+        is_stalled = engine.is_sync_overdue(limits.SYNC_NEARLY_OVERDUE_S)
+        return _MemberHealth(self._ready(), not (engine.full or is_stalled or self._context.fence.reason))
 
     async def _serve_status_call(self, _peer: str, body: list[Any]) -> list[Any]:
         response = self._local_status()
@@ -136,8 +139,11 @@ class Overview:
     async def _can_serve(self, name: str, timeout_s: float) -> bool | None:
         """Whether `name` can serve, or is too old to say; None if it does not respond."""
         poll = _StatusPoll({}, set(), {})
-        if await self._query_member_status(name, poll, timeout_s) is None:
+        response = await self._query_member_status(name, poll, timeout_s)
+        if response is None:
             return None
+        if any(code == SYNC_OVERDUE for code, _, _ in response[6]):
+            return False  # it may be ready for reads, but is of no use to a quorum
         return name not in poll.health or poll.health[name].not_ready is None
 
     async def _query_member_status(
@@ -171,19 +177,21 @@ class Overview:
         unable = {name for name, health in poll.health.items() if not health.writable}
         return [name for name, answer in zip(names, answers, strict=True) if answer is not None and name not in unable]
 
-    async def writable_from(self, name: str, delay_s: float) -> list[str] | None:
+    async def writable_from(self, name: str, delay_s: float = 0.0) -> list[str] | None:
         """The members that respond to `name` and can store entries; None if `name` is too old to say.
 
-        Waits `delay_s` longer for the answer than a healthy link needs.
+        Waits `delay_s` longer for the answer than a healthy link needs. Raises Unavailable if there is none.
         """
+        if name == self._engine.name:
+            return await self._writable_members()
         at = self._context.deadline_in(3 * STATUS_TIMEOUT_S + delay_s)
         try:
             response = await self._context.calls.call(name, CALL_STATUS, [INCLUDE_WRITABLE_OPTION], at)
             if len(response) <= _STATUS_FIELD_COUNT:
                 return None
             return msgspec.convert(response[_STATUS_FIELD_COUNT], list[str])
-        except (Expired, NotSent, PeerGone, KvError, msgspec.ValidationError):
-            return []
+        except (Expired, NotSent, PeerGone, KvError, msgspec.ValidationError) as error:
+            raise Unavailable(f"{name} has not reported which members it reaches", read=True) from error
 
     async def view(self) -> ClusterView:
         """Query all members, and return the cluster's status. Waits a round trip and STATUS_TIMEOUT_S for them."""

@@ -28,11 +28,13 @@ class PeerPoll:
         self._stuck: set[str] = set()
 
     async def run_once(self) -> None:
-        """Poll all other members."""
+        """Poll all members."""
         others = [name for name in self._engine.configuration.names if name != self._engine.name]
         self._samples = {name: self._samples.get(name, deque(maxlen=_SAMPLES_MAX)) for name in others}
         serving = await asyncio.gather(*map(self._poll, others))
         self._stuck = {name for name, serves in zip(others, serving, strict=True) if not serves}
+        if not await self._can_serve(self._engine.name, 0.0):
+            self._stuck.add(self._engine.name)
 
     async def _poll(self, name: str) -> bool | None:
         began_s = self._context.loop.time()

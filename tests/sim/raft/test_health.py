@@ -273,16 +273,56 @@ def test_healthy_leader_makes_way_if_its_majority_includes_a_full_disk(five_node
     write(cluster, far[0], b"k", b"new")
 
 
-@pytest.mark.parametrize("lags", [True, False])
-def test_leader_with_a_hung_disk_makes_way_only_if_its_commits_come_too_late(five_nodes, lags):
-    cluster, leader, (far, lagging, *_) = five_nodes
-    cluster.hang_disk(leader, 10.0)
+def test_leader_makes_way_if_its_commits_wait_for_a_follower_that_falls_behind(five_nodes):
+    cluster, leader, (far, lagging, hung, _) = five_nodes
+    cluster.hang_disk(hung, 30.0)
     cut_link(cluster, leader, far)
-    if lags:
-        cluster.network.fall_behind(lagging)
-    readiness(cluster, (), 5.0, writing_at=leader)
-    assert (cluster.leader() != leader) == lags
-    write(cluster, cluster.leader(), b"k", b"new", timeout_s=0.5)
+    cluster.network.fall_behind(lagging)
+    readiness(cluster, (), 12.0, writing_at=leader)
+    write(cluster, far, b"k", b"new", timeout_s=0.5)
+
+
+@pytest.mark.parametrize("sync_s", [5.5, 1_000.0], ids=["crawls", "hangs"])
+def test_leader_with_overdue_syncs_makes_way_and_is_not_ready(cluster, sync_s):
+    leader, follower, _ = leader_and_followers(cluster)
+    cluster.sync_s[leader] = sync_s
+    seen = readiness(cluster, NODES, 13.0, writing_at=follower)
+    assert seen == {**always_ready(NODES), leader: [None, f"the disk of {leader} does not respond within 3 s"]}
+    assert cluster.leader() in others(leader)
+    assert poll_peers(cluster) == [0, 0, 0]
+
+
+def test_node_with_only_writes_at_level_one_notices_that_its_disk_hangs(cluster):
+    _, follower, _ = leader_and_followers(cluster)
+    cluster.run_for(1.0)
+    cluster.hang_disk(follower, 10.0)
+    start_write(cluster, follower, b"k", b"v", ONE).add_done_callback(ignore)
+    cluster.run_for(3.6)
+    assert "does not respond" in running(cluster, follower).ready()
+
+
+@pytest.mark.parametrize("names", [NODES[:1], NODES], ids=len)
+def test_cluster_without_a_healthier_majority_keeps_serving_on_overdue_disks(names):
+    with closing(SimCluster(names, seed=1)) as cluster:
+        cluster.start_all()
+        cluster.run_for(2.0)
+        leader, elections = cluster.leader(), cluster.invariants.elections_total
+        cluster.sync_s.update(dict.fromkeys(names, 5.5))
+        slow_write = start_write(cluster, leader, b"k", b"v", timeout_s=12.0)
+        assert readiness(cluster, names, 13.0, writing_at=leader) == always_ready(names)
+        assert slow_write.exception() is None
+        assert value(cluster, names[-1], b"k", timeout_s=0.2) == b"v"
+        assert cluster.invariants.elections_total == elections
+
+
+def test_followers_with_hung_disks_serve_reads_but_do_not_count_in_the_margin(cluster):
+    leader, *followers = leader_and_followers(cluster)
+    for name in followers:
+        cluster.hang_disk(name, 10.0)
+    assert readiness(cluster, NODES, 5.0, writing_at=leader) == always_ready(NODES)
+    assert poll_peers(cluster) == [-1, -1, -1]
+    cluster.run_for(4.0)
+    assert poll_peers(cluster) == [1, 1, 1]
 
 
 @pytest.mark.parametrize("writing", [True, False])

@@ -45,6 +45,17 @@ def test_leadership_moves_to_the_highest_priority_and_stays_there(start):
     assert cluster.invariants.elections_total == elections
 
 
+def test_leadership_is_not_offered_to_a_preferred_member_whose_disk_hangs(start):
+    cluster = start(n2=90)
+    transfer(cluster, "n1")
+    cluster.hang_disk("n2", 60.0)
+    write(cluster, "n1", b"k", b"v")
+    cluster.run_for(SETTLE_WAIT_S)
+    assert running(cluster, "n1").trace.counts["handover"] == 0
+    cluster.run(cluster.stop("n1"))
+    assert cluster.leader() == "n3"
+
+
 def test_equal_priorities_cause_no_transfer(start):
     cluster = start(n3=0)
     transfer(cluster, "n2")

@@ -1,8 +1,11 @@
 """Slow disks make writes slow, and nothing else: the cluster keeps its leader, and reads do not wait for syncs."""
 
+from contextlib import closing
+
 import pytest
 
-from kvstore.testing.cluster import SIM_SEGMENT_BYTES, NodeFailed
+from kvstore import limits
+from kvstore.testing.cluster import SIM_SEGMENT_BYTES, NodeFailed, SimCluster
 from tests.support.store.sim_levels import ALL, NODES, ONE, QUORUM, others, running, start_write, value, write
 
 
@@ -32,6 +35,69 @@ def test_a_leader_is_elected_on_slow_disks(cluster, sync_s):
     assert running(cluster, cluster.leader()).engine.term <= term + 2
 
 
+@pytest.mark.parametrize(("size", "slow_count"), [(3, 1), (3, 2), (5, 2), (5, 4), (7, 6)])
+@pytest.mark.parametrize("sync_s", [0.7, 5.5])
+def test_slow_followers_only_make_a_failover_slower(size, slow_count, sync_s):
+    with closing(SimCluster([f"n{number}" for number in range(size)], seed=1)) as cluster:
+        cluster.start_all()
+        cluster.run_for(2.0)
+        former = cluster.leader()
+        slow_down(cluster, sync_s, [name for name in cluster.names if name != former][:slow_count])
+        cluster.kill(former)
+        cluster.run_for(2 * sync_s + 1)
+        assert cluster.leader() is not None
+        write(cluster, cluster.leader(), b"k", b"v", timeout_s=3 * sync_s)
+
+
+def test_transfer_does_not_wait_for_the_hung_disk_of_the_leader(cluster):
+    leader = cluster.leader()
+    target, _ = others(leader)
+    cluster.hang_disk(leader, 30.0)
+    write(cluster, leader, b"k", b"v")
+    cluster.run(cluster.call(leader, lambda node: node.transfer_leader(target, timeout_s=0.2)))
+    assert cluster.leader() == target
+    write(cluster, target, b"k", b"new", timeout_s=0.2)
+
+
+def test_transfer_succeeds_on_slow_disks(cluster):
+    leader = cluster.leader()
+    target, _ = others(leader)
+    slow_down(cluster, 0.7)
+    write(cluster, leader, b"k", b"v")
+    cluster.run(cluster.call(leader, lambda node: node.membership.transfer(target, 5.0)))
+    cluster.run_for(1.0)
+    assert cluster.leader() == target
+
+
+def test_follower_with_a_hung_disk_is_not_blocked_by_a_snapshot(cluster):
+    leader = cluster.leader()
+    hung, other = others(leader)
+    cluster.hang_disk(hung, 12.0)
+    write(cluster, leader, b"k", b"v")
+    cluster.run_for(0.1)
+    cluster.partition([hung], [leader, other])
+    cluster.run_for(6.0)
+    for _ in range(40):
+        write(cluster, leader, b"k", bytes(1_000))
+    cluster.network.heal_all()
+    cluster.run_for(4.0)
+    assert running(cluster, leader).trace.counts["snapshot_refused"]
+    assert cluster.processes[hung].loop.blocked_until < cluster.time.now
+    cluster.run_for(3.0 + limits.SNAPSHOT_RETRY_S_MIN)
+    write(cluster, hung, b"k", b"v", ALL)
+
+
+def test_replies_that_wait_for_a_hung_disk_are_bounded(cluster, monkeypatch):
+    monkeypatch.setattr(limits, "HELD_MESSAGES_MAX", 10)
+    former = cluster.leader()
+    cluster.hang_disk(former, 7.0)
+    write(cluster, former, b"k", b"v")
+    cluster.run_for(6.0)
+    assert len(running(cluster, former).engine._context.held) == 10
+    cluster.run_for(2.0)
+    write(cluster, former, b"k", b"v", ALL)
+
+
 def test_a_leader_with_a_fast_disk_keeps_followers_with_slow_ones(cluster):
     slow_down(cluster, 0.5, others(cluster.leader()))
     start_write(cluster, cluster.leader(), b"k", b"first")
@@ -54,11 +120,11 @@ def test_a_read_does_not_wait_for_the_sync_of_a_write(cluster, level):
     assert not pending.done()
 
 
-def test_timeouts_return_to_normal_when_the_disks_recover(cluster):
+def test_failover_is_fast_again_as_soon_as_the_disks_recover(cluster):
     slow_down(cluster, 1.0)
     write(cluster, "n1", b"k", b"slow", ALL, timeout_s=10.0)
     slow_down(cluster, 0.0)
-    cluster.run_for(12.0)
+    cluster.run_for(1.0)
     former = cluster.leader()
     cluster.power_off(former)
     cluster.run_for(1.2)

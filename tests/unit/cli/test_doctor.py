@@ -253,6 +253,13 @@ class TestCluster:
         assert (reason in report.findings[0].detail, advice in report.findings[0].todo) == (True, True)
         assert report.summary.endswith("0 more may fail")
 
+    def test_ready_member_with_overdue_syncs_leaves_no_margin(self) -> None:
+        alarms = [{"code": "sync_overdue", "node": "n1", "detail": "the disk of n1 does not respond within 3 s"}]
+        report = diagnose(*(scrape_of(view(name, "n1", THREE_MEMBERS)._replace(alarms=alarms)) for name in NAMES))
+        assert report.exit_code != Exit.OK
+        assert any("repair its disk" in finding.todo for finding in report.findings)
+        assert report.summary.endswith("0 more may fail")
+
     def test_two_leaders_in_one_term_are_reported(self) -> None:
         report = diagnose(*cluster()[::2], scrape_of(view("n2", "n2", THREE_MEMBERS)))
         assert (report.exit_code, finding_codes(report)) == (Exit.INTERNAL, ["two_leaders"])

@@ -96,6 +96,8 @@ class _Trial:
         self._writes: list[_Request] = []
         self._reads: list[_Request] = []
         self._newest_key = b""  # of the last write that a majority has acknowledged
+        self._clients_began_s = 0.0
+        self._not_ready_s = [0.0] * combination.n  # when each node last said that it is not ready
         self._tasks: list[asyncio.Task[Any]] = []
         self.result = Result(combination.id, {}, [])
 
@@ -211,6 +213,7 @@ class _Trial:
     async def _run_clients(self) -> None:
         """Let the clients take turns. In each round, one of them also writes at ONE and at ALL."""
         n = self._combination.n
+        self._clients_began_s = self._time.now
         for turn in count():
             round_number, node = divmod(turn, n)
             if node in self._running:
@@ -270,28 +273,20 @@ class _Trial:
 
     def _check_readiness(self, node: int) -> None:
         """Compare what `node` says about itself with its last reads."""
-        # It may have been able to serve until just before the next read was sent, hence one more.
-        window = round(ADMIT_S / _ROUND_S) + 1
-        reads = [each for each in self._reads if each.node == node][-window:]
-        if len(reads) < window:
+        now_s, reason = self._time.now, self._node(node).ready()
+        if reason is not None:
+            self._not_ready_s[node] = now_s
+        # It may have been able to serve until just before the next read was sent, hence one round more.
+        since_s = now_s - ADMIT_S - _ROUND_S
+        if since_s < self._clients_began_s:
             return
-        answered = [each for each in reads if each.outcome == "acknowledged"]
-        prompt = [each for each in answered if each.duration_s(self._time.now) <= _PROMPT_S]
-        reason = self._node(node).ready()
-        if reason is None and not answered:
-            self._start(self._confirm_recovery(node))
-        elif reason is not None and len(prompt) == window and not self._has_overdue_disk(node):
-            self.report(f"{node_label(node)} answers reads, but is not ready: {reason}")
-
-    async def _confirm_recovery(self, node: int) -> None:
-        """Check a node that is ready although it has answered no read for long. It may have recovered just now."""
-        since_s = self._time.now
-        await asyncio.sleep(ADMIT_S)
         reads = [each for each in self._reads if each.node == node and each.began_s >= since_s]
-        if len(reads) < ADMIT_S / _ROUND_S or node not in self._running:
-            return  # its client has stopped meanwhile
-        if self._node(node).ready() is None and not any(each.outcome == "acknowledged" for each in reads):
+        answered = [each for each in reads if each.outcome == "acknowledged"]
+        prompt = [each for each in answered if each.duration_s(now_s) <= _PROMPT_S]
+        if self._not_ready_s[node] < since_s and not answered:
             self.report(f"{node_label(node)} is ready, but answers no read")
+        if reason is not None and prompt == reads and not self._has_overdue_disk(node):
+            self.report(f"{node_label(node)} answers reads, but is not ready: {reason}")
 
     def _has_overdue_disk(self, node: int) -> bool:
         return self._combination.state_of(node) in (plan.CRAWLING, plan.HUNG)
