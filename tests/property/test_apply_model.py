@@ -157,8 +157,9 @@ class Operators(RuleBasedStateMachine):
     def apply(self, copy, then, request):
         self.follow_up(copy, then, request)
 
-    @rule(copy=COPIES, name=st.sampled_from(SETTINGS), then=THEN)
-    def change_setting(self, copy, name, then):
+    @rule(copy=COPIES, name=st.sampled_from(SETTINGS), down=st.sets(HOSTS, max_size=1), then=THEN)
+    def change_setting(self, copy, name, down, then):
+        self.site.lose(*down)
         with self.command(copy):
             self.site.set(f"{name}={next(self.numbers)}")
         self.follow_up(copy, then)

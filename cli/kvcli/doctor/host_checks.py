@@ -46,9 +46,7 @@ def _outdated(evidence: Evidence, directory: Directory) -> Finding | None:
     for name, samples in evidence.nodes("kv_plan_generation").items():
         for labels, number in samples.rows("kv_plan_generation"):
             if not directory.history.has_generation(int(number), labels["digest"]):
-                detail = (
-                    f"{directory.path} is an old copy: {name} has generation {number:.0f} of the plan, from another"
-                )
+                detail = f"{directory.path} is an old copy: it lacks generation {number:.0f}, which {name} has"
                 member = directory.plan.members.get(name)
                 command = ["kv", "cluster", "adopt", member.host if member else "HOST", "--dir", str(directory.path)]
                 return Finding("directory_outdated", detail, f"update it: {shlex.join(command)}")

@@ -17,8 +17,9 @@ import pytest
 
 from kvcli.help.shapes import ELSEWHERE
 from kvcluster import limits
-from kvcluster.production import wheel
+from kvcluster.production import entries, wheel
 from kvcluster.production.directory import Directory
+from kvcluster.production.installer.history import History
 from kvcluster.production.installer.probe import Probe
 from kvcluster.production.plan import PlanError, new_plan
 from kvstore.config import SETTINGS, load
@@ -240,6 +241,14 @@ def test_renew_names_the_certificates_of_applications(kv: Kv) -> None:
     issued = authority.make_client(Path("kv-production/ca"), "shop", days=3)
     kv("cluster", "renew")
     assert f"shop is valid until {issued.expires:%Y-%m-%d}. To renew it: kv cert client shop".encode() in kv.output[-1]
+
+
+def test_a_history_of_format_1_keeps_its_meaning() -> None:
+    history = History.decode((ROOT / "tests/golden/plan_history_1.json").read_text())
+    assert history.has_generation(3, "31de41347a37b031")
+    plan = entries.to_plan(history.entries(), "token")
+    assert (plan.endpoints(), plan.settings) == (["https://127.0.0.1:8480"], {"backup_keep": "5"})
+    assert [entries.to_upgrade(each.entries()) for each in (history.up_to(2), history)] == ["held", "rolled_back"]
 
 
 def test_a_damaged_history_is_named(kv: Kv) -> None:
