@@ -210,6 +210,15 @@ async def test_refusal_does_not_reveal_writes_of_other_users(node: AuthHttpFixtu
         assert "KV-Stamp" in (await node.request_as("r-read", "GET", target)).headers, target
 
 
+@pytest.mark.parametrize("target", ["/v1/kv/a/1", "/v1/kv?prefix=a/"])
+async def test_request_that_waits_for_pending_writes_keeps_its_permissions(node: AuthHttpFixture, target: str) -> None:
+    pending = "KV-Pending: 1.0.n1.5, 1.0.n2.5"
+    responses = [await node.request_as(user, "GET", target, pending) for user in ("r-read", "r-write")]
+    responses.append(await node.request("GET", target, pending))
+    seen = [(response.status, response.headers.get("KV-Pending")) for response in responses]
+    assert seen == [(200, "1.0.n1.5"), (403, None), (401, None)]
+
+
 async def put_once(
     node: AuthHttpFixture, user: str, value: bytes, *lines: str, target: str = "/v1/kv/a/9"
 ) -> tuple[int, Any]:

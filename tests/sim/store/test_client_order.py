@@ -18,7 +18,7 @@ from kvstore.testing.cluster import silence_logs
 from kvstore.testing.workers import SimClusterWithWorkers
 from tests.support.servers.etcd_server import b64
 from tests.support.servers.simulated_protocols import MovingClient, Protocols
-from tests.support.store.sim_levels import NODES, QUORUM, isolate, leader_and_followers, write
+from tests.support.store.sim_levels import NODES, QUORUM, isolate, leader_and_followers, new_lease, write
 
 DELAY_S = 1.2  # longer than the wait for an unreachable node
 AT_ONCE_S = 0.15
@@ -320,6 +320,22 @@ def test_backup_and_new_watch_begin_after_pending_writes(site, kind):
 
     site.put_at_one()
     assert site.run(site.cluster.request(site.holder, begin)) is not None
+
+
+def test_lease_no_longer_holds_a_key_that_was_overwritten_at_level_one(site):
+    lease = site.run(site.cluster.call(site.leader, lambda node: new_lease(node, 60_000, timeout_s=2)))
+    client = site.client.at(site.holder)
+
+    def request_after_overwrite(method):
+        site.run(client.put("attached", "0", lease=lease, level="all"))
+        site.put_at_one("attached")
+        reply = site.run(site.protocols.http(site.holder, method, f"/v1/leases/{lease}"))
+        assert reply.status == 200
+        return reply.body
+
+    assert b"attached" not in request_after_overwrite("GET")
+    request_after_overwrite("DELETE")
+    assert site.run(client.get("attached")).version == 4
 
 
 def test_order_holds_after_the_holder_has_restarted(site):

@@ -10,7 +10,7 @@ from kvstore.errors import CorruptData, IdempotencyConflict, Overloaded, Storage
 from kvstore.model.commands import OP_PUT
 from kvstore.model.operations import hint_bytes
 from kvstore.model.primitives import Stamp
-from kvstore.node.hinted.hints import count_unapplied_hints
+from kvstore.node.hinted.hints import count_unapplied_hints, hint_number
 from kvstore.storage.journal import Journal, JournalFailed
 from kvstore.testing.disk import KEPT, LOST, SimDisk
 from tests.support.store.hint_logs import (
@@ -465,6 +465,14 @@ def test_hints_are_not_renumbered_unless_a_higher_epoch_is_seen() -> None:
     copy.settle(epoch, 1)
     assert copy.log.epoch == epoch
     assert copy.pending() == after[1:]
+
+
+def test_hint_numbers_exceed_those_of_a_replaced_directory_with_as_many_starts() -> None:
+    node = HintLogFixture(node_disk())
+    replaced = node.log.epoch - 1
+    node.settle(replaced, 500)
+    node.add(b"key")
+    assert node.log.last_number > hint_number(replaced, 500)
 
 
 def test_hint_applied_under_its_old_id_is_not_renumbered() -> None:
