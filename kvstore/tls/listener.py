@@ -1,20 +1,21 @@
 """TLS handshakes: those that a listener accepts, and those that this process starts.
 
 While too many are in progress, the oldest is dropped: slow clients cannot lock others out,
-because an honest handshake takes milliseconds. Clients' handshakes share the budget of a turn of the event loop
-(`kvstore.util.slices`). One that waits for it is not slow, so it neither counts nor is dropped meanwhile.
+because an honest handshake takes milliseconds. Each listener answers a few hellos in each turn of the event
+loop, so a probe waits neither behind large requests nor behind the clients of another port. A handshake that waits for
+its turn is not slow, so it neither counts nor is dropped meanwhile.
 """
 
 import asyncio
 import ssl
 from collections.abc import Callable
+from itertools import islice
 
 from kvstore import limits
 from kvstore.errors import LocalError
 from kvstore.tls.counts import ListenerName, TlsCounts
 from kvstore.tls.reasons import CROWDED
 from kvstore.tls.stream import TlsStream
-from kvstore.util import slices
 
 
 class HandshakeFailed(LocalError):
@@ -45,7 +46,8 @@ class TlsListener:
         self._counts = counts
         self._plain_answer = plain_answer
         self._pending: dict[TlsStream, None] = {}  # oldest first; refused ones too, until they are closed
-        self._queued: set[TlsStream] = set()  # those of them that wait for a turn
+        self._queued: dict[TlsStream, Callable[[], None]] = {}  # those of them that wait for a turn
+        self._turn_scheduled = False
         self._idle = asyncio.Event()
 
     def __call__(self) -> TlsStream:
@@ -68,18 +70,23 @@ class TlsListener:
 
     def schedule(self, stream: TlsStream, respond: Callable[[], None]) -> None:
         """See Handshakes."""
-
-        def dequeue() -> None:
-            if stream in self._queued:
-                self._queued.remove(stream)
-                self._pending[stream] = self._pending.pop(stream)  # its wait does not make it the oldest
-                respond()
-
-        if self._listener == "peer":  # consensus must not wait behind clients
+        if self._listener == "peer":  # consensus must not wait
             respond()
         else:
-            self._queued.add(stream)
-            slices.call(dequeue, limits.TLS_HANDSHAKE_ITEMS)
+            self._queued[stream] = respond
+            self._schedule_turn()
+
+    def _schedule_turn(self) -> None:
+        if self._queued and not self._turn_scheduled:
+            self._turn_scheduled = True
+            asyncio.get_running_loop().call_soon(self._answer_hellos)
+
+    def _answer_hellos(self) -> None:
+        self._turn_scheduled = False
+        for stream in list(islice(self._queued, limits.TLS_HANDSHAKES_PER_TURN_MAX)):
+            self._pending[stream] = self._pending.pop(stream)  # its wait does not make it the oldest
+            self._queued.pop(stream)()
+        self._schedule_turn()
 
     def done(self, stream: TlsStream) -> asyncio.BaseProtocol:
         """See Handshakes."""
@@ -97,7 +104,7 @@ class TlsListener:
 
     def _forget(self, stream: TlsStream) -> None:
         self._pending.pop(stream, None)
-        self._queued.discard(stream)
+        self._queued.pop(stream, None)
         self._counts.pending[self._listener] = len(self._pending)
         if not self._pending:
             self._idle.set()

@@ -1,4 +1,4 @@
-"""Clients' TLS handshakes share the budget of a turn of the event loop."""
+"""Clients' TLS handshakes are answered a few in each turn of the event loop, ahead of sliced work."""
 
 import asyncio
 import ssl
@@ -9,14 +9,13 @@ import pytest
 
 from kvstore import limits
 from kvstore.tls.listener import TlsListener
+from kvstore.util import slices
 from tests.support.security.pki import Pki
 
 CLIENTS = 20
 
 
-@pytest.mark.parametrize(
-    ("port", "at_once"), [("http", limits.TURN_ITEMS_MAX // limits.TLS_HANDSHAKE_ITEMS), ("peer", CLIENTS)]
-)
+@pytest.mark.parametrize(("port", "at_once"), [("http", limits.TLS_HANDSHAKES_PER_TURN_MAX), ("peer", CLIENTS)])
 async def test_simultaneous_hellos_of_clients_are_answered_in_turns(tmp_path, monkeypatch, port, at_once):
     monkeypatch.setattr(limits, "TLS_HANDSHAKES_PENDING_MAX", at_once + 1)  # waiting for a turn does not count
     pki, sent = Pki(tmp_path), ssl.MemoryBIO()
@@ -25,6 +24,8 @@ async def test_simultaneous_hellos_of_clients_are_answered_in_turns(tmp_path, mo
     hello, reloader = sent.read(), pki.reloader("n1")
     listener = TlsListener(port, reloader.clients, asyncio.Protocol, reloader.counts)
     sockets = [Mock(is_closing=lambda: False) for _ in range(CLIENTS)]
+    for _ in range(2 * CLIENTS):
+        slices.call(lambda: None, limits.TURN_ITEMS_MAX)
     for each in sockets:
         stream = listener()
         stream.connection_made(each)
