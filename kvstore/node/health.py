@@ -187,7 +187,10 @@ def join_instructions(engine: RaftNode) -> str:
     """The advice for the operator of a node that waits to join."""
     own = engine.configuration.member(engine.name)
     address = "HOST:PORT" if own is None else own.peer
-    return f"{engine.name} waits to be added to the cluster; run: kv member add {engine.name} {address}"
+    return (
+        f"no leader has reached {engine.name} yet. If 'kv status' lists it, check the firewall between the members and "
+        f"{address}; otherwise run: kv member add {engine.name} {address}"
+    )
 
 
 def fail_wait(future: "asyncio.Future[None]", reason: str) -> None:

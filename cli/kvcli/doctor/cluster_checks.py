@@ -132,16 +132,17 @@ def quorum(evidence: Evidence) -> Outcome:
     findings = [_unreachable(evidence, view, member) for member in view.members if not member.reachable]
     findings += _not_ready(evidence, view)
     fragile = Exit.ABSENT if evidence.production else Exit.OK
+    add = "kv member add" if evidence.directory is None else "kv cluster add"
     if alive < majority(voters):
         detail = f"{alive} of {voters} voters are reachable, {majority(voters)} are needed"
         todo = "start the others again; if they are lost for good: kv member recover --help"
         findings.append(Finding("no_quorum", detail, todo, Exit.REFUSED))
     elif voters == 1:
         detail = "a cluster of one: while the node is down, nothing can be read or written"
-        findings.append(Finding("single_node", detail, "two more members survive a failure: kv member add", fragile))
+        findings.append(Finding("single_node", detail, f"two more members survive a failure: {add}", fragile))
     elif margin <= 0:
         detail = "one more failure, and writes are refused"
-        todo = "add members: kv member add" if voters == majority(voters) else "bring back the other members"
+        todo = f"add members: {add}" if voters == majority(voters) else "bring back the other members"
         findings.append(Finding("no_margin", detail, todo, fragile))
     return Outcome(f"{alive} of {voters} voters reachable, {max(0, margin)} more may fail", findings)
 

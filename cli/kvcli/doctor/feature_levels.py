@@ -47,5 +47,8 @@ def _hold(in_use: int, hold: int, holds: dict[str, int]) -> Finding:
     if hold < in_use:
         todo = f"remove the setting; only a backup leads back to an older version: {_GUIDE}"
         return Finding("feature_level_hold_too_low", detail, todo, Exit.OK)
-    todo = f"once you will not go back to the older version, remove the setting and restart each node: {_GUIDE}"
+    todo = (
+        "once you will not go back to the older version, remove the setting and restart each node (for bundles: "
+        f"kv cluster apply --finalize): {_GUIDE}"
+    )
     return Finding("feature_level_held", detail, todo, Exit.OK)
