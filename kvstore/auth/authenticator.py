@@ -98,7 +98,7 @@ class Authenticator:
         self.store = store
         self._required = required
         self.enabled = self._needs_credentials()
-        """Whether auth is enabled in the applied state, or is required and about to be."""
+        """Whether auth is enabled in the applied state, or this node admits no client yet."""
         self.metrics_private = metrics_private
         self.passwords = Passwords()
         self.guards: WeakSet[Any] = WeakSet()
@@ -118,20 +118,24 @@ class Authenticator:
         store.on_auth_changed(self._on_auth_changed)
 
     def _needs_credentials(self) -> bool:
-        return self.store.auth.enabled or self._is_closed()
+        return self.store.auth.enabled or self._why_closed() is not None
 
     def not_ready(self) -> str | None:
         """Why this node cannot serve clients, or None."""
-        return self.store.ready() or ("auth is being enabled" if self._is_closed() else None)
+        return self.store.ready() or self._why_closed()
 
-    def _is_closed(self) -> bool:
-        return self._required and awaits_auth(self.store.auth)
+    def _why_closed(self) -> str | None:
+        if self.store.awaited_auth_change is not None:
+            return "it has not applied the last change of users and roles after its start"
+        if self._required and awaits_auth(self.store.auth):
+            return "auth is being enabled"
+        return None
 
     def _check_open(self) -> None:
-        """Raises Unavailable until required auth is enabled; not Unauthenticated, so that the client tries another
+        """Raises Unavailable while this node admits no client; not Unauthenticated, so that the client tries another
         node.
         """
-        if self._is_closed():
+        if self._why_closed() is not None:
             raise Unavailable(f"this node does not accept clients yet: {self.not_ready()}")
 
     def _on_auth_changed(self) -> None:
@@ -154,7 +158,7 @@ class Authenticator:
 
     def caller(self, authorization: str | None, certificate: Mapping[str, Any] | None = None) -> Caller:
         """The caller with this Authorization header or, without one, this certificate. Raises Unauthenticated,
-        and Unavailable before auth that is required has been enabled.
+        and Unavailable while this node admits no client.
         """
         if authorization is None:
             self._check_open()

@@ -43,6 +43,8 @@ class AppliedState:
         self._stream_waits = StreamWaits(loop, deadlines, self, self.on_unavailable)
         self.wait_for_events = self._stream_waits.wait
         self._auth_revision = machine.auth.revision
+        self.awaited_auth_change: tuple[int, int] | None = None
+        """See NodeStore."""
         self._auth_waits = AppliedWaits()
         self._auth_listeners: list[Callable[[], None]] = []
         self._collections_listeners: list[CollectionsListener] = []
@@ -66,11 +68,17 @@ class AppliedState:
         self._streams = machine.streams
         self._collections = machine.collections
 
+    def _skip_entry(self, index: int, term: int) -> None:
+        self.machine.skip(index, term)
+        self._check_auth_replayed()
+
     def _notify_applied(self) -> None:
         self.expiry_clock.on_applied()
         # Most entries concern none of these, so each is tested before it is called.
         if self.auth.revision != self._auth_revision:
             self._notify_auth_changed()
+        if self.awaited_auth_change is not None:
+            self._check_auth_replayed()
         if self.watches.active:
             self.watches.on_applied()  # entry by entry: the next one may compact the changes of this one
         if self._streams.appended:
@@ -85,6 +93,18 @@ class AppliedState:
         for listener in self._collections_listeners:
             listener(None, ())
         self._notify_auth_changed()
+        self._check_auth_replayed()
+
+    def _await_auth_change(self, term: int, index: int) -> None:
+        self.awaited_auth_change = term, index
+        self._notify_auth_changed()
+
+    def _check_auth_replayed(self) -> None:
+        # An entry of a later term also ends the wait: the awaited one can no longer be committed after it.
+        applied = self.machine.applied_term, self.machine.applied_index
+        if self.awaited_auth_change is not None and applied >= self.awaited_auth_change:
+            self.awaited_auth_change = None
+            self._notify_auth_changed()
 
     def _notify_auth_changed(self) -> None:
         """Notify the listeners that users or roles have changed, before any later response is sent."""

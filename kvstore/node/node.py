@@ -54,12 +54,14 @@ from kvstore.node.proposals import Proposals
 from kvstore.node.quota import Quota
 from kvstore.node.read_index import QuorumReads
 from kvstore.node.reads import Reads
+from kvstore.node.recovery.auth_replay import last_auth_change
 from kvstore.node.recovery.backups import Backup, Backups
 from kvstore.node.recovery.directory import Bootstrap, DataDirectory, first_configuration
 from kvstore.node.recovery.disk_recovery import DiskRecovery
 from kvstore.node.recovery.key_rotation import KeyRotation
 from kvstore.node.recovery.revision_base import RevisionBase
 from kvstore.node.recovery.snapshot_load import IncrementalSnapshotLoad
+from kvstore.node.recovery.snapshot_repair import SnapshotRepair
 from kvstore.node.recovery.snapshots import Compaction, Offload
 from kvstore.node.request_timeouts import AppliedWaits, Expired, RequestTimeouts
 from kvstore.node.store import Written
@@ -175,6 +177,9 @@ class Node(AppliedState):
         self._journal = opened.journal
         self.raft_log = opened.journal.log
         self._snapshots = opened.snapshots
+        self.awaited_auth_change = last_auth_change(opened)
+        # After a crash the node then knows that the change is committed, and can admit clients without a leader.
+        self.on_auth_changed(opened.journal.save_commit_soon)
         self._init_context(settings, rng, slow)
         self.announcements = Announcements(self._context, feature_level_max)
         self._init_clocks(opened, clock)
@@ -291,15 +296,20 @@ class Node(AppliedState):
 
     def _init_membership(self, opened: DataDirectory, settings: RaftSettings) -> None:
         context, identity = self._context, opened.identity
-        self.membership = Membership(
-            context, self._applied_waits, self._retirement, self._feature_level, identity.identity
-        )
         self._subscriber_reports = SubscriberReports(context, self.subscriber_counts)
         self.refresh_subscriber_counts = self._subscriber_reports.refresh
         self.removal = RemovalCheck(context)
         self._priority_handover = PriorityHandover(self._loop, self.engine, self.alarms, settings.priority)
         own = self.announcements.own._replace(priority=settings.priority)
         self._overview = Overview(context, identity.cluster_id, self._hints, self.alarms, own, self.ready)
+        self.membership = Membership(
+            context,
+            self._applied_waits,
+            self._retirement,
+            self._feature_level,
+            identity.identity,
+            self._overview.can_serve,
+        )
         self.peer_poll = self._overview.peer_poll
         logs = (self.engine.disk, self._hints.syncs)
         syncs = OverdueSyncs(context, logs, self.clock.monotonic, self.alarms, self._overview)
@@ -335,7 +345,8 @@ class Node(AppliedState):
         self._disk_recovery = DiskRecovery(
             self._loop, self.engine, self._proposals, opened.snapshots, self.compaction, self
         )
-        self.backups = Backups(self._context, self.compaction, offload, self.reads.catch_up)
+        self._snapshot_repair = SnapshotRepair(self._context, opened.snapshots, self.compaction, offload, self.alarms)
+        self.backups = Backups(self._context, self.compaction, self._snapshot_repair, offload, self.reads.catch_up)
 
     # -- start and stop
 
@@ -398,6 +409,7 @@ class Node(AppliedState):
         self.engine.stop()
         self.renewal.close()
         self._disk_recovery.close()
+        self._snapshot_repair.close()
         if self._stops_gracefully and not self._has_failed:
             await self.compaction.take_final_snapshot(self.machine)
         await self.compaction.close()
@@ -598,7 +610,7 @@ class Node(AppliedState):
 
     def skip(self, index: int, term: int) -> None:
         """Advance past an entry that does not change the state."""
-        self.machine.skip(index, term)
+        self._skip_entry(index, term)
         for subscriber in self._subscribers:
             subscriber.on_entry(index, term, None)
         if index % DIGEST_EVERY_ENTRIES == 0:

@@ -256,6 +256,12 @@ class NodeStore(DataStore, Protocol):
     def auth(self) -> Auth:
         """Users and roles in the applied state."""
 
+    @property
+    def awaited_auth_change(self) -> tuple[int, int] | None:
+        """(term, index) of a change of `auth` that this node may have applied before it restarted, and has not yet
+        applied again. No request may be authorized until this is None, which `on_auth_changed` reports.
+        """
+
     def on_auth_changed(self, listener: Callable[[], None]) -> None:
         """Calls `listener` after every change of users or roles, before any later request is answered."""
 

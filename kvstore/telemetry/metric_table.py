@@ -267,7 +267,7 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
             _gauge_row("kv_disk_size_bytes", "Size of the file system of the data directory.", unit="bytes"),
             _gauge_row("kv_storage_full", "1 while this node has no room for new entries."),
             _counter_row("kv_snapshots_taken_total", "Snapshots taken of this node's own state."),
-            _counter_row("kv_snapshot_failures_total", "Snapshots that this node failed to write."),
+            _counter_row("kv_snapshot_failures_total", "Snapshots that this node failed to write or found damaged."),
             _counter_row("kv_snapshots_sent_total", "Snapshots sent whole to another member."),
             _counter_row("kv_snapshots_installed_total", "Snapshots of a leader installed."),
             _gauge_row("kv_restored_seconds", "Unix time at which this cluster was restored, or 0.", unit="seconds"),

@@ -173,7 +173,9 @@ class Feed:
         """The messages that lead from nothing to the present state, followed by the backlog."""
         pack = self.link.pack
         frames, entries, hints = self._node.subscribe(self)
+        awaited = self._node.awaited_auth_change
         return chain(
+            () if awaited is None else [pack("await_auth_change", *awaited)],
             () if frames is None else chain((pack("frame", frame) for frame in frames), [pack("snapshot_ends")]),
             (pack("entry", *entry) for entry in entries),
             (pack("hint_added", *hint) for hint in hints),

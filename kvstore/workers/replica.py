@@ -134,6 +134,7 @@ class Replica(AppliedState):
         link.before_flush = self._send_requests
         link.closed.add_done_callback(self._on_closed)
         link.handle(
+            await_auth_change=self._await_auth_change,
             frame=self._add_frame,
             snapshot_ends=self._install_snapshot,
             chunk_ends=partial(link.notify, "load"),
@@ -165,7 +166,7 @@ class Replica(AppliedState):
 
     def _apply(self, index: int, term: int, command: bytes | None) -> None:
         if command is None:
-            self.machine.skip(index, term)
+            self._skip_entry(index, term)
         else:
             self.machine.apply(index, term, commands.decode(command))
             self._notify_applied()

@@ -1,12 +1,12 @@
 """Membership changes and leadership transfers. Any node accepts them; the leader executes them.
 
 While no change is in progress, the leader also records the data directory identity of each member that has responded
-(rule M5), records the address of a member that has moved, and promotes a learner that has caught up (M4). The same
+(rule M5), records the address of a member that has moved, and promotes a learner that can serve (M4). The same
 periodic check raises the feature level (`kvstore.node.feature_level`).
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 import structlog
@@ -38,7 +38,10 @@ STABLE_CHECK_EVERY_S: Final = 0.5  # while every member votes and has an identit
 
 
 class Membership:
-    """Adds and removes members, and transfers leadership. `identity` is that of this node's data directory."""
+    """Adds and removes members, and transfers leadership. `identity` is that of this node's data directory.
+
+    `can_serve(name, timeout_s)` queries whether a member is ready, and returns None if it does not respond.
+    """
 
     def __init__(
         self,
@@ -47,6 +50,7 @@ class Membership:
         retirement: Retirement,
         feature_level: FeatureLevel,
         identity: str,
+        can_serve: Callable[[str, float], Awaitable[bool | None]],
     ) -> None:
         self._context = context
         self._engine = context.engine
@@ -54,6 +58,8 @@ class Membership:
         self._retirement = retirement
         self._feature_level = feature_level
         self.identity = identity
+        self._can_serve = can_serve
+        self._promotion: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         context.calls.serve(CALL_CHANGE_MEMBERS, self._serve_change_call)
 
@@ -288,8 +294,9 @@ class Membership:
 
     def close(self) -> None:
         """Stop the periodic check."""
-        if self._timer is not None:
-            self._timer.cancel()
+        for running in (self._timer, self._promotion):
+            if running is not None:
+                running.cancel()
 
     def _check_members(self) -> None:
         self.start()
@@ -308,16 +315,26 @@ class Membership:
         wanted = membership.with_identities(present, known)
         if wanted == present.members:
             wanted = membership.with_addresses(present, addresses)
-        if wanted == present.members:
-            status = self._engine.status()
-            for member in present.members:
-                match = status.match.get(member.name, 0)
-                caught_up = match > 0 and status.last_index - match <= membership.PROMOTION_LAG_ENTRIES_MAX
-                if not member.voter and member.identity and caught_up and self._engine.is_responsive(member.name):
-                    wanted = membership.with_promoted_learner(present, member.name)
-                    break
         if wanted != present.members:
             self._engine.change(wanted, _log_membership_change)
+        elif (self._promotion is None or self._promotion.done()) and any(map(self._is_promotable, present.members)):
+            self._promotion = self._context.loop.create_task(self._promote_a_learner(present))
+
+    def _is_promotable(self, member: Member) -> bool:
+        """Whether `member` is a registered learner that responds to this leader, and has stored nearly all its log."""
+        if member.voter or not member.identity or not self._engine.is_responsive(member.name):
+            return False
+        status = self._engine.status()
+        match = status.match.get(member.name, 0)
+        return match > 0 and status.last_index - match <= membership.PROMOTION_LAG_ENTRIES_MAX
+
+    async def _promote_a_learner(self, present: Configuration) -> None:
+        """Promote the first learner that can serve. Applying the log may take it much longer than storing it."""
+        for learner in filter(self._is_promotable, present.members):
+            serves = await self._can_serve(learner.name, limits.UNAVAILABLE_AFTER_S)
+            if serves and self._engine.configuration == present and self._is_promotable(learner):
+                self._engine.change(membership.with_promoted_learner(present, learner.name), _log_membership_change)
+                return
 
 
 def _with_learner(current: Configuration, name: str, peer: str) -> tuple[Member, ...]:

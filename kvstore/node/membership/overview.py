@@ -103,7 +103,7 @@ class Overview:
         self._alarms = alarms
         self.http = ""
         self.digests = Digests()
-        self.peer_poll = PeerPoll(context, self._can_serve)
+        self.peer_poll = PeerPoll(context, self.can_serve)
         self._state = context.state
         context.calls.serve(CALL_STATUS, self._serve_status_call)
 
@@ -136,7 +136,7 @@ class Overview:
             response.append(await self._writable_members())
         return response
 
-    async def _can_serve(self, name: str, timeout_s: float) -> bool | None:
+    async def can_serve(self, name: str, timeout_s: float) -> bool | None:
         """Whether `name` can serve, or is too old to say; None if it does not respond."""
         poll = _StatusPoll({}, set(), {})
         response = await self._query_member_status(name, poll, timeout_s)

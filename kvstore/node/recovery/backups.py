@@ -11,6 +11,7 @@ from kvstore import limits
 from kvstore.errors import DeadlineExceeded, InternalError, Overloaded
 from kvstore.model.primitives import Level
 from kvstore.node.context import NodeContext
+from kvstore.node.recovery.snapshot_repair import SnapshotRepair
 from kvstore.node.recovery.snapshots import Compaction, Offload
 from kvstore.node.request_timeouts import Expired
 from kvstore.storage.disk import File
@@ -51,11 +52,13 @@ class Backups:
         self,
         context: NodeContext,
         compaction: Compaction,
+        repair: SnapshotRepair,
         offload: Offload,
         catch_up: Callable[[float], Awaitable[None]],
     ) -> None:
         self._context = context
         self._compaction = compaction
+        self._repair = repair
         self._offload = offload
         self._state = context.state
         self._catch_up = catch_up
@@ -82,6 +85,7 @@ class Backups:
             # A member that has received nothing yet would save an empty store.
             if level is not Level.ONE or self._state.machine.applied_index <= 1:
                 await self._catch_up(at)
+            await self._repair.verify_if_current()
             return await self._compaction.open_current_snapshot(self._state, at)
         except Expired:
             raise DeadlineExceeded("the backup's snapshot was not written in time; retry shortly", read=True) from None

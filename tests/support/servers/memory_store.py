@@ -81,6 +81,7 @@ class MemoryStore:
     """
 
     name = "n1"
+    awaited_auth_change = None
     host_clock = SystemClock()
 
     def __init__(self, level: int = LEVEL) -> None:
