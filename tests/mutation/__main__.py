@@ -91,7 +91,7 @@ def main() -> int:
     to_try = [mutant for mutant in drawn if mutant.id not in EQUIVALENT and is_open(mutant)]
     if to_try and options.minutes:
         campaign = Campaign(mutants, to_try, coverage, verdicts, options.budget_s, options.jobs, deadline)
-        status = pytest.main(["-qq", "--capture=no", "--tb=line", "-m", "not long", *options.tests], [campaign])
+        status = pytest.main(["-qq", "--capture=no", "--tb=native", "-m", "not long", *options.tests], [campaign])
     report(drawn, verdicts)
     return status
 

@@ -11,11 +11,12 @@ from dataclasses import dataclass
 from functools import partial
 from multiprocessing.connection import wait
 from pathlib import Path
+from types import FunctionType
 from typing import Any
 
 import pytest
 
-from tests.mutation.mutants import Mutant
+from tests.mutation.mutants import Mutant, all_functions, plant
 from tests.mutation.trials import TimedTest, find_killer, measure_coverage
 
 
@@ -83,7 +84,14 @@ class Campaign:
             print(f"The coverage of {missing} of {len(files)} test files is still to be measured.")
         else:
             covering = self._covering_tests(files, {item.nodeid: item for item in session.items})
-            self._run(partial(self._try, mutant, covering[mutant.line_id]) for mutant in self.to_try)
+            # Found before forking: a child that visits every object copies all of the memory.
+            functions = defaultdict(list)
+            for function in all_functions():
+                functions[function.__code__.co_filename].append(function)
+            self._run(
+                partial(self._try, mutant, covering[mutant.line_id], functions[str(mutant.path.absolute())])
+                for mutant in self.to_try
+            )
         return True
 
     def _measure(self, name: str, items: Sequence[pytest.Item]) -> None:
@@ -98,9 +106,9 @@ class Campaign:
                         covering[line_id].append(TimedTest(items[test], seconds))
         return covering
 
-    def _try(self, mutant: Mutant, covering: Sequence[TimedTest]) -> None:
+    def _try(self, mutant: Mutant, covering: Sequence[TimedTest], functions: Sequence[FunctionType]) -> None:
         tests = quickest_first(covering, self.budget_s)
-        killer = find_killer(mutant, tests)
+        killer = find_killer(tests, partial(plant, mutant, functions))
         self.verdicts[mutant.id] = {"killer": killer, "tried": len(tests), "covering": len(covering)}
         print(mutant.id, f"caught by {killer}" if killer else "survived", flush=True)
 

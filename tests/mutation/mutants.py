@@ -144,23 +144,20 @@ def _code_pairs(old: CodeType, new: CodeType) -> Iterator[tuple[CodeType, CodeTy
                 yield from _code_pairs(*pair)
 
 
-def _all_functions() -> list[FunctionType]:
+def all_functions() -> list[FunctionType]:
+    """Every function object of this process."""
     gc.unfreeze()  # `get_objects` leaves frozen objects out
     functions = [each for each in gc.get_objects() if type(each) is FunctionType]
     gc.freeze()
     return functions
 
 
-def plant(mutant: Mutant) -> None:
-    """Replace the code of the affected function objects, so that every reference to them sees the bug.
-
-    The module must have been imported.
-    """
+def plant(mutant: Mutant, functions: Iterable[FunctionType]) -> None:
+    """Replace the code of the affected ones among its module's `functions`, so that every reference sees the bug."""
     source, filename = mutant.path.read_text(encoding="utf-8"), str(mutant.path.absolute())
     mutated = ast.fix_missing_locations(_Replacer(mutant).visit(ast.parse(source)))
     replacements = dict(_code_pairs(compile(source, filename, "exec"), compile(mutated, filename, "exec")))
-    of_module = [each for each in _all_functions() if each.__code__.co_filename == filename]
-    affected = [each for each in of_module if each.__code__ in replacements]
+    affected = [each for each in functions if each.__code__ in replacements]
     assert affected or not replacements, f"{mutant.path} is not imported, or has changed since"
     for function in affected:
         function.__code__ = replacements[function.__code__]

@@ -18,7 +18,7 @@ import coverage
 import pytest
 from _pytest.runner import runtestprotocol
 
-from tests.mutation.mutants import Mutant, plant
+from tests.mutation.mutants import Mutant
 
 MEMORY_BYTES_MAX = 4 << 30  # a mutant may allocate without end
 # A test hangs if it takes this much longer than it did while its coverage was measured.
@@ -92,12 +92,11 @@ def measure_coverage(items: Sequence[pytest.Item], mutants: Sequence[Mutant]) ->
     return _in_child(work)
 
 
-def _first_failure(tests: Sequence[TimedTest], mutant: Mutant | None) -> int | None:
+def _first_failure(tests: Sequence[TimedTest], plant: Callable[[], None] = lambda: None) -> int | None:
     """The position of the first test that fails, hangs or crashes."""
 
     def work() -> Iterator[bool]:
-        if mutant is not None:
-            plant(mutant)
+        plant()
         for test, following in zip_longest(tests, tests[1:]):
             signal.setitimer(signal.ITIMER_REAL, HANG_S + HANG_FACTOR * test.seconds)  # SIGALRM ends the process
             if not _passes(test.item, following and following.item):
@@ -108,13 +107,13 @@ def _first_failure(tests: Sequence[TimedTest], mutant: Mutant | None) -> int | N
     return passed if passed < len(tests) else None
 
 
-def find_killer(mutant: Mutant, tests: Sequence[TimedTest]) -> str | None:
-    """The id of the first test that fails because of `mutant`; None if there is none."""
-    while tests and (position := _first_failure(tests, mutant)) is not None:
+def find_killer(tests: Sequence[TimedTest], plant: Callable[[], None]) -> str | None:
+    """The id of the first test that fails only after `plant` is called; None if there is none."""
+    while tests and (position := _first_failure(tests, plant)) is not None:
         # The order of the tests or a busy machine can also cause a failure, so the test runs again by itself.
         suspect = [tests[position]]
-        fails_alone = position == 0 or _first_failure(suspect, mutant) is not None
-        if fails_alone and _first_failure(suspect, None) is None:
+        fails_alone = position == 0 or _first_failure(suspect, plant) is not None
+        if fails_alone and _first_failure(suspect) is None:
             return tests[position].item.nodeid
         tests = tests[position + 1 :]
     return None

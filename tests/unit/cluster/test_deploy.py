@@ -50,9 +50,14 @@ def metrics_in(expression: str) -> set[str]:
 
 
 @needs_promtool
-def test_promtool_accepts_rules_their_tests_and_example_config() -> None:
-    assert f"{len(load_rules())} rules found" in promtool("check", "rules", "alerts.yml")
+@pytest.mark.long
+def test_rules_pass_their_unit_tests() -> None:
     assert "SUCCESS" in promtool("test", "rules", "alerts_test.yml")
+
+
+@needs_promtool
+def test_promtool_accepts_rules_and_example_config() -> None:
+    assert f"{len(load_rules())} rules found" in promtool("check", "rules", "alerts.yml")
     assert "is valid" in promtool("check", "config", "prometheus.yml")
 
 

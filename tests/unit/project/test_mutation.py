@@ -28,13 +28,12 @@ def module(tmp_path):
     ("change", "result"),
     [("-> False and len(items) < limit", []), ("-> len(items) <= limit", ["a", "b"]), ("append(item) -> removed", [])],
 )
-def test_planted_bug_reaches_existing_and_new_closures(module, monkeypatch, change, result):
+def test_planted_bug_reaches_existing_and_new_closures(module, change, result):
     bounded = runpy.run_path(str(module))["bounded"]
     existing = bounded(1)
     assert existing(existing([], "a"), "b") == ["a"]
-    monkeypatch.setattr("tests.mutation.mutants._all_functions", lambda: [bounded, existing])
     (mutant,) = [each for each in mutants_of(module) if str(each).endswith(change)]
-    plant(mutant)
+    plant(mutant, [bounded, existing])
     assert [add(add([], "a"), "b") for add in (existing, bounded(1))] == [result, result]
 
 
