@@ -455,7 +455,7 @@ def _replay_last_segment(data: bytes, recovered: RecoveredJournal, path: str, ci
         raise CorruptData(path, found.end, problem, form.CORRUPTION_ADVICE)
     recovered.start, recovered.end, recovered.mark, recovered.last_group = start, *found
     # Usually only megabytes of zeros follow, and comparing them is much faster than stripping them.
-    is_clean = data.endswith(bytes(len(data) - found.end))
+    is_clean = data.endswith(bytes(max(len(data) - found.end, 0)))  # a truncated file may end within its header
     torn = b"" if is_clean else data[found.end :].rstrip(b"\0")
     recovered.tail = data[found.mark : found.end] + bytes(len(torn))
 

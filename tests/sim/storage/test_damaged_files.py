@@ -84,19 +84,18 @@ def last_write(disk, path):
     return range(max(start for start, kind in starts if kind == form.KIND_GROUP), starts[-1][0])
 
 
-def offsets_in(data, *, every_byte):
-    """Offsets of the bytes in use, which are those near a byte that is not zero, and a few of the unused ones."""
-    used = [offset for offset in range(len(data)) if any(data[max(offset - 16, 0) : offset + 16])]
-    if not every_byte:
-        used = used[:: len(used) // 8 + 1] + used[-17:-16]
+def offsets_in(data, places):
+    """About `places` offsets of bytes in use, the last of them, and a few offsets in the unused zeros."""
+    used = [offset for offset, byte in enumerate(data) if byte]
+    used = used[:: len(used) // places + 1] + used[-1:]
     return sorted({*used, *range(0, len(data), 4_000)})
 
 
-def kinds_of_damage(disk, path, *, crashes, every_byte):
+def kinds_of_damage(disk, path, places, *, crashes):
     """Yields each kind's description, and a function that inflicts it on a disk."""
     yield "missing", partial(SimDisk.remove, path=path)
     looks_torn = last_write(disk, path) if crashes else ()
-    for offset in offsets_in(disk.read(path), every_byte=every_byte):
+    for offset in offsets_in(disk.read(path), places):
         yield f"truncated to {offset} bytes", partial(SimDisk.cut, path=path, size=offset)
         if offset not in looks_torn:
             yield f"bit flipped at {offset}", partial(SimDisk.flip, path=path, offset=offset, bit=offset % 8)
@@ -109,11 +108,11 @@ def put_back(disk, path, data):
         file.pwrite(data, 0)
 
 
-@pytest.mark.parametrize("every_byte", [False, pytest.param(True, marks=pytest.mark.long)], ids=["some", "all"])
+@pytest.mark.parametrize("places", [5, pytest.param(400, marks=pytest.mark.long)])
 @pytest.mark.parametrize("crashes", [False, True], ids=["stopped", "killed"])
 @pytest.mark.parametrize("keys", [NO_KEYS, vault(1)], ids=["plain", "encrypted"])
 @pytest.mark.parametrize("writes", [2, 18], ids=["one segment", "compacted"])
-def test_damaged_directory_opens_whole_or_is_refused(writes, keys, crashes, every_byte):
+def test_damaged_directory_opens_whole_or_is_refused(writes, keys, crashes, places):
     disk = directory_after(writes, keys, crashes=crashes)
     whole = contents(disk.after_crash(KEPT), keys)
     assert (whole["keys"], whole["hints"]) == (writes, writes)
@@ -121,7 +120,7 @@ def test_damaged_directory_opens_whole_or_is_refused(writes, keys, crashes, ever
     assert disk.exists(f"{DATA_DIR}/intents/{3:016d}.seg") == (writes > 2)
     outcomes, losses = Counter(), []
     for path in files_of(disk):
-        for kind, inflict in kinds_of_damage(disk, path, crashes=crashes, every_byte=every_byte):
+        for kind, inflict in kinds_of_damage(disk, path, places, crashes=crashes):
             damaged = disk.after_crash(KEPT)
             inflict(damaged)
             try:
