@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from hypothesis import note, settings
+from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
@@ -131,7 +131,7 @@ class Operators(RuleBasedStateMachine):
                 yield
         except (InstallError, LocalError, MembershipRefused) as error:
             self.refusal = str(error)
-            note(f"# {error}")
+            print(error)  # pytest shows it after a failure
 
     def follow_up(self, copy: str, then: str | int, request: str | None = None) -> None:
         if then == "nothing":
@@ -236,3 +236,65 @@ class Operators(RuleBasedStateMachine):
 @pytest.mark.parametrize("examples", [5, pytest.param(200, marks=pytest.mark.long)])
 def test_two_copies_of_the_directory_never_harm_the_cluster(examples: int) -> None:
     run_state_machine_as_test(Operators, settings=settings(max_examples=examples, stateful_step_count=15))
+
+
+# Random runs seldom combine the right command with the right fault, so the short sequences are all tried.
+COMMANDS = {
+    "set": (Operators.change_setting, {"name": "backup_keep", "down": ()}),
+    "renew": (Operators.renew, {"drop_old_ca": False}),
+    "add": (Operators.add_or_remove, {"host": "kv4"}),
+    "remove": (Operators.add_or_remove, {"host": "kv3"}),
+    "replace": (Operators.replace, {"old": "kv3", "new": "kv4"}),
+    "restore": (Operators.restore, {"hosts": ["kv1", "kv2", "kv4"]}),
+    **{request: (Operators.apply, {"request": request}) for request in ("hold", "finalize", "rollback")},
+}
+# For each of the two commands: the hosts that are down, and those that only ssh cannot reach.
+FAULTS = {
+    "none": [([], []), ([], [])],
+    "hosts down": [(["kv3", "kv4"], []), (["kv1"], [])],
+    "disjoint hosts": [([], ["kv2", "kv3"]), ([], ["kv1", "kv4"])],
+}
+
+
+@contextmanager
+def three_hosts_to_upgrade():
+    operators = Operators()
+    try:
+        operators.install(size=3, upgrades=True, has_history=False, down=())
+        yield operators
+    finally:
+        operators.teardown()
+
+
+def run(operators: Operators, command: str, copy: str, then: str | int) -> None:
+    method, arguments = COMMANDS[command]
+    method(operators, copy=copy, then=then, **arguments)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("faults", FAULTS)
+@pytest.mark.parametrize(("first", "second"), list(itertools.product(COMMANDS, repeat=2)))
+def test_after_every_pair_of_commands_both_copies_can_go_on(first: str, second: str, faults: str) -> None:
+    with three_hosts_to_upgrade() as operators:
+        for command, copy, (down, without_ssh) in zip(
+            (first, second), ("first", "second"), FAULTS[faults], strict=True
+        ):
+            operators.change_faults(down=down, without_ssh=without_ssh)
+            run(operators, command, copy, "update and apply")
+        operators.change_faults(down=(), without_ssh=())
+        for copy in ("first", "second", "first"):
+            operators.follow_up(copy, "update and apply")
+            assert not operators.refusal
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("command", [name for name in COMMANDS if name != "rollback"])
+def test_apply_can_be_repeated_after_an_interruption_at_every_step(command: str) -> None:
+    for step in itertools.count(1):
+        with three_hosts_to_upgrade() as operators:
+            run(operators, command, "first", step)
+            if operators.changes_left:
+                assert step > 1
+                return
+            operators.follow_up("first", "apply")
+            assert not operators.refusal

@@ -249,9 +249,12 @@ class _Adoption:
                     member = plan.members[each.name] = Member(actual[each.name], "join")
                     if each.voter or each.reachable:  # otherwise it has been added, and not yet installed
                         member.data_id = takeover.UNKNOWN_DATA_ID
+        voting = {each.name for each in view.members if each.voter and each.reachable} if view else set()
         for name, node in self._installed_members(plan).items():
             if plan.members[name].data_id == takeover.UNKNOWN_DATA_ID:
                 takeover.add_member(plan, name, node.found)
+            elif name in voting and node.found.data_id:  # two copies may have added it, each with another id
+                plan.members[name].data_id = node.found.data_id
 
     def _replace_plan(self, plan: Plan, view: ClusterView | None) -> None:
         directory = self._directory
