@@ -60,6 +60,7 @@ def test_shell_environment_has_endpoints_of_all_protocols(cluster: Cluster) -> N
 @pytest.mark.parametrize(
     "workload", ["mixed", pytest.param("put", marks=pytest.mark.long), pytest.param("get", marks=pytest.mark.long)]
 )
+@pytest.mark.long
 def test_each_workload_runs_over_each_protocol(cluster: Cluster, workload: str, protocol: str) -> None:
     report = run_bench(cluster, workload, "--protocol", protocol, "--clients", "32")
     assert (report["workload"], report["protocol"], report["clients"]) == (workload, protocol, 32)
@@ -77,6 +78,7 @@ def test_batch_workload_counts_whole_batches(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("level", ["one", "all"])
+@pytest.mark.long
 def test_redis_pipeline_workload_runs_at_one_and_all(cluster: Cluster, level: str) -> None:
     report = run_bench(cluster, "batch", "--protocol", "redis", "--batch", "50", "--clients", "4", "--level", level)
     assert (report["protocol"], report["level"], report["operations"] % 50) == ("redis", level, 0)

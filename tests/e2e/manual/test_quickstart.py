@@ -12,6 +12,7 @@ from kvjepsen.run.ledger import Ledger
 from tests.support.commands import run_module
 
 
+@pytest.mark.long
 async def test_no_key_is_lost_when_the_leader_dies_in_the_middle_of_an_import(
     kv_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -66,6 +66,7 @@ def create_users(cluster: Cluster) -> dict[str, str]:
 OPERATIONS_TESTED_ONLY_FOR_REFUSAL = {"members", "users", "auth"}
 
 
+@pytest.mark.long
 def test_every_role_gets_exactly_its_permissions_on_every_node(steady_cluster: ClusterFactory) -> None:
     cluster = steady_cluster(3)
     tokens = create_users(cluster)

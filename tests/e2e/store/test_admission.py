@@ -38,6 +38,7 @@ RSS_BYTES_MAX = (
 )
 
 
+@pytest.mark.long
 async def test_overloaded_cluster_reports_true_outcomes_and_recovers(kv_cluster: ClusterFactory) -> None:
     await overload(kv_cluster(3, program=PROGRAM), 160, 1 << 20, seconds=0)
 

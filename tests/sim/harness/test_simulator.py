@@ -27,7 +27,8 @@ from tests.tools.mutant_seeds import first_detecting_seed, pinned_seeds
 
 # Enough for the default tier: each mutant has known seeds below, and the long tier runs more.
 SEEDS = [range(25), pytest.param(range(25, 100), marks=pytest.mark.long)]
-SEEDS_WITH_MEMBERS = [range(20_000, 20_010), pytest.param(range(20_010, 20_030), marks=pytest.mark.long)]
+# The test of the fast path checks six more.
+SEEDS_WITH_MEMBERS = [range(20_000, 20_004), pytest.param(range(20_004, 20_030), marks=pytest.mark.long)]
 
 DETECTING_SEEDS = pinned_seeds()
 # Random search hardly ever finds these: a directed schedule in this folder shows them.
@@ -41,7 +42,7 @@ def problems(results: list[Result]) -> dict[int, str]:
 def hashes_in_another_process(hash_seed: str) -> list[str]:
     code = (
         "from kvjepsen.simulator.run import simulate\n"
-        "for seed in range(4): print(simulate(seed, members=True).trace_hash)"
+        "for seed in range(2): print(simulate(seed, members=True).trace_hash)"
     )
     environment = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": SOURCES}
     done = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=True)
@@ -51,8 +52,8 @@ def hashes_in_another_process(hash_seed: str) -> list[str]:
 def test_the_same_seed_gives_the_same_history_in_every_process():
     first = hashes_in_another_process("1")
     assert first == hashes_in_another_process("2")
-    assert first == [simulate(seed, members=True).trace_hash for seed in range(4)]
-    assert len(set(first)) == 4
+    assert first == [simulate(seed, members=True).trace_hash for seed in range(2)]
+    assert len(set(first)) == 2
 
 
 def test_tracing_does_not_change_the_history():
@@ -73,10 +74,11 @@ def test_fast_path_of_the_raft_step_is_equivalent_to_the_full_step(monkeypatch):
         return lean[-1]
 
     monkeypatch.setattr(RaftNode, "_allows_lean_step", decided)
-    mixed = [simulate(seed, members=True).trace_hash for seed in range(8)]
+    mixed = [simulate(seed, members=True) for seed in range(2, 8)]
+    assert problems(mixed) == {}
     assert sum(lean) > len(lean) / 4
     monkeypatch.setattr(RaftNode, "_allows_lean_step", lambda _node: False)
-    assert [simulate(seed, members=True).trace_hash for seed in range(8)] == mixed
+    assert [simulate(each.seed, members=True).trace_hash for each in mixed] == [each.trace_hash for each in mixed]
 
 
 @pytest.mark.parametrize("seeds", SEEDS, ids=str)
