@@ -18,6 +18,7 @@ from kvcli.exit_codes import Exit
 from kvcli.help.pages import Choice, command
 from kvcli.options import global_options, output_mode
 from kvcli.output import Mode
+from kvcli.parsing.seconds import Seconds
 from kvjepsen import limits
 
 if TYPE_CHECKING:
@@ -69,7 +70,7 @@ def _chances(context: click.Context, parameter: click.Parameter, text: str) -> l
 @click.option("--seed", type=click.IntRange(0), default=1, show_default=True, help="Seed for random trials.")
 @click.option("--jobs", type=click.IntRange(1, 64), default=2, show_default=True, help="Concurrent clusters.")
 @click.option(
-    "--budget", type=click.FloatRange(1), default=_BUDGET_S, show_default=True, metavar="SECONDS",
+    "--budget", type=Seconds(1), default=_BUDGET_S, show_default=True, metavar="SECONDS",
     help="Time limit; remaining trials are listed.",
 )  # fmt: skip
 @click.option(
@@ -80,12 +81,12 @@ def _chances(context: click.Context, parameter: click.Parameter, text: str) -> l
     help="Number of leader failovers to time.",
 )
 @click.option(
-    "--over-time", type=click.FloatRange(1, limits.ODDS_OVER_TIME_S_MAX), metavar="SECONDS",
+    "--over-time", type=Seconds(1, limits.ODDS_OVER_TIME_S_MAX), metavar="SECONDS",
     help="Let nodes fail and recover at random for this long (virtual time with --simulate).",
 )  # fmt: skip
-@click.option("--mttf", type=click.FloatRange(1), default=30.0, show_default=True, metavar="SECONDS",
+@click.option("--mttf", type=Seconds(1), default=30.0, show_default=True, metavar="SECONDS",
               help="Mean time to failure of a node, with --over-time.")  # fmt: skip
-@click.option("--mttr", type=click.FloatRange(1), default=15.0, show_default=True, metavar="SECONDS",
+@click.option("--mttr", type=Seconds(1), default=15.0, show_default=True, metavar="SECONDS",
               help="Mean time to repair, with --over-time.")  # fmt: skip
 @click.option("--simulate", is_flag=True, help="Use simulated clusters, for thousands of trials.")
 @click.option(

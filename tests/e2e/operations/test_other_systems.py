@@ -69,7 +69,10 @@ def test_cluster_keeps_its_data_on_macos(kv, tmp_path, options):
 
 
 @pytest.mark.long
-def test_commands_work_on_macos_or_say_that_they_need_linux(kv):
+def test_commands_work_on_macos_or_say_that_they_need_linux(kv, tmp_path):
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop" / "requirements.txt").touch()
+    assert "release 1" in kv("deploy shop --from ./shop --command true --detach").stdout
     assert kv("lock job -- echo held").stdout == "held\n"
     for command in ("agent", "demo"):
         (line,) = kv(command, code=8).stderr.splitlines()

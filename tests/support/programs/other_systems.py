@@ -23,7 +23,7 @@ from fnmatch import fnmatch
 
 LINUX_ONLY = {
     os: "fdatasync posix_fa* pidfd_open memfd_create eventfd* sched_?etaffinity pipe2 splice waitid *xattr O_PATH "
-    "O_DIRECT O_TMPFILE ?etres?id copy_file_range getrandom",
+    "O_DIRECT ?etres?id copy_file_range getrandom",
     fcntl: "F_?ETPIPE_SZ",
     resource: "prlimit RUSAGE_THREAD",
     select: "POLLRDHUP epoll",
