@@ -1,7 +1,7 @@
 """TLS handshakes: those that a listener accepts, and those that this process starts.
 
 While too many are in progress, the oldest is dropped: slow clients cannot lock others out,
-because an honest handshake takes milliseconds. Each listener answers a few hellos in each turn of the event
+because an honest handshake takes milliseconds. Each listener has a time for hellos in each turn of the event
 loop, so a probe waits neither behind large requests nor behind the clients of another port. A handshake that waits for
 its turn is not slow, so it neither counts nor is dropped meanwhile.
 """
@@ -9,7 +9,7 @@ its turn is not slow, so it neither counts nor is dropped meanwhile.
 import asyncio
 import ssl
 from collections.abc import Callable
-from itertools import islice
+from time import thread_time
 
 from kvstore import limits
 from kvstore.errors import LocalError
@@ -83,7 +83,10 @@ class TlsListener:
 
     def _answer_hellos(self) -> None:
         self._turn_scheduled = False
-        for stream in list(islice(self._queued, limits.TLS_HANDSHAKES_PER_TURN_MAX)):
+        # Bounded in time and not in number, because a signature takes ten times as long with some keys as with others.
+        until = thread_time() + limits.TLS_HELLOS_TURN_S_MAX
+        while self._queued and thread_time() < until:
+            stream = next(iter(self._queued))
             self._pending[stream] = self._pending.pop(stream)  # its wait does not make it the oldest
             self._queued.pop(stream)()
         self._schedule_turn()
