@@ -57,9 +57,7 @@ def test_shell_environment_has_endpoints_of_all_protocols(cluster: Cluster) -> N
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-@pytest.mark.parametrize(
-    "workload", ["mixed", pytest.param("put", marks=pytest.mark.long), pytest.param("get", marks=pytest.mark.long)]
-)
+@pytest.mark.parametrize("workload", ["mixed", "put", "get"])
 @pytest.mark.long
 def test_each_workload_runs_over_each_protocol(cluster: Cluster, workload: str, protocol: str) -> None:
     report = run_bench(cluster, workload, "--protocol", protocol, "--clients", "32")

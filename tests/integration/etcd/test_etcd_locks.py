@@ -8,6 +8,7 @@ import pytest
 
 from kvstore.client import AsyncClient, LockTimeout
 from kvstore.etcd.proto import lock_pb2
+from kvstore.etcd.proto.election_pb2 import CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest
 from kvstore.etcd.records import LEASES_FROM
 from kvstore.http import HttpServer
 from kvstore.telemetry.metrics import Metrics
@@ -89,3 +90,24 @@ async def test_waiter_that_lost_its_place_does_not_get_the_lock(endpoints: tuple
                 await client.put(key, "", lease=lease)
         with pytest.raises(grpc.aio.AioRpcError, match="lease not found"):
             await waiting
+
+
+async def test_only_the_current_leader_proclaims_or_resigns(endpoints: tuple[AsyncClient, str]) -> None:
+    async with channel(endpoints[1]) as grpc_channel:
+        stub, election = Stub(grpc_channel), LeaderRequest(name=b"e")
+        with pytest.raises(grpc.aio.AioRpcError, match="no leader"):
+            await stub.Leader(election)
+        observer = stub.Observe(election)
+        former = (await stub.Campaign(CampaignRequest(name=b"e", value=b"first"))).leader
+        assert (await observer.read()).kv.value == b"first"
+        await stub.Proclaim(ProclaimRequest(leader=former, value=b"changed"))
+        assert (await observer.read()).kv.value == b"changed"
+        await stub.Resign(ResignRequest(leader=former))
+        await stub.Campaign(CampaignRequest(name=b"e", value=b"second", lease=former.lease))  # with the same key
+        assert (await observer.read()).kv.value == b"second"
+        with pytest.raises(grpc.aio.AioRpcError, match="not leader"):
+            await stub.Proclaim(ProclaimRequest(leader=former, value=b"stale"))
+        with pytest.raises(grpc.aio.AioRpcError, match="must be provided"):
+            await stub.Resign(ResignRequest())
+        await stub.Resign(ResignRequest(leader=former))
+        assert (await stub.Leader(election)).kv.value == b"second"

@@ -37,6 +37,7 @@ PLACEHOLDERS = {
     "b": "-inf +inf -inf +inf 0 1 (1 (0 2 (inf x",
     "l": "- + - + [x (x [z (y x",
     "t": "1000 2000 3000 0 -1",
+    "ms": "1000000 3000000 0 -1",
     "side": "LEFT RIGHT LEFT RIGHT UP",
     "bit": "0 0 1 1 1 2",
     "at": "0 0 1 3 7 8 13 30 64 100 #0 #1 #3 -1",
@@ -47,6 +48,7 @@ PLACEHOLDERS = {
 STRING_COMMANDS = """
 SET k e ?NX|XX ?GET ?KEEPTTL; SET k e EX t; GET k; MGET k k; MSET k e k e; MSETNX k e k e; APPEND k e; INCR k; GETDEL k
 STRLEN k; GETSET k e; SETNX k e; GETEX k ?PERSIST; GETEX k EX t; INCRBYFLOAT f d
+SETEX k t e; PSETEX k ms e; SET k e PX ms; GETEX k PX ms; DECR k; INCRBY k i; DECRBY k i
 """
 BIT_COMMANDS = """
 SETBIT k at bit; GETBIT k at; BITCOUNT k ?to; BITCOUNT k to to ?BIT|BYTE|e; BITPOS k bit ?to ?to; GET k; SET k e
@@ -56,6 +58,7 @@ BITFIELD k OVERFLOW SAT|FAIL SET type at by INCRBY type at by; BITFIELD|BITFIELD
 """
 KEY_COMMANDS = """
 DEL k ?k; DEL k; EXISTS k k; TYPE k; RENAME k k; RENAMENX k k; EXPIRE k t ?NX|XX; PERSIST k; TTL k; PUBLISH k e
+PEXPIRE k ms ?NX|XX; UNLINK k k; EXPIREAT|PEXPIREAT k 1
 """
 LIST_COMMANDS = """
 LPUSH k e ?e ?e; RPUSH k e e ?e; LPUSHX k e; RPUSHX k e; LPOP k ?n; RPOP k ?n; LLEN k; LINDEX k i; LRANGE k i i
@@ -179,21 +182,34 @@ async def test_random_commands_get_the_replies_of_redis(servers, protocol, datab
 
 
 # For each type: its commands, those that fill the keys, and the one that reads a whole key.
+# The further forms depend on those contents: random members are drawn from a key that has only one.
 TYPES = {
-    "string": (STRING_COMMANDS, "MSET a 1 b xy f 1.5; RPUSH d x", "GET {}"),
-    "key": (KEY_COMMANDS, "RPUSH a x y; RPUSH b z; SET d x", "LRANGE {} 0 -1"),
+    "string": (
+        STRING_COMMANDS + "MSETNX c e LEX e; SETRANGE k n e; GETRANGE k i i",
+        "MSET a 1 b xy f 1.5; RPUSH d x",
+        "GET {}",
+    ),
+    "key": (
+        KEY_COMMANDS + "PEXPIRE k ms GT|LT; EXPIRE k t NX GT|XX",
+        "RPUSH a x y; RPUSH b z; SET d x",
+        "LRANGE {} 0 -1",
+    ),
     "list": (LIST_COMMANDS, "RPUSH a x y 1 x z x; RPUSH b z -7 y; SET d x", "LRANGE {} 0 -1"),
-    "hash": (HASH_COMMANDS, "HSET a x 1 y z F 2; HSET b z -7; SET d x", "HGETALL {}"),
+    "hash": (
+        HASH_COMMANDS + "HRANDFIELD b|c|d ?i; HRANDFIELD b|c i WITHVALUES|e",
+        "HSET a x 1 y z F 2; HSET b z -7; SET d x",
+        "HGETALL {}",
+    ),
     "set": (SET_COMMANDS, "SADD a x y z 1; SADD b y z -7; SET d x", "SMEMBERS {}"),
     "sorted set": (
-        SORTED_SET_COMMANDS,
-        "ZADD a 0 x 1 y 1 z 2 1; ZADD b 2 x -1 y; ZADD LEX 0 x 0 y 0 z; SET d x",
+        SORTED_SET_COMMANDS + "ZRANDMEMBER f|c|d ?i; ZRANDMEMBER f|c i WITHSCORES|e; ZSCAN f|c|d 0",
+        "ZADD a 0 x 1 y 1 z 2 1; ZADD f 1 x; ZADD b 2 x -1 y; ZADD LEX 0 x 0 y 0 z; SET d x",
         "ZRANGE {} 0 -1 WITHSCORES",
     ),
 }
 
 
-@pytest.mark.parametrize("draws", [12, pytest.param(300, marks=pytest.mark.long)])
+@pytest.mark.parametrize("draws", [20, pytest.param(300, marks=pytest.mark.long)])
 @pytest.mark.parametrize("kind", TYPES)
 async def test_every_command_leaves_the_contents_that_redis_has(servers, kind, draws):
     """A reply does not show what was written. Keys a and b are filled, c is absent, and d has another type."""

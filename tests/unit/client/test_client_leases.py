@@ -65,3 +65,12 @@ def test_keepalive_is_sent_after_each_third_of_the_time_to_live():
     assert cluster.sent_at == pytest.approx([0, 10, 20, 30, 40], abs=0.01)
     assert lease.remaining_s == pytest.approx(25, abs=0.01)
     cluster.run(lease.end())
+
+
+def test_loss_that_no_timer_has_noticed_yet_outlasts_the_end():
+    cluster, suspended_s = SlowCluster(), 0.0
+    lease = AsyncLease(cluster, TTL_S, 60.0, Pacing(now=lambda: cluster.loop.time() + suspended_s))
+    cluster.run(lease.begin())
+    suspended_s = TTL_S
+    cluster.run(lease.end())
+    assert lease.lost

@@ -162,3 +162,15 @@ async def test_first_backup_of_each_day_outlives_the_newest(tmp_path, keep_daily
             scheduled._remove_oldest_backups()
     kept = [path.stem[-10:-5] for path in sorted(tmp_path.iterdir())]
     assert kept == [*(f"{day:02}T00" for day in days), "10T21", "10T22", "10T23"]
+
+
+async def test_restart_continues_from_the_newest_backup_and_removes_only_its_own_partial_files(tmp_path):
+    kept = [f"c-n1-{day:020d}-1970010{day}T000000Z.kvsnap" for day in (1, 2, 3)] + ["c-n2-1.kvsnap.partial"]
+    for name in (*kept, "c-n1-4.kvsnap.partial"):
+        (tmp_path / name).touch()
+    is_due = asyncio.Event()
+    scheduled, _ = start(tmp_path, None, not_ready=lambda: is_due.set() or "no leader is known")
+    await asyncio.wait_for(is_due.wait(), 60)
+    await scheduled.close()
+    assert scheduled.last_s == 2 * 86_400
+    assert sorted(path.name for path in tmp_path.iterdir()) == kept

@@ -137,3 +137,40 @@ async def test_keepalive_yields_to_the_expiry_it_waited_for() -> None:
     apply(machine, revoke(1))
     assert await keeper._query_locally([1], 0.0, renew=True) == [(0, 0)]
     keeper.close()
+
+
+async def test_no_further_lease_is_due_until_the_last_batch_is_handled() -> None:
+    machine, loop, due = new_machine(), ManualLoop(), []
+    timers = LeaseTimers(loop, SimpleNamespace(machine=machine), lambda: 0, due.extend)
+    apply(machine, grant(1_000), grant(2_000))
+    timers.on_granted()
+    loop.run_until(3.0)
+    assert due == [1]
+    timers.resume()
+    loop.run_until(3.0)
+    assert due == [1, 2]
+    timers.close()
+
+
+async def test_lease_does_not_expire_while_its_renewal_is_in_progress() -> None:
+    machine, loop, due, renewing = new_machine(), ManualLoop(), [], {1}
+    timers = LeaseTimers(loop, SimpleNamespace(machine=machine), lambda: 0, due.extend, renewing)
+    apply(machine, grant(1_000))
+    timers.on_granted()
+    loop.run_until(3.0)
+    assert due == []
+    renewing.clear()
+    loop.run_until(4.0)
+    assert due == [1]
+    timers.close()
+
+
+async def test_only_long_leases_need_a_checkpoint_and_renewals_add_no_timers() -> None:
+    machine, loop = new_machine(), ManualLoop()
+    timers = timers_of(machine, loop, [])
+    apply(machine, grant(limits.LONG_LEASE_MS), grant(limits.LONG_LEASE_MS + 1))
+    timers.on_granted()
+    for _ in range(3):
+        timers.renew(1, limits.LONG_LEASE_MS / 1000 + 1)
+    assert (timers.without_checkpoint, len(timers)) == ([2], 2)
+    timers.close()

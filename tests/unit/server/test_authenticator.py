@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from structlog.testing import capture_logs
 
 from kvstore import limits
-from kvstore.auth import Authenticator, jwt_tokens, tokens
+from kvstore.auth import Authenticator, jwt_tokens, passwords, tokens
 from kvstore.auth.authenticator import user_of
 from kvstore.auth.jwt_key_file import BadKeyFile, KeyFile, parse
 from kvstore.auth.login_throttle import LoginThrottle
@@ -24,6 +24,7 @@ from kvstore.model import commands
 from kvstore.model.auth import AUTH_ENABLE, USER_ADD, USER_DELETE, USER_PASSWORD
 from kvstore.model.commands import checked
 from tests.support.security.tokens import SECRET, FakeClock, b64, key_set, make_token, oct_key
+from tests.support.servers.accounts import Accounts
 from tests.support.servers.memory_store import MemoryStore
 
 PRIVATE_KEY = Ed25519PrivateKey.from_private_bytes(bytes(range(32)))
@@ -344,3 +345,64 @@ async def test_simultaneous_logins_with_the_right_password_are_all_checked(users
 async def test_simultaneous_guesses_get_no_extra_attempts() -> None:
     assert sum(await log_in_concurrently(["app"] * 100, right=False)) == limits.LOGIN_TRIES_MAX
     assert sum(await log_in_concurrently([f"u{n}" for n in range(100)], right=False)) == limits.LOGIN_ADDRESS_TRIES_MAX
+
+
+def test_throttle_forgets_the_bucket_that_was_used_longest_ago(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "LOGIN_TRIES_KEPT_MAX", 4)
+    throttle = LoginThrottle(FakeClock().monotonic)
+    for number in range(limits.LOGIN_TRIES_MAX):
+        throttle.take("root", "1.2.3.4")
+        throttle.take(f"other-{number}", "1.2.3.4")
+    assert len(throttle) == 4
+    with pytest.raises(TooManyTries):
+        throttle.take("root", "1.2.3.4")
+
+
+@pytest.mark.parametrize("one_user", [True, False])
+async def test_login_waits_only_while_attempts_in_progress_use_up_the_limit(one_user: bool) -> None:
+    throttle = LoginThrottle(FakeClock().monotonic)
+    users = ["u"] * limits.LOGIN_TRIES_MAX if one_user else [f"u{n}" for n in range(limits.LOGIN_ADDRESS_TRIES_MAX)]
+    logins = [asyncio.create_task(throttle.acquire(user, "1.2.3.4")) for user in (*users, "u")]
+    await asyncio.sleep(0)
+    assert [login.done() for login in logins] == [True] * len(users) + [False]
+    for user in users[1:]:
+        throttle.end(user, "1.2.3.4", counts=True)
+    await asyncio.sleep(0)
+    assert not logins[-1].done()
+    throttle.end(users[0], "1.2.3.4", counts=False)
+    await asyncio.gather(*logins)
+
+
+async def test_password_that_this_node_has_not_applied_yet_is_accepted() -> None:
+    accounts = Accounts()
+    store = accounts.store
+    store.gate = asyncio.Event()
+    with contextlib.closing(accounts.gate) as gate:
+        login = asyncio.create_task(gate.authenticate_password("root", "the new password", "1.2.3.4", 60))
+        await asyncio.wait_for(store.entered.wait(), 60)  # it has started to catch up
+        accounts.change(USER_PASSWORD, "root", passwords.hash_password("the new password"))
+        store.gate.set()
+        assert (await login).user == "root"
+
+
+def test_external_token_is_refused_without_a_key_file() -> None:
+    with pytest.raises(Unauthenticated, match="accepts no external tokens"):
+        Accounts().gate.caller(f"Bearer {make_token()}")
+
+
+def test_oversized_token_is_refused_although_it_is_signed() -> None:
+    keys = [(1, bytes(32))]
+    with pytest.raises(BadToken, match="malformed"):
+        tokens.read_token(tokens.sign(ShortToken("u" * limits.TOKEN_CHARS_MAX, 1, 60), keys), keys)
+
+
+def test_key_file_is_bounded_in_size() -> None:
+    largest = key_set(oct_key("h")).ljust(limits.TOKEN_KEYS_FILE_BYTES_MAX)
+    assert set(parse(largest)) == {"h"}
+    with pytest.raises(BadKeyFile, match="larger"):
+        parse(largest + b" ")
+
+
+@pytest.mark.parametrize("kid", ["", 7, None])
+def test_key_without_a_usable_id_is_ignored(kid: object) -> None:
+    assert set(parse(key_set(oct_key("h"), oct_key("other") | {"kid": kid}))) == {"h"}
