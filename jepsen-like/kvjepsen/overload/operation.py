@@ -21,7 +21,7 @@ CLIENTS: Final = 8
 CHANGES_MAX: Final = 10_000
 """The keys that one request may change, by default."""
 
-_CONNECTING_MAX: Final = 100
+CONNECTING_MAX: Final = 100
 
 
 @dataclass(frozen=True)
@@ -109,8 +109,8 @@ async def run_concurrently(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
 async def run_in_batches(count: int, call: Callable[[int], Coroutine[Any, Any, T]]) -> list[T]:
     """Await `call(0)` to `call(count - 1)`, a hundred at a time, so that new connections fit the listen backlog."""
     results: list[T] = []
-    for first in range(0, count, _CONNECTING_MAX):
-        results += await run_concurrently(map(call, range(first, min(first + _CONNECTING_MAX, count))))
+    for first in range(0, count, CONNECTING_MAX):
+        results += await run_concurrently(map(call, range(first, min(first + CONNECTING_MAX, count))))
     return results
 
 

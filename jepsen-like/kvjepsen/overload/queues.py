@@ -10,6 +10,7 @@ import hiredis
 
 from kvjepsen.overload.http import open_api
 from kvjepsen.overload.operation import (
+    CONNECTING_MAX,
     TIMEOUT_S,
     Operation,
     Run,
@@ -60,7 +61,7 @@ async def _new_connections(target: Target, count: int) -> AsyncIterator[Run]:
                 await run_concurrently(map(read, range(count)))
                 await visits
 
-        connecting = asyncio.Semaphore(_NEW_CONNECTIONS_PER_S)  # a listener bounds its concurrent TLS handshakes
+        connecting = asyncio.Semaphore(CONNECTING_MAX)  # with RSA keys, the handshakes of that rate alone fill a core
         yield run
 
 
