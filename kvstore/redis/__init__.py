@@ -12,10 +12,12 @@ From the top down; each part imports only those below it:
     sentinel_events.py  delivers Sentinel's events
     channels.py     delivers published messages
     sentinel.py     tells Sentinel clients which node to use
+    publisher_throttle.py  slows publishers while deliveries lag
     transactions/   computes commands on this node's state, and writes their changes with guards
     cache_reads.py  reports reads of cached keys, so that they are evicted later
     lua/            the process that runs scripts
     patterns.py     patterns of keys and channels
+    deadline.py     how long a command may queue
     wire/           parses commands and encodes replies
 
 Most commands read the node's applied state directly, not through a `kvstore.service.Store`. So each is first authorized

@@ -61,7 +61,7 @@ async def _new_connections(target: Target, count: int) -> AsyncIterator[Run]:
                 await run_concurrently(map(read, range(count)))
                 await visits
 
-        connecting = asyncio.Semaphore(CONNECTING_MAX)  # with RSA keys, the handshakes of that rate alone fill a core
+        connecting = asyncio.Semaphore(CONNECTING_MAX)  # TLS handshakes at that rate can fill a core by themselves
         yield run
 
 
