@@ -52,7 +52,6 @@ SKIPPED_TESTS = {
         "client unblock|CLIENT REPLY|ziplist of various|MULTI with (SAVE|SHUTDOWN|config)",
         "EVAL_RO|CLUSTER RESET|Script ACL check|not enough good replicas|reject script do not",
     ],
-    "FLUSHALL and XREAD cannot be queued": ["Flushall while watching", "Blocking commands ignores the timeout"],
     "a script is stopped by its bound, and never makes the server busy": ["script timeout", "Timedout|timedout"],
     "keyspace notifications are always on, and only for strings": ["Keyspace notifications"],
     "it needs a round trip below a millisecond": ["with 0.001 timeout"],
