@@ -5,13 +5,20 @@ Under load, each request must be answered or clearly refused in time. Soon after
 
 import asyncio
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import ExitStack, asynccontextmanager
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from kvjepsen.overload.http import open_api
-from kvjepsen.overload.operation import TIMEOUT_S, Target, WrongReply, expect_equal, is_refusal, read_metric
-from kvjepsen.overload.redis import Subscriber
+from kvjepsen.overload.operation import (
+    Target,
+    WrongReply,
+    expect_equal,
+    is_refusal,
+    read_metric,
+    run_concurrently,
+)
+from kvjepsen.overload.redis import Subscriber, connect, pipeline
 from kvstore import limits
 from kvstore.errors import KvError, LocalError
 
@@ -41,23 +48,24 @@ async def _get(target: Target) -> None:
         await api.read("GET", f"/v1/kv/{_KEY}")
 
 
-async def _redis_command(target: Target, *command: bytes) -> object:
-    assert target.redis is not None
-    async with target.access.redis(target.redis) as client:
-        return await client.one(*command, timeout_s=TIMEOUT_S)
-
-
 async def _script(target: Target) -> None:
-    script = b"return redis.call('EXISTS', KEYS[1])"
-    expect_equal("the script's reply", await _redis_command(target, b"EVAL", script, b"1", b"overload-absent"), 0)
+    with connect(target) as client:
+        replies = await pipeline(client, [(b"EVAL", b"return redis.call('EXISTS', KEYS[1])", b"1", b"absent")])
+    expect_equal("the script's reply", replies, [0])
 
 
 async def _message(target: Target) -> None:
     channel = f"{_KEY}-{secrets.token_hex(4)}".encode()
-    with ExitStack() as stack:
-        subscriber = await Subscriber.open(target, stack)
-        await subscriber.send((b"SUBSCRIBE", channel), 1)
-        await _redis_command(target, b"PUBLISH", channel, b"message")
+    with connect(target) as publisher, ExitStack() as stack:
+
+        async def subscribe() -> Subscriber:
+            subscriber = await Subscriber.open(target, stack)
+            await subscriber.send((b"SUBSCRIBE", channel), 1)
+            return subscriber
+
+        connecting: list[Coroutine[Any, Any, Any]] = [subscribe(), pipeline(publisher, [(b"PING",)])]
+        subscriber, _ = await run_concurrently(connecting)
+        await pipeline(publisher, [(b"PUBLISH", channel, b"message")])
         await subscriber.read(1)
 
 
