@@ -17,6 +17,8 @@ RELEASE_0_10 = "e9e411e"
 """0.10.0, which sends no keepalives and has no deadlines: level 7."""
 RELEASE_0_11 = "0ce2338"
 """0.11.0, the last version that raises the feature level only at its first use, and has no hold: level 8."""
+RELEASE_0_12 = "091c97a"
+"""0.12.0, whose journals have no end marker: level 9."""
 
 
 def source_archive(commit: str) -> bytes:

@@ -24,9 +24,18 @@ from kvcluster.topology import Topology
 from kvjepsen.run.ledger import Ledger, RecordingClient, audit
 from kvstore.client import AsyncClient, Client, txn
 from kvstore.errors import ConnectionLost, IdempotencyConflict, KvError, MembershipRefused, UpgradeIncomplete
+from kvstore.limits import SEGMENT_BYTES, VALUE_BYTES_MAX
 from kvstore.model.features import DEADLINES, LEVEL
 from tests.support.commands import ROOT
-from tests.support.releases import RELEASE_0_1, RELEASE_0_2, RELEASE_0_6, RELEASE_0_10, RELEASE_0_11, unpack_source
+from tests.support.releases import (
+    RELEASE_0_1,
+    RELEASE_0_2,
+    RELEASE_0_6,
+    RELEASE_0_10,
+    RELEASE_0_11,
+    RELEASE_0_12,
+    unpack_source,
+)
 from tests.support.steady import STEADY, eventually, wait_for
 
 FEATURE_LEVEL_1_COMMIT = "8251505cd226c2b56d149d02f6a7f5eeb6acedb4"
@@ -263,7 +272,7 @@ def test_collections_are_refused_until_every_node_knows_them(tmp_path: Path, whe
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("wheels", [RELEASE_0_10, RELEASE_0_11], indirect=True)
+@pytest.mark.parametrize("wheels", [RELEASE_0_10, RELEASE_0_11, RELEASE_0_12], indirect=True)
 @pytest.mark.parametrize("leader", ["n1", "n2"], ids=["new leader", "old leader"])
 def test_large_writes_snapshots_and_removals_work_between_versions(
     tmp_path: Path, wheels: tuple[str, str], leader: str
@@ -478,9 +487,13 @@ class MixedLoad:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("wheels", [RELEASE_0_11], indirect=True)
+@pytest.mark.parametrize(
+    ("wheels", "old_level"), [(RELEASE_0_11, 8), (RELEASE_0_12, 9)], indirect=["wheels"], ids=["0.11.0", "0.12.0"]
+)
 @pytest.mark.parametrize("holds", [False, True], ids=["without a hold", "with a hold and back"])
-async def test_the_last_release_is_upgraded_under_load(tmp_path: Path, wheels: tuple[str, str], holds: bool) -> None:
+async def test_a_recent_release_is_upgraded_under_load(
+    tmp_path: Path, wheels: tuple[str, str], old_level: int, holds: bool
+) -> None:
     old_path, new_path = wheels
     topology = Topology.create(tmp_path / "cluster", 3, redis=True)
     topology.directory.mkdir()
@@ -488,11 +501,11 @@ async def test_the_last_release_is_upgraded_under_load(tmp_path: Path, wheels: t
     # Snapshots are frequent, so that each version starts from one that the other has written.
     settings = {"KV_SNAPSHOT_LOG_BYTES": "64KiB", "KV_LOG_KEEP_BYTES": "0"}
     old, new = (Cluster(topology, env={**settings, "PYTHONPATH": path}) for path in (old_path, new_path))
-    held = Cluster(topology, env={**settings, "PYTHONPATH": new_path, "KV_FEATURE_LEVEL_MAX": str(DEADLINES)})
+    held = Cluster(topology, env={**settings, "PYTHONPATH": new_path, "KV_FEATURE_LEVEL_MAX": str(old_level)})
 
     async def restart_each_node(version: Cluster, level_after: int) -> None:
         for name in topology.names:
-            assert await has_level(client, DEADLINES)
+            assert await has_level(client, old_level)
             await asyncio.to_thread(version.restart, name, 60.0)
             await load.progress()
             await eventually(partial(becomes_leader, client, name))  # so that each version leads the other
@@ -512,17 +525,45 @@ async def test_the_last_release_is_upgraded_under_load(tmp_path: Path, wheels: t
             try:
                 await load.progress()
                 if holds:
-                    await restart_each_node(held, DEADLINES)
+                    await restart_each_node(held, old_level)
                     for command in ("status", "doctor"):
-                        assert "feature_level_max=8 on n1, n2, n3 holds" in await asyncio.to_thread(kv, command)
-                    await restart_each_node(old, DEADLINES)
-                    assert (await client.cluster()).feature_level is None, "0.11.0 should be running again"
-                    await restart_each_node(held, DEADLINES)
+                        assert f"feature_level_max={old_level} on n1, n2, n3 holds" in await asyncio.to_thread(
+                            kv, command
+                        )
+                    await restart_each_node(old, old_level)
+                    known = {member.feature_level_known for member in (await client.cluster()).members}
+                    assert known <= {None, old_level}, "the old release should be running again"
+                    await restart_each_node(held, old_level)
                 await restart_each_node(new, LEVEL)
                 await load.progress()
             finally:
                 await load.stop()
             await load.verify()
             await eventually(partial(compare_digests, client))
+    finally:
+        new.down()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("wheels", [RELEASE_0_12], indirect=True)
+def test_releases_with_and_without_an_end_marker_take_turns_on_a_directory(tmp_path, wheels):
+    """Each of them begins new segments of the journal and of the hint log, and removes those of the other."""
+    topology = Topology.create(tmp_path / "cluster", 1)
+    topology.directory.mkdir()
+    topology.save()
+    settings = {"KV_SNAPSHOT_LOG_BYTES": "8MiB", "KV_LOG_KEEP_BYTES": "0", "KV_FEATURE_LEVEL_MAX": "9"}
+    old, new = (Cluster(topology, env={**settings, "PYTHONPATH": path}) for path in wheels)
+    try:
+        for turn, version in enumerate((new, old, new, old, new)):
+            version.up()
+            with Client(topology.endpoints, timeout_s=60) as client:
+                assert client.range(prefix="turn/").count == turn
+                for _ in range(SEGMENT_BYTES // VALUE_BYTES_MAX + 1):
+                    client.put("large", bytes(VALUE_BYTES_MAX), level="one")
+                client.put(f"turn/{turn}", "v")
+            if turn < 2:
+                version.stop("n1")
+            else:
+                version.kill("n1")
     finally:
         new.down()
