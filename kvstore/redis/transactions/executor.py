@@ -273,7 +273,7 @@ class Executor:
         if not keys:
             return await self.commit(calls, level, watched)
         async with self.key_locks.hold(keys):
-            if _is_overdue(calls[0]):
+            if calls and _is_overdue(calls[0]):
                 raise QueueTimeout
             await slices.pause(len(keys))
             return await self.commit(calls, level, watched)
