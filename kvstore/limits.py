@@ -542,8 +542,6 @@ SYNC_NEARLY_OVERDUE_S: Final = 2.5
 SLOW_VOTES_S_MAX: Final = 10.0
 # The messages that a node keeps until its term is durable. Raft tolerates the loss of further ones.
 HELD_MESSAGES_MAX: Final = 10_000
-# A leader that has stepped down because it could not commit does not campaign for so many election timeouts.
-ABSTAIN_ELECTIONS: Final = 10
 # With more uncommitted bytes than this, a leader blames late replies on its load, and does not step down for them.
 LIGHT_LOAD_BYTES_MAX: Final = 64 << 10
 # Health: how often a node checks its progress. It is unavailable after so many seconds without any, or so many election
@@ -704,6 +702,7 @@ ELECTION_SYNCS_MIN: Final = 4
 ELECTION_STRETCH_MAX: Final = 20.0
 DISK_SPEED_VALID_S: Final = 10.0
 DISK_HUNG_S_MAX: Final = 10.0
+ABSTAIN_ELECTIONS: Final = 10
 
 # The released names of bounds that were renamed.
 _RENAMED: Final = {

@@ -92,7 +92,6 @@ class Elections:
         self._transfer_term = 0
         self._votes: set[str] = set()
         self._votes_term = 0
-        self._abstains_until_s = float("-inf")
 
     # -- campaigning
 
@@ -115,11 +114,6 @@ class Elections:
     def on_founders_connected(self) -> None:
         """Start the first election early, because all initial members of the new cluster are now connected (M6)."""
         self._context.core.hasten_election(2 * self._context.settings.heartbeat_s)
-
-    def abstain(self) -> None:
-        """Leave the next elections to the other voters, although this node may have the longest log (R16)."""
-        context = self._context
-        self._abstains_until_s = context.now_s + limits.ABSTAIN_ELECTIONS * context.settings.election_s_max
 
     def campaign_for_transfer(self) -> None:
         """Start an election at once, without a pre-vote, because the leader is transferring leadership to this node.
@@ -164,9 +158,7 @@ class Elections:
         core.forget_leader()
         if context.name not in context.voters or self._first_election.must_wait:
             return
-        if self._awaits_slow_disks():
-            return
-        if context.now_s < self._abstains_until_s or self._defers_to_priority(former):
+        if self._awaits_slow_disks() or self._defers_to_priority(former):
             return
         self._pre_votes = {context.name}
         self._pre_term = core.term + 1

@@ -353,7 +353,6 @@ class RaftNode:
             self._read_clock()
             self._context.send(successor, wire.TimeoutNow(lead.term))
             lead.cannot_commit = True
-            self._elections.abstain()
             self._core.resign()
             self._handle_role_change()
             self._schedule_step()

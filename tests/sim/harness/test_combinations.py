@@ -72,11 +72,12 @@ def test_combination_passes(faults):
         (no_step_down, "0 hung, 01 cut", "level quorum was not served"),
         (ready_on_contact, "1 full", "F1 is ready, but answers no read"),
         (never_ready_again, "01 cut", "has not recovered"),
+        (never_ready_again, "0 hung, 01 cut", "F1 answers reads, but is not ready"),
         (lambda: mock.patch.object(OverdueSyncs, "check"), "1 crawling", "F1 is ready although its syncs are overdue"),
         (lambda: mock.patch.object(_SyncWait, "set_exception"), "1 hung", "level one outlasted its deadline at F1"),
         (lambda: mock.patch.object(HintLog, "_add_pending"), "1 killed", "lacks a write that was acknowledged"),
     ],
-    ids=["level", "readiness", "recovery", "overdue syncs", "deadline", "contents"],
+    ids=["level", "readiness", "recovery", "false alarm", "overdue syncs", "deadline", "contents"],
 )
 def test_each_check_finds_its_mutant(mutant, faults, problem):
     with mutant():

@@ -166,6 +166,14 @@ def test_nodes_stay_ready_on_slow_disks(cluster, sync_s):
     assert running(cluster, "n1").engine.term == term
 
 
+def test_one_failed_link_causes_no_election(cluster):
+    leader, follower, _ = leader_and_followers(cluster)
+    elections = cluster.invariants.elections_total
+    cluster.partition([leader], [follower])
+    cluster.run_for(3.0)
+    assert cluster.invariants.elections_total == elections
+
+
 def test_long_turn_of_a_follower_does_not_count_against_it(cluster):
     _, follower, _ = leader_and_followers(cluster)
     cluster.pause(follower)

@@ -49,6 +49,27 @@ def test_slow_followers_only_make_a_failover_slower(size, slow_count, sync_s):
         write(cluster, cluster.leader(), b"k", b"v", timeout_s=3 * sync_s)
 
 
+@pytest.mark.parametrize("sync_s", [0.7, 2.0])
+def test_rival_candidates_wait_for_the_votes_of_slow_disks(sync_s):
+    """Three of five can become candidates before the first has synced its term, and are enough for a new pre-vote."""
+    with closing(SimCluster([f"n{number}" for number in range(5)], seed=1)) as cluster:
+        cluster.start_all()
+        cluster.run_for(2.0)
+        slow_down(cluster, sync_s, cluster.names)
+        running(cluster, cluster.leader()).engine.step_down_for("an unreachable successor")
+        cluster.run_for(2 * sync_s + 1)
+        assert cluster.leader() is not None
+
+
+def test_nodes_stay_ready_during_an_election_on_slow_disks(cluster):
+    former = cluster.leader()
+    slow_down(cluster, 1.2)
+    cluster.kill(former)
+    for _ in range(30):
+        cluster.run_for(0.1)
+        assert [running(cluster, name).ready() for name in others(former)] == [None, None]
+
+
 def test_transfer_does_not_wait_for_the_hung_disk_of_the_leader(cluster):
     leader = cluster.leader()
     target, _ = others(leader)

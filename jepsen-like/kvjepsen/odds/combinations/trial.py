@@ -274,6 +274,7 @@ class _Trial:
     def _check_readiness(self, node: int) -> None:
         """Compare what `node` says about itself with its last reads."""
         now_s, reason = self._time.now, self._node(node).ready()
+        previously_not_ready_s = self._not_ready_s[node]
         if reason is not None:
             self._not_ready_s[node] = now_s
         # It may have been able to serve until just before the next read was sent, hence one round more.
@@ -285,7 +286,9 @@ class _Trial:
         prompt = [each for each in answered if each.duration_s(now_s) <= _PROMPT_S]
         if self._not_ready_s[node] < since_s and not answered:
             self.report(f"{node_label(node)} is ready, but answers no read")
-        if reason is not None and prompt == reads and not self._has_overdue_disk(node):
+        # A fault may have struck since the last read, so the node must have said the same before that read.
+        stays_not_ready = reason is not None and previously_not_ready_s >= reads[-1].began_s
+        if stays_not_ready and prompt == reads and not self._has_overdue_disk(node):
             self.report(f"{node_label(node)} answers reads, but is not ready: {reason}")
 
     def _has_overdue_disk(self, node: int) -> bool:
