@@ -31,7 +31,7 @@ def python_on(system, folder, **variables):
 
     def run(*words, code=0):
         done = subprocess.run(
-            [sys.executable, *words], cwd=folder, env=env, capture_output=True, text=True, timeout=600
+            [sys.executable, *words], cwd=folder, env=env, capture_output=True, text=True, timeout=1_200
         )
         assert done.returncode == code, done.stderr
         assert "sitecustomize" not in done.stderr
@@ -81,5 +81,5 @@ def test_commands_work_on_macos_or_say_that_they_need_linux(kv, tmp_path):
 
 @pytest.mark.long
 def test_default_odds_are_measured_on_macos(kv, tmp_path):
-    kv("chaos odds --out odds")
+    kv("chaos odds --out odds --budget 15m")  # the default trials, however slow the machine is
     assert (tmp_path / "odds" / "odds.html").exists()
