@@ -231,7 +231,7 @@ class RaftNode:
     @property
     def disk_may_be_slow(self) -> bool:
         """Whether a sync of the journal is running, or the next one may take longer than a heartbeat interval."""
-        return self._journal.background_sync or self._journal_sync.may_be_slow
+        return self._journal.background_sync is not None or self._journal_sync.may_be_slow
 
     def is_sync_overdue(self, limit_s: float = limits.SYNC_OVERDUE_S) -> bool:
         """Whether the journal's syncs take `limit_s` or longer."""

@@ -100,13 +100,18 @@ class LimitsWorkload(Workload):
             await scenario(connection)
             self.leave(connection)
 
-    async def _expect(self, connection: Connection, expected: Sequence[Reply]) -> bool:
-        """Read replies. Returns False at a transient error, after which the others are undefined."""
+    async def _expect(self, connection: Connection, expected: Sequence[Reply], *, stalled: bool = False) -> bool:
+        """Read replies. Returns False at a transient error, after which the others are undefined.
+
+        If the client has `stalled`, a server without memory for the rest of its pipeline may refuse that.
+        """
         for wanted in expected:
             reply = await connection.read(_HEALED_TIMEOUT_S if self._healed else TIMEOUT_S)
             if reply is LOST and self._healed and connection.open:
                 raise Violation(f"no reply to {connection.name} after the faults, in place of {wanted!r:.200}")
             if isinstance(reply, Failure) and reply.transient:
+                return False
+            if stalled and isinstance(reply, Failure) and "the pipeline is too long" in reply.text:
                 return False
             if (_error(reply.code) if isinstance(reply, Failure) else reply) != wanted:
                 raise Violation(f"a wrong reply to {connection.name}: {reply!r:.200} in place of {wanted!r:.200}")
@@ -147,7 +152,7 @@ class LimitsWorkload(Workload):
         await self.pause(0.5)
         if self.rng.random() < 0.7:
             connection.socket.resume_reading()
-            await self._expect(connection, expected)
+            await self._expect(connection, expected, stalled=True)
 
     async def _pipeline_and_half_close(self, connection: Connection) -> None:
         expected = self._send_echoes(connection)
@@ -175,7 +180,7 @@ class LimitsWorkload(Workload):
             connection.send(*[("GET", "f:large")] * count, ("MGET", *["f:large"] * 8))
             await self.pause(0.2)
             connection.socket.resume_reading()
-            await self._expect(connection, [*[value] * count, [value] * 8])
+            await self._expect(connection, [*[value] * count, [value] * 8], stalled=True)
 
     async def _read_large_collection(self, connection: Connection) -> None:
         """Each write can be repeated without effect, so the reply to the read is known."""
