@@ -75,9 +75,9 @@ def _send_before_reading(target: Target, command: tuple[bytes, ...], count: int,
             client = stack.enter_context(access.tls.context().wrap_socket(client, server_hostname=host))
         replies = stack.enter_context(client.makefile("rb"))
         if access.token is not None:
-            client.sendall(hiredis.pack_command(("AUTH", access.token)))
+            client.sendall(hiredis.pack_command(("AUTH", access.token)))  # type: ignore[arg-type]
             expect_equal("AUTH", replies.readline(), b"+OK\r\n")
-        client.sendall(hiredis.pack_command(command) * count)
+        client.sendall(hiredis.pack_command(command) * count)  # type: ignore[arg-type]
         for _ in range(count):
             expect_equal("a reply", replies.read(len(reply)), reply)
 
@@ -95,7 +95,7 @@ async def _long_pipeline(target: Target, count: int) -> AsyncIterator[Run]:
 async def _message_burst(target: Target, count: int) -> AsyncIterator[Run]:
     """One client publishes small messages to many subscribers, as fast as it may."""
     channel, message = b"overload", b"m" * 20
-    burst_bytes = _BURST_MESSAGES * len(hiredis.pack_command((b"message", channel, message)))
+    burst_bytes = _BURST_MESSAGES * len(hiredis.pack_command((b"message", channel, message)))  # type: ignore[arg-type]
     with connect(target) as publisher, ExitStack() as stack:
         subscribers = await run_in_batches(count, lambda _: Subscriber.open(target, stack))
         await run_in_batches(count, lambda number: subscribers[number].send((b"SUBSCRIBE", channel), 1))
