@@ -253,6 +253,15 @@ def test_leader_with_a_hung_disk_stays_if_no_other_majority_exists(cluster):
     assert (node.trace.counts["commit_stalled"], node.trace.counts["commit_resumed"], node.trace.reasons) == (1, 1, {})
 
 
+def test_leader_with_a_full_disk_hands_over_and_no_write_fails(cluster):
+    leader = cluster.leader()
+    cluster.disks[leader].capacity_bytes = 0
+    for _ in range(60):
+        write(cluster, leader, b"k", bytes(1_000), timeout_s=1.0)
+    assert cluster.leader() in others(leader)
+    assert running(cluster, cluster.leader()).machine.get(b"k").version == 60
+
+
 def test_leader_with_a_slow_disk_and_a_failed_link_stays(cluster):
     leader, _, far = leader_and_followers(cluster)
     cluster.sync_s[leader] = 2.0

@@ -48,16 +48,6 @@ def test_follower_with_a_full_disk_lags_and_catches_up_when_space_returns(lab: L
     assert full.log == leader.log
 
 
-def test_leader_with_a_full_disk_hands_over_to_a_node_with_space(lab: Lab) -> None:
-    leader = lab.elect()
-    fill_disk(leader)
-    write(lab, 60)
-    (new,) = lab.leaders()
-    assert new is not leader
-    assert leader.error is None
-    assert len(new.log) >= 55, "only what waited at the moment of the change may be missing"
-
-
 def test_majority_with_full_disks_accepts_only_deletes_until_space_returns(lab: Lab) -> None:
     leader = lab.elect()
     for node in other_nodes(lab, leader):
