@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
 from kvstore import limits, write_failures
-from kvstore.errors import DeadlineExceeded, KvError, Overloaded
+from kvstore.errors import DeadlineExceeded, KvError, NoLeader, NoQuorum, Overloaded
 from kvstore.model.primitives import Stamp
 from kvstore.node.calls import NotSent, PeerGone
 from kvstore.node.context import NodeContext
@@ -128,18 +128,27 @@ class HintBarrier:
     async def _holder_confirms(self, stamp: Stamp, at: float) -> bool:
         progress = self._context.state.machine.hint_progress(stamp.node)
         try:
-            response = await self._context.calls.call(stamp.node, CALL_LAST_HINT, [], at)
+            response = await self._query_holder(stamp.node, at)
         except Overloaded:
             return True  # it is reachable; the next call decides
         except (Expired, DeadlineExceeded):
             # A node that is busy with a backlog may respond late, but its handoff advances.
             return self._context.state.machine.hint_progress(stamp.node) != progress
-        except (NotSent, PeerGone, KvError):
+        except KvError:
             return False
         match response:
             case [int(number)]:
                 return stamp.sequence <= number
         return False
+
+    async def _query_holder(self, name: str, at: float) -> list[Any]:
+        """Call `name` until `at`, because after a partition its connections return one by one. Raises Expired."""
+        while self._context.loop.time() < at:
+            try:
+                return await self._context.calls.call(name, CALL_LAST_HINT, [], at)
+            except (NotSent, PeerGone, NoLeader, NoQuorum):
+                await self._context.leaders.sleep_before_retry(at)
+        raise Expired
 
     async def _serve_last_hint_call(self, _peer: str, _body: list[Any]) -> list[Any]:
         """Respond with the number of the last hint that this node is going to hand off, or 0."""

@@ -391,6 +391,13 @@ def test_unreachable_holder_delays_its_client_once_and_for_less_than_a_second(si
     assert site.seconds(site.client.at(site.leader).put("k", "2")) < AT_ONCE_S
 
 
+def test_order_holds_while_a_connection_to_the_holder_is_reopened(site):
+    site.put_at_one()
+    site.cluster.loop.call_later(0.15, site.cluster.network.block_dialing, site.other, site.holder)
+    site.cluster.loop.call_later(0.35, site.cluster.network.heal_all)
+    assert site.get(site.other) == "1"
+
+
 @pytest.mark.parametrize("header", ["KV-Stamp", "KV-Pending"])
 def test_forged_stamp_delays_only_its_sender_and_only_once(site, header):
     site.delay_s = 3.0
