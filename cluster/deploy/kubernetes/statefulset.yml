@@ -1,4 +1,4 @@
-# Three nodes with TLS and auth. First build an image (cluster/deploy/docker/Dockerfile), and make the certificates. Set
+# Three nodes with TLS. First build an image (cluster/deploy/docker/Dockerfile), and make the certificates. Set
 # `ns` to the namespace of your kubectl context:
 #
 #   ns=default
@@ -13,8 +13,8 @@
 #     $(for n in 0 1 2; do echo --from-file=certs/node-kvstore-$n.pem --from-file=certs/node-kvstore-$n-key.pem; done)
 #   kubectl apply -f cluster/deploy/kubernetes/statefulset.yml
 #
-# Anonymous clients are refused. Log in as root with its certificate, and create a user for each application
-# (docs/operations/auth.md):
+# AS IT STANDS, EVERY CLIENT THAT REACHES THE PODS MAY READ AND WRITE. To refuse anonymous clients, set KV_AUTH_REQUIRED
+# below to "true". Then log in as root with its certificate, and create a user for each application (docs/operations/auth.md):
 #
 #   kubectl port-forward service/kvstore 8480 &
 #   kv status --endpoints https://localhost:8480 --cacert certs/ca.pem --cert certs/client-root.pem --key certs/client-root-key.pem
@@ -132,7 +132,7 @@ spec:
             - {name: KV_TLS_CERT, value: "/tls/node-$(KV_NAME).pem"}
             - {name: KV_TLS_KEY, value: "/tls/node-$(KV_NAME)-key.pem"}
             - {name: KV_TLS_CA, value: /tls/ca.pem}
-            - {name: KV_AUTH_REQUIRED, value: "true"}
+            - {name: KV_AUTH_REQUIRED, value: "false"}
             - {name: KV_LOG_FORMAT, value: json}
           ports:
             - {name: http, containerPort: 8480}

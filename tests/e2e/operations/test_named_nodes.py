@@ -75,6 +75,7 @@ def test_the_pods_of_the_stateful_set_serve_only_known_users_at_all_names(hosts:
         for each in container["env"]:
             value = each.get("value", name).replace("$(KV_NAME)", name)
             variables[each["name"]] = value.replace("/data/", f"{DISK}/").replace("/tls/", f"{certs}/")
+        variables["KV_AUTH_REQUIRED"] = "true"  # as the file's instructions say
         host.start("node", "kv", "serve", env=env | variables)
     for host in hosts:
         for probe in ("livenessProbe", "readinessProbe"):  # the kubelet has no credentials, and verifies nothing
