@@ -17,8 +17,12 @@ _RETRY_S: Final = 0.1
 
 async def listen_at(host: str, port: int, backlog: int) -> list[socket.socket]:
     """A listening socket for each address of `host` that this machine has. Raises OSError."""
-    loop = asyncio.get_running_loop()
-    resolved = await loop.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    try:
+        flags = socket.AI_PASSIVE | socket.AI_NUMERICHOST
+        resolved = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=flags)
+    except socket.gaierror:  # only a name needs the resolver, and a thread for it
+        loop = asyncio.get_running_loop()
+        resolved = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     sockets: list[socket.socket] = []
     unavailable = OSError(f"{host!r} has no address")
     with ExitStack() as opened:
