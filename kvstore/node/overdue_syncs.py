@@ -18,6 +18,7 @@ from kvstore.raft.rules import is_majority
 from kvstore.storage.sync_latency import SyncLatency
 
 _QUERY_PAUSE_S: Final = 0.5
+_STALL_S_MIN: Final = 1.0  # between two checks
 
 
 class OverdueSyncs:
@@ -38,11 +39,17 @@ class OverdueSyncs:
         self._alarms = alarms
         self._overview = overview
         self._search: asyncio.Task[None] | None = None  # exactly while a sync is overdue
+        self._checked_s = monotonic()
         self.not_ready: str | None = None
 
     def check(self) -> None:
         """Raise or clear the alarm. Call it periodically."""
         name, now_s = self._engine.name, self._monotonic()
+        if self._search is None and now_s - self._checked_s >= _STALL_S_MIN:
+            # A stalled event loop sees the end of a sync late. Blaming the disk would let load cause an election (R14).
+            for syncs in self._logs:
+                syncs.excuse_until(now_s)
+        self._checked_s = now_s
         is_overdue = any(syncs.is_overdue(now_s) for syncs in self._logs)
         if is_overdue and self._search is None:
             detail = f"the disk of {name} does not respond within {limits.SYNC_OVERDUE_S:g} s"

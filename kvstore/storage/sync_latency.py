@@ -17,6 +17,7 @@ class SyncLatency:
         self.last_s = 0.0
         """The duration of the last completed sync."""
         self.last_ended_s = float("-inf")
+        self._excused_until_s = float("-inf")
         self._began_s: float | None = None  # of the running sync
         self._latest: deque[tuple[float, float]] = deque(maxlen=limits.LATEST_SYNCS_MAX)  # start and end of each
 
@@ -31,6 +32,10 @@ class SyncLatency:
         self.last_ended_s = now_s
         self._latest.append((began_s, now_s))
 
+    def excuse_until(self, now_s: float) -> None:
+        """Do not count the time so far toward being overdue."""
+        self._excused_until_s = now_s
+
     def running_s(self, now_s: float) -> float:
         """How long the running sync has taken so far; 0 if none is running."""
         return 0.0 if self._began_s is None else now_s - self._began_s
@@ -38,10 +43,11 @@ class SyncLatency:
     def is_overdue(self, now_s: float, limit_s: float = limits.SYNC_OVERDUE_S) -> bool:
         """Whether the running sync has taken `limit_s`, or the one just before it has."""
         running_s = self.running_s(now_s)
-        if running_s >= limit_s:
+        if min(running_s, now_s - self._excused_until_s) >= limit_s:
             return True
+        last_s = min(self.last_s, self.last_ended_s - self._excused_until_s)
         idle_s = now_s - running_s - self.last_ended_s
-        return self.last_s >= limit_s and idle_s < _PROBATION_S
+        return last_s >= limit_s and idle_s < _PROBATION_S
 
     def longest_recent_sync_s(self, now_s: float) -> float:
         """The duration of the longest recent sync, including a running one; 0 if there was none."""

@@ -36,6 +36,16 @@ def test_leader_that_fails_during_a_long_turn_is_replaced(cluster, failure):
     assert cluster.leader() in others(leader)
 
 
+def test_sync_that_ends_during_a_long_turn_is_not_overdue(cluster):
+    leader = cluster.leader()
+    cluster.run_for(1.0)
+    cluster.sync_s[leader] = 0.03
+    write(cluster, leader, b"k", b"v")  # the followers commit it while the leader's own sync runs
+    LongTurn(cluster, leader, 4.0)
+    cluster.run_for(4.6)
+    assert (cluster.leader(), list(running(cluster, leader).alarms)) == (leader, [])
+
+
 def test_leader_that_has_stepped_down_is_not_reported(cluster):
     leader = cluster.leader()
     running(cluster, leader).engine.step_down_for("an unreachable successor")
