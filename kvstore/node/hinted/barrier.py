@@ -110,10 +110,15 @@ class HintBarrier:
             # The holder is at fault only if the cluster has worked, under one leader, before and after the call.
             await self._catch_up(at)
             term = engine.status().term
-            if not await self._holder_confirms(stamp, min(at, self._context.deadline_in(confirmation_s))):
-                await self._catch_up(at)
-                if engine.status().term == term:
-                    self._abandon(stamp)
+            confirm_by = self._context.deadline_in(confirmation_s)
+            if await self._holder_confirms(stamp, min(at, confirm_by)):
+                confirmation_s = CONFIRMATION_S_MAX  # it is reachable, so one slow response must not end the wait
+                continue
+            if self._context.loop.time() >= at and confirm_by > at:
+                continue  # the request's deadline has cut the call short, which says nothing about the holder
+            await self._catch_up(at)
+            if engine.status().term == term:
+                self._abandon(stamp)
 
     def _is_awaited(self, stamp: Stamp) -> bool:
         engine = self._context.engine

@@ -11,7 +11,7 @@ from kvjepsen.mutants.rules import MUTANTS
 from kvjepsen.simulator.redis.environment import deterministic
 from kvstore import limits
 from kvstore.client import batches, txn
-from kvstore.errors import NoQuorum, NotFound, Overloaded, PreconditionFailed, StorageFull
+from kvstore.errors import DeadlineExceeded, NoQuorum, NotFound, Overloaded, PreconditionFailed, StorageFull
 from kvstore.node.hinted.handoff import Forwarder
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
@@ -395,6 +395,16 @@ def test_order_holds_while_a_connection_to_the_holder_is_reopened(site):
     site.put_at_one()
     site.cluster.loop.call_later(0.15, site.cluster.network.block_dialing, site.other, site.holder)
     site.cluster.loop.call_later(0.35, site.cluster.network.heal_all)
+    assert site.get(site.other) == "1"
+
+
+@pytest.mark.parametrize("timeout_s", [0.8, 0.9, 1.0])
+def test_deadline_during_a_call_to_the_holder_does_not_end_the_order(site, monkeypatch, timeout_s):
+    site.delay_s = 3.0
+    monkeypatch.setattr(site.cluster.node(site.holder)._barrier, "_catch_up", lambda _at: asyncio.sleep(0.35))
+    site.put_at_one()
+    with pytest.raises(DeadlineExceeded):
+        site.get(site.other, timeout_s=timeout_s)
     assert site.get(site.other) == "1"
 
 
