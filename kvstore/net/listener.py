@@ -125,6 +125,11 @@ class Listener:
         else:
             self.divert(client, address)
 
+    def new_protocol(self) -> asyncio.Protocol:
+        """The protocol for a new connection. Call it only after `start`."""
+        assert self._accept is not None
+        return cast(asyncio.Protocol, self._accept())
+
     def adopt(self, client: socket.socket, on_closed: Callable[[], None] | None = None) -> None:
         """Serves a connection that was accepted here or elsewhere, and calls `on_closed` after its end."""
         task = asyncio.get_running_loop().create_task(self._adopt(client, on_closed))
@@ -132,10 +137,9 @@ class Listener:
         task.add_done_callback(self._adopting.discard)
 
     async def _adopt(self, client: socket.socket, on_closed: Callable[[], None] | None) -> None:
-        assert self._accept is not None
         loop = asyncio.get_running_loop()
         try:
-            transport, protocol = await loop.connect_accepted_socket(self._accept, client)
+            transport, protocol = await loop.connect_accepted_socket(self.new_protocol, client)
         except OSError:
             client.close()
             transport = None

@@ -108,9 +108,12 @@ class Hosts:
         node, loop = self.cluster.node(name), self.cluster.processes[name].loop
         assert node is not None
         self.cluster.network.up(_http_host(name), loop)
-        server = HttpServer(node, Metrics(), listen=(_http_host(name), 80))
+        address = _http_host(name), 80
+        server = HttpServer(node, Metrics(), listen=address)
         self._servers.append((loop, server))
+        server.listener.listens_elsewhere(address)  # on the simulated network, instead of a real socket
         self.run_in_loop(loop, server.start())
+        self.run_in_loop(loop, loop.create_server(server.listener.new_protocol, *address))
 
     def kill_node(self, name: str) -> None:
         """Kills a node and its HTTP server, as by SIGKILL."""
