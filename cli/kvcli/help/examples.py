@@ -14,7 +14,7 @@ EXAMPLES: Final[dict[str, tuple[Example, ...]]] = {
     path: tuple(Example(*each) for each in examples)
     for path, examples in {
         "": (
-            ("kv cluster up --nodes 3", "a cluster on this machine, to try things out"),
+            ('kv cluster up && eval "$(kv cluster env)"', "three nodes on this machine"),
             ("kv put greeting hello", "write a value"),
             ("kv get greeting", "read it, from any node"),
         ),

@@ -17,18 +17,17 @@ from tests.support.commands import ROOT
 from tests.support.pages import blocks, read
 
 PAGES = [f"docs/guides/python-{topic}.md" for topic in ("client", "coordination", "connections", "tables")]
-ADDRESS = '"http://127.0.0.1:8480"'
 
 
 def python_code(page: str) -> str:
     return "\n".join(block.text for block in blocks(page) if block.language == "python")
 
 
-def test_each_guide_runs_from_top_to_bottom(steady_cluster: ClusterFactory) -> None:
-    endpoints = repr(",".join(steady_cluster(nodes=3).endpoints))
+def test_each_guide_runs_from_top_to_bottom(steady_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KV_ENDPOINTS", ",".join(steady_cluster(nodes=3).endpoints))
     for page in PAGES:
-        assert ADDRESS in python_code(page)
-        exec(compile(python_code(page).replace(ADDRESS, endpoints), page, "exec"), {})
+        assert "127.0.0.1" not in python_code(page)  # the README's cluster has free ports
+        exec(compile(python_code(page), page, "exec"), {})
 
 
 @pytest.mark.long

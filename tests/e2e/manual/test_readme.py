@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from kvcli.help.examples import EXAMPLES
 from tests.support.pages import blocks, run_commands
 
 # This block is not run here: test_quickstart.py covers it.
@@ -20,6 +21,13 @@ def transcript() -> list[tuple[str, str]]:
 def comparable(output: str) -> str:
     """Its first line, without what depends on the election and on timing."""
     return re.sub(r"receipt \S+|\bn[12]\b|[23] \(2 needed", "*", output.partition("\n")[0])
+
+
+@pytest.mark.long
+def test_the_examples_of_kv_help_run_in_sequence(tmp_path: Path) -> None:
+    commands = [example.command for example in EXAMPLES[""]]
+    *_, value, _ = run_commands([*commands, "kv cluster down --purge"], tmp_path)
+    assert value.strip() == "hello"
 
 
 @pytest.mark.long

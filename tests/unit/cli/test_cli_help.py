@@ -89,7 +89,7 @@ def split_commands(text: str) -> list[list[str]]:
     lexer.whitespace_split = True
     found: list[list[str]] = [[]]
     for word in lexer:
-        if word in ("|", ";"):
+        if word in ("|", ";", "&&"):
             found.append([])
         else:
             found[-1].append(word)
