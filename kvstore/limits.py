@@ -58,6 +58,11 @@ EVENTS_BYTES_AT_ONCE_MAX: Final = 1 << 20
 STREAM_WAITS_MAX: Final = 8_192
 STREAM_WAIT_MS_MAX: Final = 60_000
 
+# Attempts of webhooks and schedules. The options of `kv` show them, also where the platform is not installed.
+WEBHOOK_TRIES_DEFAULT: Final = 12
+WEBHOOK_TRIES_MAX: Final = 1_000
+SCHEDULE_RETRY_MAX: Final = 100
+
 # Atomic batches (`kvstore.model.steps`): the steps of one, and its guards; how long popped elements are held for a
 # client.
 ATOMIC_BATCH_STEPS_MAX: Final = 40_000

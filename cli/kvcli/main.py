@@ -143,6 +143,10 @@ def _dispatch(arguments: list[str], extra: Mapping[str, Any]) -> Any:
 
             advise(error, settings().endpoints)
             raise
+        except ModuleNotFoundError as error:
+            if (error.name or "").partition(".")[0] != "kvfleet":
+                raise
+            raise LocalError("this command needs the platform for services (kvfleet), which is not installed") from None
 
 
 def main() -> None:

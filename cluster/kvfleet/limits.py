@@ -2,6 +2,8 @@
 
 from typing import TYPE_CHECKING, Final
 
+from kvstore import limits as store_limits
+
 # The registry of services: what one host's agent keeps and checks, and what its callers may ask for.
 FLEET_INSTANCES_MAX: Final = 500
 FLEET_TEXT_CHARS_MAX: Final = 200
@@ -91,8 +93,8 @@ FLEET_CONFIG_BYTES_MAX: Final = 256 << 10
 # Webhooks: how long a receiver may take, how often an event is sent, and the pauses between.
 WEBHOOK_S_MAX: Final = 300.0  # the largest request timeout that a webhook may have
 WEBHOOK_CONNECT_S_MAX: Final = 10.0
-WEBHOOK_TRIES_DEFAULT: Final = 12
-WEBHOOK_TRIES_MAX: Final = 1_000
+WEBHOOK_TRIES_DEFAULT: Final = store_limits.WEBHOOK_TRIES_DEFAULT
+WEBHOOK_TRIES_MAX: Final = store_limits.WEBHOOK_TRIES_MAX
 WEBHOOK_PAUSE_S_MIN: Final = 1.0
 WEBHOOK_PAUSE_S_MAX: Final = 600.0
 
@@ -101,7 +103,7 @@ WEBHOOK_PAUSE_S_MAX: Final = 600.0
 SCHEDULE_LATE_S_MAX: Final = 3_600.0  # how long after its due time a run may still start
 SCHEDULE_AHEAD_S_MAX: Final = 300.0  # how far the scheduler's clock may be ahead of the store's
 SCHEDULE_LOST_S: Final = 30.0  # a run counts as lost after its host has been silent for this long
-SCHEDULE_RETRY_MAX: Final = 100
+SCHEDULE_RETRY_MAX: Final = store_limits.SCHEDULE_RETRY_MAX
 
 # Names of earlier releases, which `kvstore.limits` serves.
 _ALIASES: Final = {

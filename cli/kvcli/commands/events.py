@@ -14,7 +14,6 @@ from kvcli.output import Mode, visible
 from kvcli.parsing.dates import parse_past
 from kvcli.parsing.prefixes import prefix_switch
 from kvcli.parsing.seconds import Seconds
-from kvfleet import limits as fleet_limits
 from kvstore import limits
 from kvstore.util.plurals import plural
 
@@ -234,9 +233,7 @@ def webhook() -> None:
 @click.option("--structured", is_flag=True, help="Send attributes and data as one JSON object.")
 @click.option("--secret-file", metavar="FILE", help="Sign requests with this file's first line; - for standard input.")
 @click.option("--secret", default="", hidden=True)  # deprecated: other users can see arguments
-@click.option(
-    "--tries", type=click.IntRange(1, fleet_limits.WEBHOOK_TRIES_MAX), default=fleet_limits.WEBHOOK_TRIES_DEFAULT
-)
+@click.option("--tries", type=click.IntRange(1, limits.WEBHOOK_TRIES_MAX), default=limits.WEBHOOK_TRIES_DEFAULT)
 @global_options
 def add_webhook(
     name: str,

@@ -11,7 +11,7 @@ from kvcli.help.pages import group
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode, visible
 from kvcli.process.child import WithCommand, child_command
-from kvfleet import limits
+from kvstore import limits
 
 if TYPE_CHECKING:
     from kvfleet.registry.rows import Host

@@ -1,5 +1,6 @@
 """The check of deployed services. A store without any has no such check."""
 
+from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 from kvcli.doctor.report import Finding, Outcome
@@ -10,7 +11,9 @@ if TYPE_CHECKING:
 
 
 async def services(client: "AsyncClient") -> Outcome | None:
-    """Crashes, missing instances and skipped hosts. None without agents, or without the right to read `fleet/`."""
+    """Crashes, missing instances and skipped hosts. None without the platform, agents, or access to `fleet/`."""
+    if find_spec("kvfleet") is None:
+        return None
     try:
         if not [each async for each in client.scan(prefix="fleet/status/", limit=1)]:
             return None

@@ -120,6 +120,8 @@ def _package_files() -> Iterator[tuple[str, Path]]:
     folders = {"kvcluster/deploy": DEPLOY_DIR}
     for package in PACKAGES:
         spec = importlib.util.find_spec(package)
+        if spec is None and package == "kvfleet":  # the platform is optional
+            continue
         assert spec is not None
         assert spec.origin is not None
         folders[package] = Path(spec.origin).parent

@@ -10,7 +10,6 @@ from unittest import mock
 
 from msgspec.structs import replace
 
-from kvfleet.events.webhooks import DeliveryFailed, WebhookSender
 from kvstore.model import stream_actions
 from kvstore.model.commands import ChangeStream
 from kvstore.model.results import OpResult
@@ -46,6 +45,7 @@ def events_appended_twice() -> Iterator[None]:
 @contextmanager
 def webhook_never_retried() -> Iterator[None]:
     """A webhook's event counts as delivered after one attempt, even if the receiver rejects it."""
+    from kvfleet.events.webhooks import DeliveryFailed, WebhookSender
 
     async def post(self: WebhookSender, event: Any) -> None:
         with suppress(DeliveryFailed):

@@ -32,7 +32,7 @@ class WebhookFault(Fault):
     """
 
     name = "webhook"
-    needs = Fault.needs | {Requirement.LINUX}
+    needs = Fault.needs | {Requirement.LINUX, Requirement.PLATFORM}
     title = "the receiver of webhooks is killed, stopped or cut off, or the agent that sends to it is killed"
     nodes_min = 1
     duration_s = LONG_DURATION_S

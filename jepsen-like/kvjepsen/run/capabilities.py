@@ -8,6 +8,7 @@ import shutil
 import sys
 import tempfile
 from enum import StrEnum
+from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
 
@@ -25,6 +26,7 @@ class Requirement(StrEnum):
     UNSYNCED = "unsynced"  # unsynced data can be lost, using a disk image or kvjepsen.held_disk
     PACKETS = "packets"  # nftables can drop packets
     LINUX = "linux"  # an agent can run, and /proc shows the memory of nodes
+    PLATFORM = "platform"  # kvfleet is installed, whose agent sends webhooks
 
 
 class Capability(NamedTuple):
@@ -52,6 +54,7 @@ def probe(cluster: Cluster | None, *, has_fault_agent: bool = True) -> list[Capa
         Requirement.UNSYNCED: external or (mounts and no_agent),
         Requirement.PACKETS: external or why_no_nftables(),
         Requirement.LINUX: "" if sys.platform == "linux" else "it needs Linux",
+        Requirement.PLATFORM: "" if find_spec("kvfleet") else "kvfleet is not installed",
     }
     return [Capability(need, not why, why) for need, why in reasons.items()]
 

@@ -11,8 +11,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from kvfleet import limits
-from kvfleet.events.webhooks import Webhook, consumer_group_name, webhooks_table
 from kvjepsen.checking import events
 from kvjepsen.programs.receiver import Receiver
 from kvjepsen.records import FINAL, History
@@ -26,6 +24,7 @@ from kvjepsen.workloads.workload import (
     WorkloadContext,
     make_check,
 )
+from kvstore import limits
 from kvstore.client import AsyncClient, LevelName
 from kvstore.client.events import Event
 from kvstore.errors import GroupExists, KvError, LocalError
@@ -97,6 +96,9 @@ class Streams(Workload):
         )
 
     async def _ensure_webhook(self, client: AsyncClient, key: str, receiver: Receiver) -> bool:
+        # The platform is optional. Without it, no run has a receiver.
+        from kvfleet.events.webhooks import Webhook, consumer_group_name, webhooks_table
+
         if key not in self._with_group:
             webhook = Webhook(
                 key, f"{receiver.url}/{key}", tries=limits.WEBHOOK_TRIES_MAX, timeout_s=_WEBHOOK_TIMEOUT_S
