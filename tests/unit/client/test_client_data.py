@@ -73,13 +73,14 @@ class RecordTransport(ScriptedTransport):
 async def sent_requests(call: Call, data: Any, **options: Any) -> list[tuple[str, str, bytes | None]]:
     """The requests that `call` sends for `data`."""
     net = RecordTransport()
-    client = AsyncClient([A], transport=net, sessions=False, **options)
+    pacing = Pacing(now=lambda: net.clock_s, sleep=net.sleep)  # each query carries the remaining time
+    client = AsyncClient([A], transport=net, sessions=False, pacing=pacing, **options)
     try:
         await call(client, data)
     except Exception:
         if not net.attempts:
             raise
-    return [(request.path, request.query.partition("&timeout_ms")[0], request.body) for _, request in net.attempts]
+    return [(request.path, request.query, request.body) for _, request in net.attempts]
 
 
 @pytest.mark.parametrize("name", CALLS)
