@@ -19,7 +19,7 @@ def open_node(disk: SimDisk) -> DataDirectory:
 
 def write(node: DataDirectory, last: int, value: bytes = b"v") -> None:
     """Append, commit and sync entries up to index `last`. Each puts a different key."""
-    for index in range(node.journal.entries[-1][1] + 1, last + 1):
+    for index in range(node.journal.last_index + 1, last + 1):
         command = commands.encode([commands.put(b"k%d" % index, value)], Stamp(index, 0, "a", 0))
         node.journal.append(b"\0" + command, index, 1)
         node.journal.set_commit(index)

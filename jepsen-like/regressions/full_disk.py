@@ -18,7 +18,7 @@ def main(directory: str) -> None:
     journal = Journal.open(OsDisk(), path, segment_bytes=SEGMENT_BYTES)
     acknowledged = refused = 1
     while refused < 10:
-        index = journal.entries[-1][1] + 1
+        index = journal.last_index + 1
         journal.append(COMMAND, index, 1)
         try:
             journal.sync()
@@ -37,7 +37,7 @@ def main(directory: str) -> None:
             {
                 "acknowledged": acknowledged,
                 "readable": all(command == COMMAND for command, _, _ in again.entries[1:]),
-                "last_after_restart": again.entries[-1][1],
+                "last_after_restart": again.entries[-1].index,
                 "term_with_reserve": term_with_reserve,
             }
         )

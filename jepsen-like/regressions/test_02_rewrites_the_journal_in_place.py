@@ -52,7 +52,7 @@ def compact_with_crash(disk: SimDisk, crash_after: int | None) -> bool:
 def test_kvstore_loses_nothing_in_a_crash_at_any_point() -> None:
     whole = SimDisk()
     assert not compact_with_crash(whole, None)
-    assert Journal.open(whole, "/journal", segment_bytes=SEGMENT_BYTES).entries[0][1] > 1, "nothing was cut"
+    assert Journal.open(whole, "/journal", segment_bytes=SEGMENT_BYTES).entries[0].index > 1, "nothing was cut"
     crashes = 0
     for crash_after in range(1, 1_000):
         disk = SimDisk()
@@ -61,7 +61,7 @@ def test_kvstore_loses_nothing_in_a_crash_at_any_point() -> None:
         crashes += 1
         for fate in (LOST, KEPT):
             journal = Journal.open(disk.after_crash(fate), "/journal", segment_bytes=SEGMENT_BYTES)
-            assert journal.entries[0][1] <= SNAPSHOT_INDEX
-            assert journal.entries[-1][1] == ENTRY_COUNT
+            assert journal.entries[0].index <= SNAPSHOT_INDEX
+            assert journal.last_index == ENTRY_COUNT
             assert all(command.startswith(b"\0%d" % index) for command, index, _ in journal.entries[1:])
     assert crashes > 5

@@ -50,7 +50,7 @@ def test_kvstore_drops_replies_from_earlier_terms() -> None:
     assert {node.journal.entries[-1] for node in lab.nodes.values()} == {a.journal.entries[-1]}
 
     outcome = a.propose(b"k")
-    index = a.journal.entries[-1][1]
+    index = a.journal.last_index
     for connection in stalled:
         answers = [message for message in lab.wires[connection] if isinstance(message, wire.AppendReply)]
         assert max(answer.index for answer in answers) >= index, "no answer is stale: the test shows nothing"

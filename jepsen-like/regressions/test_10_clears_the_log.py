@@ -33,6 +33,6 @@ def test_kvstore_keeps_every_acknowledged_entry(fate: Fate) -> None:
     directories.snapshot(node)
     again = directories.open_node(disk.after_crash(fate))
     assert again.machine.applied_index == 7
-    assert again.journal.entries[-1][1] == 10
+    assert again.journal.last_index == 10
     directories.apply(again, 10)
     assert [again.machine.get(b"k%d" % index) is not None for index in range(2, 11)] == [True] * 9

@@ -49,7 +49,7 @@ class ProposalAppender:
 
     def _append(self, *, full: bool, bytes_max: int) -> None:
         core, journal = self._context.core, self._context.journal
-        index, size = journal.entries[-1][1], 0
+        index, size = journal.last_index, 0
         self.requested = False
         for command, done in self._host.proposals(full=full):
             size += len(command)

@@ -28,6 +28,8 @@ from pysyncobj.node import Node
 from pysyncobj.syncobj import SyncObj, SyncObjConf
 from pysyncobj.transport import Transport as EngineTransport
 
+from kvstore.storage.entry import LogEntry
+
 FOLLOWER: Final = 0
 CANDIDATE: Final = 1
 LEADER: Final = 2
@@ -110,7 +112,7 @@ class _CallbackTransport(EngineTransport):
 class LogStore(Protocol):
     """The storage for PySyncObj's log, term and vote. `kvstore.storage.journal.Journal` implements it."""
 
-    entries: list[tuple[bytes, int, int]]
+    entries: list[LogEntry]
 
     @property
     def term(self) -> int:
@@ -153,7 +155,7 @@ class _EngineLog:
         return len(self._store.entries)
 
     def deleteEntriesFrom(self, offset: int) -> None:  # noqa: N802 - the library's name
-        self._store.truncate(self._store.entries[0][1] + offset)
+        self._store.truncate(self._store.entries[0].index + offset)
 
     def setCurrentTerm(self, term: int, voted_for: str | None) -> None:  # noqa: N802 - the library's name
         self._store.set_term(term, voted_for)
@@ -297,7 +299,7 @@ class Core(SyncObj):
         node = self._SyncObj__raftLeader
         return self.role == FOLLOWER and term == self.term and node is not None and node.id == peer
 
-    def extend(self, entries: Sequence[tuple[bytes, int, int]], commit_index: int) -> None:
+    def extend(self, entries: Sequence[LogEntry], commit_index: int) -> None:
         """Append the current leader's `entries` to the end of the log, advance the commit index and reset the timeout.
 
         This is a fast path that bypasses PySyncObj. The entries must directly follow the last entry of the log.

@@ -36,7 +36,7 @@ class FirstElection:
         journal = context.journal
         self._context = context
         self._incomplete = incomplete
-        empty = journal.entries[-1][1] == 1 and journal.term == 0 and journal.configuration.index == 1
+        empty = journal.last_index == 1 and journal.term == 0 and journal.configuration.index == 1
         self._missing = set(journal.configuration.voters) - {context.name} if empty else set()
         self._founds = empty
         self._have_logs: set[str] = set()
@@ -58,7 +58,7 @@ class FirstElection:
     @property
     def waits_for(self) -> tuple[str, ...]:
         """The initial members that keep this node from voting: they have a log, or have not connected yet."""
-        if self._missing and self._context.journal.last_term_and_index[1] > 1:
+        if self._missing and self._context.journal.last_index > 1:
             self._missing.clear()
             self._founds = False
         return tuple(sorted(self._missing & self._have_logs if self._incomplete else self._missing))

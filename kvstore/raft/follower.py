@@ -10,6 +10,7 @@ from kvstore.raft.core import ENTRY_KINDS, FOLLOWER, LEADER, REGULAR_ENTRY
 from kvstore.raft.interfaces import Host, SnapshotLoad
 from kvstore.raft.staleness import UNKNOWN_MAJORITY_AGE_US, StalenessTracker
 from kvstore.storage import journal_format as form
+from kvstore.storage.entry import LogEntry
 from kvstore.storage.snapshots import IncomingSnapshot, SnapshotInfo
 from kvstore.transport.messages import (
     KEEPALIVE,
@@ -189,7 +190,7 @@ class Follower:
             and not verified
             and message.prev_index + len(message.entries) < core.commit_index
         ):
-            _, *known = journal.entries[core.commit_index - journal.entries[0][1]]
+            _, *known = journal.entries[core.commit_index - journal.entries[0].index]
             fit = rules.RejectedAppend(*known)  # it fits, but does not reach the commit index: request the rest
         if isinstance(fit, rules.RejectedAppend):
             self._record_contact(peer, message.term)
@@ -204,7 +205,7 @@ class Follower:
             self._record_contact(peer, message.term)
             self._reply(peer, message, success=True, index=fit.prev_index)
             return
-        if verified and fit.prev_index == journal.entries[-1][1] and core.follows(peer, message.term):
+        if verified and fit.prev_index == journal.last_index and core.follows(peer, message.term):
             core.extend(fit.entries, fit.commit)
         else:
             self._replace_tail(peer, message.term, fit)
@@ -245,7 +246,7 @@ class Follower:
         if made_s is not None and message.majority_age_us < UNKNOWN_MAJORITY_AGE_US:
             self.staleness.record(message.commit_index, made_s - message.majority_age_us / 1e6)
 
-    def _has_room_for(self, entries: list[rules.LogEntry], reserve: bool) -> bool:
+    def _has_room_for(self, entries: list[LogEntry], reserve: bool) -> bool:
         """Whether the journal has disk space for `entries`. Appending without space would stall this node.
 
         With `reserve`, the entries may use the journal's disk reserve. No-op and configuration entries may even use the

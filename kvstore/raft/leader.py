@@ -63,7 +63,7 @@ class Leadership:
         self._is_voter = False
         self._voters_total = 0
         # Replication starts at this leader's own first entry.
-        self._track_members(context.journal.last_term_and_index[1])
+        self._track_members(context.journal.last_index)
         self.heartbeat_at = context.now_s + context.settings.heartbeat_s
         self._majority_until_s = -_NEVER  # a lower bound of when check-quorum fails
         self.reads = ReadRounds(context)
@@ -73,7 +73,7 @@ class Leadership:
         self._seq = 0
         self.level_all_waiters: list[tuple[int, DoneCallback]] = []
         self._sent_commit = 0
-        self._last_index = context.journal.last_term_and_index[1]
+        self._last_index = context.journal.last_index
         self._appended_s = -_NEVER
         self._appending_often = False
         self.send_commit_at = _NEVER  # deadline for sending the commit index without entries
@@ -127,7 +127,7 @@ class Leadership:
         """Handle a membership change: start replicating to new members, and stop replicating to removed ones."""
         for removed in self.progress.keys() - set(self._context.others):
             self.progress.pop(removed).drop_snapshot()
-        self._track_members(self._context.journal.last_term_and_index[1] + 1)
+        self._track_members(self._context.journal.last_index + 1)
 
     def _track_members(self, next_index: int) -> None:
         context = self._context
@@ -151,7 +151,7 @@ class Leadership:
         """
         if peer in self.progress:
             self.progress[peer].drop_snapshot()
-            self.progress[peer].reconnected(self._context.journal.last_term_and_index[1], self._seq + 1)
+            self.progress[peer].reconnected(self._context.journal.last_index, self._seq + 1)
 
     def disconnected(self, peer: str) -> None:
         """Abort any snapshot transfer to `peer`, whose connection has closed.
@@ -329,7 +329,7 @@ class Leadership:
         `due` means that a heartbeat is due: a follower that gets no entries then gets an empty append.
         """
         context, now_s = self._context, self._context.now_s
-        commit, last = context.core.commit_index, context.journal.entries[-1][1]
+        commit, last = context.core.commit_index, context.journal.last_index
         gap_s = None
         if last > self._last_index:
             gap_s = now_s - self._appended_s
@@ -428,7 +428,7 @@ class Leadership:
 
     def _send_entries(self, peer: str, progress: Progress, due: bool) -> bool:
         log = self._context.journal.log
-        last = log.tail[-1][1]
+        last = log.last_index
         sent = False
         if not progress.room and not (self.storage_full and due):
             return False  # retried at a heartbeat: retrying at once would repeat the same refusal endlessly
@@ -444,7 +444,7 @@ class Leadership:
             self._sent_commit, self.send_commit_at = self._context.core.commit_index, _NEVER
             sent = True
             # Entries from disk take longer to read, so each step sends only one message of them.
-            if not progress.room or progress.next < log.tail[0][1]:
+            if not progress.room or progress.next < log.tail[0].index:
                 break
         return sent
 
@@ -512,7 +512,7 @@ class Leadership:
         """Handle a follower's reply to an append. The caller has checked that it belongs to this term (R4)."""
         log = self._context.journal.log
         progress = self.progress.get(peer)
-        if progress is None or message.seq < progress.first_connection_seq or message.index > log.tail[-1][1]:
+        if progress is None or message.seq < progress.first_connection_seq or message.index > log.last_index:
             self._context.count_dropped_message()
             return
         progress.on_reply(message, self._context.now_s)

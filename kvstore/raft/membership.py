@@ -31,12 +31,11 @@ from kvstore.raft import rules
 from kvstore.raft.context import Context
 from kvstore.raft.interfaces import Objection, ProposalCallback
 from kvstore.raft.proposals import PendingProposals
+from kvstore.storage.entry import LogEntry
 
 CONFIGURATION_KIND: Final = 4
 # A learner is promoted only while it lacks at most this many entries.
 PROMOTION_LAG_ENTRIES_MAX: Final = 256
-
-LogEntry = tuple[bytes, int, int]
 
 
 def encode_configuration(configuration: Configuration) -> bytes:
@@ -154,7 +153,7 @@ class ActiveConfiguration:
 
     def recompute(self) -> None:
         """Recompute the configuration from the log, after a configuration entry was appended or truncated (M1)."""
-        self.adopt(self.configuration_at(self._context.journal.entries[-1][1]))
+        self.adopt(self.configuration_at(self._context.journal.last_index))
 
     def configuration_at(self, index: int) -> Configuration:
         """The configuration that was in effect at log index `index`, for a snapshot that ends there."""
@@ -177,7 +176,7 @@ class ActiveConfiguration:
         )
         if why_not is not None:
             return why_not
-        index = journal.entries[-1][1] + 1
+        index = journal.last_index + 1
         configuration = Configuration(index, tuple(sorted(members)))
         journal.append(encode_configuration(configuration), index, core.term)
         pending.add(index, core.term, done)

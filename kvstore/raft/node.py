@@ -163,7 +163,7 @@ class RaftNode:
     @property
     def has_log(self) -> bool:
         """Whether the log has grown beyond entry 1, the no-op with which every log begins."""
-        return self._journal.entries[-1][1] > 1
+        return self._journal.last_index > 1
 
     @property
     def is_founder(self) -> bool:
@@ -209,7 +209,7 @@ class RaftNode:
             core.term,
             core.commit_index,
             core.applied_index,
-            self._journal.entries[-1][1],
+            self._journal.last_index,
             {peer: progress.match for peer, progress in lead.progress.items()} if lead else {},
             {peer: progress.applied for peer, progress in lead.progress.items()} if lead else {},
         )

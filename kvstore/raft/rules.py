@@ -48,10 +48,10 @@ R17 A node that computes for long without a turn of its event loop is reported a
 
 from bisect import bisect_right
 from collections.abc import Collection, Sequence
-from operator import itemgetter
+from operator import attrgetter
 from typing import NamedTuple
 
-LogEntry = tuple[bytes, int, int]
+from kvstore.storage.entry import EntryId, LogEntry
 
 
 class AcceptedAppend(NamedTuple):
@@ -77,17 +77,24 @@ class RejectedAppend(NamedTuple):
 
 def term_at(log: Sequence[LogEntry], index: int) -> int | None:
     """The term of the entry at `index`, or None if the log does not hold it."""
-    offset = index - log[0][1]
-    return log[offset][2] if 0 <= offset < len(log) else None
+    offset = index - log[0].index
+    return log[offset].term if 0 <= offset < len(log) else None
 
 
-def last_entry_up_to_term(log: Sequence[LogEntry], index: int, term: int) -> tuple[int, int]:
-    """The (index, term) of the last entry whose index is at most `index` and whose term is at most `term` (R3).
+def entry_at(log: Sequence[LogEntry], index: int) -> LogEntry:
+    """The entry at `index`, which the log must hold."""
+    return log[index - log[0].index]
 
-    If there is no such entry, returns those of the log's first entry.
+
+def last_entry_up_to_term(log: Sequence[LogEntry], index: int, term: int) -> EntryId:
+    """The last entry whose index is at most `index` and whose term is at most `term` (R3).
+
+    If there is no such entry, returns the log's first entry.
     """
-    end = max(1, min(index - log[0][1] + 1, len(log)))
-    return log[bisect_right(log, term, 1, end, key=itemgetter(2)) - 1][1:]
+    count = min(index - log[0].index + 1, len(log))
+    # Terms never decrease along a log, so they can be bisected.
+    following = bisect_right(log, term, lo=1, hi=max(count, 1), key=attrgetter("term"))
+    return log[following - 1].id
 
 
 def normalise_append(
@@ -100,32 +107,35 @@ def normalise_append(
 ) -> AcceptedAppend | RejectedAppend:
     """Check an AppendEntries request against `log`, and strip the entries that the follower already has (R1 to R3).
 
-    Given the result, PySyncObj truncates only conflicting entries and commits only matched ones.
-
-    `entries` are (term, command) pairs, starting at index `prev_index + 1`. Entries up to the follower's commit index
-    `commit` are not compared: every later leader has the same ones (Leader Completeness), and the follower may have
-    compacted them.
+    Given the result, PySyncObj truncates only conflicting entries and commits only matched ones. `commit` is the
+    follower's commit index. `entries` are (term, command) pairs, starting at index `prev_index + 1`.
     """
-    first, last = log[0][1], log[-1][1]
-    matched = prev_index + len(entries)
     if prev_index < commit:
+        # Committed entries are not compared. Every later leader has the same ones (Leader Completeness), and this node
+        # may have compacted them.
         entries = entries[commit - prev_index :]
-        prev_index, prev_term = commit, log[commit - first][2]
-        matched = max(matched, commit)
-    elif prev_index > last or log[prev_index - first][2] != prev_term:
-        return RejectedAppend(*last_entry_up_to_term(log, min(prev_index, last), prev_term))
-    same = 0
-    for term, _ in entries:
-        offset = prev_index + 1 + same - first
-        if offset >= len(log) or log[offset][2] != term:
-            break
-        same += 1
-    new = [(command, prev_index + 1 + same + k, term) for k, (term, command) in enumerate(entries[same:])]
-    if new:
-        before = log[prev_index + same - first]
-    else:
-        before = log[-1]  # nothing is new: the engine must not drop what follows, so it is given the end of its own log
-    return AcceptedAppend(before[1], before[2], new, matched, min(leader_commit, matched))
+        prev_index = commit
+    elif term_at(log, prev_index) != prev_term:
+        # The log is too short, or has another leader's entry there. Appending would leave a gap, or put this leader's
+        # entries after a history that it does not share.
+        hint = last_entry_up_to_term(log, prev_index, prev_term)
+        return RejectedAppend(hint.index, hint.term)
+
+    # PySyncObj drops everything after the entry that precedes the new ones. A delayed or repeated request must not drop
+    # entries that were acknowledged since, so the new ones begin only at a conflict or at the end of the log (R1).
+    before = log[-1]
+    new: list[LogEntry] = []
+    for index, (term, command) in enumerate(entries, prev_index + 1):
+        if index <= before.index:
+            if term_at(log, index) == term:
+                continue
+            before = entry_at(log, index - 1)
+        new.append(LogEntry(command, index, term))
+
+    # Entries beyond the request may be left over from a deposed leader. Committing them would apply writes that the
+    # cluster never made (R2).
+    matched = prev_index + len(entries)
+    return AcceptedAppend(before.index, before.term, new, matched, min(leader_commit, matched))
 
 
 def find_divergence(
@@ -133,38 +143,57 @@ def find_divergence(
 ) -> int | None:
     """The first index at which the leader's entries contradict this follower's committed entries, or None (R12).
 
-    Terms never decrease along a log. So the terms alone can also reveal a contradiction at an index that the follower
-    has compacted, or that lies after its commit index.
+    Without this check, a follower would apply the leader's later entries to a state that no other member has.
     """
-    first = log[0][1]
-    near = entries[: max(commit - prev_index, 0)]
-    for index, term in enumerate((prev_term, *(term for term, _ in near)), prev_index):
-        here = log[min(max(index, first), commit) - first][2]
-        if term > here if index < first else term < here if index > commit else term != here:
+    if _contradicts_committed_entries(log, commit, EntryId(prev_index, prev_term)):
+        return prev_index
+    for index, (term, _) in enumerate(entries, prev_index + 1):
+        if index > commit:
+            break  # the leader may replace what is not committed
+        if _contradicts_committed_entries(log, commit, EntryId(index, term)):
             return index
     return None
+
+
+def _contradicts_committed_entries(log: Sequence[LogEntry], commit: int, entry: EntryId) -> bool:
+    """Whether no log could hold both the leader's `entry` and the entries of `log` up to `commit`."""
+    if entry.index < log[0].index:
+        # This node has compacted that index. But terms never decrease along a log, so the entry there cannot have had
+        # a higher term than the first one that is left.
+        return entry.term > log[0].term
+    if entry.index > commit:
+        # Likewise, nothing after the last committed entry can have a lower term.
+        return entry.term < entry_at(log, commit).term
+    return entry.term != entry_at(log, entry.index).term
 
 
 def next_after_reject(log: Sequence[LogEntry], match: int, hint_index: int, hint_term: int) -> int:
     """The next log index to send to a follower that rejected an append with this hint (R3).
 
-    The result is above `match`, and at least 2 because every log begins with the same entry 1. A result at or below the
-    first index of `log` means that the follower needs a snapshot.
+    A result at or below the first index of `log` means that the follower needs a snapshot.
     """
-    index, term = last_entry_up_to_term(log, hint_index, hint_term)
-    if term > hint_term:
-        index -= 1
-    return max(match, min(index, hint_index), 1) + 1
+    candidate = last_entry_up_to_term(log, hint_index, hint_term)
+    may_match = candidate.index
+    if candidate.term > hint_term:
+        may_match -= 1  # even the first entry of the log conflicts
+    may_match = min(may_match, hint_index)  # the follower's log may end before this one begins
+    # What the follower has acknowledged does match, and so does entry 1, with which every log begins.
+    return max(may_match, match, 1) + 1
 
 
 def new_commit_index(log: Sequence[LogEntry], commit: int, term: int, held: Sequence[int]) -> int:
-    """The leader's new commit index: the highest index that a majority has on disk, if that entry is of `term`.
+    """The commit index of the leader of `term`, which has been `commit` so far (R13).
 
-    Otherwise, or if that index is not higher, returns the current commit index `commit` (R13). `held` has each voter's
-    last durable log index; if the leader is a voter, its own comes first.
+    `held` has each voter's last durable log index; if the leader is a voter, its own comes first.
     """
-    index = sorted(held)[(len(held) - 1) // 2]
-    return index if index > commit and term_at(log, index) == term else commit
+    held_by_majority = sorted(held)[(len(held) - 1) // 2]
+    if held_by_majority <= commit:
+        return commit
+    if term_at(log, held_by_majority) != term:
+        # A later leader can overwrite an entry of an earlier term although a majority has it (Raft figure 8). It is
+        # committed only together with an entry of this term.
+        return commit
+    return held_by_majority
 
 
 def is_log_up_to_date(own: tuple[int, int], other: tuple[int, int]) -> bool:
@@ -189,7 +218,11 @@ def majority_confirmation_time(confirmed_s: Sequence[float], voters: int) -> flo
 
 def considers_vote_request(*, transfer: bool, leads: bool, since_leader_s: float, election_s_min: float) -> bool:
     """Whether to consider a vote or pre-vote request: only in a leadership transfer, or if no leader is alive (R7)."""
-    return transfer or not (leads or since_leader_s < election_s_min)
+    if transfer:
+        return True
+    # Otherwise a removed member, or one with a broken link to the leader, could depose each working leader.
+    has_leader = leads or since_leader_s < election_s_min
+    return not has_leader
 
 
 def grants_pre_vote(term: int, candidate_term: int, own_log: tuple[int, int], other_log: tuple[int, int]) -> bool:

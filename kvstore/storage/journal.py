@@ -24,7 +24,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from operator import attrgetter
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NoReturn
+
+import msgspec
 
 from kvstore import limits
 from kvstore.encryption.cipher import NONCE_BYTES, Cipher
@@ -33,9 +35,11 @@ from kvstore.errors import LocalError, StorageFull
 from kvstore.model.membership import Configuration
 from kvstore.storage import journal_format as form
 from kvstore.storage.disk import Disk, DiskExecutor
-from kvstore.storage.journal_format import ENCRYPTION_OVERHEAD_BYTES, Entry, sealed_group
+from kvstore.storage.entry import EntryId, LogEntry
+from kvstore.storage.journal_format import ENCRYPTION_OVERHEAD_BYTES, sealed_group
 from kvstore.storage.segments import (
     RESERVE_FILE,
+    RaftState,
     RecoveredJournal,
     Segment,
     SegmentFiles,
@@ -52,17 +56,13 @@ def _read_only_property(name: str) -> Any:
     return property(attrgetter(name))
 
 
-RaftState = tuple[int, str | None, int, Configuration]
-"""Term, vote, commit index, configuration."""
-
-
-class WrittenBatch(NamedTuple):
+class WrittenBatch(msgspec.Struct, frozen=True, gc=False):
     """What is durable once a written group is synced."""
 
     end_offset: int
-    last_index_and_term: tuple[int, int]
+    last_entry: LogEntry
     state: RaftState
-    truncations: list[tuple[int, int]]
+    truncations: list[EntryId]
     began_segment: bool
     removed_segments: int
 
@@ -91,7 +91,7 @@ class WriteBatch:
         self.indices: list[int] = []  # of the entry that each record is, or _NOT_AN_ENTRY
         self.size = 0
         self.any = False
-        self.truncations: list[tuple[int, int]] = []
+        self.truncations: list[EntryId] = []
         self.begins_segment = self.syncs_directory = False
 
     def add(self, record: bytes) -> None:
@@ -132,9 +132,9 @@ class JournalFailed(LocalError):
 class Journal:
     """Stores the Raft log, term, vote, configuration and commit index. Changes are durable only after `sync`.
 
-    `log` is the whole log, as (command, index, term) tuples. `log[0]` is either an entry that a snapshot covers, or the
-    no-op with which every log begins. `entries` is its end, which is in memory: at least everything from the commit
-    index on. That list is never empty, and is always modified in place.
+    `log` is the whole log. `log[0]` is either an entry that a snapshot covers, or the no-op with which every log
+    begins. `entries` is its end, which is in memory: at least everything from the commit index on. That list is never
+    empty, and is always modified in place.
     """
 
     term: int = _read_only_property("_term")
@@ -149,11 +149,20 @@ class Journal:
     configuration: Configuration = _read_only_property("_configuration")
     """The configuration in effect, as last set."""
 
+    last_index: int = _read_only_property("log.last_index")
+    """The index of the last entry, durable or not."""
+
     durable_index: int = _read_only_property("_durable_index")
     """Last index up to which the log in memory is durable; a truncation lowers it at once."""
 
-    durable_commit: int = _read_only_property("_durable_commit")
+    durable_commit: int = _read_only_property("_durable.commit_index")
     """The commit index as of the last sync."""
+
+    durable_term: int = _read_only_property("_durable.term")
+    """The term as of the last sync."""
+
+    durable_vote: str | None = _read_only_property("_durable.voted_for")
+    """The vote in `durable_term` as of the last sync."""
 
     dirty: bool = _read_only_property("_group.any")
     """Whether `sync` has something to write. The commit index alone does not count: it goes with the next group."""
@@ -161,11 +170,10 @@ class Journal:
     failed: str | None = _read_only_property("_failed")
     """Why the journal rejects all calls, or None."""
 
-    _written: RaftState
-    _durable_commit: int
-
     background_sync: DiskExecutor | None = _read_only_property("_executor")
     """The executor of the background sync in progress, or None."""
+
+    _durable: RaftState
 
     def __init__(self, files: SegmentFiles, found: RecoveredJournal, entropy: Callable[[int], bytes]) -> None:
         """Use `Journal.open` instead of calling this."""
@@ -191,7 +199,7 @@ class Journal:
         self._commit_index, self._configuration = state.commit_index, state.configuration
 
         # Freeing 10^5 entries takes 20 ms, so it is done a slice at a time.
-        self._dropped: list[Entry] = []
+        self._dropped: list[LogEntry] = []
 
         # Small segments set aside a smaller part of the reserve.
         self._election_reserve_bytes = min(limits.JOURNAL_KEPT_BYTES, files.segment_bytes // 8)
@@ -259,24 +267,13 @@ class Journal:
     @property
     def last_term_and_index(self) -> tuple[int, int]:
         """(term, index) of the last entry. Comparing these tuples tells which log is more up to date (Raft 5.4.1)."""
-        _, index, term = self.entries[-1]
-        return term, index
-
-    @property
-    def durable_term(self) -> int:
-        """The term as of the last sync."""
-        return self._written[0]
-
-    @property
-    def durable_vote(self) -> str | None:
-        """The vote in `durable_term` as of the last sync."""
-        return self._written[1]
+        last = self.entries[-1]
+        return last.term, last.index
 
     @property
     def is_term_durable(self) -> bool:
         """Whether the current term, and this node's vote in it, are on disk."""
-        written = self._written
-        return written[0] == self._term and written[1] == self._voted_for
+        return self.durable_term == self._term and self.durable_vote == self._voted_for
 
     @property
     def key_ids(self) -> list[int]:
@@ -305,38 +302,42 @@ class Journal:
         """
         if self._failed:
             self._raise_failed()
-        entries, group = self.entries, self._group
-        _, last_index, last_term = entries[-1]
-        if index != last_index + 1 or term < last_term:
-            raise ValueError(f"entry {index} of term {term} cannot follow entry {last_index} of term {last_term}")
-        size = form.ENTRY_OVERHEAD_BYTES + len(command)
+        last = self.entries[-1]
+        if index != last.index + 1 or term < last.term:
+            raise ValueError(f"entry {index} of term {term} cannot follow entry {last.index} of term {last.term}")
+        group = self._group
         group.pieces += (form.entry_record_prefix(command, index, term), command)
         group.indices.append(index)
-        group.size += size
+        group.size += form.ENTRY_OVERHEAD_BYTES + len(command)
         group.any = True
-        self.log.append((command, index, term))
+        self.log.append(LogEntry(command, index, term))
 
     def truncate(self, index: int) -> None:
         """Drop the log entries from `index` on, if there are any. Raises ValueError if entry `index` is committed."""
         self.check()
         if index <= self._commit_index:
             raise ValueError(f"entry {index} is committed (up to {self._commit_index}) and can never be dropped")
-        if index > self.entries[-1][1]:
+        if index > self.last_index:
             return
         self.log.truncate(index)
         self._group.drop_entries_from(index)
         if index <= self._written_index:
-            _, last_index, last_term = self.entries[-1]
-            self._group.add(form.truncate_record(last_index, last_term))
-            self._group.truncations.append((last_index, last_term))
-            self._written_index, self._durable_index = last_index, min(self._durable_index, last_index)
+            # Some of the dropped entries are in the file. Without a record, recovery would bring them back.
+            last = self.entries[-1]
+            self._group.add(form.truncate_record(last.index, last.term))
+            self._group.truncations.append(last.id)
+            # Otherwise their replacements would count as durable, and be acknowledged before they are synced.
+            self._written_index = last.index
+            self._durable_index = min(self._durable_index, last.index)
 
     def set_term(self, term: int, voted_for: str | None) -> None:
         """Record the term and this node's vote. Raises ValueError for a lower term or a second vote in one term."""
         self.check()
         if (term, voted_for) == (self._term, self._voted_for):
             return
-        if term < self._term or (term == self._term and self._voted_for is not None):
+        # Either would let this node vote twice in one term, which could elect two leaders.
+        changes_vote = term == self._term and self._voted_for is not None
+        if term < self._term or changes_vote:
             raise ValueError(
                 f"term {term} with a vote for {voted_for} cannot follow term {self._term} with {self._voted_for}"
             )
@@ -350,14 +351,14 @@ class Journal:
         """
         if self._failed:
             self._raise_failed()
-        if index > self.entries[-1][1]:
-            raise ValueError(f"entry {index} cannot be committed: the log ends with entry {self.entries[-1][1]}")
+        if index > self.last_index:
+            raise ValueError(f"entry {index} cannot be committed: the log ends with entry {self.last_index}")
         if index > self._commit_index:
             self._commit_index = index
 
     def save_commit_soon(self) -> None:
         """Make a sync due for the commit index alone, if that has changed and there is room for it."""
-        if self._commit_index > self._durable_commit and self.fits_with_reserve(0):
+        if self._commit_index > self.durable_commit and self.fits_with_reserve(0):
             self._group.any = True
 
     def set_configuration(self, configuration: Configuration) -> None:
@@ -381,7 +382,8 @@ class Journal:
             self._raise_failed()
         if self._dropped or self._drop_below:
             self._free_dropped_entries()
-        if self._group.any or (force_commit and self._commit_index > self._durable_commit):
+        is_commit_due = force_commit and self._commit_index > self.durable_commit
+        if self._group.any or is_commit_due:
             work, written = self._write_group(reserve)
             with self._fail_journal_on_os_error():
                 work()
@@ -483,14 +485,18 @@ class Journal:
         same time, so that the log in memory matches the log on disk. Raises JournalFailed.
         """
         self.check()
+        # A crash must leave no gap between the snapshot and the log, and open readers still need their entries.
         covered = min(index, self._durable_index, *self.log.pinned)
         for successor in self._segments[1:]:
             before = successor.before_index
-            if before > covered or self.bytes_since(before) - self.bytes_since(index) < keep_bytes:
+            if before > covered:
+                break
+            if self.bytes_since(before) - self.bytes_since(index) < keep_bytes:
                 break
             self._drop_below = successor.sequence
         if not self._compacted:
-            self._compacted, self._drop_below = True, self._drop_below or self._segments[0].sequence
+            self._compacted = True
+            self._drop_below = self._drop_below or self._segments[0].sequence
         self._free_dropped_entries()
 
     def reset(self, index: int, term: int, configuration: Configuration) -> None:
@@ -503,8 +509,9 @@ class Journal:
         self._wait_for_background_sync()
         if index < self._commit_index:
             raise ValueError(f"a snapshot up to entry {index} would take back entries up to {self._commit_index}")
-        state = state_header(form.FLAG_STARTS_LOG, (index, term), self._term, self._voted_for, index, configuration)
-        steps = self._begin_segment(state, 0, reserve=True)
+        state = RaftState(self._term, self._voted_for, index, configuration)
+        header = state_header(form.FLAG_STARTS_LOG, EntryId(index, term), state)
+        steps = self._begin_segment(header, 0, reserve=True)
         with self._fail_journal_on_os_error():
             _run_all(steps)
         obsolete, self._segments = self._segments, [self._current]
@@ -550,7 +557,7 @@ class Journal:
         steps = self._roll_segment(size, reserve) if new_segment else []
         self._group = WriteBatch()
         head = form.group_record(self._salt, self._offset, self._durable_offset)
-        commit = form.commit_record(self._commit_index) if self._commit_index > self._durable_commit else b""
+        commit = form.commit_record(self._commit_index) if self._commit_index > self.durable_commit else b""
         data = group.encode(head, commit, self._current.cipher, self._entropy)
         if new_segment:  # a file that a crash may leave as the spare must hold no records
             steps.append(partial(self._file.pwrite, data, self._offset))
@@ -563,17 +570,19 @@ class Journal:
             steps.append(self._files.sync_directory)
         self._offset += len(data)
         self._unmarked = True
-        last = self.entries[-1][1:]
-        self._written_index = last[0]
-        state = (self._term, self._voted_for, self._commit_index, self._configuration)
+        last = self.entries[-1]
+        self._written_index = last.index
+        state = RaftState(self._term, self._voted_for, self._commit_index, self._configuration)
         work = partial(_run_all, [*steps, self._file.sync]) if steps else self._file.sync
         return work, WrittenBatch(self._offset, last, state, group.truncations, new_segment, len(self._removed))
 
     def _mark_durable(self, written: WrittenBatch) -> None:
-        earlier_commit = self._durable_commit
-        self._durable_offset, self._written_last = written.end_offset, written.last_index_and_term
-        self._written = written.state
-        self._durable_index, self._durable_commit = self._written_index, self._written[2]
+        earlier_commit = self.durable_commit
+        self._durable = written.state
+        self._durable_offset = written.end_offset
+        self._last_synced_entry = written.last_entry
+        # Not the index of `last_entry`: a truncation during the sync may have replaced that entry by an unsynced one.
+        self._durable_index = self._written_index
         del self._removed[: written.removed_segments]
         if written.began_segment:
             self._segments.append(self._current)  # only now may compaction drop the segments before it
@@ -582,9 +591,9 @@ class Journal:
                 self._files.preallocate_missing_files()
         for cut in written.truncations:
             for segment in self._segments:
-                segment.on_log_truncated(*cut)
-            self.log.on_truncation_written(cut[0])
-        if self.log.on_group_written(self._durable_offset, self._written_last[0]):
+                segment.on_log_truncated(cut)
+            self.log.on_truncation_written(cut.index)
+        if self.log.on_group_written(self._durable_offset, written.last_entry.index):
             self.log.evict(earlier_commit)  # what this group has committed is about to be applied
 
     def _index_current_segment(self) -> None:
@@ -593,12 +602,10 @@ class Journal:
 
     def _mark_all_durable(self) -> None:
         """Record that the whole in-memory state is durable, and clear the buffer."""
-        _, index, term = self.entries[-1]
         self._group = WriteBatch()
-        self._durable_index = self._written_index = index
-        self._written_last = (index, term)
-        self._written = (self._term, self._voted_for, self._commit_index, self._configuration)
-        self._durable_commit = self._commit_index
+        self._durable_index = self._written_index = self.last_index
+        self._last_synced_entry = self.entries[-1]
+        self._durable = RaftState(self._term, self._voted_for, self._commit_index, self._configuration)
 
     # -- segments
 
@@ -608,9 +615,8 @@ class Journal:
         Its header holds the term, vote, commit index and configuration as of the last sync. Changes since then are
         still buffered, and are written after the header.
         """
-        term, voted_for, commit_index, configuration = self._written
-        state = state_header(0, self._written_last, term, voted_for, commit_index, configuration)
-        return self._begin_segment(state, room, reserve=reserve)
+        header = state_header(0, self._last_synced_entry.id, self._durable)
+        return self._begin_segment(header, room, reserve=reserve)
 
     def _begin_segment(self, state: form.SegmentHeader, room: int, *, reserve: bool) -> list[DiskWork]:
         """Switch to a new file. Returns the steps that must run before any record is written to it."""
@@ -675,6 +681,7 @@ class Journal:
         raise JournalFailed(f"the journal is unusable: {self._failed}")
 
     def _fail(self, error: OSError) -> NoReturn:
+        # A failed fsync may have dropped the dirty pages. A retry would then succeed without writing them.
         self._failed = str(error)
         raise JournalFailed(f"the journal could not be written: {error}") from error
 

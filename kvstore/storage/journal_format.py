@@ -63,6 +63,7 @@ from kvstore.encryption.cipher import NONCE_BYTES, TAG_BYTES, BrokenSeal, Cipher
 from kvstore.encryption.envelope import WRAPPED_BYTES, Vault
 from kvstore.errors import CorruptData
 from kvstore.model.membership import Configuration
+from kvstore.storage.entry import EntryId, LogEntry
 
 # The first bytes of the commands that storage has to know; `kvstore.raft.core` lists them all.
 NOOP: Final = b"\x01"
@@ -112,8 +113,6 @@ _ENTRY_FIELDS_BYTES = 1 + _TWO_INTEGERS.size
 GROUP_RECORD_BYTES: Final = _RECORD.size + _GROUP.size
 COMMIT_RECORD_BYTES: Final = _RECORD.size + _ONE_INTEGER.size
 ENTRY_OVERHEAD_BYTES: Final = _RECORD.size + _TWO_INTEGERS.size
-
-Entry = tuple[bytes, int, int]
 
 
 class WrappedKey(NamedTuple):
@@ -275,27 +274,27 @@ class LogState:
     """
 
     def __init__(self, header: SegmentHeader) -> None:
-        self.entries: list[Entry] = [(NOOP, header.base_index, header.base_term)]
+        self.entries: list[LogEntry] = [LogEntry(NOOP, header.base_index, header.base_term)]
         self.term = header.term
         self.voted_for = header.voted_for
         self.commit_index = header.commit_index
         self.configuration = header.configuration
-        self.truncations: list[tuple[int, int]] = []
+        self.truncations: list[EntryId] = []
         self.on_group: Callable[[int, int], object] = lambda _offset, _index: None
         self.on_truncation: Callable[[int], None] = lambda _index: None
 
     def truncate(self, last_index: int, last_term: int) -> bool:
         """Drop the entries after (`last_index`, `last_term`). False if the log does not hold that entry."""
         entries = self.entries
-        base = entries[0][1]
+        base = entries[0].index
         if last_index < base:
             # The segment before this one, which held these entries, was compacted away.
-            entries[:] = [(NOOP, last_index, last_term)]
+            entries[:] = [LogEntry(NOOP, last_index, last_term)]
         else:
             del entries[last_index - base + 1 :]
-            if entries[-1][1:] != (last_index, last_term):
+            if entries[-1].id != (last_index, last_term):
                 return False
-        self.truncations.append((last_index, last_term))
+        self.truncations.append(EntryId(last_index, last_term))
         self.on_truncation(last_index)
         return True
 
@@ -323,7 +322,7 @@ def replay(data: bytes, start: int, salt: bytes, state: LogState, path: str) -> 
     append = entries.append
     unpack_record, unpack_two, value = _RECORD.unpack_from, _TWO_INTEGERS.unpack_from, _crc32c
     fixed, body_at = _ENTRY_FIELDS_BYTES, _RECORD.size
-    index = entries[-1][1]
+    index = entries[-1].index
     while position + body_at <= size:
         crc, length, kind = unpack_record(data, position)
         after = position + 8 + length
@@ -336,7 +335,7 @@ def replay(data: bytes, start: int, salt: bytes, state: LogState, path: str) -> 
                 raise CorruptData(
                     path, position, f"found entry {found} where entry {index} was expected", CORRUPTION_ADVICE
                 )
-            append((data[position + 25 : after], index, term))
+            append(LogEntry(data[position + ENTRY_OVERHEAD_BYTES : after], index, term))
         elif kind == KIND_GROUP:
             last_group = position
             mark = read_durable_offset(data[position:after], salt, position, path)
@@ -345,7 +344,7 @@ def replay(data: bytes, start: int, salt: bytes, state: LogState, path: str) -> 
             problem = _apply_record(state, kind, data[position + body_at : after])
             if problem:
                 raise CorruptData(path, position, problem, CORRUPTION_ADVICE)
-            index = entries[-1][1]
+            index = entries[-1].index
         position = after
     return ReplayResult(position, mark, last_group)
 
@@ -466,7 +465,7 @@ def replay_sealed(data: bytes, start: int, salt: bytes, state: LogState, path: s
         if kind == KIND_GROUP:
             group, last_group = data[position:after], position
             mark = read_durable_offset(group, salt, position, path)
-            state.on_group(position, state.entries[-1][1])
+            state.on_group(position, state.entries[-1].index)
         elif kind == KIND_SEALED and group:
             _decrypt_and_replay_group(cipher, data[position + _RECORD.size : after], group, state, path, position)
             group = b""
@@ -494,12 +493,12 @@ def _decrypt_and_replay_group(
         raise CorruptData(path, position, "an encrypted group does not end with a record", CORRUPTION_ADVICE)
 
 
-def decode_entries(data: bytes, cipher: Cipher | None) -> dict[int, Entry]:
+def decode_entries(data: bytes, cipher: Cipher | None) -> dict[int, LogEntry]:
     """The log entries in `data`, which are whole groups, by index. Of entries with one index, the last counts.
 
     Raises ValueError if a record is damaged.
     """
-    entries: dict[int, Entry] = {}
+    entries: dict[int, LogEntry] = {}
     position, size = 0, len(data)
     unpack_record, unpack_two, body_at = _RECORD.unpack_from, _TWO_INTEGERS.unpack_from, _RECORD.size
     try:
@@ -510,7 +509,7 @@ def decode_entries(data: bytes, cipher: Cipher | None) -> dict[int, Entry]:
                 raise ValueError("a wrong checksum")
             if kind == KIND_ENTRY and cipher is None:
                 index, term = unpack_two(data, position + body_at)
-                entries[index] = (data[position + ENTRY_OVERHEAD_BYTES : after], index, term)
+                entries[index] = LogEntry(data[position + ENTRY_OVERHEAD_BYTES : after], index, term)
             elif kind == KIND_SEALED and cipher is not None:
                 group, sealed_at = data[position - GROUP_RECORD_BYTES : position], position + body_at + NONCE_BYTES
                 records = cipher.open(data[position + body_at : sealed_at], data[sealed_at:after], group)

@@ -11,7 +11,7 @@ from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from itertools import accumulate, islice
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 from typing import Final, overload
 
 from kvstore import limits
@@ -19,8 +19,10 @@ from kvstore.encryption.cipher import Cipher
 from kvstore.errors import CorruptData
 from kvstore.storage import journal_format as form
 from kvstore.storage.disk import Disk
-from kvstore.storage.journal_format import CONFIGURATION, ENTRY_OVERHEAD_BYTES, NOOP, Entry
+from kvstore.storage.entry import EntryId, LogEntry
+from kvstore.storage.journal_format import CONFIGURATION, ENTRY_OVERHEAD_BYTES, NOOP
 
+_get_index: Final = attrgetter("index")
 _get_base_index: Final = attrgetter("base_index")
 
 
@@ -38,27 +40,28 @@ class _Block:
     base_index: int
 
 
-class Log(Sequence[Entry]):
-    """The whole log as a sequence of (command, index, term). Only its journal changes it.
+class Log(Sequence[LogEntry]):
+    """The whole log as a sequence of entries. Only its journal changes it.
 
     The first entry, at `first_index`, is covered by a snapshot, and its command may be missing. `tail` is the part in
     memory: a list that is changed in place, and begins at or before the commit index. Without `evicts`, that is the
     whole log. Reading an evicted entry raises OSError and CorruptData.
     """
 
-    def __init__(self, disk: Disk, tail: list[Entry], segment_bytes: int, *, evicts: bool) -> None:
+    def __init__(self, disk: Disk, tail: list[LogEntry], segment_bytes: int, *, evicts: bool) -> None:
         self._disk = disk
         self.tail = tail
-        self.first_index = tail[0][1]
+        self.first_index = tail[0].index
+        self.last_index = tail[-1].index
         self._evicts = evicts
         self._tail_bytes_min = int(segment_bytes * limits.LOG_TAIL_SEGMENT_SHARE)
         self._block_bytes_min = int(segment_bytes * limits.LOG_BLOCK_SEGMENT_SHARE)
         # The cumulative log size at each entry, so that the size of any range is one subtraction.
         self._sizes = array("Q", [0])
         self._blocks: list[_Block] = []
-        self._evicted_terms: list[tuple[int, int]] = []  # (first index, term)
-        self._evicted_configurations: list[Entry] = []
-        self._cached_blocks: dict[int, list[Entry]] = {}  # by base index, least recently used first
+        self._evicted_term_starts: list[EntryId] = []  # the first evicted entry of each term
+        self._evicted_configurations: list[LogEntry] = []
+        self._cached_blocks: dict[int, list[LogEntry]] = {}  # by base index, least recently used first
         self.pinned: list[int] = []
         """The indices after which open readers need the log."""
         self.read_bytes_total = 0
@@ -69,36 +72,40 @@ class Log(Sequence[Entry]):
         return len(self._sizes)
 
     @overload
-    def __getitem__(self, position: int) -> Entry: ...
+    def __getitem__(self, position: int) -> LogEntry: ...
     @overload
-    def __getitem__(self, position: slice) -> list[Entry]: ...
-    def __getitem__(self, position: int | slice) -> Entry | list[Entry]:
-        indices = range(self.first_index, self.tail[-1][1] + 1)[position]
+    def __getitem__(self, position: slice) -> list[LogEntry]: ...
+    def __getitem__(self, position: int | slice) -> LogEntry | list[LogEntry]:
+        indices = range(self.first_index, self.last_index + 1)[position]
         return self._entry(indices) if isinstance(indices, int) else list(map(self._entry, indices))
 
     def term_at(self, index: int) -> int | None:
         """The term of the entry at `index`, or None if the log does not hold it. This never reads the disk."""
-        offset = index - self.tail[0][1]
+        if index > self.last_index:
+            return None
+        offset = index - self.tail[0].index
         if offset >= 0:
-            return self.tail[offset][2] if offset < len(self.tail) else None
-        return self._evicted_term(index) if index >= self.first_index else None
+            return self.tail[offset].term
+        if index < self.first_index:
+            return None
+        return self._evicted_term(index)
 
-    def read(self, index: int, count_max: int) -> list[Entry]:
+    def read(self, index: int, count_max: int) -> list[LogEntry]:
         """Up to `count_max` entries from `index` on, which must be above `first_index`. Reads one block at most."""
-        entries = self.tail if index >= self.tail[0][1] else self._block_entries(index)
-        offset = index - entries[0][1]
+        entries = self.tail if index >= self.tail[0].index else self._block_entries(index)
+        offset = index - entries[0].index
         return entries[offset : offset + count_max]
 
-    def entries_after(self, index: int, last: int | None = None) -> Iterator[Entry]:
+    def entries_after(self, index: int, last: int | None = None) -> Iterator[LogEntry]:
         """Iterate over the entries after `index`, up to `last` or the present end of the log.
 
         Compaction keeps them until the iterator is exhausted or dropped.
         """
-        batches = self._pinned_batches(index, self.tail[-1][1] if last is None else last)
+        batches = self._pinned_batches(index, self.last_index if last is None else last)
         next(batches)  # an unstarted generator would pin nothing
         return (entry for batch in batches for entry in batch)
 
-    def configuration_candidates(self) -> list[Entry]:
+    def configuration_candidates(self) -> list[LogEntry]:
         """A part of the log, in order, that includes all its configuration entries. This never reads the disk."""
         return self._evicted_configurations + self.tail
 
@@ -112,29 +119,30 @@ class Log(Sequence[Entry]):
     @property
     def memory_bytes(self) -> int:
         """The size of the entries that are in memory."""
-        return self.bytes_since(self.tail[0][1])
+        return self.bytes_since(self.tail[0].index)
 
-    def _entry(self, index: int) -> Entry:
-        if index == self.first_index < self.tail[0][1]:
-            return NOOP, index, self._evicted_term(index)
+    def _entry(self, index: int) -> LogEntry:
+        if index == self.first_index < self.tail[0].index:
+            return LogEntry(NOOP, index, self._evicted_term(index))  # its segment is gone; only its term is needed
         return self.read(index, 1)[0]
 
     def _evicted_term(self, index: int) -> int:
-        return self._evicted_terms[bisect_right(self._evicted_terms, index, key=itemgetter(0)) - 1][1]
+        following = bisect_right(self._evicted_term_starts, index, key=_get_index)
+        return self._evicted_term_starts[following - 1].term
 
-    def _pinned_batches(self, after: int, last: int) -> Generator[list[Entry], None, None]:
+    def _pinned_batches(self, after: int, last: int) -> Generator[list[LogEntry], None, None]:
         self.pinned.append(after)
         try:
             yield []
             index = after
             while index < last:
                 batch = self.read(index + 1, last - index)
-                index = batch[-1][1]
+                index = batch[-1].index
                 yield batch
         finally:
             self.pinned.remove(after)
 
-    def _block_entries(self, index: int) -> list[Entry]:
+    def _block_entries(self, index: int) -> list[LogEntry]:
         """The entries of the block that holds the evicted entry `index`."""
         if index <= self.first_index:
             raise IndexError(f"entry {index} is compacted")
@@ -146,7 +154,7 @@ class Log(Sequence[Entry]):
             del cached[next(iter(cached))]
         return entries
 
-    def _read_block(self, block: _Block, last_index: int) -> list[Entry]:
+    def _read_block(self, block: _Block, last_index: int) -> list[LogEntry]:
         with closing(self._disk.open(block.path)) as file:
             data = file.pread(block.end - block.start, block.start)
         self.read_bytes_total += len(data)
@@ -161,38 +169,49 @@ class Log(Sequence[Entry]):
 
     # -- changes of the entries
 
-    def append(self, entry: Entry) -> None:
+    def append(self, entry: LogEntry) -> None:
         """Add the next entry."""
-        self._sizes.append(self._sizes[-1] + ENTRY_OVERHEAD_BYTES + len(entry[0]))
+        self._sizes.append(self._sizes[-1] + ENTRY_OVERHEAD_BYTES + len(entry.command))
         self.tail.append(entry)
+        self.last_index = entry.index
 
     def truncate(self, index: int) -> None:
         """Drop the uncommitted entries from `index` on. `on_truncation_written` follows if any of them is on disk."""
-        del self.tail[index - self.tail[0][1] :], self._sizes[index - self.first_index :]
+        del self.tail[index - self.tail[0].index :]
+        del self._sizes[index - self.first_index :]
+        self.last_index = self.tail[-1].index
 
     def on_tail_replayed(self) -> None:
         """Account for the changes that recovery has made to `tail`."""
-        self.first_index = min(self.first_index, self.tail[0][1])
-        start = self.tail[0][1] - self.first_index
-        sizes = (ENTRY_OVERHEAD_BYTES + len(entry[0]) for entry in islice(self.tail, 1, None))
+        self.first_index = min(self.first_index, self.tail[0].index)
+        self.last_index = self.tail[-1].index
+        start = self.tail[0].index - self.first_index
+        sizes = (ENTRY_OVERHEAD_BYTES + len(entry.command) for entry in islice(self.tail, 1, None))
         self._sizes[start:] = array("Q", accumulate(sizes, initial=self._sizes[start]))
 
     def reset(self, index: int, term: int) -> None:
         """Replace the log by the single entry (NOOP, index, term). `begin_segment` must follow."""
-        self.tail[:] = [(NOOP, index, term)]
-        self.first_index, self._sizes = index, array("Q", [0])
-        self._blocks, self._evicted_terms, self._evicted_configurations, self._cached_blocks = [], [], [], {}
+        self.tail[:] = [LogEntry(NOOP, index, term)]
+        self.first_index = self.last_index = index
+        self._sizes = array("Q", [0])
+        self._blocks = []
+        self._evicted_term_starts = []
+        self._evicted_configurations = []
+        self._cached_blocks = {}
 
-    def drop_first_segment(self) -> list[Entry]:
+    def drop_first_segment(self) -> list[LogEntry]:
         """Forget the entries of the oldest segment, and return those that were still in memory."""
         path = self._blocks[0].path
         self._blocks = [block for block in self._blocks if block.path != path]
         first = self._blocks[0].base_index
-        dropped = self.tail[: max(0, first - self.tail[0][1])]
-        del self.tail[: len(dropped)], self._sizes[: first - self.first_index]
+        dropped = self.tail[: max(0, first - self.tail[0].index)]
+        del self.tail[: len(dropped)]
+        del self._sizes[: first - self.first_index]
         self.first_index = first
-        del self._evicted_terms[: max(0, bisect_right(self._evicted_terms, first, key=itemgetter(0)) - 1)]
-        self._evicted_configurations = [entry for entry in self._evicted_configurations if entry[1] >= first]
+        # The term of the new first entry stays, although it may have begun earlier.
+        later_terms = bisect_right(self._evicted_term_starts, first, key=_get_index)
+        del self._evicted_term_starts[: max(0, later_terms - 1)]
+        self._evicted_configurations = [entry for entry in self._evicted_configurations if entry.index >= first]
         self._cached_blocks.clear()
         return dropped
 
@@ -204,12 +223,13 @@ class Log(Sequence[Entry]):
         size = self._sizes[commit_index - self.first_index] - self._tail_bytes_min
         last = self.first_index + max(0, bisect_right(self._sizes, size) - 1)
         block = self._blocks[bisect_right(self._blocks, last, key=_get_base_index) - 1]
-        count, terms = max(0, block.base_index - self.tail[0][1]), self._evicted_terms
-        for command, index, term in islice(self.tail, count):
-            if not terms or term != terms[-1][1]:
-                terms.append((index, term))
-            if command[:1] == CONFIGURATION:
-                self._evicted_configurations.append((command, index, term))
+        count = max(0, block.base_index - self.tail[0].index)
+        term_starts = self._evicted_term_starts
+        for entry in islice(self.tail, count):
+            if not term_starts or entry.term != term_starts[-1].term:
+                term_starts.append(entry.id)
+            if entry.command[:1] == CONFIGURATION:
+                self._evicted_configurations.append(entry)
         del self.tail[:count]
 
     # -- the index, which follows the order of the records on disk

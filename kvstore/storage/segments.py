@@ -20,6 +20,8 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
+import msgspec
+
 from kvstore import limits
 from kvstore.encryption.cipher import Cipher
 from kvstore.encryption.envelope import NO_KEYS, Vault
@@ -28,6 +30,7 @@ from kvstore.errors import CorruptData, StorageFull
 from kvstore.model.membership import Configuration
 from kvstore.storage import journal_format as form
 from kvstore.storage.disk import Disk, File
+from kvstore.storage.entry import EntryId
 from kvstore.storage.journal_format import replay_sealed
 from kvstore.storage.log import Log
 
@@ -37,6 +40,15 @@ _NEXT_FILE: Final = "next"
 _SUFFIX: Final = ".seg"
 _END_MARKER_NAME: Final = re.compile(r"last-(\d+)-(\d+)")
 DISK_FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+
+
+class RaftState(msgspec.Struct, frozen=True, gc=False):
+    """What the journal stores in addition to the log."""
+
+    term: int
+    voted_for: str | None
+    commit_index: int
+    configuration: Configuration
 
 
 class Segment:
@@ -66,10 +78,10 @@ class Segment:
         self.base_index = base_index
         self.base_term = base_term
 
-    def on_log_truncated(self, last_index: int, last_term: int) -> None:
-        """Record that the log was truncated after `last_index`: lower the segment's base entry if it was removed."""
-        if last_index < self.base_index:
-            self.base_index, self.base_term = last_index, last_term
+    def on_log_truncated(self, last: EntryId) -> None:
+        """Record that the log was truncated after `last`: lower the segment's base entry if it was removed."""
+        if last.index < self.base_index:
+            self.base_index, self.base_term = last.index, last.term
 
 
 class NewSegment(NamedTuple):
@@ -183,7 +195,8 @@ class SegmentFiles:
         """
         self.preallocate_missing_files()
         name = SPARE_FILE if SPARE_FILE in self.preallocated else RESERVE_FILE
-        if name not in self.preallocated or (name == RESERVE_FILE and not reserve):
+        is_allowed = name == SPARE_FILE or reserve
+        if not is_allowed or name not in self.preallocated:
             raise StorageFull("there is no room for another segment of the journal")
         key_id, cipher = self.vault.active, None
         if key_id == PLAIN:
@@ -202,9 +215,9 @@ class SegmentFiles:
     def publish(self, new: NewSegment) -> None:
         """Durably make `new` the last segment. It may run in another thread."""
         new.file.pwrite(new.head, 0)
-        new.file.sync()
+        new.file.sync()  # before the rename, or a crash could leave a segment without a header
         self._disk.rename(self._path_of(_NEXT_FILE), new.segment.path)
-        self.sync_directory()
+        self.sync_directory()  # before the marker, or a crash could leave it naming a missing segment
         self.set_end_marker(new.segment.sequence, new.file.size())
 
     def sync_directory(self) -> None:
@@ -299,14 +312,23 @@ def last_index_before_key(segments: Sequence[Segment], key_id: int) -> int:
     return segments[since].before_index if 0 < since < len(segments) else 0
 
 
-def state_header(
-    flags: int, base: tuple[int, int], term: int, voted_for: str | None, commit_index: int, configuration: Configuration
-) -> form.SegmentHeader:
-    """Build a segment header from the given Raft state.
+def state_header(flags: int, base: EntryId, state: RaftState) -> form.SegmentHeader:
+    """Build the header of a segment that follows the entry `base`.
 
     The caller fills in the fields that depend on the file: `sequence`, `salt` and `previous_end`.
     """
-    return form.SegmentHeader(flags, 1, bytes(form.SALT_BYTES), 0, *base, term, voted_for, commit_index, configuration)
+    return form.SegmentHeader(
+        flags=flags,
+        sequence=1,
+        salt=bytes(form.SALT_BYTES),
+        previous_end=0,
+        base_index=base.index,
+        base_term=base.term,
+        term=state.term,
+        voted_for=state.voted_for,
+        commit_index=state.commit_index,
+        configuration=state.configuration,
+    )
 
 
 def create_first_segment(
@@ -314,7 +336,8 @@ def create_first_segment(
 ) -> RecoveredJournal:
     """Create the first segment of a new, empty journal. Raises StorageFull."""
     salt = entropy(form.SALT_BYTES)
-    header = state_header(form.FLAG_STARTS_LOG, (1, 0), 0, None, 1, Configuration(0, ()))._replace(salt=salt)
+    initial = RaftState(term=0, voted_for=None, commit_index=1, configuration=Configuration(0, ()))
+    header = state_header(form.FLAG_STARTS_LOG, EntryId(index=1, term=0), initial)._replace(salt=salt)
     new = files.prepare(header, 0, reserve=True)
     files.publish(new)
     state = form.LogState(header)
@@ -345,15 +368,10 @@ def recover(
     segments: list[Segment] = []
     for place, head in enumerate(heads):
         path = files.path(head.sequence)
-        key_id, cipher = head.key.key_id if head.key is not None else PLAIN, ciphers[place]
+        key_id = PLAIN if head.key is None else head.key.key_id
+        cipher = ciphers[place]
         segments.append(Segment(head.sequence, path, head.base_index, head.base_term, key_id, cipher))
-        if state.entries[-1][1:] != (head.base_index, head.base_term):
-            _, index, term = state.entries[-1]
-            problem = (
-                f"the log before it ends with entry {index} of term {term}, "
-                f"not with entry {head.base_index} of term {head.base_term}"
-            )
-            raise CorruptData(path, 0, problem, form.CORRUPTION_ADVICE)
+        _check_continues_log(head, state.entries[-1].id, path)
         file = disk.open(path)
         try:
             if file.size() > limits.SEGMENT_BYTES_MAX:
@@ -378,21 +396,31 @@ def recover(
                 file.close()
                 raise
             end = recovered.end
-        log.on_group_written(end, state.entries[-1][1])
+        log.on_group_written(end, state.entries[-1].index)
         log.on_tail_replayed()
-        log.evict(min(state.commit_index, state.entries[-1][1]))
+        log.evict(min(state.commit_index, state.entries[-1].index))
         for cut in state.truncations:
             for segment in segments:
-                segment.on_log_truncated(*cut)
+                segment.on_log_truncated(cut)
         state.truncations.clear()
     if not has_snapshots and state.commit_index < log.first_index:
         problem = f"the segment is missing, and entries {state.commit_index + 1} to {log.first_index} are still needed"
         raise CorruptData(files.path(heads[0].sequence - 1), 0, problem, form.CORRUPTION_ADVICE)
-    state.commit_index = max(state.commit_index, state.entries[0][1])
-    if state.commit_index > state.entries[-1][1]:
-        problem = f"the commit index is {state.commit_index}, but the log ends with entry {state.entries[-1][1]}"
+    state.commit_index = max(state.commit_index, state.entries[0].index)
+    if state.commit_index > state.entries[-1].index:
+        problem = f"the commit index is {state.commit_index}, but the log ends with entry {state.entries[-1].index}"
         raise CorruptData(segments[-1].path, recovered.end, problem, form.CORRUPTION_ADVICE)
     return recovered
+
+
+def _check_continues_log(head: form.SegmentHeader, last: EntryId, path: str) -> None:
+    """Raise CorruptData unless the segment follows the entry `last`. It could be from another copy of the journal."""
+    if last != EntryId(head.base_index, head.base_term):
+        problem = (
+            f"the log before it ends with entry {last.index} of term {last.term}, "
+            f"not with entry {head.base_index} of term {head.base_term}"
+        )
+        raise CorruptData(path, 0, problem, form.CORRUPTION_ADVICE)
 
 
 def _read_live_headers(disk: Disk, files: SegmentFiles, sequences: list[int]) -> list[form.SegmentHeader]:
@@ -451,9 +479,13 @@ def _replay_last_segment(data: bytes, recovered: RecoveredJournal, path: str, ci
     found = _replay(data, start, head.salt, recovered.state, path, cipher)
     later = form.find_proof_of_durability(data, found.end, head.salt)
     if later is not None:
+        # Taking this for a torn write would silently drop entries that were acknowledged.
         problem = f"a record that was durable has changed (the group at offset {later} says so)"
         raise CorruptData(path, found.end, problem, form.CORRUPTION_ADVICE)
-    recovered.start, recovered.end, recovered.mark, recovered.last_group = start, *found
+    recovered.start = start
+    recovered.end = found.end
+    recovered.mark = found.mark
+    recovered.last_group = found.last_group
     # Usually only megabytes of zeros follow, and comparing them is much faster than stripping them.
     is_clean = data.endswith(bytes(max(len(data) - found.end, 0)))  # a truncated file may end within its header
     torn = b"" if is_clean else data[found.end :].rstrip(b"\0")

@@ -397,7 +397,7 @@ class SimCluster:
             before.durable(),
             journal.term,
             journal.voted_for,
-            journal.entries[-1][1],
+            journal.last_index,
             journal.log.term_at,
         )
 

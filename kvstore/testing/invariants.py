@@ -27,9 +27,8 @@ from typing import NamedTuple
 
 from kvstore.raft.core import LEADER, Core
 from kvstore.raft.node import RaftNode
+from kvstore.storage.entry import LogEntry
 from kvstore.storage.journal import Journal
-
-Entry = tuple[bytes, int, int]
 
 ONE_VOTE = "one vote a term"
 _CONFIGURATION_ENTRY_TAG = b"\x04"
@@ -58,7 +57,7 @@ class LostEntries(NamedTuple):
     """Committed entries that a later leader overwrote because its log lacked them. `start` is the first one's index."""
 
     start: int
-    entries: tuple[Entry, ...]
+    entries: tuple[LogEntry, ...]
 
 
 class Invariants:
@@ -66,7 +65,7 @@ class Invariants:
 
     def __init__(self) -> None:
         # committed[i] is the entry with index i + 2: every log begins with a no-op at index 1.
-        self.committed: list[Entry] = []
+        self.committed: list[LogEntry] = []
         self.elections_total = 0
         self._votes: dict[tuple[str, int], tuple[str, str]] = {}
         self._leaders: dict[int, tuple[str, str, int]] = {}
@@ -124,18 +123,18 @@ class Invariants:
     ) -> None:
         """Check leader completeness for a new leader. `term_at` gives the term of a log entry, None if compacted."""
         index = max((index for in_term, index in self._commits if in_term < term), default=1)
-        if index <= 1 or self.committed[index - 2][2] <= self._forgotten_term:
+        if index <= 1 or self.committed[index - 2].term <= self._forgotten_term:
             return
-        if last_index < index or term_at(index) not in (None, self.committed[index - 2][2]):
+        if last_index < index or term_at(index) not in (None, self.committed[index - 2].term):
             raise InvariantBroken(
                 "leader completeness",
                 f"{node} leads term {term} with a log up to {last_index} that lacks entry {index} of term "
-                f"{self.committed[index - 2][2]}, committed before",
+                f"{self.committed[index - 2].term}, committed before",
             )
 
-    def check_log_matching(self, node: str, entries: Sequence[Entry], start: int) -> None:
+    def check_log_matching(self, node: str, entries: Sequence[LogEntry], start: int) -> None:
         """Check log matching for `entries[start:]`, which `node` appended after `entries[start - 1]`."""
-        known, before = self._entries, entries[start - 1][2]
+        known, before = self._entries, entries[start - 1].term
         for position in range(start, len(entries)):
             command, index, term = entries[position]
             found = known.setdefault((index, term), (command, before))
@@ -145,7 +144,7 @@ class Invariants:
                 )
             before = term
 
-    def check_single_change(self, node: str, uncommitted: Sequence[Entry]) -> None:
+    def check_single_change(self, node: str, uncommitted: Sequence[LogEntry]) -> None:
         """Check that at most one membership change is uncommitted. `uncommitted` is the log of `node` after its commit
         index.
 
@@ -160,21 +159,21 @@ class Invariants:
             raise InvariantBroken("one change at a time", f"{node} holds uncommitted configurations at {changes}")
 
     def record_commit(
-        self, node: str, term: int, entries: Sequence[Entry], index: int, holders: Callable[[Entry], str | None]
+        self, node: str, term: int, entries: Sequence[LogEntry], index: int, holders: Callable[[LogEntry], str | None]
     ) -> None:
         """Record that `node` has committed up to `index` in `term`. `entries` is its log since the last compaction.
 
         `holders` is called for each newly committed entry. It returns None if a majority has the entry on disk, and
         otherwise a description of the problem.
         """
-        first, committed = entries[0][1], self.committed
+        first, committed = entries[0].index, self.committed
         known = len(committed) + 1
         for position in range(max(known + 1, first + 1), index + 1):
             entry = entries[position - first]
             problem = holders(entry)
             if problem is not None:
                 raise InvariantBroken(
-                    "commit safety", f"{node} committed entry {position} of term {entry[2]}: {problem}"
+                    "commit safety", f"{node} committed entry {position} of term {entry.term}: {problem}"
                 )
             if position != len(committed) + 2:
                 raise InvariantBroken("commit safety", f"{node} committed {position} right after {len(committed) + 1}")
@@ -187,7 +186,7 @@ class Invariants:
         self._forgotten_term = max(self._forgotten_term, term)
         self.record_disk_loss(node)
 
-    def is_authoritative(self, node: str, entries: Sequence[Entry], start: int, end: int) -> bool:
+    def is_authoritative(self, node: str, entries: Sequence[LogEntry], start: int, end: int) -> bool:
         """Whether the entries `start` to `end`, which `node` is about to commit, belong to the cluster's current log.
 
         This is false only after a disk was restored from a copy, and only for entries that were appended after entries
@@ -195,15 +194,15 @@ class Invariants:
         """
         if self._forgotten_term < 0:
             return True
-        first, known = entries[0][1], self.commit_index
-        if first > known and entries[0][2] < self.committed[-1][2]:
+        first, known = entries[0].index, self.commit_index
+        if first > known and entries[0].term < self.committed[-1].term:
             self.astray.add(node)  # too far ahead to compare, but terms never fall along a log
             return False
         # The log with the later committed term is authoritative, wherever the two diverge.
-        later = entries[end - first][2] > self.committed[-1][2] if known > 1 else True
+        later = entries[end - first].term > self.committed[-1].term if known > 1 else True
         for index in range(max(min(start - 1, known), first, 2), min(end, known) + 1):
-            here, there = entries[index - first][2], self.committed[index - 2][2]
-            if here == there or (self.committed[-1][2] if later else here) > self._forgotten_term:
+            here, there = entries[index - first].term, self.committed[index - 2].term
+            if here == there or (self.committed[-1].term if later else here) > self._forgotten_term:
                 continue
             if not later:
                 self.astray.add(node)
@@ -219,17 +218,17 @@ class Invariants:
             break
         return True
 
-    def check_committed_entries(self, node: str, entries: Sequence[Entry], start: int, end: int) -> None:
+    def check_committed_entries(self, node: str, entries: Sequence[LogEntry], start: int, end: int) -> None:
         """Check the entries `start` to `end` (inclusive), which `node` has just committed, against the entries that
         other nodes committed.
         """
-        first, committed = entries[0][1], self.committed
+        first, committed = entries[0].index, self.committed
         for index in range(max(start, first + 1, 2), end + 1):
             here, there = entries[index - first], committed[index - 2]
-            if here[2] != there[2] or here[0] != there[0]:
+            if here.term != there.term or here.command != there.command:
                 raise InvariantBroken(
                     "state machine safety",
-                    f"{node} committed entry {index} of term {here[2]}, elsewhere it is of term {there[2]}",
+                    f"{node} committed entry {index} of term {here.term}, elsewhere it is of term {there.term}",
                 )
 
     def check_digest(self, node: str, index: int, digest: int, term: int = 0) -> None:
@@ -290,7 +289,7 @@ class Invariants:
 
     def is_committed(self, index: int, term: int) -> bool:
         """Whether the entry `index` of `term` is known to be committed."""
-        return index == 1 or (index <= self.commit_index and self.committed[index - 2][2] == term)
+        return index == 1 or (index <= self.commit_index and self.committed[index - 2].term == term)
 
     # The names in earlier releases.
     applied = check_digest
@@ -344,7 +343,7 @@ class NodeMonitor:
         self._on_elected = on_elected
         self._seen: tuple[int | str | None, ...] = ()
         self._committed = journal.log.first_index - 1  # the snapshot's last entry is checked too
-        self._checked: Entry = journal.log[0]
+        self._checked: LogEntry = journal.log[0]
         invariants.record_start(name)
 
     def check(self) -> None:
@@ -353,7 +352,7 @@ class NodeMonitor:
         entries, last = journal.log, journal.entries[-1]
         role, term, commit, applied = core.role, core.term, core.commit_index, core.applied_index
         vote = journal.durable_vote
-        seen = (role, term, commit, applied, last[1], last[2], vote)
+        seen = (role, term, commit, applied, last.index, last.term, vote)
         if seen == self._seen and last is self._checked:
             return
         self._seen = seen
@@ -368,7 +367,7 @@ class NodeMonitor:
             invariants.check_committed_entries(self.name, entries, self._committed + 1, commit)
         self._committed = max(self._committed, commit)
         if role == LEADER and invariants.record_leader(self.name, self.incarnation, term, self.identity):
-            invariants.check_leader_completeness(self.name, term, last[1], entries.term_at)
+            invariants.check_leader_completeness(self.name, term, last.index, entries.term_at)
             self._on_elected(term)
         invariants.check_monotonic(RaftPosition(self.name, self.incarnation, term, commit, applied))
 
@@ -376,18 +375,18 @@ class NodeMonitor:
         """The state that the journal reported as durable: (term, vote, last index, term of that entry)."""
         journal = self.journal
         index = journal.durable_index
-        term, voted_for = journal._written[:2]
+        term, voted_for = journal.durable_term, journal.durable_vote
         return term, voted_for, index, journal.log.term_at(index) or 0
 
-    def has_durably(self, entry: Entry) -> bool:
+    def has_durably(self, entry: LogEntry) -> bool:
         """Whether this process's journal has reported `entry` as durable. For an ended process, its
         last report counts.
         """
         journal = self.journal
-        if journal.durable_index < entry[1]:
+        if journal.durable_index < entry.index:
             return False
-        here = journal.log.term_at(entry[1])
-        return here is None or here == entry[2]
+        here = journal.log.term_at(entry.index)
+        return here is None or here == entry.term
 
     def _check_log(self) -> None:
         entries = self.journal.log
@@ -396,13 +395,13 @@ class NodeMonitor:
         position = index - first
         if not (0 <= position < len(entries) and entries[position] is self._checked):
             # The log was truncated: treat every entry after the commit index as new.
-            position = max(min(self._committed, entries[-1][1]) - first, 0)
+            position = max(min(self._committed, entries[-1].index) - first, 0)
         if position + 1 < len(entries):
             self._invariants.check_log_matching(self.name, entries, position + 1)
             self._invariants.check_single_change(self.name, entries[max(self._core.commit_index - first, 0) + 1 :])
         self._checked = entries[-1]
 
-    def _why_not_durable(self, entry: Entry) -> str | None:
+    def _why_not_durable(self, entry: LogEntry) -> str | None:
         """Return None if a majority of the voters has `entry` on disk, and otherwise a description of the problem.
 
         For each voter, only the disk that the configuration names counts, even if it was lost later. The disk of a

@@ -12,6 +12,7 @@ from kvstore.node.lease_timers import LeaseTimers
 from kvstore.raft.core import REGULAR_ENTRY
 from kvstore.state import expiry
 from kvstore.state.expiry_deadlines import Deadlines
+from kvstore.storage.entry import LogEntry
 
 
 @contextmanager
@@ -71,7 +72,7 @@ def outage_forgotten() -> Iterator[None]:
     """A leader that is elected again sets the expiry clock back to its own uncommitted reading, so keys expire late."""
     lead = ExpiryClock.lead
 
-    def set_back(self: ExpiryClock, term: int, unapplied: Iterable[tuple[bytes, int, int]]) -> None:
+    def set_back(self: ExpiryClock, term: int, unapplied: Iterable[LogEntry]) -> None:
         entries = list(unapplied)
         lead(self, term, entries)
         for data, _, entry_term in entries:

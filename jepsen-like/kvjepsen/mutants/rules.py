@@ -23,6 +23,7 @@ from kvstore.raft.follower import Follower
 from kvstore.raft.leader import Leadership
 from kvstore.raft.node import RaftNode
 from kvstore.storage import journal, segments
+from kvstore.storage.entry import LogEntry
 from kvstore.storage.journal import Journal
 from kvstore.testing.disk import SimFile
 from kvstore.transport.messages import AppendReply, SnapshotChunk, SnapshotReply, VoteReply
@@ -40,9 +41,9 @@ def truncate_without_conflict() -> Iterator[None]:
 
     def normalise_append(log: Any, commit: int, prev: int, prev_term: int, entries: Any, leader_commit: int) -> Any:
         fit = normalise(log, commit, prev, prev_term, entries, leader_commit)
-        if isinstance(fit, rules.RejectedAppend) or prev < log[0][1]:
+        if isinstance(fit, rules.RejectedAppend) or prev < log[0].index:
             return fit
-        new = [(command, prev + 1 + place, term) for place, (term, command) in enumerate(entries)]
+        new = [LogEntry(command, prev + 1 + place, term) for place, (term, command) in enumerate(entries)]
         return rules.AcceptedAppend(prev, prev_term, new, fit.matched, fit.commit)
 
     def handle_reply(self: Leadership, peer: str, message: AppendReply) -> None:
@@ -66,7 +67,7 @@ def commit_beyond_match() -> Iterator[None]:
         fit = normalise(log, commit, prev, prev_term, entries, leader_commit)
         if isinstance(fit, rules.RejectedAppend):
             return fit
-        return fit._replace(commit=min(leader_commit, max(log[-1][1], fit.matched)))
+        return fit._replace(commit=min(leader_commit, max(log[-1].index, fit.matched)))
 
     with mock.patch.object(rules, "normalise_append", normalise_append):
         yield
@@ -101,7 +102,7 @@ def counted_before_fsync() -> Iterator[None]:
     committed = rules.new_commit_index
 
     def count_own_log(log: Any, commit: int, term: int, held: list[int]) -> int:
-        return committed(log, commit, term, [log[-1][1], *held[1:]])
+        return committed(log, commit, term, [log[-1].index, *held[1:]])
 
     with mock.patch.object(rules, "new_commit_index", count_own_log):
         yield

@@ -178,7 +178,7 @@ def lost_tail() -> Iterator[None]:
 
     def open_and_truncate(*arguments: Any, **keywords: Any) -> Journal:
         journal = original(*arguments, **keywords)
-        first, last = journal.entries[0][1], journal.entries[-1][1]
+        first, last = journal.entries[0].index, journal.last_index
         if keywords.get("segment_bytes") and last - _LOST_TAIL_ENTRIES > first:
             journal._commit_index = min(journal._commit_index, last - _LOST_TAIL_ENTRIES)
             journal.truncate(last - _LOST_TAIL_ENTRIES + 1)

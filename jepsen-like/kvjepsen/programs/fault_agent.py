@@ -155,8 +155,8 @@ class _ActiveFaults:
             return _REAL_SEND_ENTRIES(leadership, peer, progress, due)
         names, upto = self.entries
         log, next_index = leadership._context.journal.log, progress.next
-        stop = None if upto is None else max(0, upto + 1 - log[0][1])
-        entries = [(term, command) for command, _, term in log[next_index - log[0][1] : stop]]
+        stop = None if upto is None else max(0, upto + 1 - log[0].index)
+        entries = [(term, command) for command, _, term in log[next_index - log[0].index : stop]]
         if peer not in names or not entries:
             return False
         leadership._send_append(peer, progress, entries, sum(len(command) for _, command in entries))

@@ -11,6 +11,7 @@ from kvstore.model import commands
 from kvstore.model.commands import KIND_CLOCK
 from kvstore.model.results import APPLIED, Receipt, Record
 from kvstore.state.machine import Machine
+from kvstore.storage.entry import LogEntry
 
 # The log orders all writes, so no search is needed: it is replayed on a fresh state machine, and every response is
 # compared with the replay.
@@ -35,7 +36,6 @@ REGULAR_ENTRY_TAG: Final = b"\x00"
 CLOCK_RATE_ERROR: Final = 1e-3
 
 
-Entry = tuple[bytes, int, int]
 WritesByRevision = dict[int, tuple[bytes, bytes | None]]
 
 
@@ -136,7 +136,7 @@ class History:
             self.level_one.attempts.append(operation)
         return operation
 
-    def check_acknowledged(self, committed: Sequence[Entry]) -> None:
+    def check_acknowledged(self, committed: Sequence[LogEntry]) -> None:
         """Check the successful operations against the log `committed`. Raises Violation.
 
         Unlike `check`, this does not expect that pending writes have reached the log.
@@ -145,7 +145,7 @@ class History:
         _, written = self._replay(committed, ended)
         _check_writes(ended, written)
 
-    def on_log_loss(self, committed: Sequence[Entry], start: int) -> None:
+    def on_log_loss(self, committed: Sequence[LogEntry], start: int) -> None:
         """Handle the loss of the committed entries from index `start` on, which a restored disk can cause.
 
         Check the history so far against the former log `committed`, then start a new history. Raises Violation.
@@ -231,7 +231,7 @@ class History:
         self.level_one.record_receipt(operation, receipt)
 
     def check(
-        self, committed: Sequence[Entry], lost_disks: Collection[str], rollbacks: Collection[DiskRollback] = ()
+        self, committed: Sequence[LogEntry], lost_disks: Collection[str], rollbacks: Collection[DiskRollback] = ()
     ) -> Machine:
         """Check every response against the committed log, and return the final state. Raises Violation.
 
@@ -251,7 +251,9 @@ class History:
             raise Violation(broken)
         return machine
 
-    def _replay(self, committed: Sequence[Entry], ended: list[RecordedOperation]) -> tuple[Machine, WritesByRevision]:
+    def _replay(
+        self, committed: Sequence[LogEntry], ended: list[RecordedOperation]
+    ) -> tuple[Machine, WritesByRevision]:
         """Replay `committed` and check the reads in `ended`. Returns the final state and the writes by revision."""
         reads: dict[int, list[RecordedOperation]] = {}
         for operation in ended:

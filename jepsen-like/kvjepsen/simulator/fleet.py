@@ -77,7 +77,7 @@ class Hosts:
     @property
     def last_index(self) -> int:
         """The last index of the longest log."""
-        return max(watch.journal.entries[-1][1] for watch in self.cluster.monitors.values())
+        return max(watch.journal.last_index for watch in self.cluster.monitors.values())
 
     @property
     def connected(self) -> set[str]:

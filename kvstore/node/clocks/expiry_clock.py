@@ -27,6 +27,7 @@ from kvstore.model.commands import KIND_OPS, ClockReading, Op
 from kvstore.model.features import DEADLINES, FEATURE_LEVEL, LEVEL
 from kvstore.raft.core import REGULAR_ENTRY
 from kvstore.state.machine import MachineOwner
+from kvstore.storage.entry import LogEntry
 
 # Monotonic clocks run at slightly different rates. An old estimate is discounted by this share of its age when it is
 # compared with a new reading, so that a fast follower does not get ahead of the leader during a long term.
@@ -147,7 +148,7 @@ class ExpiryClock:
 
     # -- on the leader
 
-    def lead(self, term: int, unapplied: Iterable[tuple[bytes, int, int]]) -> None:
+    def lead(self, term: int, unapplied: Iterable[LogEntry]) -> None:
         """Take over the expiry clock, because this node has become the leader of `term`.
 
         `unapplied` yields the log entries that are not applied yet, newest first.

@@ -30,6 +30,7 @@ from kvstore.node.context import NodeContext
 from kvstore.node.feature_level import Announcements
 from kvstore.raft.core import REGULAR_ENTRY
 from kvstore.raft.interfaces import ProposalCallback
+from kvstore.storage.entry import LogEntry
 from kvstore.util.clock import Clock
 
 log = structlog.get_logger()
@@ -88,7 +89,7 @@ class LogClock:
         wall: SteadyClock,
         hybrid: HybridClock,
         announcements: Announcements,
-        entries: Sequence[tuple[bytes, int, int]],
+        entries: Sequence[LogEntry],
     ) -> None:
         self._context = context
         self._wall = wall
@@ -146,9 +147,9 @@ class LogClock:
         """
         return [self._state.machine.applied_index if self._is_log_time_final else 0, self.now_ms()]
 
-    def unapplied(self) -> Iterator[tuple[bytes, int, int]]:
+    def unapplied(self) -> Iterator[LogEntry]:
         """The entries of the log that are not applied yet, last first."""
-        return islice(reversed(self._entries), max(0, self._entries[-1][1] - self._state.machine.applied_index))
+        return islice(reversed(self._entries), max(0, self._entries[-1].index - self._state.machine.applied_index))
 
     def begin(self) -> None:
         """Start keeping log time, because this node has become the leader.
@@ -218,7 +219,7 @@ class LogClock:
         return self._task is None and self._is_log_fully_applied()
 
     def _is_log_fully_applied(self) -> bool:
-        return self._state.machine.applied_index == self._entries[-1][1]
+        return self._state.machine.applied_index == self._entries[-1].index
 
     def _wall_clock_lead_ms(self) -> int:
         """How far the wall clock is ahead of log time, in milliseconds; negative if it is behind.

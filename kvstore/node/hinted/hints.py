@@ -133,7 +133,7 @@ class HintLog:
         self.due = True
         """Whether `settle` may have work to do."""
         self.retired = False
-        self.drained_position = self._durable_position = max(journal.commit_index, journal.entries[0][1])
+        self.drained_position = self._durable_position = max(journal.commit_index, journal.entries[0].index)
         # (log index applied, position settled by then), until a restart would find that index applied too.
         self._settled: deque[tuple[int, int]] = deque()
         highest = self._recover()
@@ -230,7 +230,7 @@ class HintLog:
             op: HintedWrite = HintedPut(key, value, stamp.ms, stamp.counter, idempotency_key)
         else:
             op = HintedDelete(key, stamp.ms, stamp.counter, idempotency_key)
-        hint = Hint(self._journal.entries[-1][1] + 1, self.epoch, sequence, op, stamp)
+        hint = Hint(self._journal.last_index + 1, self.epoch, sequence, op, stamp)
         self._journal.append(msgspec.msgpack.encode((self.epoch, sequence, op)), hint.position, self._term)
         self._sequence = sequence
         future: asyncio.Future[Hint] = self._loop.create_future()
@@ -403,7 +403,7 @@ class HintLog:
         record = msgpack.packb((highest.ms, highest.counter, int(self.retired), 0))
         if not (self._journal.has_room(len(record)) or self._journal.fits_with_reserve(len(record), kept=True)):
             raise StorageFull("this node has no room on disk for its hint log")
-        position = self._journal.entries[-1][1] + 1
+        position = self._journal.last_index + 1
         self._journal.append(record, position, self._term)
         self._unsynced_states.append((position, on_durable))
         self._flush()
@@ -454,7 +454,7 @@ class HintLog:
         self._sequence = 0
         for hint in own:
             self._sequence += 1
-            position = self._journal.entries[-1][1] + 1
+            position = self._journal.last_index + 1
             moved = Hint(position, self.epoch, self._sequence, hint.op, hint.stamp._replace(sequence=self._sequence))
             self._journal.append(msgspec.msgpack.encode((self.epoch, self._sequence, hint.op)), position, self._term)
             self._moved[hint.epoch, hint.sequence] = (self.epoch, self._sequence)

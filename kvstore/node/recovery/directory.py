@@ -158,7 +158,7 @@ def open_directory(
     # Recomputed from the log: after a crash the journal's copy may be ahead of the log or behind it.
     info = snapshots.latest()
     stored = identity, initial
-    if info is None and (journal.term, journal.entries[-1][1]) == (0, 1):
+    if info is None and (journal.term, journal.last_index) == (0, 1):
         identity, initial = _adopt_current_settings(identity, initial, bootstrap, rng)
     below_log = initial if info is None else info.configuration
     journal.set_configuration(membership.latest_configuration(journal.log.configuration_candidates(), below_log))

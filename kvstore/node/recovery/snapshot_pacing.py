@@ -30,7 +30,7 @@ class SnapshotPacing:
     @contextmanager
     def running(self) -> Iterator[None]:
         """The time in which the frames of a snapshot are written."""
-        self._start_index, self._serialized_bytes = self._journal.entries[-1][1], 0
+        self._start_index, self._serialized_bytes = self._journal.last_index, 0
         self._is_running = True
         try:
             yield

@@ -143,7 +143,7 @@ class Compaction:
                 log.exception("snapshot_failed")
                 failed = InternalError("the snapshot cannot be written; see the node's log")
             # Wait for more log before the next attempt; `disk_recovery` retries on a full disk.
-            self._last_snapshot_index = self._journal.entries[-1][1]
+            self._last_snapshot_index = self._journal.last_index
         else:
             if info is not None:
                 self._last_snapshot_index = max(self._last_snapshot_index, info.index)

@@ -21,7 +21,7 @@ def slow_leader(lab: Lab) -> tuple[LabNode, LabNode, LabNode]:
 def test_two_followers_commit_before_the_leaders_fsync(lab: Lab) -> None:
     leader, first, second = slow_leader(lab)
     outcome = leader.propose(b"x")
-    index = leader.journal.entries[-1][1]
+    index = leader.journal.last_index
     lab.deliver((leader.name, first.name))
     lab.deliver((first.name, leader.name))
     assert (outcome, leader.journal.durable_index) == ([], index - 1), "one of three is no majority"
@@ -46,7 +46,7 @@ def test_a_leader_counts_its_own_copy_when_its_fsync_has_ended(lab: Lab) -> None
 
 def test_proposals_during_an_fsync_form_one_group_commit(lab: Lab) -> None:
     leader, _, _ = slow_leader(lab)
-    before = leader.journal.entries[-1][1]
+    before = leader.journal.last_index
     for command in (b"x", b"y", b"z"):
         leader.propose(command)
     leader.finish()
@@ -60,7 +60,7 @@ def test_deposed_leader_completes_pending_fsync_before_replying(lab: Lab) -> Non
     leader, first, _ = slow_leader(lab)
     before = leader.journal.entries[-1]
     leader.propose(b"x")
-    index, term = leader.journal.entries[-1][1], leader.member.term
+    index, term = leader.journal.last_index, leader.member.term
     assert leader.disk_job is not None
     other = wire.Append(term + 1, 1, before[1], before[2], before[1], False, False, [(term + 1, b"\x00y")])
     replies = lab.wires[leader.name, first.name]

@@ -84,7 +84,7 @@ def test_replies_from_an_older_term_are_dropped(lab: Lab) -> None:
     follower = followers(lab, leader)[0]
     leader.propose(b"x")
     before = leader.member.dropped_total
-    forged = wire.AppendReply(leader.member.term - 1, 1, True, leader.journal.entries[-1][1], 0, 0, 0)
+    forged = wire.AppendReply(leader.member.term - 1, 1, True, leader.journal.last_index, 0, 0, 0)
     leader.member.peer_message(follower.name, forged)
     leader.run()
     assert leader.member.dropped_total == before + 1
@@ -312,13 +312,13 @@ def test_compaction_keeps_unapplied_entries() -> None:
         one = wire.Append(term, 100 + index, index, term, before, False, False, [(term, b"\x00" + bytes(5_000))])
         follower.member.peer_message(leader.name, one)
         follower.run()
-    applied, last = follower.member.applied_index, follower.journal.entries[-1][1]
+    applied, last = follower.member.applied_index, follower.journal.last_index
     assert (applied, last) == (before, before + 20)
     follower.member._settings = follower.member._settings._replace(log_keep_bytes=0)
     follower.member.compact(SnapshotInfo(last, 1, 1, "", follower.journal.configuration))
     for _ in range(10):
         follower.journal.sync()
-    assert follower.journal.entries[0][1] <= applied
+    assert follower.journal.entries[0].index <= applied
 
 
 @pytest.mark.parametrize("late_reply", [False, True])
@@ -331,7 +331,7 @@ def test_member_with_rolled_back_disk_gets_its_entries_again(lab: Lab, late_repl
     for number in range(20):
         leader.propose(b"%d" % number)
     lab.advance(0.2)
-    last = leader.journal.entries[-1][1]
+    last = leader.journal.last_index
     assert follower.journal.durable_index == last
     # The same leader in the same term still has this member's old match index.
     restored = lab.nodes[follower.name] = LabNode(lab, follower.name, image)
@@ -351,7 +351,7 @@ def test_member_with_rolled_back_disk_gets_its_entries_again(lab: Lab, late_repl
     assert lab.leaders() == [leader]
     outcome = leader.propose(b"after")
     lab.advance(0.2, third.name)
-    assert restored.journal.durable_index == leader.journal.entries[-1][1]
+    assert restored.journal.durable_index == leader.journal.last_index
     assert restored.log == leader.log
     assert outcome == [b"after"]
 

@@ -6,11 +6,12 @@ from hypothesis import strategies as st
 
 from kvstore.raft import rules
 from kvstore.raft.rules import AcceptedAppend, RejectedAppend
+from kvstore.storage.entry import LogEntry
 
 
-def log(*terms: int, first: int = 1) -> list[rules.LogEntry]:
+def log(*terms: int, first: int = 1) -> list[LogEntry]:
     """A log with these terms, its first entry at `first`."""
-    return [(b"\x00%d" % term, first + offset, term) for offset, term in enumerate(terms)]
+    return [LogEntry(b"\x00%d" % term, first + offset, term) for offset, term in enumerate(terms)]
 
 
 def wire_entries(*terms: int) -> list[tuple[int, bytes]]:
@@ -159,12 +160,12 @@ def test_next_index_after_a_rejection_is_clamped_to_the_start_of_the_log() -> No
     ],
 )
 def test_a_leader_commits_what_a_majority_has_on_its_disk(durable: list[int], index: int) -> None:
-    log = [(b"", number, 1) for number in range(1, 6)]
+    log = [LogEntry(b"", number, 1) for number in range(1, 6)]
     assert rules.new_commit_index(log, 1, 1, durable) == index
 
 
 def test_leader_commits_no_older_term_entry_by_counting_replicas() -> None:
-    log = [(b"", 1, 0), (b"", 2, 1), (b"", 3, 1), (b"", 4, 3)]
+    log = [LogEntry(b"", 1, 0), LogEntry(b"", 2, 1), LogEntry(b"", 3, 1), LogEntry(b"", 4, 3)]
     assert rules.new_commit_index(log, 1, 3, [4, 3, 3]) == 1
     assert rules.new_commit_index(log, 1, 3, [4, 4, 3]) == 4
     assert rules.new_commit_index(log, 3, 3, [4, 2, 2]) == 3, "nothing is taken back"

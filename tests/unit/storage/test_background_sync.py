@@ -52,7 +52,7 @@ class Scenario:
 
     def step(self):
         rng, journal = self.rng, self.journal
-        last, draw = journal.entries[-1][1], rng.random()
+        last, draw = journal.last_index, rng.random()
         if draw < 0.35:
             if journal.has_room(900):
                 self.entries[last + 1] = (b"\0" + rng.randbytes(rng.choice([20, 899])), last + 1, journal.term)

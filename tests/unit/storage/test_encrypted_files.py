@@ -47,7 +47,7 @@ def write_journal(keys: Vault, groups: int = 4, size: int = 30) -> tuple[SimDisk
 
 def append_group(journal: Journal, size: int = 30) -> None:
     for _ in range(2):
-        journal.append(b"\0" + MARKER * (size // len(MARKER)), journal.entries[-1][1] + 1, 1)
+        journal.append(b"\0" + MARKER * (size // len(MARKER)), journal.last_index + 1, 1)
     journal.sync()
 
 
@@ -167,7 +167,7 @@ def test_plaintext_records_are_refused_in_an_encrypted_segment() -> None:
     data = disk.read(FIRST_SEGMENT)
     end = list(record_starts(data))[-1][0]
     command = b"\0forged"
-    record = form.entry_record_prefix(command, journal.entries[-1][1] + 1, 1) + command
+    record = form.entry_record_prefix(command, journal.last_index + 1, 1) + command
     with pytest.raises(CorruptData, match="an unencrypted record"):
         open_journal(rewrite(disk, FIRST_SEGMENT, data[:end] + record + data[end + len(record) :]), vault(1))
 
@@ -203,7 +203,7 @@ def test_new_active_key_starts_a_segment_and_old_segments_need_the_old_key() -> 
     with pytest.raises(WrongKey):
         open_journal(disk.after_crash(LOST), vault(2))
     assert open_journal(disk.after_crash(LOST), vault(2, 1)).entries == journal.entries
-    journal.set_commit(journal.entries[-1][1])
+    journal.set_commit(journal.last_index)
     journal.compact(behind, 0)
     journal.sync(force_commit=True)
     assert open_journal(disk.after_crash(LOST), vault(2)).entries[1:] == journal.entries[1:]

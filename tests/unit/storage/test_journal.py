@@ -26,7 +26,7 @@ def open_journal(disk: SimDisk, segment_bytes: int = SEGMENT_BYTES) -> Journal:
 
 def fill(journal: Journal, count: int, *, size: int = 100, term: int = 1, sync: bool = True) -> None:
     for _ in range(count):
-        index = journal.entries[-1][1] + 1
+        index = journal.last_index + 1
         journal.append(b"\0%d:" % index + b"x" * size, index, term)
         if sync:
             journal.sync()
@@ -118,7 +118,7 @@ def test_a_truncation_lowers_the_durable_index_at_once() -> None:
     journal = open_journal(node_disk())
     fill(journal, 5)
     journal.truncate(4)
-    assert (journal.entries[-1][1], journal.durable_index) == (3, 3)
+    assert (journal.last_index, journal.durable_index) == (3, 3)
     journal.append(b"\0new", 4, 2)
     assert journal.durable_index == 3
     journal.sync()
@@ -160,7 +160,7 @@ def test_operations_that_raft_never_performs_are_refused(misuse: Callable[[Journ
     journal.set_commit(2)
     with pytest.raises(ValueError, match=r".+"):
         misuse(journal)
-    assert journal.entries[-1][1] == 3
+    assert journal.last_index == 3
 
 
 def test_journal_works_on_the_real_file_system(tmp_path: Path) -> None:
@@ -175,7 +175,7 @@ def test_journal_works_on_the_real_file_system(tmp_path: Path) -> None:
     found = Journal.open(OsDisk(), directory, segment_bytes=SEGMENT_BYTES)
     assert found.entries[1:] == journal.entries[1:-1]
     assert found.entries[0][1:] == journal.entries[0][1:]
-    assert found.entries[0][1] > 1
+    assert found.entries[0].index > 1
     found.reset(100, 1, TWO_MEMBERS)
     found.close()
     reopened = Journal.open(OsDisk(), directory, segment_bytes=SEGMENT_BYTES)
@@ -210,10 +210,10 @@ def test_compaction_drops_whole_segments_behind_the_snapshot_and_keeps_a_tail() 
     fill(journal, 100)
     journal.set_commit(90)
     compact(journal, 80, keep_bytes=2000)
-    base = journal.entries[0][1]
+    base = journal.entries[0].index
     assert 1 < base < 80
     assert 2000 <= journal.bytes_since(base) - journal.bytes_since(80) < 2000 + 2048
-    assert journal.entries[-1][1] == 101
+    assert journal.last_index == 101
     found = open_journal(disk.after_crash(KEPT))
     assert found.entries == [(NOOP, base, 1), *journal.entries[1:]]
     assert found.commit_index >= base
@@ -227,10 +227,10 @@ def test_a_long_compaction_takes_one_segment_at_a_time() -> None:
     segment_count = len(segment_files(disk))
     journal.compact(101, keep_bytes=0)
     assert len(segment_files(disk)) == segment_count - 1
-    assert open_journal(disk.after_crash(KEPT)).entries[0][1] == journal.entries[0][1]
+    assert open_journal(disk.after_crash(KEPT)).entries[0].index == journal.entries[0].index
     fill(journal, 1)
     assert len(segment_files(disk)) == segment_count - 2
-    assert open_journal(disk.after_crash(KEPT)).entries[0][1] == journal.entries[0][1]
+    assert open_journal(disk.after_crash(KEPT)).entries[0].index == journal.entries[0].index
 
 
 def test_compaction_keeps_everything_when_there_is_less_than_the_tail_to_keep() -> None:
@@ -239,7 +239,7 @@ def test_compaction_keeps_everything_when_there_is_less_than_the_tail_to_keep() 
     fill(journal, 100)
     journal.set_commit(101)
     compact(journal, 101, keep_bytes=1 << 20)
-    assert journal.entries[0][1] == 1
+    assert journal.entries[0].index == 1
     assert len(segment_files(disk)) > 3
 
 
@@ -250,7 +250,7 @@ def test_compaction_never_drops_entries_beyond_the_snapshot() -> None:
         fill(journal, 60)
         journal.set_commit(60)
         compact(journal, covered, keep_bytes=0)
-        assert open_journal(disk.after_crash(KEPT)).entries[0][1] == journal.entries[0][1] <= covered
+        assert open_journal(disk.after_crash(KEPT)).entries[0].index == journal.entries[0].index <= covered
 
 
 def test_truncation_below_a_segment_start_lowers_the_segments_base_index() -> None:
@@ -259,7 +259,7 @@ def test_truncation_below_a_segment_start_lowers_the_segments_base_index() -> No
     journal = open_journal(disk)
     while len(segment_files(disk)) == 1:
         fill(journal, 1)
-    segment_start = journal.entries[-1][1]
+    segment_start = journal.last_index
     journal.set_term(2, None)
     journal.truncate(segment_start - 6)
     fill(journal, 12, size=20, term=2)
@@ -279,7 +279,7 @@ def test_compaction_respects_a_truncation_across_a_restart() -> None:
     journal = open_journal(disk)
     while len(segment_files(disk)) == 1:
         fill(journal, 1)
-    segment_start = journal.entries[-1][1]
+    segment_start = journal.last_index
     journal.truncate(segment_start - 6)
     fill(journal, 12, size=20, term=2)
     journal = open_journal(disk)
@@ -294,15 +294,15 @@ def test_truncation_not_yet_durable_protects_its_segments_from_compaction() -> N
     journal = open_journal(disk)
     while len(segment_files(disk)) == 1:
         fill(journal, 1)
-    segment_start = journal.entries[-1][1]
+    segment_start = journal.last_index
     journal.truncate(segment_start - 6)
     fill(journal, 12, size=20, term=2, sync=False)
     journal.set_commit(segment_start + 2)
     compact(journal, segment_start + 2, keep_bytes=0)
-    assert journal.entries[0][1] == 1
+    assert journal.entries[0].index == 1
     journal.sync()
     compact(journal, segment_start + 2, keep_bytes=0)
-    assert journal.entries[0][1] == segment_start - 7
+    assert journal.entries[0].index == segment_start - 7
 
 
 def test_a_reset_replaces_the_log_and_leaves_no_old_file() -> None:
@@ -434,7 +434,7 @@ def test_disk_filling_during_allocation_leaves_no_partial_file(operation: str) -
         journal.sync()
     disk.failing.clear()
     journal.sync()
-    assert journal.durable_index == journal.entries[-1][1]
+    assert journal.durable_index == journal.last_index
 
 
 def test_creating_a_journal_on_a_full_disk_fails_and_can_be_retried() -> None:
@@ -457,8 +457,8 @@ def test_a_journal_opens_on_a_full_disk() -> None:
 # -- a failing disk
 
 JOURNAL_CALLS: list[Callable[[Journal], object]] = [
-    lambda journal: journal.append(b"\0", journal.entries[-1][1] + 1, 9),
-    lambda journal: journal.truncate(journal.entries[-1][1]),
+    lambda journal: journal.append(b"\0", journal.last_index + 1, 9),
+    lambda journal: journal.truncate(journal.last_index),
     lambda journal: journal.set_term(9, None),
     lambda journal: journal.set_commit(2),
     lambda journal: journal.set_configuration(TWO_MEMBERS),

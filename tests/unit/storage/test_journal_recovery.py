@@ -28,7 +28,7 @@ def write_journal(groups: list[list[int]]) -> tuple[SimDisk, Journal]:
     journal.set_term(1, "n1")
     for sizes in groups:
         for size in sizes:
-            index = journal.entries[-1][1] + 1
+            index = journal.last_index + 1
             # No entry ends in a zero byte, which would look the same after truncation.
             journal.append(b"\0" + bytes([index % 251 + 1]) * size + b"\x7f", index, 1)
         journal.set_commit(journal.durable_index)
@@ -57,7 +57,7 @@ def test_zeros_from_anywhere_in_the_last_4_kib_on_keep_complete_records() -> Non
         complete = bisect_right(ends, size)
         assert opened.entries == journal.entries[: 1 + complete], size
         assert opened.term == (1 if size >= term_end else 0)
-        opened.append(b"\0the next", opened.entries[-1][1] + 1, 1)
+        opened.append(b"\0the next", opened.entries[-1].index + 1, 1)
         opened.sync()
         if size % 64 == 0:
             assert open_journal(found.after_crash(LOST)).entries == opened.entries
@@ -207,7 +207,7 @@ def test_missing_segment_shows_as_a_log_that_starts_later() -> None:
     disk, journal = write_journal([[900]] * 25)
     disk.remove(SECOND_SEGMENT)
     found = open_journal(disk)
-    base = found.entries[0][1]
+    base = found.entries[0].index
     assert base > 1
     assert found.entries[1:] == journal.entries[base:]
     assert disk.exists(FIRST_SEGMENT), "nothing is removed that might be needed once the missing one is found"

@@ -34,7 +34,7 @@ def assert_matches_model(model):
     log = model.journal.log
     expected = [entry for entry in model.log.entries if entry[1] > log.first_index]
     assert list(log.entries_after(log.first_index)) == expected
-    assert log.tail[0][1] <= model.journal.commit_index
+    assert log.tail[0].index <= model.journal.commit_index
     assert (log.term_at(log.first_index - 1), log.term_at(model.log.last + 1)) == (None, None)
     candidates = set(log.configuration_candidates())
     for command, index, term in expected:

@@ -12,12 +12,13 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from kvjepsen.simulator.checks import Entry, Violation
+from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.redis.client import Command, Connection, Failure, outcome_of
 from kvjepsen.simulator.redis.replay import replay
 from kvjepsen.simulator.redis.workload import Workload
 from kvstore import limits
 from kvstore.state.machine import Machine
+from kvstore.storage.entry import LogEntry
 
 _NEWS: Final = b"e:news"
 _NOTES: Final = b"e:notes"
@@ -141,7 +142,7 @@ class ChannelsWorkload(Workload):
             await asyncio.sleep(_POLL_S)
             silent_s = 0.0 if self.redis.is_stalled(connection.node) else silent_s + _POLL_S
 
-    def check(self, committed: Sequence[Entry]) -> None:
+    def check(self, committed: Sequence[LogEntry]) -> None:
         logged = _logged_messages(committed)
         times = Counter(number for _, number in logged)
         for number, sent in enumerate(self._sent):
@@ -165,7 +166,7 @@ class ChannelsWorkload(Workload):
             )
 
 
-def _logged_messages(committed: Sequence[Entry]) -> list[tuple[bytes, int]]:
+def _logged_messages(committed: Sequence[LogEntry]) -> list[tuple[bytes, int]]:
     """The source and the number of each message, in the order of the log; the changes of keys follow the others."""
     machine = Machine()
     for _ in replay(machine, committed):

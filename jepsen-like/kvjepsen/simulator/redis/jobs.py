@@ -15,12 +15,13 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from kvjepsen.simulator.checks import Entry, Violation
+from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.redis.client import Command, Connection, Failure, Reply, outcome_of
 from kvjepsen.simulator.redis.replay import replay
 from kvjepsen.simulator.redis.workload import Workload
 from kvstore.model import steps
 from kvstore.state.machine import Machine
+from kvstore.storage.entry import LogEntry
 
 _LIST: Final = b"b:jobs"
 _MOVED: Final = b"b:moved"
@@ -133,7 +134,7 @@ class JobsWorkload(Workload):
             raise Violation(f"a job was lost: its worker at {worker.node} died without reading it")
         await producer.call("PING")
 
-    def check(self, committed: Sequence[Entry]) -> None:
+    def check(self, committed: Sequence[LogEntry]) -> None:
         machine, present, left = Machine(), set[bytes](), set[bytes]()
         held: dict[int, set[bytes]] = {}
         popped_at_level: dict[bytes, int] = {}

@@ -16,12 +16,13 @@ from kvjepsen.checking.redis.history import UNKNOWN_OUTCOME, Exchange
 from kvjepsen.checking.redis.model import READ_ONLY, Command, Error, Reply
 from kvjepsen.checking.redis.scripts import IDIOMS, INVALIDATIONS, SCRIPTS, with_lua
 from kvjepsen.checking.verdict import Verdict
-from kvjepsen.simulator.checks import Entry, Violation
+from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.redis import client
 from kvjepsen.simulator.redis.client import LOST, Connection, Failure
 from kvjepsen.simulator.redis.workload import Workload
 from kvstore import limits
 from kvstore.model.features import COLLECTIONS, PUTS_OF_ANY_TYPE
+from kvstore.storage.entry import LogEntry
 
 Pipeline = list[Command]
 
@@ -274,7 +275,7 @@ class LinearizableWorkload(Workload):
         _, *received = await self.insist(voters, ("SELECT", keys.database), *pipeline)
         return self._record(keys, 0, pipeline, sent, received)[-1]
 
-    def check(self, committed: Sequence[Entry]) -> None:
+    def check(self, committed: Sequence[LogEntry]) -> None:
         for keys in self._key_sets:
             result = history.check(keys.history)
             if result.verdict is not Verdict.VALID:

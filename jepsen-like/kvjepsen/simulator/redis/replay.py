@@ -3,11 +3,12 @@
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from kvjepsen.simulator.checks import REGULAR_ENTRY_TAG, Entry
+from kvjepsen.simulator.checks import REGULAR_ENTRY_TAG
 from kvstore.model import commands
 from kvstore.model.commands import AtomicBatch
 from kvstore.model.steps import Step
 from kvstore.state.machine import Machine
+from kvstore.storage.entry import LogEntry
 
 
 class AppliedEntry(NamedTuple):
@@ -17,7 +18,7 @@ class AppliedEntry(NamedTuple):
     steps: list[Step]
 
 
-def replay(machine: Machine, committed: Iterable[Entry]) -> Iterator[AppliedEntry]:
+def replay(machine: Machine, committed: Iterable[LogEntry]) -> Iterator[AppliedEntry]:
     """Apply `committed` to the new `machine`, and yield after each entry that carries a command."""
     for data, index, term in committed:
         if data[:1] != REGULAR_ENTRY_TAG:

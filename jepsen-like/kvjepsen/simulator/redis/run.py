@@ -8,7 +8,6 @@ from contextlib import contextmanager
 from typing import Any, Final
 from unittest import mock
 
-from kvjepsen.simulator.checks import Entry
 from kvjepsen.simulator.redis.channels import ChannelsWorkload
 from kvjepsen.simulator.redis.departures import DeparturesWorkload
 from kvjepsen.simulator.redis.environment import deterministic
@@ -21,6 +20,7 @@ from kvjepsen.simulator.redis.logins import LoginsWorkload
 from kvjepsen.simulator.redis.sentinel import SentinelWorkload
 from kvjepsen.simulator.redis.workload import Workload
 from kvstore import limits
+from kvstore.storage.entry import LogEntry
 from kvstore.testing import SimCluster
 
 WORKLOADS: Final[dict[str, type[Workload]]] = {
@@ -81,7 +81,7 @@ class RedisRun:
             await workload.finish(voters)
         await self.hosts.disconnect_all()
 
-    def check(self, committed: Sequence[Entry]) -> None:
+    def check(self, committed: Sequence[LogEntry]) -> None:
         """Check the replies of all workloads. Raises Violation."""
         for workload in self.workloads:
             workload.check(committed)
