@@ -9,33 +9,22 @@
 
 import asyncio
 from collections.abc import Mapping
-from typing import Any, Final, NamedTuple
+from typing import Final
 
-from kvstore import limits
 from kvstore.errors import (
-    BadRequest,
     Divergence,
-    KvError,
     MembersUnreachable,
 )
+from kvstore.node import peer_api
 from kvstore.node.alarms import DIVERGENCE, Alarm, Alarms, minority_nodes
-from kvstore.node.calls import NotSent, PeerGone
+from kvstore.node.calls import CALL_ERRORS
 from kvstore.node.context import NodeContext
 from kvstore.node.hinted.drains import Drains
+from kvstore.node.peer_api import InspectRequest, KeyReport
 from kvstore.node.read_index import QuorumReads
 from kvstore.node.request_timeouts import NOT_CAUGHT_UP_DETAIL, AppliedWaits, Expired
 
-CALL_INSPECT: Final = "inspect"
 INSPECT_CALL_TIMEOUT_S: Final = 5.0
-
-
-class _KeyReport(NamedTuple):
-    """One voter's report on a key: the key's revision and digest, and the voter's applied index at that time."""
-
-    voter: str
-    applied_index: int
-    revision: int
-    digest: str
 
 
 class ReplicaComparison:
@@ -55,7 +44,7 @@ class ReplicaComparison:
         self._applied = applied
         self._alarms = alarms
         self._state = context.state
-        context.calls.serve(CALL_INSPECT, self._serve_inspect_call)
+        context.calls.serve(peer_api.INSPECT, self._serve_inspect_call)
 
     async def verify_key_on_all_voters(self, key: bytes, at: float) -> None:
         """Wait until every voter is up to date, and verify that they all hold the same value of `key`.
@@ -70,7 +59,8 @@ class ReplicaComparison:
                 break  # otherwise there is a new voter, which was not drained
         index = self._context.engine.applied_index
         answers = await asyncio.gather(*(self._request_key_report(name, key, index, at) for name in voters))
-        missing = tuple(name for name, report in zip(voters, answers, strict=True) if report is None)
+        reports = {name: report for name, report in zip(voters, answers, strict=True) if report is not None}
+        missing = tuple(name for name in voters if name not in reports)
         if missing:
             raise MembersUnreachable(
                 f"level all needs every voter; no response from: {', '.join(missing)}",
@@ -79,14 +69,14 @@ class ReplicaComparison:
                 acked=len(voters) - len(missing),
                 missing=missing,
             )
-        self._compare_reports(key, [report for report in answers if report is not None])
+        self._compare_reports(key, reports)
 
-    def _compare_reports(self, key: bytes, answers: list[_KeyReport]) -> None:
+    def _compare_reports(self, key: bytes, reports: Mapping[str, KeyReport]) -> None:
         at_revision: dict[int, dict[str, str]] = {}
         at_index: dict[int, dict[str, int]] = {}
-        for report in answers:
-            at_revision.setdefault(report.revision, {})[report.voter] = report.digest
-            at_index.setdefault(report.applied_index, {})[report.voter] = report.revision
+        for voter, report in reports.items():
+            at_revision.setdefault(report.revision, {})[voter] = report.digest
+            at_index.setdefault(report.applied_index, {})[voter] = report.revision
         for revision, digests in at_revision.items():
             self._check_replicas_agree(digests, f"revision {revision} of the key {key[:64]!r}")
         for index, revisions in at_index.items():
@@ -99,22 +89,18 @@ class ReplicaComparison:
             self._alarms.set(Alarm(DIVERGENCE, minority[0], detail))
             raise Divergence(detail, read=True)
 
-    async def _request_key_report(self, name: str, key: bytes, index: int, at: float) -> _KeyReport | None:
+    async def _request_key_report(self, name: str, key: bytes, index: int, at: float) -> KeyReport | None:
         if name == self._context.engine.name:
-            return _KeyReport(name, *self._local_report(key))
+            return self._local_report(key)
         try:
-            answer = await self._context.calls.call(name, CALL_INSPECT, [key, index], at)
-        except (Expired, NotSent, PeerGone, KvError):
+            return await self._context.calls.call(name, peer_api.INSPECT, InspectRequest(key, index), at)
+        except CALL_ERRORS:
             return None
-        match answer:
-            case [int(applied_index), int(revision), str(digest)]:
-                return _KeyReport(name, applied_index, revision, digest)
-        return None
 
-    def _local_report(self, key: bytes) -> tuple[int, int, str]:
+    def _local_report(self, key: bytes) -> KeyReport:
         machine = self._state.machine
         revision, digest = machine.inspect(key)
-        return machine.applied_index, revision, f"{digest:016x}"
+        return KeyReport(machine.applied_index, revision, f"{digest:016x}")
 
     async def _wait_applied(self, index: int, at: float) -> None:
         if index <= self._context.engine.applied_index:
@@ -124,14 +110,10 @@ class ReplicaComparison:
         except Expired:
             raise MembersUnreachable(NOT_CAUGHT_UP_DETAIL, read=True, missing=(self._context.engine.name,)) from None
 
-    async def _serve_inspect_call(self, _peer: str, body: list[Any]) -> list[Any]:
-        match body:
-            case [bytes(key), int(index)] if len(key) <= limits.KEY_BYTES_MAX:
-                # Its state counts only once a leader has confirmed its log (R12).
-                at = self._context.deadline_in(INSPECT_CALL_TIMEOUT_S)
-                self._context.fence.check(read=True)
-                await self._context.leaders.wait(at, read=True)
-                await self._wait_applied(index, at)
-                return [*self._local_report(key)]
-            case _:
-                raise BadRequest("a forwarded read at level all is malformed", read=True)
+    async def _serve_inspect_call(self, _peer: str, request: InspectRequest) -> KeyReport:
+        at = self._context.deadline_in(INSPECT_CALL_TIMEOUT_S)
+        self._context.fence.check(read=True)
+        # This node's state counts only once a leader has confirmed its log (R12).
+        await self._context.leaders.wait(at, read=True)
+        await self._wait_applied(request.index, at)
+        return self._local_report(request.key)

@@ -25,3 +25,7 @@ class NodeContext(NamedTuple):
     def deadline_in(self, seconds: float) -> float:
         """The loop time `seconds` from now."""
         return self.loop.time() + seconds
+
+    def timeout_ms_until(self, at: float) -> int:
+        """The time until loop time `at`, as the timeout to send to a peer. It is at least 1, because 0 is refused."""
+        return max(int((at - self.loop.time()) * 1000), 1)

@@ -26,14 +26,16 @@ from typing import Any, Final
 import structlog
 
 from kvstore import limits
-from kvstore.errors import BadRequest, DeadlineExceeded, KvError, LeaseNotFound, NoLeader
+from kvstore.errors import DeadlineExceeded, KvError, LeaseNotFound, NoLeader
 from kvstore.model import commands
 from kvstore.model.features import DEADLINES
 from kvstore.model.results import APPLIED, LeaseAnswer
-from kvstore.node.calls import NotSent, PeerGone
+from kvstore.node import peer_api
+from kvstore.node.calls import MalformedResponse, NotSent, PeerGone
 from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.context import NodeContext
 from kvstore.node.lease_timers import LeaseTimers
+from kvstore.node.peer_api import KeepAliveRequest, KeepAliveResponse
 from kvstore.node.proposals import NotProposed, Proposals
 from kvstore.node.read_index import confirm_leadership
 from kvstore.node.request_timeouts import Expired
@@ -42,7 +44,6 @@ from kvstore.util import slices
 
 log = structlog.get_logger()
 
-CALL_KEEP_ALIVE: Final = "keep_alive"
 
 # The cost of renewing a lease and later applying its checkpoint, in items of `kvstore.util.slices`.
 _LEASE_COST_ITEMS: Final = 4
@@ -70,7 +71,7 @@ class LeaseKeeper:
         self._expiring: dict[int, asyncio.Future[Any]] = {}
         self._renewing: Counter[int] = Counter()
         self.expired_total = 0
-        context.calls.serve(CALL_KEEP_ALIVE, self._serve_keep_alive_call)
+        context.calls.serve(peer_api.KEEP_ALIVE, self._serve_keep_alive_call)
 
     # -- clients
 
@@ -115,27 +116,20 @@ class LeaseKeeper:
     async def _query_leader(
         self, leader: str, leases: Sequence[int], at: float, *, renew: bool
     ) -> list[tuple[int, int]]:
-        remaining_ms = max(int((at - self._context.loop.time()) * 1000), 1)
+        request = KeepAliveRequest(list(leases), renew, self._context.timeout_ms_until(at))
         try:
-            body = [list(leases), renew, remaining_ms]
-            answer = await self._context.calls.call(leader, CALL_KEEP_ALIVE, body, at, while_leading=True)
+            response = await self._context.calls.call(leader, peer_api.KEEP_ALIVE, request, at, while_leading=True)
+            if len(response.times_ms) != len(leases):
+                raise MalformedResponse
         except Expired:
             raise DeadlineExceeded(f"the leader {leader} did not answer in time") from None
-        times = [(ttl, left) for ttl, left in answer if type(ttl) is type(left) is int]
-        if len(times) != len(leases):
-            raise DeadlineExceeded(f"the leader {leader} sent a response in an unknown format")
-        return times
+        except MalformedResponse:
+            raise DeadlineExceeded(f"the leader {leader} sent a response in an unknown format") from None
+        return response.times_ms
 
-    async def _serve_keep_alive_call(self, _peer: str, body: list[Any]) -> list[Any]:
-        match body:
-            case [[*leases], bool(renew), int(timeout_ms)] if (
-                len(leases) <= limits.LEASES_KEPT_ALIVE_MAX
-                and all(type(lease) is int for lease in leases)
-                and 0 < timeout_ms <= limits.TIMEOUT_MS_MAX
-            ):
-                at = self._context.deadline_in(timeout_ms / 1000)
-                return [list(times) for times in await self._query_locally(leases, at, renew=renew)]
-        raise BadRequest("a forwarded keepalive is malformed")
+    async def _serve_keep_alive_call(self, _peer: str, request: KeepAliveRequest) -> KeepAliveResponse:
+        at = self._context.deadline_in(request.timeout_ms / 1000)
+        return KeepAliveResponse(await self._query_locally(request.leases, at, renew=request.renew))
 
     # -- the leader
 

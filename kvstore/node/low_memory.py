@@ -7,17 +7,14 @@ stopped blocks nothing. Reports of learners are ignored: adding a host that is t
 
 import asyncio
 from contextlib import suppress
-from typing import Any, Final
 
 from kvstore import limits
-from kvstore.errors import KvError
 from kvstore.model.features import LOW_MEMORY_REPORTS
+from kvstore.node import peer_api
 from kvstore.node.alarms import MEMORY_LOW, Alarm, Alarms
-from kvstore.node.calls import NotSent, PeerGone
+from kvstore.node.calls import CALL_ERRORS
 from kvstore.node.context import NodeContext
-from kvstore.node.request_timeouts import Expired
-
-_CALL: Final = "low_memory"
+from kvstore.node.peer_api import EMPTY, Empty, MemoryReport
 
 
 class LowMemory:
@@ -28,7 +25,7 @@ class LowMemory:
         self._alarms = alarms
         self._is_low = False
         self._reports: dict[str, float] = {}  # peer -> the loop time at which its report expires
-        context.calls.serve(_CALL, self._on_report)
+        context.calls.serve(peer_api.LOW_MEMORY, self._on_report)
 
     def member(self) -> str | None:
         """The name of a member that is low on memory; None if there is none."""
@@ -55,12 +52,13 @@ class LowMemory:
         context = self._context
         peer = context.engine.peer(name)
         if peer is not None and peer.features >= LOW_MEMORY_REPORTS:
-            with suppress(NotSent, PeerGone, Expired, KvError):
-                await context.calls.call(name, _CALL, [self._is_low], context.deadline_in(limits.MEMORY_CHECK_S))
+            at = context.deadline_in(limits.MEMORY_CHECK_S)
+            with suppress(*CALL_ERRORS):
+                await context.calls.call(name, peer_api.LOW_MEMORY, MemoryReport(self._is_low), at)
 
-    async def _on_report(self, peer: str, body: list[Any]) -> list[Any]:
-        if body == [True]:
+    async def _on_report(self, peer: str, report: MemoryReport) -> Empty:
+        if report.is_low:
             self._reports[peer] = self._context.deadline_in(limits.LOW_MEMORY_REPORT_S)
         else:
             self._reports.pop(peer, None)
-        return []
+        return EMPTY

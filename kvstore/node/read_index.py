@@ -5,7 +5,7 @@ On a follower, all waiting reads share one request to the leader. A read never j
 
 import asyncio
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import structlog
 
@@ -17,6 +17,7 @@ from kvstore.errors import (
 )
 from kvstore.node.calls import NotSent, PeerGone
 from kvstore.node.context import NodeContext
+from kvstore.node.peer_api import EMPTY, READ_INDEX, Empty, LogIndex
 from kvstore.node.recovery.revision_base import RevisionBase
 from kvstore.node.request_timeouts import Expired
 from kvstore.raft.interfaces import ReadCallback
@@ -24,7 +25,6 @@ from kvstore.raft.interfaces import ReadCallback
 log = structlog.get_logger()
 
 
-CALL_READ_INDEX: Final = "read_index"
 RETRY_S: Final = 1.0
 NOT_CONFIRMED_DETAIL: Final = "no majority confirmed the leader in time"
 NODE_FAULT_DETAIL: Final = "the node has failed; see its log"
@@ -41,7 +41,7 @@ class QuorumReads:
         self._requesting: asyncio.Task[None] | None = None
         self.requests_total = 0
         self.forwarded_total = 0
-        context.calls.serve(CALL_READ_INDEX, self._serve_read_index_call)
+        context.calls.serve(READ_INDEX, self._serve_read_index_call)
 
     def request(self, done: ReadCallback, count: int = 1) -> bool:
         """Request a read index that covers every write acknowledged before this call.
@@ -100,7 +100,8 @@ class QuorumReads:
                     if leader is None or leader == self._engine.name:
                         raise NoLeader("the leader changed", read=True)
                     at = self._context.deadline_in(RETRY_S)
-                    (index,) = await self._context.calls.call(leader, CALL_READ_INDEX, [], at, while_leading=True)
+                    response = await self._context.calls.call(leader, READ_INDEX, EMPTY, at, while_leading=True)
+                    index = response.index
                 except Expired:
                     failure = NoLeader(f"the leader {leader} did not answer", read=True)
                 except (KvError, NotSent, PeerGone) as error:
@@ -113,12 +114,12 @@ class QuorumReads:
         finally:
             self._requesting = None
 
-    async def _serve_read_index_call(self, _peer: str, _body: list[Any]) -> list[Any]:
+    async def _serve_read_index_call(self, _peer: str, _request: Empty) -> LogIndex:
         if self._revision_base.proposal is not None:  # the follower retries
             raise NoLeader("the restored cluster has not committed its first entry yet", read=True)
         index = await confirm_leadership(self._context, self._context.deadline_in(RETRY_S))
         self._engine.send_commit()
-        return [index]
+        return LogIndex(index)
 
 
 async def confirm_leadership(context: NodeContext, at: float) -> int:

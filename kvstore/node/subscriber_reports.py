@@ -12,22 +12,18 @@ from collections.abc import Coroutine, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-import msgspec
 import structlog
 
 from kvstore import limits
-from kvstore.errors import KvError
 from kvstore.model import features
-from kvstore.node.calls import NotSent, PeerGone
+from kvstore.node import peer_api
+from kvstore.node.calls import CALL_ERRORS, MalformedResponse, NotSent
 from kvstore.node.context import NodeContext
-from kvstore.node.request_timeouts import Expired
+from kvstore.node.peer_api import EMPTY, Empty, SubscribersReport, SubscribersResponse
 from kvstore.node.subscriber_counts import Row, Source, SubscriberCounts, Table
 
 log = structlog.get_logger()
 
-_REPORT: Final = "report_subscribers"
-_FLUSH: Final = "flush_subscribers"
-_CALL_ERRORS: Final = (NotSent, PeerGone, Expired, KvError)
 _PATTERN_ITEMS: Final = 8  # the receiver compiles it
 _FLUSH_S_MAX: Final = 60.0
 _POLL_S: Final = 0.002
@@ -74,8 +70,8 @@ class SubscriberReports:
         self._tasks: set[asyncio.Task[None]] = set()
         self._timer: asyncio.TimerHandle | None = None
         counts.observers.append(self._on_update)
-        context.calls.serve(_REPORT, self._on_report)
-        context.calls.serve(_FLUSH, self._on_flush)
+        context.calls.serve(peer_api.REPORT_SUBSCRIBERS, self._on_report)
+        context.calls.serve(peer_api.FLUSH_SUBSCRIBERS, self._on_flush)
 
     def close(self) -> None:
         """Stop reporting."""
@@ -154,7 +150,7 @@ class SubscriberReports:
                 if not outbox.names:
                     outbox.sender = None
                     return
-        except _CALL_ERRORS:
+        except CALL_ERRORS:
             del self._outboxes[member]  # the next tick starts over
         else:
             del self._outboxes[member]
@@ -168,9 +164,14 @@ class SubscriberReports:
         rows = [(*name, sum(table.get(*name) for table in tables)) for name in outbox.take()]
         is_first, outbox.is_new = outbox.is_new, False
         at = self._loop.time() + limits.SUBSCRIBERS_SILENCE_S_MAX
-        return await self._context.calls.call(member, _REPORT, [is_first, rows], at) == [True]
+        report = SubscribersReport(is_first, rows)
+        try:
+            response = await self._context.calls.call(member, peer_api.REPORT_SUBSCRIBERS, report, at)
+        except MalformedResponse:
+            return False
+        return response.accepted
 
-    async def _on_flush(self, member: str, _body: list[Any]) -> list[Any]:
+    async def _on_flush(self, member: str, _request: Empty) -> Empty:
         """Respond once every change so far has been sent. The connection keeps them ahead of the response."""
         at = self._loop.time() + limits.SUBSCRIBERS_REFRESH_S_MAX
         self._queue_changes()
@@ -181,16 +182,16 @@ class SubscriberReports:
             target = outbox.taken_total + len(outbox.names)
             while outbox.taken_total < target and self._loop.time() < at:
                 await asyncio.sleep(_POLL_S)
-        return []
+        return EMPTY
 
     # -- receiving
 
-    async def _on_report(self, member: str, body: list[Any]) -> list[Any]:
-        is_first, rows = msgspec.convert(body, tuple[bool, list[Row]], builtin_types=(bytes,))
-        if is_first:
+    async def _on_report(self, member: str, report: SubscribersReport) -> SubscribersResponse:
+        rows = report.rows
+        if report.is_first:
             self.forget(member)
         elif member not in self._reported_at:
-            return [False]
+            return SubscribersResponse(accepted=False)
         self._reported_at[member] = self._loop.time()
         table = self._counts.tables.get(member)
         if table is not None and table.memory_bytes > limits.SUBSCRIBERS_TABLE_BYTES_MAX:
@@ -200,7 +201,7 @@ class SubscriberReports:
                 log.warning("too_many_channels_to_count", member=member)
         if rows:
             self._counts.update(member, rows)
-        return [True]
+        return SubscribersResponse(accepted=True)
 
     def forget(self, member: str) -> None:
         """Drop the table of `member`, until it starts over."""
@@ -218,6 +219,6 @@ class SubscriberReports:
 
     async def _flush(self, member: str) -> None:
         # The call outlasts `refresh`: its response shows that a frozen member has woken.
-        with suppress(*_CALL_ERRORS):
-            await self._context.calls.call(member, _FLUSH, [], self._loop.time() + _FLUSH_S_MAX)
+        with suppress(*CALL_ERRORS):
+            await self._context.calls.call(member, peer_api.FLUSH_SUBSCRIBERS, EMPTY, self._loop.time() + _FLUSH_S_MAX)
         self._silent.discard(member)

@@ -15,6 +15,7 @@ from kvstore.node.hinted.drains import Drains
 from kvstore.node.hinted.handoff import Forwarder
 from kvstore.node.hinted.hints import HintLog
 from kvstore.node.hinted.overlay import Overlay
+from kvstore.node.peer_api import HintsRequest, LogIndex
 from kvstore.node.read_index import QuorumReads
 from kvstore.raft.follower import Follower
 from kvstore.raft.interfaces import ReadCallback
@@ -90,15 +91,15 @@ def hints_dropped_when_sent() -> Iterator[None]:
     """A node forgets a write at level ONE as soon as the leader has received it, before it is applied."""
     original = Forwarder._serve_hints_call
 
-    async def handle_quietly(self: Forwarder, peer: str, body: list[Any]) -> None:
+    async def handle_quietly(self: Forwarder, peer: str, request: HintsRequest) -> None:
         with suppress(KvError):
-            await original(self, peer, body)
+            await original(self, peer, request)
 
-    async def serve_early(self: Forwarder, peer: str, body: list[Any]) -> list[Any]:
+    async def serve_early(self: Forwarder, peer: str, request: HintsRequest) -> LogIndex:
         if self._context.engine.leads:
-            self._context.loop.create_task(handle_quietly(self, peer, body))
-            return [0]
-        return await original(self, peer, body)
+            self._context.loop.create_task(handle_quietly(self, peer, request))
+            return LogIndex(0)
+        return await original(self, peer, request)
 
     send = Forwarder._send
 

@@ -14,26 +14,23 @@ does not know where that clock is sends `ASK_EXPIRY_CLOCK` instead, and the resp
 import asyncio
 from collections.abc import Sized
 from statistics import median
-from typing import Any, Final
+from typing import Final
 
 import structlog
 
-from kvstore import limits
-from kvstore.errors import BadRequest, KvError
 from kvstore.model.features import CLOCK_STEPS, DEADLINES, EXPIRY_CLOCK_QUERY
 from kvstore.model.primitives import HybridClock, Stamp
+from kvstore.node import peer_api
 from kvstore.node.alarms import CLOCK_DRIFT, Alarm, Alarms
-from kvstore.node.calls import NotSent, PeerGone
+from kvstore.node.calls import CALL_ERRORS
 from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.clocks.log_clock import LogClock, SteadyClock
 from kvstore.node.context import NodeContext
-from kvstore.node.request_timeouts import Expired
+from kvstore.node.peer_api import ClockRequest, ClockResponse, ExpiryTime, LogTime
 from kvstore.util.clock import Clock
 
 log = structlog.get_logger()
 
-CALL_CLOCK: Final = "clock"
-ASK_EXPIRY_CLOCK: Final = "expiry_clock"
 CHECK_EVERY_S: Final = 1.0
 RESPONSE_S_MAX: Final = 0.5
 # A longer round trip makes the measured offset too imprecise.
@@ -72,7 +69,7 @@ class ClockMonitor:
         self._led_term: int | None = None
         self._ahead_at_index: int | None = None
         self.offsets_ms: dict[str, float] = {}
-        context.calls.serve(CALL_CLOCK, self._serve_clock_call)
+        context.calls.serve(peer_api.CLOCK, self._serve_clock_call)
 
     def start(self) -> None:
         """Schedule the next periodic check of the clocks."""
@@ -184,53 +181,49 @@ class ClockMonitor:
             engine.transfer(target, lambda _error: None)
         return False
 
-    async def _measure_offset(self, name: str) -> None:
+    def _request_for(self, name: str) -> ClockRequest:
+        """A request with only the parts that the release of the member `name` knows."""
         peer = self._context.engine.peer(name)
-        current = peer is not None and peer.features >= CLOCK_STEPS
-        request: list[Any] = self._log_clock.reading() if current else []
-        if peer is not None and peer.features >= EXPIRY_CLOCK_QUERY and self._expiry_clock.is_asking:
-            request.append(ASK_EXPIRY_CLOCK)
-        elif peer is not None and peer.features >= DEADLINES:
-            request += self._expiry_clock.reading_for_followers() or ()
+        if peer is None or peer.features < CLOCK_STEPS:
+            return ClockRequest()
+        log_time = LogTime(*self._log_clock.reading())
+        if peer.features >= EXPIRY_CLOCK_QUERY and self._expiry_clock.is_asking:
+            return ClockRequest(log_time, wants_estimates=True)
+        if peer.features >= DEADLINES and (reading := self._expiry_clock.reading_for_followers()):
+            return ClockRequest(log_time, ExpiryTime(*reading))
+        return ClockRequest(log_time)
+
+    async def _measure_offset(self, name: str) -> None:
+        request = self._request_for(name)
         began_s, began_ms = self._clock.monotonic(), self._clock.wall_ms()
         try:
             response = await self._context.calls.call(
-                name, CALL_CLOCK, request, self._context.deadline_in(RESPONSE_S_MAX)
+                name, peer_api.CLOCK, request, self._context.deadline_in(RESPONSE_S_MAX)
             )
-        except (Expired, NotSent, PeerGone, KvError):
+        except CALL_ERRORS:
             return
-        match response:
-            case [int(wall_ms), int(ms), int(counter), *estimates]:
-                pass
-            case _:
-                return
-        for estimate in estimates:
-            match estimate:
-                case [int(term), int(expiry_ms)] if 0 <= expiry_ms <= limits.REVISION_MAX:
-                    self._expiry_clock.on_answer(term, expiry_ms)
+        for estimate in response.estimates:
+            self._expiry_clock.on_answer(estimate.term, estimate.ms)
         took_ms = (self._clock.monotonic() - began_s) * 1000
         if took_ms > ROUND_TRIP_TO_DRIFT_RATIO_MAX * self._state.machine.clock_drift_ms_max:
             return
-        self._hybrid.observe(Stamp(ms, counter, name, 0))
-        self.offsets_ms[name] = float(wall_ms - (began_ms + took_ms / 2))
+        self._hybrid.observe(Stamp(response.stamp_ms, response.stamp_counter, name, 0))
+        self.offsets_ms[name] = float(response.wall_ms - (began_ms + took_ms / 2))
         self._release_writes_if_clock_confirmed()
 
-    async def _serve_clock_call(self, peer: str, body: list[Any]) -> list[Any]:
+    async def _serve_clock_call(self, peer: str, request: ClockRequest) -> ClockResponse:
         engine = self._context.engine
-        follows = peer == engine.leader
-        match body[2:]:
-            # By its term, because a new leader's first reading can arrive before its first append.
-            case [int(term), int(expiry_ms)] if term == engine.status().term and 0 <= expiry_ms <= limits.REVISION_MAX:
-                self._expiry_clock.on_reading(term, expiry_ms)
-        match body[:2]:
-            case [int(index), int(log_ms)] if 0 <= log_ms <= limits.REVISION_MAX:
-                if follows and index == self._state.machine.applied_index:
-                    self._log_clock.set(log_ms)
-            case []:
-                if follows:  # an older version, whose log time is the wall clock
-                    self._log_clock.set(self._steady.wall_ms())
-            case _:
-                raise BadRequest("a clock request carries an applied index and a log time, or nothing")
+        expiry_time, log_time = request.expiry_time, request.log_time
+        # By its term, because a new leader's first reading can arrive before its first append.
+        if expiry_time is not None and expiry_time.term == engine.status().term:
+            self._expiry_clock.on_reading(expiry_time.term, expiry_time.ms)
+        if peer == engine.leader:
+            if log_time is None:  # an older version, whose log time is the wall clock
+                self._log_clock.set(self._steady.wall_ms())
+            elif log_time.applied_index == self._state.machine.applied_index:
+                self._log_clock.set(log_time.ms)
         highest = self._hybrid.highest()
-        estimates = self._expiry_clock.current_estimates() if body[2:] == [ASK_EXPIRY_CLOCK] else []
-        return [self._clock.wall_ms(), highest.ms, highest.counter, *estimates]
+        estimates = []
+        if request.wants_estimates:
+            estimates = [ExpiryTime(term, ms) for term, ms in self._expiry_clock.current_estimates()]
+        return ClockResponse(self._clock.wall_ms(), highest.ms, highest.counter, estimates)

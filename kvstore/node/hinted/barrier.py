@@ -15,19 +15,20 @@ import asyncio
 import copy
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final
+from typing import Final
 
 from kvstore import limits, write_failures
 from kvstore.errors import DeadlineExceeded, KvError, NoLeader, NoQuorum, Overloaded
 from kvstore.model.primitives import Stamp
-from kvstore.node.calls import NotSent, PeerGone
+from kvstore.node import peer_api
+from kvstore.node.calls import MalformedResponse, NotSent, PeerGone
 from kvstore.node.context import NodeContext
 from kvstore.node.hinted.handoff import Forwarder
 from kvstore.node.hinted.hints import HintLog, hint_number
+from kvstore.node.peer_api import EMPTY, Empty, LastHint
 from kvstore.node.request_timeouts import AppliedWaits, Expired
 from kvstore.state.machine import Machine
 
-CALL_LAST_HINT: Final = "last_hint"
 # Together, and with the resolution of timeouts, these two stay below the second that the manual promises.
 CHECK_INTERVAL_S: Final = 0.2
 CONFIRMATION_S_MAX: Final = 0.6
@@ -73,7 +74,7 @@ class HintBarrier:
         self.overlay = hints.overlay
         self.waiting: defaultdict[str, AppliedWaits] = defaultdict(AppliedWaits)
         """The futures that wait for hint numbers, by the member that holds the hints."""
-        context.calls.serve(CALL_LAST_HINT, self._serve_last_hint_call, served_max=limits.CALLS_SERVED_MAX // 8)
+        context.calls.serve(peer_api.LAST_HINT, self._serve_last_hint_call, served_max=limits.CALLS_SERVED_MAX // 8)
 
     # -- this node's hints
 
@@ -133,32 +134,31 @@ class HintBarrier:
     async def _holder_confirms(self, stamp: Stamp, at: float) -> bool:
         progress = self._context.state.machine.hint_progress(stamp.node)
         try:
-            response = await self._query_holder(stamp.node, at)
+            last_hint = await self._query_holder(stamp.node, at)
         except Overloaded:
             return True  # it is reachable; the next call decides
         except (Expired, DeadlineExceeded):
             # A node that is busy with a backlog may respond late, but its handoff advances.
             return self._context.state.machine.hint_progress(stamp.node) != progress
-        except KvError:
+        except (KvError, MalformedResponse):
             return False
-        match response:
-            case [int(number)]:
-                return stamp.sequence <= number
-        return False
+        return stamp.sequence <= last_hint.number
 
-    async def _query_holder(self, name: str, at: float) -> list[Any]:
+    async def _query_holder(self, name: str, at: float) -> LastHint:
         """Call `name` until `at`, because after a partition its connections return one by one. Raises Expired."""
         while self._context.loop.time() < at:
             try:
-                return await self._context.calls.call(name, CALL_LAST_HINT, [], at)
+                return await self._context.calls.call(name, peer_api.LAST_HINT, EMPTY, at)
             except (NotSent, PeerGone, NoLeader, NoQuorum):
                 await self._context.leaders.sleep_before_retry(at)
         raise Expired
 
-    async def _serve_last_hint_call(self, _peer: str, _body: list[Any]) -> list[Any]:
-        """Respond with the number of the last hint that this node is going to hand off, or 0."""
+    async def _serve_last_hint_call(self, _peer: str, _request: Empty) -> LastHint:
+        # Without a majority this node could not hand off its hints, and the caller would wait in vain (HB3).
         await self._catch_up(self._context.deadline_in(CONFIRMATION_S_MAX))
-        return [0 if self._forwarder.leader_is_full else self._hints.last_number]
+        if self._forwarder.leader_is_full:
+            return LastHint(0)  # the caller's request may be the delete that frees space (HB4)
+        return LastHint(self._hints.last_number)
 
     def on_applied(self) -> None:
         """Wake the requests whose hints of other nodes are now applied."""

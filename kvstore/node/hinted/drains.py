@@ -5,19 +5,20 @@ when it received the call. Waiting requests share a round, but never join one th
 """
 
 import asyncio
-from typing import Any, Final
+from typing import Final
 
 from kvstore import write_failures
 from kvstore.errors import (
     KvError,
     MembersUnreachable,
 )
-from kvstore.node.calls import NotSent, PeerGone
+from kvstore.node import peer_api
+from kvstore.node.calls import CALL_ERRORS
 from kvstore.node.context import NodeContext
 from kvstore.node.hinted.hints import HintLog
+from kvstore.node.peer_api import EMPTY, Empty
 from kvstore.node.request_timeouts import AppliedWaits, Expired
 
-CALL_DRAIN: Final = "drain"
 DRAIN_ROUND_S_MAX: Final = 1.0
 
 
@@ -35,7 +36,7 @@ class Drains:
         self._waiting: list[asyncio.Future[tuple[str, ...]]] = []
         self._round: asyncio.Task[None] | None = None
         self._outstanding: set[str] = set()
-        context.calls.serve(CALL_DRAIN, self._serve_drain_call)
+        context.calls.serve(peer_api.DRAIN, self._serve_drain_call)
 
     async def drain_all_voters(self, at: float, *, read: bool) -> tuple[str, ...]:
         """Wait until every voter has applied its pending writes at level ONE, and return the voters' names.
@@ -86,8 +87,8 @@ class Drains:
             if name == self._context.engine.name:
                 await self.drain_local(at)
             else:
-                await self._context.calls.call(name, CALL_DRAIN, [], at)
-        except (Expired, NotSent, PeerGone, KvError):
+                await self._context.calls.call(name, peer_api.DRAIN, EMPTY, at)
+        except CALL_ERRORS:
             return False
         self._outstanding.discard(name)
         return True
@@ -101,13 +102,13 @@ class Drains:
             if epoch == self._hints.epoch:  # otherwise they were moved to a new epoch, after that position
                 return
 
-    async def _serve_drain_call(self, _peer: str, _body: list[Any]) -> list[Any]:
+    async def _serve_drain_call(self, _peer: str, _request: Empty) -> Empty:
         self._context.fence.check(read=True)
         try:
             await self.drain_local(self._context.deadline_in(DRAIN_ROUND_S_MAX))
         except Expired:
             raise MembersUnreachable("this node's writes at level one are not applied yet") from None
-        return []
+        return EMPTY
 
     def close(self) -> None:
         """Cancel the drain requests to the voters that are in progress."""

@@ -10,31 +10,28 @@ after a lost request or response it is simply sent again; sequence numbers ident
 
 import asyncio
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 
 import structlog
 
-from kvstore import limits
 from kvstore.errors import (
-    BadRequest,
-    KvError,
     NoLeader,
     StorageFull,
 )
-from kvstore.model import operations
-from kvstore.model.commands import HintedPut, HintedWrite, Origin, UnknownCommand, hints_from_wire
-from kvstore.model.operations import hint_bytes
-from kvstore.node.calls import NotSent, PeerGone
+from kvstore.model.commands import HintedWrite, Origin
+from kvstore.node import peer_api
+from kvstore.node.calls import CALL_ERRORS
 from kvstore.node.context import NodeContext
 from kvstore.node.hinted.hints import HintLog
+from kvstore.node.peer_api import HintsRequest, LogIndex
 from kvstore.node.proposals import NotProposed, Proposals
 from kvstore.node.request_timeouts import AppliedWaits, Expired
 
 log = structlog.get_logger()
 
 
-CALL_HINTS: Final = "intents"
 RESPONSE_S_MAX: Final = 5.0
+_SEND_ERRORS: Final = (*CALL_ERRORS, NotProposed)
 
 
 class Forwarder:
@@ -58,7 +55,7 @@ class Forwarder:
         self.batches_total = 0
         self.leader_is_full = False
         """Whether the leader has refused the last batch for lack of disk space."""
-        context.calls.serve(CALL_HINTS, self._serve_hints_call)
+        context.calls.serve(peer_api.HINTS, self._serve_hints_call)
 
     def wake(self) -> None:
         """Start forwarding, unless it is running."""
@@ -72,7 +69,7 @@ class Forwarder:
                     index = await self._send(batch[0].epoch, batch[0].sequence, [hint.op for hint in batch])
                     self.leader_is_full = False
                     await self._wait_until_applied(index)
-                except (KvError, NotSent, PeerGone, NotProposed, Expired) as error:
+                except _SEND_ERRORS as error:
                     self.leader_is_full = isinstance(error, StorageFull)
                     log.debug("intents_wait", pending=len(self._hints), why=repr(error))
                     await self._context.leaders.sleep_before_retry()
@@ -100,11 +97,9 @@ class Forwarder:
             return await self._propose(ops, Origin(self._context.engine.name, epoch, previous, sequence), at)
         if leader is None or leader == self._context.engine.name:
             raise NoLeader("no leader is known")
-        body = [epoch, previous, sequence, ops]
-        match await self._context.calls.call(leader, CALL_HINTS, body, at, while_leading=True):
-            case [int(index)]:
-                return index
-        raise NoLeader(f"{leader} sent a response in an unknown format")
+        request = HintsRequest(epoch, previous, sequence, ops)
+        response = await self._context.calls.call(leader, peer_api.HINTS, request, at, while_leading=True)
+        return response.index
 
     async def _propose(self, ops: Sequence[HintedWrite], origin: Origin, at: float) -> int:
         index: int
@@ -115,12 +110,12 @@ class Forwarder:
         if index > self._context.engine.applied_index:
             await self._applied.wait(self._context.deadlines, index, self._context.deadline_in(RESPONSE_S_MAX))
 
-    async def _serve_hints_call(self, peer: str, body: list[Any]) -> list[Any]:
-        ops, origin = parse_hints_call(peer, body)
+    async def _serve_hints_call(self, peer: str, request: HintsRequest) -> LogIndex:
+        origin = Origin(peer, request.epoch, request.previous_epoch, request.first_sequence)
         if not self._context.engine.leads:
             raise NoLeader("this node does not lead")
         try:
-            return [await self._propose(ops, origin, self._context.deadline_in(RESPONSE_S_MAX))]
+            return LogIndex(await self._propose(request.ops, origin, self._context.deadline_in(RESPONSE_S_MAX)))
         except NotProposed:
             raise NoLeader("this node stopped leading before the batch was appended") from None
         except Expired:
@@ -130,26 +125,3 @@ class Forwarder:
         """Stop. Pending writes stay in the hint log."""
         if self._task is not None:
             self._task.cancel()
-
-
-def parse_hints_call(peer: str, body: list[Any]) -> tuple[Sequence[HintedWrite], Origin]:
-    """The operations and origin of a batch that `peer` forwarded. Raises BadRequest if it is malformed."""
-    match body:
-        case [int(epoch), int(previous), int(first), [*rows]] if (
-            epoch > 0 and previous >= 0 and first > 0 and 0 < len(rows) <= limits.ENTRY_OPS_MAX
-        ):
-            try:
-                ops = hints_from_wire(rows)
-            except UnknownCommand:
-                raise BadRequest("a forwarded batch holds a malformed write") from None
-        case _:
-            raise BadRequest("a forwarded batch is malformed")
-    for op in ops:
-        if not operations.is_well_formed_hint(op):
-            raise BadRequest("a forwarded batch holds a malformed write")
-        value = op.value if isinstance(op, HintedPut) else b""
-        if not 0 < len(op.key) <= limits.KEY_BYTES_MAX or len(value) > limits.VALUE_BYTES_MAX:
-            raise BadRequest("a forwarded batch holds a write that is out of bounds")
-    if sum(map(hint_bytes, ops)) > limits.HINTS_BATCH_BYTES_MAX + limits.VALUE_BYTES_MAX + limits.HTTP_LINE_BYTES_MAX:
-        raise BadRequest("a forwarded batch is too large")
-    return ops, Origin(peer, epoch, previous, first)

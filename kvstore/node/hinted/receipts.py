@@ -5,9 +5,7 @@ replicated, so any node can report an applied write. Only the origin knows wheth
 """
 
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, NamedTuple
-
-import msgspec
+from typing import Final, NamedTuple
 
 from kvstore import limits
 from kvstore.errors import (
@@ -17,13 +15,14 @@ from kvstore.errors import (
 )
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import APPLIED, IDEMPOTENCY_CONFLICT, SUPERSEDED, OpResult, Receipt
-from kvstore.node.calls import NotSent, PeerGone
+from kvstore.node import peer_api
+from kvstore.node.calls import MalformedResponse, NotSent, PeerGone
 from kvstore.node.context import NodeContext
 from kvstore.node.hinted.hints import Hint, HintLog, hint_number
+from kvstore.node.peer_api import ReceiptRequest, ReceiptResponse
 from kvstore.node.request_timeouts import Expired
 from kvstore.util.request_context import current_context
 
-CALL_RECEIPT: Final = "receipt"
 _EPOCH_OR_SEQUENCE_MAX: Final = (1 << 63) - 1
 _ID_FORMAT: Final = "%s.%x.%d"
 
@@ -84,7 +83,7 @@ class Receipts:
         self._hints = hints
         self._state = context.state
         self._catch_up = catch_up
-        context.calls.serve(CALL_RECEIPT, self._serve_receipt_call)
+        context.calls.serve(peer_api.RECEIPT, self._serve_receipt_call)
 
     async def get(self, text: str, at: float) -> Receipt:
         """The receipt with this id.
@@ -103,13 +102,15 @@ class Receipts:
             await self._catch_up(at)
             if wanted.node not in engine.configuration.names:
                 return self._from_applied_state(wanted) or self._receipt_without_result(wanted)
+        return await self._query_origin(wanted, at)
+
+    async def _query_origin(self, wanted: ReceiptId, at: float) -> Receipt:
+        request = ReceiptRequest(str(wanted), self._context.timeout_ms_until(at))
         try:
-            timeout_ms = max(int((at - self._context.loop.time()) * 1000), 1)
-            answer = await self._context.calls.call(
-                wanted.node, CALL_RECEIPT, [text, timeout_ms], at, context=current_context()
+            response = await self._context.calls.call(
+                wanted.node, peer_api.RECEIPT, request, at, context=current_context()
             )
-            return msgspec.convert([text, Level.ONE, *answer], Receipt)
-        except msgspec.ValidationError:
+        except MalformedResponse:
             raise InternalError(f"{wanted.node} sent a response in an unknown format", read=True) from None
         except (Expired, NotSent, PeerGone):
             raise MembersUnreachable(
@@ -117,6 +118,7 @@ class Receipts:
                 read=True,
                 missing=(wanted.node,),
             ) from None
+        return Receipt(request.receipt_id, Level.ONE, response.state, response.revision, response.reason)
 
     def _from_applied_state(self, wanted: ReceiptId) -> Receipt | None:
         """The receipt according to the local applied state, or None."""
@@ -154,17 +156,13 @@ class Receipts:
         expired = name[0] < machine.oldest_epoch(wanted.node) if last is None else name[1] <= last
         return Receipt(str(wanted), Level.ONE, "unknown", None, "expired" if expired else "lost")
 
-    async def _serve_receipt_call(self, _peer: str, body: list[Any]) -> list[Any]:
-        match body:
-            case [str(text), int(timeout_ms)] if 0 < timeout_ms <= limits.TIMEOUT_MS_MAX:
-                wanted = parse_receipt_id(text)
-            case _:
-                raise BadRequest("a forwarded receipt is malformed", read=True)
+    async def _serve_receipt_call(self, _peer: str, request: ReceiptRequest) -> ReceiptResponse:
+        wanted = parse_receipt_id(request.receipt_id)
         if wanted.node != self._context.engine.name:
             raise BadRequest("the forwarded receipt belongs to another node", read=True)
         self._context.fence.check(read=True)
-        receipt = await self._receipt_at_origin(wanted, self._context.deadline_in(timeout_ms / 1000))
-        return [receipt.state, receipt.revision, receipt.reason]
+        receipt = await self._receipt_at_origin(wanted, self._context.deadline_in(request.timeout_ms / 1000))
+        return ReceiptResponse(receipt.state, receipt.revision, receipt.reason)
 
 
 def _receipt_of_result(text: str, result: OpResult) -> Receipt:

@@ -8,25 +8,24 @@ member never has one. Retirement survives a restart, because the member may have
 
 import asyncio
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 import structlog
 
 from kvstore.errors import (
-    BadRequest,
-    KvError,
     StorageFull,
 )
-from kvstore.node.calls import NotSent, PeerGone
+from kvstore.node import peer_api
+from kvstore.node.calls import CALL_ERRORS
 from kvstore.node.context import NodeContext
 from kvstore.node.hinted.drains import Drains
 from kvstore.node.hinted.hints import HintLog
+from kvstore.node.peer_api import RetireRequest, RetireResponse
 from kvstore.node.request_timeouts import Expired
 
 log = structlog.get_logger()
 
 
-CALL_RETIRE: Final = "retire"
 RETIREMENT_TIMEOUT_S: Final = 30.0
 DRAIN_S_MAX: Final = 1.0
 
@@ -42,7 +41,7 @@ class Retirement:
         self._drains = drains
         self._hints = hints
         self._until = context.deadline_in(0.0)
-        context.calls.serve(CALL_RETIRE, self._serve_retire_call)
+        context.calls.serve(peer_api.RETIRE, self._serve_retire_call)
 
     @property
     def retired(self) -> bool:
@@ -61,13 +60,10 @@ class Retirement:
         try:
             if name == self._context.engine.name:
                 return await self._retire_this_node(at)
-            answer = await self._context.calls.call(name, CALL_RETIRE, [], at)
-        except (Expired, NotSent, PeerGone, KvError):
+            response = await self._context.calls.call(name, peer_api.RETIRE, RetireRequest(), at)
+        except CALL_ERRORS:
             return None
-        match answer:
-            case [int(left)]:
-                return left
-        return None
+        return response.hints_pending
 
     async def _retire_this_node(self, at: float) -> int:
         self._until = self._context.deadline_in(RETIREMENT_TIMEOUT_S)
@@ -80,7 +76,5 @@ class Retirement:
             log.info("not_drained", pending=len(self._hints))
         return len(self._hints)
 
-    async def _serve_retire_call(self, _peer: str, body: list[Any]) -> list[Any]:
-        if body:
-            raise BadRequest("a request to retire has no body")
-        return [await self._retire_this_node(self._context.deadline_in(RETIREMENT_TIMEOUT_S))]
+    async def _serve_retire_call(self, _peer: str, _request: RetireRequest) -> RetireResponse:
+        return RetireResponse(await self._retire_this_node(self._context.deadline_in(RETIREMENT_TIMEOUT_S)))

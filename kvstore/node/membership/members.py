@@ -12,19 +12,20 @@ from typing import Any, Final
 import structlog
 
 from kvstore import limits
-from kvstore.errors import BadRequest, DeadlineExceeded, KvError, MembershipRefused, NoLeader
+from kvstore.errors import DeadlineExceeded, KvError, MembershipRefused, NoLeader
 from kvstore.model.membership import Configuration, Member, majority
-from kvstore.node.calls import NotSent, PeerGone
+from kvstore.node import peer_api
+from kvstore.node.calls import MalformedResponse, NotSent, PeerGone
 from kvstore.node.context import NodeContext
 from kvstore.node.feature_level import FeatureLevel
 from kvstore.node.hinted.retirement import RETIREMENT_TIMEOUT_S, Retirement
+from kvstore.node.peer_api import ChangeRequest, ChangeResponse
 from kvstore.node.request_timeouts import AppliedWaits, Expired
 from kvstore.raft import membership
 from kvstore.util.request_context import current_context
 
 log = structlog.get_logger()
 
-CALL_CHANGE_MEMBERS: Final = "members"
 ADD: Final = "add"
 REMOVE: Final = "remove"
 TRANSFER: Final = "transfer"
@@ -61,11 +62,11 @@ class Membership:
         self._can_serve = can_serve
         self._promotion: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
-        context.calls.serve(CALL_CHANGE_MEMBERS, self._serve_change_call)
+        context.calls.serve(peer_api.CHANGE_MEMBERS, self._serve_change_call)
 
     async def add(self, name: str, peer: str, timeout_s: float) -> None:
         """Add `name` at `peer` (HOST:PORT) as a learner, which is promoted automatically. Raises KvError."""
-        await self._run_on_leader([ADD, name, peer], timeout_s)
+        await self._run_on_leader(ChangeRequest(ADD, name, peer), timeout_s)
 
     async def remove(self, name: str, timeout_s: float, *, force: bool = False) -> int | None:
         """Remove `name`; a leader transfers leadership first. Raises KvError.
@@ -73,13 +74,13 @@ class Membership:
         Without `force` this is refused while `name` is unreachable, or holds unreplicated writes at level ONE. Returns
         the number of such writes that were lost: 0 without `force`, None if unknown.
         """
-        return await self._run_on_leader([REMOVE, name, FORCE if force else ""], timeout_s)
+        return await self._run_on_leader(ChangeRequest(REMOVE, name, FORCE if force else ""), timeout_s)
 
     async def transfer(self, name: str | None, timeout_s: float) -> None:
         """Transfer leadership to `name`, or to the most up-to-date voter. Raises KvError."""
-        await self._run_on_leader([TRANSFER, name or "", ""], timeout_s)
+        await self._run_on_leader(ChangeRequest(TRANSFER, name or "", ""), timeout_s)
 
-    async def _run_on_leader(self, request: list[str], timeout_s: float) -> int | None:
+    async def _run_on_leader(self, request: ChangeRequest, timeout_s: float) -> int | None:
         at = self._context.deadline_in(timeout_s)
         while True:
             leader = self._engine.leader
@@ -89,12 +90,12 @@ class Membership:
                     if done:
                         return lost
                 elif leader is not None:
-                    match await self._context.calls.call(
-                        leader, CALL_CHANGE_MEMBERS, request, at, context=current_context()
-                    ):
-                        case [int(lost)]:
-                            return lost
-                    return None
+                    response = await self._context.calls.call(
+                        leader, peer_api.CHANGE_MEMBERS, request, at, context=current_context()
+                    )
+                    return response.lost_writes
+            except MalformedResponse:
+                return None  # the change is done, or the leader would have sent an error
             except (NotSent, NoLeader):
                 if self._engine.leader == leader:
                     await self._context.leaders.wait_change(at, read=False)
@@ -103,33 +104,29 @@ class Membership:
                 raise DeadlineExceeded("the leader did not report the outcome of the change in time") from None
             await self._context.leaders.wait(at, read=False)
 
-    async def _serve_change_call(self, _peer: str, body: list[Any]) -> list[Any]:
-        if len(body) != 3 or not all(isinstance(text, str) for text in body):
-            raise BadRequest("a forwarded change of members is malformed")
+    async def _serve_change_call(self, _peer: str, request: ChangeRequest) -> ChangeResponse:
         done, lost = False, None
         try:
             if self._engine.leads:
-                done, lost = await self._execute(body, self._context.deadline_in(limits.TIMEOUT_MS_DEFAULT / 1000))
+                done, lost = await self._execute(request, self._context.deadline_in(limits.TIMEOUT_MS_DEFAULT / 1000))
         except Expired:
             raise DeadlineExceeded("the change was begun, but not committed in time") from None
         if not done:
             raise NoLeader("this node does not lead")
-        return [lost]
+        return ChangeResponse(lost)
 
-    async def _execute(self, request: list[str], at: float) -> tuple[bool, int | None]:
+    async def _execute(self, request: ChangeRequest, at: float) -> tuple[bool, int | None]:
         """Execute a membership request on the leader, and return (done, number of lost writes).
 
         `done` is False if this node has transferred leadership instead. The next leader must then execute the request.
         """
-        verb, name, detail = request
-        if verb == TRANSFER:
+        name, detail = request.name, request.detail
+        if request.verb == TRANSFER:
             await self._transfer(name or None, at)
             return True, 0
-        if verb == ADD:
+        if request.verb == ADD:
             await self._commit_change(lambda current: _with_learner(current, name, detail), at)
             return True, 0
-        if verb != REMOVE:
-            raise BadRequest(f"unknown membership change: {verb!r}")
         await self._wait_for_remaining_majority(name, at)
         if name == self._engine.name:
             await self._transfer(None, at)

@@ -6,38 +6,27 @@ shows them at the highest index that all responding members have.
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple
-
-import msgspec
+from typing import Final, NamedTuple
 
 from kvstore import limits
-from kvstore.errors import KvError, Unavailable
+from kvstore.errors import Unavailable
 from kvstore.model.membership import Member
 from kvstore.model.results import ClusterView, MemberView
+from kvstore.node import peer_api
 from kvstore.node.alarms import DIVERGENCE, SYNC_OVERDUE, Alarm, Alarms, minority_nodes
-from kvstore.node.calls import NotSent, PeerGone
+from kvstore.node.calls import CALL_ERRORS
 from kvstore.node.context import NodeContext
 from kvstore.node.hinted.hints import HintLog
 from kvstore.node.membership.peer_poll import PeerPoll
+from kvstore.node.peer_api import MemberHealth, MemberStatus, StatusRequest, StatusResponse
 from kvstore.node.request_timeouts import Expired
 from kvstore.raft.interfaces import Backlog
 from kvstore.state.machine import Machine
 from kvstore.transport.interfaces import Peer
 
-CALL_STATUS: Final = "status"
-# The options of the call. Each adds one field to the response, in this order. A version that does not know an option
-# ignores it: before 0.11.0 all of them, and 0.11.0 all but the first.
-INCLUDE_BACKLOGS_OPTION: Final = "backlogs"
-INCLUDE_HEALTH_OPTION: Final = "health"
-INCLUDE_WRITABLE_OPTION: Final = "writable"
 STATUS_TIMEOUT_S: Final = 0.3
 DIGEST_EVERY_ENTRIES: Final = 1_024
 DIGESTS_KEPT: Final = 8
-
-
-# role, applied index, last index, URL, (index, digest) of each digest kept, writes at level ONE pending, alarms
-_Status = tuple[str, int, int, str, list[tuple[int, int]], int, list[tuple[str, str, str]]]
-_STATUS_FIELD_COUNT: Final = 7
 
 
 class Digests:
@@ -62,13 +51,6 @@ class Digests:
         return {**self._kept, machine.applied_index: machine.digest}
 
 
-class _MemberHealth(NamedTuple):
-    """Why a member cannot serve, if it cannot, and whether its disk takes new entries."""
-
-    not_ready: str | None
-    writable: bool
-
-
 class _StatusPoll(NamedTuple):
     """Data collected while the members' status is queried: the followers' backlogs, the busy members, and health.
 
@@ -78,7 +60,7 @@ class _StatusPoll(NamedTuple):
 
     backlogs: dict[str, Backlog]
     busy_members: set[str]
-    health: dict[str, _MemberHealth]
+    health: dict[str, MemberHealth]
 
 
 class Overview:
@@ -105,36 +87,34 @@ class Overview:
         self.digests = Digests()
         self.peer_poll = PeerPoll(context, self.can_serve)
         self._state = context.state
-        context.calls.serve(CALL_STATUS, self._serve_status_call)
+        context.calls.serve(peer_api.STATUS, self._serve_status_call)
 
-    def _local_status(self) -> list[Any]:
+    def _local_status(self) -> MemberStatus:
         status = self._engine.status()
         shown = sorted(self.digests.by_index(self._state.machine).items())
-        return [
+        return MemberStatus(
             status.role,
             status.applied_index,
             status.last_index,
             self.http,
             shown,
             len(self._hints),
-            [list(alarm) for alarm in self._alarms],
-        ]
+            list(self._alarms),
+        )
 
-    def _local_health(self) -> _MemberHealth:
+    def _local_health(self) -> MemberHealth:
         engine = self._engine
         # Disks that stall together, as on shared storage, become overdue moments apart. None of them is healthier.
         is_stalled = engine.is_sync_overdue(limits.SYNC_NEARLY_OVERDUE_S)
-        return _MemberHealth(self._ready(), not (engine.full or is_stalled or self._context.fence.reason))
+        return MemberHealth(self._ready(), not (engine.full or is_stalled or self._context.fence.reason))
 
-    async def _serve_status_call(self, _peer: str, body: list[Any]) -> list[Any]:
-        response = self._local_status()
-        if INCLUDE_BACKLOGS_OPTION in body:
-            response.append(self._engine.backlogs())
-        if INCLUDE_HEALTH_OPTION in body:
-            response.append(self._local_health())
-        if INCLUDE_WRITABLE_OPTION in body:
-            response.append(await self._writable_members())
-        return response
+    async def _serve_status_call(self, _peer: str, request: StatusRequest) -> StatusResponse:
+        return StatusResponse(
+            self._local_status(),
+            backlogs=self._engine.backlogs() if request.backlogs else None,
+            health=self._local_health() if request.health else None,
+            writable=await self._writable_members() if request.writable else None,
+        )
 
     async def can_serve(self, name: str, timeout_s: float) -> bool | None:
         """Whether `name` can serve, or is too old to say; None if it does not respond."""
@@ -142,13 +122,13 @@ class Overview:
         response = await self._query_member_status(name, poll, timeout_s)
         if response is None:
             return None
-        if any(code == SYNC_OVERDUE for code, _, _ in response[6]):
+        if any(alarm.code == SYNC_OVERDUE for alarm in response.alarms):
             return False  # it may be ready for reads, but is of no use to a quorum
         return name not in poll.health or poll.health[name].not_ready is None
 
     async def _query_member_status(
         self, name: str, poll: _StatusPoll, timeout_s: float = STATUS_TIMEOUT_S
-    ) -> list[Any] | None:
+    ) -> MemberStatus | None:
         if name == self._engine.name:
             poll.backlogs.update(self._engine.backlogs())
             poll.health[name] = self._local_health()
@@ -156,19 +136,19 @@ class Overview:
         try:
             at = self._context.deadline_in(timeout_s)
             response = await self._context.calls.call(
-                name, CALL_STATUS, [INCLUDE_BACKLOGS_OPTION, INCLUDE_HEALTH_OPTION], at
+                name, peer_api.STATUS, StatusRequest(backlogs=True, health=True), at
             )
-            if len(response) > _STATUS_FIELD_COUNT:
-                poll.backlogs.update(msgspec.convert(response[_STATUS_FIELD_COUNT], dict[str, Backlog]))
-            if len(response) > _STATUS_FIELD_COUNT + 1:
-                poll.health[name] = msgspec.convert(response[_STATUS_FIELD_COUNT + 1], _MemberHealth)
-            return list(msgspec.convert(response[:_STATUS_FIELD_COUNT], _Status))
         except Expired:
             if self._engine.has_contact_within(name, STATUS_TIMEOUT_S):
                 poll.busy_members.add(name)
             return None
-        except (NotSent, PeerGone, KvError, msgspec.ValidationError):
+        except CALL_ERRORS:
             return None
+        if response.backlogs is not None:
+            poll.backlogs.update(response.backlogs)
+        if response.health is not None:
+            poll.health[name] = response.health
+        return response.status
 
     async def _writable_members(self) -> list[str]:
         """The members that respond to this node and can store entries. One that is too old to say is included."""
@@ -186,12 +166,10 @@ class Overview:
             return await self._writable_members()
         at = self._context.deadline_in(3 * STATUS_TIMEOUT_S + delay_s)
         try:
-            response = await self._context.calls.call(name, CALL_STATUS, [INCLUDE_WRITABLE_OPTION], at)
-            if len(response) <= _STATUS_FIELD_COUNT:
-                return None
-            return msgspec.convert(response[_STATUS_FIELD_COUNT], list[str])
-        except (Expired, NotSent, PeerGone, KvError, msgspec.ValidationError) as error:
+            response = await self._context.calls.call(name, peer_api.STATUS, StatusRequest(writable=True), at)
+        except CALL_ERRORS as error:
             raise Unavailable(f"{name} has not reported which members it reaches", read=True) from error
+        return response.writable
 
     async def view(self) -> ClusterView:
         """Query all members, and return the cluster's status. Waits a round trip and STATUS_TIMEOUT_S for them."""
@@ -200,7 +178,7 @@ class Overview:
         poll = _StatusPoll({}, set(), {})
         timeout_s = STATUS_TIMEOUT_S + max(self.peer_poll.round_trips_s().values(), default=0.0)
         answers = await asyncio.gather(*(self._query_member_status(member.name, poll, timeout_s) for member in members))
-        digests = [dict(response[4]) for response in answers if response is not None]
+        digests = [dict(response.digests) for response in answers if response is not None]
         common = set.intersection(*(set(shown) for shown in digests)) if digests else set()
         self._compare_digests([member.name for member in members], answers)
         at = max(common, default=None)
@@ -219,7 +197,7 @@ class Overview:
             self._state.machine.feature_level,
         )
 
-    def _compare_digests(self, names: list[str], answers: list[list[Any] | None]) -> None:
+    def _compare_digests(self, names: list[str], answers: list[MemberStatus | None]) -> None:
         """Raise an alarm if two members report different state digests for the same log index.
 
         Members that already report their own divergence are skipped. Nothing is compared while this node has no leader,
@@ -229,9 +207,11 @@ class Overview:
             return
         seen: dict[int, dict[str, int]] = {}
         for name, response in zip(names, answers, strict=True):
-            if response is None or [DIVERGENCE, name] in [list(alarm[:2]) for alarm in response[6]]:
+            if response is None:
                 continue
-            for index, digest in response[4]:
+            if any(alarm.code == DIVERGENCE and alarm.node == name for alarm in response.alarms):
+                continue
+            for index, digest in response.digests:
                 seen.setdefault(index, {})[name] = digest
         for index, held in seen.items():
             minority = minority_nodes(held, self._engine.name)
@@ -240,14 +220,14 @@ class Overview:
                 detail = f"{name} and {majority_node} hold different content at log index {index}"
                 self._alarms.set(Alarm(DIVERGENCE, name, detail))
 
-    def _all_alarms(self, answers: list[list[Any] | None]) -> list[dict[str, str]]:
+    def _all_alarms(self, answers: list[MemberStatus | None]) -> list[dict[str, str]]:
         """The alarms of all responding nodes, without duplicates. This node's own current alarms take precedence."""
-        alarms = {tuple(row[:2]): Alarm(*row) for response in answers if response is not None for row in response[6]}
-        alarms |= {tuple(alarm[:2]): alarm for alarm in self._alarms}
+        reported = [alarm for response in answers if response is not None for alarm in response.alarms]
+        alarms = {(alarm.code, alarm.node): alarm for alarm in (*reported, *self._alarms)}
         return [alarm._asdict() for _, alarm in sorted(alarms.items())]
 
     def _member_view(
-        self, member: Member, response: list[Any] | None, match: int | None, at: int | None, poll: _StatusPoll
+        self, member: Member, response: MemberStatus | None, match: int | None, at: int | None, poll: _StatusPoll
     ) -> MemberView:
         name = member.name
         peer = self._engine.peer(name)
@@ -275,14 +255,17 @@ class Overview:
         )
         if response is None:
             return view._replace(reachable=name in poll.busy_members, refusal=self._engine.refusal(name))
-        role, applied, last, _, shown, pending, _ = response
-        digest = None if at is None else {"index": at, "value": f"{dict(shown)[at]:016x}"}
+        digest = None if at is None else {"index": at, "value": f"{dict(response.digests)[at]:016x}"}
         if name == self._engine.name:
-            match = last
+            match = response.last_index
         if (health := poll.health.get(name)) is not None:
             view = view._replace(ready=health.not_ready is None, not_ready=health.not_ready)
             if not health.writable:  # it lags, but is not catching up
                 view = view._replace(catch_up=None)
         return view._replace(
-            role=role, match_index=match, applied_index=applied, intents_pending=pending, digest=digest
+            role=response.role,
+            match_index=match,
+            applied_index=response.applied_index,
+            intents_pending=response.hints_pending,
+            digest=digest,
         )

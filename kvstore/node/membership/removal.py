@@ -6,14 +6,13 @@ every refusal names the cause. It keeps querying, because it may be added again.
 """
 
 import asyncio
-from typing import Any, Final
+from typing import Final
 
-from kvstore.errors import KvError
-from kvstore.node.calls import NotSent, PeerGone
+from kvstore.node import peer_api
+from kvstore.node.calls import CALL_ERRORS
 from kvstore.node.context import NodeContext
-from kvstore.node.request_timeouts import Expired
+from kvstore.node.peer_api import EMPTY, Empty, MembershipResponse, MembershipVerdict
 
-CALL_CHECK_MEMBERSHIP: Final = "membership"
 _RESPONSE_S_MAX: Final = 1.0
 
 
@@ -23,7 +22,7 @@ class RemovalCheck:
     def __init__(self, context: NodeContext) -> None:
         self._context = context
         self._engine = context.engine
-        context.calls.serve(CALL_CHECK_MEMBERSHIP, self._serve_membership_call)
+        context.calls.serve(peer_api.CHECK_MEMBERSHIP, self._serve_membership_call)
 
     async def check(self) -> None:
         """If this node has no leader, ask the peers whether it was removed, and stop or resume serving accordingly."""
@@ -31,26 +30,22 @@ class RemovalCheck:
         if engine.configuration.index == 0 or (engine.leader is not None and not fence.removed):
             return  # it is still joining, or has a leader
         peers = [name for name in engine.configuration.names if name != engine.name]
-        for response in await asyncio.gather(*map(self._ask_peer, peers)):
-            match response:
-                # A deposed leader may have a configuration from before this node was added.
-                case [bool(is_member), int(index)] if index >= engine.configuration.index:
-                    fence.set_removed(not is_member)
+        for verdict in await asyncio.gather(*map(self._ask_peer, peers)):
+            # A deposed leader may have a configuration from before this node was added.
+            if verdict is not None and verdict.configuration_index >= engine.configuration.index:
+                fence.set_removed(not verdict.is_member)
 
-    async def _ask_peer(self, peer: str) -> list[Any]:
+    async def _ask_peer(self, peer: str) -> MembershipVerdict | None:
+        at = self._context.deadline_in(_RESPONSE_S_MAX)
         try:
-            return await self._context.calls.call(
-                peer, CALL_CHECK_MEMBERSHIP, [], self._context.deadline_in(_RESPONSE_S_MAX)
-            )
-        except (Expired, NotSent, PeerGone, KvError):  # releases before 0.7.0 do not know the call
-            return []
+            response = await self._context.calls.call(peer, peer_api.CHECK_MEMBERSHIP, EMPTY, at)
+        except CALL_ERRORS:  # releases before 0.7.0 do not know the call
+            return None
+        return response.verdict
 
-    async def _serve_membership_call(self, peer: str, _body: list[Any]) -> list[Any]:
-        """Reply whether `peer` is a member, and at which configuration index.
-
-        The reply is empty unless this node is the leader and its configuration is committed.
-        """
+    async def _serve_membership_call(self, peer: str, _request: Empty) -> MembershipResponse:
+        """Only a leader whose configuration is committed gives a verdict."""
         configuration = self._engine.configuration
         if not self._engine.leads or configuration.index > self._engine.applied_index:
-            return []
-        return [peer in configuration.names, configuration.index]
+            return MembershipResponse(None)
+        return MembershipResponse(MembershipVerdict(peer in configuration.names, configuration.index))

@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.errors import NoLeader, StorageFull, Unavailable
 from kvstore.model.streams import FIRST_ID
-from kvstore.node.membership import overview
+from kvstore.node import peer_api
 from kvstore.node.node import Node
 from kvstore.testing.cluster import SimCluster
 from tests.support.store.sim_levels import (
@@ -220,7 +220,7 @@ def test_leader_with_a_hung_disk_and_a_failed_link_steps_down(cluster, fail_link
             return running(cluster, "n1")._overview._local_status()
 
         for name in NODES:
-            running(cluster, name)._calls.serve(overview.CALL_STATUS, old_status)
+            running(cluster, name)._calls.serve(peer_api.STATUS, old_status)
     leader, near, far = leader_and_followers(cluster)
     cluster.hang_disk(leader, 10.0)
     fail_link(cluster, leader, far)

@@ -113,7 +113,7 @@ def test_table_of_another_member_is_bounded(cluster, monkeypatch):
 
 def test_older_members_get_no_calls(cluster, monkeypatch):
     methods, send = [], Calls.call
-    monkeypatch.setattr(Calls, "call", lambda *args, **options: methods.append(args[2]) or send(*args, **options))
+    monkeypatch.setattr(Calls, "call", lambda *args, **options: methods.append(args[2].name) or send(*args, **options))
     monkeypatch.setattr(features, "SUBSCRIBER_COUNTS", features.LEVEL + 1)
     subscribe(cluster, "n1", False, 1)
     cluster.run_for(2.0)

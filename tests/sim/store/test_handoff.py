@@ -12,8 +12,9 @@ from kvjepsen.mutants.rules import MUTANTS
 from kvstore import limits
 from kvstore.errors import KvError, MembershipRefused, NoLeader, NotAVoter
 from kvstore.model import settings
+from kvstore.node import peer_api
 from kvstore.node.hinted import handoff
-from kvstore.node.hinted.handoff import CALL_HINTS, Forwarder
+from kvstore.node.hinted.handoff import Forwarder
 from kvstore.node.hinted.retirement import RETIREMENT_TIMEOUT_S
 from kvstore.testing import SimCluster
 from kvstore.testing.disk import KEPT, LOST
@@ -75,7 +76,7 @@ def test_batches_with_lost_responses_apply_once_in_order(cluster, monkeypatch) -
         cluster.network.reset(peer, leader)
         return answer
 
-    running(cluster, leader)._calls.serve(CALL_HINTS, served)
+    running(cluster, leader)._calls.serve(peer_api.HINTS, served)
     away, receipts = write_sixty_hints(cluster, monkeypatch)
     assert len(lost) >= 30
     for name in NODES:

@@ -8,7 +8,7 @@ from kvstore.errors import DeadlineExceeded, Divergence, IdempotencyConflict, Kv
 from kvstore.model import commands, steps, transactions, txn_steps
 from kvstore.model.membership import Configuration
 from kvstore.model.primitives import Stamp
-from kvstore.node.hinted.drains import CALL_DRAIN
+from kvstore.node import peer_api
 from kvstore.node.hinted.retirement import RETIREMENT_TIMEOUT_S
 from kvstore.testing import NodeFailed, SimCluster
 from tests.support.store.sim_levels import (
@@ -195,7 +195,7 @@ def test_refused_hint_drain_is_retried_after_a_pause() -> None:
         requests += 1
         raise NotAVoter("not today")
 
-    running(cluster, near)._calls.serve(CALL_DRAIN, refuse)
+    running(cluster, near)._calls.serve(peer_api.DRAIN, refuse)
     with pytest.raises(KvError) as refused:
         write(cluster, leader, b"k", b"v", ALL, timeout_s=4.0)
     assert refused.value.outcome == "not_applied"
@@ -251,6 +251,6 @@ def test_write_whose_condition_failed_is_not_reported_as_committed_at_level_all(
     async def a_voter_does_not_answer(*_):
         raise DeadlineExceeded("not on every voter", outcome="committed")
 
-    running(cluster, leader)._writes._wait_until_all_applied = a_voter_does_not_answer
+    running(cluster, leader)._writes._leader_writes._wait_until_all_applied = a_voter_does_not_answer
     written = cluster.run(cluster.call(leader, lambda each: each.write(op, level=ALL, timeout_s=5.0)))
     assert written.result.version == 0

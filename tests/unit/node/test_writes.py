@@ -32,11 +32,13 @@ from kvstore.node.fence import Fence
 from kvstore.node.hinted.drains import Drains
 from kvstore.node.hinted.overlay import Overlay
 from kvstore.node.leader_tracker import LeaderTracker
+from kvstore.node.peer_api import SingleWriteRequest
 from kvstore.node.proposals import Proposals
 from kvstore.node.request_timeouts import Expired, RequestTimeouts
 from kvstore.node.writes import Writes
 from kvstore.raft.interfaces import Engine
 from kvstore.transport.interfaces import Peer
+from kvstore.transport.messages import Call, Return
 from tests.support.steady import deadline_in
 from tests.support.store import wire
 from tests.support.store.machines import new_machine
@@ -72,7 +74,7 @@ def stalled_writes() -> tuple[Writes, Proposals]:
         context,
         proposals,
         cast(Drains, None),
-        cast(HybridClock, None),
+        cast(HybridClock, SimpleNamespace(resume=lambda ms, counter: None)),
         feature_level,
         None,
         SimpleNamespace(overlay=Overlay()),
@@ -85,6 +87,21 @@ async def submit_and_wait(
 ) -> Sequence[Any]:
     """The result of each of `ops`, which are submitted together."""
     return (await submit_future(writes, ops, level, at))[0]
+
+
+def follow(writes, response):
+    """Make the node a follower whose leader answers each call with `response`. Returns the list of its calls."""
+    engine, calls, sent = writes._engine, writes._context.calls, []
+    engine.leads, engine.leader = False, "n2"
+    engine.peer = {"n2": Peer("n2", "", 1, "", features=3)}.get
+
+    def send(peer, call):
+        sent.append(call)
+        asyncio.get_running_loop().call_soon(calls.on_message, peer, Return(call.id, response, None))
+        return True
+
+    calls._send = send
+    return sent
 
 
 async def test_abandoned_writes_do_not_stay_queued() -> None:
@@ -162,27 +179,39 @@ async def test_batches_are_bounded_together_with_all_other_writes() -> None:
 )
 async def test_a_forwarded_batch_that_is_malformed_is_refused(body: list[Any]) -> None:
     writes, _ = stalled_writes()
-    with pytest.raises(BadRequest):
-        await writes._serve_writes_call("n2", body)
+    calls, returned = writes._context.calls, asyncio.Future()
+    calls._send = lambda _peer, message: returned.set_result(message)
+    calls.on_message("n2", Call(1, "writes", body))
+    refusal = from_problem((await returned).error)
+    assert (type(refusal), refusal.outcome) == (BadRequest, "not_applied")
     assert writes.waiting_count_and_bytes == (0, 0)
 
 
 @pytest.mark.parametrize("response", [[], [[], 1, 1], [[[0, 1, 1, 2, 2]], "x", 1], [[[0, 1, 1]], 1, 1], [[7], 1, 1]])
 async def test_unparsable_leader_reply_gives_unknown_outcome(response: list[Any]) -> None:
     writes, _ = stalled_writes()
-    writes._clock = cast(HybridClock, SimpleNamespace(resume=lambda ms, counter: None))
-    (failure,) = writes._parse_response("n2", response, 1)
+    sent = follow(writes, response)
+    (failure,) = await submit_and_wait(writes, [commands.put(b"k", b"v")], deadline_in(5))
+    assert len(sent) == 1
+    assert "unknown format" in failure.detail
     assert isinstance(failure, DeadlineExceeded)
     assert failure.outcome == "unknown"
+
+
+async def test_one_malformed_outcome_does_not_hide_the_others() -> None:
+    writes, _ = stalled_writes()
+    follow(writes, [[7, [0, 1, 1, b"", 2, 2]], 1, 1])
+    malformed, written = await submit_and_wait(writes, [commands.put(b"k", b"v")] * 2, deadline_in(5))
+    assert (malformed.outcome, written) == ("unknown", OpResult(0, 1, 1))
 
 
 async def test_leader_admits_forwarded_writes_only_up_to_its_bound() -> None:
     writes, _ = stalled_writes()
     size = limits.VALUE_BYTES_MAX
-    body = [list(wire.as_tuples(commands.put(b"key", bytes(size)))), "quorum", 1]
+    request = SingleWriteRequest([commands.put(b"key", bytes(size))], Level.QUORUM, 1)
     room = limits.PROPOSALS_PENDING_BYTES_MAX // size
     results = await asyncio.gather(
-        *(writes._serve_single_write_call("n2", body) for _ in range(2 * room)), return_exceptions=True
+        *(writes._serve_single_write_call("n2", request) for _ in range(2 * room)), return_exceptions=True
     )
     assert [type(result) for result in results] == [Overloaded] * (2 * room)
     waited = [result for result in results if isinstance(result, Overloaded) and "did not take it" in result.detail]
@@ -206,24 +235,16 @@ async def test_batch_refuses_only_operations_that_an_old_member_does_not_support
     assert isinstance(new, UpgradeIncomplete)
     assert isinstance(plain, Overloaded)  # it was accepted, and timed out in the stalled queue
 
-    engine.leads, engine.leader = False, "n2"
-    sent: list[Any] = []
-
-    async def call(leader: str, name: str, body: Any, at: float, **_: Any) -> Any:
-        sent.extend(body[0])
-        return [[[0, 1, 1, b"", 2, 2]], 1, 1]
-
-    writes._clock = cast(HybridClock, SimpleNamespace(resume=lambda ms, counter: None))
-    writes._context.calls.call = call  # type: ignore[method-assign]
+    sent = follow(writes, [[[0, 1, 1, b"", 2, 2]], 1, 1])
     new, plain = await submit_and_wait(writes, ops, deadline_in(5))
     assert isinstance(new, UpgradeIncomplete)
     assert plain == OpResult(0, 1, 1)
-    assert sent == [(commands.OP_PUT, b"b", b"v", None)]
+    assert [call.body[0] for call in sent] == [[(commands.OP_PUT, b"b", b"v", None)]]
 
 
 async def test_node_failure_gives_waiting_writers_an_unknown_outcome() -> None:
     writes, _ = stalled_writes()
-    writes._drains = cast(Drains, SimpleNamespace(drain_all_voters=_raise_error))
+    writes._leader_writes._drains = cast(Drains, SimpleNamespace(drain_all_voters=_raise_error))
     with capture_logs() as logged:
         async with asyncio.timeout(5):
             results = await submit_and_wait(

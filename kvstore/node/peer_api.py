@@ -1,0 +1,484 @@
+"""Every method that members call on each other (`calls`), with its request and its response.
+
+Members of different releases talk to each other during an upgrade. So the names of the methods, and the order and types
+of the fields, never change. Unless a body says otherwise, its receiver refuses both missing and additional fields.
+"""
+
+from collections.abc import Iterable, Sequence
+from typing import Annotated, Any, Final, Literal, NamedTuple, Self
+
+from msgspec import Meta, ValidationError, convert, msgpack
+from msgspec.structs import astuple
+
+from kvstore import limits
+from kvstore.errors import KvError, from_problem
+from kvstore.model import commands, operations
+from kvstore.model.commands import HintedPut, HintedWrite, Op
+from kvstore.model.fields import Unsigned
+from kvstore.model.primitives import Level, Stamp
+from kvstore.model.results import OpResult
+from kvstore.node.alarms import Alarm
+from kvstore.node.calls import Body, Method
+from kvstore.node.store import Written
+from kvstore.node.subscriber_counts import Row
+from kvstore.raft.interfaces import Backlog
+
+_TimeoutMs = Annotated[int, Meta(gt=0, le=limits.TIMEOUT_MS_MAX)]
+_ClockMs = Annotated[int, Meta(ge=0, le=limits.REVISION_MAX)]
+_AboveZero = Annotated[int, Meta(gt=0)]
+
+
+class Empty(Body, frozen=True):
+    """A body without fields. The receiver ignores any that it has."""
+
+    @classmethod
+    def from_wire(cls, _wire: Any) -> Self:
+        return cls()
+
+
+EMPTY: Final = Empty()
+
+
+class LogIndex(Body, frozen=True):
+    """An index of the Raft log, which the caller then waits to apply."""
+
+    index: int
+
+
+# -- writes at QUORUM and ALL
+
+Attempt = Written | KvError | None
+"""The outcome of one operation; None if it was not proposed anywhere."""
+
+
+class WritesRequest(Body, frozen=True):
+    """Operations that a follower forwards to the leader."""
+
+    ops: Annotated[Sequence[Op], Meta(min_length=1, max_length=limits.BATCH_PART_OPS_MAX)]
+    level: Level
+    timeout_ms: _TimeoutMs
+
+    def to_wire(self) -> Any:
+        return [[*map(commands.to_wire, self.ops)], self.level, self.timeout_ms]
+
+    @classmethod
+    def from_wire(cls, wire: Any) -> Self:
+        # Decoded from bytes, as the log is: an entry that cannot be decoded or applied would stop every node.
+        request = msgpack.decode(msgpack.encode(wire), type=cls)
+        if request.level is Level.ONE:
+            raise ValidationError("writes at level one are not forwarded")
+        for op in request.ops:
+            if not operations.is_well_formed(op):
+                raise ValidationError("a write is invalid")
+            if type(op) in operations.LEADER_ONLY_KINDS:
+                raise ValidationError("only the leader may propose this kind of write")
+            if not operations.within_limits(op):
+                raise ValidationError("a write is out of bounds")
+        return request
+
+
+class WriteResult(Body, frozen=True):
+    """A `Written`, flattened."""
+
+    status: int
+    revision: int
+    version: int | bool  # for a transaction, it says whether the comparisons held
+    detail: bytes
+    required: int
+    acked: int
+
+    @classmethod
+    def of(cls, written: Written) -> Self:
+        """Flatten `written`."""
+        return cls(*written.result, written.required, written.acked)
+
+
+class WritesResponse(Body, frozen=True):
+    """The outcome of each operation, and the leader's hybrid clock.
+
+    An outcome is a `WriteResult`, an error as a problem, or nil. Each is decoded separately (`decode_attempt`), so that
+    a malformed one does not hide the others.
+    """
+
+    outcomes: list[object]
+    stamp_ms: int
+    stamp_counter: int
+
+    @classmethod
+    def of(cls, attempts: Iterable[Attempt], highest: Stamp) -> Self:
+        """The response with `attempts`, of a leader whose hybrid clock is at `highest`."""
+        return cls([*map(_encode_attempt, attempts)], highest.ms, highest.counter)
+
+
+def _encode_attempt(attempt: Attempt) -> object:
+    if isinstance(attempt, Written):
+        return WriteResult.of(attempt)
+    if attempt is None:
+        return None
+    return attempt.to_problem()
+
+
+def decode_attempt(outcome: object) -> Attempt:
+    """Decode one of `WritesResponse.outcomes`. Raises ValidationError."""
+    if outcome is None:
+        return None
+    if isinstance(outcome, dict):
+        return from_problem(outcome)
+    flat = WriteResult.from_wire(outcome)
+    return Written(OpResult(flat.status, flat.revision, flat.version, flat.detail), flat.required, flat.acked)
+
+
+WRITES: Final = Method("writes", WritesRequest, WritesResponse)
+
+
+class SingleWriteRequest(WritesRequest, frozen=True):
+    """A `WritesRequest` whose only operation takes the place of the list. Only the earliest releases send it."""
+
+    def to_wire(self) -> Any:
+        (op,) = self.ops
+        return [commands.to_wire(op), self.level, self.timeout_ms]
+
+    @classmethod
+    def from_wire(cls, wire: Any) -> Self:
+        return super().from_wire([wire[:1], *wire[1:]])
+
+
+class SingleWriteResponse(Body, frozen=True):
+    """The result of the operation, and the leader's hybrid clock."""
+
+    result: WriteResult
+    stamp_ms: int
+    stamp_counter: int
+
+
+SINGLE_WRITE: Final = Method("write", SingleWriteRequest, SingleWriteResponse)
+
+# -- reads at QUORUM and ALL
+
+READ_INDEX: Final = Method("read_index", Empty, LogIndex)
+
+
+class InspectRequest(Body, frozen=True):
+    """Requests a voter's report on `key`, once it has applied the log up to `index`."""
+
+    key: Annotated[bytes, Meta(max_length=limits.KEY_BYTES_MAX)]
+    index: int
+
+
+class KeyReport(Body, frozen=True):
+    """The revision and the digest of a key on one voter, and the voter's applied index at that time."""
+
+    applied_index: int
+    revision: int
+    digest: str
+
+
+INSPECT: Final = Method("inspect", InspectRequest, KeyReport, read=True)
+
+# -- writes at ONE
+
+
+class HintsRequest(Body, frozen=True):
+    """A batch of the caller's hints, for the leader to propose. For the numbers, see `commands.Origin`."""
+
+    epoch: _AboveZero
+    previous_epoch: Unsigned
+    first_sequence: _AboveZero
+    ops: Annotated[Sequence[HintedWrite], Meta(min_length=1, max_length=limits.ENTRY_OPS_MAX)]
+
+    @classmethod
+    def from_wire(cls, wire: Any) -> Self:
+        request = msgpack.decode(msgpack.encode(wire), type=cls)  # see `WritesRequest`
+        for op in request.ops:
+            if not operations.is_well_formed_hint(op):
+                raise ValidationError("a write is invalid")
+            if not 0 < len(op.key) <= limits.KEY_BYTES_MAX:
+                raise ValidationError("a key is out of bounds")
+            if isinstance(op, HintedPut) and len(op.value) > limits.VALUE_BYTES_MAX:
+                raise ValidationError("a value is out of bounds")
+        # A batch takes its first write however large that is.
+        bytes_max = limits.HINTS_BATCH_BYTES_MAX + limits.VALUE_BYTES_MAX + limits.HTTP_LINE_BYTES_MAX
+        if sum(map(operations.hint_bytes, request.ops)) > bytes_max:
+            raise ValidationError("the batch is too large")
+        return request
+
+
+HINTS: Final = Method("intents", HintsRequest, LogIndex)
+
+DRAIN: Final = Method("drain", Empty, Empty)
+
+
+class LastHint(Body, frozen=True):
+    """The `hint_number` of the last hint that a member is going to hand off, or 0."""
+
+    number: int
+
+
+LAST_HINT: Final = Method("last_hint", Empty, LastHint)
+
+
+class ReceiptRequest(Body, frozen=True):
+    """Requests the outcome of a write from the member that has acknowledged it."""
+
+    receipt_id: str
+    timeout_ms: _TimeoutMs
+
+
+class ReceiptResponse(Body, frozen=True):
+    """See `kvstore.model.results.Receipt`."""
+
+    state: Literal["pending", "committed", "superseded", "unknown"]
+    revision: int | None
+    reason: Literal["lost", "expired", "conflict"] | None
+
+
+RECEIPT: Final = Method("receipt", ReceiptRequest, ReceiptResponse, read=True)
+
+
+class RetireRequest(Body, frozen=True):
+    """Makes a member stop serving level ONE. Unlike `Empty`, it is refused if it has fields."""
+
+
+class RetireResponse(Body, frozen=True):
+    """How many writes at level ONE the retired member has not handed off."""
+
+    hints_pending: int
+
+
+RETIRE: Final = Method("retire", RetireRequest, RetireResponse)
+
+# -- leases and clocks
+
+
+class KeepAliveRequest(Body, frozen=True):
+    """Requests the times of `leases` from the leader, which renews them first if `renew` is set."""
+
+    leases: Annotated[list[int], Meta(max_length=limits.LEASES_KEPT_ALIVE_MAX)]
+    renew: bool
+    timeout_ms: _TimeoutMs
+
+
+class KeepAliveResponse(Body, frozen=True):
+    """The TTL and the remaining time of each lease, both 0 if it does not exist. The list is the whole body."""
+
+    times_ms: list[tuple[int, int]]
+
+    def to_wire(self) -> Any:
+        return self.times_ms
+
+    @classmethod
+    def from_wire(cls, wire: Any) -> Self:
+        return super().from_wire([wire])
+
+
+KEEP_ALIVE: Final = Method("keep_alive", KeepAliveRequest, KeepAliveResponse)
+
+
+class LogTime(Body, frozen=True):
+    """The leader's log time, which holds for a follower that is at the same applied index."""
+
+    applied_index: int
+    ms: _ClockMs
+
+
+class ExpiryTime(Body, frozen=True):
+    """A value of the expiry clock of the leader of `term`."""
+
+    term: int
+    ms: _ClockMs
+
+
+_WANTS_ESTIMATES: Final = "expiry_clock"
+
+
+class ClockRequest(Body, frozen=True):
+    """The leader requests a voter's clocks, and sends those of its own that the voter's release knows.
+
+    The body is empty, or has the two fields of `log_time`. They may be followed by the two of `expiry_time`, or by a
+    marker for `wants_estimates`. Anything else in that place is ignored.
+    """
+
+    log_time: LogTime | None = None
+    expiry_time: ExpiryTime | None = None
+    wants_estimates: bool = False
+
+    def to_wire(self) -> Any:
+        if self.log_time is None:
+            return []
+        if self.wants_estimates:
+            return [*astuple(self.log_time), _WANTS_ESTIMATES]
+        if self.expiry_time is None:
+            return self.log_time
+        return [*astuple(self.log_time), *astuple(self.expiry_time)]
+
+    @classmethod
+    def from_wire(cls, wire: Any) -> Self:
+        if not wire:
+            return cls()
+        log_time, rest = LogTime.from_wire(wire[:2]), wire[2:]
+        if rest == [_WANTS_ESTIMATES]:
+            return cls(log_time, wants_estimates=True)
+        return cls(log_time, ExpiryTime.from_wire_or_none(rest))
+
+
+class ClockResponse(Body, frozen=True):
+    """A voter's wall clock and hybrid clock. Each estimate is one more field; a malformed one is ignored."""
+
+    wall_ms: int
+    stamp_ms: int
+    stamp_counter: int
+    estimates: list[ExpiryTime]
+
+    def to_wire(self) -> Any:
+        return [self.wall_ms, self.stamp_ms, self.stamp_counter, *self.estimates]
+
+    @classmethod
+    def from_wire(cls, wire: Any) -> Self:
+        clocks, estimates = wire[:3], map(ExpiryTime.from_wire_or_none, wire[3:])
+        return super().from_wire([*clocks, [estimate for estimate in estimates if estimate is not None]])
+
+
+CLOCK: Final = Method("clock", ClockRequest, ClockResponse)
+
+# -- members
+
+
+class ChangeRequest(Body, frozen=True):
+    """A change of members or of the leader. `detail` is the address to add, or "force" for a removal, or empty."""
+
+    verb: Literal["add", "remove", "transfer"]
+    name: str
+    detail: str
+
+
+class ChangeResponse(Body, frozen=True):
+    """The change is done. `lost_writes` counts the writes at level ONE that a removal has lost; None if unknown."""
+
+    lost_writes: int | None
+
+
+CHANGE_MEMBERS: Final = Method("members", ChangeRequest, ChangeResponse)
+
+
+class MembershipVerdict(Body, frozen=True):
+    """Whether the caller is a member of the committed configuration at `configuration_index`."""
+
+    is_member: bool
+    configuration_index: int
+
+
+class MembershipResponse(Body, frozen=True):
+    """The body has the fields of the verdict, or is empty if the peer cannot give one."""
+
+    verdict: MembershipVerdict | None
+
+    def to_wire(self) -> Any:
+        return [] if self.verdict is None else self.verdict
+
+    @classmethod
+    def from_wire(cls, wire: Any) -> Self:
+        return cls(MembershipVerdict.from_wire_or_none(wire))
+
+
+CHECK_MEMBERSHIP: Final = Method("membership", Empty, MembershipResponse)
+
+
+class StatusRequest(Body, frozen=True):
+    """The optional fields of `StatusResponse` that the caller wants. The body is the list of their names.
+
+    A release ignores the names that it does not know: before 0.11.0 all of them, and 0.11.0 all but the first.
+    """
+
+    backlogs: bool = False
+    health: bool = False
+    writable: bool = False
+
+    def to_wire(self) -> Any:
+        return [name for name in self.__struct_fields__ if getattr(self, name)]
+
+    @classmethod
+    def from_wire(cls, wire: Any) -> Self:
+        return cls(*(name in wire for name in cls.__struct_fields__))
+
+
+class MemberStatus(Body, frozen=True):
+    """What a member of any release reports. `digests` has pairs of an applied index and the state's digest there."""
+
+    role: str
+    applied_index: int
+    last_index: int
+    http: str
+    digests: list[tuple[int, int]]
+    hints_pending: int
+    alarms: list[Alarm]
+
+
+class MemberHealth(NamedTuple):
+    """Why a member cannot serve, if it cannot, and whether its disk takes new entries."""
+
+    not_ready: str | None
+    writable: bool
+
+
+class StatusResponse(Body, frozen=True):
+    """The body has the fields of `status`, and then those of the others that are not None. More are ignored.
+
+    Only their types tell the optional fields apart. So request `backlogs` and `health`, or else `writable` alone.
+    """
+
+    status: MemberStatus
+    backlogs: dict[str, Backlog] | None = None
+    health: MemberHealth | None = None
+    writable: list[str] | None = None
+    """The members that respond to the peer, and can store entries."""
+
+    def to_wire(self) -> Any:
+        optional = [field for field in (self.backlogs, self.health, self.writable) if field is not None]
+        return [*astuple(self.status), *optional]
+
+    @classmethod
+    def from_wire(cls, wire: Any) -> Self:
+        count = len(MemberStatus.__struct_fields__)
+        status, optional = MemberStatus.from_wire(wire[:count]), wire[count:]
+        if optional and not isinstance(optional[0], dict):
+            return cls(status, writable=convert(optional[0], list[str]))
+        return super().from_wire([status, *optional[:2]])
+
+
+STATUS: Final = Method("status", StatusRequest, StatusResponse)
+
+
+class MemoryReport(Body, frozen=True):
+    """Whether the caller is close to its memory limit."""
+
+    is_low: bool
+
+    @classmethod
+    def from_wire(cls, wire: Any) -> Self:
+        try:
+            return super().from_wire(wire)
+        except ValidationError:
+            return cls(is_low=False)  # a report in an unknown format must not block writes
+
+
+LOW_MEMORY: Final = Method("low_memory", MemoryReport, Empty)
+
+# -- Redis subscribers
+
+
+class SubscribersReport(Body, frozen=True):
+    """The caller's numbers of subscribers. With `is_first`, they replace all that it has reported before."""
+
+    is_first: bool
+    rows: list[Row]
+
+
+class SubscribersResponse(Body, frozen=True):
+    """`accepted` is false if the peer has dropped the earlier reports, so that the caller must start over."""
+
+    accepted: bool
+
+
+REPORT_SUBSCRIBERS: Final = Method("report_subscribers", SubscribersReport, SubscribersResponse)
+
+FLUSH_SUBSCRIBERS: Final = Method("flush_subscribers", Empty, Empty)
