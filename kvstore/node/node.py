@@ -38,10 +38,11 @@ from kvstore.node.hinted.barrier import HintBarrier
 from kvstore.node.hinted.drains import Drains
 from kvstore.node.hinted.handoff import Forwarder
 from kvstore.node.hinted.hints import HintLog
-from kvstore.node.hinted.local_writes import LocalWrites, VoterStatus
+from kvstore.node.hinted.local_writes import LocalWrites
 from kvstore.node.hinted.overlay import OverlayEntry, OverlaySubscriber
 from kvstore.node.hinted.receipts import Receipts
 from kvstore.node.hinted.retirement import Retirement
+from kvstore.node.hinted.voter_status import VoterStatus
 from kvstore.node.leader_tracker import LeaderTracker
 from kvstore.node.leases import LeaseKeeper
 from kvstore.node.low_memory import LowMemory

@@ -23,7 +23,7 @@ from kvstore.model.results import ReadAnswer, Record
 from kvstore.node.all_reads import ReplicaComparison
 from kvstore.node.context import NodeContext
 from kvstore.node.hinted.barrier import HintBarrier
-from kvstore.node.hinted.local_writes import VoterStatus
+from kvstore.node.hinted.voter_status import VoterStatus
 from kvstore.node.queries import Query, State, execute
 from kvstore.node.read_index import NODE_FAULT_DETAIL, NOT_CONFIRMED_DETAIL, QuorumReads
 from kvstore.node.request_timeouts import NOT_CAUGHT_UP_DETAIL, AppliedWaits
@@ -96,31 +96,46 @@ class Reads:
 
     def wait(self, pending: Pending, level: Level, at: float) -> None:
         """Calls `pending.on_fresh` once the state is as fresh as `level` requires."""
-        pending.owner, pending.level, pending.at, pending.deadline_bucket, pending.read_index = self, level, at, None, 0
-        if level is Level.QUORUM and self._context.fence.reason is None and self.open < limits.READS_PENDING_MAX:
-            self.open += 1
-            pending.ended = False
-            pending.deadline_bucket = self._context.deadlines.add_waiter(pending, at)
-            if not self._arrived:
-                self._context.loop.call_soon(self._request_read_index)
-            self._arrived.append(pending)
+        pending.owner = self
+        pending.level = level
+        pending.at = at
+        pending.read_index = 0
+        pending.ended = True  # unless it joins the reads that wait for a read index
+
+        if level is Level.ONE or self._context.fence.reason is not None:
+            if (refusal := self._status.refusal(level, read=True)) is not None:
+                pending.on_error(refusal)  # the node is fenced or new, so its state may be wrong or incomplete
+                return
+            if level is Level.ONE and self._can_read_at_level_one:
+                pending.on_fresh()
+                return
+        if self.open >= limits.READS_PENDING_MAX:
+            # Without a bound, reads would fill the memory while no majority responds.
+            pending.on_error(self._overloaded_error(level))
             return
-        pending.ended = True
-        refused = self._status.refusal(level, read=True)
-        if refused is None and level is Level.ONE and self._can_read_at_level_one:
-            pending.on_fresh()
-        elif refused is not None or self.open >= limits.READS_PENDING_MAX:
-            pending.on_error(refused or self._overloaded_error(level))
-        else:
-            self.open += 1
+        self.open += 1
+        if level is not Level.QUORUM:
+            pending.deadline_bucket = None
             self._continue_in_task(pending)
+            return
+
+        pending.ended = False
+        pending.deadline_bucket = self._context.deadlines.add_waiter(pending, at)
+        # The read index is requested after the read has arrived. An earlier one could miss an acknowledged write.
+        if not self._arrived:
+            self._context.loop.call_soon(self._request_read_index)
+        self._arrived.append(pending)
 
     def _request_read_index(self) -> None:
         """Requests one read index for all reads that have arrived together."""
         reads, self._arrived = self._arrived, []
         if self._overlay.newest_position:
             for pending in reads:
-                if (position := self._overlay.last_position(pending.footprint())) and not pending.ended:
+                if pending.ended:
+                    continue
+                # A read index covers only the log. A client would miss its own write at level ONE that is still
+                # pending on this node (HB1).
+                if position := self._overlay.last_position(pending.footprint()):
                     self._continue_in_task(pending, position)
         if not self._read_index.request(partial(self._on_read_index, reads), len(reads)):
             self._on_read_index(reads, 0, NoLeader("no leader is known", read=True))
@@ -129,12 +144,13 @@ class Reads:
         is_applied = index <= self._state.machine.applied_index
         for pending in reads:
             if pending.ended:
-                continue
+                continue  # it has timed out, or a task has taken it over; it must not complete twice
             if error is not None:
-                self._continue_in_task(pending)
+                self._continue_in_task(pending)  # a read changes nothing, so it is retried until its deadline
             elif is_applied:
                 self.reached(pending)
             else:
+                # The state lacks committed writes, which their clients may have had acknowledged already.
                 pending.read_index = index
                 self._applied.add(index, pending)
 
@@ -155,9 +171,9 @@ class Reads:
         self.open -= 1
         if pending.read_index:
             self._applied.forget()
-        self._fail(
-            pending, DeadlineExceeded(NOT_CAUGHT_UP_DETAIL if pending.read_index else NOT_CONFIRMED_DETAIL, read=True)
-        )
+            self._fail(pending, DeadlineExceeded(NOT_CAUGHT_UP_DETAIL, read=True))
+        else:
+            self._fail(pending, DeadlineExceeded(NOT_CONFIRMED_DETAIL, read=True))
 
     def _fail(self, pending: Pending, error: KvError) -> None:
         try:
@@ -217,6 +233,7 @@ class Reads:
                 raise refused
             await self._wait_within_read_limit(level, self._wait_for_freshness(level, at, staleness_s_max))
         if min_revision is not None and min_revision > self._state.machine.revision:
+            # The client has seen that revision on another node. An older state would take it back in time.
             reached = self._revisions.catch_up(self._context.deadlines, min_revision, self._state.machine.revision, at)
             await self._wait_within_read_limit(level, reached)
 
@@ -238,6 +255,7 @@ class Reads:
         return await execute(query, lambda: self._state_for_query(level), at)
 
     def _state_for_query(self, level: Level) -> State:
+        # A pending write may yet be superseded or lost, so a linearizable read must not show it.
         overlay = self._overlay if level is Level.ONE else None
         return State(self._state.machine, overlay, self._context.engine.leader, self._clock.highest(), self._clock_ms())
 
@@ -248,8 +266,10 @@ class Reads:
         machine = self._state.machine
         record = self.record_now(key, level) if level is Level.ONE else machine.get(key)
         # tuple.__new__, because the constructor of a NamedTuple costs as much as the rest.
-        state = machine.revision, machine.applied_index, self._context.leaders.leader, self._clock.highest()
-        return _new_tuple(ReadAnswer, (record, *state))
+        return _new_tuple(
+            ReadAnswer,
+            (record, machine.revision, machine.applied_index, self._context.leaders.leader, self._clock.highest()),
+        )
 
     def pending_keys(self, start: bytes, end: bytes | None) -> Iterable[bytes]:
         """See `kvstore.node.store.NodeStore`."""
@@ -280,9 +300,14 @@ class Reads:
             self.open -= 1
 
     async def _wait_for_freshness(self, level: Level, at: float, staleness_s_max: float | None = None) -> None:
-        if level is Level.QUORUM or not self._status.serves_level_one:
+        if level is Level.QUORUM:
             await self.catch_up(at)
             return
+        if not self._status.serves_level_one:
+            # Writes at level ALL do not wait for a learner or a removed member, so its own state could lack one.
+            await self.catch_up(at)
+            return
+        # After a restart or a promotion, the state may not have every write acknowledged at level ALL yet.
         await self._applied.catch_up(
             self._context.deadlines, self._status.serves_from, self._state.machine.applied_index, at
         )

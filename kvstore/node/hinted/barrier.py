@@ -80,7 +80,9 @@ class HintBarrier:
 
     async def wait_for_position(self, position: int, at: float) -> None:
         """Wait until this node's hints up to `position` in the hint log are applied; see `Overlay.last_position`."""
-        while position > self._hints.drained_position and not self._forwarder.leader_is_full:
+        while position > self._hints.drained_position:
+            if self._forwarder.leader_is_full:
+                return  # the request may be the delete without which the hints never fit (HB4)
             if not await self._reaches(self._drained, position, CHECK_INTERVAL_S, at):
                 await self._context.leaders.wait(at, read=True)  # without a majority, fail before the deadline
 
@@ -100,9 +102,11 @@ class HintBarrier:
         await asyncio.gather(*(self._wait_for_stamp(stamp, timeout_s) for stamp in stamps))
 
     async def _wait_for_stamp(self, stamp: Stamp, timeout_s: float) -> None:
-        engine, at = self._context.engine, self._context.deadline_in(timeout_s)
+        engine = self._context.engine
+        at = self._context.deadline_in(timeout_s)
         # A request with a short timeout gives up sooner, so that it has time left to execute.
-        interval_s, confirmation_s = min(CHECK_INTERVAL_S, timeout_s / 8), min(CONFIRMATION_S_MAX, timeout_s / 2)
+        interval_s = min(CHECK_INTERVAL_S, timeout_s / 8)
+        confirmation_s = min(CONFIRMATION_S_MAX, timeout_s / 2)
         if stamp.node not in engine.configuration.names:
             await self._catch_up(at)  # it may have joined just now
         while self._is_awaited(stamp):
@@ -119,12 +123,18 @@ class HintBarrier:
                 continue  # the request's deadline has cut the call short, which says nothing about the holder
             await self._catch_up(at)
             if engine.status().term == term:
+                # Otherwise one failed node would block this client on a cluster that has a majority (HB3).
                 self._abandon(stamp)
 
     def _is_awaited(self, stamp: Stamp) -> bool:
         engine = self._context.engine
-        is_other_member = stamp.node != engine.name and stamp.node in engine.configuration.names
-        return is_other_member and stamp not in self._abandoned and not is_applied(stamp, self._context.state.machine)
+        if stamp.node == engine.name:
+            return False  # this node's hints are found by key (HB1)
+        if stamp.node not in engine.configuration.names:
+            return False  # a removed member hands off nothing
+        if stamp in self._abandoned:
+            return False
+        return not is_applied(stamp, self._context.state.machine)
 
     def _abandon(self, stamp: Stamp) -> None:
         self._abandoned[stamp] = None

@@ -56,10 +56,12 @@ class Drains:
                 missing: tuple[str, ...] = await self._context.deadlines.wait(future, at)
             except Expired:
                 raise self._unreachable_error("no response from", tuple(sorted(self._outstanding)), read) from None
-            if not missing and voters == self._context.engine.configuration.voters:
+            if missing:
+                if self._context.loop.time() + DRAIN_ROUND_S_MAX > at:  # there is no time for another round
+                    raise self._unreachable_error("unreachable, or busy with writes at level one", missing, read)
+            elif voters == self._context.engine.configuration.voters:
+                # A voter that was promoted during the round has not been drained, and would need another one.
                 return voters
-            if missing and self._context.loop.time() + DRAIN_ROUND_S_MAX > at:
-                raise self._unreachable_error("unreachable, or busy with writes at level one", missing, read)
             await self._context.leaders.sleep_before_retry(at)  # a voter may refuse immediately each time
 
     def _unreachable_error(self, how: str, missing: tuple[str, ...], read: bool) -> KvError:
@@ -70,6 +72,7 @@ class Drains:
     async def _run_drain_rounds(self) -> None:
         try:
             while self._waiting:
+                # Later requests wait for the next round: this one may miss writes acknowledged just before them.
                 waiters, self._waiting = self._waiting, []
                 at = self._context.deadline_in(DRAIN_ROUND_S_MAX)
                 voters = self._context.engine.configuration.voters

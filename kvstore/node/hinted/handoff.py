@@ -1,7 +1,6 @@
 """Hinted handoff: the replication of writes at level ONE.
 
-The forwarder sends this node's hints (acknowledged writes at level ONE) through the log, in
-order and exactly once.
+The forwarder sends this node's hints (acknowledged writes at level ONE) through the log, in order and exactly once.
 
 One batch is in flight at a time. Each batch is built from the writes that the local applied state does not cover, so
 after a lost request or response it is simply sent again; sequence numbers identify the duplicates (rule O2 of
@@ -65,9 +64,11 @@ class Forwarder:
     async def _run(self) -> None:
         try:
             while batch := self._hints.batch():
+                first = batch[0]
                 try:
-                    index = await self._send(batch[0].epoch, batch[0].sequence, [hint.op for hint in batch])
+                    index = await self._send(first.epoch, first.sequence, [hint.op for hint in batch])
                     self.leader_is_full = False
+                    # Hints stay pending until this node applies them, so the next batch would repeat this one.
                     await self._wait_until_applied(index)
                 except _SEND_ERRORS as error:
                     self.leader_is_full = isinstance(error, StorageFull)
@@ -77,7 +78,8 @@ class Forwarder:
                     log.exception("intents_wait", pending=len(self._hints))  # forwarding must survive any failure
                     await self._context.leaders.sleep_before_retry()
                 else:
-                    if self._hints.batch()[:1] == batch[:1]:
+                    if self._hints.oldest == first:
+                        # If the cluster has refused their numbers, it would do so forever unless they get new ones.
                         self._hints.on_refused()
                         await self._context.leaders.sleep_before_retry()  # refused, or not fully applied locally yet
         finally:
@@ -90,6 +92,7 @@ class Forwarder:
         """
         self.batches_total += 1
         current, _ = self._context.state.machine.hint_progress(self._context.engine.name)
+        # The first batch of an epoch names the one that it succeeds.
         previous = current if current != epoch else 0
         leader = self._context.engine.leader
         at = self._context.deadline_in(RESPONSE_S_MAX)
@@ -111,6 +114,7 @@ class Forwarder:
             await self._applied.wait(self._context.deadlines, index, self._context.deadline_in(RESPONSE_S_MAX))
 
     async def _serve_hints_call(self, peer: str, request: HintsRequest) -> LogIndex:
+        # The origin is the connection's peer, so that no member can advance the sequence numbers of another.
         origin = Origin(peer, request.epoch, request.previous_epoch, request.first_sequence)
         if not self._context.engine.leads:
             raise NoLeader("this node does not lead")

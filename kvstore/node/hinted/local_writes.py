@@ -1,4 +1,4 @@
-"""Whether this node may serve level ONE by itself, and the writes that it accepts at that level."""
+"""Accepts writes at level ONE, and acknowledges them once the hint log has made them durable."""
 
 import asyncio
 from collections.abc import Sequence
@@ -14,88 +14,15 @@ from kvstore.errors import (
 from kvstore.model import commands
 from kvstore.model.commands import Op
 from kvstore.model.features import USER_SCOPES, is_user_scoped
-from kvstore.model.membership import Configuration
 from kvstore.model.primitives import Level
-from kvstore.node.context import NodeContext
 from kvstore.node.hinted.hints import Hint, HintLog
 from kvstore.node.hinted.receipts import receipt_id
-from kvstore.node.hinted.retirement import Retirement
-from kvstore.node.recovery.directory import DataDirectory
+from kvstore.node.hinted.voter_status import VoterStatus
 from kvstore.node.request_timeouts import RequestTimeouts
 from kvstore.node.store import NO_ENTRY, Entry, Pending, Result
 from kvstore.state.machine import MachineOwner
 
-
-class VoterStatus:
-    """Decides whether this node may serve requests at level ONE locally.
-
-    The node must be a voter, be registered with its current data directory, and not be about to be removed. Its reads
-    at level ONE must also see every write acknowledged at level ALL. So before it serves them, it applies all entries
-    that were committed before its last stop, or before it became a voter.
-    """
-
-    def __init__(
-        self, context: NodeContext, opened: DataDirectory, retirement: Retirement, committed: Configuration
-    ) -> None:
-        """Derive the initial status. `committed` is the cluster configuration at this node's stored commit index."""
-        self._context = context
-        self._name = opened.identity.name
-        self._identity = opened.identity.identity
-        self._retirement = retirement
-        journal = opened.journal
-        self._listed_as_voter = self.is_voter_in(journal.configuration)
-        self.serves_from = journal.commit_index if self.is_voter_in(committed) else journal.configuration.index
-        """The log index that a read at level ONE waits for."""
-
-    @property
-    def _is_voter(self) -> bool:
-        """Whether this node is a voter, as far as it knows.
-
-        A cluster's first configuration lists names, but not the identities of data directories. In that case a matching
-        name is enough, provided that this node is a founding member.
-        """
-        if self._listed_as_voter:
-            return True
-        engine = self._context.engine
-        own = engine.configuration.member(self._name)
-        return own is not None and own.voter and not own.identity and engine.is_founder
-
-    @property
-    def serves_level_one(self) -> bool:
-        """Whether this node may serve level ONE without a leader: it is a voter and has not retired."""
-        return self._is_voter and not self._retirement.retired
-
-    def refusal(self, level: Level, *, read: bool) -> KvError | None:
-        """The error with which to refuse a request at `level`, or None if it may proceed.
-
-        A fenced node refuses every request. A new node refuses level ONE until it has heard from its peers, because it
-        may be a member that has lost its disk. It would then lack data, and its writes would never be replicated.
-        """
-        if (fenced := self._context.fence.refusal(read=read, level=level)) is not None:
-            return fenced
-        if level is not Level.ONE or not (waits_for := self._context.engine.waits_for):
-            return None
-        return NotAVoter(f"{self._name} is new, and has not heard from {', '.join(waits_for)}", level=level, read=read)
-
-    def members_changed(self, configuration: Configuration) -> None:
-        """Update whether this node is a voter, after the cluster configuration has changed."""
-        before, self._listed_as_voter = self._is_voter, self.is_voter_in(configuration)
-        if self._listed_as_voter and not before:
-            self.serves_from = configuration.index
-
-    def is_voter_in(self, configuration: Configuration) -> bool:
-        """Whether `configuration` lists this node as a voter, with the identity of this data directory.
-
-        A matching name is not enough: after a node has lost its disk, the log still lists its name with the identity of
-        the lost directory.
-        """
-        return any(
-            member.voter and member.name == self._name and member.identity == self._identity
-            for member in configuration.members
-        )
-
-
-_LEVEL_ONE_ENTRY_METADATA: Final = Entry(0, 1, 1)
+_LEVEL_ONE_ENTRY_METADATA: Final = Entry(at_index=0, required=1, acked=1)
 
 
 class _SyncWait:
@@ -147,6 +74,7 @@ class _SyncWait:
         if isinstance(write, KvError):
             return write
         if not write.done():
+            # The sync may still finish, and the write is then handed off. So it must not be reported as refused.
             return write_failures.error(write_failures.NOT_SYNCED, level=Level.ONE)
         if write.cancelled():
             return write_failures.error(write_failures.STOPPED, level=Level.ONE)
@@ -174,7 +102,9 @@ class LocalWrites:
 
         `pending` receives their receipts or errors, at loop time `at` at the latest.
         """
-        pending.level, pending.count, pending.ended = Level.ONE, len(ops), True
+        pending.level = Level.ONE
+        pending.count = len(ops)
+        pending.ended = True  # only `_SyncWait` completes it
         writes: list[asyncio.Future[Hint] | KvError] = []
         for op in ops:
             try:
@@ -198,11 +128,11 @@ class LocalWrites:
         if (refused := self._status.refusal(level, read=False)) is not None:
             raise refused
         if not self._status.serves_level_one:
+            # Level ALL drains only voters, and a removed member cannot hand off what it has acknowledged.
             raise NotAVoter(f"{self._name} is not a voter, or is about to be removed: ask another node", level=level)
+        value = op.value if isinstance(op, commands.Put) else None
         try:
-            return self._hints.append_write(
-                op.key, op.value if isinstance(op, commands.Put) else None, idempotency_token
-            )
+            return self._hints.append_write(op.key, value, idempotency_token)
         except KvError as error:
             error.level = level
             raise

@@ -105,8 +105,11 @@ class Overlay:
     def visible_entry(self, machine: Machine, key: bytes) -> OverlayEntry | None:
         """The pending hint that a read of `key` shows instead of the applied state, or None."""
         for pending in reversed(self._keys.get(key, ())):
-            if pending.idempotency_key is None or not machine.has_idempotency_key(pending.idempotency_key):
-                return pending if pending.stamp >= machine.stamp_of(key) else None
+            if pending.idempotency_key is not None and machine.has_idempotency_key(pending.idempotency_key):
+                continue  # another node's copy is applied, so this one will have no effect; an older hint still may
+            if pending.stamp < machine.stamp_of(key):
+                return None  # it will be superseded, as will all older hints; showing it would hide a newer write
+            return pending
         return None
 
     def keys(self, start: bytes, end: bytes | None) -> Iterator[bytes]:

@@ -45,16 +45,15 @@ def receipt_id(node: str, hint: Hint) -> str:
 
 def parse_receipt_id(text: str) -> ReceiptId:
     """Parse the text form of a `ReceiptId`. Raises BadRequest."""
-    parts = text.rsplit(".", 2)
     try:
-        node, epoch, sequence = parts[0], int(parts[1], 16), int(parts[2])
-    except (IndexError, ValueError):
+        node, epoch, sequence = text.rsplit(".", 2)
+        parsed = ReceiptId(node, int(epoch, 16), int(sequence))
+    except ValueError:
         raise BadRequest("a receipt id must have the form NODE.EPOCH.SEQUENCE", read=True) from None
-    parsed = ReceiptId(node, epoch, sequence)
     in_bounds = (
         0 < len(node) <= limits.NAME_CHARS_MAX
-        and 0 < epoch <= _EPOCH_OR_SEQUENCE_MAX
-        and 0 < sequence <= _EPOCH_OR_SEQUENCE_MAX
+        and 0 < parsed.epoch <= _EPOCH_OR_SEQUENCE_MAX
+        and 0 < parsed.sequence <= _EPOCH_OR_SEQUENCE_MAX
     )
     if str(parsed) != text or not in_bounds:
         raise BadRequest("a receipt id must have the form NODE.EPOCH.SEQUENCE", read=True)
@@ -99,6 +98,7 @@ class Receipts:
         if wanted.node == engine.name:
             return await self._receipt_at_origin(wanted, at)
         if wanted.node not in engine.configuration.names:
+            # It may have joined just now, and its pending write would be reported as lost.
             await self._catch_up(at)
             if wanted.node not in engine.configuration.names:
                 return self._from_applied_state(wanted) or self._receipt_without_result(wanted)
@@ -120,16 +120,20 @@ class Receipts:
             ) from None
         return Receipt(request.receipt_id, Level.ONE, response.state, response.revision, response.reason)
 
+    def _current_id(self, wanted: ReceiptId) -> tuple[int, int]:
+        """The epoch and the sequence number of the write. Only its origin knows whether it has been renumbered."""
+        if wanted.node == self._context.engine.name:
+            return self._hints.current_id(wanted.epoch, wanted.sequence)
+        return wanted.epoch, wanted.sequence
+
     def _from_applied_state(self, wanted: ReceiptId) -> Receipt | None:
         """The receipt according to the local applied state, or None."""
-        epoch, sequence = wanted.epoch, wanted.sequence
-        if wanted.node == self._context.engine.name:
-            epoch, sequence = self._hints.current_id(epoch, sequence)
+        epoch, sequence = self._current_id(wanted)
         result = self._state.machine.hint_result(wanted.node, epoch, sequence)
         return None if result is None else _receipt_of_result(str(wanted), result)
 
     def _from_hint_log(self, wanted: ReceiptId) -> Receipt | None:
-        pending = self._hints.is_pending(*self._hints.current_id(wanted.epoch, wanted.sequence))
+        pending = self._hints.is_pending(*self._current_id(wanted))
         return Receipt(str(wanted), Level.ONE, "pending", None, None) if pending else None
 
     async def _receipt_at_origin(self, wanted: ReceiptId, at: float) -> Receipt:
@@ -148,12 +152,14 @@ class Receipts:
 
     def _receipt_without_result(self, wanted: ReceiptId) -> Receipt:
         """The receipt of a write for which no result is stored: the result has expired, or the write was lost."""
-        name = wanted.epoch, wanted.sequence
-        if wanted.node == self._context.engine.name:
-            name = self._hints.current_id(*name)
+        epoch, sequence = self._current_id(wanted)
         machine = self._state.machine
-        last = machine.last_hint(wanted.node, name[0])
-        expired = name[0] < machine.oldest_epoch(wanted.node) if last is None else name[1] <= last
+        last_applied = machine.last_hint(wanted.node, epoch)
+        if last_applied is not None:
+            expired = sequence <= last_applied
+        else:
+            # The state forgets old epochs. "Lost" would deny a write of theirs that may have been applied.
+            expired = epoch < machine.oldest_epoch(wanted.node)
         return Receipt(str(wanted), Level.ONE, "unknown", None, "expired" if expired else "lost")
 
     async def _serve_receipt_call(self, _peer: str, request: ReceiptRequest) -> ReceiptResponse:

@@ -47,9 +47,14 @@ class Retirement:
     def retired(self) -> bool:
         """Whether this member has stopped serving level ONE."""
         hints = self._hints
-        if hints.retired and self._context.loop.time() > self._until and self._context.engine.leader is not None:
-            with suppress(StorageFull):
-                hints.retire(False)
+        if not hints.retired:
+            return False
+        if self._context.loop.time() <= self._until:
+            return True  # the removal may still be committed
+        if self._context.engine.leader is None:
+            return True  # it may have been removed, and would then acknowledge writes that are never replicated
+        with suppress(StorageFull):
+            hints.retire(False)
         return hints.retired
 
     async def retire(self, name: str, at: float) -> int | None:
@@ -69,6 +74,7 @@ class Retirement:
         self._until = self._context.deadline_in(RETIREMENT_TIMEOUT_S)
         durable: asyncio.Future[None] = self._context.loop.create_future()
         self._hints.retire(True, lambda: None if durable.done() else durable.set_result(None))
+        # A restart that forgot the flag would accept writes again, after the leader has counted them.
         await self._context.deadlines.wait(durable, at)
         try:
             await self._drains.drain_local(self._context.deadline_in(DRAIN_S_MAX))
