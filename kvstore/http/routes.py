@@ -23,18 +23,18 @@ class Permission(NamedTuple):
     unless a setting requires them. known: any user. own: any user for their own account, admin for others. any: the
     verb, on no particular key. key, range: the verb on the key, or on all keys of the range. each: for every key or
     range in the body, the verb of its operation. consumer, group: the permission to use, or to manage,
-    consumer groups. revoke: see `permissions.revoke`.
+    consumer groups. revoke: see `permissions.revoke`. `note` adds what depends on the request.
     """
 
     verb: int | None
     of: Literal["open", "metrics", "known", "own", "any", "key", "range", "each", "consumer", "group", "revoke"]
+    note: str = ""
 
     @property
     def about(self) -> str:
         """The permission in words."""
-        if self.verb is None:
-            return _ABOUT[self.of]
-        return f"{NAMES[self.verb]}{_ON[self.of]}"
+        words = _ABOUT[self.of] if self.verb is None else f"{NAMES[self.verb]}{_ON[self.of]}"
+        return f"{words}; {self.note}" if self.note else words
 
     @property
     def precheck(self) -> Need:
@@ -66,6 +66,10 @@ EACH: Final = Permission(None, "each")
 CONSUMER: Final = Permission(None, "consumer")
 REVOKE: Final = Permission(LEASE, "revoke")
 GROUP: Final = Permission(None, "group")
+_LEASE_NOTE: Final = "also lease, for a put with a lease or a time to live"
+_PUT: Final = Permission(WRITE, "key", _LEASE_NOTE)
+_OPERATIONS: Final = Permission(None, "each", _LEASE_NOTE)
+_CREATE_GROUP: Final = Permission(None, "consumer", "watch, if the stream is new")
 
 
 def on_key(verb: int) -> Permission:
@@ -119,12 +123,12 @@ ITEM_PATH: Final = "/v1/kv/{key}"
 # Keys first, because they are requested most.
 ROUTES: Final = (
     Route("GET", ITEM_PATH, kv.get, on_key(READ), kv.GET),
-    Route("PUT", ITEM_PATH, kv.put, on_key(WRITE), kv.PUT),
+    Route("PUT", ITEM_PATH, kv.put, _PUT, kv.PUT),
     Route("DELETE", ITEM_PATH, kv.delete, on_key(DELETE), kv.DELETE),
     Route("GET", "/v1/kv", kv.get_range, on_range(READ), kv.GET_RANGE),
-    Route("POST", "/v1/batch", batch.post_batch, EACH, batch.POST_BATCH),
+    Route("POST", "/v1/batch", batch.post_batch, _OPERATIONS, batch.POST_BATCH),
     Route("DELETE", "/v1/kv", txn.delete_range, on_range(DELETE), txn.DELETE_RANGE),
-    Route("POST", "/v1/txn", txn.transact, EACH, txn.TRANSACT),
+    Route("POST", "/v1/txn", txn.transact, _OPERATIONS, txn.TRANSACT),
     Route("GET", "/v1/keys", keyspace.get_keys, on_range(READ), keyspace.GET_KEYS),
     Route("DELETE", "/v1/keys", keyspace.delete_keys, on_range(DELETE), keyspace.DELETE_KEYS),
     Route("GET", "/v1/dump", keyspace.get_dump, on_range(READ), keyspace.GET_DUMP),
@@ -132,9 +136,9 @@ ROUTES: Final = (
     Route("GET", "/v1/usage", keyspace.get_usage, on_range(READ), keyspace.GET_USAGE),
     Route("GET", "/v1/revision", txn.revision_at, KNOWN, txn.REVISION_AT),
     Route("POST", "/v1/compact", txn.compact, anywhere(ADMIN), txn.COMPACT),
-    Route("GET", "/v1/watch", watch.get_watch, on_range(WATCH), watch.GET_WATCH),
+    Route("GET", "/v1/watch", watch.get_watch, Permission(WATCH, "range", "consume is enough"), watch.GET_WATCH),
     Route("GET", "/v1/streams", streams.get_streams, on_range(READ), streams.GET_STREAMS),
-    Route("POST", "/v1/streams/{stream}/groups", streams.add_group, CONSUMER, streams.ADD_GROUP),
+    Route("POST", "/v1/streams/{stream}/groups", streams.add_group, _CREATE_GROUP, streams.ADD_GROUP),
     Route("PUT", "/v1/streams/{stream}/groups", streams.move_group, GROUP, streams.MOVE_GROUP),
     Route("DELETE", "/v1/streams/{stream}/groups", streams.delete_group, GROUP, streams.DELETE_GROUP),
     Route("POST", "/v1/streams/{stream}/consume", streams.consume, CONSUMER, streams.CONSUME),
