@@ -175,7 +175,7 @@ def _try_combinations(
         results = CombinationResults(out, seed)
         with Progress("simulated", len(results.remaining(plan)), unit="combinations") as progress:
             results.run(plan, jobs=jobs, budget_s=budget_s, each=progress.advance)
-        document = results.document(plan, _command(math.ceil(budget_s)))
+        document = results.document(plan, _command(budget_s))
         if out is not None:
             write_atomically(out / "odds.json", json.dumps(document, indent=1) + "\n")
             write_atomically(out / "odds.html", render_page(document))
@@ -241,7 +241,7 @@ def _sufficient_budget_s(results: "Results", simulated: bool) -> int:
     return _BUDGET_STEP_S * math.ceil(_BUDGET_MARGIN * spent_s / _BUDGET_STEP_S)
 
 
-def _command(budget_s: int) -> str:
+def _command(budget_s: float) -> str:
     """The command that repeats this run: the given options, with a budget of at least `budget_s`."""
     context = click.get_current_context()
     words = ["kv", "chaos", "odds"]
@@ -249,7 +249,7 @@ def _command(budget_s: int) -> str:
         value = context.params.get(str(option.name))
         if option.name == "budget":
             if budget_s > _BUDGET_S:
-                words += [option.opts[0], str(budget_s)]
+                words += [option.opts[0], f"{budget_s:g}"]
         elif context.get_parameter_source(str(option.name)) is not ParameterSource.DEFAULT and value is not None:
             values = value if isinstance(value, list) else [value]
             shown = ",".join(f"{each:g}" if isinstance(each, float) else str(each) for each in values)

@@ -86,7 +86,7 @@ def test_each_check_finds_its_mutant(mutant, faults, problem):
 
 def test_command_resumes_and_draws_a_bar_for_each_combination(tmp_path):
     options = ["--simulate", "--combinations", "1", "--nodes", "1", "--jobs", "1", "--out", str(tmp_path)]
-    for more in (["--trials", "2"], []):
+    for more in (["--trials", "2"], ["--budget", "inf"]):
         assert CliRunner().invoke(odds, [*options, *more], standalone_mode=False).return_value == 0
     _header, *lines = (tmp_path / "trials.jsonl").read_text().splitlines()
     document = json.loads((tmp_path / "odds.json").read_text())
