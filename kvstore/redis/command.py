@@ -229,8 +229,8 @@ class Session:
         """Of the last write at level ONE."""
         self.queue: list[tuple[Command, list[bytes]]] | None = None
         """The commands behind MULTI."""
-        self.queued_prefix = b""
-        """What `prefix` will be after them, since they may include SELECT."""
+        self.queued_database = 0
+        """What `database` will be after them, since they may include SELECT."""
         self.queued_bytes = 0
         self.queued_memory = 0
         """`queued_bytes` with the overhead of their objects."""

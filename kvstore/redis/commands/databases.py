@@ -3,6 +3,7 @@
 Databases share the store's keyspace (`database_prefix`). Database 0 is everything that belongs to no other.
 """
 
+from collections.abc import Iterator
 from functools import partial
 from itertools import islice
 from typing import Final, TypeVar
@@ -32,6 +33,17 @@ _QUEUED_FLUSH_KEYS_MAX: Final = limits.REDIS_QUEUED_COMMANDS_MAX
 
 def _is_visible(name: bytes, database: bytes) -> bool:
     return bool(database) or not name.startswith(DATABASE_PREFIXES)
+
+
+def _visible_names(view: View, prefix: bytes = b"") -> Iterator[bytes]:
+    """The names of the keys with `prefix` in the selected database. Database 0 skips the others, which lie in it."""
+    database = view.context.prefix
+    names = view.names(database + prefix)
+    while (name := next(names, None)) is not None:
+        if _is_visible(name, database):
+            yield name
+        else:
+            names = view.names(prefix, start=prefix_end(database_prefix(database_of(name))))
 
 
 async def _read(client: Client, prefix: bytes, query: queries.Query[T]) -> T:
@@ -84,7 +96,8 @@ def queued_scan(client: Client, view: View, arguments: list[bytes]) -> Reply:
     cursors = client.services.cursors
     (glob, count, wanted), database = _scan_options(arguments), view.context.prefix
     view.context.permit(permissions.on_prefix(READ, database + glob.prefix))
-    names = list(islice(view.names(database + glob.prefix, cursors.key_of(arguments[1])), count))
+    after = cursors.key_of(arguments[1])
+    names = list(islice(view.names(database + glob.prefix, None if after is None else successor(after)), count))
     view.charge(len(names))
     cursor = cursors.after(names[-1] if len(names) == count else None)
     names = [name for name in names if _is_visible(name, database) and glob.matches(name.removeprefix(database))]
@@ -123,11 +136,11 @@ def queued_keys(view: View, arguments: list[bytes]) -> Reply:
     """KEYS in a transaction or a script."""
     glob, database = pattern(arguments[1]), view.context.prefix
     view.context.permit(permissions.on_prefix(READ, database + glob.prefix))
-    names = list(islice(view.names(database + glob.prefix), limits.REDIS_KEYS_MAX + 1))
+    names = list(islice(_visible_names(view, glob.prefix), limits.REDIS_KEYS_MAX + 1))
     view.charge(len(names), work.CHANGE_COST)  # matching a pattern costs about as much
     if len(names) > limits.REDIS_KEYS_MAX:
         raise too_large(f"more than {limits.REDIS_KEYS_MAX:,} keys begin like the pattern; use SCAN")
-    keys = (name.removeprefix(database) for name in names if _is_visible(name, database))
+    keys = (name.removeprefix(database) for name in names)
     return view.counted(filter(glob.matches, keys))
 
 
@@ -176,12 +189,11 @@ def _queued_flush(client: Client, view: View, arguments: list[bytes]) -> Reply:
     everything = _flushes_everything(arguments)
     prefix = b"" if everything else view.context.prefix
     client.permit(permissions.on_prefix(DELETE, prefix))
-    names = list(islice(view.names(prefix), _QUEUED_FLUSH_KEYS_MAX + 1))
+    names = list(islice(view.names(b"") if everything else _visible_names(view), _QUEUED_FLUSH_KEYS_MAX + 1))
     view.charge(len(names), work.CHANGE_COST)
     if len(names) > _QUEUED_FLUSH_KEYS_MAX:
         raise too_large(f"a transaction can flush at most {_QUEUED_FLUSH_KEYS_MAX:,} keys; send it outside MULTI")
-    visible = [name for name in names if everything or _is_visible(name, prefix)]
-    doomed = unprotected(client.services.store.machine, visible)
+    doomed = unprotected(client.services.store.machine, names)
     return _delete_entirely(view, [b"DEL", *doomed]) if doomed else OK
 
 

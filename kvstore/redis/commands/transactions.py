@@ -37,7 +37,7 @@ def multi(client: Client, arguments: list[bytes]) -> Reply:
     session = client.session
     if session.queue is not None:
         raise CommandError("MULTI calls can not be nested")
-    session.queue, session.queued_prefix = [], session.prefix
+    session.queue, session.queued_database = [], session.database
     session.settle()
     return OK
 
@@ -50,17 +50,17 @@ def enqueue(session: Session, command: Command, arguments: list[bytes]) -> None:
     session.queue.append((command, arguments))
     session.queued_bytes += sum(map(len, arguments))
     session.queued_memory += memory_of(arguments)
-    session.queued_prefix = _prefix_after(command, arguments, session.queued_prefix)
+    session.queued_database = database_after(command, arguments, session.queued_database)
     if command.name == "SCRIPT":
         scripts.preload(arguments)
 
 
-def _prefix_after(command: Command, arguments: list[bytes], prefix: bytes) -> bytes:
-    """The prefix of the database that is selected after a queued command."""
+def database_after(command: Command, arguments: list[bytes], database: int) -> int:
+    """The database that is selected after a queued command."""
     if command.name == "SELECT":
         with suppress(CommandError):  # it is reported when the command runs
-            return database_prefix(database_number(arguments[1]))
-    return prefix
+            return database_number(arguments[1])
+    return database
 
 
 def discard(client: Client, arguments: list[bytes]) -> Reply:
@@ -103,12 +103,12 @@ async def exec_(client: Client, arguments: list[bytes]) -> Reply:
 
 
 async def _calls_of(client: Client, queue: _Queue) -> list[Call]:
-    calls, prefix, deadline = [], client.session.prefix, client.new_deadline()
+    calls, database, deadline = [], client.session.database, client.new_deadline()
     async for part in slices.split(queue):
         for command, arguments in part:
             call = client.call(_with_pure_form(client, command), arguments, nested=True, deadline=deadline)
-            calls.append(call.in_database(prefix))
-            prefix = _prefix_after(command, arguments, prefix)
+            calls.append(call.in_database(database_prefix(database)))
+            database = database_after(command, arguments, database)
     return calls
 
 

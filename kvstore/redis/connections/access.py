@@ -8,6 +8,7 @@ from kvstore.model import permissions
 from kvstore.model.auth import VERBS
 from kvstore.model.permissions import Need
 from kvstore.redis.command import Command, Session
+from kvstore.redis.commands.transactions import database_after
 from kvstore.redis.transactions.script_keys import ScriptKeys
 from kvstore.redis.wire.error_replies import CommandError, code_of, error_reply, is_refusal
 from kvstore.redis.wire.replies import Error, Reply, error
@@ -91,7 +92,7 @@ class Access:
         """Where the script with these arguments records its keys until `audit`; None without an audit log."""
         return self._scripts.setdefault(id(arguments), ScriptKeys()) if self._service.audited else None
 
-    def audit(self, command: Command | None, arguments: list[bytes], reply: Reply) -> None:
+    def audit(self, command: Command | None, arguments: list[bytes], reply: Reply, database: int | None = None) -> None:
         """Write the command and its outcome to the audit log, if there is one."""
         if not self._service.audited or command is None:
             return
@@ -99,11 +100,13 @@ class Access:
         if not self._service.audits(kind, refused=is_refusal(reply) or (script is not None and script.refused > 0)):
             return
         session, keys = self._session, command.keys_and_channels(arguments)
+        if database is None:
+            database = session.database if session.queue is None else session.queued_database
         details: dict[str, Any] = {
             "level": (session.write_level if command.writes else session.read_level).value,
             "code": code_of(reply) if type(reply) is Error else None,
             "connection": session.id,
-            "database": None if command.name == "FLUSHALL" else session.database,
+            "database": None if command.name == "FLUSHALL" else database,
         }
         if script is not None:
             keys, total = script.listed(keys)
@@ -113,10 +116,13 @@ class Access:
                 details["refused"] = script.refused
         self._login.audit(kind, command.name, keys, **details)
 
-    def audit_transaction(self, queued: Sequence[tuple[Command, list[bytes]]], reply: Reply) -> None:
-        """Audit each command of a transaction. If EXEC has failed, all get its error: their outcome may be unknown."""
+    def audit_transaction(self, queued: Sequence[tuple[Command, list[bytes]]], reply: Reply, database: int) -> None:
+        """Audit each command of a transaction that began in `database`. If EXEC has failed, all get its error: their
+        outcome may be unknown.
+        """
         if self._service.audited:
             replies = reply if type(reply) is list else [reply] * len(queued) if type(reply) is Error else []
             for (command, arguments), each in zip(queued, replies, strict=False):
-                self.audit(command, arguments, each)
+                self.audit(command, arguments, each, database)
+                database = database_after(command, arguments, database)
             self._scripts.clear()  # of a transaction that WATCH has aborted

@@ -4,7 +4,7 @@ from typing import Final
 
 from kvstore import limits
 from kvstore.model import permissions
-from kvstore.model.primitives import Level
+from kvstore.model.primitives import Level, database_prefix
 from kvstore.redis.command import Client, Command
 from kvstore.redis.commands.sentinel import SENTINEL_PORT_COMMANDS
 from kvstore.redis.commands.unsupported import UNSUPPORTED
@@ -38,7 +38,8 @@ def check_command(client: Client, command: Command | None, arguments: list[bytes
             f"Can't execute '{command.name.lower()}': only (P)SUBSCRIBE / (P)UNSUBSCRIBE / PING / QUIT / RESET are "
             "allowed in this context"
         )
-    command.add_key_prefix(arguments, session.prefix if session.queue is None else session.queued_prefix)
+    prefix = session.prefix if session.queue is None else database_prefix(session.queued_database)
+    command.add_key_prefix(arguments, prefix)
     if client.services.authenticator.enabled and command.needs != "open":
         client.permit(need_of(command, arguments))
     queued = session.queue is not None and command.name not in CONTROL

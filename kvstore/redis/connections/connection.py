@@ -690,7 +690,7 @@ class Connection(asyncio.Protocol):
                 return exc.reply, []
 
     async def _reply_to(self, command: Command, arguments: list[bytes]) -> Reply:
-        queued = None
+        queued, database = None, self.session.database
         try:
             if (
                 self.services.authenticator.enabled and command.needs != "open"
@@ -709,7 +709,7 @@ class Connection(asyncio.Protocol):
         except Exception as exc:
             reply = _fault(command, exc)
         if queued is not None:
-            self._access.audit_transaction(queued, reply)
+            self._access.audit_transaction(queued, reply, database)
         return reply
 
     async def _execute(self, command: Command, arguments: list[bytes]) -> Reply:

@@ -25,7 +25,7 @@ from kvstore.model.commands import KEEP_LEASE, NO_LEASE
 from kvstore.model.features import COLLECTIONS, COUNTERS, PUTS_OF_ANY_TYPE
 from kvstore.model.footprints import Footprint, KeyRange
 from kvstore.model.permissions import Need
-from kvstore.model.primitives import prefix_end, successor
+from kvstore.model.primitives import prefix_end
 from kvstore.model.results import Record
 from kvstore.model.steps import EVENTS, STRING, Guard, Step, StepResult
 from kvstore.model.streams import EventId
@@ -320,10 +320,10 @@ class View:
         """Whether `name` exists."""
         return self.kind(name) is not None
 
-    def names(self, prefix: bytes, after: bytes | None = None) -> Iterator[bytes]:
-        """The names with `prefix` that follow `after`, ascending. No guard covers the result; see `maybe_stale`."""
+    def names(self, prefix: bytes, start: bytes | None = None) -> Iterator[bytes]:
+        """The names with `prefix` from `start` on, ascending. No guard covers the result; see `maybe_stale`."""
         self.maybe_stale = True
-        start, end = prefix if after is None else max(prefix, successor(after)), prefix_end(prefix)
+        start, end = max(prefix, start or b""), prefix_end(prefix)
         self.ranges.append((start, end))
         changed = {name for name in self.changed_names if name >= start and name.startswith(prefix)}
         if self._pending_keys is not None:

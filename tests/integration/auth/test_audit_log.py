@@ -164,6 +164,16 @@ async def test_redis_entries_name_the_database(node: AuditFixture) -> None:
     assert await node.logged("what", "database") == [("FLUSHDB", 0), ("FLUSHDB", 7), ("KEYS", 7), ("FLUSHALL", None)]
 
 
+async def test_entries_of_a_transaction_follow_its_selects(node: AuditFixture) -> None:
+    conn = await node.connect_redis("root")
+    for words in ("MULTI", "FLUSHDB", "SELECT 7", "FLUSHDB", "SELECT 2", "EXEC"):
+        await conn.call(*words.split())
+    conn = await node.connect_redis("r-write")
+    for words in ("MULTI", "SELECT 5", "SET forbidden x"):
+        await conn.call(*words.split())
+    assert await node.logged("what", "database") == [("FLUSHDB", 0), ("FLUSHDB", 7), ("SET", 5)]
+
+
 async def test_channels_and_changes_of_consumer_groups_are_logged(node: AuditFixture) -> None:
     conn = await node.connect_redis("root")
     for words in ("XGROUP CREATE s g $ MKSTREAM", "XGROUP DESTROY s g", "PUBLISH c MARKER", "SUBSCRIBE c"):

@@ -380,6 +380,17 @@ async def test_lpos_indices_count_against_the_reply_limit(redis, monkeypatch):
     assert second.startswith("-TOOLARGE")
 
 
+async def test_other_databases_do_not_count_against_the_limits_of_a_transaction(redis, monkeypatch):
+    monkeypatch.setattr("kvstore.limits.REDIS_KEYS_MAX", 2)
+    monkeypatch.setattr("kvstore.redis.commands.databases._QUEUED_FLUSH_KEYS_MAX", 2)
+    for database in (1, 10, 0):
+        await redis(f"SELECT {database}")
+        await redis("MSET A 1 z 1")  # in database 0, these sort before and after the other databases
+    for command in ("MULTI", "KEYS *", "KEYS __db1__:A*", "FLUSHDB", "DBSIZE", "SELECT 10", "DBSIZE"):
+        await redis(command)
+    assert await redis("EXEC") == [["A", "z"], [], "OK", 0, "OK", 2]
+
+
 @pytest.mark.parametrize("command", ["FLUSHDB", "FLUSHALL"])
 @pytest.mark.parametrize("server", [7], indirect=True)
 async def test_flush_spares_held_locks_and_protected_prefixes(server, redis, command):
