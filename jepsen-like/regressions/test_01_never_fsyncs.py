@@ -3,7 +3,7 @@
 PySyncObj: `journal.FileJournal.add` writes to a memory map, and `journal.MetaStorer.storeMeta` flushes to the page
 cache. Version 0.3.14 does not store term and vote at all.
 
-kvstore: each step of `kvstore.raft.node` calls `Journal.sync` before it sends votes and acknowledgements.
+kvstore: each step of `kvstore.raft.step` calls `Journal.sync` before it sends votes and acknowledgements.
 """
 
 import subprocess

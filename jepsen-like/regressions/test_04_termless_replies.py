@@ -2,7 +2,7 @@
 
 PySyncObj: `SyncObj.__onMessageReceived` (next_node_idx) counts any reply that arrives while the node leads.
 
-kvstore: `AppendReply` carries a term and a sequence number, and `RaftNode._receive_reply` drops replies of another
+kvstore: `AppendReply` carries a term and a sequence number, and `Dispatcher` drops replies of another
 term.
 """
 

@@ -130,9 +130,12 @@ class CommitWatchdog:
             return False
         return lead.has_late_replies(self._late_after_s)
 
+    def _has_disk_failed(self) -> bool:
+        return self._engine.full or self._engine.is_sync_overdue()
+
     def _may_be_the_obstacle(self) -> bool:
         """Whether this node has a symptom that points at its own disk or network."""
-        if self._engine.full or self._engine.is_sync_overdue():
+        if self._has_disk_failed():
             return True
         return self._late_checks >= LATE_CHECKS_MIN and self._are_replies_late()
 
@@ -157,7 +160,7 @@ class CommitWatchdog:
             return
         if writable is None:
             # A follower of 0.11 or earlier cannot say. If this node's disk has failed, assume that it is the only one.
-            has_failed = engine.full or engine.is_sync_overdue()
+            has_failed = self._has_disk_failed()
             writable = [name for name in lead.peers if has_failed and lead.progress[name].room]
         if follower in writable and follower not in engine.backlogs() and self._is_better_majority(writable):
             log.warning("steps_down", reason="it cannot commit in time, and another majority could", successor=follower)

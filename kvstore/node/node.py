@@ -76,6 +76,7 @@ from kvstore.raft.interfaces import ProposalCallback
 from kvstore.raft.node import RaftNode
 from kvstore.state.machine import Machine
 from kvstore.storage.disk import DiskExecutor
+from kvstore.storage.entry import LogEntry
 from kvstore.storage.snapshots import SnapshotInfo
 from kvstore.telemetry.protocol_trace import ProtocolTrace
 from kvstore.telemetry.slow_requests import SlowRequests
@@ -113,6 +114,11 @@ class InitialState(NamedTuple):
     frames: Iterator[bytes] | None
     entries: Iterator[tuple[int, int, bytes | None]]
     hints: list[tuple[bytes, OverlayEntry]]
+
+
+def _state_machine_command(entry: LogEntry) -> bytes | None:
+    """What `Node.apply` received for `entry`; None for a no-op or a configuration."""
+    return entry.command[1:] if entry.command[:1] == REGULAR_ENTRY else None
 
 
 class Node(AppliedState):
@@ -160,6 +166,8 @@ class Node(AppliedState):
         self._revision_waits = AppliedWaits()
         self._drained_waits = AppliedWaits()
         self._subscribers: tuple[Subscriber, ...] = ()
+
+        # Consensus. From here on, each paragraph builds on those above it.
         self.engine = RaftNode(
             name=self.name,
             settings=settings,
@@ -181,66 +189,54 @@ class Node(AppliedState):
         self.awaited_auth_change = last_auth_change(opened)
         # After a crash the node then knows that the change is committed, and can admit clients without a leader.
         self.on_auth_changed(opened.journal.save_commit_soon)
-        self._init_context(settings, rng, slow)
-        self.announcements = Announcements(self._context, feature_level_max)
-        self._init_clocks(opened, clock)
-        self._init_hints(opened, rng, hints_executor, hints_synced)
-        self._init_writes(committed)
-        self._init_reads()
-        self._init_expiry(clock)
-        self._init_membership(opened, settings)
-        self._init_snapshots(opened, settings, offload)
 
-    # -- construction: each step uses the services of the earlier ones
-
-    def _init_context(self, settings: RaftSettings, rng: random.Random, slow: SlowRequests | None) -> None:
-        loop, deadlines, engine = self._loop, self.deadlines, self.engine
+        # What all services share.
+        deadlines, engine = self.deadlines, self.engine
         self._calls = Calls(
             loop, deadlines, engine.send, first_id=rng.getrandbits(60), traces=self._peer_accepts_traces, slow=slow
         )
         self.alarms = Alarms()
         self.fence = Fence(self.name, loop, self.alarms)
         self._leaders = LeaderTracker(loop, deadlines, engine, self.fence, patience_s=2 * settings.election_s_max)
-        self._context = NodeContext(loop, deadlines, engine, self._calls, self._leaders, self.fence, self)
-        self.low_memory = LowMemory(self._context, self.alarms)
+        self._context = context = NodeContext(loop, deadlines, engine, self._calls, self._leaders, self.fence, self)
+        self.low_memory = LowMemory(context, self.alarms)
         self.quota = Quota(self.name, self, self.alarms, self.low_memory.member)
+        self.announcements = Announcements(context, feature_level_max)
 
-    def _init_clocks(self, opened: DataDirectory, clock: Clock) -> None:
+        # Clocks, which stamp every write.
         self.clock = SteadyClock(clock, lambda: self.machine.clock_drift_ms_max)
         self._clock = HybridClock(self.clock, self.name, self.clock.drift_ms_max)
         resume_clock(self._clock, opened)
-        self._log_clock = LogClock(self._context, self.clock, self._clock, self.announcements, opened.journal.log)
+        self._log_clock = LogClock(context, self.clock, self._clock, self.announcements, opened.journal.log)
         self.stamp = self._clock.highest
         self.observe_stamp = self._clock.observe
 
-    def _init_hints(
-        self, opened: DataDirectory, rng: random.Random, executor: DiskExecutor, synced: Callable[[float], None]
-    ) -> None:
+        # Level ONE: the writes that this node has acknowledged, and not yet handed to the log.
         self._hints = HintLog(
             journal=opened.hints,
             node=self.name,
             incarnation=opened.identity.incarnation,
             rng=rng,
-            loop=self._loop,
+            loop=loop,
             clock=self._clock,
             state=self,
-            wake=lambda: self.forwarder.wake(),
+            wake=lambda: self.forwarder.wake(),  # created with the writes
             on_failure=self.failed,
             monotonic=self.clock.monotonic,
-            synced=synced,
-            executor=executor,
+            synced=hints_synced,
+            executor=hints_executor,
             quota=self.quota,
         )
         self._hints.settle(self.machine.applied_index, opened.journal.durable_commit)
-        self._drains = Drains(self._context, self._hints, self._drained_waits)
-        self._retirement = Retirement(self._context, self._drains, self._hints)
-        committed_members = self.engine.configuration_at(opened.journal.commit_index)
-        self._status = VoterStatus(self._context, opened, self._retirement, committed_members)
+        self._drains = Drains(context, self._hints, self._drained_waits)
+        self._retirement = Retirement(context, self._drains, self._hints)
+        committed_members = engine.configuration_at(opened.journal.commit_index)
+        self._status = VoterStatus(context, opened, self._retirement, committed_members)
 
-    def _init_writes(self, committed: Callable[[float], None]) -> None:
+        # Writes through the log. They wait at the barrier for earlier writes at level ONE.
         self._proposals = Proposals(
-            self._loop,
-            self.engine,
+            loop,
+            engine,
             self._log_clock.next_stamp,
             self._log_clock.now_ms,
             self.clock.monotonic,
@@ -248,59 +244,62 @@ class Node(AppliedState):
             self.expiry_clock.reading,
             lambda op: self.machine.estimate_changes(op),
         )
-        self._revision_base = RevisionBase(self._context, self.announcements, self._proposals, self.host_clock.wall_ms)
+        self._revision_base = RevisionBase(context, self.announcements, self._proposals, self.host_clock.wall_ms)
         self._feature_level = FeatureLevel(
-            self._context, self.announcements, self._proposals, self._revision_base.propose_if_due
+            context, self.announcements, self._proposals, self._revision_base.propose_if_due
         )
-        self.forwarder: Forwarder = Forwarder(self._context, self._proposals, self._hints, self._applied_waits)
+        self.forwarder: Forwarder = Forwarder(context, self._proposals, self._hints, self._applied_waits)
         self._barrier = HintBarrier(
-            self._context, self._hints, self.forwarder, self._drained_waits, lambda at: self.reads.catch_up(at)
+            context,
+            self._hints,
+            self.forwarder,
+            self._drained_waits,
+            lambda at: self.reads.catch_up(at),  # created with the reads
         )
         self.wait_for_stamps = self._barrier.wait_for_stamps
         self._writes = Writes(
-            self._context,
+            context,
             self._proposals,
             self._drains,
             self._clock,
             self._feature_level,
-            LocalWrites(self.name, self._hints, self._status, self, self.deadlines),
+            LocalWrites(self.name, self._hints, self._status, self, deadlines),
             self._barrier,
             lambda op: check_claim_bound(self.machine, op),
         )
         self.submit = self._writes.submit
 
-    def _init_reads(self) -> None:
-        self.read_index = QuorumReads(self._context, self._revision_base)
+        # Reads, which wait at the same barrier.
+        self.read_index = QuorumReads(context, self._revision_base)
         self.reads = reads = Reads(
-            self._context,
+            context,
             self._barrier,
             self._status,
             self.read_index,
-            ReplicaComparison(self._context, self._drains, self.read_index, self._applied_waits, self.alarms),
+            ReplicaComparison(context, self._drains, self.read_index, self._applied_waits, self.alarms),
             self._clock,
             self._applied_waits,
             self._revision_waits,
             self.clock_ms,
         )
-        self._receipts = Receipts(self._context, self._hints, reads.catch_up)
+        self._receipts = Receipts(context, self._hints, reads.catch_up)
         self.view, self.read, self.ensure_fresh = reads.view, reads.read, reads.wait
         self.read_now, self.record_now, self.pending_keys = reads.read_now, reads.record_now, reads.pending_keys
 
-    def _init_expiry(self, clock: Clock) -> None:
-        context = self._context
-        self.leases = leases = LeaseKeeper(context, self._proposals, self.expiry_clock, self.reads.catch_up)
+        # Leases and expiry, which both read and write.
+        self.leases = leases = LeaseKeeper(context, self._proposals, self.expiry_clock, reads.catch_up)
         self.keep_alive, self.remaining_ms = leases.keep_alive, leases.remaining_ms
         self.expiry = KeyExpiry(context, self._proposals, self.expiry_clock)
         self.clock_monitor = ClockMonitor(
             context, clock, self.clock, self._clock, self._log_clock, self.expiry_clock, self._hints, self.alarms
         )
 
-    def _init_membership(self, opened: DataDirectory, settings: RaftSettings) -> None:
-        context, identity = self._context, opened.identity
+        # Members and health.
+        identity = opened.identity
         self._subscriber_reports = SubscriberReports(context, self.subscriber_counts)
         self.refresh_subscriber_counts = self._subscriber_reports.refresh
         self.removal = RemovalCheck(context)
-        self._priority_handover = PriorityHandover(self._loop, self.engine, self.alarms, settings.priority)
+        self._priority_handover = PriorityHandover(loop, engine, self.alarms, settings.priority)
         own = self.announcements.own._replace(priority=settings.priority)
         self._overview = Overview(context, identity.cluster_id, self._hints, self.alarms, own, self.ready)
         self.membership = Membership(
@@ -312,29 +311,27 @@ class Node(AppliedState):
             self._overview.can_serve,
         )
         self.peer_poll = self._overview.peer_poll
-        logs = (self.engine.disk, self._hints.syncs)
+        logs = (engine.syncs, self._hints.syncs)
         syncs = OverdueSyncs(context, logs, self.clock.monotonic, self.alarms, self._overview)
-        self.health = Health(context, self.engine, settings, self.reads.catch_up, self.unavailable.on_check, syncs)
-        self.commit_watchdog = CommitWatchdog(
-            self._loop, self.engine, settings, self.trace.note, self._overview.writable_from
-        )
+        self.health = Health(context, engine, settings, reads.catch_up, self.unavailable.on_check, syncs)
+        self.commit_watchdog = CommitWatchdog(loop, engine, settings, self.trace.note, self._overview.writable_from)
 
-    def _init_snapshots(self, opened: DataDirectory, settings: RaftSettings, offload: Offload) -> None:
+        # Snapshots, and what is built on them.
         self.compaction = Compaction(
-            loop=self._loop,
-            deadlines=self.deadlines,
+            loop=loop,
+            deadlines=deadlines,
             journal=opened.journal,
             snapshots=opened.snapshots,
             settings=settings,
             state_bytes=self.machine.size_bytes,
             offload=offload,
-            configuration_at=self.engine.configuration_at,
+            configuration_at=engine.configuration_at,
             done=self._on_compacted,
-            resume_writes=self.engine.notify_proposals,
+            resume_writes=engine.notify_proposals,
         )
         self._compaction_step_bytes = self._bytes_applied = settings.snapshot_log_bytes // 64
         self.renewal = KeyRotation(
-            loop=self._loop,
+            loop=loop,
             vault=opened.vault,
             journal=opened.journal,
             hints=self._hints,
@@ -343,11 +340,9 @@ class Node(AppliedState):
             state=self,
             on_failure=self.failed,
         )
-        self._disk_recovery = DiskRecovery(
-            self._loop, self.engine, self._proposals, opened.snapshots, self.compaction, self
-        )
-        self._snapshot_repair = SnapshotRepair(self._context, opened.snapshots, self.compaction, offload, self.alarms)
-        self.backups = Backups(self._context, self.compaction, self._snapshot_repair, offload, self.reads.catch_up)
+        self._disk_recovery = DiskRecovery(loop, engine, self._proposals, opened.snapshots, self.compaction, self)
+        self._snapshot_repair = SnapshotRepair(context, opened.snapshots, self.compaction, offload, self.alarms)
+        self.backups = Backups(context, self.compaction, self._snapshot_repair, offload, reads.catch_up)
 
     # -- start and stop
 
@@ -462,7 +457,7 @@ class Node(AppliedState):
         frames = None if snapshot is None else self._snapshots.frames(snapshot)
         self._subscribers += (subscriber,)
         self._hints.overlay.subscribers = self._subscribers
-        applied = ((index, term, entry[1:] if entry[:1] == REGULAR_ENTRY else None) for entry, index, term in after)
+        applied = ((entry.index, entry.term, _state_machine_command(entry)) for entry in after)
         return InitialState(frames, applied, self._hints.overlay.hints())
 
     def unsubscribe(self, subscriber: Subscriber) -> None:
@@ -757,7 +752,7 @@ class Node(AppliedState):
     def peer_message(self, name: str, message: Message, more: bool = False) -> None:
         """Handle a message from a peer. A node that is fenced (barred from serving) takes no part in consensus."""
         if self.fence.reason is not None and not isinstance(message, Call | Return):
-            return
+            return  # another process may run as the same member, and the two could vote twice in one term
         if type(message) is not Busy:  # a report must not count for readiness
             self._leaders.on_message(name)
         self.engine.peer_message(name, message, more)

@@ -53,7 +53,7 @@ class ProposalAppender:
         self.requested = False
         for command, done in self._host.proposals(full=full):
             size += len(command)
-            if full and (size > bytes_max or not journal.fits_with_reserve(len(REGULAR_ENTRY) + len(command))):
+            if full and not self._fits_reserve(command, size, bytes_max):
                 refusal = write_failures.error(
                     write_failures.STORAGE_FULL,
                     "the disks of a majority are full, and their reserve for deletes is used up",
@@ -63,3 +63,8 @@ class ProposalAppender:
             index += 1
             journal.append(REGULAR_ENTRY + command, index, core.term)
             self._pending.add(index, core.term, done)
+
+    def _fits_reserve(self, command: bytes, burst_bytes: int, burst_bytes_max: int) -> bool:
+        if burst_bytes > burst_bytes_max:
+            return False  # the followers have reported no more room, and entries that they refuse would block the log
+        return self._context.journal.fits_with_reserve(len(REGULAR_ENTRY) + len(command))

@@ -30,10 +30,8 @@ class Applier:
     def apply_slice(self) -> None:
         """Apply the next committed entries, up to a limit on their number and on the time spent; none in a pause."""
         core, host = self._context.core, self._host
-        first, last = (
-            core.applied_index + 1,
-            min(core.commit_index, core.applied_index + limits.APPLY_SLICE_ENTRIES_MAX),
-        )
+        first = core.applied_index + 1
+        last = min(core.commit_index, core.applied_index + limits.APPLY_SLICE_ENTRIES_MAX)
         if last < first:
             return
         began_s = now_s = self._clock.monotonic()

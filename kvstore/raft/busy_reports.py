@@ -31,6 +31,7 @@ class BusyReports:
 
     def receive(self, peer: str, report: Busy, lead: Leadership | None) -> None:
         """Postpone the election if `peer` is this node's leader, or check-quorum if it is its follower."""
+        # Without this bound, a node in an endless loop would keep its role for ever.
         oldest_s = self._context.now_s - limits.BUSY_TURN_S_MAX
         if report.is_leader:
             if self._context.core.follows(peer, report.term) and self._elections.leader_message_s >= oldest_s:

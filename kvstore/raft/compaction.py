@@ -25,9 +25,11 @@ class LogCompaction:
     def install(self, info: SnapshotInfo, replace_state: Callable[[], None]) -> None:
         """Install a received snapshot. The log is replaced too, unless it contains the snapshot's last entry."""
         core, journal = self._context.core, self._context.journal
+        # A log that matches the snapshot must keep its later entries: this node may have acknowledged them.
         if journal.log.term_at(info.index) != info.term:
             journal.reset(info.index, info.term, info.configuration)
             self._configuration.on_configuration_replaced()
+        # The snapshot does not show whether this node's proposals are among the entries that it covers.
         self._pending.fail_with_unknown_outcome(write_failures.COVERED, up_to=info.index)
         replace_state()
         core.applied_index = info.index

@@ -2,6 +2,8 @@
 
 from typing import NamedTuple
 
+import msgspec
+
 from kvstore import limits
 from kvstore.raft.core import Core
 from kvstore.raft.staleness import TokenClock
@@ -17,7 +19,7 @@ class RaftSettings(NamedTuple):
     """The Raft settings of one node. They never affect the result of applying an entry.
 
     Times are in seconds, sizes in bytes. `bootstrap_incomplete` lets a new cluster hold its first election while some
-    initial members are missing. `lean_steps` enables the fast path of `kvstore.raft.node`; it is turned off only to
+    initial members are missing. `lean_steps` enables the fast path of `kvstore.raft.step`; it is turned off only to
     compare the two paths. With `snapshot_log_grows`, `snapshot_log_bytes` is only the minimum for a small state.
     """
 
@@ -30,6 +32,14 @@ class RaftSettings(NamedTuple):
     lean_steps: bool = True
     priority: int = limits.LEADER_PRIORITY_DEFAULT
     snapshot_log_grows: bool = False
+
+
+class HeldMessage(msgspec.Struct, frozen=True):
+    """A message for `peer` that waits until the state of `term` on which it depends is durable."""
+
+    peer: str
+    term: int
+    message: Message
 
 
 class Context:
@@ -52,13 +62,13 @@ class Context:
         self.engine_accepted = False
         self.full = False
         self.reserve_used = False
+        self.stalled = False  # the journal cannot be synced for lack of space
+        self.stopped = False
         # A burst is the size of the largest entry, but at most a quarter of a segment.
         self.burst_bytes = min(limits.ENTRY_BYTES_MAX, journal.segment_bytes // 4)
-        self.held: list[tuple[str, int, Message]] = []  # to be sent once what they depend on is durable
         self.syncs = SyncLatency()
-        self._partial_reply: tuple[str, int, Message] | None = (
-            None  # the last reply that acknowledged less than it received
-        )
+        self.held: list[HeldMessage] = []
+        self._partial_reply: HeldMessage | None = None  # the last reply that acknowledged less than was received
 
     @property
     def voters(self) -> tuple[str, ...]:
@@ -69,6 +79,17 @@ class Context:
     def others(self) -> list[str]:
         """Names of all other members, including learners."""
         return [name for name in self.journal.configuration.names if name != self.name]
+
+    @property
+    def sync_may_be_slow(self) -> bool:
+        """Whether waiting for a sync could delay a heartbeat: the last one did, or a large snapshot is written."""
+        return self.syncs.last_s > self.settings.heartbeat_s or self.snapshots.writes_large_snapshot
+
+    def is_sync_backlog(self, durable: int, last: int) -> bool:
+        """Whether the entries after `durable`, up to `last`, are more than a member may hold unsynced."""
+        if last <= durable:
+            return False
+        return self.journal.bytes_since(durable) - self.journal.bytes_since(last) > limits.LOG_UNSYNCED_BYTES_MAX
 
     def priority_of(self, name: str) -> int:
         """The `leader_priority` of the member `name`, or -1 (lower than any priority) if it is not connected."""
@@ -81,45 +102,45 @@ class Context:
 
     def send_after_sync(self, peer: str, message: Message) -> None:
         """Queue `message` until the journal is synced. It is dropped if the term changes first."""
-        self.held.append((peer, self.core.term, message))
+        self.held.append(HeldMessage(peer, self.core.term, message))
 
     def send_held_messages(self) -> None:
-        """Send the messages that `send_after_sync` has queued.
-
-        None is sent before the term and the vote are durable. While a sync is running, append replies acknowledge only
-        the entries that are already durable.
-        """
+        """Send the messages that `send_after_sync` has queued, as far as what they promise is durable."""
         if not self.held:
             return
-        if not self.journal.is_term_durable:
+        journal = self.journal
+        if not journal.is_term_durable:
+            # After a crash this node could vote again in the same term, or follow a deposed leader.
             del self.held[limits.HELD_MESSAGES_MAX :]  # on a hung disk, every heartbeat adds a reply
             return
-        held, self.held = self.held, []
-        core, commit_durable = self.core, self.journal.durable_commit
-        clock = self.tokens.token(self.now_s)
-        for peer, term, message in held:
-            if term != core.term:
-                continue
+        waiting, self.held = self.held, []
+        for held in waiting:
+            if held.term != self.core.term:
+                continue  # a later leader may have replaced the entries that it acknowledges
+            message = held.message
+            # The leader commits what a majority acknowledges. An entry that is only in memory must not count for that,
+            # or a power loss could take a committed write with it.
             if type(message) is AppendReply:
                 index = message.index
-                if message.success and index > self.journal.durable_index:
-                    index, self._partial_reply = self.journal.durable_index, (peer, term, message)
+                if message.success and index > journal.durable_index:
+                    index = journal.durable_index
+                    self._partial_reply = held
                 message = AppendReply(
-                    message.term,
-                    message.seq,
-                    message.success,
-                    index,
-                    message.hint_term,
-                    core.applied_index,
-                    commit_durable,
-                    not self.full,
-                    not self.reserve_used,
-                    clock,
+                    term=message.term,
+                    seq=message.seq,
+                    success=message.success,
+                    index=index,
+                    hint_term=message.hint_term,
+                    applied=self.core.applied_index,
+                    commit_durable=journal.durable_commit,
+                    room=not self.full,
+                    reserve=not self.reserve_used,
+                    clock=self.tokens.token(self.now_s),
                 )
-            elif type(message) is SnapshotReply and message.done and message.index > self.journal.durable_index:
-                self.held.append((peer, term, message))  # it acknowledges the log up to that index
+            elif type(message) is SnapshotReply and message.done and message.index > journal.durable_index:
+                self.held.append(held)  # it acknowledges the log up to that index
                 continue
-            self.transport.send(peer, message)
+            self.transport.send(held.peer, message)
 
     def acknowledge_synced_entries(self) -> None:
         """Queue the last append reply again if it left out entries that a background sync has now made durable."""

@@ -296,8 +296,10 @@ class Core(SyncObj):
 
     def follows(self, peer: str, term: int) -> bool:
         """Whether `term` is the current term and this node is a follower of `peer` in it."""
-        node = self._SyncObj__raftLeader
-        return self.role == FOLLOWER and term == self.term and node is not None and node.id == peer
+        if self.role != FOLLOWER or term != self.term:
+            return False
+        leader = self._SyncObj__raftLeader
+        return leader is not None and leader.id == peer
 
     def extend(self, entries: Sequence[LogEntry], commit_index: int) -> None:
         """Append the current leader's `entries` to the end of the log, advance the commit index and reset the timeout.

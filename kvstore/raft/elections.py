@@ -148,11 +148,15 @@ class Elections:
         """Start a pre-vote if the election deadline has passed. The real election starts only if it is won (R8)."""
         context = self._context
         core = context.core
-        if core.role == LEADER or context.now_s < core.election_deadline or context.voters == (context.name,):
+        if core.role == LEADER or context.now_s < core.election_deadline:
+            return
+        # As long as the deadline stays expired, PySyncObj starts the real election at its next tick.
+        if context.voters == (context.name,):
             return
         if self._pre_vote_won:
             self._pre_vote_won = False
             return
+        # Without a pre-vote, an isolated node would raise its term at each timeout, and later depose the leader.
         former = core.leader
         core.postpone_election()
         core.forget_leader()
@@ -208,23 +212,16 @@ class Elections:
             context.count_dropped_message()
             context.trace("vote_ignored", term=message.term, of=peer, pre=message.pre)
             return
-        candidate_last = (message.last_term, message.last_index)
         if message.pre:
-            if not context.journal.is_term_durable:
-                # A new term would discard the vote that is being synced. If syncs take longer than an election timeout,
-                # that would happen in every term.
-                context.send(peer, VoteReply(context.journal.durable_term, granted=False, pre=True))
-            elif rules.grants_pre_vote(core.term, message.term, context.journal.last_term_and_index, candidate_last):
-                context.send(peer, VoteReply(message.term, granted=True, pre=True))
-            else:
-                context.send_after_sync(peer, VoteReply(core.term, granted=False, pre=True))
-                if message.term > core.term:
-                    self._campaign_instead_of_lagging_voter()
+            self._on_pre_vote_request(peer, message)
         elif message.term < core.term:
             context.send_after_sync(peer, VoteReply(core.term, granted=False, pre=False))
         elif rules.already_voted_for(core.term, core.voted_for, peer, message.term):
+            # The first reply may have been lost. PySyncObj would stay silent, and the election could fail (R6).
             context.send_after_sync(peer, VoteReply(core.term, granted=True, pre=False))
         else:
+            # PySyncObj grants one vote in each term, so that a term has one leader at most. It refuses a candidate with
+            # an older log than this node's, which might lack committed entries (Raft 5.4.1).
             core.deliver(
                 peer,
                 {
@@ -235,10 +232,26 @@ class Elections:
                 },
             )
 
+    def _on_pre_vote_request(self, peer: str, message: VoteRequest) -> None:
+        context = self._context
+        core, journal = context.core, context.journal
+        candidate_last = (message.last_term, message.last_index)
+        if not journal.is_term_durable:
+            # A new term would discard the vote that is being synced. If syncs take longer than an election timeout,
+            # that would happen in every term.
+            context.send(peer, VoteReply(journal.durable_term, granted=False, pre=True))
+        elif rules.grants_pre_vote(core.term, message.term, journal.last_term_and_index, candidate_last):
+            context.send(peer, VoteReply(message.term, granted=True, pre=True))  # it is not binding, so needs no sync
+        else:
+            context.send_after_sync(peer, VoteReply(core.term, granted=False, pre=True))
+            if message.term > core.term:
+                self._campaign_instead_of_lagging_voter()
+
     def _campaign_instead_of_lagging_voter(self) -> None:
         """Start an election early, because another voter is asking for pre-votes but its log is too old to win."""
         context = self._context
-        if context.core.leader is not None or (self._deferred and not self._pre_votes):
+        is_deferring = self._deferred and not self._pre_votes
+        if context.core.leader is not None or is_deferring:  # otherwise it is campaigning already
             self._deferred = True
             rivals = max(len(context.voters) - 3, 0)  # all but the leader, that voter and this one
             context.core.hasten_election(rivals * context.settings.heartbeat_s)
@@ -251,21 +264,38 @@ class Elections:
             context.trace("vote_denied", term=message.term, by=peer, pre=message.pre)
             if message.term > core.term:
                 core.step_down(message.term)
-            return
-        if message.pre:
-            if self._pre_votes and message.term == self._pre_term == core.term + 1 and core.role != LEADER:
-                self._pre_votes.add(peer)
-                if rules.is_majority(self._pre_votes, context.voters):
-                    self._pre_votes.clear()
-                    self._pre_vote_won = True
-                    core.expire_election_timeout()
-            return
-        if core.role != CANDIDATE or message.term != core.term or peer not in context.voters:
+        elif message.pre:
+            self._count_pre_vote(peer, message.term)
+        else:
+            self._count_vote(peer, message.term)
+
+    def _count_pre_vote(self, peer: str, term: int) -> None:
+        core = self._context.core
+        if not self._pre_votes or core.role == LEADER:
+            return  # no pre-vote is running
+        if term != self._pre_term or term != core.term + 1:
+            return  # it is about another election than the one that this node would start
+        self._pre_votes.add(peer)
+        if rules.is_majority(self._pre_votes, self._context.voters):
+            self._pre_votes.clear()
+            self._pre_vote_won = True
+            core.expire_election_timeout()
+
+    def _count_vote(self, peer: str, term: int) -> None:
+        context = self._context
+        core = context.core
+        if core.role != CANDIDATE or term != core.term:
             context.count_dropped_message()
             return
-        if self._votes_term != core.term:
-            self._votes_term, self._votes = core.term, set()
+        # PySyncObj only counts replies. With a non-voter's, or with one voter's twice, this node could win without a
+        # majority, and the term could have two leaders (R5).
+        if peer not in context.voters:
+            context.count_dropped_message()
+            return
+        if self._votes_term != term:
+            self._votes_term = term
+            self._votes = set()
         if peer not in self._votes:
             self._votes.add(peer)
-            context.trace("vote", term=message.term, by=peer)
-            core.deliver(peer, {"type": "response_vote", "term": message.term})
+            context.trace("vote", term=term, by=peer)
+            core.deliver(peer, {"type": "response_vote", "term": term})

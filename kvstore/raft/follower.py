@@ -1,8 +1,8 @@
 """The follower's handling of appends and snapshots from the leader (rules R1 to R4, R9, R12)."""
 
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
-from kvstore import limits
 from kvstore.errors import CorruptData, StorageFull
 from kvstore.raft import membership, rules
 from kvstore.raft.context import Context
@@ -58,6 +58,18 @@ def _is_well_formed(message: Append) -> bool:
     return before <= message.term
 
 
+def _has_configuration(entries: list[LogEntry]) -> bool:
+    return any(entry.command[0] == membership.CONFIGURATION_KIND for entry in entries)
+
+
+class _SnapshotId(NamedTuple):
+    """Tells the chunks of one snapshot from those of another."""
+
+    index: int  # type: ignore[assignment]  # hides tuple.index
+    term: int
+    size: int
+
+
 class Follower:
     """The follower's side of replication: handles appends, snapshots and ReadIndex rounds from the leader.
 
@@ -78,7 +90,7 @@ class Follower:
         self._reconfigure = reconfigure
         self._install = install
         self._incoming: IncomingSnapshot | None = None
-        self._incoming_id: tuple[int, int, int] = (0, 0, 0)
+        self._incoming_id = _SnapshotId(0, 0, 0)
         self._load: SnapshotLoad | None = None  # of `_incoming`, once all of it is here
         self._received = 0
         self._verified_term = self._replaced_term = -1
@@ -118,23 +130,28 @@ class Follower:
             )
 
     def allows_lean_step(self, inbox: list[tuple[str, Message]]) -> bool:
-        """Whether this follower can handle `inbox` on the fast path (a "lean step", see `kvstore.raft.node`).
+        """Whether this follower can handle `inbox` on the fast path (a "lean step", see `kvstore.raft.step`).
 
         That requires that no election is due, and that all messages come from the current leader and are either
         ReadIndex rounds or appends of client entries at the end of the log.
         """
         core = self._context.core
-        if core.role != FOLLOWER or core.now_s >= core.election_deadline or self._incoming is not None:
+        if core.role != FOLLOWER or core.now_s >= core.election_deadline:
             return False
-        _, last, last_term = self._context.journal.entries[-1]
+        if self._incoming is not None:
+            return False
+        last_entry = self._context.journal.entries[-1]
         term, leader = core.term, core.leader
-        if self._verified_term != term or last_term != term:
-            return False
+        if self._verified_term != term or last_entry.term != term:
+            return False  # the log may still conflict with the leader's
+        last = last_entry.index
         for peer, message in inbox:
             if peer != leader:
                 return False
             if type(message) is Append:
-                if message.term != term or message.prev_index != last or message.sync_commit or message.reserve:
+                if message.term != term or message.prev_index != last:
+                    return False
+                if message.sync_commit or message.reserve:
                     return False
                 for entry_term, command in message.entries:
                     if entry_term != term or command[:1] != REGULAR_ENTRY:
@@ -149,6 +166,7 @@ class Follower:
         if message.round == KEEPALIVE:
             self._on_keepalive(peer, message.term)
         elif self._context.core.follows(peer, message.term):
+            # If a node of a later term replied, a deposed leader could confirm its reads and miss newer writes.
             self._context.send(peer, ReadRoundReply(message.term, message.round))
 
     def _on_keepalive(self, peer: str, term: int) -> None:
@@ -169,14 +187,13 @@ class Follower:
         context = self._context
         core, journal = context.core, context.journal
         if not self._is_current_term(peer, message.term):
+            # A deposed leader could overwrite committed entries. The reply makes it step down (R9).
             context.send_after_sync(peer, AppendReply(core.term, NO_MESSAGE, False, 0, 0, 0, 0))
             return
         if not _is_well_formed(message):
             context.count_dropped_message()
             return
-        verified = self._verified_term == message.term
-        if not verified:
-            self._check_divergence(peer, message.prev_index, message.prev_term, message.entries)
+
         fit = rules.normalise_append(
             journal.entries,
             core.commit_index,
@@ -185,40 +202,55 @@ class Follower:
             message.entries,
             message.commit_index,
         )
-        if (
-            isinstance(fit, rules.AcceptedAppend)
-            and not verified
-            and message.prev_index + len(message.entries) < core.commit_index
-        ):
-            _, *known = journal.entries[core.commit_index - journal.entries[0].index]
-            fit = rules.RejectedAppend(*known)  # it fits, but does not reach the commit index: request the rest
+        was_verified = self._verified_term == message.term
+        if not was_verified:
+            fit = self._verify_leaders_log(peer, message, fit)
         if isinstance(fit, rules.RejectedAppend):
             self._record_contact(peer, message.term)
             self._reply(peer, message, success=False, index=fit.hint_index, hint_term=fit.hint_term)
             return
-        self._verified_term = message.term
-        # Until its term is durable, this node cannot reply, so a new leader does not know how much it holds unsynced.
-        is_backlogged = (
-            not journal.is_term_durable and journal.bytes_since(journal.durable_index) > limits.LOG_UNSYNCED_BYTES_MAX
+
+        # The leader bounds what a follower holds unsynced, by its replies. This node cannot reply until its term is
+        # durable, so meanwhile it keeps the bound itself. Otherwise each new leader would add to a hung disk's backlog.
+        is_backlogged = not journal.is_term_durable and context.is_sync_backlog(
+            journal.durable_index, journal.last_index
         )
         if is_backlogged or not self._has_room_for(fit.entries, message.reserve):
             self._record_contact(peer, message.term)
             self._reply(peer, message, success=True, index=fit.prev_index)
             return
-        if verified and fit.prev_index == journal.last_index and core.follows(peer, message.term):
+
+        if was_verified and fit.prev_index == journal.last_index and core.follows(peer, message.term):
             core.extend(fit.entries, fit.commit)
         else:
             self._replace_tail(peer, message.term, fit)
-        if journal.configuration.index > fit.prev_index or any(
-            entry[0][0] == membership.CONFIGURATION_KIND for entry in fit.entries
-        ):
-            self._reconfigure()  # a configuration takes effect when appended or truncated (M1)
+        # A configuration counts from the moment it is in the log. If this node waited for its commit, it could campaign
+        # with one that is two changes old, whose majorities need not overlap with the present ones (M1).
+        is_configuration_truncated = journal.configuration.index > fit.prev_index
+        if is_configuration_truncated or _has_configuration(fit.entries):
+            self._reconfigure()
+
         self._on_leader_message()
-        self.sync_commit = self.sync_commit or message.sync_commit
+        if message.sync_commit:
+            self.sync_commit = True
         self._record_freshness(message)
-        if self._incoming is not None and self._incoming_id[0] <= core.commit_index:
+        if self._incoming is not None and self._incoming_id.index <= core.commit_index:
             self.abort_snapshot()  # the log has overtaken it
         self._reply(peer, message, success=True, index=fit.matched)
+
+    def _verify_leaders_log(
+        self, peer: str, message: Append, fit: rules.AcceptedAppend | rules.RejectedAppend
+    ) -> rules.AcceptedAppend | rules.RejectedAppend:
+        """Accept a new leader's append only if it proves that the leader has this node's committed entries (R12)."""
+        self._check_divergence(peer, message.prev_index, message.prev_term, message.entries)
+        if isinstance(fit, rules.RejectedAppend):
+            return fit
+        committed = rules.entry_at(self._context.journal.entries, self._context.core.commit_index)
+        if message.prev_index + len(message.entries) < committed.index:
+            # The logs could still differ after this append. The rejection makes the leader send that part.
+            return rules.RejectedAppend(committed.index, committed.term)
+        self._verified_term = message.term
+        return fit
 
     def _reply(self, peer: str, message: Append, *, success: bool, index: int, hint_term: int = 0) -> None:
         if message.seq != NO_MESSAGE:  # a commit notice gets no reply
@@ -257,19 +289,23 @@ class Follower:
         """
         context, journal = self._context, self._context.journal
         size = 0
-        for command, _, _ in entries:
-            size += form.ENTRY_OVERHEAD_BYTES + len(command)
+        for entry in entries:
+            size += form.ENTRY_OVERHEAD_BYTES + len(entry.command)
         if journal.fits_current_segment(size + context.burst_bytes):
             context.full = context.reserve_used = False
             return True
         fits = not entries or journal.has_room(size)
         context.update_free_space_flags()
-        context.full = context.full or not fits
-        if fits or not reserve:
-            return fits
-        fits = journal.fits_with_reserve(size, kept=all(command[:1] != REGULAR_ENTRY for command, _, _ in entries))
-        context.reserve_used = context.reserve_used or not fits
-        return fits
+        if fits:
+            return True
+        context.full = True
+        if not reserve:
+            return False
+        has_client_entry = any(entry.command[:1] == REGULAR_ENTRY for entry in entries)
+        if journal.fits_with_reserve(size, kept=not has_client_entry):
+            return True
+        context.reserve_used = True
+        return False
 
     def _record_contact(self, peer: str, term: int) -> None:
         """Record that the leader `peer` is alive: adopt its term and reset the election timeout.
@@ -295,6 +331,7 @@ class Follower:
         self._record_contact(peer, message.term)
         self._check_divergence(peer, message.index, message.index_term)
         if message.index <= core.commit_index:
+            # Installing a delayed snapshot would take the state back, behind what clients have already read here.
             self.abort_snapshot()
             context.send_after_sync(peer, SnapshotReply(core.term, message.seq, message.index, message.size, done=True))
             return
@@ -304,12 +341,13 @@ class Follower:
             context.send_after_sync(peer, SnapshotReply(core.term, message.seq, message.index, 0, False, room=False))
             return
         self._replaced_term = message.term
-        snapshot_id = (message.index, message.index_term, message.size)
+        snapshot_id = _SnapshotId(message.index, message.index_term, message.size)
         done, room = False, True
         try:
             if self._incoming is None or self._incoming_id != snapshot_id:
                 self.abort_snapshot()
-                self._incoming, self._incoming_id = context.snapshots.incoming(*snapshot_id), snapshot_id
+                self._incoming = context.snapshots.incoming(*snapshot_id)
+                self._incoming_id = snapshot_id
             if message.offset == self._received:
                 done = self._write_chunk(self._incoming, message)
         except StorageFull:

@@ -36,12 +36,6 @@ class JournalSync:
         self._synced = synced
         self._in_step = False  # whether the caller of `sync` is still waiting
 
-    @property
-    def may_be_slow(self) -> bool:
-        """Whether waiting for a sync could delay a heartbeat: the last one did, or a large snapshot is written."""
-        context = self._context
-        return context.syncs.last_s > context.settings.heartbeat_s or context.snapshots.writes_large_snapshot
-
     def sync(self, lead: Leadership | None, *, commit_too: bool) -> None:
         """Start a sync of the buffered records, unless one is running.
 
@@ -53,10 +47,13 @@ class JournalSync:
             journal.check()
         if journal.background_sync:
             return
-        if journal.dirty or (commit_too and journal.commit_index > journal.durable_commit):
-            self._start_background_sync(waits=(lead is None or not lead.peers) and not self.may_be_slow)
-            if lead is not None and not journal.background_sync:
-                self._synced()  # the only voter commits by its own sync, at the next step
+        is_commit_due = commit_too and journal.commit_index > journal.durable_commit
+        if not (journal.dirty or is_commit_due):
+            return
+        leads_other_voters = lead is not None and lead.peers
+        self._start_background_sync(waits=not (leads_other_voters or self._context.sync_may_be_slow))
+        if lead is not None and not journal.background_sync:
+            self._synced()  # the only voter commits by its own sync, at the next step
 
     def _start_background_sync(self, *, waits: bool) -> None:
         context, began = self._context, self._clock.monotonic()

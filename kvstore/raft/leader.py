@@ -38,6 +38,7 @@ _logger = structlog.get_logger()
 # Otherwise it is sent at once, as it is to a follower that waits for a read index or a forwarded write.
 COMMIT_DELAY_S_MAX = 0.01
 _NEVER = float("inf")
+_MAJORITY_AGE_S_MAX = 1e6
 
 _get_match_index = attrgetter("match")
 _get_has_room = attrgetter("room")
@@ -65,6 +66,7 @@ class Leadership:
         # Replication starts at this leader's own first entry.
         self._track_members(context.journal.last_index)
         self.heartbeat_at = context.now_s + context.settings.heartbeat_s
+        self.is_heartbeat_due = True  # every follower gets an append in the next step
         self._majority_until_s = -_NEVER  # a lower bound of when check-quorum fails
         self.reads = ReadRounds(context)
         self._round_to_all_at = -_NEVER
@@ -75,7 +77,7 @@ class Leadership:
         self._sent_commit = 0
         self._last_index = context.journal.last_index
         self._appended_s = -_NEVER
-        self._appending_often = False
+        self._append_gap_s = _NEVER  # the time between the last two steps that appended entries
         self.send_commit_at = _NEVER  # deadline for sending the commit index without entries
         self._majority_age_us = UNKNOWN_MAJORITY_AGE_US
         self._frees_room = False
@@ -97,18 +99,27 @@ class Leadership:
         """The monotonic time at which this leader next has to send something, such as a heartbeat."""
         return min(self.heartbeat_at, self.send_commit_at, self.thrifty.batch_at, self._repeat_round_at)
 
-    def heartbeat_due(self) -> bool:
-        """Whether a heartbeat is due; if so, schedules the next one."""
+    @property
+    def is_current(self) -> bool:
+        """Whether this node still leads this term. A message may have deposed it earlier in the same step."""
+        core = self._context.core
+        return core.role == LEADER and core.term == self.term
+
+    def check_heartbeat_deadline(self) -> None:
+        """If the heartbeat interval has passed, make a heartbeat due and schedule the next one."""
         context = self._context
-        if context.now_s <= self.heartbeat_at:
-            return False
-        self.heartbeat_at = context.now_s + context.settings.heartbeat_s
-        return True
+        if context.now_s > self.heartbeat_at:
+            self.is_heartbeat_due = True
+            self.heartbeat_at = context.now_s + context.settings.heartbeat_s
 
     def allows_lean_step(self, inbox: list[tuple[str, Message]]) -> bool:
-        """Whether this leader can handle `inbox` on the fast path (a "lean step", see `kvstore.raft.node`)."""
+        """Whether this leader can handle `inbox` on the fast path (a "lean step", see `kvstore.raft.step`)."""
         now_s = self._context.now_s
-        if self.level_all_waiters or now_s > self.heartbeat_at or now_s >= self._majority_until_s:
+        if self.is_heartbeat_due or now_s > self.heartbeat_at:
+            return False
+        if now_s >= self._majority_until_s:
+            return False  # only a full step checks the quorum
+        if self.level_all_waiters:
             return False
         for _, progress in self._followers:
             if not progress.room or progress.snapshot is not None:
@@ -128,6 +139,7 @@ class Leadership:
         for removed in self.progress.keys() - set(self._context.others):
             self.progress.pop(removed).drop_snapshot()
         self._track_members(self._context.journal.last_index + 1)
+        self.is_heartbeat_due = True
 
     def _track_members(self, next_index: int) -> None:
         context = self._context
@@ -152,6 +164,7 @@ class Leadership:
         if peer in self.progress:
             self.progress[peer].drop_snapshot()
             self.progress[peer].reconnected(self._context.journal.last_index, self._seq + 1)
+        self.is_heartbeat_due = True
 
     def disconnected(self, peer: str) -> None:
         """Abort any snapshot transfer to `peer`, whose connection has closed.
@@ -221,11 +234,13 @@ class Leadership:
     def has_majority(self) -> bool:
         """Whether a majority has been in contact with this leader within an election timeout (check-quorum, R10).
 
-        Call this before `heartbeat_due`, which reschedules the heartbeat. An overdue heartbeat shows that this node
-        itself was stalled, and that time is not counted against the followers (R14).
+        Call this before `check_heartbeat_deadline`, which hides how late the heartbeat is.
         """
         context = self._context
-        if (late_s := context.now_s - self.heartbeat_at) > context.settings.heartbeat_s:
+        late_s = context.now_s - self.heartbeat_at
+        if late_s > context.settings.heartbeat_s:
+            # This node itself has stalled, so its followers had nothing to reply to. Counting that time against them
+            # would depose a leader after each long turn (R14).
             for _, progress in self._followers:
                 progress.excused_until_s = min(progress.silent_since_s + late_s, context.now_s)
         self._majority_until_s = (
@@ -247,12 +262,7 @@ class Leadership:
 
     def is_own_disk_behind(self) -> bool:
         """Whether so many entries were committed without this node's disk that no more may be appended."""
-        return self._is_sync_backlog(self._context.journal.durable_index, self._context.core.commit_index)
-
-    def _is_sync_backlog(self, durable: int, last: int) -> bool:
-        """Whether the entries after `durable`, up to `last`, are more than a member may hold unsynced."""
-        since = self._context.journal.bytes_since
-        return last > durable and since(durable) - since(last) > limits.LOG_UNSYNCED_BYTES_MAX
+        return self._context.is_sync_backlog(self._context.journal.durable_index, self._context.core.commit_index)
 
     def count_voters_holding(self, index: int) -> int:
         """The number of voters that are known to have the log entry `index` on disk."""
@@ -273,11 +283,14 @@ class Leadership:
         context, journal = self._context, self._context.journal
         needed = []
         for peer, progress in self._followers:
-            sending = progress.snapshot
-            index = progress.match if sending is None else sending.info.index
-            patience_s = context.settings.election_s_min if sending is None else limits.SNAPSHOT_LOAD_S_MAX
-            live = progress.room and context.transport.peer(peer) is not None and self.silence_s(peer) <= patience_s
-            if live and index >= journal.log.first_index and journal.bytes_since(index) <= bytes_max:
+            if progress.snapshot is None:
+                index, patience_s = progress.match, context.settings.election_s_min
+            else:
+                index, patience_s = progress.snapshot.info.index, limits.SNAPSHOT_LOAD_S_MAX
+            is_alive = context.transport.peer(peer) is not None and self.silence_s(peer) <= patience_s
+            if not is_alive or not progress.room:
+                continue  # waiting for it would fill this node's disk
+            if index >= journal.log.first_index and journal.bytes_since(index) <= bytes_max:
                 needed.append(index)
         return min(needed, default=None)
 
@@ -306,6 +319,8 @@ class Leadership:
         """Commit up to the highest entry of this term that is durable on a majority of the voters (R13)."""
         core, journal = self._context.core, self._context.journal
         others = map(_get_match_index, self._voters)
+        # The leader sends entries before it has synced them, so only the durable part of its own log counts. If it has
+        # removed itself from the voters, nothing does: the next leader's majority need not include it.
         held = [journal.durable_index, *others] if self._is_voter else [*others]
         index = rules.new_commit_index(journal.entries, core.commit_index, self.term, held)
         if index > core.commit_index:
@@ -323,52 +338,85 @@ class Leadership:
 
     # -- sending
 
-    def replicate(self, due: bool) -> None:
-        """Send each follower the entries that it lacks, as far as flow control allows.
+    def replicate(self) -> None:
+        """Send each follower the entries that it lacks, the commit index or a heartbeat, whichever is due."""
+        context = self._context
+        now_s = context.now_s
+        last_index = context.journal.last_index
+        has_new_entries = last_index > self._last_index
+        if has_new_entries:
+            self._append_gap_s = now_s - self._appended_s
+            self._appended_s = now_s
+            self._last_index = last_index
 
-        `due` means that a heartbeat is due: a follower that gets no entries then gets an empty append.
-        """
-        context, now_s = self._context, self._context.now_s
-        commit, last = context.core.commit_index, context.journal.last_index
-        gap_s = None
-        if last > self._last_index:
-            gap_s = now_s - self._appended_s
-            self._appending_often = gap_s < COMMIT_DELAY_S_MAX
-            self._last_index, self._appended_s = last, now_s
-        unsent = commit > self._sent_commit
-        notify = self.send_commit_at < now_s or self.thrifty.batch_at < now_s or (unsent and not self._appending_often)
-        due = due or ((notify or unsent) and bool(self.level_all_waiters))
-        if due or notify:
-            self._sent_commit, self.send_commit_at = commit, _NEVER
-        elif unsent and self.send_commit_at == _NEVER:
-            self.send_commit_at = now_s + COMMIT_DELAY_S_MAX
-        urgent = due or notify or bool(self.level_all_waiters)
-        self.thrifty.on_step(gap_s, urgent=urgent)
-        begun, served = False, 0
+        # Followers apply an entry only once they learn of its commit. Under load, that news travels with the next
+        # entry, which saves a message. In case none follows, it has a deadline.
+        is_commit_due = self.send_commit_at < now_s or self.thrifty.batch_at < now_s
+        if context.core.commit_index > self._sent_commit:
+            if self.level_all_waiters or self._append_gap_s >= COMMIT_DELAY_S_MAX:
+                is_commit_due = True
+            elif self.send_commit_at == _NEVER:
+                self.send_commit_at = now_s + COMMIT_DELAY_S_MAX
+        if is_commit_due and self.level_all_waiters:
+            # A commit notice gets no reply, but level ALL must learn that each voter has applied the entry.
+            self.is_heartbeat_due = True
+
+        if is_commit_due or self.is_heartbeat_due:
+            self._sent_commit = context.core.commit_index
+            self.send_commit_at = _NEVER
+            self.thrifty.end_batch()
+        elif self.level_all_waiters:
+            self.thrifty.end_batch()  # deferring entries for any voter would delay these writes
+        elif has_new_entries:
+            self.thrifty.on_append(self._append_gap_s)
+
+        self._send_to_followers(is_commit_due)
+
+    def _send_to_followers(self, is_commit_due: bool) -> None:
+        context = self._context
+        is_first_append = True
+        sent_entries_to = 0
         for peer, progress in self._followers:
-            if progress.next > last and not due and progress.snapshot is None:
-                if notify:
+            is_up_to_date = progress.next > self._last_index and progress.snapshot is None
+            if is_up_to_date and not self.is_heartbeat_due:
+                if is_commit_due:
                     self._send_commit_notice(peer)
                 continue
-            if self.thrifty.defers_entries(progress) or context.transport.peer(peer) is None:
+            if self.thrifty.defers_entries(progress):
                 continue
-            if not begun:
-                begun, age_s = True, now_s - self.confirmed_s()
-                self._majority_age_us = int(age_s * 1e6) + 1 if age_s < 1e6 else UNKNOWN_MAJORITY_AGE_US
-                self._frees_room = self.storage_full
-            served += self._replicate_to(peer, progress, due)
-        # Entries count as a heartbeat, except that they do not repeat a read round or a request of level ALL.
-        if served and served == len(self._followers) and not (self.reads.in_round or self.level_all_waiters):
-            self.heartbeat_at = now_s + context.settings.heartbeat_s
+            if context.transport.peer(peer) is None:
+                continue  # `connected` restarts its replication
+            if is_first_append:
+                is_first_append = False
+                self._update_append_fields()
+            sent_entries_to += self._replicate_to(peer, progress, self.is_heartbeat_due)
+        self.is_heartbeat_due = False
+        if sent_entries_to and sent_entries_to == len(self._followers):
+            self._postpone_heartbeat()
 
-    def _replicate_to(self, peer: str, progress: Progress, due: bool) -> bool:
+    def _update_append_fields(self) -> None:
+        """Compute the fields that all appends of this step share."""
+        age_s = self._context.now_s - self.confirmed_s()
+        if age_s < _MAJORITY_AGE_S_MAX:
+            self._majority_age_us = int(age_s * 1e6) + 1  # rounded up, so that no follower understates its staleness
+        else:
+            self._majority_age_us = UNKNOWN_MAJORITY_AGE_US
+        self._frees_room = self.storage_full
+
+    def _postpone_heartbeat(self) -> None:
+        """Let the entries that every follower was just sent count as a heartbeat."""
+        if self.reads.in_round or self.level_all_waiters:
+            return  # only a heartbeat repeats their requests, so steady writes would keep a lost one waiting
+        self.heartbeat_at = self._context.now_s + self._context.settings.heartbeat_s
+
+    def _replicate_to(self, peer: str, progress: Progress, heartbeat: bool) -> bool:
         """Send `peer` entries, snapshot chunks or a heartbeat. Returns whether entries were sent."""
         sent = False
         if progress.snapshot is not None or progress.next <= self._context.journal.log.first_index:
             self._send_snapshot(peer, progress)
         else:
-            sent = self._send_entries(peer, progress, due)
-        if due and not sent:
+            sent = self._send_entries(peer, progress, heartbeat)
+        if heartbeat and not sent:
             self._send_append(peer, progress, [], 0)
         return sent
 
@@ -391,8 +439,7 @@ class Leadership:
 
     def flush_commit(self) -> None:
         """Send every follower the commit index before this call returns, because a long turn may follow."""
-        core = self._context.core
-        if core.role == LEADER and core.term == self.term:  # it may have been deposed earlier in this step
+        if self.is_current:
             for peer, _ in self._followers:
                 self._send_commit_notice(peer)
                 self._context.transport.flush(peer)
@@ -404,76 +451,100 @@ class Leadership:
         A follower for which committed entries were deferred gets these instead.
         """
         context = self._context
-        progress, commit, handshake = self.progress.get(peer), context.core.commit_index, context.transport.peer(peer)
-        if progress is None or handshake is None or progress.commit_sent >= commit:
+        commit = context.core.commit_index
+        progress = self.progress.get(peer)
+        if progress is None or progress.commit_sent >= commit:
+            return
+        handshake = context.transport.peer(peer)
+        if handshake is None:
             return
         prev = progress.next - 1
         prev_term = context.journal.log.term_at(prev)
         if prev_term is None or progress.snapshot is not None:
-            return
+            return  # it needs a snapshot first
         age_us = UNKNOWN_MAJORITY_AGE_US  # the age computed for earlier appends is out of date
         if prev < commit and progress.room and self._may_send(progress):
             self._majority_age_us = age_us
-            self._send_entries(peer, progress, due=False)
-        elif handshake.features < COMMIT_NOTICES:
+            self._send_entries(peer, progress, heartbeat=False)
+        elif handshake.features < COMMIT_NOTICES:  # an earlier release, which knows only heartbeats
             self._majority_age_us = age_us
             self._send_append(peer, progress, [], 0)
         else:
             progress.commit_sent = commit
-            context.send(peer, Append(self.term, NO_MESSAGE, prev, prev_term, commit, False, False, [], 0, age_us))
+            notice = Append(
+                term=self.term,
+                seq=NO_MESSAGE,
+                prev_index=prev,
+                prev_term=prev_term,
+                commit_index=commit,
+                sync_commit=False,
+                reserve=False,
+                entries=[],
+                echo=0,
+                majority_age_us=age_us,
+            )
+            context.send(peer, notice)
 
     def _may_send(self, progress: Progress) -> bool:
-        """Whether flow control allows more entries. A follower with a slow disk replies before it has synced them."""
-        return progress.may_send() and not (progress.match and self._is_sync_backlog(progress.match, progress.next - 1))
+        """Whether flow control allows more entries."""
+        if not progress.may_send():
+            return False
+        if not progress.match:
+            return True  # it is not known yet how much of its log is durable
+        # A follower with a slow disk replies before it has synced, so the window alone would not bound its memory.
+        return not self._context.is_sync_backlog(progress.match, progress.next - 1)
 
-    def _send_entries(self, peer: str, progress: Progress, due: bool) -> bool:
+    def _send_entries(self, peer: str, progress: Progress, heartbeat: bool) -> bool:
         log = self._context.journal.log
-        last = log.last_index
+        if not progress.room:
+            if not self.storage_full:
+                return False  # a majority can do without it, and its reserve is for deletes
+            if not heartbeat:
+                return False  # retrying before the next heartbeat would repeat the same refusal endlessly
         sent = False
-        if not progress.room and not (self.storage_full and due):
-            return False  # retried at a heartbeat: retrying at once would repeat the same refusal endlessly
-        while progress.next <= last and self._may_send(progress):
+        while progress.next <= log.last_index and self._may_send(progress):
             size = 0
             entries: list[tuple[int, bytes]] = []
-            for command, _, term in log.read(progress.next, limits.APPEND_ENTRIES_MAX):
-                if entries and size + len(command) > limits.APPEND_BYTES_MAX:
+            for entry in log.read(progress.next, limits.APPEND_ENTRIES_MAX):
+                if entries and size + len(entry.command) > limits.APPEND_BYTES_MAX:
                     break
-                entries.append((term, command))
-                size += len(command)
+                entries.append((entry.term, entry.command))
+                size += len(entry.command)
             self._send_append(peer, progress, entries, size)
             self._sent_commit, self.send_commit_at = self._context.core.commit_index, _NEVER
             sent = True
-            # Entries from disk take longer to read, so each step sends only one message of them.
-            if not progress.room or progress.next < log.tail[0].index:
-                break
+            if not progress.room:
+                break  # its reserve may hold no more than one message
+            if progress.next < log.tail[0].index:
+                break  # entries from disk take longer to read, so each step sends only one message of them
         return sent
 
     def _send_append(self, peer: str, progress: Progress, entries: list[tuple[int, bytes]], size: int) -> None:
         context = self._context
         log = context.journal.log
-        prev = progress.next - 1 if progress.next > log.first_index else log.first_index
+        prev = max(progress.next - 1, log.first_index)  # a follower that needs a snapshot gets heartbeats too
         prev_term = log.term_at(prev)
         assert prev_term is not None
         self._seq += 1
         progress.on_sent(self._seq, context.now_s, len(entries), size)
-        age_us = UNKNOWN_MAJORITY_AGE_US
-        if not self.thrifty.defers_commit(progress):
-            progress.commit_sent, age_us = context.core.commit_index, self._majority_age_us
-        context.transport.send(
-            peer,
-            Append(
-                self.term,
-                self._seq,
-                prev,
-                prev_term,
-                progress.commit_sent,
-                bool(self.level_all_waiters),
-                self._frees_room,
-                entries,
-                progress.clock,
-                age_us,
-            ),
+        if self.thrifty.defers_commit(progress):
+            age_us = UNKNOWN_MAJORITY_AGE_US  # with an old commit index, the follower would take its state for fresh
+        else:
+            progress.commit_sent = context.core.commit_index
+            age_us = self._majority_age_us
+        message = Append(
+            term=self.term,
+            seq=self._seq,
+            prev_index=prev,
+            prev_term=prev_term,
+            commit_index=progress.commit_sent,
+            sync_commit=bool(self.level_all_waiters),
+            reserve=self._frees_room,
+            entries=entries,
+            echo=progress.clock,
+            majority_age_us=age_us,
         )
+        context.transport.send(peer, message)
 
     def _send_snapshot(self, peer: str, progress: Progress) -> None:
         try:
@@ -494,16 +565,18 @@ class Leadership:
             return
         opened = self._context.snapshots.open_latest()
         if opened is not None:
-            progress.snapshot = SnapshotTransfer(*opened)
-            self._context.trace("snapshot_sending", to=peer, index=opened[0].index, bytes=opened[0].size)
+            info, file = opened
+            progress.snapshot = SnapshotTransfer(info, file)
+            self._context.trace("snapshot_sending", to=peer, index=info.index, bytes=info.size)
 
     def _send_chunks(self, peer: str, sending: SnapshotTransfer) -> None:
         info = sending.info
         while (chunk := sending.next_chunk()) is not None:
+            offset, data = chunk
             self._seq += 1
             sending.last_seq = self._seq
             self._context.send(
-                peer, SnapshotChunk(self.term, self._seq, info.index, info.term, chunk[0], info.size, chunk[1])
+                peer, SnapshotChunk(self.term, self._seq, info.index, info.term, offset, info.size, data)
             )
 
     # -- replies
@@ -512,8 +585,12 @@ class Leadership:
         """Handle a follower's reply to an append. The caller has checked that it belongs to this term (R4)."""
         log = self._context.journal.log
         progress = self.progress.get(peer)
-        if progress is None or message.seq < progress.first_connection_seq or message.index > log.last_index:
+        if progress is None or message.seq < progress.first_connection_seq:
+            # It is from a removed member, or from an earlier process whose entries may have been lost with its disk.
             self._context.count_dropped_message()
+            return
+        if message.index > log.last_index:
+            self._context.count_dropped_message()  # it would count for entries that are yet to be appended
             return
         progress.on_reply(message, self._context.now_s)
         if message.success:
@@ -521,12 +598,14 @@ class Leadership:
                 # The follower accepted nothing: resend the pipelined entries once it has room.
                 progress.restart(progress.match + 1, self._seq + 1)
             elif progress.snapshot is not None and message.index >= log.first_index:
-                progress.drop_snapshot()
+                progress.drop_snapshot()  # the log suffices after all
             elif progress.snapshots_installed and self._is_caught_up(progress):
                 progress.snapshots_installed = 0
         elif progress.snapshot is not None:
             progress.snapshot.resend_if_lost(message.seq)
         elif progress.is_current_rejection(message.seq):
+            # Every pipelined append after a rejected one is rejected too. Acting on each would resend the entries
+            # that many times.
             if message.index < progress.previous_match:
                 self._report_lost_entries(peer, progress, message.index)
             following = rules.next_after_reject(log, progress.match, message.index, message.hint_term)
@@ -550,16 +629,14 @@ class Leadership:
     def on_snapshot_reply(self, peer: str, message: SnapshotReply) -> None:
         """Handle a follower's reply to a snapshot chunk. Once it has installed the snapshot, resume sending entries."""
         progress = self.progress.get(peer)
-        if (
-            progress is None
-            or message.seq < progress.first_connection_seq
-            or progress.snapshot is None
-            or progress.snapshot.info.index != message.index
-        ):
+        if progress is None or message.seq < progress.first_connection_seq:
             self._context.count_dropped_message()
             return
+        if progress.snapshot is None or progress.snapshot.info.index != message.index:
+            self._context.count_dropped_message()  # its offset refers to another file
+            return
         progress.last_message_s = progress.last_reply_s = self._context.now_s
-        if not message.room:
+        if not message.room:  # its disk is full, or its sync is overdue; the reply does not say which
             self._context.trace("snapshot_refused", to=peer, index=message.index, reason="no_room")
             self._retry_snapshot_later(progress)
         elif not message.done and message.offset == 0:  # the follower has discarded what it received
@@ -589,7 +666,7 @@ class Leadership:
         """
         core, now_s, responders = self._context.core, self._context.now_s, self.reads.confirmed_by
         if not rules.has_committed_in_term(rules.term_at(self._context.journal.entries, core.commit_index), self.term):
-            return
+            return  # until then, the commit index may miss writes that an earlier leader has acknowledged
         number = self.reads.start(core.commit_index)
         if number is None:
             return

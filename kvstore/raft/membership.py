@@ -58,9 +58,11 @@ def latest_configuration(entries: Sequence[LogEntry], below: Configuration, up_t
 
     If `up_to` is given, entries with a higher index are ignored.
     """
-    for command, index, _ in reversed(entries):
-        if command[0] == CONFIGURATION_KIND and (up_to is None or index <= up_to):
-            return decode_configuration(command)
+    for entry in reversed(entries):
+        if up_to is not None and entry.index > up_to:
+            continue
+        if entry.command[0] == CONFIGURATION_KIND:
+            return decode_configuration(entry.command)
     return below
 
 
@@ -73,13 +75,16 @@ def find_objection(
     both be committed (M3).
     """
     if not own_term_committed:
+        # An earlier leader's uncommitted change could still win, and differ from this one by two voters.
         return Objection("the leader has not committed an entry of its own term yet", temporary=True)
     if present.index > commit_index:
+        # For a member that has received neither, two changes in a row are one change of two voters.
         return Objection("another membership change is in progress; only one at a time is allowed", temporary=True)
     voters = {member.name for member in members if member.voter}
     if not voters:
         return Objection("a cluster needs at least one voter", temporary=False)
     if len(voters ^ set(present.voters)) > 1:
+        # The old and the new voters could have disjoint majorities, and each elect a leader.
         return Objection("only one voter can be added or removed at a time", temporary=False)
     return None
 

@@ -2,6 +2,8 @@
 
 from collections import deque
 
+import msgspec
+
 from kvstore import limits
 from kvstore.errors import CorruptData
 from kvstore.storage.disk import File
@@ -53,6 +55,14 @@ class SnapshotTransfer:
             self.sent = self.acknowledged
 
 
+class _SentAppend(msgspec.Struct, frozen=True, gc=False):
+    """An append that is not answered yet, with the size of its entries in bytes."""
+
+    seq: int
+    sent_s: float
+    size: int
+
+
 class Progress:
     """The leader's replication and flow-control state for one follower, during one term.
 
@@ -72,16 +82,16 @@ class Progress:
         """`last_message_s`, moved forward by the leader's own stalls and by busy reports; never in the future."""
         self.busy_s = float("-inf")
         """When its latest busy report arrived (R17)."""
-        self._in_flight: deque[tuple[int, int]] = deque()
-        """(sequence number, bytes) of each unanswered append with entries, oldest first."""
+        self._in_flight: deque[_SentAppend] = deque()
+        """Each unanswered append with entries, oldest first."""
         self._in_flight_bytes = 0
         """The sum of the bytes in `_in_flight`."""
         self._first_valid_seq = 0
         """The first sequence number since the last `restart`; rejections of earlier messages are stale (R4)."""
         self.first_connection_seq = NO_MESSAGE + 1
         """The first sequence number on this connection. Replies to earlier messages may be from an earlier process."""
-        self._sent_at: deque[tuple[int, float]] = deque(maxlen=limits.IN_FLIGHT_TIMES_MAX)
-        """(sequence number, send time) of the latest unanswered appends, heartbeats included, oldest first."""
+        self._unanswered: deque[_SentAppend] = deque(maxlen=limits.IN_FLIGHT_TIMES_MAX)
+        """The latest unanswered appends, heartbeats included, oldest first."""
         self.clock = 0
         """The highest clock token that it has reported on this connection. Appends echo it (`kvstore.raft.staleness`).
         """
@@ -126,10 +136,11 @@ class Progress:
 
     def on_sent(self, seq: int, now_s: float, entries: int, size: int) -> None:
         """Record that append `seq` is sent now, with `entries` entries of `size` bytes in total."""
-        self._sent_at.append((seq, now_s))
+        append = _SentAppend(seq, now_s, size)
+        self._unanswered.append(append)
         if entries:
             self.next += entries
-            self._in_flight.append((seq, size))
+            self._in_flight.append(append)
             self._in_flight_bytes += size
 
     def on_reply(self, message: AppendReply, now_s: float) -> None:
@@ -138,13 +149,14 @@ class Progress:
         The reply also proves that the follower knew of no later term when the request was sent.
         """
         self.last_message_s = self.last_reply_s = now_s
-        seq, in_flight, sent_at = message.seq, self._in_flight, self._sent_at
-        while in_flight and in_flight[0][0] <= seq:
-            self._in_flight_bytes -= in_flight.popleft()[1]
-        while sent_at and sent_at[0][0] <= seq:
-            number, sent_s = sent_at.popleft()
-            if number == seq and sent_s > self.confirmed_s:
-                self.confirmed_s = sent_s
+        seq, in_flight, unanswered = message.seq, self._in_flight, self._unanswered
+        while in_flight and in_flight[0].seq <= seq:
+            self._in_flight_bytes -= in_flight.popleft().size
+        while unanswered and unanswered[0].seq <= seq:
+            append = unanswered.popleft()
+            # The time of sending counts. By the time the reply arrives, the follower may have voted in a later term.
+            if append.seq == seq and append.sent_s > self.confirmed_s:
+                self.confirmed_s = append.sent_s
         if message.clock > self.clock:
             self.clock = message.clock
         if message.applied > self.applied:
@@ -187,7 +199,7 @@ class Progress:
         self.previous_match = max(self.previous_match, self.match)
         self.match = self.clock = self.applied = self.commit_durable = self.commit_sent = 0
         self.snapshots_installed = 0
-        self._sent_at.clear()
+        self._unanswered.clear()
 
     def drop_snapshot(self) -> None:
         """Abort the snapshot transfer, if there is one, and close its file."""

@@ -39,6 +39,7 @@ class PendingProposals:
         if proposed_in == term:
             self.completions.append((done, result, index, None))
         else:
+            # A later leader has put another entry at this index, and `result` belongs to that.
             self.completions.append((done, None, index, write_failures.error(write_failures.REPLACED)))
 
     def fail_with_unknown_outcome(
@@ -48,10 +49,13 @@ class PendingProposals:
 
         Proposals made in the term `but_term`, or at an index above `up_to`, stay pending.
         """
-        for index, (proposed_in, _) in list(self._open.items()):
-            if proposed_in != but_term and (up_to is None or index <= up_to):
-                _, done = self._open.pop(index)
-                self.refuse(done, write_failures.error(failure))
+        for index, (proposed_in, done) in list(self._open.items()):
+            if proposed_in == but_term:
+                continue
+            if up_to is not None and index > up_to:
+                continue
+            del self._open[index]
+            self.refuse(done, write_failures.error(failure))
 
     def refuse(self, done: ProposalCallback, error: KvError) -> None:
         """Call `done` with `error` at the end of the step."""

@@ -41,6 +41,7 @@ class ReadRounds:
 
     def add(self, done: ReadCallback, count: int = 1) -> None:
         """Queue `count` reads; `done(read index, None)` or `done(0, error)` is called exactly once."""
+        # They cannot join the round in flight, whose read index may miss a write that was acknowledged since.
         self.waiting.append(done)
         self._waiting_count += count
 
@@ -65,6 +66,7 @@ class ReadRounds:
 
     def on_reply(self, peer: str, number: int) -> None:
         """Record that `peer` has confirmed this node's leadership in round `number`."""
+        # A reply to an earlier round may predate the election of another leader.
         if self.in_round and number == self.round:
             self.confirmed_by.add(peer)
 

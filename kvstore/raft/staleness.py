@@ -16,6 +16,8 @@ follower recognizes and ignores an echo that was meant for its earlier process.
 from collections import deque
 from typing import Final
 
+import msgspec
+
 UNKNOWN_MAJORITY_AGE_US: Final = (1 << 62) - 1
 """The `majority_age` of a leader that is not yet confirmed, or has committed nothing, in its term."""
 
@@ -44,6 +46,11 @@ class TokenClock:
         return self._start_s + elapsed_us / 1e6
 
 
+class _Freshness(msgspec.Struct, frozen=True, gc=False):
+    commit_index: int
+    as_of_s: float
+
+
 class StalenessTracker:
     """Tracks the latest time at which a follower's applied state is known to have been up to date.
 
@@ -52,20 +59,20 @@ class StalenessTracker:
     """
 
     def __init__(self) -> None:
-        self._records: deque[tuple[int, float]] = deque()
+        self._records: deque[_Freshness] = deque()
         self._as_of_s = float("-inf")
 
     def record(self, commit_index: int, as_of_s: float) -> None:
         """Record that `commit_index` covers every write that was acknowledged before the time `as_of_s`."""
         records = self._records
-        while records and records[-1][0] >= commit_index and records[-1][1] <= as_of_s:
-            records.pop()
+        while records and records[-1].commit_index >= commit_index and records[-1].as_of_s <= as_of_s:
+            records.pop()  # the new record promises at least as much, no later
         if len(records) < _UNAPPLIED_COMMITS_MAX:
-            records.append((commit_index, as_of_s))
+            records.append(_Freshness(commit_index, as_of_s))
 
     def as_of(self, applied_index: int) -> float:
         """The latest monotonic time at which the applied state was known to be current; minus infinity if none."""
         records = self._records
-        while records and records[0][0] <= applied_index:
-            self._as_of_s = max(self._as_of_s, records.popleft()[1])
+        while records and records[0].commit_index <= applied_index:
+            self._as_of_s = max(self._as_of_s, records.popleft().as_of_s)
         return self._as_of_s

@@ -35,24 +35,20 @@ class ThriftyReplication:
         """Record which followers formed the majority that committed the entry `index`."""
         self._majority = [progress for progress in voters if progress.match >= index]
 
-    def on_step(self, gap_s: float | None, *, urgent: bool) -> None:
-        """Update the batching state; call it in each Raft step before messages are sent.
-
-        `gap_s` is the time since the previous entry, or None if this step has appended nothing. `urgent` says that
-        every follower needs a message now.
-        """
+    def on_append(self, gap_s: float) -> None:
+        """Add the log's new last entry to the batch, or end the batch. `gap_s` is the time since the previous entry."""
         context = self._context
-        command, last, _ = context.journal.entries[-1]
-        if urgent:
-            self._end_batch(last)
-        elif gap_s is not None:
-            self.batch_at = self._batch_s + limits.THRIFTY_DELAY_S_MAX
-            # The batch leaves with the last entry that is expected before its deadline.
-            if len(command) > limits.THRIFTY_ENTRY_BYTES_MAX or context.now_s + gap_s >= self.batch_at:
-                self._end_batch(last)
+        self.batch_at = self._batch_s + limits.THRIFTY_DELAY_S_MAX
+        is_large = len(context.journal.entries[-1].command) > limits.THRIFTY_ENTRY_BYTES_MAX
+        is_last_before_deadline = context.now_s + gap_s >= self.batch_at
+        if is_large or is_last_before_deadline:
+            self.end_batch()
 
-    def _end_batch(self, last: int) -> None:
-        self.batch_at, self._batch_index, self._batch_s = _NEVER, last, self._context.now_s
+    def end_batch(self) -> None:
+        """Defer nothing in this step."""
+        self.batch_at = _NEVER
+        self._batch_index = self._context.journal.last_index
+        self._batch_s = self._context.now_s
 
     def defers_commit(self, progress: Progress) -> bool:
         """Whether the leader should wait for the next batch before it sends this follower a new commit index.

@@ -1,10 +1,17 @@
 """Records a node's Raft role changes (follower, candidate, leader) in the protocol trace."""
 
+from typing import NamedTuple
+
 from kvstore.raft.core import FOLLOWER, LEADER, ROLE_NAMES
 from kvstore.telemetry.protocol_trace import Trace
 
-RoleState = tuple[int, int, str | None]
-"""Role, term, leader."""
+
+class RoleState(NamedTuple):
+    """What a node knows about the leadership."""
+
+    role: int
+    term: int
+    leader: str | None
 
 
 def trace_role_change(trace: Trace, before: RoleState, now: RoleState) -> None:
@@ -12,28 +19,10 @@ def trace_role_change(trace: Trace, before: RoleState, now: RoleState) -> None:
 
     The only voter of a cluster goes straight from follower to leader; an election event is recorded for it as well.
     """
-    role, term, leader = now
-    began = role != FOLLOWER and (term != before[1] or before[0] == FOLLOWER)
-    if began:
-        trace("election", term=term)
-    if role == LEADER and (began or before[0] != LEADER):
-        trace("leads", term=term)
-    trace("role", role=ROLE_NAMES[role], term=term, leader=leader)
-
-
-def end_of_leadership_reason(
-    *, stopped: bool, cannot_commit: bool, handed_over: bool, outdated: bool, no_room: bool
-) -> str:
-    """The reason to record in the trace for the end of a leadership.
-
-    The first true argument decides. If all are false, the reason is "no_majority".
-    """
-    if stopped:
-        return "stopped"
-    if cannot_commit:
-        return "cannot_commit"
-    if handed_over:
-        return "handed_over"
-    if outdated:
-        return "higher_term"
-    return "no_room" if no_room else "no_majority"
+    is_new_election = now.term != before.term or before.role == FOLLOWER
+    if now.role != FOLLOWER and is_new_election:
+        trace("election", term=now.term)
+    led_this_term = before.role == LEADER and before.term == now.term
+    if now.role == LEADER and not led_this_term:
+        trace("leads", term=now.term)
+    trace("role", role=ROLE_NAMES[now.role], term=now.term, leader=now.leader)

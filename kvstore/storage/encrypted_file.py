@@ -55,7 +55,10 @@ def encrypted_size(size: int) -> int:
     """The size on disk of an encrypted file with `size` bytes of plaintext."""
     full, rest = divmod(size, _CHUNK_BYTES)
     # A multiple of the chunk size ends with a full chunk; an empty file has one empty chunk.
-    return _HEADER_BYTES + full * _STORED_CHUNK_BYTES + (_CRC.size + rest + TAG_BYTES if rest or not full else 0)
+    stored = _HEADER_BYTES + full * _STORED_CHUNK_BYTES
+    if rest or not full:  # even an empty file has one chunk
+        stored += _CRC.size + rest + TAG_BYTES
+    return stored
 
 
 def verify_checksums(file: File, path: str) -> int:

@@ -181,7 +181,7 @@ def _header_parts(header: SegmentHeader, version: int, key_id: int, more: int) -
 
 def _header_region(body: bytes) -> bytes:
     length = _PREAMBLE.size + len(body)
-    start = _HEADER.unpack_from(body)[3]
+    _version, _flags, _key_id, start, *_ = _HEADER.unpack_from(body)
     rest = struct.pack("<I", length) + body
     whole: bytes = MAGIC + _pack_crc(_crc32c(rest)) + rest
     return whole + bytes(start - length)
@@ -198,7 +198,8 @@ def decode_header(data: bytes, path: str) -> tuple[SegmentHeader, int]:
         raise CorruptData(path, len(MAGIC), "the segment header has a wrong checksum", CORRUPTION_ADVICE)
     version, flags, key_id, start, sequence, salt, *numbers = _HEADER.unpack_from(data, _PREAMBLE.size)
     tail_at = _PREAMBLE.size + _HEADER.size
-    if version != (ENCRYPTED_VERSION if key_id else FORMAT_VERSION) or flags & ~FLAG_STARTS_LOG:
+    known_version = ENCRYPTED_VERSION if key_id else FORMAT_VERSION
+    if version != known_version or flags & ~FLAG_STARTS_LOG:
         raise CorruptData(
             path, 16, f"format version {version}, flags {flags}, key {key_id} are not known here", _NEWER_VERSION_ADVICE
         )
@@ -432,7 +433,8 @@ def _expected_group_record(data: bytes, position: int, salt: bytes) -> bytes | N
     body: Any = data[position + _RECORD.size : position + GROUP_RECORD_BYTES]
     if len(body) < _GROUP.size:
         return None
-    return group_record(salt, position, _GROUP.unpack(body)[2])
+    _salt, _offset, mark = _GROUP.unpack(body)
+    return group_record(salt, position, mark)
 
 
 ENCRYPTION_OVERHEAD_BYTES: Final = _RECORD.size + NONCE_BYTES + TAG_BYTES

@@ -141,7 +141,9 @@ class SegmentFiles:
     def allocated_bytes(self, sequence: int) -> int:
         """The size that the last segment, `sequence`, is known to have had."""
         marker = self.end_marker()
-        return marker.size if marker is not None and marker.sequence == sequence else self.segment_bytes
+        if marker is not None and marker.sequence == sequence:
+            return marker.size
+        return self.segment_bytes
 
     def check_last_segment_exists(self, sequences: list[int]) -> None:
         """Raise CorruptData if the journal has had a later segment than those in `sequences`."""
@@ -379,7 +381,8 @@ def recover(
                     path, file.size(), "the file is larger than any segment can be", form.CORRUPTION_ADVICE
                 )
             data = file.pread(file.size(), 0)
-            log.begin_segment(path, cipher, form.decode_header(data, path)[1], head.base_index)
+            _, start = form.decode_header(data, path)
+            log.begin_segment(path, cipher, start, head.base_index)
         except (OSError, CorruptData):
             file.close()
             raise

@@ -33,6 +33,7 @@ from kvstore.errors import CorruptData, NewerFormat, StorageFull
 from kvstore.model.membership import Configuration
 from kvstore.storage.disk import Disk, File
 from kvstore.storage.encrypted_file import create_encrypted, open_decrypted
+from kvstore.storage.entry import EntryId
 from kvstore.storage.journal_format import CORRUPTION_ADVICE
 from kvstore.storage.segments import DISK_FULL_ERRNOS
 
@@ -259,15 +260,20 @@ class SnapshotStore:
         self.latest()
         with self._lock:
             last = self._latest
-            is_duplicate = last is not None and last[:2] == info[:2] and last.key_id == info.key_id
-            if last is not None and (last[:2] > info[:2] or (is_duplicate and not self.is_damaged)):
+            if last is not None and not self._replaces(info, last):
                 self._disk.remove(temporary)
                 return last
             self._disk.rename(temporary, info.path)
-            self._disk.sync_dir(self._directory)
+            self._disk.sync_dir(self._directory)  # before older ones are removed, or a crash could leave none
             self._latest = info
         self._remove_older(os.path.basename(info.path))  # without the lock: this takes up to a second for each GiB
         return info
+
+    def _replaces(self, new: SnapshotInfo, stored: SnapshotInfo) -> bool:
+        new_end, stored_end = EntryId(new.index, new.term), EntryId(stored.index, stored.term)
+        if new_end != stored_end:
+            return new_end > stored_end  # the log may no longer reach back to an older snapshot
+        return new.key_id != stored.key_id or self.is_damaged
 
     def sync_partial(self, temporary: str) -> None:
         """Sync the data written so far to `temporary`. Uses a new handle, because a sync ends an encrypted file."""

@@ -18,10 +18,10 @@ from kvjepsen.mutants.redis import REDIS_MUTANTS
 from kvstore.node.feature_level import Announcements
 from kvstore.node.recovery import directory
 from kvstore.raft import rules
+from kvstore.raft.dispatch import Dispatcher
 from kvstore.raft.elections import Elections
 from kvstore.raft.follower import Follower
 from kvstore.raft.leader import Leadership
-from kvstore.raft.node import RaftNode
 from kvstore.storage import journal, segments
 from kvstore.storage.entry import LogEntry
 from kvstore.storage.journal import Journal
@@ -76,16 +76,15 @@ def commit_beyond_match() -> Iterator[None]:
 @contextmanager
 def termless_replies() -> Iterator[None]:
     """A leader counts append replies from earlier terms, as the published PySyncObj does."""
-    receive = RaftNode._receive_reply
+    receive = Dispatcher._receive_reply
 
-    def handle_message(self: RaftNode, peer: str, message: Any) -> None:
-        lead = self.leadership
+    def handle_message(self: Dispatcher, peer: str, message: Any, lead: Leadership | None) -> None:
         if lead is not None and isinstance(message, AppendReply) and message.term < lead.term:
             fields = [getattr(message, name) for name in message.__struct_fields__[2:]]
             message = AppendReply(lead.term, lead._seq, *fields)
-        receive(self, peer, message)
+        receive(self, peer, message, lead)
 
-    with mock.patch.object(RaftNode, "_receive_reply", handle_message):
+    with mock.patch.object(Dispatcher, "_receive_reply", handle_message):
         yield
 
 
@@ -194,7 +193,8 @@ def repeated_snapshots() -> Iterator[None]:
         info = sending.info
         data = sending.file.pread(info.size, 0)
         reply(self, peer, message)
-        self.replicate(True)
+        self.is_heartbeat_due = True
+        self.replicate()
         self._seq += 1
         self._context.send(peer, SnapshotChunk(self.term, self._seq, info.index, info.term, 0, info.size, data))
 

@@ -149,10 +149,10 @@ class _ActiveFaults:
         if self.full:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    def send_entries(self, leadership: Leadership, peer: str, progress: Any, due: bool) -> bool:
+    def send_entries(self, leadership: Leadership, peer: str, progress: Any, heartbeat: bool) -> bool:
         """Replaces Leadership._send_entries: send one message with the entries that the current command allows."""
         if self.entries is None:
-            return _REAL_SEND_ENTRIES(leadership, peer, progress, due)
+            return _REAL_SEND_ENTRIES(leadership, peer, progress, heartbeat)
         names, upto = self.entries
         log, next_index = leadership._context.journal.log, progress.next
         stop = None if upto is None else max(0, upto + 1 - log[0].index)
@@ -231,8 +231,8 @@ def main() -> None:
     def free_bytes(disk: OsDisk, directory: str) -> int:
         return 0 if faults.full else real_free_bytes(disk, directory)
 
-    def _send_entries(leadership: Leadership, peer: str, progress: Any, due: bool) -> bool:
-        return faults.send_entries(leadership, peer, progress, due)
+    def _send_entries(leadership: Leadership, peer: str, progress: Any, heartbeat: bool) -> bool:
+        return faults.send_entries(leadership, peer, progress, heartbeat)
 
     for owner, replacement in (
         (Leadership, _send_entries),

@@ -17,7 +17,7 @@ from uvloop.loop import SSLProtocol
 from kvcluster.supervisor import PROGRAM as KV
 from kvstore.http import connection
 from kvstore.net.http2.server import Http2Server
-from kvstore.raft.node import RaftNode
+from kvstore.raft.step import Stepper
 from kvstore.tls.listener import TlsListener
 
 PROGRAM = "tests.bench.support.switchable_node"
@@ -45,7 +45,7 @@ PATCHES = {
     "http2": patch.object(Http2Server, "take", _serve_with_h2),
     "key-calls": patch.object(Http2Server, "take", _serve_with_tasks),
     "tls-stream": patch.object(TlsListener, "__call__", _accept_with_uvloop_tls),
-    "lean-steps": patch.object(RaftNode, "_allows_lean_step", lambda _node: False),
+    "lean-steps": patch.object(Stepper, "_allows_lean_step", lambda *_: False),
 }
 
 

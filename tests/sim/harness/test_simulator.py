@@ -18,7 +18,7 @@ from kvjepsen.simulator.run import Result, Run, campaign, run, simulate, write_r
 from kvjepsen.simulator.shrink import shrink
 from kvstore.errors import MembersUnreachable
 from kvstore.model.membership import Configuration, Member
-from kvstore.raft.node import RaftNode
+from kvstore.raft.step import Stepper
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.invariants import NodeMonitor
@@ -63,21 +63,21 @@ def test_tracing_does_not_change_the_history():
 
 
 def test_fast_path_of_the_raft_step_is_equivalent_to_the_full_step(monkeypatch):
-    """A lean step is `RaftNode`'s fast path for client entries and reads.
+    """A lean step is `Stepper`'s fast path for client entries and reads.
 
     Nodes must send the same bytes at the same times with and without it.
     """
-    decide, lean = RaftNode._allows_lean_step, []
+    decide, lean = Stepper._allows_lean_step, []
 
-    def decided(node: RaftNode) -> bool:
-        lean.append(decide(node))
+    def decided(*arguments) -> bool:
+        lean.append(decide(*arguments))
         return lean[-1]
 
-    monkeypatch.setattr(RaftNode, "_allows_lean_step", decided)
+    monkeypatch.setattr(Stepper, "_allows_lean_step", decided)
     mixed = [simulate(seed, members=True) for seed in range(2, 8)]
     assert problems(mixed) == {}
     assert sum(lean) > len(lean) / 4
-    monkeypatch.setattr(RaftNode, "_allows_lean_step", lambda _node: False)
+    monkeypatch.setattr(Stepper, "_allows_lean_step", lambda *_: False)
     assert [simulate(each.seed, members=True).trace_hash for each in mixed] == [each.trace_hash for each in mixed]
 
 

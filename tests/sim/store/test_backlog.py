@@ -11,7 +11,7 @@ from kvstore.node import backlog, leases
 from kvstore.node.proposals import Proposals
 from kvstore.node.read_index import confirm_leadership
 from kvstore.raft.applier import Applier
-from kvstore.raft.node import RaftNode
+from kvstore.raft.step import Stepper
 from kvstore.testing.busy_reporter import LongTurn
 from tests.support.store.sim_deadlines import call
 from tests.support.store.sim_levels import leader_and_followers, new_lease, run_until, running, start_write
@@ -27,15 +27,15 @@ def short_log(monkeypatch):
 @pytest.fixture
 def busy(monkeypatch):
     """The names of the nodes that apply nothing for now."""
-    names, apply_slice, schedule_step = set(), Applier.apply_slice, RaftNode._schedule_step
+    names, apply_slice, schedule_step = set(), Applier.apply_slice, Stepper.schedule
 
     def schedule_later(self):  # virtual time would stand still while a node tries to apply
-        if self.name in names:
+        if self._context.name in names:
             asyncio.get_running_loop().call_later(0.002, schedule_step, self)
         else:
             schedule_step(self)
 
-    monkeypatch.setattr(RaftNode, "_schedule_step", schedule_later)
+    monkeypatch.setattr(Stepper, "schedule", schedule_later)
     monkeypatch.setattr(Applier, "apply_slice", lambda self: self._host.name in names or apply_slice(self))
     return names
 
@@ -130,7 +130,7 @@ def test_step_of_the_timer_adds_no_slices_to_later_turns(cluster, busy, monkeypa
     async def entries_applied_in_a_turn(node):
         busy.clear()
         for _ in range(5):
-            node.engine._step()  # as the timer does, while a step is scheduled
+            node.engine._stepper._step()  # as the timer does, while a step is scheduled
             await asyncio.sleep(0)
         before = node.machine.applied_index
         await asyncio.sleep(0)

@@ -135,7 +135,7 @@ def test_elections_wait_for_space_once_their_reserve_is_exhausted(lab: Lab) -> N
     for _ in range(200):
         leader = next(iter(lab.leaders()), None)
         lab.advance(1.0, *([leader.name] if leader else []), step=0.02)
-        stalled = stalled or any(node.member._stalled for node in lab.nodes.values())
+        stalled = stalled or any(node.member._context.stalled for node in lab.nodes.values())
         if stalled:
             break
     assert stalled, "the test shows nothing"
@@ -209,7 +209,7 @@ def test_follower_without_snapshot_space_refuses_it_and_sends_other_replies(lab:
     assert (snapshot.seq, snapshot.room, snapshot.done) == (501, False, False)
     assert isinstance(append, wire.AppendReply)
     assert (append.seq, append.success) == (502, True)
-    assert not follower.member._stalled
+    assert not follower.member._context.stalled
 
 
 def test_equal_disks_that_fill_up_together_keep_their_leader_and_take_deletes(

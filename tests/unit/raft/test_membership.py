@@ -4,6 +4,7 @@ import pytest
 
 from kvstore.model.membership import Configuration, Member
 from kvstore.raft import membership
+from kvstore.storage.entry import LogEntry
 from tests.support.store.lab import Lab, LabNode
 
 
@@ -33,7 +34,7 @@ def test_malformed_entry_is_not_a_configuration(junk: bytes) -> None:
 
 def test_last_configuration_in_the_log_is_effective() -> None:
     four = Configuration(3, members("a", "b", "c", "d"))
-    log = [(b"\x01", 1, 0), (b"\x00x", 2, 1), entry(3, four), (b"\x00y", 4, 1)]
+    log = [LogEntry(b"\x01", 1, 0), LogEntry(b"\x00x", 2, 1), entry(3, four), LogEntry(b"\x00y", 4, 1)]
     assert membership.latest_configuration(log, THREE_VOTERS) == four
     assert membership.latest_configuration(log, THREE_VOTERS, up_to=2) == THREE_VOTERS
     assert membership.latest_configuration(log[:2], THREE_VOTERS) == THREE_VOTERS

@@ -314,7 +314,7 @@ def test_compaction_keeps_unapplied_entries() -> None:
         follower.run()
     applied, last = follower.member.applied_index, follower.journal.last_index
     assert (applied, last) == (before, before + 20)
-    follower.member._settings = follower.member._settings._replace(log_keep_bytes=0)
+    follower.member._context.settings = follower.member._context.settings._replace(log_keep_bytes=0)
     follower.member.compact(SnapshotInfo(last, 1, 1, "", follower.journal.configuration))
     for _ in range(10):
         follower.journal.sync()
