@@ -15,8 +15,8 @@ def members(*voters: str, learners: tuple[str, ...] = ()) -> tuple[Member, ...]:
     return tuple(sorted(listed))
 
 
-def entry(index: int, configuration: Configuration) -> membership.LogEntry:
-    return membership.encode_configuration(configuration), index, 1
+def entry(index: int, configuration: Configuration) -> LogEntry:
+    return LogEntry(membership.encode_configuration(configuration), index, 1)
 
 
 THREE_VOTERS = Configuration(1, members("a", "b", "c"))
