@@ -16,13 +16,10 @@ applied after a restart. Dropping it earlier would hide it from this node's read
 higher than any in this log. The writes acknowledged since the start then move to a new, higher epoch. Older ones were
 applied before that epoch began, or belong to the other copy.
 
-Records: `[epoch, sequence, op]` with an operation of `commands.KIND_HINTS`, or `[ms, counter, retired, 0]`: the
-clock's value, because the records that held the last ones are about to be dropped, and whether this member has
-retired (`retirement`), which a restart must not forget.
+`records` has the format on disk.
 """
 
 import asyncio
-import os
 import random
 from collections import deque
 from collections.abc import Callable
@@ -30,17 +27,15 @@ from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
-import msgpack
-import msgspec
 import structlog
 
 from kvstore import limits
-from kvstore.errors import CorruptData, IdempotencyConflict, Overloaded, StorageFull
-from kvstore.model import operations
-from kvstore.model.commands import HintedDelete, HintedPut, HintedWrite, UnknownCommand, hints_from_wire
+from kvstore.errors import IdempotencyConflict, Overloaded, StorageFull
+from kvstore.model.commands import HintedDelete, HintedPut, HintedWrite
 from kvstore.model.operations import hint_bytes
 from kvstore.model.primitives import HybridClock, Stamp
 from kvstore.node.hinted.overlay import Overlay, OverlayEntry
+from kvstore.node.hinted.records import StateRecord, WriteRecord, read_records
 from kvstore.node.quota import Quota
 from kvstore.state.machine import Machine, MachineOwner
 from kvstore.storage.disk import DiskExecutor
@@ -51,7 +46,6 @@ from kvstore.storage.sync_latency import SyncLatency
 log = structlog.get_logger()
 
 
-DIRECTORY: Final = "intents"
 _EPOCH_RANDOM_BITS: Final = 32
 _APPLIED_POSITIONS_KEPT_MAX: Final = 1_024
 _NUMBERS_PER_EPOCH: Final = 10**12
@@ -80,6 +74,20 @@ class Hint(NamedTuple):
     def idempotency_key(self) -> bytes | None:
         """The write's idempotency key, or None."""
         return self.op.idempotency_key
+
+
+class _UnsyncedState(NamedTuple):
+    """A state record that waits for its sync."""
+
+    position: int
+    on_durable: Callable[[], None]
+
+
+class _Settled(NamedTuple):
+    """The Raft log up to `applied_index` has applied the hints up to `position`."""
+
+    applied_index: int
+    position: int
 
 
 class HintLog:
@@ -125,19 +133,20 @@ class HintLog:
         self._pending: deque[Hint] = deque()
         self._bytes = 0
         self._unsynced: list[tuple[Hint, asyncio.Future[Hint]]] = []
-        self._unsynced_states: deque[tuple[int, Callable[[], None]]] = deque()  # position and callback of each record
+        self._unsynced_states: deque[_UnsyncedState] = deque()
         self._by_idempotency_key: dict[bytes, Hint] = {}
-        self._spans: dict[int, tuple[int, int]] = {}  # epoch -> (first, last sequence that is pending)
-        self._moved: dict[tuple[int, int], tuple[int, int]] = {}
+        self._spans: dict[int, range] = {}  # the pending sequence numbers of each epoch
+        self._moved: dict[tuple[int, int], tuple[int, int]] = {}  # the old (epoch, sequence) -> the new one
         self._dropped_bytes = 0
         self.due = True
         """Whether `settle` may have work to do."""
         self.retired = False
         self.drained_position = self._durable_position = max(journal.commit_index, journal.entries[0].index)
-        # (log index applied, position settled by then), until a restart would find that index applied too.
-        self._settled: deque[tuple[int, int]] = deque()
-        highest = self._recover()
-        self.epoch = self._new_epoch(max(highest, state.machine.hint_progress(node)[0]), incarnation)
+        self._settled: deque[_Settled] = deque()  # each is kept until a restart would find its index applied too
+        logged_epoch = self._recover()
+        applied_epoch, _ = state.machine.hint_progress(node)
+        # In an epoch that was used before, the cluster would discard new writes as duplicates.
+        self.epoch = self._new_epoch(max(logged_epoch, applied_epoch), incarnation)
         self._first_own_epoch = self.epoch
         self._sequence = 0
 
@@ -148,16 +157,19 @@ class HintLog:
         """
         highest = 0
         hints: dict[HintedWrite, Hint] = {}  # in the order of their last records
-        for command, position, _ in self._journal.entries[1:]:
-            epoch, sequence, op, ms, counter = _read_record(command, position)
-            if op is None:
-                self.retired = bool(sequence)
-            else:
-                if (before := hints.pop(op, None)) is not None:
-                    self._moved[before.epoch, before.sequence] = epoch, sequence
-                hints[op] = Hint(position, epoch, sequence, op, Stamp(ms, counter, self._node, sequence))
-            highest = max(highest, epoch)
-            self._clock.resume(ms, counter)
+        for position, record in read_records(self._journal):
+            # The clock resumes from every record. If the wall clock was set back, old writes would supersede new ones.
+            if isinstance(record, StateRecord):
+                self.retired = record.retired
+                self._clock.resume(record.ms, record.counter)
+                continue
+            op = record.op
+            self._clock.resume(op.ms, op.counter)
+            if (before := hints.pop(op, None)) is not None:
+                self._moved[before.epoch, before.sequence] = record.epoch, record.sequence
+            stamp = Stamp(op.ms, op.counter, self._node, record.sequence)
+            hints[op] = Hint(position, record.epoch, record.sequence, op, stamp)
+            highest = max(highest, record.epoch)
         for hint in hints.values():
             if hint.position > self.drained_position:
                 self._add_pending(hint)
@@ -195,11 +207,14 @@ class HintLog:
         Overloaded, StorageFull or IdempotencyConflict may be raised at once or through the future. In either case
         nothing is stored.
         """
-        if idempotency_key is not None and (known := self._by_idempotency_key.get(idempotency_key)) is not None:
+        if idempotency_key is None:
+            return self._append(key, value, None)
+        if (known := self._by_idempotency_key.get(idempotency_key)) is not None:
+            # A retry. As a new hint it would have a newer stamp, and hide writes that were accepted in between.
             done: asyncio.Future[Hint] = self._loop.create_future()
             done.set_result(self._check_retry_matches(known, key, value))
             return done
-        if idempotency_key is not None and self._state.machine.hint_idempotency_keys_full:
+        if self._state.machine.hint_idempotency_keys_full:
             full = Overloaded("too many idempotency keys of writes at level one are remembered", retry_after_s=5.0)
             full.names_full = True
             raise full
@@ -218,12 +233,11 @@ class HintLog:
             raise Overloaded(f"{self._bytes:,} bytes of writes at level one wait for a leader already")
         if not self._journal.has_room(size):
             raise StorageFull("this node has no room on disk for another write at level one")
-        if (
-            value is not None
-            and self._quota is not None
-            and (full := self._quota.level_one_put_refusal(key, self._bytes))
-        ):
-            raise full
+        if value is not None and self._quota is not None:
+            # This is the only chance: the leader's quota does not refuse a write that is acknowledged already.
+            refusal = self._quota.level_one_put_refusal(key, self._bytes)
+            if refusal is not None:
+                raise refusal
         sequence = self._sequence + 1
         stamp = self._clock.next(sequence)
         if value is not None:
@@ -231,7 +245,7 @@ class HintLog:
         else:
             op = HintedDelete(key, stamp.ms, stamp.counter, idempotency_key)
         hint = Hint(self._journal.last_index + 1, self.epoch, sequence, op, stamp)
-        self._journal.append(msgspec.msgpack.encode((self.epoch, sequence, op)), hint.position, self._term)
+        self._journal.append(WriteRecord(self.epoch, sequence, op).encode(), hint.position, self._term)
         self._sequence = sequence
         future: asyncio.Future[Hint] = self._loop.create_future()
         if not self._unsynced:
@@ -247,9 +261,12 @@ class HintLog:
         With `reserve`, and for state records, it may use the disk space that is reserved for a full disk.
         """
         journal = self._journal
-        if journal.background_sync or not journal.dirty or journal.failed:
+        if journal.background_sync:
+            return  # `_on_flushed` starts the next one
+        if journal.failed or not journal.dirty:
             return
-        reserve = reserve or bool(self._unsynced_states) or not self._unsynced
+        if self._unsynced_states or not self._unsynced:
+            reserve = True  # `_roll_back` can undo only new writes
         began = self._monotonic()
         try:
             journal.sync_in_background(self._executor, partial(self._on_flushed, began), reserve=reserve)
@@ -269,11 +286,12 @@ class HintLog:
             journal.check()
             self.syncs.end(began, self._monotonic())
             self._synced(self.syncs.last_s)
+            # Writes that arrived during the sync are not covered by it. A crash would lose them.
             durable = sum(hint.position <= journal.durable_index for hint, _ in self._unsynced)
             done, self._unsynced = self._unsynced[:durable], self._unsynced[durable:]
             self._acknowledge(done)
-            while states and states[0][0] <= journal.durable_index:
-                states.popleft()[1]()
+            while states and states[0].position <= journal.durable_index:
+                states.popleft().on_durable()
         except JournalFailed as error:
             self._fail(error)
         if journal.dirty:
@@ -302,8 +320,10 @@ class HintLog:
     def _roll_back(self, full: StorageFull) -> None:
         """Undo writes for which the disk had no room after all. None of them was written."""
         unsynced, self._unsynced = self._unsynced, []
-        self._journal.truncate(unsynced[0][0].position)
-        self._sequence = unsynced[0][0].sequence - 1
+        first, _ = unsynced[0]
+        self._journal.truncate(first.position)
+        # Their numbers are used again, because the cluster refuses every hint after a gap.
+        self._sequence = first.sequence - 1
         for hint, future in unsynced:
             self._bytes -= hint_bytes(hint.op)
             if not future.done():
@@ -313,8 +333,9 @@ class HintLog:
         self._pending.append(hint)
         self.due = True
         self._bytes += hint_bytes(hint.op)
-        first, _ = self._spans.get(hint.epoch, (hint.sequence, 0))
-        self._spans[hint.epoch] = (first, hint.sequence)
+        span = self._spans.get(hint.epoch)
+        first = hint.sequence if span is None else span.start
+        self._spans[hint.epoch] = range(first, hint.sequence + 1)
         op, idempotency_key = hint.op, hint.idempotency_key
         self.overlay.add(op.key, OverlayEntry(hint.position, hint.stamp, _value_of(op), idempotency_key))
         if idempotency_key is not None:
@@ -328,8 +349,10 @@ class HintLog:
         size = 0
         for hint in islice(self._pending, limits.ENTRY_OPS_MAX):
             size += hint_bytes(hint.op)
-            if taken and (hint.epoch != taken[0].epoch or size > limits.HINTS_BATCH_BYTES_MAX):
-                break
+            if taken and hint.epoch != taken[0].epoch:
+                break  # a batch names only the epoch and the sequence number of its first hint
+            if taken and size > limits.HINTS_BATCH_BYTES_MAX:
+                break  # never before the first hint, or a large one would block the handoff
             taken.append(hint)
         return taken
 
@@ -349,14 +372,15 @@ class HintLog:
         if epoch != self.epoch and epoch >> _EPOCH_RANDOM_BITS >= self.epoch >> _EPOCH_RANDOM_BITS:
             self._start_new_epoch(epoch, since=self._first_own_epoch)
         pending, before = self._pending, self.drained_position
-        while pending and (pending[0].epoch < epoch or (pending[0].epoch == epoch and pending[0].sequence <= mark)):
+        while pending and (pending[0].epoch, pending[0].sequence) <= (epoch, mark):
             self._drop_hint(pending.popleft())
         if self.drained_position > before:
             if len(self._settled) >= _APPLIED_POSITIONS_KEPT_MAX:
-                self._settled.pop()
-            self._settled.append((applied_index, self.drained_position))
-        while self._settled and self._settled[0][0] <= durable_index:
-            self._durable_position = self._settled.popleft()[1]
+                self._settled.pop()  # the new item covers its hints, which only stay on disk a little longer
+            self._settled.append(_Settled(applied_index, self.drained_position))
+        # If a hint left the disk sooner, a restarted node would have it neither in its state nor in its overlay.
+        while self._settled and self._settled[0].applied_index <= durable_index:
+            self._durable_position = self._settled.popleft().position
         self._journal.set_commit(self._durable_position)
         self.due = self.unsettled
         if self._dropped_bytes > limits.HINT_SEGMENT_BYTES:
@@ -370,8 +394,11 @@ class HintLog:
         """
         if not self._pending:
             return
-        first, (epoch, mark) = self._pending[0], self._state.machine.hint_progress(self._node)
-        if first.sequence > (mark if first.epoch == epoch else 0) + 1:
+        first = self._pending[0]
+        epoch, mark = self._state.machine.hint_progress(self._node)
+        expected_sequence = mark + 1 if first.epoch == epoch else 1
+        if first.sequence > expected_sequence:
+            # This node has dropped the hints in between, so nothing can fill the gap.
             self._start_new_epoch(max(self.epoch, epoch), since=0)
 
     def _drop_hint(self, hint: Hint) -> None:
@@ -382,11 +409,10 @@ class HintLog:
         self.overlay.remove(hint.op.key, hint.position)
         if hint.idempotency_key is not None and self._by_idempotency_key.get(hint.idempotency_key) is hint:
             del self._by_idempotency_key[hint.idempotency_key]
-        last = self._spans[hint.epoch][1]
-        if hint.sequence == last:
-            del self._spans[hint.epoch]
+        if rest := range(hint.sequence + 1, self._spans[hint.epoch].stop):
+            self._spans[hint.epoch] = rest
         else:
-            self._spans[hint.epoch] = (hint.sequence + 1, last)
+            del self._spans[hint.epoch]
 
     def _compact(self) -> None:
         """Drop the records of applied hints from disk and memory. The hybrid clock's value is saved first."""
@@ -400,12 +426,12 @@ class HintLog:
         Raises JournalFailed, or StorageFull, in which case nothing was written.
         """
         highest = self._clock.highest()
-        record = msgpack.packb((highest.ms, highest.counter, int(self.retired), 0))
+        record = StateRecord(highest.ms, highest.counter, self.retired).encode()
         if not (self._journal.has_room(len(record)) or self._journal.fits_with_reserve(len(record), kept=True)):
             raise StorageFull("this node has no room on disk for its hint log")
         position = self._journal.last_index + 1
         self._journal.append(record, position, self._term)
-        self._unsynced_states.append((position, on_durable))
+        self._unsynced_states.append(_UnsyncedState(position, on_durable))
         self._flush()
 
     @property
@@ -421,11 +447,16 @@ class HintLog:
         self._journal.switch_to_active_key()
         self._flush()
         behind = last_index_before_key(self._journal.segments, key_id)
-        if behind and not self._unsynced_states and (self._durable_position >= behind or not self.unsettled):
-            self._durable_position = max(self._durable_position, behind)
-            self._journal.set_commit(self._durable_position)
-            # The clock's value may be stored nowhere else.
-            self._write_state_record(partial(self._journal.compact, behind, 0))
+        if not behind:
+            return  # no segment has an older key
+        if self._unsynced_states:
+            return  # a compaction may be waiting for its sync already
+        if self._durable_position < behind and self.unsettled:
+            return  # the older segments may hold the only copy of an acknowledged write
+        self._durable_position = max(self._durable_position, behind)
+        self._journal.set_commit(self._durable_position)
+        # The clock's value may be stored nowhere else.
+        self._write_state_record(partial(self._journal.compact, behind, 0))
 
     def retire(self, retired: bool, on_durable: Callable[[], None] = lambda: None) -> None:
         """Set the `retired` flag. While it is true, this node accepts no writes at level ONE.
@@ -456,10 +487,11 @@ class HintLog:
             self._sequence += 1
             position = self._journal.last_index + 1
             moved = Hint(position, self.epoch, self._sequence, hint.op, hint.stamp._replace(sequence=self._sequence))
-            self._journal.append(msgspec.msgpack.encode((self.epoch, self._sequence, hint.op)), position, self._term)
+            self._journal.append(WriteRecord(self.epoch, self._sequence, hint.op).encode(), position, self._term)
             self._moved[hint.epoch, hint.sequence] = (self.epoch, self._sequence)
             self._unsynced.append((moved, self._loop.create_future()))
             self._bytes += hint_bytes(moved.op)
+        # The new records must be durable before the old ones are dropped, or a crash would lose the writes.
         self._flush_and_wait(reserve=True)
         while self._pending and self._pending[0].epoch != self.epoch:
             self._drop_hint(self._pending.popleft())
@@ -470,8 +502,7 @@ class HintLog:
 
     def is_pending(self, epoch: int, sequence: int) -> bool:
         """Whether this node has acknowledged the write with this epoch and sequence number, but not applied it yet."""
-        first, last = self._spans.get(epoch, (1, 0))
-        return first <= sequence <= last
+        return sequence in self._spans.get(epoch, ())
 
     def current_id(self, epoch: int, sequence: int) -> tuple[int, int]:
         """The current (epoch, sequence number) of the hint that was acknowledged with the given ones.
@@ -490,46 +521,11 @@ class HintLog:
 
 def count_unapplied_hints(journal: Journal, machine: Machine, node: str) -> int:
     """The number of writes in the hint log of `node` that are not applied yet. Raises CorruptData."""
-    epoch, mark = machine.hint_progress(node)
-    records = (_read_record(command, position) for command, position, _ in journal.entries[1:])
-    return len({record[2] for record in records if record[2] is not None and record[:2] > (epoch, mark)})
+    progress = machine.hint_progress(node)
+    writes = (record for _, record in read_records(journal) if isinstance(record, WriteRecord))
+    # A set, because a write that was moved to a new epoch has several records.
+    return len({write.op for write in writes if (write.epoch, write.sequence) > progress})
 
 
 def _value_of(op: HintedWrite) -> bytes | None:
     return op.value if isinstance(op, HintedPut) else None
-
-
-def _read_record(command: bytes, position: int) -> tuple[int, int, HintedWrite | None, int, int]:
-    try:
-        return _decode_record(command)
-    except (ValueError, TypeError, msgpack.UnpackException, UnknownCommand) as error:
-        raise CorruptData(
-            os.path.join(DIRECTORY, f"record {position}"),
-            0,
-            f"a write at level ONE in a format that this version does not know ({error})",
-            "Start the version that wrote it, and let it hand its writes over first.",
-        ) from error
-
-
-def _decode_record(command: bytes) -> tuple[int, int, HintedWrite | None, int, int]:
-    """Decode a record of the hint log into (epoch, sequence number, operation, clock milliseconds, clock counter).
-
-    For a record that holds no write, the operation is None and the second field is the `retired` flag. Raises
-    ValueError, TypeError, UnknownCommand or msgpack.UnpackException if the record is malformed.
-    """
-    record = msgpack.unpackb(command, use_list=False)
-    if len(record) == 4:
-        ms, counter, retired, reserved = record
-        epoch, sequence, op, clock = 0, retired, None, (ms, counter)
-        if reserved != 0 or retired not in (0, 1):
-            raise ValueError(f"{str(record)[:200]}")
-    else:
-        epoch, sequence, wire = record
-        (op,) = hints_from_wire([wire])
-        if not (operations.is_well_formed_hint(op) and min(epoch, sequence) > 0):
-            raise ValueError(f"{str(record)[:200]}")
-        clock = op.ms, op.counter
-    numbers = (epoch, sequence, *clock)
-    if any(type(number) is not int or number < 0 for number in numbers):
-        raise ValueError(f"{str(record)[:200]}")
-    return epoch, sequence, op, *clock

@@ -50,7 +50,10 @@ class PeerPoll:
         return {name: min(samples) for name, samples in self._samples.items() if len(samples) >= _SAMPLES_MIN}
 
     def quorum_margin(self, *, self_serves: bool) -> int:
-        """How many more voters may fail. One that cannot serve has failed already."""
+        """How many more voters may fail. One that cannot serve has failed already.
+
+        `self_serves` is this node's readiness now. The last poll is older, but also knows whether a sync is overdue.
+        """
         voters = self._engine.configuration.voters
         failed = self._stuck.union(self._context.leaders.unreachable(), () if self_serves else [self._engine.name])
         return len(set(voters) - failed) - majority(len(voters))

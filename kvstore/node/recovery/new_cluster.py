@@ -26,8 +26,8 @@ from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.errors import CorruptData, LocalError, NewerFormat, UnknownFeatureLevel
 from kvstore.model import commands
 from kvstore.model.membership import Configuration
-from kvstore.node.hinted.hints import DIRECTORY as HINTS_DIRECTORY
 from kvstore.node.hinted.hints import count_unapplied_hints
+from kvstore.node.hinted.records import DIRECTORY as HINTS_DIRECTORY
 from kvstore.node.recovery.directory import (
     IDENTITY_FILE,
     LOCK_FILE,
