@@ -631,6 +631,7 @@ ENDPOINTS_MAX: Final = 64
 CLIENT_CONNECTIONS_MAX: Final = 256
 CLIENT_STREAMS_MAX: Final = 8_192
 CLIENT_LEASE_CONNECTIONS_MAX: Final = 64
+CLIENT_DIALS_MAX: Final = 8  # connection attempts in flight, for each endpoint
 CLIENT_LOCKS_JOINING_MAX: Final = 32
 # Keepalives that become due within this time share one request.
 CLIENT_KEEPALIVE_GATHER_S: Final = 0.02

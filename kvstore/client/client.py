@@ -32,6 +32,7 @@ from kvstore.client.events import EventCalls
 from kvstore.client.keyspace import KeyspaceCalls
 from kvstore.client.messages import name_key
 from kvstore.client.mirror import AsyncMirror
+from kvstore.client.paging import flattened
 from kvstore.client.results import RangePage, WriteResult, parse_range, parse_receipt, parse_record, parse_write
 from kvstore.client.retry import Pacing
 from kvstore.client.tasks import Cleanups
@@ -491,6 +492,7 @@ class AsyncClient(
             if cursor is None or (left is not None and left <= 0):
                 return
 
+    @flattened
     async def scan(
         self,
         prefix: Data | None = None,
@@ -502,7 +504,7 @@ class AsyncClient(
         revision: int | None = None,
         level: LevelName = "quorum",
         timeout_s: Duration | None = None,
-    ) -> AsyncIterator[tuple[bytes, Record]]:
+    ) -> AsyncIterator[Sequence[tuple[bytes, Record]]]:
         """Every key of the range with its record, or the first `limit` of them, read page by page at one revision."""
         async for page in self.pages(
             prefix=prefix,
@@ -514,8 +516,7 @@ class AsyncClient(
             level=level,
             timeout_s=timeout_s,
         ):
-            for item in page.records:
-                yield item
+            yield page.records
 
     async def _in_batch(self, op: BatchOp, timeout_s: Duration | None) -> object:
         self._reopen_if_forked()

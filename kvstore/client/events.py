@@ -4,7 +4,7 @@ import asyncio
 import base64
 import json
 import re
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final, Literal, NamedTuple
 from urllib.parse import quote_from_bytes
@@ -13,6 +13,7 @@ from kvstore.client.arguments import Duration, InvalidArgument, LevelName, milli
 from kvstore.client.calls import JSON, JSON_BODY, Calls, query
 from kvstore.client.data import Data, as_bytes
 from kvstore.client.messages import naming_stream
+from kvstore.client.paging import flattened
 from kvstore.client.results import decode_json, foreign, parse_number
 from kvstore.client.transport import Request
 from kvstore.errors import GroupExists
@@ -153,9 +154,10 @@ class EventCalls(Calls):
         request = Request("GET", _path(stream), query(parameters), JSON, None, write=False, waits_s=wait_s)
         return _events((await self._send(request, self._timeout(timeout_s) + wait_s)).body, read=True)
 
+    @flattened
     async def follow(
         self, stream: Data, *, after: Event | str | datetime | None = None, timeout_s: Duration | None = None
-    ) -> AsyncIterator[Event]:
+    ) -> AsyncIterator[Sequence[Event]]:
         """Every event after an id or a time, by default from now on, as it arrives, until the client is closed."""
         self._reopen_if_forked()
         polls = self._polls  # closing the client cancels these, and starts a new set
@@ -172,9 +174,9 @@ class EventCalls(Calls):
                 poll.cancel()
             if poll.cancelled():
                 return
-            for event in poll.result():
-                yield event
-                after = event.id
+            if events := poll.result():
+                yield events
+                after = events[-1].id
 
     async def add_group(
         self,

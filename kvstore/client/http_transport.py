@@ -12,6 +12,7 @@
    responds to the probe and keeps its requests; those at a frozen node time out at once. A request with `probe_s` is
    preceded by the probe, unless the node has just sent something.
 7. No connection to the predecessor of a restored cluster is used (lineage.py).
+8. Only a few connections to an endpoint are opened at a time (dials.py). Keepalives and probes do not wait for a turn.
 """
 
 import asyncio
@@ -21,13 +22,14 @@ import re
 import socket
 import ssl
 import weakref
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple, cast
 
 import httptools
 
 from kvstore import limits
+from kvstore.client.dials import DialQueue
 from kvstore.client.lineage import PREDECESSOR, LastRestore, header_ms
 from kvstore.client.transport import (
     AttemptFailed,
@@ -68,6 +70,7 @@ class HttpTransport:
         self._parsed: dict[str, _Address] = {}
         self._context: ssl.SSLContext | None = None  # for new TLS connections
         self._idle: dict[str, list[_Connection]] = {}  # by endpoint
+        self._dial_queues: defaultdict[str, DialQueue[_Connection]] = defaultdict(DialQueue)  # by endpoint
         self._free = asyncio.Semaphore(limits.CLIENT_CONNECTIONS_MAX)
         self._free_streams = asyncio.Semaphore(limits.CLIENT_STREAMS_MAX)
         self._free_urgent = asyncio.Semaphore(limits.CLIENT_LEASE_CONNECTIONS_MAX)
@@ -84,7 +87,7 @@ class HttpTransport:
         slots = self._free_streams if request.waits_s else self._free_urgent if request.urgent else self._free
         await _acquire(slots, total_s)
         try:
-            connection = await self._connection(endpoint, min(idle_s, ends - loop.time()))
+            connection = await self._connection(endpoint, request, ends, idle_s)
             try:
                 if self._needs_check(connection, request):
                     connection = await self._check_before_use(connection, request, ends, idle_s)
@@ -108,7 +111,7 @@ class HttpTransport:
         await _acquire(self._free_streams, begin_s)
         connection: _Connection | None = None
         try:
-            connection = await self._connection(endpoint, ends - loop.time())
+            connection = await self._connection(endpoint, request, ends, begin_s, stream=True)
             if self._needs_check(connection, request):
                 connection = await self._check_before_use(connection, request, ends, idle_s)
             await connection.exchange(request, ends, idle_s, whole=False)
@@ -132,7 +135,10 @@ class HttpTransport:
         connections, self._open = self._open, set()
         self._idle.clear()
         probes, self._probes = self._probes, {}
+        queues, self._dial_queues = self._dial_queues, defaultdict(DialQueue)
         if not dead:
+            for queue in queues.values():
+                queue.fail_all("closed on this side")
             for probe in probes.values():
                 probe.cancel()
             for connection in connections:
@@ -174,7 +180,7 @@ class HttpTransport:
             raise NotSent(PREDECESSOR)
         if not connection.reusable:  # a proxy may allow only one request per connection
             self._discard(connection)
-            connection = await self._connection(connection.endpoint, min(idle_s, ends - connection.loop.time()))
+            connection = await self._connection(connection.endpoint, request, ends, idle_s)
         connection.began_ms = began_ms
         return connection
 
@@ -220,7 +226,8 @@ class HttpTransport:
         current = connection.context is None or connection.context is self._context
         if current and connection.reusable and connection in self._open:
             connection.idle_since = connection.loop.time()
-            self._idle.setdefault(connection.endpoint, []).append(connection)
+            if not self._dial_queues[connection.endpoint].offer(connection):
+                self._idle.setdefault(connection.endpoint, []).append(connection)
         else:
             self._discard(connection)
 
@@ -228,27 +235,55 @@ class HttpTransport:
         self._open.discard(connection)
         connection.abort()
 
-    async def _connection(self, endpoint: str, within_s: float) -> "_Connection":
-        """A pooled connection that is still open, or a new one. Raises NotSent."""
+    async def _connection(
+        self, endpoint: str, request: Request, ends: float, dial_s: float, *, stream: bool = False
+    ) -> "_Connection":
+        """A pooled connection that is still open, or a new one, whose dial may take `dial_s`. Raises NotSent."""
+        if (connection := self._idle_connection(endpoint)) is not None:
+            return connection
+        now = asyncio.get_running_loop().time
+        if request.urgent:
+            return await self._dial(endpoint, min(dial_s, ends - now()))
+        queue, lasting = self._dial_queues[endpoint], stream or request.waits_s > 0
+        while (connection := await queue.wait(ends, self._release, lasting=lasting)) is not None:
+            if connection.reusable:
+                return connection
+            self._discard(connection)
+        within_s = min(dial_s, ends - now())
+        try:
+            return await self._dial(endpoint, within_s)
+        except NotSent as error:
+            # A dial that was cut short by its caller's deadline says nothing about the endpoint.
+            if within_s >= limits.CONNECT_S_MAX or not isinstance(error.__cause__, TimeoutError):
+                queue.fail_all(str(error))
+            raise
+        finally:
+            queue.end_turn()
+
+    def _idle_connection(self, endpoint: str) -> "_Connection | None":
         address = self._parsed.get(endpoint)
         if address is None:
             address = self._parsed[endpoint] = _Address.of(endpoint)
-        context = self._current_context() if address.tls else None
+        if address.tls:
+            self._refresh_context()
         idle = self._idle.get(endpoint)
         while idle:
             connection = idle.pop()
             if connection.reusable and connection.loop.time() - connection.idle_since < limits.CLIENT_KEEP_ALIVE_S_MAX:
                 return connection
             self._discard(connection)
-        started = asyncio.get_running_loop().time()
-        connection = await _connect(endpoint, address, context, within_s)
+        return None
+
+    async def _dial(self, endpoint: str, within_s: float) -> "_Connection":
+        address, started = self._parsed[endpoint], asyncio.get_running_loop().time()
+        connection = await _connect(endpoint, address, self._context if address.tls else None, within_s)
         connection.contact.response_s = connection.loop.time() - started
         connection.contact = self._contacts.setdefault(endpoint, connection.contact)
         self._open.add(connection)
         return connection
 
-    def _current_context(self) -> ssl.SSLContext:
-        """The current TLS context. If the certificates have changed, idle connections of the old one are closed now,
+    def _refresh_context(self) -> None:
+        """Updates the TLS context. If the certificates have changed, idle connections of the old one are closed now,
         and busy ones after their response.
         """
         if self._tls is None:
@@ -259,7 +294,6 @@ class HttpTransport:
             for endpoint in [endpoint for endpoint in self._idle if self._parsed[endpoint].tls]:
                 for connection in self._idle.pop(endpoint):
                     self._discard(connection)
-        return context
 
 
 def _forgotten(binding: LoopBinding, connections: "set[_Connection]") -> None:

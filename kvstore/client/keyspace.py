@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, TypeVar
 from kvstore.client.arguments import Duration, LevelName
 from kvstore.client.calls import JSON, JSON_BODY, Calls, bounds, query
 from kvstore.client.data import Data, as_bytes, maybe_bytes
+from kvstore.client.paging import flattened
 from kvstore.client.results import bytes_field, decode_json, foreign
 from kvstore.client.transport import Request
 from kvstore.errors import RouteNotFound
@@ -55,6 +56,7 @@ class KeyspaceCalls(Calls):
     its own moment; `timeout_s` applies to each page. A node older than 0.11 raises RouteNotFound.
     """
 
+    @flattened
     async def list_keys(
         self,
         prefix: Data | None = None,
@@ -65,14 +67,13 @@ class KeyspaceCalls(Calls):
         level: LevelName = "quorum",
         timeout_s: Duration | None = None,
         skip_protected: bool = False,
-    ) -> AsyncIterator[KeyInfo]:
+    ) -> AsyncIterator[Sequence[KeyInfo]]:
         """The keys of all types in a range, in order: type, size and time to live, without their contents.
         `skip_protected` leaves out those that FLUSHDB spares, and needs a node of version 0.12 or later.
         """
         options = [("level", level), ("skip_protected", "true" if skip_protected else None)]
         async for page in self._read_pages("/v1/keys", [*_range(prefix, key, start, end), *options], timeout_s):
-            for info in _parsed(page, "keys", info_from_json):
-                yield info
+            yield _parsed(page, "keys", info_from_json)
 
     async def count_keys(
         self,
@@ -89,6 +90,7 @@ class KeyspaceCalls(Calls):
             reply = await self._send(Request("GET", "/v1/keys", parameters, JSON, None, write=False), timeout_s)
         return KeyCounts(*_numbers(reply.body, KeyCounts._fields, read=True))
 
+    @flattened
     async def dump(
         self,
         prefix: Data | None = None,
@@ -98,13 +100,12 @@ class KeyspaceCalls(Calls):
         end: Data | None = None,
         level: LevelName = "quorum",
         timeout_s: Duration | None = None,
-    ) -> AsyncIterator[KeyPart]:
+    ) -> AsyncIterator[Sequence[KeyPart]]:
         """The contents of the keys of all types in a range, in order. A large key comes in several parts, all of one
         moment. Raises Compacted if the node fails in the middle of a key that is being changed.
         """
         async for page in self._read_pages("/v1/dump", [*_range(prefix, key, start, end), ("level", level)], timeout_s):
-            for part in _parsed(page, "parts", part_from_json):
-                yield part
+            yield _parsed(page, "parts", part_from_json)
 
     async def restore(
         self,

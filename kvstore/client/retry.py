@@ -20,7 +20,7 @@ from kvstore import limits
 from kvstore.balancing import ALGORITHMS, Balancer, Node
 from kvstore.client.results import decode_json
 from kvstore.client.spans import span
-from kvstore.client.transport import AttemptFailed, Broken, NotSent, Reply, Request, Stream, Transport
+from kvstore.client.transport import AttemptFailed, Broken, NotSent, QueueTimedOut, Reply, Request, Stream, Transport
 from kvstore.errors import (
     CannotConnect,
     ConnectionLost,
@@ -340,7 +340,8 @@ class Attempts:
         if needs_no_name(failure) and not self.outcome_unknown:
             return True
         final = _FOREIGN if self.outcome_unknown else _SETTLED + _FOREIGN
-        self._settled = self._settled + 1 if isinstance(failure, final) else 0
+        is_final = isinstance(failure, final) and not isinstance(failure, QueueTimedOut)
+        self._settled = self._settled + 1 if is_final else 0
         return self._settled >= limits.RETRY_SETTLED_ROUNDS_MAX * len(self._endpoints)
 
     def final_error(self) -> KvError | LocalError:

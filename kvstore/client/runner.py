@@ -13,13 +13,14 @@ import functools
 import inspect
 import threading
 import weakref
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import nullcontext
 from types import GenericAlias
 from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar, get_args, get_origin
 
 from kvstore import limits
 from kvstore.client import greenlets
+from kvstore.client.paging import pages_of
 from kvstore.client.transport import LoopBinding
 from kvstore.errors import ConnectionLost
 from kvstore.util.clock import monotonic_clock
@@ -105,6 +106,14 @@ class LoopThread:
                 return
             yield item[0]
 
+    def iterate_pages(self, pages: AsyncIterator[Sequence[T]], *, endless: bool) -> Iterator[T]:
+        """Like `iterate`, for the items of `pages`."""
+        for page in self.iterate(pages, endless=endless):
+            for item in page:
+                if self._closed:
+                    break  # the request for the next page ends the iteration, or raises
+                yield item
+
     def close(self, last: Coroutine[Any, Any, None]) -> None:
         """Cancels the operations in progress, runs `last`, and stops. A second call returns at once."""
         if self.forked:
@@ -187,6 +196,8 @@ def blocking_iterator(
     """The blocking form of an asynchronous generator; see `LoopThread.iterate`."""
 
     def call(self: Wrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
+        if (pages := pages_of(method)) is not None:
+            return self._runner().iterate_pages(_bind(pages, self, args, kwargs), endless=endless)
         return self._runner().iterate(_bind(method, self, args, kwargs), endless=endless)
 
     _describe(call, method)

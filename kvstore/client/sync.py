@@ -53,6 +53,7 @@ class Watch(Wrapper[AsyncWatch]):
 
     def __init__(self, runner: LoopThread, watch: AsyncWatch) -> None:
         super().__init__(runner, watch)
+        self._loop_may_read = False  # stays true after an interrupted call, which the loop cancels later
 
     @property
     def revision(self) -> int | None:
@@ -80,7 +81,14 @@ class Watch(Wrapper[AsyncWatch]):
         return self
 
     def __next__(self) -> WatchEvent:
-        return next(self._thread.iterate(self._wrapped, endless=True))
+        watch, thread = self._wrapped, self._thread
+        # Crossing threads costs more than an event does, so those that have already arrived are taken here.
+        if watch._ready and not (self._loop_may_read or thread.closed or thread.forked):
+            return watch._take_ready()
+        self._loop_may_read = True
+        event = next(thread.iterate(watch, endless=True))
+        self._loop_may_read = False
+        return event
 
 
 class Mirror(MirrorMapping[V]):

@@ -61,6 +61,10 @@ class NotSent(AttemptFailed):
     """No connection was established, so nothing was sent."""
 
 
+class QueueTimedOut(NotSent):
+    """The attempt timed out behind others of this client. That says nothing about the endpoint."""
+
+
 class Broken(AttemptFailed):
     """The connection closed before the response was complete; the request may have been executed."""
 
@@ -211,7 +215,17 @@ class AuthorizedTransport:
         assert self._login is not None
         started = self._now()
         body = json.dumps(self._login).encode()
-        login = Request("POST", _PATH, "", _JSON, body, write=False, movable=request.movable, probe_s=request.probe_s)
+        login = Request(
+            "POST",
+            _PATH,
+            "",
+            _JSON,
+            body,
+            write=False,
+            urgent=request.urgent,
+            movable=request.movable,
+            probe_s=request.probe_s,
+        )
         reply = await self._transport.send(endpoint, login, total_s=total_s, idle_s=idle_s)
         if reply.status == 401 and (password := changed_password(self._login["password"])) is not None:
             self._login["password"] = password

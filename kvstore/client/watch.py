@@ -199,6 +199,9 @@ class AsyncWatch:
             if self._line.stream is None:
                 await self._connect()
             await self._read()
+        return self._take_ready()
+
+    def _take_ready(self) -> WatchEvent:
         event = self._ready.popleft()
         self.revision = event.revision if not self._ready or self._ready[0].revision > event.revision else self.revision
         return event

@@ -75,6 +75,8 @@ def _signature(name: str, function: Any) -> str:
     if arguments.kwarg:
         parameters.append(_parameter(f"**{arguments.kwarg.arg}", arguments.kwarg.annotation, None))
     result = "" if node.name == "__init__" else f" -> {_annotation(node.returns)}"
+    if "flattened" in map(ast.unparse, node.decorator_list):
+        result = re.sub(r"Sequence\[(.*)\]\]", r"\1]", result)
     return _call(name, parameters, result.replace("AsyncIterator", "Iterator"))
 
 

@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import get_type_hints
+from unittest.mock import patch
 
 import pytest
 
@@ -25,6 +26,7 @@ from kvstore.client import (
     Lease,
     Lock,
     Watch,
+    txn,
 )
 from kvstore.errors import CannotConnect, ConnectionLost, DeadlineExceeded, NotFound, PreconditionFailed
 from kvstore.model.results import Record
@@ -108,6 +110,19 @@ def test_reads_writes_and_errors_match_the_async_client(http_server: ThreadedHtt
         pending = client.put(b"one", b"v", level="one")
         assert client.wait_receipt(pending.receipt or "", timeout_s=0.05).state == "pending"
     assert http_server.store.machine.sessions_open == 0
+
+
+@pytest.mark.parametrize("method", ["scan", "list_keys", "dump", "follow", "watch"])
+def test_iteration_does_not_cross_threads_for_each_item(kv_store, method: str) -> None:
+    with kv_store.client() as client:
+        client.txn(then=[txn.Put(f"k{number}", "v") for number in range(20)])
+        for _ in range(20):
+            client.publish("stream", {"a": "b"})
+        options = {"follow": {"stream": "stream", "after": "0"}, "watch": {"prefix": "k", "start": 1}}
+        items = getattr(client, method)(**options.get(method, {"prefix": "k"}))
+        with patch.object(client._thread, "run", wraps=client._thread.run) as crossings:
+            assert len({repr(next(items)) for _ in range(20)}) == 20
+        assert crossings.call_count == 1
 
 
 def test_ranges_are_paginated(http_server: ThreadedHttpServer) -> None:
