@@ -263,7 +263,7 @@ class Server:
         audit: AuditLog | None = None
         if config.audit_log:
             audit = AuditLog(config.audit_log, config.audit_kinds, config.name)
-            self._closers.append(audit.close)
+            self._closers.insert(0, audit.close)  # runs last: closing the node ends requests, which are logged
             monitoring.publish_audit(self._metrics, audit)
         authenticator = protocols.authenticator(config, self._node, self._node.clock, audit)
         self._closers.append(authenticator.close)

@@ -1,8 +1,8 @@
 """The fast path for the most common calls of gRPC, from the request to its response without a task: Range and Put of
 one key, and the transaction that writes one key if its mod_revision is unchanged.
 
-They behave as the methods of `KeyValues` do. Every other request is left to those, and so is everything while there is
-an audit log.
+They behave as the methods of `KeyValues` do. Every other request is left to those, and so is one with invalid
+credentials.
 """
 
 import asyncio
@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import ClassVar, Final
 
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
 from kvstore import limits
 from kvstore.errors import KvError
@@ -25,8 +25,8 @@ from kvstore.etcd.proto.rpc_pb2 import (
     TxnResponse,
 )
 from kvstore.etcd.records import key_value, lease_of, span
-from kvstore.etcd.service import Call, is_leaderless_error
-from kvstore.etcd.services import Services, status_for_exception
+from kvstore.etcd.service import Call, authorization_of, is_leaderless_error
+from kvstore.etcd.services import AUDIT_KINDS, Services, audited_keys, status_for_exception
 from kvstore.etcd.transactions import check_put
 from kvstore.model import commands, permissions
 from kvstore.model.auth import READ
@@ -59,57 +59,51 @@ class KeyCalls:
 
     def __init__(self, services: Services) -> None:
         self._services = services
+        self._audited = {
+            call for call in _CALLS.values() if services.layer.audits(AUDIT_KINDS[call.NAME], refused=False)
+        }
 
     def begin(self, stream: Stream) -> bool:
         """Whether the call was begun."""
         headers = stream.headers
-        make = headers.about
-        if make is None:
-            make = headers.about = _of(headers)
-        services = self._services
-        if make is _KeyCall or services.gate.audit is not None:
+        if headers.about is None:
+            headers.about = _of(headers), authorization_of(token_of(headers))
+        make, authorization = headers.about
+        if make is _KeyCall or not _whole(stream.body):
             return False
+        services = self._services
         call: _KeyCall = make()
         call.began = time.perf_counter()
-        call.services, call.stream, call.store, call.known = (
-            services,
-            stream,
-            services.layer.anonymous,
-            services.gate.enabled,
-        )
-        if call.known:
-            try:
-                call.store = services.store(Call(stream.address, token_of(headers), stream.certificate))
-            except (EtcdError, KvError) as refused:
-                call.on_error(refused)
-                return True
+        call.services, call.stream, call.audited = services, stream, make in self._audited
         try:
+            caller = services.gate.caller(authorization, stream.certificate) if services.gate.enabled else None
+            call.store = services.layer.store(caller)
             timeout_s = min(seconds(stream.timeout), limits.TIMEOUT_MS_MAX / 1000) if stream.timeout else _TIMEOUT_S
             call.until = asyncio.get_running_loop().time() + timeout_s
-            return call.begin(stream.body)
+            return call.begin(bytes(stream.body[_PREFIX_BYTES:]))
         except (EtcdError, KvError, DecodeError):
-            return False  # the general path reports the error
+            return False  # the general path reports, counts and audits the error
 
 
 class _KeyCall(Pending):
     """One call on the fast path. The base class itself marks calls that need the general path."""
 
-    __slots__ = ("began", "known", "services", "store", "stream", "until")
+    __slots__ = ("audited", "began", "request", "services", "store", "stream", "until")
 
     NAME: ClassVar[str]
 
+    audited: bool
+    """Whether the audit log takes it if it succeeds."""
     began: float
-    known: bool
-    """Whether the caller was authenticated; `store` then enforces its permissions."""
-
+    request: Message
     services: Services
     store: Store
     stream: Stream
     until: float
     """The time of the event loop by which it has to be done."""
 
-    def begin(self, body: bytearray) -> bool:
-        """Submits the request in `body` to the store. Returns False if it needs the general path."""
+    def begin(self, message: bytes) -> bool:
+        """Submits the request in `message` to the store. Returns False if it needs the general path."""
         raise NotImplementedError
 
     def context(self) -> RequestContext:
@@ -119,13 +113,15 @@ class _KeyCall(Pending):
         """`make` gives the message."""
         services = self.services
         try:
-            if services.gate.enabled and not self.known:  # since a moment ago; see Services.unary
+            if services.gate.enabled and self.store.caller is None:  # since a moment ago; see Services.unary
                 raise EtcdError(*TIMED_OUT)
             message = make()
         except Exception as error:
             self.on_error(error)
         else:
             services.measure(self.NAME, "OK", self.began)
+            if self.audited:
+                self._audit(None)
             self.stream.answer(framed(message), head=HEAD, trailers=OK_TRAILERS)
 
     def on_error(self, error: Exception) -> None:
@@ -134,7 +130,12 @@ class _KeyCall(Pending):
             return
         status = status_for_exception(self.NAME, error)
         self.services.measure(self.NAME, status.code.name, self.began)
+        self._audit(status)
         self.stream.answer(trailers=failure(status))
+
+    def _audit(self, failed: EtcdError | None) -> None:
+        call = Call(self.stream.address, caller=self.store.caller)
+        self.services.audit(self.NAME, AUDIT_KINDS[self.NAME], call, keys=audited_keys(self.request), failed=failed)
 
     def fall_back(self) -> None:
         """Nothing was applied: the general path takes the request, with the time that is left."""
@@ -148,10 +149,8 @@ class _Range(_KeyCall):
 
     NAME = "Range"
 
-    def begin(self, body: bytearray) -> bool:
-        if not _whole(body):
-            return False
-        request = RangeRequest.FromString(bytes(body[_PREFIX_BYTES:]))
+    def begin(self, message: bytes) -> bool:
+        request = self.request = RangeRequest.FromString(message)
         key, serializable = request.key, request.serializable
         # Any field other than the key, a limit of 1 and `serializable` needs the general path.
         has_other_fields = len(request.ListFields()) > 1 + (request.limit == 1) + serializable
@@ -160,13 +159,18 @@ class _Range(_KeyCall):
         self.key = key
         if not serializable:
             self.store.read(self, key, Level.QUORUM, self.until)
-        elif self.known:
-            return False
         else:
+            self.store.check(permissions.on_key(READ, key), count_refusal=False)
             self.services.node.ensure_fresh(self, Level.ONE, self.until)
         return True
 
     def on_fresh(self) -> None:
+        try:
+            if self.store.caller is not None:  # checked again, because a worker has waited for its main process
+                self.store.check(permissions.on_key(READ, self.key))
+        except KvError as error:
+            self.on_error(error)
+            return
         # What this node has applied; at level ONE its own writes would be among it that are not applied yet.
         self.on_read(self.services.node.read_now(self.key, Level.QUORUM))
 
@@ -185,10 +189,9 @@ class _Put(_KeyCall):
 
     NAME = "Put"
 
-    def begin(self, body: bytearray) -> bool:
-        if not _whole(body):
-            return False
-        op = _put(PutRequest.FromString(bytes(body[_PREFIX_BYTES:])), None)
+    def begin(self, message: bytes) -> bool:
+        request = self.request = PutRequest.FromString(message)
+        op = _put(request, None)
         if op is not None:
             self.store.submit(self, (op,), Level.QUORUM, self.until)
         return op is not None
@@ -234,8 +237,9 @@ class _Txn(_Put):
 
     NAME = "Txn"
 
-    def begin(self, body: bytearray) -> bool:
-        op = _conditional_write(TxnRequest.FromString(bytes(body[_PREFIX_BYTES:]))) if _whole(body) else None
+    def begin(self, message: bytes) -> bool:
+        request = self.request = TxnRequest.FromString(message)
+        op = _conditional_write(request)
         if op is None:
             return False
         self.deletes = isinstance(op, commands.Delete)
@@ -243,7 +247,7 @@ class _Txn(_Put):
         record = self.services.node.machine.get(key)
         if record is not None and record.mod_revision > condition:
             return False  # the condition is expected to fail
-        self.store.check(permissions.on_key(READ, key))
+        self.store.check(permissions.on_key(READ, key), count_refusal=False)
         self.store.submit(self, (op,), Level.QUORUM, self.until)
         return True
 

@@ -121,6 +121,13 @@ class Call:
         return min(max(left_s, 0.001), limits.TIMEOUT_MS_MAX / 1000)
 
 
+def authorization_of(token: str | None) -> str | None:
+    """A client's token in the form of an Authorization header. etcd's clients leave out the scheme."""
+    if not token:
+        return None
+    return token if token[: len(_BEARER)].lower() == _BEARER else f"Bearer {token}"
+
+
 def unavailable_error(call: Call) -> EtcdError:
     """The error that ends a waiting call on a node that cannot serve.
 
@@ -165,13 +172,10 @@ class Service:
         """The authenticated caller; None while auth is disabled. Raises EtcdError, Unauthenticated."""
         if not self.gate.enabled:
             return None
-        token = call.token
-        if token and token[: len(_BEARER)].lower() != _BEARER:
-            token = f"Bearer {token}"
         try:
-            call.caller = self.layer.authenticate(token or None, call.certificate)
+            call.caller = self.layer.authenticate(authorization_of(call.token), call.certificate)
         except Unauthenticated:
-            if not token and user_of(call.certificate) is None:
+            if not call.token and user_of(call.certificate) is None:
                 raise EtcdError(*USER_EMPTY) from None
             raise
         return call.caller
@@ -210,7 +214,7 @@ class Service:
         refused = failed is not None and (failed.code, failed.text) in (USER_EMPTY, INVALID_TOKEN, PERMISSION_DENIED)
         if self.layer.audits(kind, refused=refused):
             self.layer.audit(
-                call.caller, call.address, kind, what, keys, code=None if failed is None else failed.code.name
+                call.caller, call.address, kind, what, keys, {"code": None if failed is None else failed.code.name}
             )
 
     async def retry_until_leader(self, call: Call, attempt: Callable[[], Awaitable[Response]]) -> Response:

@@ -24,7 +24,7 @@ from kvstore.telemetry.meters import EtcdMeter
 
 _log = structlog.get_logger("kvstore.etcd")
 
-_KINDS: Final = {
+AUDIT_KINDS: Final = {
     "Range": "read",
     "Put": "write",
     "DeleteRange": "delete",
@@ -85,9 +85,9 @@ class Services(AuthService, Maintenance, Watches, Locks):
                 self.measure(method.short, code, began)
             if self.layer.audited:
                 service = method.path.split("/")[1].rpartition(".")[2]
-                kind = _KINDS.get(method.short, {"Lease": "lease", "Auth": "auth"}.get(service))
+                kind = AUDIT_KINDS.get(method.short, {"Lease": "lease", "Auth": "auth"}.get(service))
                 if method.short != "Authenticate":  # the authenticator audits logins itself
-                    self.audit(method.short, kind, call, keys=_keys(request), failed=failed)
+                    self.audit(method.short, kind, call, keys=audited_keys(request), failed=failed)
 
     async def stream(
         self, method: Method, requests: AsyncIterator[Any], call: Call
@@ -128,12 +128,12 @@ def status_for_exception(method: str, error: Exception) -> EtcdError:
     return EtcdError(*INTERNAL)
 
 
-def _keys(request: Any) -> list[bytes]:
+def audited_keys(request: Any) -> list[bytes]:
     """The keys that a request names, for the audit log."""
     if isinstance(request, TxnRequest):
         steps = [
             getattr(each, kind) for each in (*request.success, *request.failure) if (kind := each.WhichOneof("request"))
         ]
-        return [each.key for each in request.compare] + [key for step in steps for key in _keys(step)]
+        return [each.key for each in request.compare] + [key for step in steps for key in audited_keys(step)]
     key = getattr(request, "key", b"")
     return [key] if isinstance(key, bytes) and key else []

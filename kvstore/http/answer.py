@@ -408,16 +408,9 @@ class RecordBody(msgspec.Struct):
     def of(cls, key: bytes, record: Record, *, with_value: bool = True) -> "RecordBody":
         """The body for `record`, which is stored under `key`."""
         text, encoded = text_or_bytes(key)
-        value = record.value if with_value else UNSET
+        value, create_revision, mod_revision, version, lease, stamp = record
         return cls(
-            text,
-            encoded,
-            value,
-            record.create_revision,
-            record.mod_revision,
-            record.version,
-            record.lease,
-            str(record.stamp),
+            text, encoded, value if with_value else UNSET, create_revision, mod_revision, version, lease, str(stamp)
         )
 
 

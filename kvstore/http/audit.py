@@ -10,7 +10,7 @@ from kvstore.auth import Caller
 from kvstore.errors import KvError
 from kvstore.http import parse
 from kvstore.http.answer import Answer
-from kvstore.http.request import TRACEPARENT, Request
+from kvstore.http.request import TRACEPARENT, KeyCall, Request
 from kvstore.http.routes import ITEM_PATH, Route
 from kvstore.model.auth import NAMES
 from kvstore.net.listener import client_address
@@ -65,19 +65,36 @@ def audit(service: Service, route: Route, request: Request, answer: Answer, call
         details["outcome"] = "pending" if answer.status == 202 else "committed"
     if about.get("refused"):
         details["refused"] = len(about["refused"])
-    path, query = parse.split_target(request.raw_path)
-    keys, argument = list(about.get("keys", ())), route.argument_in(path)
+    keys = list(about.get("keys", ()))
     if route.path == ITEM_PATH:
-        with suppress(KvError):
-            keys = [parse.key_of(argument)]
-    elif argument:
-        details["name"] = argument[:_LOGGED_CHARS_MAX]
+        keys = _key_in_path(route, request)
+    else:
+        details |= _arguments(route, request)
+    service.audit(caller, client_address(request.transport), kind, f"{request.method} {route.path}", keys, details)
+
+
+def _key_in_path(route: Route, request: Request) -> list[bytes]:
+    """The key, or nothing if it is invalid."""
+    try:
+        if isinstance(request, KeyCall):
+            return [request.key_bytes()]
+        return [parse.key_of(route.argument_in(parse.split_target(request.raw_path)[0]))]
+    except KvError:
+        return []
+
+
+def _arguments(route: Route, request: Request) -> dict[str, str]:
+    """The name in the path, and the query parameters that name keys."""
+    path, query = parse.split_target(request.raw_path)
+    arguments = {}
+    if argument := route.argument_in(path):
+        arguments["name"] = argument[:_LOGGED_CHARS_MAX]
     with suppress(KvError):
         parameters = route.operation.query.parse(query)
         for name in _LOGGED_PARAMETERS:
             if name in parameters:
-                details[name] = parameters[name][:_LOGGED_CHARS_MAX].decode("utf-8", "backslashreplace")
-    service.audit(caller, client_address(request.transport), kind, f"{request.method} {route.path}", keys, **details)
+                arguments[name] = parameters[name][:_LOGGED_CHARS_MAX].decode("utf-8", "backslashreplace")
+    return arguments
 
 
 def _revision(answer: Answer) -> int | None:

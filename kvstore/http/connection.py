@@ -22,6 +22,7 @@ from multidict import CIMultiDict
 
 from kvstore import limits
 from kvstore.http.answer import Answer, charge_unsent, drained
+from kvstore.http.parse import STAMP
 from kvstore.http.request import KeyCall, PlainRequest, Request
 from kvstore.net.listener import Listener
 from kvstore.util.memory_budget import Account, MemoryBudget
@@ -49,10 +50,21 @@ _RESTRICTED: Final = {
     **dict.fromkeys(("transfer-encoding", "content-encoding", "expect", "upgrade", "sec-websocket-key1"), _NEVER),
 }
 
-# Headers that a client repeats with every request, and that do not change the response to a request for a key.
-_ROUTINE: Final = frozenset(
-    {"host", "user-agent", "accept", "accept-encoding", "authorization", "connection", "content-length", "content-type"}
+# Headers that a client repeats from one request to the next, so that they are worth caching.
+_REPEATED: Final = frozenset(
+    {
+        "host",
+        "user-agent",
+        "accept",
+        "accept-encoding",
+        "authorization",
+        "connection",
+        "content-length",
+        "content-type",
+        "kv-stamp",
+    }
 )
+_ROUTINE: Final = _REPEATED | {"kv-session", "idempotency-key"}
 _CACHED_MAX: Final = 1_024
 _CACHED_BYTES_MAX: Final = 1_024
 _BODY_SOON_S: Final = 0.1
@@ -62,17 +74,19 @@ _BODY_SOON_S: Final = 0.1
 class PlainHeaders(CIMultiDict[str]):
     """The headers of a plain request. Requests with the same header lines share one instance: do not change it."""
 
-    __slots__ = ("authorization", "length", "routine")
+    __slots__ = ("authorization", "length", "routine", "stamp_time")
 
     authorization: str
     """The Authorization header; empty if absent."""
     length: int
     """The length of the body."""
     routine: bool
-    """Whether none of these headers changes the response to a request for a key."""
+    """Whether these are only the usual headers: no condition, request id or pending write, and nothing of a browser."""
+    stamp_time: tuple[int, ...]
+    """The milliseconds and the counter of KV-Stamp; empty if it is absent."""
 
 
-# Parsed input that repeats: header names, routine header lines, and whole blocks of such lines.
+# Parsed input that repeats: header names, header lines, and whole blocks of such lines.
 _NAMES: Final[dict[bytes, str]] = {}
 _LINES: Final[dict[bytes, tuple[str, str]]] = {}
 _BLOCKS: Final[dict[bytes, PlainHeaders]] = {}
@@ -96,7 +110,7 @@ def _parse_line(line: bytes) -> tuple[str, str] | None:
         _cache(_NAMES, raw_name, name)
     if not value or (name in _RESTRICTED and _RESTRICTED[name].fullmatch(value) is None):
         return None
-    if name in _ROUTINE:
+    if name in _REPEATED:
         _cache(_LINES, line, (name, value))
     return name, value
 
@@ -115,9 +129,14 @@ def _parse_headers(block: bytes) -> PlainHeaders | None:
     headers = PlainHeaders(fields)
     headers.authorization = fields.get("authorization", "")
     headers.length = int(fields.get("content-length", "0"))
-    headers.routine = False
-    if _ROUTINE.issuperset(fields):
-        headers.routine = fields.get("accept", "*/*") == "*/*"
+    headers.routine, headers.stamp_time = _ROUTINE.issuperset(fields), ()
+    if "kv-stamp" in fields:
+        stamp = STAMP.fullmatch(fields["kv-stamp"])
+        if stamp is None or stamp[4] != "0":  # a stamp with a sequence names a pending write
+            headers.routine = False
+        else:
+            headers.stamp_time = int(stamp[1]), int(stamp[2])
+    if _REPEATED.issuperset(fields):
         _cache(_BLOCKS, block, headers)
     return headers
 

@@ -140,11 +140,7 @@ class _Write(KeyCall):
 
     def _read_headers(self, *, deleting: bool) -> None:
         """Reads the condition, the idempotency key and the accepted media type."""
-        if self.routine:
-            self.condition = self.idempotency_token = None
-            self.offer = JSON
-            return
-        self.condition = _condition(self, deleting=deleting)
+        self.condition = None if self.routine else _condition(self, deleting=deleting)
         self.idempotency_token = idempotency_token_of(self)
         accept = self.headers.get(hdrs.ACCEPT)
         self.offer = JSON if accept is None else parse.preferred(accept, _WRITE_OFFERS)
@@ -303,9 +299,6 @@ class GetCall(KeyCall):
     def parse(self) -> float:
         self.key = self.key_bytes()
         self.level, timeout_s, self.min_revision, self.max_staleness_s, self.revision = parse.read_options(self.query)
-        if self.routine:
-            self.offer = OCTETS
-            return timeout_s
         accept = self.headers.get(hdrs.ACCEPT)
         self.offer = OCTETS if accept is None else parse.preferred(accept, _READ_OFFERS)
         return timeout_s

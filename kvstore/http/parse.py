@@ -550,7 +550,7 @@ def idempotency_token(keys: Sequence[str], sessions: Sequence[str]) -> Idempoten
     if not sessions:
         return None
     match = SESSION.fullmatch(sessions[0].strip())
-    numbers = tuple(int(number) for number in match.groups()) if match else ()
+    numbers = tuple(map(int, match.groups())) if match else ()
     if not numbers or max(numbers) > limits.REVISION_MAX or numbers[2] > numbers[1]:
         raise BadRequest(
             "KV-Session must be SESSION/SEQUENCE/FLOOR: three whole numbers, the floor not above the sequence"

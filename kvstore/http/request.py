@@ -392,7 +392,7 @@ class KeyCall(Pending, _PlainRequestBase):
     began: float
     services: Services
     routine: bool
-    """Whether no header of the request changes the response."""
+    """Whether its headers are routine (`PlainHeaders`), and its stamp does not advance the node's clock."""
 
     query: str
     raw_key: bytes
@@ -407,10 +407,10 @@ class KeyCall(Pending, _PlainRequestBase):
 
     def key_bytes(self) -> bytes:
         """The decoded key. Raises KvError for an invalid one."""
-        raw = self.raw_key
-        if b"%" in raw or not 0 < len(raw) <= limits.KEY_BYTES_MAX:
-            return parse.key_of(raw.decode("utf-8", "surrogateescape"))
-        return raw
+        key = self.raw_key.replace(b"%2F", b"/")  # the only escape in most keys
+        if b"%" in key or not 0 < len(key) <= limits.KEY_BYTES_MAX:
+            return parse.key_of(self.raw_key.decode("utf-8", "surrogateescape"))
+        return key
 
     def parse(self) -> float:
         """Parses key, query and headers, and returns the timeout in seconds. Raises KvError."""

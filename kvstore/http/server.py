@@ -32,7 +32,7 @@ from kvstore.errors import (
 )
 from kvstore.http import openapi, parse, ui
 from kvstore.http.answer import Answer, NoRoom, Refused, StreamAnswer, problem
-from kvstore.http.audit import audit
+from kvstore.http.audit import audit, kind_of
 from kvstore.http.connection import Connections
 from kvstore.http.cross_origin import CrossOrigin
 from kvstore.http.kv import CALLS
@@ -73,6 +73,8 @@ class _Endpoint(NamedTuple):
     route: Route
     meter: HttpMeter
     refused_headers: tuple[str, ...]
+    audited: bool
+    """Whether the audit log takes its successful requests."""
 
 
 class HttpServer:
@@ -116,11 +118,16 @@ class HttpServer:
         self._of_caller: dict[Caller | None, Services] = {}
         store.on_auth_changed(self._of_caller.clear)
         self._cross_origin = CrossOrigin(Address(*listen), allowed_hosts, allowed_origins)
-        self._needs_finish = service.audited or bool(allowed_origins)
-        """Whether `_finish` has anything to do for a successful request for a key."""
+        self._needs_finish = bool(allowed_origins)
+        """Whether `_finish` has headers to add to a successful response for a key."""
         self._endpoints = {
             path: {
-                method: _Endpoint(route, metrics.http_meter(method, path, _metric_kind(route)), refused_headers(route))
+                method: _Endpoint(
+                    route,
+                    metrics.http_meter(method, path, _metric_kind(route)),
+                    refused_headers(route),
+                    service.audits(kind_of(route), refused=False),
+                )
                 for method, route in methods.items()
             }
             for path, methods in by_path().items()
@@ -236,21 +243,25 @@ class HttpServer:
         call.began = time.perf_counter()
         call.endpoint, call.reply, call.services = self._key_endpoints[call.method], self._reply, self._anonymous
         body, call.body = call.body, b""
-        call.routine = call.headers.routine
+        headers = call.headers
+        call.routine = headers.routine
+        if headers.stamp_time and headers.stamp_time > self._node.stamp():
+            call.routine = False  # the stamp may advance the clock only after the credentials have been verified
         try:
             if call.routine:
                 # No routine header makes `_admit` refuse, and the store checks whether a cached token is still valid.
                 call.request_id = self._service.new_request_id()
                 if self._authenticator.enabled:
-                    cached = self._of_caller.get(self._authenticator.known.get(call.headers.authorization))
+                    cached = self._of_caller.get(self._authenticator.known.get(headers.authorization))
                     call.services = cached or self._admit(call.endpoint, call)
             else:
                 call.request_id = self._request_id(call).encode()
                 call.services = self._admit(call.endpoint, call)
+            has_pending_writes = not call.routine and observe_stamp(call.services, headers)
             timeout_s = call.parse()
             if body and len(body) > call.BODY_BYTES_MAX > 0:
                 raise too_large(call.BODY_BYTES_MAX)
-            if not call.routine and observe_stamp(call.services, call.headers) and call.level is not Level.ONE:
+            if has_pending_writes and call.level is not Level.ONE:
                 self._use_ordered_store(call)
             call.execute(body, self._loop.time() + timeout_s)
         except Exception as error:
@@ -288,6 +299,8 @@ class HttpServer:
             answer.keep_alive = True
             if restored_ms := self._node.machine.restored_ms:
                 answer.headers += _RESTORED_LINE % restored_ms
+            if call.endpoint.audited:
+                audit(self._service, call.endpoint.route, call, answer, call.services.caller)
         else:
             services = call.services
             if (

@@ -1,6 +1,6 @@
 """The user of a connection that authenticates once, not with each request, as a Redis client's does."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 from kvstore.auth import Caller
@@ -10,7 +10,7 @@ from kvstore.service.service import Service
 
 
 class Login:
-    """Checks the permissions of one connection, and writes its entries in the audit log.
+    """Checks the permissions of one connection.
 
     Until `set_caller` names a user, it is that of the client's `certificate`. `address` is the client's host.
     """
@@ -45,7 +45,3 @@ class Login:
         except KvError:
             return False
         return True
-
-    def audit(self, kind: str | None, what: str, keys: Sequence[bytes], **details: Any) -> None:
-        """Writes an entry that `Service.audits` has accepted."""
-        self._service.audit(self.caller, self.address, kind, what, keys, **details)

@@ -72,7 +72,13 @@ class Service:
         return log is not None and log.wants(kind, refused=refused)
 
     def audit(
-        self, caller: Caller | None, address: str, kind: str | None, what: str, keys: Sequence[bytes], **details: Any
+        self,
+        caller: Caller | None,
+        address: str,
+        kind: str | None,
+        what: str,
+        keys: Sequence[bytes],
+        details: Mapping[str, Any],
     ) -> None:
         """Writes an entry that `audits` has accepted. `details` must hold no values and no secrets."""
         assert self.authenticator.audit is not None

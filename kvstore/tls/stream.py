@@ -92,6 +92,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         self._raw = cast(asyncio.Transport, transport)
         self._timer = self._loop.call_later(limits.TLS_HANDSHAKE_S_MAX, self.refuse, TIMEOUT)
         self._ssl = self._context().wrap_bio(self._in, self._out, server_side=self._server_side)
+        self._peer_certificate: dict[str, Any] | None = None
         self._handshakes.started(self)
         if not self._server_side and not self._aborted:
             self._continue_handshake()
@@ -281,7 +282,10 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         if name == "sslcontext":
             return self._ssl.context
         if name == "peercert":
-            return self._ssl.getpeercert() or {}
+            # A client that authenticates with it needs it for each request, and decoding it is slow.
+            if self._peer_certificate is None:
+                self._peer_certificate = self._ssl.getpeercert() or {}
+            return self._peer_certificate
         return self._raw.get_extra_info(name, default)
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:

@@ -64,7 +64,7 @@ _NOAUTH: Final = error("NOAUTH", "Authentication required.")
 
 
 class Access:
-    """Has the commands of one connection authorized and audited by its `Login`."""
+    """Has the commands of one connection authorized by its `Login`, and audited."""
 
     __slots__ = ("_login", "_scripts", "_service", "_session")
 
@@ -103,7 +103,7 @@ class Access:
         if database is None:
             database = session.database if session.queue is None else session.queued_database
         details: dict[str, Any] = {
-            "level": (session.write_level if command.writes else session.read_level).value,
+            "level": (session.write_level if command.writes else session.read_level)._value_,  # `value` is a call
             "code": code_of(reply) if type(reply) is Error else None,
             "connection": session.id,
             "database": None if command.name == "FLUSHALL" else database,
@@ -114,7 +114,7 @@ class Access:
                 details["keys_total"] = total
             if script.refused:
                 details["refused"] = script.refused
-        self._login.audit(kind, command.name, keys, **details)
+        self._service.audit(self._login.caller, self._login.address, kind, command.name, keys, details)
 
     def audit_transaction(self, queued: Sequence[tuple[Command, list[bytes]]], reply: Reply, database: int) -> None:
         """Audit each command of a transaction that began in `database`. If EXEC has failed, all get its error: their

@@ -398,7 +398,7 @@ class Connection(asyncio.Protocol):
         keys, out, protocol = self._batch_keys, self._out, self.session.protocol
         read, level = self.services.executor.cache_reads.reader(), self.session.read_level
         again = self.services.service.auth_revision != self._batch_auth_revision
-        audited = self.services.service.audited
+        audited = self.services.service.audits("read", refused=again)
         for position, key in enumerate(keys):
             failure = self._read_refusal(key) if again else None
             if failure is not None:

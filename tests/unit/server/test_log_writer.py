@@ -54,6 +54,6 @@ def test_audit_entries_are_dropped_and_counted_while_their_file_hangs(tmp_path, 
     audit = AuditLog(str(tmp_path / "audit"), ["write"], "n1")
     for _ in range(20):
         audit.note(kind="write")
-    assert audit.lost_total >= 14
+    assert audit.lost_total >= 20 - 1 - 4 - 4  # one is written, one batch hangs, and the queue is full
     release.set()
     audit.close()
