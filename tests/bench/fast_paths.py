@@ -42,6 +42,7 @@ FAST_PATHS: Final = {
     "key-calls": FastPath("gRPC calls without a task", "the general path", "gRPC"),
     "tls-stream": FastPath("TLS stream", "uvloop's TLS", "HTTPS"),
     "lean-steps": FastPath("lean Raft steps", "full steps", "HTTP", ("get-1", "put-1", "put-64")),
+    "thrifty": FastPath("thrifty replication", "every entry to every follower", "HTTP", ("put-1", "put-64")),
 }
 
 

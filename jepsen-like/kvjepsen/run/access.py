@@ -91,20 +91,12 @@ class SealedSetup:
             "root_password_file": self._password_file,
             "token_seconds": limits.TOKEN_S_MAX,
         }
-        variables = {setting.name: setting.env for setting in SETTINGS}
-        return {
-            variables[name]: ",".join(value) if isinstance(value, list) else str(value)
-            for name, value in settings.items()
-        }
+        return as_environment(settings)
 
     def grant_access(self, cluster: Cluster) -> Access:
         """Give the cluster's client certificate full access, and return the workloads' credentials."""
-        verbs = ("read", "write", "delete", "watch", "lease", "admin")
         with Client(cluster.endpoints, tls=cluster.tls, user="root", password=self._password) as root:
-            root.add_role(CLIENT_CERT_NAME)
-            root.grant_permission(CLIENT_CERT_NAME, verbs, prefix=b"")
-            root.add_user(CLIENT_CERT_NAME)
-            root.grant_role(CLIENT_CERT_NAME, CLIENT_CERT_NAME)
+            grant_certificate_access(root)
             token, _ = root.get_token("root", self._password)
         return Access(cluster.tls, token)
 
@@ -112,6 +104,22 @@ class SealedSetup:
         """Delete the files of the key and the password."""
         self._key_file.unlink(missing_ok=True)
         self._password_file.unlink(missing_ok=True)
+
+
+def as_environment(settings: dict[str, Any]) -> dict[str, str]:
+    """A node's settings as environment variables."""
+    variables = {setting.name: setting.env for setting in SETTINGS}
+    return {
+        variables[name]: ",".join(value) if isinstance(value, list) else str(value) for name, value in settings.items()
+    }
+
+
+def grant_certificate_access(root: Client) -> None:
+    """Give the client certificate of a local cluster full access."""
+    root.add_role(CLIENT_CERT_NAME)
+    root.grant_permission(CLIENT_CERT_NAME, ("read", "write", "delete", "watch", "lease", "admin"), prefix=b"")
+    root.add_user(CLIENT_CERT_NAME)
+    root.grant_role(CLIENT_CERT_NAME, CLIENT_CERT_NAME)
 
 
 def _write_secret(path: Path, line: str) -> None:

@@ -5,12 +5,14 @@ import json
 import subprocess
 import urllib.request
 from pathlib import Path
+from ssl import SSLContext
 from typing import Any
 
 from kvcluster.topology import HOST, free_ports
 from tests.bench.clusters import Node
 from tests.bench.support.processes import NotAvailable, Servers, find_program, wait_for
 from tests.bench.support.workloads import VALUE
+from tests.support.security.pki import Pki
 
 
 class EtcdCluster(Servers):
@@ -18,7 +20,10 @@ class EtcdCluster(Servers):
 
     notes = "defaults; an fsync on a majority before each acknowledgment"
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, pki: Pki | None = None) -> None:
+        """With `pki`, all ports use TLS."""
+        self.context = None if pki is None else pki.context()
+        scheme = "http" if pki is None else "https"
         program = find_program("etcd")
         if program is None:
             raise NotAvailable("etcd is not installed (Debian: etcd-server)")
@@ -26,18 +31,22 @@ class EtcdCluster(Servers):
         self.version = "etcd " + output.splitlines()[0].rpartition(" ")[2]
         ports = free_ports(6)
         self.addresses = [f"{HOST}:{port}" for port in ports[:3]]
-        peers = [f"http://{HOST}:{port}" for port in ports[3:]]
+        peers = [f"{scheme}://{HOST}:{port}" for port in ports[3:]]
         members = ",".join(f"e{number}={peer}" for number, peer in enumerate(peers))
         home = directory / "etcd"
         home.mkdir()
         commands = []
         for number, (address, peer) in enumerate(zip(self.addresses, peers, strict=True)):
-            client = f"http://{address}"
+            client = f"{scheme}://{address}"
             command = [program, "--name", f"e{number}", "--data-dir", str(home / f"e{number}"), "--log-level", "error"]
             command += ["--listen-client-urls", client, "--advertise-client-urls", client]
             command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
             command += ["--initial-cluster", members, "--initial-cluster-state", "new"]
             command += ["--initial-cluster-token", f"bench-{ports[0]}"]
+            if pki is not None:
+                cert, key = map(str, pki.node(f"e{number}"))
+                command += ["--cert-file", cert, "--key-file", key, "--peer-cert-file", cert, "--peer-key-file", key]
+                command += ["--peer-client-cert-auth", "--peer-trusted-ca-file", str(pki.ca)]
             commands.append(command)
         super().__init__(commands, home / "log")
         self.start_and_wait(self.leader)
@@ -51,29 +60,30 @@ class EtcdCluster(Servers):
 
     def _leader(self) -> Node | None:
         for number, address in enumerate(self.addresses):
-            status = _status(address)
+            status = _status(address, self.context)
             if status is not None and status.get("leader") == status["header"]["member_id"]:
                 return Node(number, address)
         return None
 
     def _has_leader(self, number: int) -> bool | None:
-        status = _status(self.addresses[number])
+        status = _status(self.addresses[number], self.context)
         return True if status is not None and status.get("leader", "0") != "0" else None
 
 
-def _status(address: str) -> dict[str, Any] | None:
+def _status(address: str, context: SSLContext | None) -> dict[str, Any] | None:
     try:
-        return post(address, "/v3/maintenance/status", {})
+        return post(address, "/v3/maintenance/status", {}, context)
     except OSError:
         return None
 
 
-def post(address: str, path: str, body: dict[str, Any]) -> dict[str, Any]:
-    """Sends one request to the gateway. Raises OSError."""
+def post(address: str, path: str, body: dict[str, Any], context: SSLContext | None = None) -> dict[str, Any]:
+    """Sends one request to the gateway, with TLS if there is a `context`. Raises OSError."""
+    scheme = "http" if context is None else "https"
     request = urllib.request.Request(
-        f"http://{address}{path}", json.dumps(body).encode(), {"Content-Type": "application/json"}
+        f"{scheme}://{address}{path}", json.dumps(body).encode(), {"Content-Type": "application/json"}
     )
-    with urllib.request.urlopen(request, timeout=10) as response:
+    with urllib.request.urlopen(request, timeout=10, context=context) as response:
         parsed: dict[str, Any] = json.load(response)
         return parsed
 

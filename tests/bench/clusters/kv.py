@@ -2,6 +2,7 @@
 
 import subprocess
 from pathlib import Path
+from typing import Any
 
 from kvcluster.lifecycle import bring_up
 from kvcluster.supervisor import Cluster
@@ -16,10 +17,11 @@ class KvCluster:
 
     notes = "defaults; an fsync on a majority before each acknowledgment"
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, **options: Any) -> None:
+        """`options` are those of `bring_up`."""
         self.version = f"kvstore {__version__}{_commit_suffix()}"
         try:
-            self._cluster = bring_up(directory / "kvstore", 3, redis=True, etcd=True)
+            self.cluster = bring_up(directory / "kvstore", 3, redis=True, etcd=True, **options)
         except BaseException:
             # A failed start leaves its processes running.
             Cluster.open(directory / "kvstore").down()
@@ -27,38 +29,38 @@ class KvCluster:
 
     @property
     def pids(self) -> list[int]:
-        return nodes.pids(self._cluster)
+        return nodes.pids(self.cluster)
 
     @property
     def addresses(self) -> list[str]:
-        return [endpoint.removeprefix("http://") for endpoint in self._cluster.endpoints]
+        return [endpoint.partition("://")[2] for endpoint in self.cluster.endpoints]
 
     def redis_address(self, node: Node) -> str:
         """The node's `host:port` for the Redis protocol."""
-        address = self._cluster.topology.nodes[node.number].redis
+        address = self.cluster.topology.nodes[node.number].redis
         assert address is not None
         return address
 
     def etcd_address(self, node: Node) -> str:
         """The node's `host:port` for etcd's API."""
-        address = self._cluster.topology.nodes[node.number].etcd
+        address = self.cluster.topology.nodes[node.number].etcd
         assert address is not None
         return address
 
     def leader(self) -> Node:
-        name = wait_for("an election of kvstore", self._cluster.leader)
-        number = self._cluster.topology.names.index(name)
+        name = wait_for("an election of kvstore", self.cluster.leader)
+        number = self.cluster.topology.names.index(name)
         return Node(number, self.addresses[number])
 
     def kill(self, number: int) -> None:
-        if not self._cluster.kill(self._cluster.topology.names[number]):
+        if not self.cluster.kill(self.cluster.topology.names[number]):
             raise NotAvailable("the node had already exited")
 
     def restart(self, number: int) -> None:
-        self._cluster.restart(self._cluster.topology.names[number])
+        self.cluster.restart(self.cluster.topology.names[number])
 
     def stop(self) -> None:
-        self._cluster.down()
+        self.cluster.down()
 
 
 def _commit_suffix() -> str:

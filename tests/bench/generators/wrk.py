@@ -24,10 +24,11 @@ def write_requests(path: Path, requests: Iterable[tuple[str, str]]) -> Path:
     return path
 
 
-def write_key_requests(directory: Path, method: str) -> Path:
+def write_key_requests(directory: Path, method: str, level: str = "") -> Path:
     """Writes a request file that reads (GET) or writes (PUT) each preloaded key of kvstore."""
     body = VALUE.decode() if method == "PUT" else ""
-    return write_requests(directory / f"{method}.txt", ((f"/v1/kv/key{number}", body) for number in range(KEYS)))
+    query = f"?level={level}" if level else ""
+    return write_requests(directory / f"{method}.txt", ((f"/v1/kv/key{number}{query}", body) for number in range(KEYS)))
 
 
 def run(workload: Workload, address: str, method: str, requests: Path, seconds: int) -> Result:

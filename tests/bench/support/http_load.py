@@ -27,13 +27,15 @@ class Sample(NamedTuple):
         return cls(operations / usage.seconds, 1e6 * usage.servers_s / operations)
 
 
-def measure(cluster: Cluster, node: NodeSpec, workload: Workload, seconds: float, token: str | None = None) -> Sample:
+def measure(
+    cluster: Cluster, node: NodeSpec, workload: Workload, seconds: float, token: str | None = None, level: str = ""
+) -> Sample:
     """Loads `node` with `put` or `get`, and counts the requests that it serves in `seconds` after the last handshake.
 
     The keys must be preloaded. Raises NotAvailable.
     """
     method = workload.operation.upper()
-    requests = wrk.write_key_requests(cluster.topology.directory, method)
+    requests = wrk.write_key_requests(cluster.topology.directory, method, level)
     headers = [] if token is None else [f"Authorization: Bearer {token}"]
     with closing(connect(node, None if cluster.tls is None else cluster.tls.context())) as monitor:
         _wait_for_connections(monitor, 1)

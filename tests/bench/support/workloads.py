@@ -2,7 +2,7 @@
 
 from typing import Final, Literal, NamedTuple
 
-Operation = Literal["put", "get", "stale", "publish", "consume"]
+Operation = Literal["put", "get", "stale", "list", "lock", "watch", "publish", "consume"]
 
 KEYS: Final = 10_000
 VALUE_BYTES: Final = 100
@@ -15,7 +15,7 @@ class Workload(NamedTuple):
     """`clients` concurrent clients, each with `pipeline` operations in flight.
 
     `put`, `get` and `stale` use one of KEYS keys; `stale` is a read that a node serves from its own state. `publish`
-    and `consume` use one stream, and all consumers are in one group.
+    and `consume` use one stream, and all consumers are in one group. Only etcd.go has `list`, `lock` and `watch`.
     """
 
     operation: Operation

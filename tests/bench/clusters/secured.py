@@ -1,0 +1,74 @@
+"""Clusters of kvstore and etcd with TLS on all ports, and a user who is restricted to the benchmark's keys."""
+
+import base64
+import secrets
+from pathlib import Path
+from typing import Final
+
+from kvcluster.production.plan import production_settings
+from kvjepsen.run.access import as_environment, grant_certificate_access
+from kvstore import limits
+from kvstore.client import Client
+from kvstore.model.primitives import prefix_end
+from tests.bench.clusters.etcd import EtcdCluster, post
+from tests.bench.clusters.kv import KvCluster
+from tests.support.security.pki import Pki
+
+USER: Final = "app"
+PREFIX: Final = b"key"
+
+
+class SecuredKv(KvCluster):
+    """It has the settings of `kv cluster init`. `ca` is the file of its CA."""
+
+    def __init__(self, directory: Path) -> None:
+        self._password, password_file = secrets.token_hex(16), directory / "root-password"
+        password_file.touch(0o600)
+        password_file.write_text(self._password)
+        settings = production_settings(audit_log="audit.log")
+        settings |= {"root_password_file": password_file, "token_seconds": limits.TOKEN_S_MAX}
+        super().__init__(directory, tls=True, env=as_environment(settings))
+        self.ca = self.cluster.tls.cacert
+
+    def add_user(self) -> str:
+        """Creates the restricted user, and returns its token."""
+        with Client(self.cluster.endpoints, tls=self.cluster.tls, user="root", password=self._password) as root:
+            grant_certificate_access(root)  # for metrics, and to find the leader
+            root.add_role(USER)
+            root.grant_permission(USER, ("read", "write", "delete", "watch", "lease"), prefix=PREFIX)
+            root.add_user(USER, self._password)
+            root.grant_role(USER, USER)
+            return root.get_token(USER, self._password)[0]
+
+    def grpc_address(self) -> str:
+        """The leader's `host:port` for etcd's API."""
+        return self.etcd_address(self.leader())
+
+
+class SecuredEtcd(EtcdCluster):
+    """The same for etcd, which has no audit log. Its tokens are of the default kind, which is the cheapest."""
+
+    def __init__(self, directory: Path) -> None:
+        pki = Pki(directory / "etcd-certificates")
+        super().__init__(directory, pki)
+        self.ca = str(pki.ca)
+
+    def add_user(self) -> str:
+        """Enables auth, creates the restricted user, and returns its token."""
+        address, password = self.grpc_address(), secrets.token_hex(16)
+        start, end = (base64.b64encode(key).decode() for key in (PREFIX, prefix_end(PREFIX)))
+
+        def call(method: str, **body: object) -> dict[str, str]:
+            return post(address, f"/v3/auth/{method}", body, self.context)
+
+        for name in ("root", USER):
+            call("role/add", name=name)
+            call("user/add", name=name, password=password)
+            call("user/grant", user=name, role=name)
+        call("role/grant", name=USER, perm={"permType": "READWRITE", "key": start, "range_end": end})
+        call("enable")
+        return call("authenticate", name=USER, password=password)["token"]
+
+    def grpc_address(self) -> str:
+        """The leader's `host:port`."""
+        return self.leader().address
