@@ -139,7 +139,7 @@ class CountedCluster:
         """Open `count` connections to the leader's "http" or "redis" server."""
 
         async def connect(_: Node) -> list[Connection]:
-            accepted = [self._servers[protocol].listener._accept() for _ in range(count)]
+            accepted = [self._servers[protocol].listener.new_protocol() for _ in range(count)]
             if self._pki is None:
                 return [Connection(each, self._leader.loop) for each in accepted]
             context = self._pki.context()
