@@ -39,9 +39,9 @@ PROTOBUF: Final = EventFormat(lambda response: response.SerializeToString())
 
 
 class EventsResponse(NamedTuple):
-    """A `WatchResponse` whose events are encoded when it is sent. `envelope` has its other fields."""
+    """A `WatchResponse` whose events are encoded when it is sent. `envelope` has its other fields, serialized."""
 
-    envelope: WatchResponse
+    envelope: bytes
     events: Sequence[Event]
     prev_kv: bool
 
@@ -55,4 +55,6 @@ class EventsResponse(NamedTuple):
                 on_new(len(encoding))
             return encoding
 
+        if len(self.events) == 1 and self.events[0].has_encoding(encode):  # as for most watches of a popular key
+            return [self.events[0].encoded(encode)]
         return await slices.each(encoding_of, self.events, weight=ENCODING_COST_ITEMS, size=Event.size_of)

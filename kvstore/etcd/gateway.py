@@ -311,7 +311,7 @@ async def _lines(
 async def _events_line(response: EventsResponse) -> list[bytes]:
     """The pieces of a line with events."""
     first, *others = await response.encoded(_EVENTS)
-    envelope = _encode(_to_json(response.envelope)).removesuffix(b"}")
+    envelope = _encode(_to_json(WatchResponse.FromString(response.envelope))).removesuffix(b"}")
     return [
         b'{"result":%b,"events":[' % envelope,
         first,

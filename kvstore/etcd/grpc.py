@@ -193,9 +193,14 @@ def framed(message: bytes) -> bytes:
 async def _send_events(stream: Stream, response: EventsResponse) -> None:
     """Other streams share the encoded events, so they are copied only a frame at a time."""
     new_sizes: list[int] = []
-    pieces = [response.envelope.SerializeToString(), *await response.encoded(PROTOBUF, new_sizes.append)]
+    pieces = [response.envelope, *await response.encoded(PROTOBUF, new_sizes.append)]
+    size = sum(map(len, pieces))
+    if _PREFIX.size + size <= FRAME_BYTES:
+        await slices.take(slices.WRITE_ITEMS, size)
+        await stream.send(framed(b"".join(pieces)))
+        return
     stream.hold(sum(new_sizes))
-    async for data in slices.chunks([_PREFIX.pack(0, sum(map(len, pieces))), *pieces], FRAME_BYTES):
+    async for data in slices.chunks([_PREFIX.pack(0, size), *pieces], FRAME_BYTES):
         await stream.send(data)
     stream.hold(-sum(new_sizes))
 

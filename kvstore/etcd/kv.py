@@ -29,7 +29,7 @@ from kvstore.etcd.proto.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from kvstore.etcd.records import Span, key_value, lease_of, span
+from kvstore.etcd.records import Span, fill_key_value, key_value, lease_of, span
 from kvstore.etcd.service import Call, Parts, Service, retry_without_leader
 from kvstore.etcd.transactions import Plan, check_put
 from kvstore.model import commands, txn_steps
@@ -74,40 +74,22 @@ class KeyValues(Service):
             read = await store.view(queries.get(request.key, revision=revision), level=level, timeout_s=call.left_s)
             found = [] if read.record is None else [key_value(request.key, read.record)]
             return ranges.answer(request, self._read_at(request, read.revision), found, len(found))
-        found, count, more, read_at = await self._records(store, wanted, request, level, revision, call)
-        return ranges.answer(request, self._read_at(request, read_at), found, count, more=more)
+        if call.parts is not None:
+            call.parts.clear()  # of an attempt that has failed
+        if ranges.scans_all(request) and not request.count_only:
+            response, read_at = await _sorted(request, _pages(store, wanted, request, 0, level, revision, call), call)
+        else:
+            limit = 1 if request.count_only else max(request.limit, 0)
+            pages = _pages(store, wanted, request, limit, level, revision, call)
+            response, read_at = await _in_key_order(request, pages, call)
+        response.header.CopyFrom(self._read_at(request, read_at))
+        return response
 
     def _read_at(self, request: RangeRequest, revision: int) -> ResponseHeader:
         """The header of a read. It has the revision that was read, so that a watch from the next one misses nothing. A
         read of the past reports the current revision, as in etcd.
         """
         return self.header(None if request.revision > 0 else revision)
-
-    async def _records(
-        self, store: Store, wanted: Span, request: RangeRequest, level: Level, revision: int | None, call: Call
-    ) -> tuple[list[KeyValue], int, bool, int]:
-        """The requested records, the number of keys in the range, whether more follow, and the revision that was read.
-        If `call` takes parts, all pages but the last are left there. Raises EtcdError, KvError.
-        """
-        parts = call.parts or Parts()
-        parts.clear()  # of an attempt that has failed
-        if ranges.scans_all(request) and not request.count_only:
-            return await _sorted(request, _pages(store, wanted, request, 0, level, revision, call), call)
-        limit = 1 if request.count_only else max(request.limit, 0)
-        kvs: list[KeyValue] = []
-        held_bytes = 0
-        async for page, last in _pages(store, wanted, request, limit, level, revision, call):
-            if call.parts is not None and not last:
-                _add_page(parts, request, page.records)
-            else:
-                new = _key_values(request, page.records)
-                kvs += new
-                held_bytes += _held_bytes(new)
-            if not last and (excess := _excess(held_bytes + parts.held_bytes, parts.size)) is not None:
-                if not limit:
-                    raise excess
-                break  # the client pages anyway, and `more` tells it to go on
-        return kvs, page.count, page.next_key is not None, page.revision
 
     @retry_without_leader
     async def put(self, request: PutRequest, call: Call) -> PutResponse:
@@ -219,10 +201,31 @@ async def _pages(
             raise EtcdError(*CANCELLED)
 
 
+async def _in_key_order(
+    request: RangeRequest, pages: AsyncIterator[tuple[RangeAnswer, bool]], call: Call
+) -> tuple[RangeResponse, int]:
+    """The response without its header, and the revision that was read. If `call` takes parts, all pages but the last
+    are left there. Raises EtcdError, KvError.
+    """
+    response, parts, held_bytes = RangeResponse(), call.parts or Parts(), 0
+    async for page, last in pages:
+        if call.parts is not None and not last:
+            _add_page(parts, request, page.records)
+        elif not request.count_only:
+            held_bytes += _append(response, request, page.records)
+        if not last and (excess := _excess(held_bytes + parts.held_bytes, parts.size)) is not None:
+            if request.limit <= 0:
+                raise excess
+            break  # the client pages anyway, and `more` tells it to go on
+    response.count = page.count
+    response.more = page.next_key is not None and not request.count_only
+    return response, page.revision
+
+
 async def _sorted(
     request: RangeRequest, pages: AsyncIterator[tuple[RangeAnswer, bool]], call: Call
-) -> tuple[list[KeyValue], int, bool, int]:
-    """`KeyValues._records` for a request that filters or sorts."""
+) -> tuple[RangeResponse, int]:
+    """Like `_in_key_order`, for a request that filters or sorts."""
     sorter, held_bytes = ranges.Sorter(request), 0
     async for page, last in pages:
         held_bytes += _held_bytes(sorter.add(_key_values(request, page.records)))
@@ -238,7 +241,7 @@ async def _sorted(
         part = ranges.part(request, [kvs.popleft() for _ in range(page_max)])
         slices.spend(1, len(part))
         call.parts.add(part)
-    return list(kvs), page.count, sorter.dropped, page.revision
+    return ranges.answer(request, None, list(kvs), page.count, more=sorter.dropped), page.revision
 
 
 def _key_values(request: RangeRequest, records: Sequence[tuple[bytes, Record]]) -> list[KeyValue]:
@@ -248,17 +251,32 @@ def _key_values(request: RangeRequest, records: Sequence[tuple[bytes, Record]]) 
     return [key_value(key, record) for key, record in records]
 
 
+def _append(response: RangeResponse, request: RangeRequest, records: Sequence[tuple[bytes, Record]]) -> int:
+    """Builds the messages in place, which takes half as long as copying them in. Returns the memory that they hold."""
+    if request.keys_only:
+        records = [(key, record._replace(value=b"")) for key, record in records]
+    add, size = response.kvs.add, 0
+    for key, record in records:
+        fill_key_value(add(), key, record)
+        size += len(key) + len(record.value)
+    slices.spend(2 * len(records), size)
+    return _MESSAGE_BYTES * len(records) + size
+
+
 def _add_page(parts: Parts, request: RangeRequest, records: Sequence[tuple[bytes, Record]]) -> None:
     """Large values are shared with the store, so a page of them is serialized again when it is sent, not kept."""
 
     def serialize() -> bytes:
-        return ranges.part(request, _key_values(request, records))
+        response = RangeResponse()
+        _append(response, request, records)
+        return response.SerializeToString()
 
-    part = serialize()
-    unshared_bytes = sum(
-        _RECORD_BYTES + len(key) + (len(record.value) if len(record.value) <= PACKED_VALUE_BYTES_MAX else 0)
-        for key, record in records
-    )
+    part, unshared_bytes = serialize(), _RECORD_BYTES * len(records)
+    if unshared_bytes < len(part):  # otherwise the result is clear without counting
+        unshared_bytes += sum(
+            len(key) + (len(record.value) if len(record.value) <= PACKED_VALUE_BYTES_MAX else 0)
+            for key, record in records
+        )
     if unshared_bytes < len(part):
         parts.add_deferred(serialize, size=len(part), held_bytes=unshared_bytes)
     else:

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Final
 
 from kvstore import limits
-from kvstore.errors import Compacted
+from kvstore.errors import Compacted, NotFound
 from kvstore.etcd.errors import LEASE_NOT_FOUND, STOPPED, Code, EtcdError
 from kvstore.etcd.kv import KeyValues
 from kvstore.etcd.lease import Leases
@@ -40,7 +40,12 @@ from kvstore.etcd.proto.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from kvstore.etcd.service import Call, unavailable_error
+from kvstore.etcd.records import span
+from kvstore.etcd.service import Call, retry_without_leader, unavailable_error
+from kvstore.etcd.transactions import check_put
+from kvstore.model import commands, permissions
+from kvstore.model.auth import READ
+from kvstore.model.commands import MUST_BE_ABSENT
 from kvstore.model.primitives import prefix_end
 
 _TTL_S: Final = 60
@@ -59,10 +64,15 @@ class Locks(KeyValues, Leases):
         waiter = await self._acquire(request.name, request.lease, b"", call)
         return LockResponse(header=self.header(), key=waiter.key)
 
+    @retry_without_leader
     async def unlock(self, request: UnlockRequest, call: Call) -> UnlockResponse:
         """Release a lock."""
-        deleted = await self.delete_range(DeleteRangeRequest(key=request.key), call)
-        return UnlockResponse(header=deleted.header)
+        span(request.key, b"")  # validates it
+        try:
+            deleted = await self.store(call).write(commands.delete(request.key), timeout_s=call.left_s)
+        except NotFound:
+            return UnlockResponse(header=await self.caught_up(call))
+        return UnlockResponse(header=await self.written(deleted.result.revision, call))
 
     async def campaign(self, request: CampaignRequest, call: Call) -> CampaignResponse:
         """Waits to be the leader."""
@@ -116,7 +126,8 @@ class Locks(KeyValues, Leases):
             lease = own = (await self.lease_grant(LeaseGrantRequest(TTL=_TTL_S), _with_default_deadline(call))).ID
         prefix = name + b"/"
         key = prefix + b"%x" % lease
-        enqueuing, waits = asyncio.ensure_future(self._enqueue(key, value, lease, call)), False
+        put = PutRequest(key=key, value=value, lease=lease)
+        enqueuing, waits = asyncio.ensure_future(self._enqueue(put, _with_default_deadline(call))), False
         try:
             own_key, _ = await asyncio.shield(enqueuing)
             while before := await self._predecessor(prefix, own_key, call):
@@ -132,18 +143,22 @@ class Locks(KeyValues, Leases):
             raise
         return own_key
 
-    async def _enqueue(self, key: bytes, value: bytes, lease: int, call: Call) -> tuple[KeyValue, bool]:
+    @retry_without_leader
+    async def _enqueue(self, put: PutRequest, call: Call) -> tuple[KeyValue, bool]:
         """The waiter's key, and whether it is new: a repeated request finds the existing one."""
-        read = RequestOp(request_range=RangeRequest(key=key))
-        put = RequestOp(request_put=PutRequest(key=key, value=value, lease=lease))
-        new = Compare(key=key, target=Compare.CREATE, create_revision=0)
-        done = await self.txn(
-            TxnRequest(compare=[new], success=[put, read], failure=[read]), _with_default_deadline(call)
-        )
-        return done.responses[-1].response_range.kvs[0], done.succeeded
+        check_put(put)
+        self.store(call).check(permissions.on_key(READ, put.key))
+        while (revision := await self._write(put, put.value, MUST_BE_ABSENT, call)) is None:
+            if existing := (await self.range(RangeRequest(key=put.key), call)).kvs:
+                return existing[0], False
+        header = await self.written(revision, call)
+        return KeyValue(key=put.key, create_revision=header.revision, lease=put.lease), True
 
     async def _predecessor(self, prefix: bytes, own_key: KeyValue, call: Call) -> RangeResponse | None:
-        """The waiter just before `own_key`; None if that is the oldest."""
+        """The waiter just before `own_key`; None if that is the oldest.
+
+        A local read is enough: this node has applied `own_key`, and no waiter can join ahead of it any more.
+        """
         found = await self.range(
             RangeRequest(
                 key=prefix,
@@ -152,6 +167,7 @@ class Locks(KeyValues, Leases):
                 sort_target=RangeRequest.CREATE,
                 sort_order=RangeRequest.DESCEND,
                 max_create_revision=own_key.create_revision - 1,
+                serializable=True,
             ),
             _with_default_deadline(call),
         )

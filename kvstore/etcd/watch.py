@@ -39,6 +39,7 @@ _log = structlog.get_logger("kvstore.etcd")
 _NO_WATCH_ID: Final = -1
 """The watch id of a response that concerns no single watch."""
 
+_FRAGMENT_FIELD: Final = WatchResponse(fragment=True).SerializeToString()
 _STOP_WAIT_S: Final = 0.25
 
 # In items of `kvstore.util.slices`: serving a request, and cancelling a watch's task.
@@ -246,7 +247,9 @@ class _Watch:
         self._request = request
         self.progress_notify = request.progress_notify
         self._span = span(request.key or b"\0", request.range_end)
-        self._filters = frozenset(request.filters)
+        self._sends_puts = request.NOPUT not in request.filters
+        self._sends_deletes = request.NODELETE not in request.filters
+        self._id_field = WatchResponse(watch_id=number).SerializeToString()
         self._store: Store = self._service.store(stream.call, lasting=True)
         self._source: Watch
         self.task: asyncio.Task[None] | None = None
@@ -378,29 +381,28 @@ class _Watch:
         """Queues the events that pass the filters, in responses of about the size that they may have, without splitting
         a revision unmarked. Returns whether there were any.
         """
-        request = self._request
-        puts, deletes = (kind not in self._filters for kind in (request.NOPUT, request.NODELETE))
+        prev_kv = self._request.prev_kv
         part: list[Event] = []
         size = 0
-        async for some in slices.split(events):
-            for event in some:
-                if not (deletes if event.record is None else puts):
-                    continue
-                if size >= limits.ETCD_WATCH_RESPONSE_BYTES:
-                    same_revision = part[-1].revision == event.revision
-                    if request.fragment or not same_revision:
-                        envelope = self._envelope(fragment=same_revision)
-                        await self._stream.put(EventsResponse(envelope, part, request.prev_kv))
-                        part, size = [], 0
-                part.append(event)
-                size += _EVENT_OVERHEAD_BYTES + _bytes_sent(event, prev_kv=request.prev_kv)
+        for count, event in enumerate(events, 1):
+            if not count % limits.SLICE_SMALL_ITEMS_MAX:  # fewer are covered by the charge for waking this task
+                await slices.take(limits.SLICE_SMALL_ITEMS_MAX)
+            if not (self._sends_deletes if event.record is None else self._sends_puts):
+                continue
+            if size >= limits.ETCD_WATCH_RESPONSE_BYTES:
+                same_revision = part[-1].revision == event.revision
+                if self._request.fragment or not same_revision:
+                    await self._stream.put(EventsResponse(self._envelope(fragment=same_revision), part, prev_kv))
+                    part, size = [], 0
+            part.append(event)
+            size += _EVENT_OVERHEAD_BYTES + _bytes_sent(event, prev_kv=prev_kv)
         if part:
-            await self._stream.put(EventsResponse(self._envelope(), part, request.prev_kv))
+            await self._stream.put(EventsResponse(self._envelope(), part, prev_kv))
         return bool(part)
 
-    def _envelope(self, *, fragment: bool = False) -> WatchResponse:
-        header = self._service.header(self._source.revision)
-        return WatchResponse(header=header, watch_id=self._number, fragment=fragment)
+    def _envelope(self, *, fragment: bool = False) -> bytes:
+        envelope = self._service.header_bytes(self._source.revision) + self._id_field
+        return envelope + _FRAGMENT_FIELD if fragment else envelope
 
 
 def _bytes_sent(event: Event, *, prev_kv: bool) -> int:

@@ -31,7 +31,8 @@ U = TypeVar("U")
 
 # Waking a waiter is work too. Counting it bounds the number that one turn wakes.
 _WAKE_ITEMS: Final = 8
-_WRITE_ITEMS: Final = 8
+WRITE_ITEMS: Final = 8
+"""The cost of a write to a socket, in addition to its bytes."""
 
 
 async def take(items: int = 1, size: int = 0) -> None:
@@ -107,7 +108,7 @@ async def chunks(pieces: Sequence[bytes], size: int) -> AsyncIterator[bytes]:
     while left:
         room = min(size, left)
         left -= room
-        await take(_WRITE_ITEMS, room)
+        await take(WRITE_ITEMS, room)
         chunk = []
         while room:
             chunk.append(pieces[number][offset : offset + room])
