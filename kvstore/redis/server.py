@@ -15,6 +15,7 @@ from kvstore.redis.command import Services, Session
 from kvstore.redis.commands import COMMANDS
 from kvstore.redis.commands.sentinel import publish_event
 from kvstore.redis.connections.connection import Connection
+from kvstore.redis.connections.pipeline import SharedPipelines
 from kvstore.redis.metrics import requests_of
 from kvstore.redis.sentinel import DEFAULT_MASTER_NAMES, Consensus, Sentinel, SingleNode
 from kvstore.redis.wire.replies import RESP2, encode, error
@@ -80,11 +81,12 @@ class RedisServer:
         loop = asyncio.get_running_loop()
         table = {command.name: command for command in COMMANDS}
         services = self._services = Services(self._service, loop, self._meter, table, self, self.sentinel)
-        await self.listener.start(lambda: _Admitted(services, self.listener, self._connections))
+        shared = SharedPipelines()
+        await self.listener.start(lambda: _Admitted(services, shared, self.listener, self._connections))
         services.port = self.address[1]
         self.sentinel.address = self._advertised(services.port)
         if (listener := self.sentinel_listener) is not None:
-            await listener.start(lambda: _SentinelConnection(services, listener, self._connections))
+            await listener.start(lambda: _SentinelConnection(services, shared, listener, self._connections))
             services.sentinel_port = listener.address[1]
             self.sentinel.sentinel_address = self._advertised_sentinel(services.sentinel_port)
         self.sentinel.monitor(partial(publish_event, services), self._on_cut_off)
@@ -134,8 +136,10 @@ class RedisServer:
 class _Admitted(Connection):
     """A connection that is counted by the listener, and is in `connections` while it is open."""
 
-    def __init__(self, services: Services, listener: Listener, connections: dict[Connection, None]) -> None:
-        super().__init__(services, self._release)
+    def __init__(
+        self, services: Services, shared: SharedPipelines, listener: Listener, connections: dict[Connection, None]
+    ) -> None:
+        super().__init__(services, shared, self._release)
         self._listener = listener
         self._connections = connections
 

@@ -37,7 +37,7 @@ from kvstore.redis.connections.checks import CONTROL, check_command
 from kvstore.redis.connections.handouts import Deliveries
 from kvstore.redis.connections.input import EndOfInput, Input
 from kvstore.redis.connections.output import Output
-from kvstore.redis.connections.pipeline import Pipeline, may_pipeline
+from kvstore.redis.connections.pipeline import Pipeline, SharedPipelines, may_pipeline
 from kvstore.redis.deadline import Deadline
 from kvstore.redis.transactions.view import Call, Context, View
 from kvstore.redis.wire.error_replies import (
@@ -95,8 +95,9 @@ _NO_HTTP: Final = error("ERR", "this port speaks the Redis protocol, not HTTP")
 class Connection(asyncio.Protocol):
     """One client's connection (kvstore.redis.command.Client). `on_close` is called when it has ended."""
 
-    def __init__(self, services: Services, on_close: "Callable[[Connection], None]") -> None:
+    def __init__(self, services: Services, shared: SharedPipelines, on_close: "Callable[[Connection], None]") -> None:
         self.services = services
+        self._shared_pipelines = shared
         self._on_close = on_close
         self._busy = False
         self._retiring = False
@@ -624,17 +625,21 @@ class Connection(asyncio.Protocol):
     async def _serve_pipeline(self, command: Command, arguments: list[bytes]) -> None:
         """Answer a write together with those that follow it in the queue, as far as they read nothing."""
         await slices.take(_PIPELINED_ITEMS * min(1 + len(self._queue), limits.REDIS_RUN_COMMANDS_MAX))
-        pipeline = Pipeline(self)
-        if not pipeline.add(command, arguments):
-            await self._serve_alone(command, arguments)
-            return
-        while self._queue and pipeline.add_request(self._queue[0]):
-            self._queue.popleft()
+        if command.group == "string" and not self._queue:
+            commands, commit = [(command, arguments)], self._shared_pipelines.write(self, command, arguments)
+        else:
+            pipeline = Pipeline(self)
+            if not pipeline.add(self, command, arguments):
+                await self._serve_alone(command, arguments)
+                return
+            while self._queue and pipeline.add_request(self, self._queue[0]):
+                self._queue.popleft()
+            commands, commit = pipeline.commands, pipeline.commit()
         try:
-            replies = await pipeline.commit()
+            replies = await commit
         except Exception as exc:
-            replies = [_fault(command, exc)] * len(pipeline.commands)
-        for position, (command, arguments) in enumerate(pipeline.commands):
+            replies = [_fault(command, exc)] * len(commands)
+        for position, (command, arguments) in enumerate(commands):
             self._note_use_of_collections(command)
             if replies is not None:
                 self._count(command.name, replies[position])

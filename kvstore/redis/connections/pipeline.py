@@ -3,8 +3,12 @@
 They do not depend on the applied state or on each other's replies, so their steps go into one atomic batch, in order
 and without guards. A step that fails affects only its own command, and each change of a string takes its own revision.
 The batch is one write of the node's session, so a retry after a change of leader can neither repeat nor reorder them.
+
+A batch costs the members as much as several of its commands. So single writes of strings that different connections
+send in one turn of the event loop share one, too.
 """
 
+import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
@@ -56,14 +60,14 @@ class Pipeline:
 
     def __init__(self, client: Client) -> None:
         self.commands: list[tuple[Command, list[bytes]]] = []
-        self._client = client
+        self._level = client.session.write_level
         self._services = services = client.services
-        self._auth_revision = services.service.auth_revision
-        self._view = services.executor.new_view(client.session.write_level, {}, BlindView)
+        self.auth_revision = services.service.auth_revision
+        self._view = services.executor.new_view(self._level, {}, BlindView)
         self._replies: list[Reply] = []
         self._arguments = self._size = 0
 
-    def add_request(self, request: object) -> bool:
+    def add_request(self, client: Client, request: object) -> bool:
         """Like `add`, for an item of the input queue, which stays unchanged."""
         if type(request) is not list or len(request) > _ARGUMENTS_MAX:
             return False
@@ -72,24 +76,24 @@ class Pipeline:
             return False
         arguments = request.copy()
         try:
-            command.add_key_prefix(arguments, self._client.session.prefix)
+            command.add_key_prefix(arguments, client.session.prefix)
         except CommandError:
             return False
-        return self.add(command, arguments)
+        return self.add(client, command, arguments)
 
-    def add(self, command: Command, arguments: list[bytes]) -> bool:
-        """Add a command whose keys have their prefix. After False, no other may be added."""
+    def add(self, client: Client, command: Command, arguments: list[bytes]) -> bool:
+        """Add a command whose keys have their prefix. After False, no other of this client may be added."""
         self._arguments += len(arguments)
         if self._arguments > _ARGUMENTS_MAX or len(self.commands) >= limits.REDIS_RUN_COMMANDS_MAX:
             return False
         self._size += sum(map(len, arguments))
         if self._size > limits.REDIS_RUN_BYTES_MAX:
             return False
-        if self._auth_revision and not self._client.session.login.allows(need_of(command, arguments)):
+        if self.auth_revision and not client.session.login.allows(need_of(command, arguments)):
             return False
         all_steps, before = self._view.steps, len(self._view.steps)
         if not self.commands:
-            self._view.context = self._client.call(command, arguments).context
+            self._view.context = client.call(command, arguments).context
         elif self.commands[-1][0].group not in _GROUPS_WITHOUT_REVISIONS:
             all_steps.append(_NEXT_REVISION)
         first = len(all_steps)
@@ -115,12 +119,43 @@ class Pipeline:
 
     async def commit(self) -> list[Reply] | None:
         """Write the commands, and return their replies. None if nothing was applied and each has to run by itself."""
-        level = self._client.session.write_level
         try:
-            results = await self._services.executor.write_steps((), self._view.steps, level, self._auth_revision)
+            results = await self._services.executor.write_steps((), self._view.steps, self._level, self.auth_revision)
         except KvError as error:
             if isinstance(error, _REFUSALS_OF_SOME) and error.outcome == "not_applied":
                 return None
             return [error_reply(error)] * len(self.commands)
         assert results is not None  # there are no guards
         return [reply.resolve(results) if type(reply) is Deferred else reply for reply in self._replies]
+
+
+class SharedPipelines:
+    """For each level, the pipeline that single writes can join until the next turn of the event loop."""
+
+    def __init__(self) -> None:
+        self._open: dict[Level, tuple[Pipeline, asyncio.Task[list[Reply] | None]]] = {}
+
+    async def write(self, client: Client, command: Command, arguments: list[bytes]) -> list[Reply] | None:
+        """Like `Pipeline.commit`, for one command of strings. Unlike others, these use no context of a connection."""
+        level = client.session.write_level
+        if not self._join(level, client, command, arguments):
+            pipeline = Pipeline(client)
+            if not pipeline.add(client, command, arguments):
+                return None
+            self._open[level] = pipeline, client.services.loop.create_task(self._commit(level, pipeline))
+        pipeline, commit = self._open[level]
+        position = len(pipeline.commands) - 1
+        replies = await commit
+        return None if replies is None else [replies[position]]
+
+    def _join(self, level: Level, client: Client, command: Command, arguments: list[bytes]) -> bool:
+        if level not in self._open:
+            return False
+        pipeline, _ = self._open[level]
+        return pipeline.auth_revision == client.services.service.auth_revision and pipeline.add(
+            client, command, arguments
+        )
+
+    async def _commit(self, level: Level, pipeline: Pipeline) -> list[Reply] | None:
+        self._open.pop(level, None)  # this one, or its successor if this one was full
+        return await pipeline.commit()

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from kvstore.errors import DeadlineExceeded
+from kvstore.errors import DeadlineExceeded, StorageFull
 from kvstore.model import commands
 from kvstore.model.features import LEVEL, PIPELINED_BATCHES
 from kvstore.model.settings import STREAMS_BYTES_MAX
@@ -86,3 +86,45 @@ async def test_stream_without_further_ids_says_so(send):
     largest = (1 << 64) - 1
     replies, _, _ = await outcome(LEVEL, send, f"XADD s {largest}-{largest} f v; XADD s * f v")
     assert "exhausted the last possible ID" in replies[1]
+
+
+async def in_one_turn(server, connections, lines):
+    """The server receives one command from each connection in the same turn. Returns the replies."""
+    for connection in connections:
+        await connection("PING")
+    accepted = sorted(server._connections, key=lambda each: each.session.id)
+    for protocol, line in zip(accepted, lines, strict=True):
+        protocol.data_received(f"{line}\r\n".encode())
+    return [await connection.read() for connection in connections]
+
+
+@pytest.mark.parametrize(("commands_max", "entries"), [(128, 1), (2, 3)])
+async def test_single_writes_of_several_connections_share_a_batch(monkeypatch, commands_max, entries):
+    monkeypatch.setattr("kvstore.limits.REDIS_RUN_COMMANDS_MAX", commands_max)
+    async with TextRedisFixture(LEVEL) as server:
+        connections, machine = [await server.connect() for _ in range(6)], server.store.machine
+        await connections[0]("SADD opens the-session")
+        await connections[-1]("SELECT 3")
+        index = machine.applied_index
+        lines = ["SET a 1 EX 9", "SETEX a 9 2", "SET b 3 EX 0", "MSET c 4 d 5", "PSETEX e 9000 6", "SET a 7 EX 9"]
+        replies = await in_one_turn(server.server, connections, lines)
+        assert "invalid expire time" in replies.pop(2)
+        assert replies == [await connections[0]("SELECT 0")] * 5
+        changes = [(revision, key) for revision, key, *_ in machine.changes(0, 100)]
+        assert changes == [(1, b"a"), (2, b"a"), (3, b"c"), (3, b"d"), (4, b"e"), (5, b"__db3__:a")]
+        assert machine.applied_index - index == entries
+
+
+async def test_full_database_does_not_fail_the_write_of_another_connection():
+    async with TextRedisFixture(LEVEL) as server:
+        connections, write = [await server.connect() for _ in range(2)], server.store.write
+
+        async def refuse_database_2(op, **options):
+            if "__db2__" in repr(op):
+                raise StorageFull("database 2 is full")
+            return await write(op, **options)
+
+        server.store.write = refuse_database_2
+        ok = await connections[0]("SELECT 2")
+        refused, other = await in_one_turn(server.server, connections, ["SET a 1 EX 9"] * 2)
+        assert ("STORAGEFULL" in refused, other) == (True, ok)
