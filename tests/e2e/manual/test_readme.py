@@ -14,7 +14,7 @@ SET_UP_SCRIPT = "./cluster/quickstart.sh"
 
 def transcript() -> list[tuple[str, str]]:
     """Each command of the README's session, with the first line of its output."""
-    (text,) = (block.text for block in blocks("README.md") if block.language == "console")
+    (text,) = (block.text for block in blocks("README.md") if block.language == "console" and block.reason is None)
     return re.findall(r"(?m)^\$ (.+)\n([^$\n]*)", text)
 
 
