@@ -22,7 +22,8 @@ from tests.mutation.mutants import Mutant
 
 MEMORY_BYTES_MAX = 4 << 30  # a mutant may allocate without end
 # A test hangs if it takes this much longer than it did while its coverage was measured.
-HANG_FACTOR, HANG_S = 3, 4.0
+HANG_FACTOR, HANG_S = 3, 3.0
+CONFIRMATION_FACTOR = 4  # a failure is confirmed with this much more time
 
 
 class TimedTest(NamedTuple):
@@ -92,13 +93,16 @@ def measure_coverage(items: Sequence[pytest.Item], mutants: Sequence[Mutant]) ->
     return _in_child(work)
 
 
-def _first_failure(tests: Sequence[TimedTest], plant: Callable[[], None] = lambda: None) -> int | None:
+def _first_failure(
+    tests: Sequence[TimedTest], plant: Callable[[], None] = lambda: None, time_factor: int = 1
+) -> int | None:
     """The position of the first test that fails, hangs or crashes."""
 
     def work() -> Iterator[bool]:
         plant()
         for test, following in zip_longest(tests, tests[1:]):
-            signal.setitimer(signal.ITIMER_REAL, HANG_S + HANG_FACTOR * test.seconds)  # SIGALRM ends the process
+            limit_s = time_factor * (HANG_S + HANG_FACTOR * test.seconds)
+            signal.setitimer(signal.ITIMER_REAL, limit_s)  # SIGALRM ends the process
             if not _passes(test.item, following and following.item):
                 return
             yield True
@@ -110,10 +114,10 @@ def _first_failure(tests: Sequence[TimedTest], plant: Callable[[], None] = lambd
 def find_killer(tests: Sequence[TimedTest], plant: Callable[[], None]) -> str | None:
     """The id of the first test that fails only after `plant` is called; None if there is none."""
     while tests and (position := _first_failure(tests, plant)) is not None:
-        # The order of the tests or a busy machine can also cause a failure, so the test runs again by itself.
+        # The order of the tests or a busy machine can also cause a failure. So the test must pass by itself without
+        # the bug, and then fail again with it.
         suspect = [tests[position]]
-        fails_alone = position == 0 or _first_failure(suspect, plant) is not None
-        if fails_alone and _first_failure(suspect) is None:
+        if _first_failure(suspect) is None and _first_failure(suspect, plant, CONFIRMATION_FACTOR) is not None:
             return tests[position].item.nodeid
         tests = tests[position + 1 :]
     return None

@@ -1,9 +1,11 @@
 """The mutation tool plants the bug that it names, and its draws are reproducible."""
 
 import runpy
+from unittest.mock import Mock
 
 import pytest
 
+from tests.mutation import trials
 from tests.mutation.mutants import draw, mutants_of, plant
 
 SOURCE = """
@@ -43,3 +45,19 @@ def test_new_code_changes_neither_the_ids_nor_the_order_of_other_mutants(module)
     after = [mutant.id for mutant in draw(mutants_of(module), seed=1)]
     assert (len(set(before)), len(set(after))) == (3, 5)
     assert [each for each in after if each in before] == before
+
+
+@pytest.mark.parametrize(
+    ("fails_with_bug", "fails_without", "killer"),
+    [([True, True], False, "test"), ([True, False], False, None), ([True, True], True, None)],
+    ids=["caught", "flaky", "broken"],
+)
+def test_only_a_repeated_failure_that_needs_the_bug_is_a_catch(monkeypatch, fails_with_bug, fails_without, killer):
+    outcomes = iter(fails_with_bug)
+
+    def first_failure(_tests, plant=None, _time_factor=1):
+        fails = next(outcomes) if plant else fails_without
+        return 0 if fails else None
+
+    monkeypatch.setattr(trials, "_first_failure", first_failure)
+    assert trials.find_killer([trials.TimedTest(Mock(nodeid="test"), 1.0)], Mock()) == killer
