@@ -17,7 +17,6 @@ from tests.support.store.sim_levels import (
     put_item,
     read,
     start_write,
-    three_nodes,
     value,
     write,
 )
@@ -38,11 +37,6 @@ def block_responses(cluster: SimCluster, leader: str, follower: str) -> None:
     cluster.network.block(leader, follower)
     cluster.run_for(0.2)
     cluster.pause(leader)
-
-
-@pytest.fixture
-def cluster() -> SimCluster:
-    return three_nodes()
 
 
 @pytest.mark.parametrize("fault", [pause_leader, block_responses])

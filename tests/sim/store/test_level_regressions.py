@@ -22,15 +22,13 @@ from tests.support.store.sim_levels import (
     read,
     receipt,
     running,
-    three_nodes,
     value,
     write,
     write_one,
 )
 
 
-def test_reusing_idempotency_key_of_a_superseded_write_is_a_conflict() -> None:
-    cluster = three_nodes()
+def test_reusing_idempotency_key_of_a_superseded_write_is_a_conflict(cluster) -> None:
     leader, near, _ = leader_and_followers(cluster)
     isolate(cluster, near)
     late = write_one(cluster, near, b"k", b"red", idempotency_token=b"X")
@@ -44,8 +42,7 @@ def test_reusing_idempotency_key_of_a_superseded_write_is_a_conflict() -> None:
     assert value(cluster, leader, b"k") == b"blue"
 
 
-def test_retried_write_does_not_hide_a_newer_value() -> None:
-    cluster = three_nodes()
+def test_retried_write_does_not_hide_a_newer_value(cluster) -> None:
     leader, near, _ = leader_and_followers(cluster)
     write_one(cluster, near, b"k", b"a", idempotency_token=b"X")
     cluster.run_for(1.0)
@@ -57,8 +54,9 @@ def test_retried_write_does_not_hide_a_newer_value() -> None:
     assert [value(cluster, name, b"k", ONE) for name in NODES] == [b"b"] * 3
 
 
-def test_stamp_from_a_forwarded_write_orders_a_later_level_one_write_after_it() -> None:
+def test_stamp_from_a_forwarded_write_orders_a_later_level_one_write_after_it(request) -> None:
     cluster = SimCluster(NODES, seed=1)
+    request.addfinalizer(cluster.close)
     cluster._wall_offsets_ms.update(n1=0, n2=400, n3=0)
     cluster.start_all()
     cluster.run_for(2.0)
@@ -86,8 +84,7 @@ def test_stamp_from_a_forwarded_write_orders_a_later_level_one_write_after_it() 
     assert value(cluster, "n2", b"k") == b"second"
 
 
-def test_acknowledged_level_one_writes_are_visible_after_a_crash() -> None:
-    cluster = three_nodes()
+def test_acknowledged_level_one_writes_are_visible_after_a_crash(cluster) -> None:
     _, near, _ = leader_and_followers(cluster)
     write_one(cluster, near, b"a", b"1")
     cluster.run_for(0.2)
@@ -99,8 +96,7 @@ def test_acknowledged_level_one_writes_are_visible_after_a_crash() -> None:
     assert (value(cluster, near, b"a", ONE), value(cluster, near, b"b", ONE)) == (b"1", b"2")
 
 
-def test_a_node_that_lost_its_disk_acknowledges_nothing() -> None:
-    cluster = three_nodes()
+def test_a_node_that_lost_its_disk_acknowledges_nothing(cluster) -> None:
     _, near, _ = leader_and_followers(cluster)
     cluster.wipe(near)
     cluster.wiped.clear()
@@ -110,9 +106,8 @@ def test_a_node_that_lost_its_disk_acknowledges_nothing() -> None:
         write(cluster, near, b"x", b"1", ONE)
 
 
-def test_removed_member_refuses_reads_at_level_one() -> None:
+def test_removed_member_refuses_reads_at_level_one(cluster) -> None:
     """The member does not learn of its removal, and later writes at ALL miss it, so its reads could be stale."""
-    cluster = three_nodes()
     leader, near, _ = leader_and_followers(cluster)
     write(cluster, leader, b"k", b"old", ALL)
     cluster.run(cluster.call(leader, lambda node: node.remove_member(near, force=False, timeout_s=5.0)))
@@ -128,9 +123,8 @@ def test_removed_member_refuses_reads_at_level_one() -> None:
         value(cluster, near, b"k", ONE)
 
 
-def test_node_is_no_voter_under_another_directorys_identity() -> None:
+def test_node_is_no_voter_under_another_directorys_identity(cluster) -> None:
     """A member that was wiped, removed and added again finds its former identity as a voter in the log."""
-    cluster = three_nodes()
     _, near, _ = leader_and_followers(cluster)
     node = running(cluster, near)
     now = node.engine.configuration
@@ -139,8 +133,7 @@ def test_node_is_no_voter_under_another_directorys_identity() -> None:
     assert not node._status.is_voter_in(Configuration(now.index, others))
 
 
-def test_a_node_without_its_hint_log_refuses_to_start() -> None:
-    cluster = three_nodes()
+def test_a_node_without_its_hint_log_refuses_to_start(cluster) -> None:
     _, near, _ = leader_and_followers(cluster)
     isolate(cluster, near)
     write_one(cluster, near, b"x", b"1")
@@ -153,8 +146,7 @@ def test_a_node_without_its_hint_log_refuses_to_start() -> None:
         cluster.run_for(1.0)
 
 
-def test_a_key_that_one_replica_has_lost_is_a_divergence() -> None:
-    cluster = three_nodes()
+def test_a_key_that_one_replica_has_lost_is_a_divergence(cluster) -> None:
     leader, near, _ = leader_and_followers(cluster)
     write(cluster, leader, b"k", b"v", ALL)
     running(cluster, near).machine._contents.records.remove(b"k")
@@ -163,9 +155,8 @@ def test_a_key_that_one_replica_has_lost_is_a_divergence() -> None:
     assert len(running(cluster, leader).alarms) == 1
 
 
-def test_leadership_lost_during_hint_drain_leaves_no_queued_proposal() -> None:
+def test_leadership_lost_during_hint_drain_leaves_no_queued_proposal(cluster) -> None:
     """The write goes to the next leader instead of timing out in a queue that is no longer served."""
-    cluster = three_nodes()
     leader, near, _ = leader_and_followers(cluster)
     node = running(cluster, leader)
     drain = node._drains.drain_all_voters
@@ -185,8 +176,7 @@ def test_leadership_lost_during_hint_drain_leaves_no_queued_proposal() -> None:
     assert len(node._proposals) == 0
 
 
-def test_refused_hint_drain_is_retried_after_a_pause() -> None:
-    cluster = three_nodes()
+def test_refused_hint_drain_is_retried_after_a_pause(cluster) -> None:
     leader, near, _ = leader_and_followers(cluster)
     requests = 0
 
@@ -203,8 +193,9 @@ def test_refused_hint_drain_is_retried_after_a_pause() -> None:
     assert requests < 100
 
 
-def test_brief_leader_with_fast_clock_forgets_no_idempotency_key() -> None:
+def test_brief_leader_with_fast_clock_forgets_no_idempotency_key(request) -> None:
     cluster = SimCluster(NODES, seed=1)
+    request.addfinalizer(cluster.close)
     cluster._wall_offsets_ms.update(n1=3_600_000, n2=0, n3=0)
     cluster.start_all()
     cluster.run_for(5.0)
@@ -219,9 +210,8 @@ def test_brief_leader_with_fast_clock_forgets_no_idempotency_key() -> None:
     assert running(cluster, "n2").machine.last_stamp.ms < running(cluster, "n2")._clock._clock.wall_ms() + 1_000
 
 
-def test_a_transfer_through_a_follower_reports_the_new_leader() -> None:
+def test_a_transfer_through_a_follower_reports_the_new_leader(cluster) -> None:
     """The former leader's response reaches the follower before any message of the successor."""
-    cluster = three_nodes()
     _, follower, successor = leader_and_followers(cluster)
     cluster.network.block(successor, follower)
     transfer = cluster.call(follower, lambda node: node.transfer_leader(successor, timeout_s=2.0))
@@ -243,9 +233,8 @@ def test_a_transfer_through_a_follower_reports_the_new_leader() -> None:
     ],
     ids=["batch", "transaction"],
 )
-def test_write_whose_condition_failed_is_not_reported_as_committed_at_level_all(op) -> None:
+def test_write_whose_condition_failed_is_not_reported_as_committed_at_level_all(cluster, op) -> None:
     """A Redis client would be told that its SETNX "is committed and stays"."""
-    cluster = three_nodes()
     leader, _, _ = leader_and_followers(cluster)
 
     async def a_voter_does_not_answer(*_):
