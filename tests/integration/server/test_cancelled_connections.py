@@ -1,10 +1,8 @@
 """A client gives up, or its server closes, at each turn of uvloop while a connection is made. Nothing may be left."""
 
 import asyncio
-import itertools
 
 import pytest
-import uvloop
 
 from kvstore.client import AsyncClient
 from kvstore.http.server import HttpServer
@@ -13,7 +11,7 @@ from kvstore.redis.client import RedisClient
 from kvstore.telemetry.metrics import Metrics
 from tests.support.security.pki import Pki
 from tests.support.servers.memory_store import MemoryStore
-from tests.support.store.peers import open_sockets, run_without_leaks
+from tests.support.store.peers import at_each_turn, open_sockets
 
 
 def client_of(server, tls):
@@ -49,19 +47,18 @@ async def interrupt_request(server, tls, cause, turn):
 @pytest.mark.parametrize("server_type", [HttpServer, RedisServer])
 @pytest.mark.parametrize("cause", ["client cancels", "server closes"])
 def test_interrupted_connection_leaves_nothing_behind(cause, server_type, secure, tmp_path):
-    async def interrupt_at_each_turn():
-        pki, sockets = Pki(tmp_path), open_sockets()
-        certificates, tls = (pki.reloader("n1"), pki.tls()) if secure else (None, None)
-        for turn in itertools.count(1):
-            server = server_type(
-                MemoryStore(), Metrics(), listen=("127.0.0.1", 0), tls=certificates, drain_s=0, shutdown_s=0
-            )
-            was_answered = await interrupt_request(server, tls, cause, turn)
-            while open_sockets() - sockets:  # a client's side closes a few turns later
-                await asyncio.sleep(0)
-            await server.listener.drained(timeout_s=3_600)
-            if was_answered:
-                assert turn > 3
-                return
+    pki = Pki(tmp_path)
+    certificates, tls = (pki.reloader("n1"), pki.tls()) if secure else (None, None)
 
-    run_without_leaks(interrupt_at_each_turn, uvloop.new_event_loop)
+    async def interrupt(turn):
+        sockets = open_sockets()
+        server = server_type(
+            MemoryStore(), Metrics(), listen=("127.0.0.1", 0), tls=certificates, drain_s=0, shutdown_s=0
+        )
+        was_answered = await interrupt_request(server, tls, cause, turn)
+        while open_sockets() - sockets:  # a client's side closes a few turns later
+            await asyncio.sleep(0)
+        await server.listener.drained(timeout_s=3_600)
+        return was_answered
+
+    at_each_turn(interrupt)

@@ -1,15 +1,13 @@
 """A dial is interrupted at each turn of the event loop. No connection may be left that is neither open nor closed."""
 
 import asyncio
-import itertools
 
 import pytest
-import uvloop
 
 from kvstore.transport.peer_tls import PeerTls
 from kvstore.transport.resolver import DirectConnector, NameConnector
 from tests.support.security.pki import Pki
-from tests.support.store.peers import Node, run_without_leaks, started
+from tests.support.store.peers import Node, at_each_turn, started
 
 
 class InterruptedConnector:
@@ -81,11 +79,5 @@ def pki(tmp_path_factory):
 @pytest.mark.parametrize("connector_type", [DirectConnector, NameConnector])
 @pytest.mark.parametrize("cause", ["timeout", "peer dropped", "dialer closes", "acceptor closes"])
 def test_interrupted_dial_is_repeated_or_leaves_nothing_behind(cause, connector_type, secure, pki):
-    async def interrupt_at_each_turn():
-        tls = {name: PeerTls(pki.reloader(name)) for name in "ab" if secure}
-        for turn in itertools.count(1):
-            if await interrupt_dial(cause, turn, connector_type, tls):
-                assert turn > 3
-                return
-
-    run_without_leaks(interrupt_at_each_turn, uvloop.new_event_loop)
+    tls = {name: PeerTls(pki.reloader(name)) for name in "ab" if secure}
+    at_each_turn(lambda turn: interrupt_dial(cause, turn, connector_type, tls))

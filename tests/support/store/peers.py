@@ -5,6 +5,7 @@ import os
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import Any
 
 import pytest
@@ -19,21 +20,34 @@ CLUSTER = "c1"
 PATIENCE_S = 20.0
 
 
-def run_without_leaks(test: Callable[[], Awaitable[None]], new_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
-    """Run an async test. A leaked task or socket, or an unhandled loop error, fails it."""
+def run_without_leaks(test: Callable[[], Awaitable[Any]], new_loop: Callable[[], asyncio.AbstractEventLoop]) -> Any:
+    """Run an async test, and return its result. A leaked task or socket, or an unhandled loop error, fails it."""
     errors: list[dict[str, Any]] = []
 
-    async def main() -> None:
+    async def main() -> Any:
         asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
         before = open_sockets()
-        await asyncio.wait_for(test(), PATIENCE_S)
+        result = await asyncio.wait_for(test(), PATIENCE_S)
         await asyncio.sleep(0)  # a closed transport releases its socket one iteration after its last callback
         assert asyncio.all_tasks() == {asyncio.current_task()}
         assert open_sockets() <= before
+        return result
 
     with asyncio.Runner(loop_factory=new_loop) as runner:
-        runner.run(main())
+        result = runner.run(main())
     assert errors == []
+    return result
+
+
+def at_each_turn(interrupt: Callable[[int], Awaitable[bool]]) -> None:
+    """Run `interrupt(turn)` on uvloop for turn 1, 2 and so on, until it returns that it came too late.
+
+    Each turn has its own time limit and its own check for leaks.
+    """
+    turn = 1
+    while not run_without_leaks(partial(interrupt, turn), uvloop.new_event_loop):
+        turn += 1
+    assert turn > 3
 
 
 def on_every_loop(test: Callable[[], Awaitable[None]]) -> Callable[[Any], None]:
