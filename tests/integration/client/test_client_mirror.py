@@ -12,6 +12,7 @@ from kvstore.client import AsyncClient, Client, Put, txn
 from kvstore.client.http_transport import HttpTransport
 from kvstore.model import commands
 from kvstore.model.lineage import FOUNDED_MS
+from kvstore.node.watches import Watches
 from kvstore.state.machine import Machine
 from tests.support.servers.http_server import HttpFixture, ThreadedHttpServer, connect
 from tests.support.steady import eventually
@@ -135,9 +136,11 @@ async def test_mirror_reloads_a_rebuilt_store_at_any_revision(node, kv, writes, 
     await eventually(lambda: len(mirror) == 3)
 
     store.watches.close()
-    store.machine, store.watches = Machine(), None
+    store.install(Machine())
+    store.watches = Watches(store.deadlines, store.budget, store)
+    store.end_watches = store.watches.close
     if not founded_before_reconnection:
-        await eventually(lambda: store.watches is not None)
+        await eventually(lambda: len(store.watches) == 1)
     store.machine._contents.settings[FOUNDED_MS] = 2
     for number in range(writes):
         store.apply(commands.put(b"c/new%d" % number, b"new"))

@@ -444,7 +444,7 @@ async def test_watch_from_the_compacted_revision_reports_all_its_changes(
 
 
 async def test_watch_is_cancelled_if_tombstones_of_its_start_are_lost(etcd: EtcdFixture) -> None:
-    etcd.store.machine = small_machine(tombstones_max=1)
+    etcd.store.install(small_machine(tombstones_max=1))
     for key in "ab":
         await put(etcd, key)
     revision = int((await etcd.post("kv/deleterange", **ALL_KEYS))["header"]["revision"])
@@ -489,9 +489,9 @@ async def test_disconnected_election_observer_releases_its_watch(etcd: EtcdFixtu
     await conn.send(
         b"POST /v3/election/observe HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
     )
-    await eventually(lambda: etcd.store.watches is not None and len(etcd.store.watches) == 1)
+    await eventually(lambda: len(etcd.store.watches) == 1)
     conn.writer.close()
-    await eventually(lambda: etcd.store.watches is not None and len(etcd.store.watches) == 0)
+    await eventually(lambda: len(etcd.store.watches) == 0)
 
 
 # -- members

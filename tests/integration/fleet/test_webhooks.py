@@ -257,7 +257,7 @@ async def test_dead_letter_that_cannot_be_stored_is_kept_and_not_resent(
     monkeypatch.setattr(webhooks, "_RETRY_S", 0.02)
     receiver.statuses = [400]
     await client.publish("orders", {"data": "x" * 1_000})
-    node.store.machine = with_settings(node.store.machine, streams_bytes_max=1_100)
+    node.store.install(with_settings(node.store.machine, streams_bytes_max=1_100))
     host, port = node.server.address
     async with AsyncClient(f"http://{host}:{port}", timeout_s=0.2) as short_timeout_client:
         await webhooks_table(client).put("billing", Webhook("orders", receiver.url, tries=1))
@@ -265,7 +265,7 @@ async def test_dead_letter_that_cannot_be_stored_is_kept_and_not_resent(
         await sender.start()
         await eventually(lambda: "no room for its dead letter" in sender.problem)
         await asyncio.sleep(0.5)
-        node.store.machine = with_settings(node.store.machine, streams_bytes_max=1 << 20)
+        node.store.install(with_settings(node.store.machine, streams_bytes_max=1 << 20))
         async with asyncio.timeout(10):
             while not await client.events("orders.dead"):
                 await asyncio.sleep(0.01)

@@ -159,7 +159,7 @@ async def test_a_server_that_stops_ends_its_watches_at_once(node: HttpFixture) -
     assert b"event: put" in body
     assert body.endswith(b'id: 1\nevent: closed\ndata: {"revision":2}\n\n')
     assert asyncio.get_running_loop().time() - started < limits.HTTP_SHUTDOWN_S_MAX
-    assert len(node.store.watches or ()) == 0
+    assert len(node.store.watches) == 0
 
 
 @pytest.mark.parametrize("header", ["", "Expect: nothing\r\n"], ids=["plain", "aiohttp"])
@@ -170,7 +170,7 @@ async def test_idle_watch_ends_as_soon_as_its_client_disconnects(
     conn = await node.connect()
     await conn.send(f"GET /v1/watch?key=k HTTP/1.1\r\nHost: x\r\n{header}\r\n".encode())
     await conn.reader.readuntil(b"id: 0")
-    assert len(node.store.watches or ()) == 1
+    assert len(node.store.watches) == 1
     conn.writer.close()
     await eventually(lambda: not node.store.watches)
 
@@ -221,9 +221,9 @@ async def test_stream_of_a_disconnected_client_is_closed(node: HttpFixture, targ
         while connections._plain or any(each.transport is not None for each in connections._aiohttp.connections):
             await asyncio.sleep(0)
         node.store.gate.set()
-        while node.server.listener.connections or not (node.store.watches is not None or node.store.backups):
+        while node.server.listener.connections or not node.store.calls:
             await asyncio.sleep(0)
-        while len(node.store.watches or ()) or any(backup.open for backup in node.store.backups):
+        while len(node.store.watches) or any(backup.open for backup in node.store.backups):
             await asyncio.sleep(0)
 
 
@@ -238,7 +238,7 @@ async def test_a_consumer_that_disconnects_takes_no_event(node: HttpFixture, hea
     await eventually(lambda: waits)
     node.store.gate, node.store.entered = asyncio.Event(), asyncio.Event()
     if during == "read":  # the one that follows the wait
-        node.store.wake_readers = True
+        node.store.wake_readers()
         await node.store.entered.wait()
     conn.writer.close()
     await eventually(lambda: not waits and not node.server.listener.connections)

@@ -281,8 +281,7 @@ async def test_published_message_reaches_subscribers_after_its_transaction_commi
 
 async def test_subscribers_are_disconnected_when_a_snapshot_skips_messages(server, redis):
     await redis("SUBSCRIBE news")
-    for listener in server.store.collections_listeners:
-        listener(None, ())
+    server.store.install(server.store.machine)
     with pytest.raises(EOFError):
         await redis.read()
 

@@ -160,7 +160,7 @@ async def test_events_are_acknowledged_atomically_with_other_transaction_writes(
 @pytest.mark.parametrize("words", ["XADD second * f v", "XGROUP CREATE second g $ MKSTREAM"])
 async def test_refused_creation_of_a_stream_names_the_bound(words: str) -> None:
     async with TextRedisFixture(LEVEL) as server:
-        server.store.machine = with_settings(server.store.machine, streams_max=1)
+        server.store.install(with_settings(server.store.machine, streams_max=1))
         redis = await server.connect()
         await redis("XADD first * f v")
         assert "too many streams; delete unused ones" in await redis(words)
@@ -168,7 +168,7 @@ async def test_refused_creation_of_a_stream_names_the_bound(words: str) -> None:
 
 async def test_event_for_an_absent_stream_with_nomkstream_needs_no_room() -> None:
     async with TextRedisFixture(LEVEL) as server:
-        server.store.machine = with_settings(server.store.machine, streams_max=1)
+        server.store.install(with_settings(server.store.machine, streams_max=1))
         redis = await server.connect()
         await redis("XADD first * f v")
         assert await redis("XADD second NOMKSTREAM * f v") is None
@@ -178,7 +178,7 @@ async def test_event_for_an_absent_stream_with_nomkstream_needs_no_room() -> Non
 
 
 async def test_event_without_room_fails_the_whole_transaction(store: MemoryStore, redis: JsonConnection) -> None:
-    store.machine = with_settings(store.machine, streams_bytes_max=1_000)
+    store.install(with_settings(store.machine, streams_bytes_max=1_000))
     await redis.call("MULTI")
     await redis.call("SET", "k", "v")
     await redis.call("XADD", "s", "*", "f", "v" * 1_000)

@@ -89,7 +89,6 @@ async def test_subscriber_that_falls_behind_the_history_gets_a_lagged_error(node
 async def test_subscriptions_end_with_their_connection(node: RedisFixture) -> None:
     conn = await node.connect()
     await conn.call("SUBSCRIBE", "__keyspace@0__:k")
-    assert node.store.watches is not None
     assert len(node.store.watches) == 1
     conn.writer.close()
     other = await node.connect()

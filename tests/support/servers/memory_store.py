@@ -1,17 +1,19 @@
-"""An in-memory store for tests of the protocols: the real state machine without consensus or a disk.
+"""An in-memory store for tests of the protocols: a node's `AppliedState` without consensus or a disk.
 
-Writes at level ONE stay pending until `commit_pending` is called, as on a node without a leader.
+Unlike a node, it lets a test apply an entry between any two steps of a request, and block, fail or inspect each call.
+Writes at level ONE stay pending until `commit_pending` is called, as on a node without a leader. Tests of a real
+node use the fixture `kv_store`, `whole_nodes` or `simulated_protocols`.
 """
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Coroutine, Iterable, Sequence
+from contextlib import suppress
 from typing import Any
 
 from kvstore import write_failures
 from kvstore.errors import (
     BadRequest,
-    DeadlineExceeded,
     IdempotencyConflict,
     InternalError,
     KvError,
@@ -22,9 +24,6 @@ from kvstore.model.commands import Command, IdempotencyToken, Op, Origin
 from kvstore.model.features import DEADLINES, FEATURE_LEVEL, LEVEL
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import (
-    APPLIED,
-    IDEMPOTENCY_CONFLICT,
-    SUPERSEDED,
     ClusterView,
     LeaseAnswer,
     MemberView,
@@ -34,19 +33,17 @@ from kvstore.model.results import (
     Record,
 )
 from kvstore.node import queries
+from kvstore.node.applied import AppliedState
 from kvstore.node.awaited_writes import write_one
-from kvstore.node.health import UnavailableListeners
 from kvstore.node.hinted.overlay import Overlay, OverlayEntry
-from kvstore.node.hinted.receipts import parse_receipt_id
+from kvstore.node.hinted.receipts import ReceiptId, _receipt_of_result, parse_receipt_id
 from kvstore.node.queries import Query, State
 from kvstore.node.request_timeouts import RequestTimeouts
 from kvstore.node.store import Entry, Pending, Result, Written
-from kvstore.node.subscriber_counts import SubscriberCounts
-from kvstore.node.watches import Watch, Watches, WatchTarget
-from kvstore.state.auth import Auth
+from kvstore.node.watches import Watch, WatchTarget
+from kvstore.state.machine import Machine
 from kvstore.telemetry.protocol_trace import ProtocolTrace
 from kvstore.util.clock import SystemClock
-from kvstore.util.memory_budget import MemoryBudget
 from tests.support.store.machines import new_machine
 
 EPOCH = 0xE1
@@ -74,43 +71,52 @@ class MemoryBackup:
         self.open = False
 
 
-class MemoryStore:
+class _CurrentLoop:
+    """Stands for the event loop that last used a store. Tests may create and fill a store before any loop runs."""
+
+    _loop: asyncio.AbstractEventLoop | None = None
+
+    def _find(self) -> asyncio.AbstractEventLoop | None:
+        with suppress(RuntimeError):
+            self._loop = asyncio.get_running_loop()
+        return self._loop
+
+    def time(self) -> float:
+        loop = self._find()
+        return time.monotonic() if loop is None else loop.time()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._find(), name)
+
+
+class MemoryStore(AppliedState):
     """An in-memory NodeStore at the feature `level`, which records its `calls`.
 
     If `fail` is set, each call raises it. If `gate` holds an event, calls block until that event is set.
     """
 
     name = "n1"
-    awaited_auth_change = None
     host_clock = SystemClock()
 
     def __init__(self, level: int = LEVEL) -> None:
-        self.machine = new_machine(level)
-        self.budget = MemoryBudget(time.monotonic)
+        loop = _CurrentLoop()
+        super().__init__(loop, RequestTimeouts(loop), new_machine(level), loop.time)
         self.pending: list[commands.HintedWrite] = []
-        self.subscriber_counts = SubscriberCounts()
         self.committed_count = 0
         self.counter = 0
         self.now_ms = 0
         """The expiry clock. It stands still unless a test moves it."""
+        self.clock_ms = lambda: self.now_ms
         self.trace = ProtocolTrace(self.name, lambda: WALL_MS)
         self.alarms: list[dict[str, str]] = []
         self.fail: Exception | None = None
         self.gate: asyncio.Event | None = None
         self.entered = asyncio.Event()
-        self.wake_readers = False
-        """Ends the next wait for events although there is none, as when another node's consumer has taken it."""
         self._not_ready: str | None = None
-        self.unavailable = UnavailableListeners(time.monotonic)
-        self.on_unavailable = self.unavailable.add
         self.calls: list[tuple[object, ...]] = []
-        self.watches: Watches | None = None
         self.backup_bytes = b""
         self.backups: list[MemoryBackup] = []
         self.tasks: set[asyncio.Task[None]] = set()
-        self.collections_listeners: list[Any] = []
-        self.on_collections_changed = self.collections_listeners.append
-        self.listeners: list[Callable[[], None]] = []
 
     # -- for tests
 
@@ -136,6 +142,15 @@ class MemoryStore:
     def clear(self) -> None:
         for key in self.records:
             self.apply(commands.delete(key))
+
+    def install(self, machine: Machine) -> None:
+        """Replace the state, as a snapshot does."""
+        self._set_machine(machine)
+        self._notify_state_replaced()
+
+    def wake_readers(self) -> None:
+        """End the waits for events although there is none, as when another node's consumer has taken it."""
+        self._stream_waits.wake_all()
 
     def commit_pending(self) -> None:
         """Commit the pending writes, as if there were a leader again."""
@@ -235,22 +250,6 @@ class MemoryStore:
             raise LeaseNotFound("the lease does not exist", read=True)
         return LeaseAnswer(lease, ttl_ms, ttl_ms, tuple(self.machine.lease_keys(lease)))
 
-    async def wait_for_events(
-        self, after: Mapping[bytes, bytes], *, group: bytes | None = None, level: Level = Level.QUORUM, timeout_s: float
-    ) -> bool:
-        until = asyncio.get_running_loop().time() + timeout_s
-        while asyncio.get_running_loop().time() < until:
-            for name, event in after.items():
-                stream = self.machine.streams.get(name)
-                last_id = event if group is None or stream is None else stream.groups[group].last_id
-                if stream is not None and stream.newest_id > last_id:
-                    return True
-            if self.wake_readers:
-                self.wake_readers = False
-                return True
-            await asyncio.sleep(0.005)
-        return False
-
     async def receipt(self, text: str, *, timeout_s: float) -> Receipt:
         await self._record_call("receipt", text, timeout_s)
         node, epoch, number = parse_receipt_id(text)
@@ -259,11 +258,7 @@ class MemoryStore:
             known = self.committed_count < number <= self.committed_count + len(self.pending)
             lost = Receipt(text, Level.ONE, "unknown", None, "lost")
             return Receipt(text, Level.ONE, "pending", None, None) if known else lost
-        if result.status in (SUPERSEDED, IDEMPOTENCY_CONFLICT):
-            return Receipt(
-                text, Level.ONE, "superseded", None, "conflict" if result.status == IDEMPOTENCY_CONFLICT else None
-            )
-        return Receipt(text, Level.ONE, "committed", result.revision if result.status == APPLIED else None, None)
+        return _receipt_of_result(text, result)
 
     async def watch(
         self,
@@ -275,30 +270,12 @@ class MemoryStore:
         timeout_s: float,
     ) -> Watch:
         await self._record_call("watch", key, prefix, start, timeout_s)
-        if self.watches is None:
-            loop = asyncio.get_running_loop()
-            self.watches = Watches(RequestTimeouts(loop), self.budget, self)
         return self.watches.open(WatchTarget(key, prefix, within), self.revision + 1 if start is None else start)
 
     async def backup(self, *, level: Level, timeout_s: float) -> "MemoryBackup":
         await self._record_call("backup", level, timeout_s)
         self.backups.append(MemoryBackup(self.backup_bytes))
         return self.backups[-1]
-
-    @property
-    def auth(self) -> Auth:
-        return self.machine.auth
-
-    def on_auth_changed(self, listener: Callable[[], None]) -> None:
-        self.listeners.append(listener)
-
-    async def wait_for_auth_revision(self, auth_revision: int, *, timeout_s: float) -> None:
-        if self.machine.auth.revision < auth_revision:
-            raise DeadlineExceeded("it was not reached in time", read=True)
-
-    def end_watches(self) -> None:
-        if self.watches is not None:
-            self.watches.close()
 
     async def cluster(self) -> ClusterView:
         applied = self.machine.applied_index
@@ -337,9 +314,6 @@ class MemoryStore:
     def ready(self) -> str | None:
         return self.not_ready
 
-    def clock_ms(self) -> int:
-        return self.now_ms
-
     def stamp(self) -> Stamp:
         return Stamp(WALL_MS, self.counter, self.name, 0)
 
@@ -362,14 +336,8 @@ class MemoryStore:
         return self.stamp()
 
     def _apply_entry(self, command: Command) -> list[OpResult]:
-        before = self.machine.auth.revision
         results = self.machine.apply(self.machine.applied_index + 1, 3, command)
-        if self.machine.auth.revision != before:
-            for listener in self.listeners:
-                listener()
-        if self.watches is not None:
-            self.watches.on_applied()
-        self.machine.collections.notify(self.collections_listeners)
+        self._notify_applied()
         return results
 
     def apply(self, op: Op) -> OpResult:
@@ -419,4 +387,4 @@ class MemoryStore:
             self.pending.append(
                 commands.HintedPut(body.key, body.value, *rest) if is_put else commands.HintedDelete(body.key, *rest)
             )
-        return f"{self.name}.{EPOCH:x}.{self.committed_count + position + 1}"
+        return str(ReceiptId(self.name, EPOCH, self.committed_count + position + 1))

@@ -37,7 +37,7 @@ async def test_only_the_owner_revokes_a_lease_with_keys_of_others_also_after_a_s
     loader = Machine.loader()
     for frame in accounts.store.machine.snapshot():
         loader.add(frame)
-    accounts.store.machine = loader.finish()
+    accounts.store.install(loader.finish())
     with pytest.raises(Forbidden):
         await write(accounts, "mail", commands.revoke(lease))
     accounts.change(USER_REVOKE, "shop", "shop")
