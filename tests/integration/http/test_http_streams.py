@@ -238,7 +238,7 @@ async def test_a_consumer_that_disconnects_takes_no_event(node: HttpFixture, hea
     await eventually(lambda: waits)
     node.store.gate, node.store.entered = asyncio.Event(), asyncio.Event()
     if during == "read":  # the one that follows the wait
-        node.store.wake_readers()
+        await node.store.wake_readers()
         await node.store.entered.wait()
     conn.writer.close()
     await eventually(lambda: not waits and not node.server.listener.connections)

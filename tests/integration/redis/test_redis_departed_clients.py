@@ -88,7 +88,7 @@ async def test_a_consumer_that_closes_while_its_node_catches_up_takes_nothing(se
     await redis("XGROUP CREATE s g $ MKSTREAM")
     client = await server.blocked("XREADGROUP GROUP g old BLOCK 0 NOACK STREAMS s >")
     server.store.gate, server.store.entered = asyncio.Event(), asyncio.Event()
-    server.store.wake_readers()
+    await server.store.wake_readers()
     await server.store.entered.wait()
     client.close()
     await eventually(lambda: len(server.server.sessions()) == 1)

@@ -44,6 +44,7 @@ from kvstore.node.watches import Watch, WatchTarget
 from kvstore.state.machine import Machine
 from kvstore.telemetry.protocol_trace import ProtocolTrace
 from kvstore.util.clock import SystemClock
+from tests.support.steady import eventually
 from tests.support.store.machines import new_machine
 
 EPOCH = 0xE1
@@ -148,8 +149,9 @@ class MemoryStore(AppliedState):
         self._set_machine(machine)
         self._notify_state_replaced()
 
-    def wake_readers(self) -> None:
+    async def wake_readers(self) -> None:
         """End the waits for events although there is none, as when another node's consumer has taken it."""
+        await eventually(lambda: self._stream_waits.waits)
         self._stream_waits.wake_all()
 
     def commit_pending(self) -> None:
