@@ -55,8 +55,11 @@ command -v etcd >/dev/null 2>&1 || missing_references+=(etcd-server)
 command -v etcdctl >/dev/null 2>&1 || missing_references+=(etcd-client)
 
 if [ "${1:-}" = --references ]; then
-    [ ${#missing_references[@]} -eq 0 ] || install "${missing_references[@]}" || true
-    exit
+    if [ ${#missing_references[@]} -gt 0 ] && install "${missing_references[@]}"; then
+        echo "Debian enables the servers that it installs. The tests start their own, so you can stop them:"
+        echo "    systemctl disable --now redis-server etcd"
+    fi
+    exit 0
 fi
 
 if [ "${1:-}" = --project-tools ]; then
