@@ -7,7 +7,6 @@ import signal
 from collections.abc import Iterator
 from pathlib import Path
 
-import hypothesis
 import pytest
 import structlog
 import uvloop
@@ -15,6 +14,7 @@ import uvloop
 from kvstore import limits
 from kvstore.auth import passwords
 from kvstore.runtime import garbage
+from tests.support.examples import configure_hypothesis
 from tests.support.fork_server import ForkServer
 from tests.support.plugins.stall_proof_loop import StallProofLoop, StallProofUvloop
 
@@ -45,14 +45,7 @@ def pytest_configure(config: pytest.Config) -> None:
     limits.DISCOVERY_S_MIN = 3600.0
     # Cheap password hashes in this process. A record carries its own cost, and real nodes keep the production cost.
     passwords._LOG2_N = 4
-    # A stalled machine is not a failure. The default run repeats the same examples; other runs draw new ones.
-    hypothesis.settings.register_profile(
-        "kvstore",
-        deadline=None,
-        suppress_health_check=[hypothesis.HealthCheck.too_slow],
-        derandomize="not long" in config.option.markexpr,
-    )
-    hypothesis.settings.load_profile("kvstore")
+    configure_hypothesis(repeat_examples="not long" in config.option.markexpr)
     gc.disable()  # collection only creates objects that live for the whole run
 
 

@@ -3,6 +3,9 @@
 # Needs git and Python 3.11+ with venv, nothing else.
 set -uo pipefail
 
+# The tests' processes share the modules that they compile, so the set-up need not compile every installed one.
+unset PYTHONDONTWRITEBYTECODE
+
 . "$(dirname "${BASH_SOURCE[0]}")/../cluster/setup.sh"
 cd "$KV_ROOT" && setup_venv dev || exit 1
 exec "$KV_VENV/bin/python" -m tests.runner "$@"

@@ -16,6 +16,7 @@ from kvstore.balancing import (
     candidates,
     rendezvous,
 )
+from tests.support.examples import examples
 
 
 @st.composite
@@ -108,7 +109,7 @@ def test_smooth_weighted_keeps_nodes_within_one_turn_of_their_share(nodes: list[
         assert had[place] * total < turn * nodes[place].weight + total
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=examples(30), deadline=None)
 @given(histories=st.lists(clusters(weight_min=1), min_size=1, max_size=10), nodes=clusters(weight_min=1))
 def test_smooth_weighted_converges_to_the_weights_after_changes(histories: list[list[Node]], nodes: list[Node]) -> None:
     balancer = SmoothWeighted()
@@ -123,7 +124,7 @@ def test_smooth_weighted_converges_to_the_weights_after_changes(histories: list[
         assert abs(seen[place] - node.weight) <= 1
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=examples(50), deadline=None)
 @given(weights=st.lists(st.integers(1, 5), min_size=1, max_size=6), requests=st.integers(1, 200))
 def test_least_connections_keeps_connections_in_proportion_to_weights(weights: list[int], requests: int) -> None:
     """No node exceeds its share by more than its most recent connection."""

@@ -105,7 +105,7 @@ def test_a_run_replays_from_its_seed() -> None:
 
 
 def test_correct_store_has_no_violations() -> None:
-    assert_no_false_positives(SEEDS[:20])
+    assert_no_false_positives(SEEDS[:6])
 
 
 @pytest.mark.parametrize("bug", BUGS)

@@ -26,6 +26,7 @@ from kvstore.storage.disk import OsDisk
 from kvstore.storage.encrypted_file import check_if_encrypted
 from kvstore.storage.journal import Journal
 from kvstore.storage.snapshots import SnapshotStore
+from tests.support.examples import examples
 from tests.support.store.backups import busy_machine, write_backup
 from tests.support.store.machines import contents_of
 from tests.support.store.vaults import vault
@@ -33,7 +34,9 @@ from tests.support.store.vaults import vault
 MEMORY_BYTES_MAX = 24 << 20
 SEGMENT_BYTES = 24 << 10
 EXAMPLES = settings(
-    max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow]
+    max_examples=examples(60),
+    deadline=None,
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 KEYS = {"plain": NO_KEYS, "encrypted": vault(1)}
 ENCRYPTION_MODES = st.sampled_from(sorted(KEYS))

@@ -6,6 +6,7 @@ from hypothesis import strategies as st
 
 from kvstore.net.http2.frames import ConnectionFault
 from kvstore.net.http2.headers import TIMEOUT, HeaderCache, HeaderDecoder, MalformedRequest, encoded
+from tests.support.examples import examples
 
 REQUEST_HEADERS = [(b":method", b"POST"), (b":scheme", b"http"), (b":path", b"/a.B/C")]
 ENCODED_TIMEOUTS = [
@@ -18,7 +19,7 @@ values = st.one_of(st.sampled_from([b"", b"5S", b"4999812u", *ENCODED_TIMEOUTS])
 requests = st.lists(st.tuples(names, values), max_size=6, unique_by=lambda field: field[0])
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=examples(50), deadline=None)
 @given(
     st.lists(st.tuples(requests, st.booleans(), st.sampled_from([0, 0, 0, 100])), min_size=1, max_size=5),
     st.sampled_from([0, 4_096]),
@@ -43,7 +44,7 @@ def test_block_decodes_the_same_with_and_without_the_cache(blocks, first_size):
                 assert found == expected
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 @given(st.lists(st.one_of(st.binary(max_size=40), st.sampled_from([b" ", *ENCODED_TIMEOUTS])), max_size=5))
 def test_arbitrary_bytes_decode_or_raise_a_protocol_error(parts):
     cache = HeaderCache()
@@ -64,7 +65,7 @@ def test_arbitrary_bytes_decode_or_raise_a_protocol_error(parts):
             assert found == dict(expected)
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=examples(50), deadline=None)
 @given(st.lists(st.tuples(st.binary(min_size=1, max_size=300), st.binary(max_size=40_000)), max_size=4))
 def test_encoded_headers_are_decoded_by_the_library(fields):
     assert list(Decoder(1 << 20).decode(encoded(fields), raw=True)) == fields

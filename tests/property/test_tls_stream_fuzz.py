@@ -15,6 +15,7 @@ from kvstore import limits
 from kvstore.tls import authority
 from kvstore.tls.reasons import REASONS
 from kvstore.tls.stream import TlsStream
+from tests.support.examples import examples
 
 
 class FakeTransport(asyncio.Transport):
@@ -124,7 +125,9 @@ def split_at(data: bytes, cuts: list[int]) -> list[bytes]:
 
 
 @settings(
-    max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow]
+    max_examples=examples(60),
+    deadline=None,
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(
     BYTE_CHANGES,
@@ -147,7 +150,9 @@ def test_damaged_client_hello_never_completes_the_handshake(
 
 
 @settings(
-    max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow]
+    max_examples=examples(60),
+    deadline=None,
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(st.binary(min_size=1, max_size=400), st.lists(st.integers(0, 400), max_size=5))
 def test_non_tls_input_is_reported_as_such(context: ssl.SSLContext, data: bytes, cuts: list[int]) -> None:

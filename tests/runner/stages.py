@@ -19,7 +19,7 @@ class Stage:
     """One command, which passes if it exits with 0.
 
     - `long`: it runs only with `--long`, or when it is named.
-    - `starts_with`: if that stage runs too, this one starts with it, in the background and at low priority.
+    - `starts_with`: if that stage runs too, this one starts at its turn, in the background and at low priority.
     - `skip_status`: the exit status with which the command says that it could not check everything.
     - `downloads`: it needs the system's CA certificates.
     - `detail`: what the record says about a pass, if the command is not pytest.
@@ -120,7 +120,7 @@ def all_stages(commit: str) -> list[Stage]:
         Stage("newest-python", ("tests/newest_python.sh",), starts_with="lint", skip_status=3, downloads=True),
         _tests("integration", "tests/integration", "tests/e2e", "jepsen-like/regressions", processes=3),
         _tests("browser", "tests/browser", processes=0),  # they share one browser and one cluster
-        replace(_tests("sim", "tests/sim", processes=2), starts_with="integration"),
+        replace(_tests("sim", "tests/sim", processes=2), starts_with="types"),  # mypy leaves a core idle
         _long_tests("unit", *_UNIT, processes=2, marks=""),  # some property tests carry no mark
         _long_tests("sim", "tests/sim", processes=2),
         _long_tests("integration", "tests/integration", "jepsen-like/regressions", "tests/e2e", *other_e2e),

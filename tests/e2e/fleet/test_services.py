@@ -50,6 +50,7 @@ def web_server_port(tmp_path: Path) -> Iterator[int]:
         server.kill()
 
 
+@pytest.mark.long
 def test_service_is_discovered_from_another_host_until_deregistered(
     kv_cluster: ClusterFactory, tmp_path: Path, web_server_port: int
 ) -> None:

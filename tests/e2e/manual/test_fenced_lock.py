@@ -108,6 +108,7 @@ def check_counter(endpoints: list[str], goal: int) -> int:
     return refused
 
 
+@pytest.mark.long
 def test_no_increment_is_lost_or_doubled(steady_cluster: ClusterFactory) -> None:
     endpoints = steady_cluster(3).topology.endpoints
     counts = contend(endpoints, goal=30, every=10, faults=2, timeout_s=60)

@@ -90,6 +90,7 @@ def restored_cluster(kv: Kv, backup: Path, directory: Path) -> Iterator[Cluster]
         cluster.down()
 
 
+@pytest.mark.long
 async def test_a_backup_under_load_restores_to_the_state_at_its_revision(
     steady_cluster: ClusterFactory,
     tmp_path: Path,

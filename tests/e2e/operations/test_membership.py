@@ -50,6 +50,7 @@ def voters(view: dict[str, Any]) -> list[str]:
     return [member["name"] for member in view["members"] if member["voter"]]
 
 
+@pytest.mark.long
 async def test_cluster_grows_and_shrinks_under_load_despite_a_kill(
     steady_cluster: ClusterFactory, extra_nodes: ExtraNodes
 ) -> None:

@@ -64,6 +64,7 @@ async def put_until(client: AsyncClient, stop: asyncio.Event) -> int:
     return number
 
 
+@pytest.mark.long
 async def test_key_rotation_under_load_never_leaves_plaintext_on_disk(
     steady_cluster: ClusterFactory,
     key_file: Path,

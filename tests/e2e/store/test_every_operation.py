@@ -408,6 +408,7 @@ async def test_every_method_of_the_async_client_works(steady_cluster: ClusterFac
 IMPORTED_KEYS = 5_000
 
 
+@pytest.mark.long
 async def test_import_and_scan_survive_leader_failures(
     kv_cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfdbinary: Captured
 ) -> None:

@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from kvcluster.pytest_plugin import ClusterFactory
 from kvstore import limits
 from tests.support.commands import kv
@@ -12,6 +14,7 @@ GAP_S_MAX = 5.0
 CLIENT_GAP_S_MAX = GAP_S_MAX + 2 * limits.WRITE_ATTEMPT_S_MAX
 
 
+@pytest.mark.long
 def test_bench_failover_reports_gaps_and_leaves_every_node_running(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(3)
     directory = str(cluster.topology.directory)

@@ -159,6 +159,7 @@ async def term_at(cluster: Cluster, name: str) -> int:
         return int((await client.cluster_document())["term"])
 
 
+@pytest.mark.long
 def test_partition_commands_control_their_background_process(tmp_path: Path) -> None:
     directory = tmp_path / "cluster"
     try:

@@ -36,7 +36,7 @@ def start_hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cal
         each.close()
 
 
-@short_and_long_durations(10, 60)
+@short_and_long_durations(3, 60)
 def test_an_idle_fleet_adds_nothing_to_the_log(start_hosts: Callable[..., Hosts], minutes: int) -> None:
     hosts = start_hosts("n1")
     for number in range(2):

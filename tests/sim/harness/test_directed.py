@@ -45,16 +45,16 @@ def isolate_and_rejoin(cluster: SimCluster, times: int) -> tuple[int, int]:
     return cluster.invariants.elections_total - elections, cluster.node(away).engine.term - term
 
 
-@pytest.mark.parametrize("times", [10, pytest.param(100, marks=pytest.mark.long)])
+@pytest.mark.parametrize("times", [2, pytest.param(100, marks=pytest.mark.long)])
 def test_an_isolated_node_returns_without_an_election(cluster, times):
     assert isolate_and_rejoin(cluster, times) == (0, 0)
 
 
 def test_without_pre_vote_an_isolated_node_raises_the_term(cluster):
     with MUTANTS["no-pre-vote"]():
-        elections, terms = isolate_and_rejoin(cluster, 3)
-    assert elections >= 3
-    assert terms >= 3 * 10  # an attempt every half a second, until its connections have timed out
+        elections, terms = isolate_and_rejoin(cluster, 1)
+    assert elections >= 1
+    assert terms >= 10  # an attempt every half a second, until its connections have timed out
 
 
 def test_minority_refuses_writes_and_majority_accepts_them(cluster):

@@ -85,6 +85,7 @@ def test_simulated_trial_is_deterministic() -> None:
     assert simulate(trial, "isolate", 5) == simulate(trial, "isolate", 5)
 
 
+@pytest.mark.long
 def test_random_failures_over_time_match_the_formulas() -> None:
     """The time lost to failover is reported separately."""
     record = simulate_over_time(FailureModel(3, 20.0, 10.0, 300.0, 2))

@@ -26,8 +26,8 @@ from tests.support.commands import SOURCES, environment
 from tests.tools.mutant_seeds import first_detecting_seed, pinned_seeds
 
 # Enough for the default tier: each mutant has known seeds below, and the long tier runs more.
-SEEDS = [range(25), pytest.param(range(25, 100), marks=pytest.mark.long)]
-# The test of the fast path checks six more.
+SEEDS = [range(10), pytest.param(range(10, 100), marks=pytest.mark.long)]
+# The test of the fast path checks two more.
 SEEDS_WITH_MEMBERS = [range(20_000, 20_004), pytest.param(range(20_004, 20_030), marks=pytest.mark.long)]
 
 DETECTING_SEEDS = pinned_seeds()
@@ -50,8 +50,8 @@ def hashes_in_another_process(hash_seed: str) -> list[str]:
 
 
 def test_the_same_seed_gives_the_same_history_in_every_process():
-    first = hashes_in_another_process("1")
-    assert first == hashes_in_another_process("2")
+    other_hash_seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
+    first = hashes_in_another_process(other_hash_seed)
     assert first == [simulate(seed, members=True).trace_hash for seed in range(2)]
     assert len(set(first)) == 2
 
@@ -62,7 +62,8 @@ def test_tracing_does_not_change_the_history():
     assert any("leads term" in line for line in lines)
 
 
-def test_fast_path_of_the_raft_step_is_equivalent_to_the_full_step(monkeypatch):
+@pytest.mark.parametrize("seeds", [range(2, 4), pytest.param(range(4, 12), marks=pytest.mark.long)], ids=str)
+def test_fast_path_of_the_raft_step_is_equivalent_to_the_full_step(monkeypatch, seeds):
     """A lean step is `Stepper`'s fast path for client entries and reads.
 
     Nodes must send the same bytes at the same times with and without it.
@@ -74,7 +75,7 @@ def test_fast_path_of_the_raft_step_is_equivalent_to_the_full_step(monkeypatch):
         return lean[-1]
 
     monkeypatch.setattr(Stepper, "_allows_lean_step", decided)
-    mixed = [simulate(seed, members=True) for seed in range(2, 8)]
+    mixed = [simulate(seed, members=True) for seed in seeds]
     assert problems(mixed) == {}
     assert sum(lean) > len(lean) / 4
     monkeypatch.setattr(Stepper, "_allows_lean_step", lambda *_: False)

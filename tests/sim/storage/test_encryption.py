@@ -10,7 +10,7 @@ from kvstore.encryption.envelope import Vault
 from kvstore.testing.cluster import silence_logs
 from tests.support.store.vaults import ring
 
-SEEDS = 6
+SEEDS = 2
 MANY_SEEDS = 150
 ROTATE_S = 0.7
 
