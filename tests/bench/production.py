@@ -70,12 +70,20 @@ class Target:
         stack.callback(system.stop)
         self.system = system
         self.samples: dict[str, list[Sample]] = defaultdict(list)
+        self.failures: list[str] = []
         self._token = system.add_user()
         self._generator = [*generator, "--cacert", system.ca, "--token", self._token]
         native.preload(self._generator, [system.grpc_address()])
 
     def measure(self, load: Load, seconds: float) -> Sample:
-        """Runs the load once. Raises NotAvailable if any request fails."""
+        """Runs the load. If a request fails, it records that and runs again. Raises NotAvailable the second time."""
+        try:
+            return self._run(load, seconds)
+        except NotAvailable as error:
+            self.failures.append(f"Repeated: {self.system.version}, {load.client}, {load.title}: {error}")
+            return self._run(load, seconds)
+
+    def _run(self, load: Load, seconds: float) -> Sample:
         if load.client == "gRPC":
             return self._grpc(load.workload, seconds)
         if load.client == "HTTP":
@@ -163,7 +171,8 @@ def main() -> None:
         f"{kv.system.version} and {etcd.system.version} on {CORES} cores; "
         f"medians of {options.rounds} rounds of {options.seconds:g} s."
     )
-    markdown.publish(f"{caption}\n\n{markdown.table(header, rows, 2)}", options.page, "production")
+    parts = [caption, markdown.table(header, rows, 2), *kv.failures, *etcd.failures]
+    markdown.publish("\n\n".join(parts), options.page, "production")
 
 
 if __name__ == "__main__":

@@ -28,6 +28,7 @@ COMMANDS = {
     "fleet": ("--agents 3 --changes 2", r"15 at once.*: p50 \d"),
     "idle": ("--seconds 0.5", r"this checkout \| \d\.\d \| [1-9]"),
     "pipelines": ("--rounds 1 --commands 2560", r"`XADD` \| [1-9]"),
+    "production": ("http-get lock list watch python-put --rounds 1 --seconds 0.3", r"50 watches \| 1 gRPC \| [1-9]"),
     "scale": ("--out {out} --keys 500 --seconds 1", r"new member until it votes, s \| \d"),
     "size": ("--data-sets 100x100000,requests --systems kvstore", r"B: kvstore \| [1-9](?s:.*)\| kvstore \| \d"),
     "startup": ("--rounds 1", r"`kv get` \| \d"),
@@ -39,6 +40,8 @@ COMMANDS = {
 
 @pytest.mark.parametrize("name", COMMANDS)
 def test_benchmark_prints_its_results(name, tmp_path):
+    if name == "production" and not (find_program("go") and find_program("etcd")):
+        pytest.skip("go or etcd is not installed")
     arguments, pattern = COMMANDS[name]
     command = [sys.executable, "-m", f"tests.bench.{name}", *(word.format(out=tmp_path) for word in arguments.split())]
     # A benchmark stops at any failed request, and with the default timeouts a stall of one second fails writes.
