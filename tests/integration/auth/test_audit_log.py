@@ -322,6 +322,16 @@ def test_files_are_rotated_and_bounded(tmp_path: Path, monkeypatch: pytest.Monke
     assert len(path.read_text().splitlines()) >= 1
 
 
+@pytest.mark.parametrize("text", ["plain", 'a "line",\n{b:1}', "caf\xe9 \u2028", "\udcff"], ids=ascii)
+def test_entry_is_one_line_of_ascii_with_its_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str) -> None:
+    monkeypatch.setattr(time, "time_ns", lambda: 86_400_007_000_000)
+    log = AuditLog(str(tmp_path / "audit.log"), AUDIT_KINDS, "n1")
+    log.note(name=text, keys=[b"a", b"b"])
+    log.close()
+    expected = {"time": "1970-01-02T00:00:00.007+00:00", "node": "n1", "name": text, "keys": ["a", "b"]}
+    assert (tmp_path / "audit.log").read_text() == json.dumps(expected) + "\n"
+
+
 def test_overflowing_entries_are_counted_without_blocking(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "AUDIT_WAITING_MAX", 5)
     with pytest.raises(IsADirectoryError):  # reported before the node serves

@@ -111,3 +111,16 @@ async def test_only_the_current_leader_proclaims_or_resigns(endpoints: tuple[Asy
             await stub.Resign(ResignRequest())
         await stub.Resign(ResignRequest(leader=former))
         assert (await stub.Leader(election)).kv.value == b"second"
+
+
+async def test_repeated_campaign_keeps_its_place_and_repeated_unlock_succeeds(
+    endpoints: tuple[AsyncClient, str],
+) -> None:
+    client, etcd_address = endpoints
+    async with channel(etcd_address) as connection:
+        stub, request = Stub(connection), CampaignRequest(name=b"job", lease=await client.grant(600) + LEASES_FROM)
+        first, repeated = [(await stub.Campaign(request)).leader for _ in range(2)]
+        assert first == repeated
+        for _ in range(2):
+            assert (await stub.Unlock(lock_pb2.UnlockRequest(key=first.key))).header.revision == first.rev + 1
+    assert not await is_held_by_another(client)
