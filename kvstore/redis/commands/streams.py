@@ -128,6 +128,8 @@ def as_step(view: View, op: ChangeStream | Consume, shape: Callable[[OpResult], 
     name = op.stream
     if view.holds_string_only(name):
         raise wrong_type()
+    if isinstance(op, Consume) and view.holds_stored_collection(name):
+        raise wrong_type()  # the step would report a missing group
 
     def reply(value: Sequence[Any]) -> Reply:
         result = OpResult(*value)

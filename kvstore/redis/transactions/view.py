@@ -341,6 +341,10 @@ class View:
         maybe = name in self.writes or self._machine.kind_of(name) == STRING or name in self._put_by_steps
         return maybe and self.kind(name) == STRING and self._state_of(name).streams.get(name) is None
 
+    def holds_stored_collection(self, name: bytes) -> bool:
+        """Whether `name` holds a collection, and did before the transaction. Unlike `kind`, this guards no stream."""
+        return self._machine.collections.get(name) is not None and self.kind(name) not in (None, STRING, EVENTS)
+
     def get(self, key: bytes) -> bytes | None:
         """The value of a string, counted against the bound on a reply. Raises CommandError for another type."""
         value = self._value(key)
