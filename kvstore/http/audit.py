@@ -65,10 +65,10 @@ def audit(service: Service, route: Route, request: Request, answer: Answer, call
         details["outcome"] = "pending" if answer.status == 202 else "committed"
     if about.get("refused"):
         details["refused"] = len(about["refused"])
-    keys = list(about.get("keys", ()))
     if route.path == ITEM_PATH:
         keys = _key_in_path(route, request)
     else:
+        keys = list(about.get("keys", ()))
         details |= _arguments(route, request)
     service.audit(caller, client_address(request.transport), kind, f"{request.method} {route.path}", keys, details)
 

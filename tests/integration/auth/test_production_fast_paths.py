@@ -53,7 +53,7 @@ async def add_restricted_user(endpoint, pki):
 
 
 async def check_client(endpoint, pki, token):
-    async with AsyncClient(endpoint, tls=pki.tls(), token=token, discover=False, timeout_s=60) as client:
+    async with AsyncClient(endpoint, tls=pki.tls(), token=token, timeout_s=60) as client:
         await client.put("app/client", "first")  # verifies the token, and opens the session
         with general_paths_used():
             await client.put("app/client", "value")
@@ -67,10 +67,13 @@ async def check_client(endpoint, pki, token):
 
 
 async def check_kv(endpoint, pki, token):
-    environment = {"KV_ENDPOINTS": endpoint, "KV_CACERT": str(pki.ca), "KV_TOKEN": token}
-    with patch.dict("os.environ", environment), general_paths_used():
-        for arguments in (["put", "app/kv", "value"], ["get", "app/kv"]):
-            assert await asyncio.to_thread(run, arguments) == 0
+    environment = {"KV_ENDPOINTS": endpoint, "KV_CACERT": str(pki.ca)}
+    cert, key = map(str, pki.client("app"))
+    # Unlike a token, a certificate is verified for each request.
+    for credentials, expected in (({"KV_TOKEN": token}, []), ({"KV_CERT": cert, "KV_KEY": key}, ["_admit"])):
+        with patch.dict("os.environ", environment | credentials), general_paths_used(*expected):
+            for arguments in (["put", "app/kv", "value"], ["get", "app/kv"]):
+                assert await asyncio.to_thread(run, [*arguments, "--timeout", "60"]) == 0
 
 
 async def check_grpc(address, pki, token):
@@ -87,6 +90,7 @@ async def check_grpc(address, pki, token):
 
 async def test_usual_requests_take_the_fast_paths_and_are_audited_until_the_stop(tmp_path, monkeypatch):
     monkeypatch.setattr("kvstore.telemetry.audit._BATCH_S", 3_600)  # only the stop writes the entries
+    monkeypatch.setattr("kvstore.limits.DISCOVERY_S_MIN", 3_600)  # no client reads the member list meanwhile
     pki, log, password_file = Pki(tmp_path), tmp_path / "audit.log", tmp_path / "password"
     password_file.touch(0o600)
     password_file.write_text(PASSWORD)
@@ -101,4 +105,4 @@ async def test_usual_requests_take_the_fast_paths_and_are_audited_until_the_stop
         await check_grpc(etcd, pki, token)
     entries = map(json.loads, log.read_text().splitlines())
     written = [entry["keys"][0] for entry in entries if entry["user"] == "app" and "keys" in entry]
-    assert written == ["app/client"] * 5 + ["app/kv"] + ["app/grpc"] * 2
+    assert written == ["app/client"] * 5 + ["app/kv"] * 2 + ["app/grpc"] * 2
