@@ -485,9 +485,15 @@ class DivergedLogsScenario:
         assert self.cluster.node(self.follower).engine.leader == self.new
 
 
-def deliver_stale_reply() -> None:
+@pytest.fixture
+def divergence():
+    scenario = DivergedLogsScenario()
+    yield scenario
+    scenario.cluster.close()
+
+
+def deliver_stale_reply(divergence) -> None:
     """Deliver a reply from an old term, for entries that its sender has since lost, to a leader that was re-elected."""
-    divergence = DivergedLogsScenario()
     cluster, old, near = (
         divergence.cluster,
         divergence.old,
@@ -508,21 +514,19 @@ def deliver_stale_reply() -> None:
     cluster.network.release_s_max = 0.0
     cluster.network.heal(divergence.follower, old)
     cluster.run_for(0.2)
-    cluster.close()
 
 
-def test_reply_from_an_old_term_is_ignored():
-    deliver_stale_reply()
+def test_reply_from_an_old_term_is_ignored(divergence):
+    deliver_stale_reply(divergence)
 
 
-def test_mutant_counting_old_replies_commits_without_a_majority():
+def test_mutant_counting_old_replies_commits_without_a_majority(divergence):
     with MUTANTS["termless-replies"](), pytest.raises(InvariantBroken, match="commit safety"):
-        deliver_stale_reply()
+        deliver_stale_reply(divergence)
 
 
-def deliver_early_commit() -> None:
+def deliver_early_commit(divergence) -> None:
     """Deliver a heartbeat that matches the logs' common prefix but carries a commit index beyond it."""
-    divergence = DivergedLogsScenario()
     member, leader = divergence.cluster.node(divergence.follower).engine, divergence.cluster.node(divergence.new).engine
     term = rules.term_at(member._journal.log, divergence.common)
     commit = leader.status().commit_index
@@ -530,16 +534,15 @@ def deliver_early_commit() -> None:
     sample = Append(leader.term, 1, divergence.common, term, commit, sync_commit=False, reserve=False, entries=[])
     divergence.cluster.processes[divergence.follower].loop.call_soon(member.peer_message, divergence.new, sample)
     divergence.cluster.run_for(0.01)
-    divergence.cluster.close()
 
 
-def test_follower_does_not_commit_beyond_matched_entries():
-    deliver_early_commit()
+def test_follower_does_not_commit_beyond_matched_entries(divergence):
+    deliver_early_commit(divergence)
 
 
-def test_mutant_committing_unmatched_entries_breaks_state_machine_safety():
+def test_mutant_committing_unmatched_entries_breaks_state_machine_safety(divergence):
     with MUTANTS["commit-beyond-match"](), pytest.raises(InvariantBroken, match="state machine safety"):
-        deliver_early_commit()
+        deliver_early_commit(divergence)
 
 
 def restart(cluster: SimCluster, *names: str) -> None:
