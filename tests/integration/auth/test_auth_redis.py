@@ -8,10 +8,13 @@ import hiredis
 import pytest
 
 from kvstore.auth import passwords
+from kvstore.model import permissions
 from kvstore.model.auth import AUTH_DISABLE, AUTH_ENABLE, KEY_ADD, ROLE_GRANT, USER_ADD, USER_GRANT, USER_REVOKE, VERBS
 from kvstore.model.commands import expire_keys
 from kvstore.model.primitives import prefix_end
 from kvstore.redis import RedisServer
+from kvstore.redis.commands import BY_NAME
+from kvstore.redis.connections.access import need_of
 from kvstore.telemetry.metrics import Metrics
 from tests.support.security.permission_table import OPERATIONS, Redis
 from tests.support.servers.accounts import ROOT_PASSWORD, Accounts
@@ -337,3 +340,7 @@ async def test_each_command_of_a_pipeline_is_authorized(node: AuthRedisFixture, 
     conn.writer.write(b"".join(hiredis.pack_command(tuple(form.format(key).split())) for key in keys))
     assert [key for key in keys if str(await conn.read()).startswith("NOPERM")] == ["b/x"]
     assert [key for key in keys if await root.call("EXISTS", key)] == ["a/x", "a/y"]
+
+
+def test_command_that_names_no_permission_is_refused_to_everyone():
+    assert need_of(BY_NAME[b"GET"]._replace(needs=""), [b"GET", b"k"]) is permissions.never

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvcluster.topology import free_ports
+from kvstore.auth.first_start import read_root_password
 from kvstore.client import AsyncClient
 from kvstore.config import ConfigError, load
 from kvstore.errors import Unauthenticated
@@ -109,3 +110,7 @@ async def test_short_password_aborts_startup(start: Start, tmp_path: Path) -> No
 def test_settings_that_would_lock_root_out_or_do_nothing_are_refused(settings: dict[str, object], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         load(settings)
+
+
+def test_root_password_file_is_optional():
+    assert read_root_password("") is None

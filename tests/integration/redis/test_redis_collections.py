@@ -6,6 +6,7 @@ test_redis_oracle.py compares the replies with those of Redis.
 import asyncio
 import socket
 import struct
+from unittest.mock import Mock
 
 import pytest
 
@@ -413,3 +414,42 @@ async def test_flush_spares_held_locks_and_protected_prefixes(server, redis, com
     store.apply(commands.put(b"session", b"", ttl_ms=10_000))
     assert await redis(command) == "OK"
     assert await redis("KEYS *") == ["__protected__/config/", "config/flags", "fleet/x", "long lock", "old lock"]
+
+
+async def test_pop_does_not_take_the_name_of_its_command_for_a_key(redis):
+    for command in ("RPUSH LPOP wrong", "RPUSH q a b", "ZADD ZPOPMIN 1 wrong", "ZADD z 1 a"):
+        await redis(command)
+    assert [await redis(each) for each in ("LPOP q", "LPOP q 1", "ZPOPMIN z")] == ["a", ["b"], ["a", "1"]]
+
+
+async def test_negative_timeout_is_refused_in_a_transaction_too(redis):
+    await redis.transaction("RPUSH q a", "ZADD z 1 a")
+    on_lists = ("BLPOP q -1", "BLMOVE q r LEFT LEFT -1", "BRPOPLPUSH q r -1", "BLMPOP -1 1 q LEFT")
+    for command in (*on_lists, "BZPOPMIN z -1", "BZMPOP -1 1 z MIN"):
+        assert await redis.transaction(command) == ["-ERR timeout is negative"], command
+    assert await redis("EXISTS q z") == 2
+
+
+async def test_zadd_counts_updated_members_only_with_ch(redis):
+    replies = [await redis(f"ZADD z {each}") for each in ("1 a 1 b", "2 a 1 b 1 c", "CH 3 a 1 b 1 d")]
+    assert replies == [2, 1, 2]
+
+
+@pytest.mark.parametrize("server", [3], indirect=True)
+async def test_transaction_without_watch_is_not_retried_if_a_member_is_too_old(server, redis):
+    server.store.apply_submitted = refuse = Mock(side_effect=UpgradeIncomplete("n2 must be upgraded"))
+    assert (await redis.transaction("SET a 1", "SET b 1")).startswith("-UPGRADEINCOMPLETE")
+    assert refuse.call_count == 1
+
+
+async def test_reads_of_every_type_count_against_the_bound_on_a_reply(redis, monkeypatch):
+    await redis.transaction(*(f"{each} {'x' * 2_000}" for each in ("HSET h f", "RPUSH q", "SADD s", "ZADD z 1")))
+    monkeypatch.setattr(limits, "REDIS_REPLY_BYTES_MAX", 1_000)
+    for commands_of_a_type in (
+        ("HMGET h f", "HGETALL h", "HVALS h", "HSCAN h 0", "HRANDFIELD h 1 WITHVALUES"),
+        ("LINDEX q 0", "LRANGE q 0 -1"),
+        ("SMEMBERS s", "SSCAN s 0", "SUNION s s", "SRANDMEMBER s 1"),
+        ("ZRANGE z 0 -1", "ZSCAN z 0"),
+    ):
+        for command in commands_of_a_type:
+            assert str(await redis(command)).startswith("-TOOLARGE"), command

@@ -9,6 +9,7 @@ from kvstore import limits
 from kvstore.errors import DeadlineExceeded
 from kvstore.model import commands
 from tests.support.servers.redis_server import RedisFixture, error_text
+from tests.support.steady import eventually
 
 # -- strings
 
@@ -95,6 +96,7 @@ async def test_concurrent_calls_on_one_key_are_written_together(node: RedisFixtu
     assert sorted(await asyncio.gather(first, *rest)) == list(range(1, 21))
     assert node.value(b"n") == b"20"
     assert node.store.revision <= before + 3
+    await eventually(lambda: not node.server._services.executor._tasks)
 
 
 async def test_failed_comparison_is_retried_and_unknown_outcome_is_not(

@@ -391,6 +391,15 @@ def test_unreachable_holder_delays_its_client_once_and_for_less_than_a_second(si
     assert site.seconds(site.client.at(site.leader).put("k", "2")) < AT_ONCE_S
 
 
+@pytest.mark.parametrize("isolated_s", [0.7, 1.0])
+def test_briefly_isolated_node_does_not_blame_the_holder(site, isolated_s):
+    site.delay_s = 3.0
+    site.put_at_one()
+    isolate(site.cluster, site.other)
+    site.cluster.loop.call_later(isolated_s, site.cluster.network.heal_all)
+    assert site.get(site.other) == "1"
+
+
 def test_order_holds_while_a_connection_to_the_holder_is_reopened(site):
     site.put_at_one()
     site.cluster.loop.call_later(0.15, site.cluster.network.block_dialing, site.other, site.holder)

@@ -10,17 +10,20 @@ import pytest
 
 from kvjepsen.mutants.rules import MUTANTS
 from kvstore import limits
-from kvstore.errors import KvError, MembershipRefused, NoLeader, NotAVoter
-from kvstore.model import settings
+from kvstore.errors import DeadlineExceeded, KvError, MembershipRefused, NoLeader, NotAVoter
+from kvstore.model import commands, settings
 from kvstore.node import peer_api
 from kvstore.node.hinted import handoff
 from kvstore.node.hinted.handoff import Forwarder
 from kvstore.node.hinted.retirement import RETIREMENT_TIMEOUT_S
+from kvstore.node.store import Pending
+from kvstore.raft import membership
 from kvstore.testing import SimCluster
 from kvstore.testing.disk import KEPT, LOST
 from tests.support.store.sim_levels import (
     ALL,
     NODES,
+    ONE,
     QUORUM,
     heal,
     isolate,
@@ -359,3 +362,52 @@ def test_renumbered_writes_are_applied_once_after_a_crash_at_any_disk_operation(
         assert cluster.converged()
         assert running(cluster, leader).machine.revision == 5
         assert [receipt(cluster, forgotten, each).revision for each in receipts] == [3, 4, 5]
+
+
+def test_write_that_is_synced_after_its_deadline_is_answered_once_and_takes_effect(cluster):
+    _, follower, _ = leader_and_followers(cluster)
+    write_one(cluster, follower, b"k", b"early")
+    cluster.hang_disk(follower, 1.0)
+    answers = []
+
+    class Request(Pending):
+        def on_result(self, results, _first, _entry):
+            answers.extend(results)
+
+    node, loop = running(cluster, follower), cluster.processes[follower].loop
+    loop.call_soon(node.submit, Request(), [commands.put(b"k", b"late")], ONE, loop.time() + 0.3)
+    cluster.run_for(3.0)
+    assert [(type(each), each.outcome) for each in answers] == [(DeadlineExceeded, "unknown")]
+    assert values(cluster, b"k") == [b"late"] * 3
+
+
+def test_handoff_is_retried_after_a_pause_if_it_fails_unexpectedly(cluster, monkeypatch):
+    forwarder, attempted_at = running(cluster, "n1").forwarder, []
+    send = forwarder._send
+
+    async def fail_once(*arguments):
+        attempted_at.append(cluster.time.now)
+        if len(attempted_at) == 1:
+            raise KeyError("a bug")
+        return await send(*arguments)
+
+    monkeypatch.setattr(forwarder, "_send", fail_once)
+    write_one(cluster, "n1", b"k", b"v")
+    cluster.run_for(1.0)
+    assert attempted_at[1] > attempted_at[0]
+    assert values(cluster, b"k") == [b"v"] * 3
+
+
+def test_learner_refuses_writes_at_level_one_until_it_is_promoted(monkeypatch):
+    monkeypatch.setattr(membership, "PROMOTION_LAG_ENTRIES_MAX", -1)  # no learner counts as caught up
+    with closing(SimCluster(NODES, seed=1, spares=("n4",))) as cluster:
+        cluster.start_all()
+        cluster.run_for(2.0)
+        cluster.run(cluster.call(cluster.leader(), lambda node: node.membership.add("n4", "n4:8481", 2.0)))
+        cluster.start("n4")
+        cluster.run_for(2.0)
+        with pytest.raises(NotAVoter, match="is not a voter"):
+            write_one(cluster, "n4", b"k", b"v")
+        monkeypatch.undo()
+        cluster.run_for(2.0)
+        assert write_one(cluster, "n4", b"k", b"v")

@@ -12,7 +12,7 @@ from kvstore.node import queries
 from kvstore.node.lease_timers import STALE_HEAP_ENTRIES_MAX
 from kvstore.node.node import Node
 from kvstore.testing import SimCluster
-from tests.support.store.sim_levels import batch_of, new_lease, put_item
+from tests.support.store.sim_levels import batch_of, new_lease, put_item, running
 from tests.support.turns import TurnMeter
 
 NODES = ("n1", "n2", "n3")
@@ -225,3 +225,20 @@ def test_keepalive_times_out_while_its_lease_is_expiring(cluster: SimCluster) ->
     with pytest.raises(DeadlineExceeded, match="while the lease was expiring"):
         keep_alive(cluster, leader, lease, timeout_s=0.5)
     assert not expiry.done()
+
+
+def test_lease_is_overdue_until_it_is_deleted_and_then_not_found(cluster):
+    leader = cluster.leader()
+    lease = cluster.run(cluster.call(leader, lambda node: new_lease(node, 5_000, timeout_s=2.0)))
+
+    async def pass_ttl(node):
+        assert not node.leases.overdue
+        node.leases.advance(60.0)
+        assert node.leases.overdue
+
+    cluster.run(cluster.call(leader, pass_ttl))
+    cluster.run_for(1.0)
+    for name in cluster.names:
+        assert not running(cluster, name).leases.overdue
+        with pytest.raises(LeaseNotFound):
+            cluster.run(cluster.call(name, lambda node: node.lease(lease, timeout_s=2.0)))

@@ -115,6 +115,7 @@ OPERATIONS = [
     ]),
     Operation("put and get", "read write", "a/", [
         *redis("SET a/1 x GET, GETSET a/1 1, APPEND a/1 x, INCRBY a/1 0, DECRBY a/1 0"),
+        *redis("ZADD a/scores INCR 0 m, ZADD a/scores xx ch incr 0 m"),
         *redis("SETRANGE a/1 0 1, SETBIT a/1 7 1, BITFIELD a/1 GET u8 0 incrby u8 0 0, BITFIELD a/1 set u1 7 1"),
         Etcd("Put", **ONE, prev_kv=True),
     ]),

@@ -606,3 +606,22 @@ def test_a_bit_flipped_in_an_acknowledged_record_stops_the_start() -> None:
         HintLogFixture(disk, incarnation=2)
     assert raised.value.exit_code == 7
     assert raised.value.path == path
+
+
+def test_recovered_hints_are_due_until_they_are_settled() -> None:
+    disk = node_disk()
+    HintLogFixture(disk).add(b"k")
+    restarted = HintLogFixture(disk.after_crash(LOST), incarnation=2)
+    assert restarted.log.due
+    restarted.settle_all()
+    assert not restarted.log.due
+
+
+def test_applied_hints_that_wait_for_a_sync_take_bounded_memory(monkeypatch) -> None:
+    monkeypatch.setattr("kvstore.node.hinted.hints._APPLIED_POSITIONS_KEPT_MAX", 2)
+    hints = HintLogFixture(node_disk())
+    for _ in range(5):
+        last = hints.add(b"k")
+        hints.settle(last.epoch, last.sequence, durable=False)
+    assert len(hints.log._settled) == 2
+    assert hints.log._settled[-1].position == last.position

@@ -32,7 +32,14 @@ from kvstore.model.streams import (
     pack_fields,
     unpack_delivered,
 )
-from kvstore.node.recovery.directory import Bootstrap, DataDirectory, UnfinishedDirectory, open_directory
+from kvstore.node.recovery.directory import (
+    UNFINISHED_MARKER_FILE,
+    Bootstrap,
+    DataDirectory,
+    UnfinishedDirectory,
+    has_identity,
+    open_directory,
+)
 from kvstore.node.recovery.new_cluster import (
     NotEmpty,
     inspect,
@@ -356,3 +363,22 @@ def test_a_backup_is_read_without_being_restored(tmp_path: Path, capfdbinary: py
     assert kv("0003")[:2] == (1, b"")
     listed = kv("0", "--prefix")[1].splitlines()
     assert (len(listed), listed[0], listed[-1]) == (699, b"0000\tv0", b"0699\tv699")
+
+
+def test_interrupted_restore_can_be_repeated_and_keeps_nothing_of_the_earlier_attempt(tmp_path, monkeypatch):
+    def fail(*_arguments, **_options):
+        raise OSError(errno.ENOSPC, "no space")
+
+    machine, target = busy_machine(), tmp_path / "new"
+    earlier = write_backup(machine, tmp_path / "earlier")
+    apply(machine, put(b"later", b""), at=3_004)
+    restore_into(write_backup(machine, tmp_path / "later"), target, "n2")
+    (target / UNFINISHED_MARKER_FILE).touch()  # interrupted before its last step
+    with monkeypatch.context() as patch:
+        patch.setattr("kvstore.node.recovery.new_cluster.write_identity", fail)
+        with pytest.raises(OSError, match="no space"):
+            restore_into(earlier, target)
+    assert not has_identity(OsDisk(), str(target))
+    restore_into(earlier, target)
+    restored = open_restored(target, "n1").machine
+    assert (len(restored), restored.get(b"later")) == (len(machine) - 1, None)

@@ -6,20 +6,25 @@ import asyncio
 import inspect
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from kvstore import limits
 from kvstore.auth import Caller
-from kvstore.errors import AuthChanged, Forbidden, KvError, Unauthenticated
+from kvstore.errors import AuthChanged, Forbidden, KvError, NoQuorum, Unauthenticated
 from kvstore.model import commands
 from kvstore.model.auth import AUTH_ENABLE, ROLE_ADD, ROLE_GRANT, USER_ADD, USER_GRANT, USER_REVOKE, WRITE
 from kvstore.model.primitives import Level
-from kvstore.model.results import APPLIED, OpResult
+from kvstore.model.results import APPLIED, AUTH_OLD, OpResult
 from kvstore.node import queries
 from kvstore.node.awaited_writes import submit_future
+from kvstore.node.store import NO_ENTRY, Entry
 from kvstore.service import Service, Store
+from kvstore.service.authorization import write_in_rounds
+from kvstore.service.guards import GuardedWatch
 from tests.support.servers.memory_store import MemoryStore
+from tests.support.steady import PATIENCE_S, deadline_in
 
 # Arguments for every method of Store that can be awaited.
 CALLS: dict[str, tuple[tuple[Any, ...], dict[str, Any]]] = {
@@ -140,3 +145,30 @@ async def test_cached_permissions_expire_with_the_token(service: Service, monkey
     now_s = 10.1
     with pytest.raises(Unauthenticated):
         await store.write(commands.put(b"a", b"v"), timeout_s=60)
+
+
+async def test_watch_that_loses_its_permission_names_the_first_undelivered_revision():
+    node, check = MemoryStore(), Mock()
+    watch = GuardedWatch(await node.watch(b"k", prefix=False, start=None, timeout_s=PATIENCE_S), Mock(), check)
+    node.apply(commands.put(b"k", b"delivered"))
+    assert len(await watch.changes(deadline_in(PATIENCE_S))) == 1
+    withheld = node.apply(commands.put(b"k", b"withheld"))
+    check.side_effect = [None, Forbidden("revoked during the wait")]
+    assert await watch.changes(deadline_in(PATIENCE_S)) == ("closed", withheld.revision)
+
+
+async def test_batch_reports_its_committed_entry_although_a_later_round_is_refused():
+    applied, refused, entry = OpResult(APPLIED, 1, 1), NoQuorum("no leader"), Entry(7, 2, 2, "n1")
+    rounds = [([applied, OpResult(AUTH_OLD, 0, 0)], 0, entry), ([refused], 0, NO_ENTRY)]
+
+    class Node(MemoryStore):
+        def submit(self, pending, ops, level, at):
+            pending.count = len(ops)
+            pending.on_result(*rounds.pop(0))
+
+        async def wait_for_auth_revision(self, auth_revision, *, timeout_s):
+            assert auth_revision <= self.auth.revision, "the batch would wait until its deadline"
+
+    authorizer = Mock(node=Node(), authorize=lambda op, **_: op)
+    ops = [commands.put(key, b"v") for key in (b"a", b"b")]
+    assert await write_in_rounds(authorizer, ops, Level.QUORUM, deadline_in(PATIENCE_S)) == ([applied, refused], entry)

@@ -11,6 +11,7 @@ from kvstore.model import commands, steps, stream_actions
 from kvstore.model.commands import KEEP_LEASE, KIND_OPS, ClockReading, Command, Origin, UnknownCommand
 from kvstore.model.features import DEADLINES
 from kvstore.model.primitives import Stamp
+from kvstore.model.results import APPLIED
 from kvstore.model.streams import pack_fields
 from kvstore.state import deadline_index
 from kvstore.state.deadline_index import DeadlineIndex
@@ -18,7 +19,7 @@ from kvstore.state.expiry_deadlines import DEADLINE_BYTES
 from kvstore.state.leases import LEASE_BYTES
 from kvstore.state.snapshot import CorruptSnapshot
 from tests.support.store import wire
-from tests.support.store.machines import apply, apply_hints, header_of, hint_put, load, new_machine
+from tests.support.store.machines import apply, apply_hints, header_of, hint_put, load, new_machine, small_machine
 
 HOUR_MS = 3_600_000
 EVENT = (b"", pack_fields([b"n", b"1"]), None, 0)
@@ -273,3 +274,9 @@ def test_index_agrees_with_a_sorted_list(monkeypatch):
     for name in model:
         index.pop(name)
     assert index.digest == 0
+
+
+def test_key_with_a_lease_of_its_own_can_be_rewritten_at_the_limit_of_leases() -> None:
+    machine = small_machine(DEADLINES - 1, leases_max=1)
+    results = apply(machine, *(commands.put(key, b"v", ttl_ms=5_000) for key in (b"a", b"a", b"b")))
+    assert [result.status == APPLIED for result in results] == [True, True, False]

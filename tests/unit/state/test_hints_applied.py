@@ -20,6 +20,7 @@ from kvstore.model.commands import (
 )
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import APPLIED, DUPLICATE, NOT_FOUND, SUPERSEDED, OpResult, Record
+from kvstore.state.applied_hints import AppliedHints
 from kvstore.state.machine import Machine
 from tests.support.store import wire
 from tests.support.store.machines import (
@@ -376,3 +377,21 @@ def test_the_longest_name_and_the_highest_stamp_are_applied_and_restored() -> No
     assert machine.hint_progress(node) == (2**64 - 1, 1)
     assert len(contents_of(machine.snapshot())["origins"]) == 1
     assert (machine.revision, apply(machine, delete(b"nothing"))) == (3, [OpResult(NOT_FOUND, 3, 0)])
+
+
+def test_equal_results_of_consecutive_hints_take_one_row() -> None:
+    machine = new_machine()
+    apply(machine, put(b"k", b"newer"), at=5_000)
+    assert hand_off(machine, *(hint_put(b"k", b"v", ms) for ms in (1, 2, 3))) == [SUPERSEDED_RESULT] * 3
+    assert list(machine._contents.origins.runs()) == [("n2", 7, 1, 3, SUPERSEDED, 0)]
+
+
+@pytest.mark.parametrize(
+    "row", [("", 1, 0), ("n" * (NAME_CHARS_MAX + 1), 1, 0), ("a", 1, 0), (b"n", 1, 0), ("n", 0, 0), ("n", 1, -1)]
+)
+def test_snapshot_row_just_out_of_bounds_is_refused(row) -> None:
+    hints = AppliedHints()
+    for name in ("a", "n" * NAME_CHARS_MAX):
+        hints.add_row((name, 1, 0))
+    with pytest.raises((ValueError, TypeError)):
+        hints.add_row(row)

@@ -7,9 +7,10 @@ from kvstore.model.commands import auth, grant, open_session, put, set_setting
 from kvstore.model.features import FEATURE_LEVEL, LINEAGE
 from kvstore.model.lineage import RESTORED_MS, began_ms
 from kvstore.model.operations import OPERATIONS
+from kvstore.state import new_cluster
 from kvstore.state.machine import Machine
 from kvstore.state.new_cluster import REVISIONS_SKIPPED
-from tests.support.store.machines import apply, load
+from tests.support.store.machines import apply, load, new_machine
 
 NOW_MS = 1_800_000_000_000
 
@@ -77,3 +78,11 @@ def test_leader_needs_no_user_to_commit_its_clock_and_no_client_may():
     assert restored(backup, NOW_MS).revision > REVISIONS_SKIPPED
     op = set_setting(RESTORED_MS, NOW_MS)
     assert not OPERATIONS[type(op)].within_limits(op)
+
+
+def test_revisions_are_skipped_although_the_clock_gives_exactly_the_restored_one():
+    contents = new_machine()._contents
+    contents.revision = 5_000
+    new_cluster.reset_for_new_cluster(contents)
+    new_cluster.complete_restore(contents, new_cluster._EPOCH_MS + 5)
+    assert contents.revision == 5_000 + new_cluster.REVISIONS_SKIPPED
