@@ -4,6 +4,7 @@ import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import aclosing
 from datetime import UTC, datetime
 from typing import Any
 
@@ -238,3 +239,13 @@ async def test_and_between_comparisons_warns_and_a_failed_transaction_is_false(k
     assert warned[0].filename == __file__
     assert not await kv.txn([lock.guard])
     assert not (await kv.txn(then=[txn.Txn([lock.guard])])).results[0]
+
+
+async def test_observer_sees_each_leader_and_each_of_its_values(kv: AsyncClient) -> None:
+    async with asyncio.timeout(PATIENCE_S), aclosing(kv.elect("l", b"").observe()) as leaders:
+        assert await anext(leaders) is None
+        async with kv.elect("l", b"first") as elected:
+            assert (await anext(leaders)).value == b"first"
+            await elected.proclaim(b"second")
+            assert (await anext(leaders)).value == b"second"
+        assert await anext(leaders) is None

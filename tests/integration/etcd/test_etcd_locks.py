@@ -6,15 +6,19 @@ from collections.abc import AsyncIterator
 import grpc
 import pytest
 
+from kvstore import limits
 from kvstore.client import AsyncClient, LockTimeout
+from kvstore.etcd.members import Members
 from kvstore.etcd.proto import lock_pb2
 from kvstore.etcd.proto.election_pb2 import CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest
 from kvstore.etcd.records import LEASES_FROM
+from kvstore.etcd.server import EtcdServer
 from kvstore.http import HttpServer
 from kvstore.telemetry.metrics import Metrics
 from tests.support.programs.etcd import Stub, channel
 from tests.support.programs.etcdctl import ETCDCTL, AsyncEtcdctl
-from tests.support.servers.etcd_server import EtcdFixture
+from tests.support.servers.accounts import Accounts
+from tests.support.servers.etcd_server import EtcdFixture, FakeConsensus
 from tests.support.steady import eventually
 
 
@@ -124,3 +128,30 @@ async def test_repeated_campaign_keeps_its_place_and_repeated_unlock_succeeds(
         for _ in range(2):
             assert (await stub.Unlock(lock_pb2.UnlockRequest(key=first.key))).header.revision == first.rev + 1
     assert not await is_held_by_another(client)
+
+
+async def test_unlock_without_a_key_is_refused(etcd: EtcdFixture) -> None:
+    assert "key is not provided" in (await etcd.post("lock/unlock"))["message"]
+
+
+async def test_waiter_whose_token_expires_is_refused_only_at_its_turn(monkeypatch) -> None:
+    monkeypatch.setattr(limits, "WATCH_PROGRESS_S", 0.01)
+    accounts, members = Accounts(), Members(FakeConsensus(), "the cluster", lambda: 4096)
+    server = EtcdServer(
+        accounts.store, Metrics(), members=members, listen=("127.0.0.1", 0), gate=accounts.gate, drain_s=0
+    )
+    await server.start()
+    holder, waiter = ([("token", accounts.token("root", ttl_s=ttl_s))] for ttl_s in (3_000, 1_000))
+    async with channel("{}:{}".format(*server.address)) as grpc_channel:
+        stub, request = Stub(grpc_channel), lock_pb2.LockRequest(name=b"job")
+        held = await stub.Lock(request, metadata=holder)
+        waiting = asyncio.ensure_future(stub.Lock(request, metadata=waiter))
+        await eventually(lambda: len(accounts.store.watches))
+        later_s = accounts.gate.now_s() + 2_000
+        monkeypatch.setattr(accounts.gate, "now_s", lambda: later_s)
+        await asyncio.wait([waiting], timeout=5 * limits.WATCH_PROGRESS_S)
+        assert not waiting.done()
+        await stub.Unlock(lock_pb2.UnlockRequest(key=held.key), metadata=holder)
+        with pytest.raises(grpc.aio.AioRpcError, match="invalid auth token"):
+            await waiting
+    await server.close()

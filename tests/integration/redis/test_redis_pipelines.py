@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from kvstore import limits
 from kvstore.errors import DeadlineExceeded, StorageFull
 from kvstore.model import commands
 from kvstore.model.features import LEVEL, PIPELINED_BATCHES
@@ -128,3 +129,25 @@ async def test_full_database_does_not_fail_the_write_of_another_connection():
         ok = await connections[0]("SELECT 2")
         refused, other = await in_one_turn(server.server, connections, ["SET a 1 EX 9"] * 2)
         assert ("STORAGEFULL" in refused, other) == (True, ok)
+
+
+async def test_shared_entry_is_bounded_in_bytes(monkeypatch):
+    command = f"RPUSH l {'v' * 94}"  # 100 bytes of arguments
+    monkeypatch.setattr(limits, "REDIS_RUN_BYTES_MAX", 200)
+    replies, _, entries = await outcome(LEVEL, pipeline, ";".join([command] * 6))
+    assert (replies, entries) == ([1, 2, 3, 4, 5, 6], 3)
+
+
+async def test_writes_before_a_protocol_error_are_answered():
+    async with TextRedisFixture() as server:
+        *replies, error = await pipeline(await server.connect(), "RPUSH l a; RPUSH l b; *x")
+        assert replies == [1, 2]
+        assert error.startswith("-ERR Protocol error")
+
+
+async def test_shared_entry_is_measured_as_one_wait():
+    async with TextRedisFixture() as server:
+        await pipeline(await server.connect(), "RPUSH l a; RPUSH l b")
+        assert (
+            'kv_redis_wait_seconds_count{kind="write",level="quorum"} 1.0' in server.metrics.exposition("")[0].decode()
+        )

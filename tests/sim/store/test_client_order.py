@@ -252,6 +252,15 @@ def test_redis_commands_follow_a_write_at_level_one(site, first):
     assert [second for second in REDIS_REQUESTS if replies("one", second) != replies("quorum", second)] == []
 
 
+def test_script_does_not_wait_for_later_pending_writes_of_other_keys(site):
+    pytest.importorskip("lupa")
+    site.delay_s = 0.5
+    site.put_at_one("k")
+    site.put_at_one("other")  # in a later batch
+    connection = site.run(site.protocols.connect(site.holder))
+    assert site.seconds(connection.call("EVAL", "return redis.call('GET', 'k')", 0)) < 1.5 * site.delay_s
+
+
 def test_script_sees_a_key_that_it_finds_through_another_pending_write(site):
     pytest.importorskip("lupa")
     site.delay_s = 0.2

@@ -10,7 +10,7 @@ import pytest
 
 from kvjepsen.mutants.rules import MUTANTS
 from kvstore import limits
-from kvstore.errors import DeadlineExceeded, KvError, MembershipRefused, NoLeader, NotAVoter
+from kvstore.errors import DeadlineExceeded, KvError, MembershipRefused, NoLeader, NotAVoter, StorageFull
 from kvstore.model import commands, settings
 from kvstore.node import peer_api
 from kvstore.node.hinted import handoff
@@ -411,3 +411,15 @@ def test_learner_refuses_writes_at_level_one_until_it_is_promoted(monkeypatch):
         monkeypatch.undo()
         cluster.run_for(2.0)
         assert write_one(cluster, "n4", b"k", b"v")
+
+
+def test_write_that_finds_no_room_at_its_sync_is_refused_with_its_level(cluster, monkeypatch):
+    def fail_later(*_write):
+        future = cluster.processes["n1"].loop.create_future()
+        future.set_exception(StorageFull("the disk is full"))
+        return future
+
+    monkeypatch.setattr(running(cluster, "n1")._hints, "append_write", fail_later)
+    with pytest.raises(StorageFull) as refused:
+        write_one(cluster, "n1", b"k", b"v")
+    assert (refused.value.outcome, refused.value.level) == ("not_applied", ONE)

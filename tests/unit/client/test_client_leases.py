@@ -89,3 +89,20 @@ def test_keepalives_that_are_due_at_nearly_the_same_time_share_a_request():
         assert (batch.open, len(cluster.sent_at)) == (False, 1)
 
     cluster.run(renew_two())
+
+
+@pytest.mark.parametrize(("cancelled", "requests"), [(1, 1), (2, 0)])
+def test_shared_keepalive_is_dropped_only_if_all_of_its_callers_have_left(cancelled, requests):
+    cluster = SlowCluster()
+
+    async def renew_two():
+        batch = KeepAliveBatch(cluster)
+        callers = [asyncio.create_task(batch.is_gone(lease_id, 60.0)) for lease_id in (1, 2)]
+        await asyncio.sleep(0)
+        for caller in callers[:cancelled]:
+            caller.cancel()
+        await asyncio.sleep(2 * REPLY_S)
+        assert not batch.open
+
+    cluster.run(renew_two())
+    assert len(cluster.sent_at) == requests

@@ -625,3 +625,22 @@ def test_applied_hints_that_wait_for_a_sync_take_bounded_memory(monkeypatch) -> 
         hints.settle(last.epoch, last.sequence, durable=False)
     assert len(hints.log._settled) == 2
     assert hints.log._settled[-1].position == last.position
+
+
+@pytest.mark.parametrize("applied", [0, 2])
+def test_refused_hints_keep_their_numbers_if_no_earlier_one_is_missing(applied) -> None:
+    node = HintLogFixture(node_disk())
+    acknowledged = [node.add(b"%d" % number) for number in range(4)]
+    node.settle(node.log.epoch, applied)
+    node.log.on_refused()
+    assert node.pending() == acknowledged[applied:]
+
+
+def test_only_the_latest_renumberings_are_remembered(monkeypatch) -> None:
+    node, ids = HintLogFixture(node_disk()), []
+    node.add(b"k")
+    monkeypatch.setattr(limits, "HINTS_PENDING_MAX", 2)
+    for _ in range(3):
+        ids.append((node.log.epoch, 1))
+        node.settle(node.log.epoch + (1 << 40), 0)
+    assert [node.log.current_id(*each) for each in ids] == [ids[0], (node.log.epoch, 1), (node.log.epoch, 1)]

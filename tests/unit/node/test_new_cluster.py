@@ -342,7 +342,7 @@ def test_surviving_member_is_inspected_and_recovered_with_all_its_data(tmp_path:
 def test_failed_recovery_changes_nothing(tmp_path: Path) -> None:
     alone = Bootstrap("n1", {"n1": "127.0.0.1:7"}, "")
     (tmp_path / "nobody").mkdir()
-    with pytest.raises(CorruptData, match="not the data directory of a node"):
+    with pytest.raises(CorruptData, match="not the data directory of a node at offset 0"):
         summarize_survivor(OsDisk(), str(tmp_path / "nobody"), alone, random.Random(1))
     assert list((tmp_path / "nobody").iterdir()) == []
     write_old_member(tmp_path / "old")

@@ -19,7 +19,7 @@ from kvstore.auth.authenticator import user_of
 from kvstore.auth.jwt_key_file import BadKeyFile, KeyFile, parse
 from kvstore.auth.login_throttle import LoginThrottle
 from kvstore.auth.tokens import BadToken, ShortToken
-from kvstore.errors import TooManyTries, Unauthenticated
+from kvstore.errors import Forbidden, TooManyTries, Unauthenticated
 from kvstore.model import commands
 from kvstore.model.auth import AUTH_ENABLE, USER_ADD, USER_DELETE, USER_PASSWORD
 from kvstore.model.commands import checked
@@ -406,3 +406,21 @@ def test_key_file_is_bounded_in_size() -> None:
 @pytest.mark.parametrize("kid", ["", 7, None])
 def test_key_without_a_usable_id_is_ignored(kid: object) -> None:
     assert set(parse(key_set(oct_key("h"), oct_key("other") | {"kid": kid}))) == {"h"}
+
+
+async def test_refused_change_of_a_password_is_counted(auth_fixture):
+    gate = auth_fixture.gate
+    with pytest.raises(Forbidden):
+        await gate.new_record(gate.caller(auth_fixture.bearer()), "root", "long enough", "127.0.0.1")
+    assert gate.denied_total == 1
+
+
+async def test_known_password_is_not_hashed_against_the_other_one_of_its_user(auth_fixture, monkeypatch):
+    gate, records = (
+        auth_fixture.gate,
+        {2: passwords.hash_password("new password"), 1: passwords.hash_password("old password")},
+    )
+    assert await gate._match(records, "old password") == 1
+    monkeypatch.delattr(passwords, "verify_password")
+    assert await gate._match(records, "old password") == 1
+    gate.close()

@@ -1,5 +1,7 @@
 """A lease records its owner from feature level 9 on, and the owner can always revoke it."""
 
+import asyncio
+
 import pytest
 
 from kvstore.errors import Forbidden
@@ -65,3 +67,17 @@ def test_owners_and_narrow_verbs_stay_out_of_the_log_of_older_clusters():
     assert required_level(commands.GrantTo(60_000, "shop")) == 9
     assert required_level(commands.auth(ROLE_GRANT, "shop", CONSUME, b"", None)) == 9
     assert required_level(commands.auth(ROLE_GRANT, "shop", ALL_VERBS, b"", None)) == features.AUTH
+
+
+async def test_revocation_is_authorized_only_after_the_node_has_caught_up(accounts):
+    """A node that lags may not know every key that the revocation would delete."""
+    node, lease = accounts.store, (await write(accounts, "shop", commands.grant(60_000))).revision
+    await write(accounts, "mail", commands.put(b"mail", b"", lease=lease))
+    node.gate, node.entered = asyncio.Event(), asyncio.Event()
+    revocation = asyncio.create_task(write(accounts, "mail", commands.revoke(lease)))
+    await node.entered.wait()
+    node.apply(commands.checked(commands.put(b"shop", b"", lease=lease), node.auth.revision))
+    node.gate.set()
+    with pytest.raises(Forbidden):
+        await revocation
+    assert b"shop" in node.records
