@@ -8,8 +8,9 @@ A mutant meets the default in-process tests that cover its line, the quickest fi
 processes do not take part. Results are kept in .mutation/, so a repeated command continues where it stopped. Delete
 that folder after changing the product: a line that is newer than the measured coverage counts as not covered.
 
-For each survivor, strengthen a test, delete the needless code, or explain in tests/mutation/equivalent.toml why nothing
-observable changes.
+A survivor may be a false alarm: the budget can leave out the test that catches it, and coverage misses some lines of
+coroutines. For each real one, strengthen a test, delete the needless code, or explain in
+tests/mutation/equivalent.toml why nothing observable changes.
 """
 
 import argparse

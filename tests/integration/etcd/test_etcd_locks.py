@@ -2,11 +2,11 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from unittest.mock import Mock
 
 import grpc
 import pytest
 
-from kvstore import limits
 from kvstore.client import AsyncClient, LockTimeout
 from kvstore.etcd.members import Members
 from kvstore.etcd.proto import lock_pb2
@@ -135,7 +135,6 @@ async def test_unlock_without_a_key_is_refused(etcd: EtcdFixture) -> None:
 
 
 async def test_waiter_whose_token_expires_is_refused_only_at_its_turn(monkeypatch) -> None:
-    monkeypatch.setattr(limits, "WATCH_PROGRESS_S", 0.01)
     accounts, members = Accounts(), Members(FakeConsensus(), "the cluster", lambda: 4096)
     server = EtcdServer(
         accounts.store, Metrics(), members=members, listen=("127.0.0.1", 0), gate=accounts.gate, drain_s=0
@@ -147,9 +146,9 @@ async def test_waiter_whose_token_expires_is_refused_only_at_its_turn(monkeypatc
         held = await stub.Lock(request, metadata=holder)
         waiting = asyncio.ensure_future(stub.Lock(request, metadata=waiter))
         await eventually(lambda: len(accounts.store.watches))
-        later_s = accounts.gate.now_s() + 2_000
-        monkeypatch.setattr(accounts.gate, "now_s", lambda: later_s)
-        await asyncio.wait([waiting], timeout=5 * limits.WATCH_PROGRESS_S)
+        for clock in ("now_s", "monotonic"):
+            monkeypatch.setattr(accounts.gate, clock, Mock(return_value=getattr(accounts.gate, clock)() + 2_000))
+        assert [watch.allowed() for watch in accounts.gate.guards] == [True]
         assert not waiting.done()
         await stub.Unlock(lock_pb2.UnlockRequest(key=held.key), metadata=holder)
         with pytest.raises(grpc.aio.AioRpcError, match="invalid auth token"):
