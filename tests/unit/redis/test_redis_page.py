@@ -77,9 +77,10 @@ def test_documented_limits_match_the_code() -> None:
     for text in (
         f"has {limits.REDIS_SUBSCRIPTIONS_MAX} subscriptions at most",
         f"has {limits.REDIS_QUEUED_COMMANDS_MAX:,} commands at most",
-        f"rounded up to {limits.LEASE_TTL_MS_MIN:,} ms",
         f"The longest is {limits.KEY_TTL_MS_MAX // 86_400_000:,} days",
         f"After {limits.REDIS_CLAIM_AFTER_ATTEMPTS} attempts or {limits.REDIS_CLAIM_AFTER_S:g} s",
         f"After {limits.REDIS_COMMAND_S_MAX:g} s more",
     ):
         assert text in page, text
+    upgrades = (ROOT / "docs/operations/upgrades.md").read_text(encoding="utf-8")
+    assert f"rounded up to {limits.LEASE_TTL_MS_MIN:,} ms" in upgrades
