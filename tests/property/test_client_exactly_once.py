@@ -387,7 +387,7 @@ def test_runs_cover_every_fault_and_every_outcome(batching: bool) -> None:
     assert ends["unknown"] > 10
 
 
-@pytest.mark.parametrize("batching", [False, True])
+@pytest.mark.parametrize("batching", [False, pytest.param(True, marks=pytest.mark.long)])
 @pytest.mark.parametrize(
     "broken", ["a new name for each attempt", "a name that is not sent", "the last one is believed"]
 )

@@ -82,6 +82,7 @@ def test_redis_pipeline_workload_runs_at_one_and_all(cluster: Cluster, level: st
     assert (report["protocol"], report["level"], report["operations"] % 50) == ("redis", level, 0)
 
 
+@pytest.mark.long
 def test_watches_at_every_node_see_every_put(cluster: Cluster) -> None:
     report = run_bench(cluster, "watch", "--watches", "6", "--clients", "4")
     assert report["operations"] == 6 * report["by_operation"]["put"]["operations"]

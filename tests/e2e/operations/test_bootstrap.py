@@ -32,6 +32,7 @@ def wait_until_not_ready(cluster: Cluster, names: list[str], reason: str) -> Non
     wait_for(reported)
 
 
+@pytest.mark.long
 async def test_wiped_majority_waits_for_the_surviving_member(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(3)
     survivor = cluster.wait_leader()

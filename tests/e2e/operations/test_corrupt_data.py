@@ -4,6 +4,8 @@ import json
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
 from kvstore.client import AsyncClient
@@ -37,6 +39,7 @@ def assert_refused_start(result: subprocess.CompletedProcess[str], path: Path) -
     return message
 
 
+@pytest.mark.long
 async def test_changed_missing_or_truncated_journal_stops_the_start(steady_cluster: ClusterFactory) -> None:
     cluster = steady_cluster(3)
     await put_keys(cluster, 20)

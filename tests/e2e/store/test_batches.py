@@ -3,6 +3,8 @@
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
 from kvstore.client import AsyncClient, Client, Get, Put
@@ -22,6 +24,7 @@ async def kill_leaders(cluster: Cluster, done: asyncio.Event) -> None:
         await asyncio.sleep(0.3)
 
 
+@pytest.mark.long
 async def test_increments_in_batches_count_once_while_leaders_are_killed(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(3)
     endpoints = cluster.topology.endpoints

@@ -50,7 +50,7 @@ def test_an_idle_fleet_adds_nothing_to_the_log(start_hosts: Callable[..., Hosts]
     assert all(len(each.registry.hosts) == 2 for each in hosts.agents.values())
 
 
-@short_and_long_durations(3, 10)
+@short_and_long_durations(2, 10)
 def test_agents_serve_cached_registry_during_quorum_loss(start_hosts: Callable[..., Hosts], minutes: int) -> None:
     hosts = start_hosts("n1", "n2", "n3")
     one, other = hosts.start_agent("one"), hosts.start_agent("other")

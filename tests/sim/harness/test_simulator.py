@@ -19,6 +19,7 @@ from kvjepsen.simulator.shrink import shrink
 from kvstore.errors import MembersUnreachable
 from kvstore.model.membership import Configuration, Member
 from kvstore.raft.step import Stepper
+from kvstore.storage.entry import LogEntry
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.invariants import NodeMonitor
@@ -256,6 +257,7 @@ def test_fault_settings_of_a_mutant_break_nothing_without_the_mutant(trigger):
     assert problems([simulate(seed, mutant=trigger) for seed in range(10)]) == {}
 
 
+@pytest.mark.long
 def test_failing_plan_shrinks_and_still_fails():
     schedule = make_schedule(0)
     shorter = shrink(schedule, lambda plan: run(plan, "vote-forgotten").problem, runs_max=60)
@@ -272,7 +274,9 @@ def test_failure_report_has_replay_command_and_trace(tmp_path):
     assert "leads term 1" in text
 
 
-@pytest.mark.parametrize(("jobs", "sent"), [("1", signal.SIGINT), ("2", signal.SIGTERM)])
+@pytest.mark.parametrize(
+    ("jobs", "sent"), [("1", signal.SIGINT), pytest.param("2", signal.SIGTERM, marks=pytest.mark.long)]
+)
 def test_campaign_reports_failures_at_once_and_progress_on_interrupt(jobs: str, sent: int) -> None:
     command = [sys.executable, "-m", "kvcli", "chaos", "simulate", "--seeds", "100000", "--jobs", jobs, "-o", "json"]
     with subprocess.Popen(
@@ -323,7 +327,7 @@ def test_entry_on_a_lost_disk_counts_only_for_that_disks_member_identity():
         monitor.name, monitor.member_name, monitor.identity = name, name, identity
         monitor.journal = SimpleNamespace(
             durable_index=durable,
-            entries=[(b"", 5, 1)],
+            entries=[LogEntry(b"", 5, 1)],
             log=SimpleNamespace(term_at=lambda _: 1),
             configuration=configuration,
         )
@@ -339,7 +343,7 @@ def test_entry_on_a_lost_disk_counts_only_for_that_disks_member_identity():
         configuration = named(identity)
         disks += [watch("n1", "one", 5, configuration), watch("n2", "old", 5, configuration)]
         disks += [watch("n2", "new", second, configuration), watch("n3", "three", 4, configuration)]
-        assert (disks[0]._why_not_durable((b"", 5, 1)) is not None) == problem
+        assert (disks[0]._why_not_durable(LogEntry(b"", 5, 1)) is not None) == problem
 
 
 def test_receipt_query_is_retried_until_its_node_is_reachable() -> None:
