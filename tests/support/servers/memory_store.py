@@ -72,6 +72,11 @@ class MemoryBackup:
         self.open = False
 
 
+def _timeout_until(at: float) -> float:
+    """Rounded, because uvloop's clock may not have advanced, and `now + timeout - now` can exceed the timeout."""
+    return round(at - asyncio.get_running_loop().time(), 6)
+
+
 class _CurrentLoop:
     """Stands for the event loop that last used a store. Tests may create and fill a store before any loop runs."""
 
@@ -172,7 +177,7 @@ class MemoryStore(AppliedState):
 
     def submit(self, pending: Pending, ops: Sequence[Op], level: Level, at: float) -> None:
         pending.ops, pending.level, pending.count = ops, level, len(ops)
-        timeout_s = at - asyncio.get_running_loop().time()
+        timeout_s = _timeout_until(at)
 
         async def run() -> None:
             results = [await self._execute(op, level, timeout_s) for op in ops]
@@ -209,7 +214,7 @@ class MemoryStore(AppliedState):
 
     def read(self, pending: Pending, key: bytes, level: Level, at: float) -> None:
         pending.owner, pending.key, pending.level = self, key, level
-        self._start(self._when_fresh(pending, "get", key, level, None, None, at - asyncio.get_running_loop().time()))
+        self._start(self._when_fresh(pending, "get", key, level, None, None, _timeout_until(at)))
 
     async def wait_for_stamps(self, stamps: Sequence[Stamp], *, timeout_s: float) -> None:
         """There is no other node to wait for."""
