@@ -25,8 +25,9 @@ ROOT = Path(__file__).parents[2]
 
 def _print_stages(stages: list[Stage], record: Record) -> None:
     latest = {each.stage: each for each in record.passes()} | record.current()
+    width = max(len(stage.name) for stage in stages) + 2
     for stage in stages:
-        line = f"{stage.name:21}{'long' if stage.long else '':6}"
+        line = f"{stage.name:{width}}{'long' if stage.long else '':6}"
         if last := latest.get(stage.name):
             commit = "this commit" if last.commit == record.commit else last.commit[:8]
             line += f"passed on {commit} in {last.seconds} s  {last.detail}"
