@@ -70,13 +70,12 @@ from kvstore.node.subscriber_reports import SubscriberReports
 from kvstore.node.watches import Watch, WatchTarget
 from kvstore.node.writes import Writes
 from kvstore.raft.context import RaftSettings
-from kvstore.raft.core import REGULAR_ENTRY
 from kvstore.raft.follower import Diverged
 from kvstore.raft.interfaces import ProposalCallback
 from kvstore.raft.node import RaftNode
 from kvstore.state.machine import Machine
 from kvstore.storage.disk import DiskExecutor
-from kvstore.storage.entry import LogEntry
+from kvstore.storage.entry import REGULAR_ENTRY, LogEntry
 from kvstore.storage.snapshots import SnapshotInfo
 from kvstore.telemetry.protocol_trace import ProtocolTrace
 from kvstore.telemetry.slow_requests import SlowRequests

@@ -12,10 +12,10 @@ delete while a majority has room inside it. Two bounds keep accepted entries fro
 
 from kvstore import limits, write_failures
 from kvstore.raft.context import Context
-from kvstore.raft.core import REGULAR_ENTRY
 from kvstore.raft.interfaces import Host
 from kvstore.raft.leader import Leadership
 from kvstore.raft.proposals import PendingProposals
+from kvstore.storage.entry import REGULAR_ENTRY
 
 
 class ProposalAppender:

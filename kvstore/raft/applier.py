@@ -4,9 +4,9 @@ from typing import Final
 
 from kvstore import limits
 from kvstore.raft.context import Context
-from kvstore.raft.core import REGULAR_ENTRY
 from kvstore.raft.interfaces import Host
 from kvstore.raft.proposals import PendingProposals
+from kvstore.storage.entry import REGULAR_ENTRY
 from kvstore.util.clock import Clock
 
 # A request takes several turns of the event loop from its socket to the leader. If a long entry ran in each of them,

@@ -35,12 +35,6 @@ CANDIDATE: Final = 1
 LEADER: Final = 2
 ROLE_NAMES: Final = ("follower", "candidate", "leader")
 
-# First byte of a log entry. 2 and 3 are the library's own pickled kinds: never written, refused from the wire.
-REGULAR_ENTRY: Final = b"\x00"
-NO_OP: Final = b"\x01"
-CONFIGURATION: Final = b"\x04"
-ENTRY_KINDS: Final = frozenset(REGULAR_ENTRY + NO_OP + CONFIGURATION)
-
 PRIVATE_NAMES: Final = (
     "__raftState", "__raftCurrentTerm", "__votedForNodeId", "__raftLeader", "__raftElectionDeadline", "__raftLog",
     "__raftCommitIndex", "__raftLastApplied", "__transferInProgress", "__needLoadDumpFile", "__otherNodes",

@@ -31,9 +31,8 @@ from kvstore.raft import rules
 from kvstore.raft.context import Context
 from kvstore.raft.interfaces import Objection, ProposalCallback
 from kvstore.raft.proposals import PendingProposals
-from kvstore.storage.entry import LogEntry
+from kvstore.storage.entry import CONFIGURATION, CONFIGURATION_KIND, LogEntry
 
-CONFIGURATION_KIND: Final = 4
 # A learner is promoted only while it lacks at most this many entries.
 PROMOTION_LAG_ENTRIES_MAX: Final = 256
 
@@ -41,7 +40,7 @@ PROMOTION_LAG_ENTRIES_MAX: Final = 256
 def encode_configuration(configuration: Configuration) -> bytes:
     """Encode `configuration` as a log entry's command."""
     packed: bytes = msgpack.packb(configuration.as_wire())
-    return bytes((CONFIGURATION_KIND,)) + packed
+    return CONFIGURATION + packed
 
 
 def decode_configuration(command: bytes) -> Configuration:

@@ -275,12 +275,9 @@ class RaftNode:
 
     def keepalive(self, peer: str) -> wire.Message | None:
         """The keepalive for a large transfer to `peer`, or None unless one of the two nodes leads the other (R15)."""
-        if self._roles.leadership is not None:
-            return (
-                wire.ReadRound(self._roles.leadership.term, wire.KEEPALIVE)
-                if peer in self._roles.leadership.progress
-                else None
-            )
+        lead = self._roles.leadership
+        if lead is not None:
+            return wire.ReadRound(lead.term, wire.KEEPALIVE) if peer in lead.progress else None
         if self._context.stopped or self._context.stalled:
             return None  # the leader must not count this node towards its majority
         if peer != self._core.leader:

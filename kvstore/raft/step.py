@@ -163,7 +163,7 @@ class Stepper:
         # again, and its learners would then hold other entries than it does under the same index and term.
         if roles.leadership is not None and self._journal.is_term_durable:
             self._append_proposals(roles.leadership)
-            self._send_to_followers(roles.leadership)
+            self._send_leader_messages(roles.leadership)
 
         self._sync()
         self._context.send_held_messages()
@@ -193,7 +193,7 @@ class Stepper:
         if self._appender.requested or must_check_disk_space:
             self._appender.append_waiting(lead)
 
-    def _send_to_followers(self, lead: Leadership) -> None:
+    def _send_leader_messages(self, lead: Leadership) -> None:
         if lead.is_heartbeat_due:
             lead.repeat_read_round()
         lead.send_read_round()

@@ -1,6 +1,13 @@
 """An entry of the Raft log."""
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+# The first byte of a command. 2 and 3 are PySyncObj's pickled kinds, which are never written and refused from peers.
+REGULAR_ENTRY: Final = b"\x00"
+NOOP: Final = b"\x01"
+CONFIGURATION: Final = b"\x04"
+CONFIGURATION_KIND: Final = CONFIGURATION[0]
+ENTRY_KINDS: Final = frozenset(REGULAR_ENTRY + NOOP + CONFIGURATION)
 
 
 class EntryId(NamedTuple):

@@ -63,11 +63,7 @@ from kvstore.encryption.cipher import NONCE_BYTES, TAG_BYTES, BrokenSeal, Cipher
 from kvstore.encryption.envelope import WRAPPED_BYTES, Vault
 from kvstore.errors import CorruptData
 from kvstore.model.membership import Configuration
-from kvstore.storage.entry import EntryId, LogEntry
-
-# The first bytes of the commands that storage has to know; `kvstore.raft.core` lists them all.
-NOOP: Final = b"\x01"
-CONFIGURATION: Final = b"\x04"
+from kvstore.storage.entry import NOOP, EntryId, LogEntry
 
 # The line ending in the magic reveals a file that went through a text conversion.
 MAGIC: Final = b"kvjrnl\r\n"

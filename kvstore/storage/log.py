@@ -19,8 +19,8 @@ from kvstore.encryption.cipher import Cipher
 from kvstore.errors import CorruptData
 from kvstore.storage import journal_format as form
 from kvstore.storage.disk import Disk
-from kvstore.storage.entry import EntryId, LogEntry
-from kvstore.storage.journal_format import CONFIGURATION, ENTRY_OVERHEAD_BYTES, NOOP
+from kvstore.storage.entry import CONFIGURATION, NOOP, EntryId, LogEntry
+from kvstore.storage.journal_format import ENTRY_OVERHEAD_BYTES
 
 _get_index: Final = attrgetter("index")
 _get_base_index: Final = attrgetter("base_index")

@@ -9,10 +9,9 @@ from unittest import mock
 from kvstore.model import commands
 from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.lease_timers import LeaseTimers
-from kvstore.raft.core import REGULAR_ENTRY
 from kvstore.state import expiry
 from kvstore.state.expiry_deadlines import Deadlines
-from kvstore.storage.entry import LogEntry
+from kvstore.storage.entry import REGULAR_ENTRY, LogEntry
 
 
 @contextmanager

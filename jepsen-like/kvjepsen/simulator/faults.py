@@ -34,8 +34,8 @@ from kvstore.model import commands
 from kvstore.model.features import FEATURE_LEVEL, LEVEL
 from kvstore.node.node import Node
 from kvstore.node.request_timeouts import Expired
-from kvstore.raft.core import CONFIGURATION, REGULAR_ENTRY
 from kvstore.raft.membership import decode_configuration
+from kvstore.storage.entry import CONFIGURATION, REGULAR_ENTRY
 from kvstore.testing import SimCluster
 from kvstore.testing.busy_reporter import LongTurn
 from kvstore.testing.cluster import PORT

@@ -25,9 +25,8 @@ from typing import Final
 from kvstore.model import commands
 from kvstore.model.commands import KIND_OPS, ClockReading, Op
 from kvstore.model.features import DEADLINES, FEATURE_LEVEL, LEVEL
-from kvstore.raft.core import REGULAR_ENTRY
 from kvstore.state.machine import MachineOwner
-from kvstore.storage.entry import LogEntry
+from kvstore.storage.entry import REGULAR_ENTRY, LogEntry
 
 # Monotonic clocks run at slightly different rates. An old estimate is discounted by this share of its age when it is
 # compared with a new reading, so that a fast follower does not get ahead of the leader during a long term.

@@ -28,9 +28,8 @@ from kvstore.model.features import CLOCK_STEPS
 from kvstore.model.primitives import HybridClock, Stamp
 from kvstore.node.context import NodeContext
 from kvstore.node.feature_level import Announcements
-from kvstore.raft.core import REGULAR_ENTRY
 from kvstore.raft.interfaces import ProposalCallback
-from kvstore.storage.entry import LogEntry
+from kvstore.storage.entry import REGULAR_ENTRY, LogEntry
 from kvstore.util.clock import Clock
 
 log = structlog.get_logger()

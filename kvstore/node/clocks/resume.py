@@ -3,7 +3,7 @@
 from kvstore.model import commands
 from kvstore.model.primitives import HybridClock
 from kvstore.node.recovery.directory import DataDirectory
-from kvstore.raft.core import REGULAR_ENTRY
+from kvstore.storage.entry import REGULAR_ENTRY
 
 
 def resume_clock(clock: HybridClock, opened: DataDirectory) -> None:

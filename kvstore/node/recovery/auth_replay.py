@@ -2,7 +2,7 @@
 
 from kvstore.model import commands
 from kvstore.node.recovery.directory import DataDirectory
-from kvstore.raft.core import REGULAR_ENTRY
+from kvstore.storage.entry import REGULAR_ENTRY
 
 
 def last_auth_change(opened: DataDirectory) -> tuple[int, int] | None:

@@ -42,11 +42,11 @@ from kvstore.node.recovery.directory import (
     open_directory,
     write_identity,
 )
-from kvstore.raft.core import REGULAR_ENTRY
 from kvstore.state.machine import Machine, MachineLoader
 from kvstore.state.snapshot import CorruptSnapshot, is_from_newer_version
 from kvstore.storage.backup_files import BackupDisk
 from kvstore.storage.disk import Disk, write_file_atomically
+from kvstore.storage.entry import REGULAR_ENTRY
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, check_snapshot, read_snapshot, read_snapshot_header
 from kvstore.util import foreign_files
 

@@ -16,8 +16,8 @@ from kvstore.errors import CorruptData
 from kvstore.model import commands
 from kvstore.node.hinted.hints import count_unapplied_hints
 from kvstore.node.recovery.directory import Bootstrap, open_directory
-from kvstore.raft.core import REGULAR_ENTRY
 from kvstore.storage import journal_format as form
+from kvstore.storage.entry import REGULAR_ENTRY
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import DATA_DIR, SIM_SEGMENT_BYTES, silence_logs
 from kvstore.testing.disk import KEPT, SimDisk

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.model.membership import Configuration
 from kvstore.storage.disk import Disk
+from kvstore.storage.entry import NOOP
 from kvstore.storage.journal import Journal
-from kvstore.storage.journal_format import NOOP
 from kvstore.testing.disk import SimDisk
 
 DIRECTORY = "data/journal"

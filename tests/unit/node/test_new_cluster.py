@@ -49,11 +49,11 @@ from kvstore.node.recovery.new_cluster import (
     summarize_survivor,
     verify,
 )
-from kvstore.raft.core import NO_OP, REGULAR_ENTRY
 from kvstore.state.machine import Compacted, Machine
 from kvstore.state.new_cluster import REVISIONS_SKIPPED
 from kvstore.storage.backup_files import BackupDisk, BackupTrailer
 from kvstore.storage.disk import OsDisk, OsFile
+from kvstore.storage.entry import NOOP, REGULAR_ENTRY
 from tests.support.store.backups import busy_machine, write_backup
 from tests.support.store.machines import apply, hint_put, load, new_machine
 
@@ -305,7 +305,7 @@ def write_old_member(directory: Path) -> None:
     found = open_directory(OsDisk(), str(directory), Bootstrap("n1", MEMBERS, "token"), random.Random(1))
     journal = found.journal
     journal.set_term(3, "n1")
-    journal.append(NO_OP, 2, 3)
+    journal.append(NOOP, 2, 3)
     journal.append(REGULAR_ENTRY + encode([put(b"a", b"committed")], Stamp(1_000, 0, "n1", 0)), 3, 3)
     own = Origin("n1", 5, 0, 1, 1_001)
     applied = encode_hints([hint_put(b"one", b"applied", 1_001)], Stamp(1_001, 0, "n1", 0), own)

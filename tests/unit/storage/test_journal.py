@@ -9,8 +9,8 @@ import pytest
 from kvstore.errors import StorageFull
 from kvstore.model.membership import Configuration, Member
 from kvstore.storage.disk import OsDisk
+from kvstore.storage.entry import NOOP
 from kvstore.storage.journal import Journal, JournalFailed
-from kvstore.storage.journal_format import NOOP
 from kvstore.testing.disk import KEPT, LOST, SimDisk
 from tests.support.store.journal_model import DIRECTORY, node_disk
 

@@ -8,6 +8,7 @@ import pytest
 from kvstore.errors import CorruptData
 from kvstore.model.membership import Configuration
 from kvstore.storage import journal_format as form
+from kvstore.storage.entry import NOOP
 from kvstore.storage.journal import Journal
 from kvstore.testing.disk import KEPT, LOST, SECTOR_BYTES, SimDisk
 from tests.support.store.journal_model import DIRECTORY, FIRST_RECORD_OFFSET, node_disk, record_starts
@@ -263,7 +264,7 @@ def test_records_that_were_cut_off_never_come_back() -> None:
     file.pwrite(bytes(data), 0)
     file.sync()
     journal = open_journal(disk)
-    assert journal.entries == [(form.NOOP, 1, 0)]
+    assert journal.entries == [(NOOP, 1, 0)]
     journal.append(b"\0" + b"b" * (2000 - form.GROUP_RECORD_BYTES), 2, 1)
     journal.sync()
     assert open_journal(disk.after_crash(LOST)).entries == journal.entries
@@ -305,7 +306,7 @@ def test_value_that_imitates_a_group_header_is_not_mistaken_for_one() -> None:
     journal.append(b"\0" + fakes[:4000], 2, 1)
     journal.sync()
     disk.flip(FIRST_SEGMENT, FIRST_RECORD_OFFSET + 50)
-    assert open_journal(disk).entries == [(form.NOOP, 1, 0)]
+    assert open_journal(disk).entries == [(NOOP, 1, 0)]
 
 
 @pytest.mark.parametrize("name", ["spare", "reserve"])

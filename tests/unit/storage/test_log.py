@@ -9,8 +9,9 @@ from kvstore.encryption.envelope import NO_KEYS
 from kvstore.errors import CorruptData
 from kvstore.model.membership import Configuration
 from kvstore.storage.disk import OsDisk
+from kvstore.storage.entry import CONFIGURATION
 from kvstore.storage.journal import Journal
-from kvstore.storage.journal_format import CONFIGURATION, ENTRY_OVERHEAD_BYTES
+from kvstore.storage.journal_format import ENTRY_OVERHEAD_BYTES
 from kvstore.testing.disk import LOST
 from tests.support.store.journal_model import DIRECTORY, FIRST_RECORD_OFFSET, JournalModel, node_disk
 from tests.support.store.vaults import vault as vault_with
