@@ -27,17 +27,19 @@ def normalized(words: list[str], parameters: Sequence[click.Parameter]) -> list[
     if _NAME not in options:
         return words
     result: list[str] = []
+    arguments: list[str] = []  # they follow `--`, so that one with a leading dash is not taken for an option
     for at, word in enumerate(words):
         if word == "--":
-            return result + words[at:]
+            return result + words[at:] + arguments
         if options[_NAME].is_flag and word.startswith(f"{_NAME}="):
-            result += word.split("=", 1)
+            result.append(_NAME)
+            arguments.append(word.removeprefix(f"{_NAME}="))
         elif isinstance(options[_NAME], PrefixOption) and word == _NAME:
             following = words[at + 1].partition("=")[0] if at + 1 < len(words) else "--"
             result += [word, _SWITCH] if following == "--" or following in options else [word]
         else:
             result.append(word)
-    return result
+    return [*result, "--", *arguments] if arguments else result
 
 
 def key_and_prefix(argument: str | None, option: str | None) -> tuple[str | None, str | None]:

@@ -41,6 +41,7 @@ def test_every_spelling_selects_the_same_keys(kv, kv_store, spelling):
 
 def test_missing_prefix_is_refused_and_a_prefix_may_begin_with_a_dash(kv):
     kv("put", "--", "-a", "v")
+    assert "-a" in kv("get", "--prefix=-a", "--limit", "1")
     kv("delete", "--prefix", code=2)
     kv("delete", "--prefix", "--yes", code=2)
     assert kv.json("delete", "--prefix", "-a")["deleted"] == 1
