@@ -567,10 +567,15 @@ def stamp(text: str) -> Stamp:
     return tuple.__new__(Stamp, (int(ms), int(counter), node, int(sequence)))  # cheaper than the constructor
 
 
-def pending_stamps(text: str) -> list[Stamp]:
-    """The stamps in a header KV-Pending. Raises BadRequest."""
+def check_pending_stamps(text: str) -> None:
+    """Raises BadRequest unless `text` has the form of a header KV-Pending."""
     if PENDING_STAMPS.fullmatch(text) is None:
         raise BadRequest(f"KV-Pending must be up to {limits.MEMBERS_MAX} stamps from responses, separated by commas")
+
+
+def pending_stamps(text: str) -> list[Stamp]:
+    """The stamps in a header KV-Pending. Raises BadRequest."""
+    check_pending_stamps(text)
     return [] if text == NO_STAMPS else [stamp(each) for each in text.split(",")]
 
 

@@ -250,9 +250,15 @@ def observe_stamp(services: Services, headers: MultiMapping[str]) -> bool:
     return _PENDING in headers
 
 
+def check_pending_header(headers: MultiMapping[str]) -> None:
+    """Raises BadRequest if KV-Pending is malformed. Cheaper than `pending_stamps_of`."""
+    if _PENDING in headers:
+        parse.check_pending_stamps(",".join(headers.getall(_PENDING)))
+
+
 def pending_stamps_of(headers: MultiMapping[str]) -> list[Stamp]:
     """The stamps of the pending writes that a request names. Raises BadRequest."""
-    stamps = parse.pending_stamps(",".join(headers.getall(_PENDING, ())) or parse.NO_STAMPS)
+    stamps = parse.pending_stamps(",".join(headers.getall(_PENDING, (parse.NO_STAMPS,))))
     if _STAMP in headers and (highest := parse.stamp(headers[_STAMP])) not in stamps:
         stamps.append(highest)
     return stamps

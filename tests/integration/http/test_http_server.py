@@ -138,6 +138,8 @@ async def test_percent_encoded_keys_round_trip(node: HttpFixture, raw: bytes, ke
         ("PUT", "/v1/kv/a", ("KV-Stamp: soon",), 400, "bad_request"),
         ("GET", "/v1/kv/a", ("KV-Stamp: 1.2.n1",), 400, "bad_request"),
         ("GET", "/v1/kv", ("KV-Stamp: 1.2.N 1.3",), 400, "bad_request"),
+        ("GET", "/v1/kv", ("KV-Pending: ",), 400, "bad_request"),
+        ("PUT", "/v1/kv/a?level=one", ("KV-Pending: soon",), 400, "bad_request"),
         ("GET", "/v1/receipts/", (), 400, "bad_request"),
         ("GET", "/v1/receipts/n1.e1.1?level=one", (), 400, "bad_request"),
         ("POST", "/v1/sessions?level=all", (), 400, "bad_request"),
