@@ -243,17 +243,13 @@ def observe_stamp(services: Services, headers: MultiMapping[str]) -> bool:
 
     Returns whether the request names pending writes at level ONE. Only their stamps have a sequence.
     """
+    if _PENDING in headers:  # checked here, because a request at level ONE never reads its stamps
+        parse.check_pending_stamps(",".join(headers.getall(_PENDING)))
     if _STAMP in headers:
         services.store.observe_stamp(stamp := parse.stamp(headers[_STAMP]))
         if stamp.sequence:
             return True
     return _PENDING in headers
-
-
-def check_pending_header(headers: MultiMapping[str]) -> None:
-    """Raises BadRequest if KV-Pending is malformed. Cheaper than `pending_stamps_of`."""
-    if _PENDING in headers:
-        parse.check_pending_stamps(",".join(headers.getall(_PENDING)))
 
 
 def pending_stamps_of(headers: MultiMapping[str]) -> list[Stamp]:

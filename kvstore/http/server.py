@@ -44,7 +44,6 @@ from kvstore.http.request import (
     LongWaits,
     Request,
     Services,
-    check_pending_header,
     observe_stamp,
     pending_stamps_of,
     stamp_header,
@@ -262,11 +261,8 @@ class HttpServer:
             timeout_s = call.parse()
             if body and len(body) > call.BODY_BYTES_MAX > 0:
                 raise too_large(call.BODY_BYTES_MAX)
-            if has_pending_writes:
-                if call.level is Level.ONE:
-                    check_pending_header(headers)  # it waits for nothing
-                else:
-                    self._use_ordered_store(call)
+            if has_pending_writes and call.level is not Level.ONE:
+                self._use_ordered_store(call)
             call.execute(body, self._loop.time() + timeout_s)
         except Exception as error:
             call.reply(call, self._stale_credentials(call) or error)
