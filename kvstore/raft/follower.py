@@ -10,7 +10,7 @@ from kvstore.raft.core import FOLLOWER, LEADER
 from kvstore.raft.interfaces import Host, SnapshotLoad
 from kvstore.raft.staleness import UNKNOWN_MAJORITY_AGE_US, StalenessTracker
 from kvstore.storage import journal_format as form
-from kvstore.storage.entry import CONFIGURATION_KIND, ENTRY_KINDS, REGULAR_ENTRY, LogEntry
+from kvstore.storage.entry import CONFIGURATION, ENTRY_KINDS, REGULAR_ENTRY, LogEntry
 from kvstore.storage.snapshots import IncomingSnapshot, SnapshotInfo
 from kvstore.transport.messages import (
     KEEPALIVE,
@@ -40,7 +40,7 @@ def _is_valid_command(command: bytes) -> bool:
     """
     if command[:1] == b"" or command[0] not in ENTRY_KINDS:
         return False
-    if command[0] == CONFIGURATION_KIND:
+    if command.startswith(CONFIGURATION):
         try:
             membership.decode_configuration(command)
         except ValueError:
@@ -59,7 +59,7 @@ def _is_well_formed(message: Append) -> bool:
 
 
 def _has_configuration(entries: list[LogEntry]) -> bool:
-    return any(entry.command[0] == CONFIGURATION_KIND for entry in entries)
+    return any(entry.command.startswith(CONFIGURATION) for entry in entries)
 
 
 class _SnapshotId(NamedTuple):

@@ -31,7 +31,7 @@ from kvstore.raft import rules
 from kvstore.raft.context import Context
 from kvstore.raft.interfaces import Objection, ProposalCallback
 from kvstore.raft.proposals import PendingProposals
-from kvstore.storage.entry import CONFIGURATION, CONFIGURATION_KIND, LogEntry
+from kvstore.storage.entry import CONFIGURATION, LogEntry
 
 # A learner is promoted only while it lacks at most this many entries.
 PROMOTION_LAG_ENTRIES_MAX: Final = 256
@@ -60,7 +60,7 @@ def latest_configuration(entries: Sequence[LogEntry], below: Configuration, up_t
     for entry in reversed(entries):
         if up_to is not None and entry.index > up_to:
             continue
-        if entry.command[0] == CONFIGURATION_KIND:
+        if entry.command.startswith(CONFIGURATION):
             return decode_configuration(entry.command)
     return below
 

@@ -6,7 +6,6 @@ from typing import Final, NamedTuple
 REGULAR_ENTRY: Final = b"\x00"
 NOOP: Final = b"\x01"
 CONFIGURATION: Final = b"\x04"
-CONFIGURATION_KIND: Final = CONFIGURATION[0]
 ENTRY_KINDS: Final = frozenset(REGULAR_ENTRY + NOOP + CONFIGURATION)
 
 
