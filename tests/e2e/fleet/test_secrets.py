@@ -14,7 +14,7 @@ from kvcluster import lifecycle
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
 from kvjepsen.run import access, runner
-from kvjepsen.run.access import Access
+from kvjepsen.run.access import Access, SealedSetup
 from kvjepsen.run.plan import Plan
 from kvstore.client import Client
 from tests.support.security.tokens import secret_encodings
@@ -48,14 +48,15 @@ def test_secured_harness_run_leaks_no_secret(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfdbinary: pytest.CaptureFixture[bytes]
 ) -> None:
     credentials: list[Access] = []
+    grant_access = SealedSetup.grant_access
 
-    def secure_and_record(cluster: Cluster) -> Access:
-        credentials.append(access.secure_cluster(cluster))
+    def grant_and_record(setup: SealedSetup, cluster: Cluster) -> Access:
+        credentials.append(grant_access(setup, cluster))
         return credentials[0]
 
     planted = SimpleNamespace(token_hex=lambda _size: MARKER, token_bytes=lambda _size: KEY)
     monkeypatch.setattr(access, "secrets", planted)
-    monkeypatch.setattr(runner, "secure_cluster", secure_and_record)
+    monkeypatch.setattr(SealedSetup, "grant_access", grant_and_record)
     monkeypatch.setattr(lifecycle, "purge", lambda cluster: None)
     sampler = CommandLineSampler()
     sampler.start()
