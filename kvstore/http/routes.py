@@ -217,10 +217,23 @@ def _templates() -> tuple[tuple[str, str, str], ...]:
     return tuple(sorted(templates, key=lambda each: (prefixes.index(each[0]), not each[1])))
 
 
-TEMPLATES: Final = _templates()
+_TEMPLATES: Final = _templates()
 """(prefix, suffix, path) of the paths with a parameter, in the order in which they are tried: that of the table, except
 that among equal prefixes the one without a suffix is last.
 """
+_FIXED_PATHS: Final = frozenset(route.path for route in ROUTES if "{" not in route.path)
+
+
+def match_path(path: str) -> tuple[str, str]:
+    """The path in the route table that matches a request's `path`, and its argument, still percent-encoded. A path
+    that matches no route is returned as it is.
+    """
+    if path not in _FIXED_PATHS:
+        for prefix, suffix, template in _TEMPLATES:
+            # Prefix and suffix must not share a slash: /v1/streams/info is the stream named "info".
+            if path.startswith(prefix) and path.endswith(suffix, len(prefix)):
+                return template, path[len(prefix) : len(path) - len(suffix)]
+    return path, ""
 
 
 def refused_headers(route: Route) -> tuple[str, ...]:

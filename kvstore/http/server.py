@@ -49,7 +49,7 @@ from kvstore.http.request import (
     stamp_header,
     too_large,
 )
-from kvstore.http.routes import ITEM_PATH, TEMPLATES, Route, by_path, refused_headers
+from kvstore.http.routes import ITEM_PATH, Route, by_path, match_path, refused_headers
 from kvstore.model import permissions
 from kvstore.model.primitives import Level
 from kvstore.net.listener import Listener
@@ -133,7 +133,6 @@ class HttpServer:
             for path, methods in by_path().items()
         }
         self._key_endpoints = self._endpoints[ITEM_PATH]
-        self._templates = [(prefix, suffix, self._endpoints.pop(path)) for prefix, suffix, path in TEMPLATES]
         self._unrouted_meters: dict[str, HttpMeter] = {}
         self._shutdown_s = shutdown_s
         self._drain_s = drain_s
@@ -177,7 +176,8 @@ class HttpServer:
         request_id = self._request_id(request)
         REQUEST.set((request_id, request.headers.get(TRACEPARENT)))
         path, query = parse.split_target(request.raw_path)
-        methods, argument = self._find(path)
+        template, argument = match_path(path)
+        methods = self._endpoints.get(template)
         endpoint = None if methods is None else methods.get(request.method)
         if endpoint is None:
             meter = self._unrouted_meter(request.method)
@@ -222,15 +222,6 @@ class HttpServer:
                     await self.budget.wait_for_room(size)
             except TimeoutError:
                 raise self.budget.refusal(read=True) from None
-
-    def _find(self, path: str) -> tuple[dict[str, _Endpoint] | None, str]:
-        """The endpoints of a path by method, or None; and its argument, still percent-encoded."""
-        exact = self._endpoints.get(path)
-        if exact is None:
-            for prefix, suffix, methods in self._templates:
-                if path.startswith(prefix) and path.endswith(suffix):
-                    return methods, path[len(prefix) : len(path) - len(suffix)]
-        return exact, ""
 
     def _request_id(self, request: Request) -> str:
         given = request.headers.get(REQUEST_ID)

@@ -79,7 +79,7 @@ _DECODING_COST: Final = 8  # of a byte of an event, compared with copying it
 
 T = TypeVar("T")
 
-_STREAM: Final = Key("stream", "The stream: any bytes, percent-encoded.", bytes_min=1)
+_STREAM: Final = Key("stream", "The stream: any bytes, percent-encoded, including slashes.", bytes_min=1)
 _ID: Final = r"[0-9]{1,20}(-[0-9]{1,20})?"
 _AFTER: Final = Opaque(
     "after",

@@ -18,7 +18,7 @@ from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import HOST, free_ports
 from kvstore.client import AsyncClient, Client, Get, KeyPart, Put, txn
-from kvstore.http.routes import ROUTES, TEMPLATES
+from kvstore.http.routes import ROUTES, match_path
 from kvstore.model.features import LEVEL
 from tests.support.cli.kv_command import Captured, Kv
 
@@ -47,11 +47,7 @@ class RouteRecorder:
         finally:
             connection.close()
         assert response.status == code, (method, target, response.status, payload)
-        path = target.partition("?")[0]
-        for prefix, suffix, template in TEMPLATES:
-            if path.startswith(prefix) and path.endswith(suffix) and path not in {route.path for route in ROUTES}:
-                path = template
-                break
+        path, _ = match_path(target.partition("?")[0])
         self.seen.add((method, path))
         return json.loads(payload) if "json" in response.headers.get("Content-Type", "") else payload
 

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from redis.lock import Lock
 
 from kvstore.etcd.members import number_of
-from kvstore.http.routes import ROUTES, TEMPLATES, Route
+from kvstore.http.routes import ROUTES, Route, match_path
 from kvstore.redis.commands import COMMANDS
 
 
@@ -18,9 +18,7 @@ class Http:
 
     @property
     def route(self) -> Route:
-        path = self.target.partition("?")[0]
-        if all(route.path != path for route in ROUTES):
-            path = next(each for start, end, each in TEMPLATES if path.startswith(start) and path.endswith(end))
+        path, _ = match_path(self.target.partition("?")[0])
         return next(route for route in ROUTES if (route.method, route.path) == (self.method, path))
 
     def __str__(self) -> str:

@@ -17,7 +17,7 @@ from schemathesis.specs.openapi.definitions import OPENAPI_31_VALIDATOR
 from kvstore.errors import BadRequest, Compacted, KvError, Overloaded, Unavailable, _leaves
 from kvstore.http import openapi, parse
 from kvstore.http.answer import ProblemBody
-from kvstore.http.routes import ROUTES, TEMPLATES, Route, by_path
+from kvstore.http.routes import ROUTES, Route, by_path
 
 DOCUMENT: dict[str, Any] = json.loads(openapi.encoded())
 SCHEMAS = DOCUMENT["components"]["schemas"]
@@ -56,19 +56,6 @@ def test_operation_is_defined_with_and_named_after_its_handler() -> None:
         if route.path != "/":  # "/" is a second route to the page
             module = sys.modules[route.handler.__module__]
             assert getattr(module, route.handler.__name__.upper()) is route.operation, route
-
-
-def test_parameterized_path_matches_its_own_template() -> None:
-    paths = [path for path in by_path() if "{" in path]
-    for path in paths:
-        concrete = re.sub("{.*}", "given", path)
-        assert (
-            next(
-                each for prefix, suffix, each in TEMPLATES if concrete.startswith(prefix) and concrete.endswith(suffix)
-            )
-            == path
-        )
-    assert sorted(paths) == sorted(path for _, _, path in TEMPLATES)
 
 
 def test_every_reference_resolves() -> None:
