@@ -22,10 +22,13 @@ RELEASE_0_12 = "091c97a"
 
 
 def source_archive(commit: str) -> bytes:
-    """The files of `commit` as a tar archive. Skips the test if the checkout lacks that commit."""
+    """The files of `commit` as a tar archive. Only long tests may use it.
+
+    Fails if the checkout lacks that commit: a skip would let a release pass without its upgrade tests.
+    """
     archive = subprocess.run(["git", "-C", ROOT, "archive", commit], capture_output=True, check=False)
     if archive.returncode:
-        pytest.skip(f"the history of this checkout does not reach back to {commit}")
+        pytest.fail(f"this checkout lacks the commit {commit}. Use a full clone, or run 'git fetch --unshallow'.")
     return archive.stdout
 
 

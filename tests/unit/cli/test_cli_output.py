@@ -1,7 +1,9 @@
 """The output, exit codes and option parsing of `kv`, without a server."""
 
+import importlib
 import io
 import os
+import re
 import subprocess
 import sys
 from typing import TypeVar
@@ -22,6 +24,7 @@ from kvstore.client.results import LeaseView
 from kvstore.model.primitives import Level
 from tests.support.cli.golden_output import ROOT, check_golden
 from tests.support.commands import environment
+from tests.tools.import_all import module_names
 
 
 @pytest.fixture
@@ -169,9 +172,23 @@ class TestExitCodes:
         assert "may have taken effect" in capsys.readouterr().err
 
     def test_every_error_class_has_an_exit_code(self) -> None:
-        for error in (errors.NotFound("x"), errors.NoQuorum("x"), errors.DeadlineExceeded("x"), errors.TooLarge("x")):
-            assert exit_codes.exit_code(error) == type(error).exit_code
-            assert Exit(exit_codes.exit_code(error))
+        rows = re.findall(r"(?m)^ {6,}([A-Z]\w+) (?:.*exit (\d))?", errors.__doc__)
+        documented = {getattr(errors, name): code for name, code in rows}
+        classes = {each for each in vars(errors).values() if isinstance(each, type) and issubclass(each, Exception)}
+        assert set(documented) == classes - {errors.KvError, errors.LocalError}
+        for error_class, code in documented.items():
+            expected = Exit(int(code or documented[error_class.__base__]))
+            assert exit_codes.exit_code(error_class.__new__(error_class)) == expected, error_class
+
+    @pytest.mark.long
+    def test_errors_of_all_packages_have_exit_codes_that_the_help_explains(self) -> None:
+        for name in module_names():
+            importlib.import_module(name)
+        classes = [errors.KvError, errors.LocalError]
+        while classes:
+            error_class = classes.pop()
+            assert error_class.exit_code in exit_codes.MEANINGS.keys() - {Exit.OK}, error_class
+            classes += error_class.__subclasses__()
 
     def test_closed_output_pipe_is_tolerated(self) -> None:
         arguments = [sys.executable, "-m", "kvcli.main", "--help"]

@@ -186,7 +186,11 @@ def test_only_the_adapter_imports_the_consensus_library():
     # The other user runs the unmodified engine, without the adapter, so that the harness can show its faults.
     assert users == ["kvstore/raft/core.py", "jepsen-like/kvjepsen/programs/stock_server.py"]
     stock = (ROOT / users[1]).read_text(encoding="utf-8")
-    assert not re.search(r"(?m)^\s*(?:from|import) kvstore\.(?:consensus|node|server)", stock)
+    assert set(re.findall(r"(?m)^\s*(?:from|import) kvstore(?:\.| import )(\w+)", stock)) == {
+        "client",
+        "errors",
+        "model",
+    }
 
 
 def test_no_test_module_imports_another() -> None:

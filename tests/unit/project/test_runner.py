@@ -13,6 +13,7 @@ from tests.runner.changes import TESTS_BY_FOLDER, changed_files, related_tests
 from tests.runner.record import FILE_NAME, Record
 from tests.runner.run import Run
 from tests.runner.stages import Stage, all_stages, select
+from tests.support.releases import source_archive
 
 ROOT = Path(__file__).parents[3]
 
@@ -51,6 +52,12 @@ def test_stages_are_selected_by_name_or_prefix_in_their_usual_order():
     assert [stage.name for stage in chosen] == ["unit", *hosts, "seeds-1"]
     with pytest.raises(KeyError, match="uni"):
         select(all_stages("abc"), ["uni"])
+
+
+def test_upgrade_test_fails_instead_of_skipping_if_the_history_is_missing():
+    with pytest.raises((pytest.fail.Exception, pytest.skip.Exception), match="lacks the commit") as ended:
+        source_archive("1" * 40)
+    assert ended.type is pytest.fail.Exception
 
 
 def test_last_line_adds_the_counts_but_not_the_times_of_stages():
