@@ -159,18 +159,26 @@ def count_keys(machine: Machine, database: int) -> int:
 
 async def dbsize(client: Client, arguments: list[bytes]) -> Reply:
     """DBSIZE"""
-    prefix = client.session.prefix
-    strings = await _read(client, prefix, queries.key_range(prefix, prefix_end(prefix), limit=0))
-    machine = client.services.store.machine
-    pending = strings.count - machine.range(prefix, prefix_end(prefix), limit=0, bytes_max=0)[1]
-    return count_keys(machine, client.session.database) + (pending if client.session.read_level is Level.ONE else 0)
+    prefix, end = client.session.prefix, prefix_end(client.session.prefix)
+
+    def count(state: queries.State) -> int:
+        total = count_keys(state.machine, client.session.database)
+        if state.overlay is not None:  # at level ONE, pending writes count too
+            for key, record in state.overlay.overrides(state.machine, prefix, end).items():
+                if _is_visible(key, prefix):
+                    total += (record is not None) - (state.machine.get(key) is not None)
+        return total
+
+    need = permissions.on_prefix(READ, prefix)
+    query = queries.Query("range", need, count, footprint=[(prefix, end)], items=lambda _: 1)
+    return await _read(client, prefix, query)
 
 
 def _queued_dbsize(client: Client, view: View, arguments: list[bytes]) -> Reply:
     machine, prefix = client.services.store.machine, view.context.prefix
     client.permit(permissions.on_prefix(READ, prefix))
-    view.maybe_stale = True
-    database, changed = database_of(prefix), dict.fromkeys(view.changed_names)
+    database = database_of(prefix)
+    changed = sorted(view.read_range(prefix, start=prefix))
     view.charge(len(changed) + len(machine.streams), work.CHANGE_COST)
     added = sum(
         view.has(name) - (machine.kind_of(name) is not None) for name in changed if database_of(name) == database

@@ -204,7 +204,7 @@ class View:
         self.suspended = False
         """Whether a script or another long command has run, during which the applied state can change."""
         self.ranges: list[KeyRange] = []
-        """The ranges whose names were listed."""
+        """The ranges whose names were listed or counted."""
         self.maybe_stale = False
         """Whether a command has read something that no guard covers, so that it needs a fresh state: a list of names,
         consumer groups, or that an event to acknowledge is not pending.
@@ -322,15 +322,25 @@ class View:
 
     def names(self, prefix: bytes, start: bytes | None = None) -> Iterator[bytes]:
         """The names with `prefix` from `start` on, ascending. No guard covers the result; see `maybe_stale`."""
+        start = max(prefix, start or b"")
+        changed = self.read_range(prefix, start)
+        stored = self._machine.names(start, prefix_end(prefix))
+        for name, _ in groupby(merge(sorted(changed), stored)):
+            if name not in changed or self.has(name):
+                yield name
+
+    def read_range(self, prefix: bytes, start: bytes) -> set[bytes]:
+        """Add the names with `prefix` from `start` on to the footprint.
+
+        Returns those of them for which this view may differ from the applied state.
+        """
+        end = prefix_end(prefix)
         self.maybe_stale = True
-        start, end = max(prefix, start or b""), prefix_end(prefix)
         self.ranges.append((start, end))
         changed = {name for name in self.changed_names if name >= start and name.startswith(prefix)}
         if self._pending_keys is not None:
             changed.update(self._pending_keys(start, end))
-        for name, _ in groupby(merge(sorted(changed), self._machine.names(start, end))):
-            if name not in changed or self.has(name):
-                yield name
+        return changed
 
     def seems_absent(self, name: bytes) -> bool:
         """Whether `name` is absent as far as this node knows, without making the write depend on it."""

@@ -20,11 +20,7 @@ MIXED = """RPUSH l x y; LPOP l; SET a 1 EX 0; SET a 1 EX 9; SET a 2 NX; GET a; H
 NOSUCH a; INCR a; APPEND a 0; INCR a; SELECT 3; INCR a; INCR a; EXPIRE a 5 GT; MULTI; INCR a; INCR a; EXEC; DEL a l"""
 
 
-async def pipeline(redis, script):
-    """Send the commands in one packet, and return their replies."""
-    lines = script.split(";")
-    redis.writer.write("".join(f"{line.strip()}\r\n" for line in lines).encode())
-    return [await redis.read() for _ in lines]
+pipeline = TextRedisConnection.pipeline
 
 
 async def one_by_one(redis, script):

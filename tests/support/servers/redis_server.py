@@ -60,6 +60,12 @@ class TextRedisConnection(RedisConnection):
     async def __call__(self, *words):
         return await self.call(*words)
 
+    async def pipeline(self, script):
+        """Send commands that are separated by semicolons in one packet, and return their replies."""
+        lines = script.split(";")
+        self.writer.write("".join(f"{line.strip()}\r\n" for line in lines).encode())
+        return [await self.read() for _ in lines]
+
     async def transaction(self, *queued):
         """Send the commands between MULTI and EXEC, and return the reply to EXEC."""
         for command in ("MULTI", *queued, "EXEC"):
