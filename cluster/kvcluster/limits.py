@@ -20,6 +20,8 @@ PROBE_S_MAX: Final = 5.0
 POLL_S: Final = 0.2
 # After this time a prepared restore counts as done or abandoned.
 RESTORE_AGE_S_MAX: Final = 24 * 3_600
+# The disk space that a new node preallocates for its journal and its hint log, rounded up.
+NEW_NODE_BYTES: Final = 64 << 20
 SSH_CONNECT_S_MAX: Final = 15
 # The host of a former member may hang on its broken disk. Stopping a node takes at most half of this time.
 FORMER_HOST_RESPONSE_S_MAX: Final = 60

@@ -1,6 +1,6 @@
 """Two operators, each with a copy of the directory, run every `kv cluster` command while hosts fail, commands are
-interrupted, and time passes. No change is undone unasked, no majority is stopped, no dropped CA is trusted, and "ready"
-is true.
+interrupted, files are lost, and time passes. No change is undone unasked, no majority is stopped, no dropped CA is
+trusted, `--hold` lifts no hold, and "ready" and "on hold" are true.
 """
 
 import itertools
@@ -27,6 +27,7 @@ from tests.support.cluster.model_hosts import NAMES, Interrupted, ModelHost, Mod
 SETTINGS = ("slow_request_ms", "backup_keep")
 COPIES = st.sampled_from(["first", "second"])
 HOSTS = st.sampled_from(NAMES[:4])
+REQUESTS = (None, "hold", "finalize", "rollback", "upgrade")
 # The number of changes on hosts after which a command is killed.
 INTERRUPTIONS = st.none() | st.none() | st.integers(1, 14)
 # What follows a change of the directory. Most changes are applied at once, or few would ever reach a host.
@@ -35,6 +36,10 @@ THEN = st.sampled_from(["apply", "update and apply", "update and apply", "nothin
 
 def authorities_of(host: ModelHost) -> set[str]:
     return {each.subject for each in read_certificates(host.installed.ca)}
+
+
+def files_of(directory: Path) -> list[Path]:
+    return sorted(path.relative_to(directory) for path in directory.rglob("*") if path.is_file())
 
 
 class Operators(RuleBasedStateMachine):
@@ -97,6 +102,13 @@ class Operators(RuleBasedStateMachine):
             self.held.clear()
         assert has_hold or host.address not in self.held, "the hold has ended unasked"
 
+    def effective_holds(self) -> set[str]:
+        """The hosts that keep their cluster below the newest level."""
+        installed = [host for host in self.site.hosts.values() if host.installed.settings]
+        return {
+            host.address for host in installed if max(host.announced_level(), self.site.cluster_of(host).level) < LEVEL
+        }
+
     def check_authorities(self, host: ModelHost) -> None:
         name, trusted = host.address, authorities_of(host)
         self.dropped[name] |= (self.trusted[name] - trusted) & self.asked_to_drop
@@ -104,6 +116,8 @@ class Operators(RuleBasedStateMachine):
         assert not trusted & self.dropped[name], "a dropped CA is trusted"
 
     def check_majority(self) -> None:
+        if not self.site.outages:
+            return
         plan = self.site.open().plan
         # A restore ends a cluster with another token.
         assert len(plan.members) <= 2 or plan.token not in self.site.outages, "the majority was stopped"
@@ -112,6 +126,8 @@ class Operators(RuleBasedStateMachine):
         directory = self.site.open()
         assert self.site.printed[-1].endswith(f"ready: {', '.join(directory.plan.members)}")
         assert self.site.clusters[directory.plan.token].voters == directory.plan.members.keys()
+        if any("is on hold" in line for line in self.site.printed):
+            assert self.effective_holds() >= directory.plan.members.keys()
         for name in directory.plan.members:
             host = self.site.hosts[name]
             assert host.is_ready()
@@ -146,16 +162,24 @@ class Operators(RuleBasedStateMachine):
                 assert "is based on generation" not in self.refusal, "the suggested command has not updated the copy"
 
     def run_apply(self, copy: str, request: str | None, interruption: int | None) -> None:
-        self.request = request
+        self.request, holds = request, self.effective_holds()
         with self.command(copy, interruption):
             self.site.apply(request=request)
             self.check_ready()
         self.request = None
         self.check_majority()
+        if request == "hold":
+            lifted = holds - self.effective_holds()
+            assert not any(self.site.hosts[name].installed.settings for name in lifted), "--hold has lifted a hold"
 
-    @rule(copy=COPIES, then=THEN, request=st.sampled_from([None, "hold", "hold", "finalize", "rollback", "upgrade"]))
+    @rule(copy=COPIES, then=THEN, request=st.sampled_from([*REQUESTS, "hold"]))
     def apply(self, copy, then, request):
         self.follow_up(copy, then, request)
+
+    @rule(copy=COPIES, first=st.sampled_from(REQUESTS), step=st.integers(1, 20), second=st.sampled_from(REQUESTS))
+    def repeat_with_other_flag(self, copy, first, step, second):
+        self.run_apply(copy, first, step)
+        self.run_apply(copy, second, None)
 
     @rule(copy=COPIES, name=st.sampled_from(SETTINGS), down=st.sets(HOSTS, max_size=1), then=THEN)
     def change_setting(self, copy, name, down, then):
@@ -228,6 +252,12 @@ class Operators(RuleBasedStateMachine):
         for name in without_ssh:
             self.site.hosts[name].reachable = False
 
+    @rule(copy=COPIES, number=st.integers(0, 30), then=THEN)
+    def lose_file(self, copy, number, then):
+        files = files_of(self.folder / copy)
+        (self.folder / copy / files[number % len(files)]).unlink()
+        self.follow_up(copy, then)
+
     @rule(days=st.sampled_from([2, 200, 366]))
     def wait(self, days):
         self.site.wait(days)
@@ -298,3 +328,51 @@ def test_apply_can_be_repeated_after_an_interruption_at_every_step(command: str)
                 return
             operators.follow_up("first", "apply")
             assert not operators.refusal
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_held", [False, True], ids=["before the upgrade", "on hold"])
+@pytest.mark.parametrize(("first", "second"), list(itertools.permutations(REQUESTS, 2)))
+def test_an_interrupted_apply_can_be_repeated_with_every_other_flag(first, second, is_held) -> None:
+    for step in itertools.count(1):
+        with three_hosts_to_upgrade() as operators:
+            if is_held:
+                operators.follow_up("first", "apply", "hold")
+            operators.follow_up("first", step, first)
+            if operators.changes_left:
+                return
+            can_go_back = bool(operators.effective_holds())
+            operators.follow_up("first", "apply", second)
+            if second == "hold":
+                assert not operators.refusal
+                operators.follow_up("first", "apply", "rollback")
+            if second in ("hold", "rollback"):
+                assert bool(operators.refusal) != can_go_back
+            operators.follow_up("first", "apply")
+            assert not operators.refusal
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("stage", ["hold", "rollback", "finalize"])
+@pytest.mark.parametrize("command", ["apply", "set", "renew", "add", "restore"])
+def test_the_loss_of_any_file_leaves_the_upgrade_as_it_is(stage: str, command: str) -> None:
+    for number in itertools.count():
+        with three_hosts_to_upgrade() as operators:
+            site = operators.site
+            for request in ("hold", stage):
+                operators.follow_up("first", "apply", request)
+            files, kv1 = files_of(site.path), site.hosts["kv1"]
+            if number == len(files):
+                return
+            before = kv1.installed.wheel_digest, kv1.announced_level()
+            print(f"without {files[number]}")
+            operators.lose_file("first", number, "nothing")
+            if command != "apply":
+                run(operators, command, "first", "nothing")
+            operators.follow_up("first", "apply")
+            if files[number].name != "ca-key.pem":  # no host has that
+                if operators.refusal:
+                    assert "kv cluster adopt" in operators.refusal
+                    operators.adopt("first", "kv1", None, "apply")
+                assert not operators.refusal
+            assert (kv1.installed.wheel_digest, kv1.announced_level()) == before

@@ -165,6 +165,7 @@ def adopt(addresses: tuple[str, ...], sudo_password_file: str | None, path: Path
     _print_export(directory)
     for line in ("kv cluster apply", "kv cluster renew --drop-old-ca", "kv cluster apply"):
         output.continued(line + _dir_flag(path))
+    output.message("that locks out every copy with the old CA. If you meant to update such a copy, name it with --dir")
 
 
 @command(short_help="Hosts: install a bundle with this kv, without pip.")

@@ -9,5 +9,5 @@ installer   runs on a host, from the bundle
 members     adds and removes members of the running cluster
 apply       makes the hosts match the directory, through `ssh`; `upgrade` chooses the software
 adopt       updates or rebuilds the directory from the hosts
-takeover    derives a history for hosts from before 0.13
+takeover    derives the history of what versions before 0.13 have installed
 """

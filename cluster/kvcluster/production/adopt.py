@@ -4,8 +4,9 @@
 2. Give the directory that history. Its own unapplied changes stay, unless they conflict with it.
 3. Take the members from the running cluster, because a change of members begins there.
 
-The CA's key is on no host, so a rebuilt directory gets a new CA, and the hosts trust that too. They keep their
-certificates until the next `kv cluster apply`, because applications must trust the new CA first.
+The CA's key is on no host, so a rebuilt directory gets a new CA, and the hosts trust that too. Their certificates and
+their history stay as they are until its first `kv cluster apply`: applications must trust the new CA first, and a
+directory that was rebuilt by mistake must not make the real one outdated.
 """
 
 from collections.abc import Sequence
@@ -19,10 +20,11 @@ from kvcluster.production import entries, takeover
 from kvcluster.production.directory import PLAN_FILE, Directory
 from kvcluster.production.installer import InstallError
 from kvcluster.production.installer.history import CLUSTER, Entries, History, changes_between, with_changes
+from kvcluster.production.installer.manifest import HISTORY_FILE
 from kvcluster.production.installer.node import Inventory
 from kvcluster.production.installer.probe import member_hosts, split_address
 from kvcluster.production.installer.system import Report
-from kvcluster.production.plan import Member, Plan, PlanError
+from kvcluster.production.plan import Member, Plan
 from kvcluster.production.ssh import Host, Hosts
 from kvcluster.production.wheel import Software
 from kvstore.config import summary
@@ -46,11 +48,11 @@ def adopt(path: Path, addresses: Sequence[str], hosts: Hosts, report: Report) ->
     """
     survey = _Survey(hosts, report)
     survey.start_at(addresses)
-    exists = (path / PLAN_FILE).exists()
-    directory = Directory.open(path) if exists else Directory.create(path, Plan({}))
+    if (path / PLAN_FILE).exists() or (path / HISTORY_FILE).exists():
+        directory = Directory.open_for_update(path, survey.history(), survey.own_nodes()[0].found.token)
+    else:
+        directory = Directory.create(path, Plan({}))
     with directory.lock():
-        if exists and not directory.history.is_related(survey.history()):
-            raise PlanError(f"{path} belongs to another cluster; move it away, or give another --dir")
         return _Adoption(directory, survey, report).run()
 
 
@@ -114,8 +116,11 @@ class _Survey:
         return History(each for node in self.own_nodes() for each in node.found.history.generations)
 
     def history(self) -> History:
-        """Like `recorded`, but also for hosts that have no history yet."""
-        return self.recorded() or takeover.history_of({node.name: node.found for node in self.own_nodes()})
+        """Like `recorded`, but with what versions before 0.13 have installed."""
+        found = {node.name: node.found for node in self.own_nodes()}
+        if recorded := self.recorded():
+            return recorded | takeover.unrecorded_changes(recorded, found)
+        return takeover.history_of(found)
 
 
 def _only_node(host: Host) -> str:
@@ -143,9 +148,6 @@ class _Adoption:
             self._survey.visit({(each.name, split_address(each.peer)[0]) for each in view.members})
             self._update(view)
         members = self._installed_members(directory.plan)
-        if self._survey.history().entries().get(entries.SIGNER) != entries.authority_name(self._signer):
-            for node in members.values():
-                node.host.record(node.name, directory.history, directory.previous_software)
         issuers = {each.issuer for node in members.values() for each in read_certificates(node.found.certificate)}
         has_new_ca = bool(issuers - {self._signer.subject})
         for name, member in directory.plan.members.items():
@@ -186,7 +188,9 @@ class _Adoption:
         plan.check()
         if self._survey.recorded():  # before 0.13, only the directory knew of an upgrade
             directory.state.upgrade = entries.to_upgrade(wanted)
-            directory.previous_software = self._previous_software(wanted.get(entries.PREVIOUS_SOFTWARE))
+            directory.previous_software = self._previous_software(entries.previous_software(history))
+        elif directory.previous_software is None:
+            directory.state.upgrade = "none"  # a hold on the hosts has become a setting of the plan
         self._replace_plan(plan, view)
         directory.set_authorities(entries.to_authorities(wanted))
         for name in plan.members:
@@ -298,7 +302,7 @@ class _Adoption:
             return entries.from_certificates({name: chain[0]}).items() <= wanted.items()
 
         own = directory.certificates().get(name)
-        if own is not None and is_wanted(own.pem):
+        if own is not None and is_wanted(own.pem) and directory.has_key_pair(f"node-{name}"):
             return
         node = self._installed_members(directory.plan).get(name)
         if node is not None and is_wanted(node.found.certificate):

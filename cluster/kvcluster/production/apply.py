@@ -49,6 +49,7 @@ class Options(NamedTuple):
 def apply(directory: Directory, hosts: Hosts, options: Options, report: Report) -> None:
     """Make the hosts match `directory`. Raises InstallError, PlanError, CertError, OSError."""
     directory.check()
+    directory.issue_certificates()  # without that of root, the guards would take the cluster for unreachable
     _Run(directory, options, report).run(hosts)
 
 
@@ -206,6 +207,10 @@ class _Run:
         members = {name: found for name, found in self._found.items() if found.is_member(self._directory.plan.token)}
         if members and not recorded and (changes := takeover.later_changes(own, members)):
             raise self._outdated(f"the hosts were changed later{changes}")
+        planned = own.extended_to(self._directory.entries())
+        if recorded and (unrecorded := takeover.unrecorded_changes(planned, members)):
+            changes = entries.describe(planned.entries(), (planned | unrecorded).entries())
+            raise self._outdated(f"the hosts were changed without a generation, as by a kv before 0.13{changes}")
 
     def _outdated(self, difference: str, nodes: Sequence[str] = ()) -> InstallError:
         path = self._directory.path
@@ -300,7 +305,14 @@ class _Run:
             if digest not in ("", directory.own_software.digest)
         ]
         request = self._options.request
-        upgrade.decide(directory, request, others, directory.feature_level() if request == "rollback" else None)
+        holds = {name: upgrade.hold_of(found.settings) for name, found in self._found.items()}
+        observed = upgrade.Observed(
+            recorded=entries.to_upgrade(self._recorded().entries()),
+            other_software=others,
+            holds={name: hold for name, hold in holds.items() if hold},
+            level=directory.feature_level() if request in ("hold", "rollback") else None,
+        )
+        upgrade.decide(directory, request, observed)
 
     def _software_of(self, name: str) -> Software:
         files = msgspec.convert(self._hosts[name].call("export_software", name), dict[str, bytes])
@@ -439,9 +451,18 @@ class _Run:
     def _report_result(self) -> None:
         directory = self._directory
         if self._state.upgrade == "held":
-            self._report("the upgrade is on hold. End it with: kv cluster apply --finalize, or --rollback")
+            self._report_hold()
         elif self._state.upgrade == "rolled_back":
             self._report(f"the hosts stay at {directory.software} until: kv cluster apply --upgrade")
+        elif self._options.request == "hold":
+            self._report("warning: there is no unfinished upgrade, so --hold has no effect")
         if directory.view() is None:
             self._report(f"warning: no node answers this machine at port {directory.plan.ports['http']}")
         self._report(f"all hosts match {directory.path}; ready: {', '.join(self._members)}")
+
+    def _report_hold(self) -> None:
+        level, previous = self._directory.feature_level(), self._directory.previous_software
+        if level is not None and previous is not None and level > previous.feature_level:
+            self._report(f"warning: the feature level is {level} already. Remove the hold: kv cluster apply --finalize")
+        else:
+            self._report("the upgrade is on hold. End it with: kv cluster apply --finalize, or --rollback")

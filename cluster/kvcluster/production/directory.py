@@ -11,6 +11,8 @@
     previous-software.json   what the hosts ran before the last upgrade
 
 The profile, the bundles and prometheus/ are generated from the plan and the CA after each change.
+
+A copy may lack any of these files. A missing file never counts as a change that the operator wants.
 """
 
 import asyncio
@@ -126,8 +128,34 @@ class Directory:
                 "lost: kv cluster adopt HOST"
             )
         directory = cls(path, plan)
-        directory.history = directory._read_history()
+        directory._load_history()
+        directory.require_previous_software()
         return directory
+
+    @classmethod
+    def open_for_update(cls, path: Path, recorded: History, token: str) -> "Directory":
+        """Load a directory that may lack files, for the cluster with this history and token. Raises PlanError."""
+        plan = _read_file(path / PLAN_FILE, Plan, FORMAT)
+        directory = cls(path, plan or Plan({}))
+        directory._load_history()
+        if not directory.history.is_related(recorded):
+            raise PlanError(f"{path} belongs to another cluster; move it away, or give another --dir")
+        if plan is None:
+            directory.plan = entries.to_plan(entries.common_base(directory.history, recorded), token)
+        if not directory.ca_file.exists():
+            directory.set_authorities(entries.to_authorities(directory.history.entries()))
+        return directory
+
+    def _load_history(self) -> None:
+        """Read the history. It overrides the other files, because only the history is compared with the hosts."""
+        self.history = self._read_history()
+        self.state.upgrade = entries.to_upgrade(self.history.entries())
+        previous = self.previous_software
+        if previous is not None and previous.digest != entries.previous_software(self.history):
+            self.previous_software = None
+        if self._history_file.exists() and not self._state_file.exists():
+            # Any member may have been installed, and must not be started a second time without its data.
+            self.state.installed = entries.data_ids(self.history)
 
     def _read_history(self) -> History:
         try:
@@ -169,6 +197,14 @@ class Directory:
             return self.previous_software
         return self.own_software
 
+    def require_previous_software(self) -> None:
+        """Raises PlanError if an unfinished upgrade lacks the previous software, which determines the held level."""
+        if self.state.upgrade != "none" and self.previous_software is None:
+            raise PlanError(
+                f"an upgrade is not finalized, and {self._previous_software_file} is missing or outdated. To fetch it "
+                "from the hosts: kv cluster adopt HOST"
+            )
+
     def node_settings(self, name: str) -> dict[str, Any]:
         """A member's settings: those of the plan, adjusted for an upgrade or its rollback."""
         settings, previous = self.plan.node_settings(name), self.previous_software
@@ -186,6 +222,8 @@ class Directory:
         current |= entries.from_authorities(self.authorities()) | entries.from_certificates(self.certificates())
         if self.previous_software is not None:
             current[entries.PREVIOUS_SOFTWARE] = self.previous_software.digest
+        elif digest := entries.previous_software(self.history):
+            current[entries.PREVIOUS_SOFTWARE] = digest
         return current
 
     def bundle(self, name: str) -> Path:
@@ -228,6 +266,10 @@ class Directory:
             for path in sorted(self._ca.glob(f"{kind}-*.pem"))
             if (chain := authority.read_certificates(path.read_text(errors="replace")))
         }
+
+    def has_key_pair(self, stem: str) -> bool:
+        """Whether the directory has both the certificate and the key of `node-NAME` or `client-NAME`."""
+        return all(path.exists() for path in authority.paths(self._ca, stem))
 
     def renewal_advice(self, user: str) -> str:
         """How to renew a client's certificate."""
@@ -315,7 +357,7 @@ class Directory:
         CertError, OSError.
         """
         self.check()
-        self._issue_certificates(renew_days)
+        self.issue_certificates(renew_days)
         if not keep_restore:
             self.state.restore = None
         if self.previous_software is not None:
@@ -353,6 +395,8 @@ class Directory:
         needs_backup = member.origin == "restore" and member.data_id not in self.state.installed
         restore = self.state.restore if needs_backup else None
         if restore is not None:
+            if not self._backup.exists():
+                raise PlanError(f"{self._backup} is missing; repeat: kv cluster restore BACKUP")
             client = authority.paths(self._ca, f"client-{METRICS_USER}")
             files[manifest.METRICS_CLIENT_FILE] = b"".join(path.read_bytes() for path in client)
             files[manifest.BACKUP_FILE] = self._backup
@@ -401,9 +445,11 @@ class Directory:
         for path in (self.bundle(name), *authority.paths(self._ca, f"node-{name}")):
             path.unlink(missing_ok=True)
 
-    def _issue_certificates(self, renew_days: int | None) -> None:
+    def issue_certificates(self, renew_days: int | None = None) -> None:
+        """Issue the missing certificates of members and OWN_USERS; with `renew_days`, all of them."""
+
         def is_due(stem: str) -> bool:
-            return renew_days is not None or not authority.paths(self._ca, stem)[0].exists()
+            return renew_days is not None or not self.has_key_pair(stem)
 
         days = renew_days or authority.LEAF_DAYS
         for name in self.plan.members:
@@ -450,6 +496,8 @@ def _read_file(path: Path, kind: type[T], known_format: int | None) -> T | None:
 
 
 def _read_certificates(path: Path) -> list[authority.Certificate]:
+    if not path.exists():
+        raise PlanError(f"{path} is missing. To fetch it from the hosts: kv cluster adopt HOST")
     certificates = authority.read_certificates(path.read_text(errors="replace"))
     if not certificates:
         raise PlanError(f"{path} is damaged: it has no certificate")

@@ -16,7 +16,7 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from typing import Final, cast
 
-from kvcluster.production.installer.history import CLUSTER, Entries, History, changes_between
+from kvcluster.production.installer.history import CLUSTER, Entries, History, changes_between, with_changes
 from kvcluster.production.plan import Member, Origin, Plan
 from kvcluster.production.state import Upgrade
 from kvstore.config import summary
@@ -55,6 +55,12 @@ def to_members(entries: Entries) -> dict[str, Member]:
         host, origin, data_id = value.split()
         members[name] = Member(host, cast("Origin", origin), data_id)
     return members
+
+
+def data_ids(history: History) -> set[str]:
+    """The data ids of all present and former members."""
+    changes = (with_changes({}, each.changes) for each in history.generations)
+    return {member.data_id for each in changes for member in to_members(each).values()}
 
 
 def to_plan(entries: Entries, token: str) -> Plan:
@@ -110,6 +116,12 @@ def to_upgrade(entries: Entries) -> Upgrade:
     """The inverse of `from_upgrade`."""
     upgrade = cast("Upgrade", entries.get("upgrade", "none"))
     return "held" if upgrade == "running" and "hold" in entries else upgrade
+
+
+def previous_software(history: History) -> str | None:
+    """The digest of the software before the last upgrade. 0.13 removed this entry if a copy lacked the file."""
+    digests = history.values_of(PREVIOUS_SOFTWARE)
+    return digests[-1] if digests else None
 
 
 def common_base(own: History, other: History) -> Entries:

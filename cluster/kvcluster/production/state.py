@@ -27,7 +27,7 @@ class FormerMember(msgspec.Struct, frozen=True):
 
 class State(msgspec.Struct, forbid_unknown_fields=True):
     """`installed` has the data ids that were seen on hosts: none of them may be created a second time. `restore` is set
-    while the bundles contain a backup.
+    while the bundles contain a backup. `upgrade` is read from this file only if the directory has no history.
     """
 
     installed: set[str] = set()

@@ -1,10 +1,12 @@
-"""Hosts that 0.11 or 0.12 has installed have no history. This module derives one from the files of their nodes."""
+"""0.11 and 0.12 record no history. This module derives one from the files of the nodes that they have installed, before
+the first upgrade or after a rollback.
+"""
 
 from collections.abc import Mapping
 from typing import Any, Final
 
 from kvcluster.production import entries
-from kvcluster.production.installer.history import History
+from kvcluster.production.installer.history import Entries, Generation, History, changes_between
 from kvcluster.production.installer.installation import setting_text
 from kvcluster.production.installer.node import DEFAULT_BACKUP_DIR, Inventory
 from kvcluster.production.installer.probe import member_hosts, split_address
@@ -38,6 +40,75 @@ def later_changes(history: History, found: Mapping[str, Inventory]) -> str:
     compared = {name for name in old | new if entries.kind_of(name) in ("setting", "CA")}
     compared |= {f"certificate {name}" for name in found}
     return entries.describe(*({name: each[name] for name in compared & each.keys()} for each in (old, new)))
+
+
+def unrecorded_changes(history: History, found: Mapping[str, Inventory]) -> History:
+    """A generation for each member that an old version has changed after `history` began, dated like its bundle.
+
+    It leaves out the entries that `history` has changed since then: as in a merge, the later change wins.
+    """
+    planned = history.entries()
+    plan = entries.to_plan(planned, token="")
+    installed = {
+        name: found[name]
+        for name, member in plan.members.items()
+        if name in found and found[name].settings and found[name].data_id == member.data_id
+    }
+    generations = []
+    for name, node in installed.items():
+        if node.written_s <= history.generations[0].time_s:
+            continue
+        changed_later = history.changed_since(node.written_s)
+        changes: dict[str, str | None] = dict(_unknown_certificate(history, name, node))
+        # After a newer installer, any other difference is a recorded change that has yet to reach this host.
+        if node.from_old_installer:
+            changes |= _changed_settings(plan, name, installed, changed_later)
+            changes |= dict.fromkeys(_distrusted_authorities(planned, node))
+        changes = {key: new for key, new in changes.items() if key not in changed_later and new != planned.get(key)}
+        if changes:
+            generations.append(Generation(node.written_s, changes))
+    return History(generations)
+
+
+def _unknown_certificate(history: History, name: str, node: Inventory) -> Entries:
+    """The entries for a member's certificate and its CA, if no generation has that certificate."""
+    chain = read_certificates(node.certificate)
+    if not chain:
+        return {}
+    unknown = entries.from_certificates({name: chain[0]})
+    if all(value in history.values_of(entry) for entry, value in unknown.items()):
+        return {}
+    issuers = [each for each in read_certificates(node.ca) if each.subject == chain[0].issuer]
+    if issuers and entries.authority_name(issuers[0]) not in entries.dropped_authorities(history):
+        unknown |= entries.from_authorities(issuers)
+    return unknown
+
+
+def _distrusted_authorities(planned: Entries, node: Inventory) -> list[str]:
+    trusted = read_certificates(node.ca)
+    if not trusted:
+        return []  # the file is damaged
+    return [entries.authority_name(each) for each in entries.to_authorities(planned) if each not in trusted]
+
+
+def _changed_settings(
+    plan: Plan, name: str, installed: Mapping[str, Inventory], changed_later: set[str]
+) -> dict[str, str | None]:
+    """The changes of entries with which `plan` would have the installed settings of the member `name`."""
+    defaults = Plan(plan.ports, {each: Member(member.host, member.origin) for each, member in plan.members.items()})
+    actual = {each: _chosen_settings(node.settings, defaults.node_settings(each)) for each, node in installed.items()}
+    planned = _chosen_settings(plan.node_settings(name), defaults.node_settings(name))
+    changes: dict[str, str | None] = {}
+    for setting, value in changes_between(planned, actual[name]).items():
+        shared, own = f"setting {setting}", f"setting {name}:{setting}"
+        if shared in changed_later or own in changed_later:
+            continue
+        # A single member cannot opt out of a shared setting, so a removal applies to all.
+        if value is None or all(actual.get(each, {}).get(setting) == value for each in plan.members):
+            changes |= {shared: value, own: None}
+        else:
+            changes[own] = value
+    return changes
 
 
 def add_member(plan: Plan, name: str, found: Inventory) -> None:

@@ -1,22 +1,44 @@
 """Decides which software `kv cluster apply` installs, and whether it holds the feature level (`state.Upgrade`)."""
 
-from collections.abc import Sequence
-from typing import Literal
+from collections.abc import Mapping, Sequence
+from typing import Any, Literal, NamedTuple
 
-from kvcluster.production.directory import Directory
+from kvcluster.production import entries
+from kvcluster.production.directory import HOLD_SETTING, Directory
 from kvcluster.production.installer import InstallError
+from kvcluster.production.state import Upgrade
 from kvcluster.production.wheel import Software
+from kvstore.config.loading import load_some
 
 Request = Literal["upgrade", "hold", "finalize", "rollback"]
 
 
-def decide(directory: Directory, request: Request | None, others: Sequence[Software], level: int | None) -> None:
-    """Update the directory's state, in memory. `others` is the software on the hosts that is not this installation's.
-    `level` is the cluster's feature level, if it is known. Raises InstallError.
-    """
-    state, own = directory.state, directory.own_software
+class Observed(NamedTuple):
+    """What the hosts and the running cluster show of an upgrade."""
+
+    recorded: Upgrade
+    other_software: Sequence[Software]
+    """The software on the hosts that is not this installation's."""
+    holds: Mapping[str, int]
+    """The installed `feature_level_max`, for each member that has one."""
+    level: int | None
+    """The cluster's feature level, if it is known."""
+
+
+def hold_of(settings: Mapping[str, Any]) -> int:
+    """The level at which a node with these settings holds the cluster; 0 if it does not."""
+    return int(load_some([HOLD_SETTING], settings)[HOLD_SETTING])
+
+
+def decide(directory: Directory, request: Request | None, observed: Observed) -> None:
+    """Update the directory's state, in memory. Raises InstallError, PlanError."""
+    state, own, others = directory.state, directory.own_software, observed.other_software
+    if observed.recorded == "held" and state.upgrade != "rolled_back":
+        # Only the request can end a hold, and not an unapplied change of the directory.
+        state.upgrade = "held"
+        directory.require_previous_software()
     if request == "rollback":
-        _check_rollback(directory, level)
+        _check_rollback(directory, observed.level)
         state.upgrade = "rolled_back"
         return
     if state.upgrade == "rolled_back":
@@ -33,13 +55,41 @@ def decide(directory: Directory, request: Request | None, others: Sequence[Softw
     if others and state.upgrade == "none":
         directory.previous_software = min(others, key=lambda each: each.order)
         state.upgrade = "running"
-    if state.upgrade != "none" and request in ("hold", "finalize"):
-        state.upgrade = "held" if request == "hold" else "running"
+    if request == "hold":
+        if state.upgrade != "none" or _is_finalizing(directory, observed):
+            state.upgrade = "held"
+        _check_holds_stay(directory, observed)
+    elif request == "finalize" and state.upgrade != "none":
+        state.upgrade = "running"
+
+
+def _is_finalizing(directory: Directory, observed: Observed) -> bool:
+    """Whether the last upgrade has yet to raise the level, because its finalization was interrupted."""
+    previous = directory.previous_software
+    if previous is None or previous.feature_level >= directory.own_software.feature_level:
+        return False
+    if observed.level is None:
+        return previous.feature_level in observed.holds.values()
+    return observed.level <= previous.feature_level
+
+
+def _check_holds_stay(directory: Directory, observed: Observed) -> None:
+    """Refuse to lift an effective hold that is not this upgrade's: that of a setting, or of an earlier upgrade."""
+    for name, hold in observed.holds.items():
+        is_effective = observed.level is None or observed.level <= hold
+        planned = hold_of(directory.node_settings(name)) or directory.software.feature_level
+        if is_effective and planned > hold:
+            raise InstallError(
+                f"{name} holds the feature level at {hold}, and {directory.path} would let it rise. Nothing was "
+                f"changed. To keep that hold, first run: kv cluster set {HOLD_SETTING}={hold}"
+            )
 
 
 def _check_rollback(directory: Directory, level: int | None) -> None:
     previous = directory.previous_software
     if previous is None:
+        if entries.previous_software(directory.history):
+            raise InstallError(f"{directory.path} lacks the earlier software. To fetch it: kv cluster adopt HOST", 2)
         raise InstallError(
             f"{directory.path} has no earlier software: 'kv cluster apply' has not upgraded its hosts", 2
         )

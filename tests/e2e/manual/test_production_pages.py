@@ -5,6 +5,7 @@ change, `kv cluster apply` is killed at each step that it shows, and repeated.
 """
 
 import re
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -62,14 +63,22 @@ def restart_node(hosts: Site) -> None:
     run_and_wait_until_healthy(hosts, restart)
 
 
+@contextmanager
+def full_disk(hosts: Site, free_bytes: int = 0):
+    kv2 = hosts.hosts["kv2"]
+    kv2.shell("mount -o remount,size=256m /var/lib/kvstore")
+    available = int(kv2.shell("df -B1 --output=avail /var/lib/kvstore | tail -1"))
+    kv2.shell(f"fallocate -l {available - free_bytes} /var/lib/kvstore/junk")
+    yield
+    kv2.shell("rm /var/lib/kvstore/junk; mount -o remount,size=4g /var/lib/kvstore")
+
+
 def free_disk_space(hosts: Site) -> None:
     inspect, check = commands("runbooks/disk-full")
-    hosts.hosts["kv2"].shell("mount -o remount,size=256m /var/lib/kvstore")
-    hosts.hosts["kv2"].shell("fallocate -l $(df -B1 --output=avail /var/lib/kvstore | tail -1) /var/lib/kvstore/junk")
-    usage, files = hosts.type(inspect)
+    with full_disk(hosts):
+        usage, files = hosts.type(inspect)
     assert "100%" in usage
     assert "/var/lib/kvstore/junk" in files
-    hosts.hosts["kv2"].shell("rm /var/lib/kvstore/junk; mount -o remount,size=4g /var/lib/kvstore")
     run_and_wait_until_healthy(hosts, check)
 
 
@@ -91,6 +100,10 @@ def restore_backup(hosts: Site) -> None:
     hosts.run(restore)
     assert "the restore has not been installed" in hosts.run(DOCTOR_COMMAND, code=1)
     assert "is healthy. Replace its data" in hosts.run(f"echo n | script -qec '{APPLY}' /dev/null", code=4)
+    processes = [hosts.node_pid(name) for name in ("kv1", "kv2", "kv3")]
+    with full_disk(hosts, free_bytes=20 << 20):
+        assert "Make room" in hosts.run(APPLY, code=4)
+    assert [hosts.node_pid(name) for name in ("kv1", "kv2", "kv3")] == processes
     run_and_wait_until_healthy(hosts, rest)
     hosts.run("test ! -e kv-production/restore.kvsnap")
     assert hosts.type(f"{SHOP_PROFILE_VARIABLE} kv get shop/color") == ["red"]
@@ -111,6 +124,8 @@ def replace_python(hosts: Site) -> None:
 
 
 def update_old_copy(hosts: Site) -> None:
+    hosts.run("kv cluster adopt kv1 --dir mistake; rm -r mistake")
+    assert "restart" not in hosts.run(APPLY)
     profile = "KV_CONFIG=copy/admin.toml"
     assert "copy is an old copy" in hosts.run(f"{profile} {DOCTOR_COMMAND}", code=1)
     refusal = hosts.run(f"{APPLY} --dir copy", code=4)

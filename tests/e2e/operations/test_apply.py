@@ -50,6 +50,13 @@ def pids(hosts: Site) -> list[str]:
     return [hosts.node_pid(name) for name in NAMES]
 
 
+def is_from_old_installer(hosts: Site) -> bool:
+    node = "kvcluster.production.installer.node"
+    check = f"import {node}; print({node}.Node('kv1').is_from_old_installer())"
+    hosts.run("scp kv-production/kv1.pyz kv1:/tmp/")
+    return hosts.hosts["kv1"].shell(f'PYTHONPATH=/tmp/kv1.pyz python3 -c "{check}"; rm /tmp/kv1.pyz') == "True\n"
+
+
 def install_last_release(hosts: Site) -> None:
     hosts.hosts[WORKSTATION].path("/srv/old.tar").write_bytes(source_archive(RELEASE_0_11))
     hosts.run("mkdir /srv/old; tar -C /srv/old -xf /srv/old.tar")
@@ -72,14 +79,18 @@ def roll_back_a_node_that_does_not_start(hosts: Site) -> None:
 
 
 def upgrade_and_go_back(hosts: Site) -> None:
+    assert is_from_old_installer(hosts)
     hosts.run("cp -a kv-production copy")
     hosts.type(HOLD)
     hosts.run("rm -r kv-production; mv copy kv-production")
     assert "is out of date" in hosts.run(APPLY, code=4)
+    hosts.run("kv cluster adopt kv2; rm kv-production/previous-software.json kv-production/state.json")
+    assert "previous-software.json is missing" in hosts.run(APPLY, code=2)
     hosts.run("kv cluster adopt kv2")
     assert (feature_level(hosts), known_levels(hosts)) == (8, [LEVEL] * 3)
     assert "the upgrade is on hold" in hosts.run(APPLY)
     assert ".whl" not in hosts.type(ROLLBACK)[0]  # the hosts still have it
+    assert not is_from_old_installer(hosts)
     assert hosts.run(APPLY).count("is up to date") == 3
     assert known_levels(hosts) == [8, 8, 8]
 

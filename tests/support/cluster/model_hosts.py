@@ -10,7 +10,7 @@ import io
 import shutil
 import time
 import zipfile
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
@@ -22,7 +22,7 @@ from kvcluster import limits
 from kvcluster.production import bundle, members, wheel
 from kvcluster.production.adopt import adopt
 from kvcluster.production.apply import Options, apply
-from kvcluster.production.directory import Directory
+from kvcluster.production.directory import HOLD_SETTING, Directory
 from kvcluster.production.installer import InstallError, guards
 from kvcluster.production.installer.history import History
 from kvcluster.production.installer.manifest import Bundle
@@ -39,6 +39,8 @@ from kvstore.tls import authority
 EMPTY = Inventory({}, None, "", "", "", "")
 NAMES = [f"kv{number}" for number in range(1, 7)]
 _CHANGING_REQUESTS = ("record", "trust", "install_certificates", "activate", "stop", "uninstall")
+_LEVELS = {}
+"""The feature level of each release of `software`, by its digest."""
 
 
 class Interrupted(BaseException):
@@ -55,7 +57,9 @@ def software(version: str, level: int) -> wheel.Software:
         "kvstore/model/features.py": f"LEVEL: Final = {level}",
         "kvstore/config/settings.py": "".join(f'    _setting("{name}", ...)\n' for name in known),
     }
-    return wheel.Software.from_files({name: text.encode() for name, text in files.items()})
+    release = wheel.Software.from_files({name: text.encode() for name, text in files.items()})
+    _LEVELS[release.digest] = level
+    return release
 
 
 class ModelHost(Host):
@@ -73,6 +77,8 @@ class ModelHost(Host):
             raise InstallError("Input/output error")
         result = getattr(self, f"_{method}")(*arguments, *([upload] if upload else []))
         if method in _CHANGING_REQUESTS:
+            if cluster := self.site.cluster_of(self):
+                cluster.raise_level()
             self.site.after_change(self)
         return result
 
@@ -81,6 +87,10 @@ class ModelHost(Host):
 
     def has_expired(self) -> bool:
         return authority.read_certificates(self.installed.certificate)[0].expires <= self.site.now()
+
+    def announced_level(self) -> int:
+        known = _LEVELS[self.installed.wheel_digest]
+        return min(known, int(self.installed.settings.get(HOLD_SETTING, known)))
 
     def is_ready(self) -> bool:
         cluster = self.site.cluster_of(self)
@@ -125,7 +135,7 @@ class ModelHost(Host):
 
     def _trust(self, _name, ca):
         if is_new := ca not in self.installed.ca:
-            self.installed = self.installed._replace(ca=ca + self.installed.ca)
+            self.installed = self.installed._replace(ca=self.installed.ca + ca)
         return is_new
 
     def _load(self, _size, replace_data, _force, _leaving, upload):
@@ -187,6 +197,12 @@ class ModelCluster:
     def __init__(self, site: "ModelSite", token: str, founders) -> None:
         self.site, self.token = site, token
         self.voters, self.learners, self.data_ids = set(founders), set(), {}
+        self.level = 0
+
+    def raise_level(self) -> None:
+        names = self.voters | self.learners
+        if all(map(self.runs, names)):
+            self.level = max(self.level, min(self.site.hosts[name].announced_level() for name in names))
 
     def runs(self, name: str) -> bool:
         host = self.site.hosts[name]
@@ -247,7 +263,7 @@ class ModelSite:
         monkeypatch.setattr(limits, "MAJORITY_WAIT_S", 0)
         monkeypatch.setattr(limits, "NODE_UNREADY_S_MAX", 0)
         monkeypatch.setattr(Directory, "view", lambda directory, *names, **_: self.view(directory, *names))
-        monkeypatch.setattr(Directory, "feature_level", lambda _: None)
+        monkeypatch.setattr(Directory, "feature_level", lambda directory: self.feature_level(directory))
         monkeypatch.setattr(members, "_accepts_connections", self._accepts_connections)
         # These would take most of the time.
         monkeypatch.setattr("os.fsync", lambda _: None)
@@ -274,6 +290,8 @@ class ModelSite:
         return self.clusters.get(host.installed.token)
 
     def _answering(self, directory: Directory, *names: str) -> ModelCluster | None:
+        if not all(path.exists() for path in authority.paths(directory.path / "ca", "client-root")):
+            return None
         signer = directory.authorities()[0].pem
         hosts = [self.hosts[name] for name in names or directory.plan.members]
         hosts = [each for each in hosts if each.running and signer in each.installed.ca and not each.has_expired()]
@@ -282,6 +300,10 @@ class ModelSite:
     def view(self, directory: Directory, *names: str) -> ClusterView | None:
         cluster = self._answering(directory, *names)
         return cluster and cluster.view()
+
+    def feature_level(self, directory: Directory) -> int | None:
+        cluster = self._answering(directory)
+        return cluster.level if cluster and cluster.has_quorum() else None
 
     def stop(self, host: ModelHost) -> None:
         was_ready, host.running = host.is_ready(), False
@@ -302,6 +324,18 @@ class ModelSite:
         self.wheels[release.digest] = release.wheel.content
         for host in self.hosts.values():
             host.installed = host.installed._replace(wheel_digest=release.digest)
+        for cluster in self.clusters.values():
+            cluster.level = level
+
+    @contextmanager
+    def old_kv(self):
+        """The commands of the block leave the hosts and the directory as those of 0.12 do: without a generation."""
+        file = self.path / "history.json"
+        own, stored = file.read_bytes(), {host: host.stored_history for host in self.hosts.values()}
+        yield
+        file.write_bytes(own)
+        for host, history in stored.items():
+            host.stored_history, host.installed = history, host.installed._replace(from_old_installer=True)
 
     def forget_history(self, *copies: Path) -> None:
         """Make the hosts and these directories look as 0.12 leaves them."""

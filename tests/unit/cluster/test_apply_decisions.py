@@ -47,8 +47,11 @@ def test_nodes_restart_only_if_the_majority_can_spare_them(site: ModelSite, size
     assert site.apply(unreachable, force=True).count("activate") == size - lost - restarts
 
 
-def test_a_wiped_host_is_not_installed_again(site: ModelSite) -> None:
+@pytest.mark.parametrize("has_state", [True, False])
+def test_a_wiped_host_is_not_installed_again(site: ModelSite, has_state: bool) -> None:
     site.create(3)
+    if not has_state:
+        (site.path / "state.json").unlink()
     site.hosts["kv2"].installed = EMPTY
     assert site.apply("kv cluster replace kv2", force=True, replace_data=True) == ""
 
@@ -266,6 +269,103 @@ def test_only_a_current_copy_takes_over_hosts_without_a_history(site: ModelSite,
     site.apply(dry_run=True)
     site.path = current
     assert site.apply() == "activate kv1"
+
+
+def hold_upgrade(site: ModelSite, *settings: str) -> None:
+    site.create(3, *settings)
+    site.run_version("0.9.0", LEVEL - 1)
+    site.apply(request="hold")
+
+
+@pytest.mark.parametrize("file", ["previous-software.json", "cluster.json", "ca/ca.pem"])
+def test_a_copy_that_lacks_a_file_is_refused_until_it_is_updated(site: ModelSite, file: str) -> None:
+    hold_upgrade(site)
+    (site.path / file).unlink()
+    for command in (site.apply, site.renew):
+        with pytest.raises(PlanError, match=f"{file}.*kv cluster adopt"):
+            command()
+    site.adopt("kv1")
+    assert site.apply() == ""
+    assert site.apply(request="rollback").count("activate") == 3
+
+
+def test_an_unapplied_change_of_the_directory_ends_no_hold(site: ModelSite) -> None:
+    hold_upgrade(site)
+    directory = site.open()
+    directory.state.upgrade = "none"  # as 0.13 assumes in a copy without state.json
+    directory.write()
+    assert site.apply() == ""
+
+
+def test_an_interrupted_finalization_can_be_put_on_hold(site: ModelSite) -> None:
+    hold_upgrade(site)
+    site.hosts["kv3"].starts = False
+    site.apply("rolled back", request="finalize")
+    assert site.apply(request="hold") == "activate kv2"
+    assert site.setting("feature_level_max") == [str(LEVEL - 1)] * 3
+
+
+def test_hold_does_not_lift_the_hold_of_a_setting(site: ModelSite) -> None:
+    site.create(1, f"feature_level_max={LEVEL - 1}")
+    site.set("feature_level_max=")
+    assert site.apply("would let it rise", request="hold") == ""
+
+
+@pytest.mark.parametrize("change", ["renew", "workers=1", "workers=", "kv2:backup_keep=5"])
+def test_an_old_copy_does_not_undo_what_0_12_has_changed_after_a_rollback(site: ModelSite, change: str) -> None:
+    hold_upgrade(site, "workers=2")
+    site.apply(request="rollback")
+    old = site.copy()
+    with site.old_kv():
+        if change == "renew":
+            site.renew()
+        else:
+            site.set(change)
+        site.apply()
+    site.apply(dry_run=True)
+    current, site.path = site.open(), old
+    site.set("slow_request_ms=900")
+    assert site.apply("changed without a generation", force=True) == ""
+    site.adopt("kv1")
+    site.apply(request="upgrade")
+    assert site.open().certificates() == current.certificates()
+    current.plan.change_settings(["slow_request_ms=900"])
+    assert site.open().plan == current.plan
+
+
+def test_a_ca_that_0_12_has_dropped_after_a_rollback_does_not_return(site: ModelSite) -> None:
+    site.create(1)
+    old = site.copy()
+    with site.old_kv():
+        authority.make_ca(site.path / "ca", force=True)
+        site.renew()
+        site.apply(force=True)
+    site.path = old
+    site.apply("CA .*: dropped", force=True)
+    with pytest.raises(InstallError, match="has been replaced"):
+        site.adopt("kv1")
+
+
+@pytest.mark.parametrize("has_history", [True, False])
+@pytest.mark.parametrize("updates", [True, False])
+def test_a_rebuilt_directory_locks_out_no_copy_before_it_is_applied(site: ModelSite, has_history, updates) -> None:
+    site.create(1)
+    if not has_history:
+        site.forget_history(site.path)
+    real, rebuilt = site.path, site.path.with_name("new")
+    site.path = rebuilt
+    site.adopt("kv1")
+    site.path = real
+    if updates:
+        site.adopt("kv1")
+    site.renew()
+    site.apply()
+    site.path = rebuilt
+    assert site.apply("kv cluster adopt") == ""
+    site.adopt("kv1")
+    site.apply()
+    site.path = real
+    assert site.apply("is out of date") == ""
 
 
 def test_an_old_copy_follows_a_cluster_that_has_moved(site: ModelSite) -> None:

@@ -23,6 +23,7 @@ from kvcluster.production.installer.history import History
 from kvcluster.production.installer.probe import Probe
 from kvcluster.production.plan import PlanError, new_plan
 from kvstore.config import SETTINGS, load
+from kvstore.limits import HINT_SEGMENT_BYTES, SEGMENT_BYTES
 from kvstore.model.features import LEVEL
 from kvstore.node.recovery.directory import lock_directory
 from kvstore.node.recovery.lineage import token_digest
@@ -217,6 +218,19 @@ def test_a_bundle_with_an_expired_certificate_is_refused(kv: Kv, monkeypatch: py
     kv("cluster", "renew")
     install(kv, "--force", code=4)
     assert b"First run: kv cluster renew" in kv.output[-1]
+
+
+def test_a_restore_without_room_leaves_the_node_as_it_is(kv: Kv, monkeypatch: pytest.MonkeyPatch) -> None:
+    install(kv)
+    kv("cluster", "restore", str(BACKUP))
+    before = files_below("host")
+    usage = shutil.disk_usage(".")._replace(free=limits.NEW_NODE_BYTES + BACKUP.stat().st_size)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    install(kv, "--replace-data", "--force", code=4)
+    assert b"Make room" in kv.output[-1]
+    assert files_below("host") == before
+    # Each log has a segment, a spare and a reserve.
+    assert limits.NEW_NODE_BYTES > 3 * (SEGMENT_BYTES + HINT_SEGMENT_BYTES)
 
 
 def test_with_two_directories_one_must_be_named(kv: Kv, monkeypatch: pytest.MonkeyPatch) -> None:

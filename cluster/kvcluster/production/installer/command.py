@@ -56,6 +56,7 @@ def _install(node: Node, bundle: Bundle, options: Options, report: Report) -> No
     guards.check_no_other_node(node, bundle)
     if not options.force:
         guards.check_history(node, bundle.history)
+        guards.check_not_older(node, bundle)
     guards.check_not_expired(node.name, manifest.expires_s)
     guards.check(node, bundle, options)
     has_data = node.data_id() == manifest.data_id

@@ -1,7 +1,9 @@
 """What the installer refuses. Each check changes nothing, and raises InstallError with the cause and a remedy."""
 
+import math
 import os
 import re
+import shutil
 import socket
 import sys
 import tempfile
@@ -14,6 +16,7 @@ from typing import Any, Final
 from kvcluster import limits
 from kvcluster.production.installer.history import History
 from kvcluster.production.installer.manifest import (
+    BACKUP_FILE,
     CA_FILE,
     METRICS_CLIENT_FILE,
     TOKEN_FILE,
@@ -81,6 +84,15 @@ def check_history(node: Node, history: History) -> None:
         )
 
 
+def check_not_older(node: Node, bundle: Bundle) -> None:
+    """Refuse a bundle that predates one of 0.12, whose changes are in no generation."""
+    installed_s = node.receipt().written_s
+    if node.is_from_old_installer() and bundle.manifest.written_s < installed_s:
+        raise InstallError(
+            f"this bundle is older than the installed one, of {format_time(installed_s)}. Use the current bundle"
+        )
+
+
 def check_not_expired(owner: str, expires_s: float) -> None:
     """Refuse an expired certificate: a node does not start with one."""
     if expires_s <= time.time():
@@ -116,6 +128,23 @@ def check(node: Node, bundle: Bundle, options: Options) -> None:
     _check_first_use(node, bundle)
     if node.data_id() is not None:
         _check_replacement(node, bundle, options)
+    check_free_space(node, bundle)
+
+
+def check_free_space(node: Node, bundle: Bundle) -> None:
+    """Refuse a new data directory that does not fit on the disk. Replaced data frees nothing: it is only renamed."""
+    needed = limits.NEW_NODE_BYTES
+    if bundle.has_backup:
+        # The unpacked backup, and the snapshot that is made from it.
+        needed += 2 * bundle.archive.getinfo(BACKUP_FILE).file_size
+    # An empty data directory is used as it is, and may be on a disk of its own.
+    target = node.data if node.data_id() is None else node.data.parent
+    folder = next(each for each in (target, *target.parents) if each.exists())
+    if (free := shutil.disk_usage(folder).free) < needed:
+        raise InstallError(
+            f"the new data of {node.name} needs {math.ceil(needed / 2**20):,} MiB in {folder}, and {free >> 20:,} MiB "
+            "are free. No node was stopped. Make room, and repeat this command"
+        )
 
 
 def lost_data_message(name: str) -> str:
@@ -233,6 +262,10 @@ def _check_replacement(node: Node, bundle: Bundle, options: Options) -> None:
         raise InstallError(
             f"{node.data} has the data of an earlier {node.name}, or of another cluster. Nothing was changed. This "
             f"bundle {purpose}, add --replace-data: it stops that node and renames its directory"
+        )
+    if os.path.ismount(node.data):
+        raise InstallError(
+            f"{node.data} is a mount point, so it cannot be renamed. Mount the disk at {node.data.parent}"
         )
     if node.service is None and node.is_running():
         raise InstallError(f"a node is running in {node.data}; stop it first")

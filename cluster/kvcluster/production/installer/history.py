@@ -92,10 +92,7 @@ class History:
 
     def is_related(self, other: "History") -> bool:
         """Whether both are about the same cluster, or about clusters that restores have made of it."""
-        return not self._clusters().isdisjoint(other._clusters())
-
-    def _clusters(self) -> set[str | None]:
-        return {each.changes[CLUSTER] for each in self.generations if CLUSTER in each.changes}
+        return not set(self.values_of(CLUSTER)).isdisjoint(other.values_of(CLUSTER))
 
     def up_to(self, number: int) -> "History":
         """The first `number` generations."""
@@ -108,6 +105,14 @@ class History:
             # Copies of a directory from before 0.13 may each bring an initial generation. Only the newest one counts.
             entries = with_changes({} if each.is_initial else entries, each.changes)
         return entries
+
+    def values_of(self, name: str) -> list[str]:
+        """Every value that an entry has had, oldest first."""
+        return [value for each in self.generations if (value := each.changes.get(name)) is not None]
+
+    def changed_since(self, time_s: float) -> set[str]:
+        """The names of the entries that were changed at that time or later."""
+        return {name for each in self.generations if each.time_s >= time_s for name in each.changes}
 
     def removed(self) -> set[str]:
         """The names of the entries that any generation has removed."""

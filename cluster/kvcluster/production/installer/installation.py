@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvcluster import limits
-from kvcluster.production.installer.guards import WRITTEN_PATH_SETTINGS
+from kvcluster.production.installer.guards import WRITTEN_PATH_SETTINGS, check_free_space
 from kvcluster.production.installer.manifest import (
     BACKUP_FILE,
     CA_FILE,
@@ -159,6 +159,8 @@ class Installation:
             if node.on_host and not self._options.dry_run:
                 advice = f"The user {SERVICE_USER} cannot write there. Allow it, or name a new folder"
                 run(["test", "-w", str(folder)], advice, node.owner())
+        if not self._has_data():
+            check_free_space(node, self._bundle)  # again, because the software may be on the same disk
         # This host may lack the backup's encryption key. That must show before its node is stopped.
         if self._bundle.has_backup and not self._has_data() and self._announce("verify the bundle's backup"):
             keys = {name: value for name, value in self._settings.items() if name.startswith("encryption_key_")}

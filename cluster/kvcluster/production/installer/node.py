@@ -51,7 +51,8 @@ class Receipt(NamedTuple):
 
 class Inventory(NamedTuple):
     """What a host has of a node. `data_id`: see `Node.data_id`. `wheel_digest` is empty unless the node runs software
-    from a bundle. `ca` and `certificate` are PEM. `written_s`: see `Receipt`.
+    from a bundle. `ca` and `certificate` are PEM. `written_s`: see `Receipt`. `from_old_installer`: see
+    `Node.is_from_old_installer`.
     """
 
     settings: dict[str, Any]
@@ -62,6 +63,7 @@ class Inventory(NamedTuple):
     wheel_digest: str
     written_s: float = 0.0
     encoded_history: str = ""
+    from_old_installer: bool = False
 
     @property
     def history(self) -> History:
@@ -158,13 +160,28 @@ class Node:
         command = shlex.split(found[1].replace("%%", "%")) if found else []
         return [] if command == [str(self.releases.kv)] else command
 
+    def is_from_old_installer(self) -> bool:
+        """Whether it was last installed by a version before 0.13, which records no generation.
+
+        Every installer rewrites the drop-in, and only the later ones add a check of the interpreter to it.
+        """
+        drop_in = read_text(self.drop_in)
+        return bool(drop_in) and not self.external_kv() and "ExecStartPre=" not in drop_in
+
     def inventory(self) -> Inventory:
         """Read what is installed."""
         token, ca, certificate = (read_text(self.etc / file) for file in (TOKEN_FILE, CA_FILE, CERTIFICATE_FILE))
         wheel_digest = "" if self.external_kv() else self.releases.current().partition("[")[0]
-        written_s, history = self.receipt().written_s, self.history().encode()
         return Inventory(
-            self.settings(), self.data_id(), token.strip(), ca, certificate, wheel_digest, written_s, history
+            settings=self.settings(),
+            data_id=self.data_id(),
+            token=token.strip(),
+            ca=ca,
+            certificate=certificate,
+            wheel_digest=wheel_digest,
+            written_s=self.receipt().written_s,
+            encoded_history=self.history().encode(),
+            from_old_installer=self.is_from_old_installer(),
         )
 
     def probe(self, settings: dict[str, Any]) -> Probe:

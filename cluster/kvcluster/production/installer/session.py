@@ -105,7 +105,8 @@ class Session:
         node = Node(name)
         if ca in (trusted := read_text(node.etc / CA_FILE)):
             return False
-        node.write(node.etc / CA_FILE, ca + trusted)
+        # At the end, because on a host without a history the first CA counts as the one that issues certificates.
+        node.write(node.etc / CA_FILE, f"{trusted.rstrip()}\n{ca}")
         return True
 
     def record(self, name: str, encoded_history: str) -> None:
