@@ -19,9 +19,9 @@ from kvstore.storage.entry import REGULAR_ENTRY
 
 
 class ProposalAppender:
-    """Appends the service layer's proposals to the leader's log, as long as a majority has disk space for them.
+    """Appends the host's proposals to the leader's log, as long as a majority has disk space for them.
 
-    `requested` is true while the service layer has proposals that are not appended yet.
+    `requested` is true while the host has proposals that are not appended yet.
     """
 
     def __init__(self, context: Context, host: Host, pending: PendingProposals) -> None:

@@ -59,7 +59,6 @@ class Context:
         self.now_s = 0.0
         self.dropped_total = 0
         self.trace: Trace = untraced
-        self.engine_accepted = False
         self.full = False
         self.reserve_used = False
         self.stalled = False  # the journal cannot be synced for lack of space

@@ -1,9 +1,11 @@
 """Wraps the Raft library PySyncObj so that it does no I/O. No other module uses the library's private names.
 
 `Core` is a subclass of SyncObj for which kvstore supplies the clock, randomness, log, network, state machine and
-snapshots. It exposes the library's private attributes under plain names. It also overrides the methods below, whose
-defects cannot be corrected by filtering messages (`rules.py`). Each "fact" is a numbered defect of the library that a
-test in jepsen-like/regressions reproduces.
+snapshots. It exposes the library's private attributes under plain names. The library's messages never leave this
+module: a method takes typed arguments, and returns what the library has decided.
+
+`Core` also overrides the methods below, whose defects cannot be corrected by filtering messages (`rules.py`). Each
+"fact" is a numbered defect of the library that a test in jepsen-like/regressions reproduces.
 
     __applyLogEntries     an exception while applying was retried at every tick; applying had no bound (fact 15)
     __onBecomeLeader      ran the leader's logic (`Leadership` here) in the same tick, which counts
@@ -21,14 +23,14 @@ them.
 import random
 from collections.abc import Callable, Collection, Sequence
 from operator import attrgetter
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from pysyncobj import syncobj
 from pysyncobj.node import Node
 from pysyncobj.syncobj import SyncObj, SyncObjConf
-from pysyncobj.transport import Transport as EngineTransport
+from pysyncobj.transport import Transport
 
-from kvstore.storage.entry import LogEntry
+from kvstore.storage.entry import EntryId, LogEntry
 
 FOLLOWER: Final = 0
 CANDIDATE: Final = 1
@@ -47,15 +49,19 @@ PRIVATE_METHODS: Final = (
 )  # fmt: skip
 
 
+class EngineFault(Exception):
+    """A Raft invariant was violated. The node stops rather than continue in an unknown state."""
+
+
 _now_s = 0.0
 
 
-def _engine_clock() -> float:
+def _library_clock() -> float:
     """The time that PySyncObj sees in place of the system clock. `Core` sets it before each call into PySyncObj."""
     return _now_s
 
 
-syncobj.monotonicTime = _engine_clock
+syncobj.monotonicTime = _library_clock
 syncobj.PIPE_NOTIFIER_ENABLED = False
 
 
@@ -77,18 +83,33 @@ class _NoPoller:
         """Return at once, because there are no sockets to poll."""
 
 
-class _CallbackTransport(EngineTransport):
-    """A PySyncObj transport that passes every outgoing message to the callback `sink` instead of a socket."""
+class _Sent(NamedTuple):
+    """A message that PySyncObj has addressed to `peer`."""
+
+    peer: str
+    message: dict[str, Any]
+
+
+class _Outbox(Transport):
+    """A PySyncObj transport that collects outgoing messages instead of sending them."""
 
     ready = True
 
-    def __init__(self, sink: Callable[[str, dict[str, Any]], None]) -> None:
+    def __init__(self) -> None:
         super().__init__(None, None, [])
-        self._sink = sink
+        self._sent: list[_Sent] = []
 
     def send(self, node: Node, message: dict[str, Any]) -> bool:
-        self._sink(node.id, message)
+        self._sent.append(_Sent(node.id, message))
         return True
+
+    def take(self, expected_type: str | None) -> list[_Sent]:
+        """Remove and return the collected messages. Raises EngineFault if one is not of the expected type."""
+        sent, self._sent = self._sent, []
+        for _, message in sent:
+            if message["type"] != expected_type:
+                raise EngineFault(f"unexpected message from PySyncObj: {message['type']}")
+        return sent
 
     def tryGetReady(self) -> None:  # noqa: N802 - the library's name
         """Do nothing: this transport is always ready."""
@@ -133,7 +154,7 @@ class LogStore(Protocol):
         """Record the commit index; it becomes durable with a later sync."""
 
 
-class _EngineLog:
+class _LibraryLog:
     """Adapts a `LogStore` to the journal interface that PySyncObj expects."""
 
     def __init__(self, store: LogStore) -> None:
@@ -181,8 +202,7 @@ def _redirect_to(name: str) -> Any:
 class Core(SyncObj):
     """PySyncObj, reduced to elections and the follower's side of replication. `Leadership` is the leader's side.
 
-    `now_s` is the time in monotonic seconds; the caller sets it at the start of each Raft step. `sink(peer, message)`
-    receives every message that PySyncObj sends.
+    `now_s` is the time in monotonic seconds; the caller sets it at the start of each Raft step.
     """
 
     role: int = _library_attribute("_SyncObj__raftState")
@@ -211,7 +231,6 @@ class Core(SyncObj):
         *,
         name: str,
         store: LogStore,
-        sink: Callable[[str, dict[str, Any]], None],
         rng: random.Random,
         heartbeat_s: float,
         election_s_min: float,
@@ -225,6 +244,7 @@ class Core(SyncObj):
         self._elected = False
         self._election_s = (election_s_min, election_s_max)
         self._peers: dict[str, _Peer] = {}
+        self._outbox = _Outbox()
         conf = SyncObjConf(
             autoTick=False,
             appendEntriesPeriod=heartbeat_s,
@@ -234,9 +254,9 @@ class Core(SyncObj):
             dynamicMembershipChange=False,
             useFork=False,
         )
-        super().__init__(_Peer(name), [], conf, transport=_CallbackTransport(sink))
+        super().__init__(_Peer(name), [], conf, transport=self._outbox)
         self._poller = _NoPoller()
-        self._SyncObj__raftLog = _EngineLog(store)
+        self._SyncObj__raftLog = _LibraryLog(store)
         self._SyncObj__raftCurrentTerm = store.term
         self._SyncObj__votedForNodeId = store.voted_for
         self.commit_index = commit_index
@@ -261,32 +281,82 @@ class Core(SyncObj):
         pass
 
     def _SyncObj__doApplyCommand(self, command: bytes) -> None:  # noqa: N802
-        raise AssertionError("the engine must not apply commands by itself")
+        raise AssertionError("PySyncObj must not apply commands by itself")
 
     def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:  # noqa: N802, N803
-        raise AssertionError("the engine must not load snapshots by itself")
+        raise AssertionError("PySyncObj must not load snapshots by itself")
 
     def _checkCommandsToApply(self) -> None:  # noqa: N802
         pass
 
-    # -- entering the engine
+    # -- calls into the library
 
-    def _call_library(self, call: Callable[..., None], *arguments: Any) -> None:
+    def _call_library(self, call: Callable[..., None], *arguments: Any, may_send: str | None) -> list[_Sent]:
+        """Call PySyncObj, and return the messages that it has sent, which must be of the type `may_send`."""
         global _now_s
         _now_s = self.now_s
         call(*arguments)
         if self._elected:
             self._elected = False
             super()._SyncObj__onBecomeLeader()
+        return self._outbox.take(may_send)
 
-    def tick(self) -> None:
-        """Start an election if its timeout has expired. Does nothing on a leader."""
-        if self.role != LEADER:
-            self._call_library(self._onTick, 0.0)
+    def _deliver(self, peer: str, message: dict[str, Any], *, may_send: str | None = None) -> list[_Sent]:
+        return self._call_library(self._SyncObj__onMessageReceived, self._peers[peer], message, may_send=may_send)
 
-    def deliver(self, peer: str, message: dict[str, Any]) -> None:
-        """Pass a received message to PySyncObj. The message must have passed the checks in `kvstore.raft.rules`."""
-        self._call_library(self._SyncObj__onMessageReceived, self._peers[peer], message)
+    # -- elections
+
+    def campaign_if_due(self) -> list[str]:
+        """Start an election if its timeout has expired. Returns the voters whose votes the caller must request."""
+        if self.role == LEADER:
+            return []
+        requests = self._call_library(self._onTick, 0.0, may_send="request_vote")
+        return [request.peer for request in requests]
+
+    def vote(self, candidate: str, term: int, last_entry: EntryId) -> bool:
+        """Decide the vote request of a candidate whose log ends with `last_entry`. Returns whether it is granted.
+
+        A node grants one vote in each term, so that a term has one leader at most. It refuses a candidate with an older
+        log than its own, which might lack committed entries (Raft 5.4.1).
+        """
+        request = {
+            "type": "request_vote",
+            "term": term,
+            "last_log_index": last_entry.index,
+            "last_log_term": last_entry.term,
+        }
+        replies = self._deliver(candidate, request, may_send="response_vote")
+        return bool(replies)  # PySyncObj refuses by staying silent
+
+    def count_vote(self, voter: str, term: int) -> None:
+        """Count a vote, and become leader if it completes a majority. The caller passes each voter once (R5)."""
+        self._deliver(voter, {"type": "response_vote", "term": term})
+
+    # -- following a leader
+
+    def follow(self, leader: str, term: int) -> None:
+        """Become a follower of `leader` in `term`, and reset the election timeout."""
+        # PySyncObj does both for an append without a position, which leaves the log unchanged.
+        self._deliver(leader, {"type": "append_entries", "term": term, "commit_index": 0})
+
+    def replace_tail(
+        self, leader: str, term: int, *, after: EntryId, entries: Sequence[LogEntry], commit_index: int
+    ) -> bool:
+        """Follow `leader`, and replace the log beyond the entry `after` with `entries`.
+
+        Returns False, with the log unchanged, if the log does not hold that entry. PySyncObj truncates even without a
+        conflict, so the arguments must come from `rules.normalise_append` (R1, R2).
+        """
+        request = {
+            "type": "append_entries",
+            "term": term,
+            "commit_index": commit_index,
+            "prevLogIdx": after.index,
+            "prevLogTerm": after.term,
+            "entries": entries,
+        }
+        replies = self._deliver(leader, request, may_send="next_node_idx")
+        return any(reply.message["success"] for reply in replies)
 
     def follows(self, peer: str, term: int) -> bool:
         """Whether `term` is the current term and this node is a follower of `peer` in it."""
@@ -306,6 +376,8 @@ class Core(SyncObj):
             self.commit_index = commit_index
             self._store.set_commit(commit_index)
         self.postpone_election()
+
+    # -- members and roles
 
     def knows(self, peer: str) -> bool:
         """Whether `peer` is registered with PySyncObj, by `set_members` or `add_unknown_peer`."""
@@ -372,6 +444,6 @@ class Core(SyncObj):
         self._SyncObj__raftElectionDeadline = min(self._SyncObj__raftElectionDeadline, soon)
 
     def expire_election_timeout(self) -> None:
-        """Expire the election timeout, so that the next tick starts an election."""
+        """Expire the election timeout, so that `campaign_if_due` starts an election."""
         self._SyncObj__raftElectionDeadline = self.now_s - 1.0
         self._SyncObj__transferInProgress = False

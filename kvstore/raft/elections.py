@@ -18,13 +18,11 @@ their disks, they look like a new cluster. And an unreachable member may or may 
 operator asserts that the unreachable members have no log. A member that has reported a log still blocks the election.
 """
 
-from typing import Any
-
 from kvstore import limits
 from kvstore.raft import rules
 from kvstore.raft.context import Context
 from kvstore.raft.core import CANDIDATE, LEADER
-from kvstore.raft.follower import EngineFault
+from kvstore.storage.entry import EntryId
 from kvstore.transport.interfaces import Peer
 from kvstore.transport.messages import VoteReply, VoteRequest
 
@@ -123,26 +121,19 @@ class Elections:
         if self._context.name in self._context.voters:
             self._transfer_term = self._context.core.term + 1
             self._context.core.expire_election_timeout()
-            self._context.core.tick()  # now: an append later in the same step would postpone the election
+            self.campaign_if_due()  # now: an append later in the same step would postpone the election
 
-    def on_engine_message(self, peer: str, message: dict[str, Any]) -> None:
-        """Handle a message that PySyncObj wants to send.
-
-        Vote requests and granted votes are sent once the journal is synced. PySyncObj's append replies are not sent:
-        only their success flag is recorded, and `Follower` builds its own reply.
-        """
-        context, kind = self._context, message["type"]
-        if kind == "request_vote":
-            term, last_index, last_term = message["term"], message["last_log_index"], message["last_log_term"]
-            transfer = term == self._transfer_term
-            context.send_after_sync(peer, VoteRequest(term, last_index, last_term, pre=False, transfer=transfer))
-        elif kind == "response_vote":
-            context.send_after_sync(peer, VoteReply(message["term"], granted=True, pre=False))
-            context.trace("vote_granted", term=message["term"], to=peer)
-        elif kind == "next_node_idx":
-            context.engine_accepted = message["success"]
-        else:
-            raise EngineFault(f"unexpected message from the engine: {kind}")
+    def campaign_if_due(self) -> None:
+        """Start an election if its deadline has passed. The vote requests leave once the new term is durable."""
+        context = self._context
+        voters = context.core.campaign_if_due()
+        if not voters:
+            return
+        term = context.core.term
+        last_term, last_index = context.journal.last_term_and_index
+        request = VoteRequest(term, last_index, last_term, pre=False, transfer=term == self._transfer_term)
+        for voter in voters:
+            context.send_after_sync(voter, request)
 
     def run_pre_vote_if_due(self) -> None:
         """Start a pre-vote if the election deadline has passed. The real election starts only if it is won (R8)."""
@@ -150,7 +141,7 @@ class Elections:
         core = context.core
         if core.role == LEADER or context.now_s < core.election_deadline:
             return
-        # As long as the deadline stays expired, PySyncObj starts the real election at its next tick.
+        # As long as the deadline stays expired, `campaign_if_due` starts the real election.
         if context.voters == (context.name,):
             return
         if self._pre_vote_won:
@@ -196,7 +187,7 @@ class Elections:
         """Handle a vote or pre-vote request (R6 to R9).
 
         Requests are ignored while a leader is alive. This method answers pre-votes, requests with a stale term and
-        repeated requests. PySyncObj decides all others, and its reply is sent once the vote is durable.
+        repeated requests. `Core.vote` decides all others. A granted vote is sent once it is durable.
         """
         context = self._context
         core = context.core
@@ -219,18 +210,9 @@ class Elections:
         elif rules.already_voted_for(core.term, core.voted_for, peer, message.term):
             # The first reply may have been lost. PySyncObj would stay silent, and the election could fail (R6).
             context.send_after_sync(peer, VoteReply(core.term, granted=True, pre=False))
-        else:
-            # PySyncObj grants one vote in each term, so that a term has one leader at most. It refuses a candidate with
-            # an older log than this node's, which might lack committed entries (Raft 5.4.1).
-            core.deliver(
-                peer,
-                {
-                    "type": "request_vote",
-                    "term": message.term,
-                    "last_log_index": message.last_index,
-                    "last_log_term": message.last_term,
-                },
-            )
+        elif core.vote(peer, message.term, EntryId(message.last_index, message.last_term)):
+            context.send_after_sync(peer, VoteReply(message.term, granted=True, pre=False))
+            context.trace("vote_granted", term=message.term, to=peer)
 
     def _on_pre_vote_request(self, peer: str, message: VoteRequest) -> None:
         context = self._context
@@ -298,4 +280,4 @@ class Elections:
         if peer not in self._votes:
             self._votes.add(peer)
             context.trace("vote", term=term, by=peer)
-            core.deliver(peer, {"type": "response_vote", "term": term})
+            core.count_vote(peer, term)

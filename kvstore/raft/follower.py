@@ -6,11 +6,11 @@ from typing import NamedTuple
 from kvstore.errors import CorruptData, StorageFull
 from kvstore.raft import membership, rules
 from kvstore.raft.context import Context
-from kvstore.raft.core import FOLLOWER, LEADER
+from kvstore.raft.core import FOLLOWER, LEADER, EngineFault
 from kvstore.raft.interfaces import Host, SnapshotLoad
 from kvstore.raft.staleness import UNKNOWN_MAJORITY_AGE_US, StalenessTracker
 from kvstore.storage import journal_format as form
-from kvstore.storage.entry import CONFIGURATION, ENTRY_KINDS, REGULAR_ENTRY, LogEntry
+from kvstore.storage.entry import CONFIGURATION, ENTRY_KINDS, REGULAR_ENTRY, EntryId, LogEntry
 from kvstore.storage.snapshots import IncomingSnapshot, SnapshotInfo
 from kvstore.transport.messages import (
     KEEPALIVE,
@@ -23,10 +23,6 @@ from kvstore.transport.messages import (
     SnapshotChunk,
     SnapshotReply,
 )
-
-
-class EngineFault(Exception):
-    """A Raft invariant was violated. The node stops rather than continue in an unknown state."""
 
 
 class Diverged(Exception):
@@ -188,7 +184,10 @@ class Follower:
         core, journal = context.core, context.journal
         if not self._is_current_term(peer, message.term):
             # A deposed leader could overwrite committed entries. The reply makes it step down (R9).
-            context.send_after_sync(peer, AppendReply(core.term, NO_MESSAGE, False, 0, 0, 0, 0))
+            reply = AppendReply(
+                term=core.term, seq=NO_MESSAGE, success=False, index=0, hint_term=0, applied=0, commit_durable=0
+            )
+            context.send_after_sync(peer, reply)
             return
         if not _is_well_formed(message):
             context.count_dropped_message()
@@ -253,25 +252,26 @@ class Follower:
         return fit
 
     def _reply(self, peer: str, message: Append, *, success: bool, index: int, hint_term: int = 0) -> None:
-        if message.seq != NO_MESSAGE:  # a commit notice gets no reply
-            reply = AppendReply(self._context.core.term, message.seq, success, index, hint_term, 0, 0)
-            self._context.send_after_sync(peer, reply)
+        if message.seq == NO_MESSAGE:
+            return  # a commit notice gets no reply
+        reply = AppendReply(
+            term=self._context.core.term,
+            seq=message.seq,
+            success=success,
+            index=index,
+            hint_term=hint_term,
+            # These two are known only after the sync, when `Context.send_held_messages` fills them in.
+            applied=0,
+            commit_durable=0,
+        )
+        self._context.send_after_sync(peer, reply)
 
     def _replace_tail(self, peer: str, term: int, fit: rules.AcceptedAppend) -> None:
-        """Let PySyncObj append the entries. This slow path handles a new leader or term, and conflicting entries."""
-        self._context.core.deliver(
-            peer,
-            {
-                "type": "append_entries",
-                "term": term,
-                "commit_index": fit.commit,
-                "prevLogIdx": fit.prev_index,
-                "prevLogTerm": fit.prev_term,
-                "entries": fit.entries,
-            },
-        )
-        if not self._context.engine_accepted:
-            raise EngineFault(f"the engine refused an append that fits, from index {fit.prev_index} on")
+        """Append the entries on the slow path, which handles a new leader or term, and conflicting entries."""
+        previous = EntryId(fit.prev_index, fit.prev_term)
+        core = self._context.core
+        if not core.replace_tail(peer, term, after=previous, entries=fit.entries, commit_index=fit.commit):
+            raise EngineFault(f"PySyncObj refused an append that fits, from index {fit.prev_index} on")
 
     def _record_freshness(self, message: Append) -> None:
         made_s = self._context.tokens.decode(message.echo, self._context.now_s)
@@ -308,11 +308,8 @@ class Follower:
         return False
 
     def _record_contact(self, peer: str, term: int) -> None:
-        """Record that the leader `peer` is alive: adopt its term and reset the election timeout.
-
-        PySyncObj does both when it is given an empty append, which leaves the log unchanged.
-        """
-        self._context.core.deliver(peer, {"type": "append_entries", "term": term, "commit_index": 0})
+        """Record that the leader `peer` is alive: adopt its term and reset the election timeout."""
+        self._context.core.follow(peer, term)
         self._on_leader_message()
 
     def on_snapshot_chunk(self, peer: str, message: SnapshotChunk) -> None:
@@ -326,7 +323,7 @@ class Follower:
             context.count_dropped_message()
             return
         if not self._is_current_term(peer, message.term):
-            context.send_after_sync(peer, SnapshotReply(core.term, NO_MESSAGE, 0, 0, done=False))
+            context.send_after_sync(peer, SnapshotReply(core.term, NO_MESSAGE, index=0, offset=0, done=False))
             return
         self._record_contact(peer, message.term)
         self._check_divergence(peer, message.index, message.index_term)
@@ -338,7 +335,8 @@ class Follower:
         if context.syncs.is_overdue(context.now_s):
             # Installing a snapshot syncs on the event loop, and would block every request. The leader tries again.
             self.abort_snapshot()
-            context.send_after_sync(peer, SnapshotReply(core.term, message.seq, message.index, 0, False, room=False))
+            reply = SnapshotReply(core.term, message.seq, message.index, offset=0, done=False, room=False)
+            context.send_after_sync(peer, reply)
             return
         self._replaced_term = message.term
         snapshot_id = _SnapshotId(message.index, message.index_term, message.size)

@@ -1,7 +1,8 @@
 """The interfaces between Raft and the rest of a node.
 
-`Engine` is what the service layer may call. `Host` and `Loop` are what Raft needs from the service layer and the event
-loop. The implementation of `Engine`, `RaftNode`, has no socket, clock or thread of its own.
+The *engine* is one member's Raft, and its *host* is the rest of that member, `kvstore.node`. `Engine` is what the host
+may call. `Host` and `Loop` are what Raft needs from the host and the event loop. The implementation of `Engine`,
+`RaftNode`, has no socket, clock or thread of its own.
 """
 
 from collections.abc import Callable, Generator
@@ -49,7 +50,7 @@ class SnapshotLoad(Protocol):
 
 
 class Host(Protocol):
-    """The callbacks through which Raft drives the service layer and its state machine.
+    """The callbacks through which Raft drives the host and its state machine.
 
     They are called during a Raft step (one pass of `RaftNode` over its pending events), and must not start a nested
     step.
@@ -83,7 +84,7 @@ class Host(Protocol):
         """Called when this node's role, its term or the known leader has changed."""
 
     def call(self, peer: str, message: Call | Return) -> None:
-        """Handle an RPC request or response from the service layer of `peer`."""
+        """Handle an RPC request or response from the member `peer`."""
 
     def peer_gone(self, peer: str) -> None:
         """Called when a connection from or to `peer` has closed. Outstanding responses may never arrive."""
@@ -130,7 +131,7 @@ class Backlog(NamedTuple):
 
 
 class Engine(Protocol):
-    """The Raft operations that the service layer may call. `RaftNode` implements them."""
+    """The Raft operations that the host may call. `RaftNode` implements them."""
 
     name: str
 
@@ -242,4 +243,4 @@ class Engine(Protocol):
         """Why the handshake with `name` was rejected by either side, or None."""
 
     def send(self, peer: str, message: Call | Return) -> bool:
-        """Send an RPC request or response to the service layer of `peer`. Returns False if it is not connected."""
+        """Send an RPC request or response to the member `peer`. Returns False if it is not connected."""

@@ -128,7 +128,7 @@ class ActiveConfiguration:
         self._initial = initial
         self._changed = changed
 
-    def apply_to_engine(self) -> None:
+    def apply_to_core(self) -> None:
         """Pass the voters and learners of the current configuration to PySyncObj."""
         others = [each for each in self._context.journal.configuration.members if each.name != self._context.name]
         self._context.core.set_members(
@@ -151,8 +151,8 @@ class ActiveConfiguration:
             self.adopt(configuration)
 
     def on_configuration_replaced(self) -> None:
-        """Tell PySyncObj and the service layer that the journal has a new configuration."""
-        self.apply_to_engine()
+        """Tell PySyncObj and the host that the journal has a new configuration."""
+        self.apply_to_core()
         self._changed()
 
     def recompute(self) -> None:

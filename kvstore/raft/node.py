@@ -1,6 +1,6 @@
 """One member of the Raft group. It connects PySyncObj, the journal and the network.
 
-`RaftNode` puts the parts together, and is all that the service layer and the transport see of them. To follow a
+`RaftNode` puts the parts together, and is all that the host and the transport see of them. To follow a
 message, begin with `step`, which passes it through `dispatch` to `follower`, `elections` or `leader`.
 """
 
@@ -72,7 +72,6 @@ class RaftNode:
         self._core = context.core = Core(
             name=name,
             store=journal,
-            sink=self._elections.on_engine_message,
             rng=random.Random(rng.getrandbits(64)),
             heartbeat_s=settings.heartbeat_s,
             election_s_min=settings.election_s_min,
@@ -106,7 +105,7 @@ class RaftNode:
             roles=self._roles,
             pending=self._pending,
         )
-        self._configuration_tracker.apply_to_engine()
+        self._configuration_tracker.apply_to_core()
 
     # -- queries
 
@@ -292,7 +291,7 @@ class RaftNode:
         """Why the handshake with `name` was rejected by either side, or None."""
         return self._context.transport.refusal(name)
 
-    # -- requests of the service layer
+    # -- requests of the host
 
     def notify_proposals(self) -> None:
         """Tell Raft that `Host.proposals` has new commands to append."""
@@ -355,7 +354,7 @@ class RaftNode:
         self._configuration_tracker.adopt_if_joining(configuration)
 
     def send(self, peer: str, message: wire.Call | wire.Return) -> bool:
-        """Send an RPC request or response to the service layer of `peer`. Returns False if it is not connected."""
+        """Send an RPC request or response to the member `peer`. Returns False if it is not connected."""
         return self._context.transport.send(peer, message)
 
     # -- events of the transport (TransportEvents)
@@ -388,7 +387,7 @@ class RaftNode:
     def peer_message(self, name: str, message: wire.Message, more: bool = False) -> None:
         """Handle a validated message from the peer `name`. `more` is true if other messages arrived with it.
 
-        RPC requests and responses go straight to the service layer; Raft messages are queued for the next step.
+        RPC requests and responses go straight to the host; Raft messages are queued for the next step.
         """
         if isinstance(message, _RPC_MESSAGE_TYPES):
             self._host.call(name, message)

@@ -63,7 +63,7 @@ class Roles:
         return rounds + self.leadership.reads.round, reads + self.leadership.reads.reads_total
 
     def update(self) -> None:
-        """Begin or end a leadership if the role has changed, and notify the service layer of any change."""
+        """Begin or end a leadership if the role has changed, and notify the host of any change."""
         core = self._core
         if self.leadership is not None and not self.leadership.is_current:
             self._end_leadership(self.leadership)

@@ -49,12 +49,13 @@ R17 A node that computes for long without a turn of its event loop is reported a
 from bisect import bisect_right
 from collections.abc import Collection, Sequence
 from operator import attrgetter
-from typing import NamedTuple
+
+import msgspec
 
 from kvstore.storage.entry import EntryId, LogEntry
 
 
-class AcceptedAppend(NamedTuple):
+class AcceptedAppend(msgspec.Struct, frozen=True):
     """The result of checking an append that matches the follower's log.
 
     `entries` are the entries that the follower lacks, and follow the entry (`prev_index`, `prev_term`). `matched` is
@@ -68,7 +69,7 @@ class AcceptedAppend(NamedTuple):
     commit: int
 
 
-class RejectedAppend(NamedTuple):
+class RejectedAppend(msgspec.Struct, frozen=True):
     """A rejected append. (`hint_index`, `hint_term`) is where the leader should try next (R3)."""
 
     hint_index: int

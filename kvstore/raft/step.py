@@ -150,7 +150,7 @@ class Stepper:
 
         if self._timer.may_campaign:
             self._elections.run_pre_vote_if_due()
-            self._core.tick()
+            self._elections.campaign_if_due()
         if roles.leadership is not None:
             self._advance_leader(roles.leadership)
         # A follower's reply need not wait until it has applied the entries, unless level ALL depends on that.

@@ -1,6 +1,6 @@
 """Mutants that each disable one rule. The simulator must detect every one.
 
-Each mutant is a context manager that restores, in this process, what the unmodified engine (or a naive store) would do.
+Each mutant is a context manager that restores, in this process, what unmodified PySyncObj (or a naive store) would do.
 Some bugs need a trigger that our own code never produces, such as a peer that sends a message twice. Those mutants
 include the trigger. `TRIGGERS` has each trigger alone, with all rules enabled, and must not cause a violation.
 """
@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Final
 from unittest import mock
+
+import msgspec
 
 from kvjepsen.mutants.events import EVENT_MUTANTS
 from kvjepsen.mutants.expiry import EXPIRY_MUTANTS
@@ -67,7 +69,7 @@ def commit_beyond_match() -> Iterator[None]:
         fit = normalise(log, commit, prev, prev_term, entries, leader_commit)
         if isinstance(fit, rules.RejectedAppend):
             return fit
-        return fit._replace(commit=min(leader_commit, max(log[-1].index, fit.matched)))
+        return msgspec.structs.replace(fit, commit=min(leader_commit, max(log[-1].index, fit.matched)))
 
     with mock.patch.object(rules, "normalise_append", normalise_append):
         yield

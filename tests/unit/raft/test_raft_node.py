@@ -356,7 +356,7 @@ def test_member_with_rolled_back_disk_gets_its_entries_again(lab: Lab, late_repl
     assert outcome == [b"after"]
 
 
-def test_calls_of_every_kind_go_to_the_service_layer(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_calls_of_every_kind_go_to_the_host(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     leader = lab.elect()
     received: list[object] = []
     monkeypatch.setattr(leader, "call", lambda _peer, message: received.append(message))

@@ -73,7 +73,7 @@ def test_repeated_appends_converge_logs_and_keep_committed_entries(
 ) -> None:
     """The follower's log converges to the leader's in a bounded number of appends.
 
-    Appends are normalised and applied as the engine would. The leader's log may be compacted anywhere; earlier entries
+    Appends are normalised and applied as the library would. The leader's log may be compacted anywhere; earlier entries
     are sent as a snapshot.
     """
     common = data.draw(st.integers(0, min(len(follower), len(leader))))
@@ -96,7 +96,7 @@ def test_repeated_appends_converge_logs_and_keep_committed_entries(
         entries = [(term, command) for command, _, term in leader_log[next_index - 1 :]]
         result = rules.normalise_append(follower_log, commit, prev, leader_log[prev - 1][2], entries, len(leader_log))
         if isinstance(result, RejectedAppend):
-            moved = rules.next_after_reject(retained, 0, *result)
+            moved = rules.next_after_reject(retained, 0, result.hint_index, result.hint_term)
             assert moved < next_index
             next_index = moved
             continue
