@@ -13,7 +13,7 @@ from typing import Any
 SCRIPT_S_MAX = 60.0
 
 
-def run_on_published_engine(
+def run_on_published_library(
     script: str, directory: Path, *, python: str = sys.executable, wrap: tuple[str, ...] = ()
 ) -> Any:
     """The JSON object that `regressions.stock.<script>` prints. It may write to `directory`."""

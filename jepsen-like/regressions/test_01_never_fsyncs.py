@@ -1,4 +1,4 @@
-"""Fact 1: the engine never fsyncs, and up to 0.3.15 it forgot term and vote.
+"""Fact 1: the library never fsyncs, and up to 0.3.15 it forgot term and vote.
 
 PySyncObj: `journal.FileJournal.add` writes to a memory map, and `journal.MetaStorer.storeMeta` flushes to the page
 cache. Version 0.3.14 does not store term and vote at all.
@@ -15,14 +15,14 @@ import pytest
 from kvstore.storage.journal import Journal
 from kvstore.testing.disk import LOST, SimFile
 from kvstore.transport import messages as wire
-from regressions.published import run_on_published_engine
+from regressions.published import run_on_published_library
 from regressions.schedules import followers, restart
 from tests.support.store.lab import Lab
 
 
 @pytest.mark.long
-def test_published_engine_acknowledges_unsynced_entries(tmp_path: Path) -> None:
-    found = run_on_published_engine("never_fsyncs", tmp_path)
+def test_published_library_acknowledges_unsynced_entries(tmp_path: Path) -> None:
+    found = run_on_published_library("never_fsyncs", tmp_path)
     assert found["acknowledged"]
     assert found["on_every_node"]
     assert found["synced_by_then"] == []
@@ -72,14 +72,14 @@ def test_kvstore_vote_survives_power_loss() -> None:
 
 
 @pytest.mark.long
-def test_published_engine_keeps_its_vote_after_a_kill(tmp_path: Path) -> None:
-    found = run_on_published_engine("forgets_vote", tmp_path)
+def test_published_library_keeps_its_vote_after_a_kill(tmp_path: Path) -> None:
+    found = run_on_published_library("forgets_vote", tmp_path)
     assert found == {"version": "0.3.17", "first_vote": 1, "term_after_restart": 5, "second_vote_in_the_same_term": 0}
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("version", ["0.3.14", "0.3.15"])
-def test_earlier_published_engine_votes_twice_in_a_term(tmp_path: Path, version: str) -> None:
+def test_earlier_published_library_votes_twice_in_a_term(tmp_path: Path, version: str) -> None:
     environment = tmp_path / "environment"
     subprocess.run([sys.executable, "-m", "venv", str(environment)], check=True)
     python = str(environment / "bin" / "python")
@@ -90,5 +90,5 @@ def test_earlier_published_engine_votes_twice_in_a_term(tmp_path: Path, version:
     if installed.returncode:
         pytest.skip(f"pysyncobj {version} cannot be had from the registry: {installed.stderr.strip()[-300:]}")
     (tmp_path / "data").mkdir()
-    found = run_on_published_engine("forgets_vote", tmp_path / "data", python=python)
+    found = run_on_published_library("forgets_vote", tmp_path / "data", python=python)
     assert found == {"version": version, "first_vote": 1, "term_after_restart": 0, "second_vote_in_the_same_term": 1}

@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.storage.journal import Journal
 from kvstore.testing.disk import KEPT, LOST, PowerLoss, SimDisk
-from regressions.published import run_on_published_engine
+from regressions.published import run_on_published_library
 
 SEGMENT_BYTES = 16 << 10
 ENTRY_COUNT = 200
@@ -19,8 +19,8 @@ SNAPSHOT_INDEX = 150
 
 
 @pytest.mark.long
-def test_the_published_engine_loses_acknowledged_entries(tmp_path: Path) -> None:
-    runs = run_on_published_engine("killed_while_compacting", tmp_path)["runs"]
+def test_the_published_library_loses_acknowledged_entries(tmp_path: Path) -> None:
+    runs = run_on_published_library("killed_while_compacting", tmp_path)["runs"]
     assert not runs[-1]["killed"]
     assert runs[-1]["lost"] == 0
     # Where all five are lost, the rewriting had hardly begun: that is fact 10 as well. One to four is this one alone.

@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 
 from kvstore.transport import messages as wire
-from regressions.published import run_on_published_engine
+from regressions.published import run_on_published_library
 from regressions.schedules import followers
 from tests.support.store.lab import Lab
 
 
 @pytest.mark.long
-def test_published_engine_truncates_acknowledged_and_applied_entries(tmp_path: Path) -> None:
-    found = run_on_published_engine("truncates", tmp_path)
+def test_published_library_truncates_acknowledged_and_applied_entries(tmp_path: Path) -> None:
+    found = run_on_published_library("truncates", tmp_path)
     assert found["acknowledged"] == 5
     assert found["lost"] == 2
     assert found["last_index"] < found["applied_index"]

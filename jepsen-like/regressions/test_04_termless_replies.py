@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 
 from kvstore.transport import messages as wire
-from regressions.published import run_on_published_engine
+from regressions.published import run_on_published_library
 from regressions.schedules import advance, elect, settle
 from tests.support.store.lab import Lab
 
 
 @pytest.mark.long
-def test_published_engine_acknowledges_entries_that_only_the_leader_holds(tmp_path: Path) -> None:
-    found = run_on_published_engine("stale_replies", tmp_path)
+def test_published_library_acknowledges_entries_that_only_the_leader_holds(tmp_path: Path) -> None:
+    found = run_on_published_library("stale_replies", tmp_path)
     assert found["logs_were_equal"]
     assert min(found["late_answers_say"]) >= found["index"]
     assert found["acknowledged"]

@@ -11,19 +11,19 @@ down after one election timeout without a majority, or for any higher term.
 import pytest
 
 from kvstore.transport import messages as wire
-from regressions.published import run_on_published_engine
+from regressions.published import run_on_published_library
 from regressions.schedules import followers
 from tests.support.store.lab import Lab
 
 
 @pytest.fixture(scope="module")
 def published_results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, object]]:
-    answer: dict[str, dict[str, object]] = run_on_published_engine("elections", tmp_path_factory.mktemp("elections"))
+    answer: dict[str, dict[str, object]] = run_on_published_library("elections", tmp_path_factory.mktemp("elections"))
     return answer
 
 
 @pytest.mark.long
-def test_published_engine_rejoining_node_deposes_the_leader(published_results: dict[str, dict[str, object]]) -> None:
+def test_published_library_rejoining_node_deposes_the_leader(published_results: dict[str, dict[str, object]]) -> None:
     isolated = published_results["isolated"]
     assert isolated["leader_deposed_at_return"]
     assert isinstance(isolated["terms_raised_alone"], int)
@@ -41,7 +41,7 @@ def test_kvstore_rejoining_node_keeps_the_term_and_the_leader() -> None:
 
 
 @pytest.mark.long
-def test_published_engine_isolated_leader_serves_stale_reads_for_30_s(
+def test_published_library_isolated_leader_serves_stale_reads_for_30_s(
     published_results: dict[str, dict[str, object]],
 ) -> None:
     assert published_results["alone_25_s"] == {"leads": True, "newer_acknowledged": True, "reads": "old"}
@@ -61,7 +61,7 @@ def test_kvstore_isolated_leader_steps_down_and_confirms_no_read() -> None:
 
 
 @pytest.mark.long
-def test_published_engine_elects_a_candidate_with_votes_of_one_nonmember(
+def test_published_library_elects_a_candidate_with_votes_of_one_nonmember(
     published_results: dict[str, dict[str, object]],
 ) -> None:
     assert published_results["votes"]["leads_by_one_stranger"]
@@ -99,7 +99,7 @@ def test_kvstore_counts_each_vote_once_and_ignores_nonmembers() -> None:
 
 
 @pytest.mark.long
-def test_published_engine_leader_does_not_learn_of_a_higher_term(
+def test_published_library_leader_does_not_learn_of_a_higher_term(
     published_results: dict[str, dict[str, object]],
 ) -> None:
     assert published_results["higher_term"] == {"term_of_leader": 1, "term_of_follower": 9}

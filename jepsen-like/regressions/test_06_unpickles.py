@@ -3,7 +3,7 @@
 PySyncObj: `tcp_connection.TcpConnection.__processParseMessage`, `SyncObj.__onMessageReceived` (transmission),
 `SyncObj.__doApplyCommand` and `SyncObj.__parseChangeClusterRequest`.
 
-kvstore: `kvstore.transport.framing` decodes msgpack into validated messages, followers refuse the engine's pickled
+kvstore: `kvstore.transport.framing` decodes msgpack into validated messages, followers refuse the library's pickled
 entry kinds, and `kvstore.raft.core` replaces the handlers that unpickle. tests/e2e/security/test_no_pickle.py checks a
 real cluster.
 """
@@ -19,7 +19,7 @@ import pytest
 
 from kvstore.transport import messages
 from kvstore.transport.framing import FrameDecoder, decode_greeting, decode_message, encode_frame
-from regressions.published import run_on_published_engine
+from regressions.published import run_on_published_library
 from regressions.schedules import followers
 from tests.support.store.lab import Lab
 
@@ -35,8 +35,8 @@ class Payload:
 
 
 @pytest.mark.long
-def test_the_published_engine_runs_code_from_the_network_and_from_its_log(tmp_path: Path) -> None:
-    ran = run_on_published_engine("unpickles", tmp_path)["ran"]
+def test_the_published_library_runs_code_from_the_network_and_from_its_log(tmp_path: Path) -> None:
+    ran = run_on_published_library("unpickles", tmp_path)["ran"]
     assert ran == dict.fromkeys(["frame", "kind-0", "kind-2", "kind-3", "transmission"], True)
 
 

@@ -13,23 +13,23 @@ import pytest
 from kvstore.errors import CorruptData
 from kvstore.testing.disk import LOST, SimDisk
 from regressions import directories
-from regressions.published import run_on_published_engine
+from regressions.published import run_on_published_library
 
 
 @pytest.fixture(scope="module")
 def published_results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, object]:
-    answer: dict[str, object] = run_on_published_engine("dumps", tmp_path_factory.mktemp("dumps"))
+    answer: dict[str, object] = run_on_published_library("dumps", tmp_path_factory.mktemp("dumps"))
     return answer
 
 
 @pytest.mark.long
-def test_the_published_engine_forks_with_threads_and_syncs_nothing(published_results: dict[str, object]) -> None:
+def test_the_published_library_forks_with_threads_and_syncs_nothing(published_results: dict[str, object]) -> None:
     assert published_results["threads_at_fork"] == [2]
     assert published_results["synced"] == []
 
 
 @pytest.mark.long
-def test_the_published_engine_starts_empty_on_a_damaged_dump(published_results: dict[str, object]) -> None:
+def test_the_published_library_starts_empty_on_a_damaged_dump(published_results: dict[str, object]) -> None:
     assert published_results["acknowledged"] == 10
     assert published_results["starts_and_leads"]
     assert published_results["keys_after_restart"] == 0

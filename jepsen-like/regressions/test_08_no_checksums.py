@@ -24,8 +24,8 @@ TINY_DISK_BYTES = 1 << 20
 
 
 @pytest.mark.long
-def test_the_published_engine_reads_an_altered_value(tmp_path: Path) -> None:
-    found = published.run_on_published_engine("no_checksums", tmp_path)
+def test_the_published_library_reads_an_altered_value(tmp_path: Path) -> None:
+    found = published.run_on_published_library("no_checksums", tmp_path)
     assert found["acknowledged"]
     assert found["starts_and_leads"]
     assert found["reads"] == "a value that was ccknowledged"
@@ -65,7 +65,7 @@ def run_on_tiny_disk(module: str, directory: Path) -> subprocess.CompletedProces
 
 
 @pytest.mark.long
-def test_the_published_engine_dies_of_a_full_disk(tmp_path: Path) -> None:
+def test_the_published_library_dies_of_a_full_disk(tmp_path: Path) -> None:
     ended = run_on_tiny_disk("regressions.stock.full_disk", tmp_path)
     assert ended.returncode == -signal.SIGBUS, ended.stderr
     assert len(ended.stdout.splitlines()) > 1, "it died before it had acknowledged anything"

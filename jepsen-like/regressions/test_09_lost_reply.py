@@ -2,7 +2,7 @@
 
 PySyncObj: `SyncObj._checkCommandsToApply` keeps the callback in `__commandsWaitingReply` until the leader changes.
 
-kvstore: the engine's forwarding is not used. `kvstore.node.calls.Calls` forwards with a deadline, and fails pending
+kvstore: the library's forwarding is not used. `kvstore.node.calls.Calls` forwards with a deadline, and fails pending
 calls when their connection closes.
 """
 
@@ -15,14 +15,14 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import WriteAnswer
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import SimNode
-from regressions.published import run_on_published_engine
+from regressions.published import run_on_published_library
 
 TIMEOUT_S = 3.0
 
 
 @pytest.mark.long
-def test_published_engine_applies_the_command_and_never_replies(tmp_path: Path) -> None:
-    found = run_on_published_engine("lost_reply", tmp_path)
+def test_published_library_applies_the_command_and_never_replies(tmp_path: Path) -> None:
+    found = run_on_published_library("lost_reply", tmp_path)
     assert found["lost"] == ["apply_command_response"]
     assert found["applied_by"] == ["a", "b", "c"]
     assert found["same_leader"]

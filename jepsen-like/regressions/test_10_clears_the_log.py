@@ -12,12 +12,12 @@ import pytest
 
 from kvstore.testing.disk import KEPT, LOST, Fate, SimDisk
 from regressions import directories
-from regressions.published import run_on_published_engine
+from regressions.published import run_on_published_library
 
 
 @pytest.mark.long
-def test_published_engine_loses_entries_acknowledged_after_the_snapshot(tmp_path: Path) -> None:
-    found = run_on_published_engine("cleared_log", tmp_path)
+def test_published_library_loses_entries_acknowledged_after_the_snapshot(tmp_path: Path) -> None:
+    found = run_on_published_library("cleared_log", tmp_path)
     assert found["acknowledged"] == 10
     assert found["last_index_in_the_journal"] == found["last_index_when_killed"]
     assert found["last_index_after_the_first_tick"] < found["last_index_in_the_journal"]

@@ -13,26 +13,26 @@ from kvstore.errors import CorruptData
 from kvstore.testing.disk import SimDisk
 from kvstore.transport import messages as wire
 from regressions import directories
-from regressions.published import run_on_published_engine
+from regressions.published import run_on_published_library
 from regressions.schedules import followers
 from tests.support.store.lab import Lab
 
 
 @pytest.fixture(scope="module")
 def published_results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, object]]:
-    answer: dict[str, dict[str, object]] = run_on_published_engine("late_snapshot", tmp_path_factory.mktemp("late"))
+    answer: dict[str, dict[str, object]] = run_on_published_library("late_snapshot", tmp_path_factory.mktemp("late"))
     return answer
 
 
 @pytest.mark.long
-def test_published_engine_follower_reverts_to_a_late_snapshot(published_results: dict[str, dict[str, object]]) -> None:
+def test_published_library_follower_reverts_to_a_late_snapshot(published_results: dict[str, dict[str, object]]) -> None:
     case = published_results["second_snapshot"]
     assert case["acknowledged"] == 20
     assert case["applied_index_and_keys"] == [[2, 0], [12, 10], [22, 20], [12, 10], [22, 20]]
 
 
 @pytest.mark.long
-def test_published_engine_starts_empty_without_its_dump(
+def test_published_library_starts_empty_without_its_dump(
     published_results: dict[str, dict[str, object]],
 ) -> None:
     case = published_results["dump_is_gone"]

@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.storage.journal import Journal
 from kvstore.transport import messages as wire
-from regressions.published import run_on_published_engine
+from regressions.published import run_on_published_library
 from regressions.schedules import followers
 from tests.support.store.lab import Lab
 
@@ -19,8 +19,8 @@ SEGMENT_BYTES = 16 << 10
 
 
 @pytest.mark.long
-def test_published_engine_sends_a_snapshot_for_three_missing_entries(tmp_path: Path) -> None:
-    found = run_on_published_engine("no_tail", tmp_path)
+def test_published_library_sends_a_snapshot_for_three_missing_entries(tmp_path: Path) -> None:
+    found = run_on_published_library("no_tail", tmp_path)
     assert found["lag_in_entries"] == 3
     assert found["entries_left_in_the_leaders_log"] == 2
     assert found["snapshots_sent"] == 1

@@ -10,15 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from regressions.published import run_on_published_engine
+from regressions.published import run_on_published_library
 from tests.support.store.lab import Lab
 
 BATCH_BYTES = 2**16
 
 
 @pytest.mark.long
-def test_published_engine_follower_raises_on_an_incomplete_command(tmp_path: Path) -> None:
-    found = run_on_published_engine("two_final_chunks", tmp_path)
+def test_published_library_follower_raises_on_an_incomplete_command(tmp_path: Path) -> None:
+    found = run_on_published_library("two_final_chunks", tmp_path)
     assert found["chunks"] == [["start", "finish", "finish"]]
     assert found["errors"] == ["EOFError"]
 

@@ -11,24 +11,24 @@ recovers the members from snapshot and log.
 import pytest
 
 from kvstore.model.membership import Member
-from regressions.published import run_on_published_engine
+from regressions.published import run_on_published_library
 from regressions.schedules import restart
 from tests.support.store.lab import Lab, LabNode
 
 
 @pytest.fixture(scope="module")
 def published_results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, object]]:
-    answer: dict[str, dict[str, object]] = run_on_published_engine("membership", tmp_path_factory.mktemp("membership"))
+    answer: dict[str, dict[str, object]] = run_on_published_library("membership", tmp_path_factory.mktemp("membership"))
     return answer
 
 
 @pytest.mark.long
-def test_the_published_engine_takes_two_changes_at_once(published_results: dict[str, dict[str, object]]) -> None:
+def test_the_published_library_takes_two_changes_at_once(published_results: dict[str, dict[str, object]]) -> None:
     assert published_results["two_at_once"] == {"denied": 0, "uncommitted_changes": 2, "others": ["b", "c", "d", "e"]}
 
 
 @pytest.mark.long
-def test_published_engine_ignores_a_logged_membership_change_after_restart(
+def test_published_library_ignores_a_logged_membership_change_after_restart(
     published_results: dict[str, dict[str, object]],
 ) -> None:
     case = published_results["restart"]

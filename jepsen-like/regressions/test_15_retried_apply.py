@@ -17,13 +17,13 @@ from kvstore.model.results import WriteAnswer
 from kvstore.state.machine import Machine
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import SimNode
-from regressions.published import run_on_published_engine
+from regressions.published import run_on_published_library
 from tests.support.store.lab import Lab
 
 
 @pytest.mark.long
-def test_published_engine_retries_forever_and_stays_leader(tmp_path: Path) -> None:
-    found = run_on_published_engine("retried_apply", tmp_path)
+def test_published_library_retries_forever_and_stays_leader(tmp_path: Path) -> None:
+    found = run_on_published_library("retried_apply", tmp_path)
     assert found["attempts"] > 50
     assert found["still_leads"]
     assert found["committed_behind_applied"] == 2

@@ -136,7 +136,7 @@ class TimeoutNow(_Message, frozen=True, tag=9):
 
 
 class Call(_Message, frozen=True, tag=10):
-    """A request of one node's service layer to another's, answered by Return with the same `id`."""
+    """A request of one member to another, outside Raft, answered by Return with the same `id`."""
 
     id: Index
     method: Name

@@ -26,7 +26,7 @@ class SyncObjException(Exception):
 
 class SyncObjConsumer: ...
 
-# Names that begin with _SyncObj__ are private to the engine; kvstore/raft/core.py alone may use them.
+# Names that begin with _SyncObj__ are private to the library; kvstore/raft/core.py alone may use them.
 class SyncObj:
     _poller: Any
     _SyncObj__connectedNodes: set[Any]

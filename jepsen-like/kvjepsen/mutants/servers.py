@@ -412,7 +412,7 @@ def older_term_commit() -> Iterator[None]:
 
 
 @contextmanager
-def published_engine() -> Iterator[None]:
+def published_library() -> Iterator[None]:
     """The published PySyncObj with its default settings, behind this store's HTTP API."""
     yield
 
@@ -469,7 +469,7 @@ MUTANTS: Final[dict[str, tuple[Mutant, MutantSpec]]] = {
     "worker-reads-early": (worker_reads_early, MutantSpec(("register",), ("cut-workers", "pause-workers"), workers=1)),
     "worker-keeps-role": (worker_keeps_role, MutantSpec(("roles",), ("pause-workers",), workers=1, sealed=True)),
     "stock": (
-        published_engine,
+        published_library,
         MutantSpec(("register", "set", "counter"), _STOCK_FAULTS, 3, "kvjepsen.programs.stock_server"),
     ),
 }

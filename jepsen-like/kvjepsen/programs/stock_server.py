@@ -5,11 +5,11 @@ These workloads are register, set, append and counter.
 `python -m kvjepsen.programs.stock_server serve ...` replaces `kv serve` in a run (`kv chaos run --mutant stock`).
 PySyncObj runs with its default settings, its journal file enabled, and its own network code and threads. We add only
 this HTTP API and a state machine in the style of its manual, with revisions, conditions and deduplication of requests.
-Reads at QUORUM and ALL go through the log, so that the engine is not blamed for a mistake of its user. Reads at ONE use
+Reads at QUORUM and ALL go through the log, so that PySyncObj is not blamed for a mistake of its user. Reads at ONE use
 the node's local state. ALL is treated as QUORUM, and writes at ONE are rejected.
 
-For tests only: the engine unpickles anything that its port receives, so it listens on loopback only. This module must
-not import `kvstore.raft.core`, which changes globals of the engine.
+For tests only: the library unpickles anything that its port receives, so it listens on loopback only. This module must
+not import `kvstore.raft.core`, which changes globals of the library.
 """
 
 import argparse
@@ -51,7 +51,7 @@ class Peer(TCPNode):
 
     @property
     def port(self) -> int:
-        """The port that the engine dials."""
+        """The port that the library dials."""
         return self._dialed_port
 
 
@@ -60,7 +60,7 @@ class Store(SyncObj):
 
     def __init__(self, own_name: str, others: list[Peer], journal: Path) -> None:
         super().__init__(TCPNode(own_name), others, SyncObjConf(journalFile=str(journal)))
-        # Attributes set after the engine's constructor are replicated state.
+        # Attributes set after the library's constructor are replicated state.
         self.data: dict[bytes, tuple[bytes, int, int, int]] = {}
         self.revision = 0
         self.results: dict[str, tuple[str, int, int]] = {}
@@ -196,7 +196,7 @@ class HttpApi:
         if name is not None and "KV-Session" in request.headers:
             name = name.rpartition("/")[0]  # strip the header's last field, which may change between retries
         if request.query.get("level") == "one":
-            raise BadRequest("the published engine has no level ONE")
+            raise BadRequest("the published library has no level ONE")
         condition = 0 if "If-None-Match" in request.headers else None
         if "If-Match" in request.headers:
             condition = int(request.headers["If-Match"].strip('"'))
@@ -213,7 +213,7 @@ class HttpApi:
         return web.json_response(result.to_json())
 
     async def _propose(self, request: web.Request, propose: Callable[[Callable[..., None]], None]) -> Any:
-        """Propose a command and return the state machine's result. The engine calls back from its own thread."""
+        """Propose a command and return the state machine's result. The library calls back from its own thread."""
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[tuple[Any, int]] = loop.create_future()
 
@@ -229,11 +229,11 @@ class HttpApi:
         try:
             result, reason = await asyncio.wait_for(answer, _timeout_s(request))
         except TimeoutError:
-            raise DeadlineExceeded("the engine has not answered", read=read) from None
+            raise DeadlineExceeded("the library has not answered", read=read) from None
         if reason in _NOT_APPLIED_REASONS:
-            raise NoLeader(f"the engine refuses: {reason}", read=read)
+            raise NoLeader(f"the library refuses: {reason}", read=read)
         if reason != FAIL_REASON.SUCCESS:
-            raise DeadlineExceeded(f"the engine abandoned the command: {reason}", read=read)
+            raise DeadlineExceeded(f"the library abandoned the command: {reason}", read=read)
         return result
 
 
@@ -273,7 +273,7 @@ def main() -> int:
     args, _ = parser.parse_known_args()
     for address in (args.listen, args.listen_peer):
         if address.rpartition(":")[0] != HOST:
-            print(f"{address}: the published engine runs what it is sent; it listens on {HOST} only", file=sys.stderr)
+            print(f"{address}: the published library runs what it is sent; it listens on {HOST} only", file=sys.stderr)
             return 2
     topology = Topology.load(Path.cwd().parent)
     peers = [node for node in topology.nodes if node.name != args.name]

@@ -135,9 +135,9 @@ def run(
     if plan.workers and (endpoints or mutant == "stock"):
         raise BadPlan("--workers needs nodes of this store that the run starts itself")
     if plan.sealed and mutant == "stock":
-        raise BadPlan("the published engine cannot be sealed")
+        raise BadPlan("the published library cannot be sealed")
     if set(plan.protocols) & {REDIS, ETCD} and mutant == "stock":
-        raise BadPlan("the published engine does not support the Redis and etcd protocols")
+        raise BadPlan("the published library does not support the Redis and etcd protocols")
     if kv is not None and (endpoints or mutant):
         raise BadPlan("--kv goes with neither --endpoints nor --mutant")
     program = fault_agent.PROGRAM if mutant is None else MUTANTS[mutant][1].program

@@ -1,4 +1,4 @@
-"""How the engine writes a dump, and how it starts from a damaged one."""
+"""How the library writes a dump, and how it starts from a damaged one."""
 
 import os
 import sys
@@ -39,7 +39,7 @@ class Counter(SyncObj):
 
 
 def fork_in_default_configuration() -> None:
-    """Run a node configured as in the engine's manual: with its own thread, and with fork enabled."""
+    """Run a node configured as in the library's manual: with its own thread, and with fork enabled."""
     counter = Counter(SyncObjConf(fullDumpFile=os.path.join(directory, "alone.fullDump")))
     deadline = time.monotonic() + 40.0
     while not counter.isReady() and time.monotonic() < deadline:

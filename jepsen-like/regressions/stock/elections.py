@@ -1,4 +1,4 @@
-"""Four scenarios of elections and isolated leaders in the engine, each on its own cluster."""
+"""Four scenarios of elections and isolated leaders in the library, each on its own cluster."""
 
 from typing import Any
 
@@ -6,7 +6,7 @@ from regressions.stock.stepped_cluster import ELECTION_S, SteppedCluster, print_
 
 
 def isolated_node_rejoins() -> dict[str, Any]:
-    """Node c is isolated for 3 s, which is less than the engine's connection timeout."""
+    """Node c is isolated for 3 s, which is less than the library's connection timeout."""
     cluster = SteppedCluster("a", "b", "c")
     leader = cluster.elect("a")
     before = leader.raftCurrentTerm
@@ -25,7 +25,7 @@ def isolated_node_rejoins() -> dict[str, Any]:
 def leader_isolated_for(seconds: float) -> dict[str, Any]:
     """Isolate the leader a while b and c elect b, and then read at a.
 
-    The engine can only read from a node's local state.
+    The library can only read from a node's local state.
     """
     cluster = SteppedCluster("a", "b", "c")
     old = cluster.elect("a")

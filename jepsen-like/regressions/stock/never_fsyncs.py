@@ -28,7 +28,7 @@ for name in ("fsync", "fdatasync", "sync"):
     setattr(os, name, counting_wrapper(name))
 mmap.mmap = CountedMmap  # type: ignore[misc]
 
-from regressions.stock.stepped_cluster import SteppedCluster, print_result  # noqa: E402 - it imports the engine, which must find the above
+from regressions.stock.stepped_cluster import SteppedCluster, print_result  # noqa: E402 - it imports the library, which must find the above
 
 cluster = SteppedCluster("a", "b", "c", directory=sys.argv[1])
 leader = cluster.elect("a")

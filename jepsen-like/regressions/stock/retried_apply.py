@@ -1,4 +1,4 @@
-"""Applying a command raises an exception. The node keeps ticking, as it would in the engine's own thread."""
+"""Applying a command raises an exception. The node keeps ticking, as it would in the library's own thread."""
 
 from typing import Any
 

@@ -1,6 +1,6 @@
 """Several nodes of the released PySyncObj in one process, with a manually stepped clock and network.
 
-Only the engine's clock (a module global) and its transport (a public interface) are replaced. Links are first-in,
+Only the library's clock (a module global) and its transport (a public interface) are replaced. Links are first-in,
 first-out, like TCP: a message may be delayed or lost, but never reordered.
 """
 
@@ -27,7 +27,7 @@ class Killed(BaseException):
 
 
 class Network(Transport):
-    """The engine's transport. Messages wait in `SteppedCluster.queues` until the script delivers them."""
+    """The library's transport. Messages wait in `SteppedCluster.queues` until the script delivers them."""
 
     def __init__(self, cluster: "SteppedCluster", name: str) -> None:
         super().__init__(None, None, [])
@@ -39,12 +39,12 @@ class Network(Transport):
 
 
 class Store(SyncObj):
-    """A replicated dictionary, as the engine's manual shows it."""
+    """A replicated dictionary, as the library's manual shows it."""
 
     def __init__(self, name: str, others: Iterable[str], conf: SyncObjConf, transport: Network) -> None:
         self.name, self.network = name, transport
         super().__init__(Node(name), [Node(other) for other in others], conf, transport=transport)
-        self.data: dict[str, Any] = {}  # what is set after the engine's own attributes is replicated state, and dumped
+        self.data: dict[str, Any] = {}  # what is set after the library's own attributes is replicated state, and dumped
 
     @replicated
     def put(self, key: str, value: Any) -> None:
@@ -53,7 +53,7 @@ class Store(SyncObj):
     def write(self, key: str, value: Any = "") -> list[int]:
         """Propose a put, and return a list.
 
-        When the put completes, the engine's result code (0 for success) is appended to it.
+        When the put completes, the library's result code (0 for success) is appended to it.
         """
         results: list[int] = []
         self.put(key, value, callback=lambda _result, reason: results.append(reason))
@@ -75,7 +75,7 @@ class Store(SyncObj):
 class SteppedCluster:
     """A cluster of nodes that run the released PySyncObj.
 
-    With a `directory`, nodes have journals and dumps. Options configure the engine.
+    With a `directory`, nodes have journals and dumps. Options configure the library.
     """
 
     def __init__(self, *names: str, directory: str | None = None, **options: Any) -> None:

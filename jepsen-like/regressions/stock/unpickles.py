@@ -1,4 +1,4 @@
-"""Outside input is unpickled: a payload that creates a file is sent through every entry point of the engine."""
+"""Outside input is unpickled: a payload that creates a file is sent through every entry point of the library."""
 
 import os
 import pickle

@@ -4,7 +4,7 @@ Nodes come from several fork servers in turn, each with its own hash seed, so th
 over sets in different orders, as they do in production.
 
 These nodes start normally: those with other interpreter variables, those that `kv` itself starts, those of
-tests/integration/cluster/test_supervisor.py, and the unmodified engine, which must not see the adapter's patches.
+tests/integration/cluster/test_supervisor.py, and the unmodified library, which must not see the adapter's patches.
 """
 
 import itertools

@@ -1,4 +1,4 @@
-"""The server that puts the unmodified consensus engine behind the HTTP API: its state machine, and the addresses it may
+"""The server that puts unmodified PySyncObj behind the HTTP API: its state machine, and the addresses it may
 listen on.
 """
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-# The adapter patches the engine, so the unpatched engine is tested in a separate process.
+# The adapter patches the library, so the unpatched library is tested in a separate process.
 STATE_MACHINE_SCRIPT = """
 import sys
 from kvjepsen.programs.stock_server import Store

@@ -1,4 +1,4 @@
-"""The adapter relies on the engine's private names: each must still exist and keep its signature."""
+"""The adapter relies on the library's private names: each must still exist and keep its signature."""
 
 import inspect
 import re
@@ -27,14 +27,14 @@ PySyncObj is not the version that kvstore/raft/core.py was written for. Do not a
 2. Read what changed in syncobj.py between the two versions: every handler that raft.py replaces or calls, every
    attribute that it reads or sets, and whether a quorum, an index or a deadline is computed in another way.
 3. Go through the facts of jepsen-like/README.md one by one: `pytest jepsen-like/regressions`. A fact that no longer
-   shows on the published engine may have moved, not gone.
+   shows on the published library may have moved, not gone.
 4. Run the simulator with all mutants, then `./tests/run.sh --long`. Only then change raft.py, this test and the pin.
 """
 
 
 @pytest.fixture(scope="module")
-def engine() -> SyncObj:
-    """The published engine, unmodified except for the globals that the adapter sets."""
+def library() -> SyncObj:
+    """The published library, unmodified except for the globals that the adapter sets."""
     return SyncObj(Node("a"), [], SyncObjConf(autoTick=False), transport=Transport(None, None, []))
 
 
@@ -62,12 +62,12 @@ def test_only_the_adapter_uses_private_names() -> None:
 
 
 @pytest.mark.parametrize("name", core.PRIVATE_NAMES)
-def test_private_attribute_exists(engine: SyncObj, name: str) -> None:
-    assert hasattr(engine, MANGLING_PREFIX + name), f"SyncObj has no attribute {name} any more.\n{FAILURE_ADVICE}"
+def test_private_attribute_exists(library: SyncObj, name: str) -> None:
+    assert hasattr(library, MANGLING_PREFIX + name), f"SyncObj has no attribute {name} any more.\n{FAILURE_ADVICE}"
 
 
 @pytest.mark.parametrize("name", core.PRIVATE_METHODS)
-def test_the_method_exists_and_the_engine_calls_it(name: str) -> None:
+def test_the_method_exists_and_the_library_calls_it(name: str) -> None:
     method = getattr(SyncObj, MANGLING_PREFIX + name, None)
     assert callable(method), f"SyncObj has no method {name} any more.\n{FAILURE_ADVICE}"
     calls = re.findall(rf"self\.{name}\b", inspect.getsource(SyncObj))
@@ -87,8 +87,8 @@ def test_overridden_methods_keep_their_signatures(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", UNMANGLED_NAMES)
-def test_undocumented_attribute_exists(engine: SyncObj, name: str) -> None:
-    assert hasattr(engine, name), f"SyncObj has no {name} any more.\n{FAILURE_ADVICE}"
+def test_undocumented_attribute_exists(library: SyncObj, name: str) -> None:
+    assert hasattr(library, name), f"SyncObj has no {name} any more.\n{FAILURE_ADVICE}"
 
 
 @pytest.mark.parametrize("name", GLOBALS)
