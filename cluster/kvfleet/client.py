@@ -24,7 +24,6 @@ import msgspec
 from kvfleet import limits
 from kvfleet.registry.rows import Check, ServiceInstance
 from kvstore.client.calls import JSON, Calls, query
-from kvstore.client.retry import refused
 from kvstore.client.transport import AttemptFailed, Request, Stream
 from kvstore.client.watch import Parser
 from kvstore.errors import CannotConnect, InternalError, KvError, LocalError, NotFound
@@ -115,15 +114,8 @@ class AgentClient(Calls):
     async def watch(self) -> Stream:
         """Open a stream of events that reports every change to any service. Raises AttemptFailed, KvError."""
         request = Request("GET", "/v1/watch", "", {"Accept": "text/event-stream"}, None, write=False, timed=False)
-        stream = await self._transport.open(
-            self.endpoints[0], request, begin_s=self._timeout_s, idle_s=_STREAM_IDLE_TIMEOUT_S
-        )
-        if stream.status != 200:
-            try:
-                raise await refused(stream)
-            finally:
-                stream.close()
-        return stream
+        attempt = self._failover.attempt(0, self._pacing.now() + self._timeout_s)
+        return await attempt.open(request, begin_s=self._timeout_s, idle_s=_STREAM_IDLE_TIMEOUT_S)
 
 
 def _instance_path(instance_id: str) -> str:

@@ -8,11 +8,13 @@ from urllib.parse import quote
 
 from kvstore import limits
 from kvstore.client.arguments import Duration, LevelName, seconds
+from kvstore.client.attempt import LOGIN_PATH, Attempt
 from kvstore.client.calls import JSON, Calls, query
 from kvstore.client.data import Data
 from kvstore.client.results import decode_json, foreign, parse_cluster, text_json
-from kvstore.client.retry import refused
-from kvstore.client.transport import Broken, Reply, Request, Stream
+from kvstore.client.retry import StreamCall
+from kvstore.client.spans import span
+from kvstore.client.transport import Broken, Request, Stream
 from kvstore.errors import BadRequest
 from kvstore.model.results import ClusterView
 
@@ -46,7 +48,7 @@ class AuthCalls(Calls):
     async def get_token(self, user: str, password: str, *, timeout_s: Duration | None = None) -> tuple[str, float]:
         """A token, and its lifetime in seconds. Raises Unauthenticated, TooManyTries."""
         body = json.dumps({"user": user, "password": password}).encode()
-        request = Request("POST", "/v1/auth/token", "", JSON, body, write=False)
+        request = Request("POST", LOGIN_PATH, "", JSON, body, write=False)
         document = decode_json((await self._send(request, timeout_s)).body, read=True)
         return str(document["token"]), float(document["expires_seconds"])
 
@@ -281,23 +283,18 @@ class SnapshotCalls(Calls):
             raise TypeError(f"'file' must be a binary file, not {type(file).__name__}. Pass open(path, \"wb\").")
         self._reopen_if_forked()
         begin_s = max(self._timeout(timeout_s), _BEGIN_S_MIN)
-        timeout_ms = max(1, min(int(begin_s * 900), limits.TIMEOUT_MS_MAX))
-        parameters = query([("level", level), ("timeout_ms", timeout_ms)])
-        request = Request("GET", "/v1/snapshot", parameters, _HEADERS, None, write=False, timed=False)
+        request = Request("GET", "/v1/snapshot", query([("level", level)]), _HEADERS, None, write=False)
 
-        async def download(index: int, request: Request, _remaining: float, rounds: int) -> Reply:
-            endpoint, request = self._failover.endpoints[index], self._failover.with_probe(request, rounds)
-            stream = await self._transport.open(endpoint, request, begin_s=begin_s, idle_s=_SILENCE_S_MAX)
-            with closing(stream):
-                await _save(stream, file)
-            return Reply(stream.status, stream.headers, b"")
+        async def download(attempt: Attempt) -> int:
+            with closing(await attempt.open(request, begin_s=begin_s, idle_s=_SILENCE_S_MAX)) as stream:
+                return await _save(stream, file)
 
-        return _length((await self._failover.send(request, begin_s, download)).headers)
+        with span(request.method, request.path):
+            size: int = await self._failover.call(StreamCall(download, timeout_per_endpoint=True), begin_s)
+            return size
 
 
-async def _save(stream: Stream, file: Target) -> None:
-    if stream.status != 200:
-        raise await refused(stream)
+async def _save(stream: Stream, file: Target) -> int:
     length = _length(stream.headers)
     file.seek(0)
     file.truncate()
@@ -307,6 +304,7 @@ async def _save(stream: Stream, file: Target) -> None:
         size += len(part)
     if size != length:
         raise Broken(f"{size} of {length} bytes were received")
+    return size
 
 
 def _length(headers: Mapping[str, str]) -> int:

@@ -1,26 +1,21 @@
 """Batches: their operations on the wire, and the automatic batching of concurrent calls."""
 
 import asyncio
-import copy
 import functools
-import secrets
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from kvstore import limits
 from kvstore.client.arguments import Duration, LevelName, level_name, revision_number, seconds
+from kvstore.client.attempt import Attempt
 from kvstore.client.data import Data, as_bytes
 from kvstore.client.results import WriteResult, foreign, record_from_json, write_from_json
-from kvstore.client.retry import Attempts, Failover, Pacing, needs_no_name, problem
-from kvstore.client.sessions import Session, Sessions
+from kvstore.client.retry import Call, Failover, Naming, Operation, Pacing, naming_of
 from kvstore.client.spans import span
-from kvstore.client.transport import AttemptFailed, Request
+from kvstore.client.transport import Request
 from kvstore.errors import (
     BadRequest,
     ConnectionLost,
-    IdempotencyConflict,
-    IdempotencyExpired,
-    InternalError,
     KeyTooLong,
     KvError,
     LocalError,
@@ -78,8 +73,7 @@ class Kind(NamedTuple):
 
     write: bool
     level: str
-    in_session: bool
-    named: bool
+    naming: Naming
 
 
 def normalized(op: BatchOp) -> BatchOp:
@@ -108,9 +102,8 @@ def _with_level_name(op: BatchOp) -> BatchOp:
 def kind_of(op: BatchOp, *, sessions: bool) -> Kind:
     """The kind of request that `op` belongs in."""
     if isinstance(op, Get):
-        return _kind(False, op.level, False, False)
-    keyed = op.idempotency_key is not None or op.level == "one"
-    return _kind(True, op.level, sessions and not keyed, sessions or keyed)
+        return _kind(False, op.level, Naming.NONE)
+    return _kind(True, op.level, naming_of(op.level, op.idempotency_key, sessions=sessions))
 
 
 # There are few kinds, and every operation needs one.
@@ -156,7 +149,7 @@ def key_problem(idempotency_key: str) -> str | None:
 
 
 def wire_op(op: BatchOp) -> dict[str, Any]:
-    """`op` as it is sent, without its sequence, idempotency key and level."""
+    """`op` as it is sent, without its level and the name that the retry loop gives it."""
     if isinstance(op, Get):
         return {"op": "get", "key": op.key}
     shape: dict[str, Any] = {"op": "put" if isinstance(op, Put) else "delete", "key": op.key}
@@ -168,23 +161,14 @@ def wire_op(op: BatchOp) -> dict[str, Any]:
             shape["ttl_seconds"] = op.ttl
     if op.if_revision is not None:
         shape["if_revision"] = op.if_revision
+    if op.idempotency_key is not None:
+        shape["idempotency_key"] = op.idempotency_key
     return shape
-
-
-def batch_request(kind: Kind, shapes: Sequence[dict[str, Any]], session: Session | None) -> Request:
-    """The request for `shapes`, with the session's current floor."""
-    import msgspec  # a slow import, which only batches need
-
-    body: dict[str, Any] = {"ops": shapes}
-    if session is not None:
-        body |= {"session": session.number, "floor": session.floor}
-    data = msgspec.msgpack.encode(body)
-    return Request("POST", "/v1/batch", f"level={kind.level}", _HEADERS, data, write=kind.write, named=kind.named)
 
 
 def parse_results(body: bytes, ops: Sequence[BatchOp], *, read: bool) -> list[BatchResult]:
     """The results of `ops`, in order. Raises InternalError for any other response."""
-    import msgspec
+    import msgspec  # a slow import, which only batches need
 
     try:
         results = msgspec.msgpack.decode(body)["results"]
@@ -204,8 +188,8 @@ def _result(op: BatchOp, document: dict[str, Any]) -> BatchResult:
 
 # Sending batches. Each operation follows the rules of a single call (retry.py, sessions.py).
 #
-# 1. Reads, session writes, writes with idempotency keys, and each level go in separate requests. So none delays
-#    another, and all operations of a request are retried, or not, for the same reason.
+# 1. Reads, the writes of each naming, and each level go in separate requests. So none delays another, and all
+#    operations of a request are retried, or not, for the same reason.
 # 2. Each operation has its own outcome. The next attempt, at the next endpoint, carries those that are still undecided,
 #    with the same sequences and keys. If a whole attempt is lost, each operation is treated as a call that lost it.
 # 3. A session write holds its sequence until its own outcome is decided, not that of the whole batch. All sequences of
@@ -216,23 +200,47 @@ def _result(op: BatchOp, document: dict[str, Any]) -> BatchResult:
 #    nothing else is in progress, many reads are split into two halves, so that the cluster works on one while the
 #    client processes the other. Writes stay together, and so in order.
 
-_OPEN: Final = object()
 _Calls = list[tuple[BatchOp, asyncio.Future[BatchResult]]]
 
 
-class _Item:
-    """One operation in progress."""
+class _Item(Operation):
+    """One operation of a batch in progress."""
 
-    __slots__ = ("history", "op", "result", "sequence", "shape")
-
-    def __init__(self, op: BatchOp, key: str | None) -> None:
+    def __init__(self, op: BatchOp, naming: Naming) -> None:
+        super().__init__(naming)
         self.op = op
-        self.shape = wire_op(op)
-        if key is not None:
-            self.shape["idempotency_key"] = key
-        self.sequence: int | None = None
-        self.history: Attempts | None = None
-        self.result: Any = _OPEN
+
+    def shape(self) -> dict[str, Any]:
+        shape = wire_op(self.op)
+        if self.session is not None:
+            shape["sequence"] = self.sequence
+        elif self.random_key is not None:
+            shape["idempotency_key"] = self.random_key
+        return shape
+
+
+class _BatchCall(Call):
+    def __init__(self, kind: Kind) -> None:
+        self.write = kind.write
+        self._query = f"level={kind.level}"
+
+    async def send(self, attempt: Attempt, operations: Sequence[_Item]) -> list[BatchResult]:
+        import msgspec
+
+        first = operations[0]
+        body: dict[str, Any] = {"ops": [item.shape() for item in operations]}
+        if first.session is not None:
+            body |= {"session": first.session.number, "floor": first.session.floor}
+        data, named = msgspec.msgpack.encode(body), first.naming is not Naming.NONE
+        try:
+            reply = await attempt.send(
+                Request("POST", "/v1/batch", self._query, _HEADERS, data, self.write, named=named)
+            )
+        except KvError as error:
+            if not self.write:
+                error.outcome = None  # the node takes a batch that fails as a whole for a write
+            raise
+        return parse_results(reply.body, [item.op for item in operations], read=not self.write)
 
 
 class Batches:
@@ -241,9 +249,10 @@ class Batches:
     def __init__(
         self,
         failover: Failover,
-        sessions: Sessions | None,
         pacing: Pacing,
         alone: Callable[[Get, float], Awaitable[BatchResult]],
+        *,
+        sessions: bool,
     ) -> None:
         self._failover = failover
         self._sessions = sessions
@@ -256,7 +265,7 @@ class Batches:
         by_kind: dict[Kind, list[int]] = {}
         for position, op in enumerate(ops):
             if results[position] is None:
-                by_kind.setdefault(kind_of(op, sessions=self._sessions is not None), []).append(position)
+                by_kind.setdefault(kind_of(op, sessions=self._sessions), []).append(position)
         parts = [(kind, part) for kind, positions in by_kind.items() for part in _parts(ops, positions)]
         with span("POST", "/v1/batch"):
             responses = await _gather(
@@ -269,115 +278,13 @@ class Batches:
 
     async def _part(self, kind: Kind, ops: list[BatchOp], timeout_s: float) -> list[BatchResult]:
         deadline = self._pacing.now() + timeout_s
-        items = [_Item(op, None if kind.in_session else _key_of(op)) for op in ops]
-        if not kind.in_session:
-            # Rule 9 of `retry`.
-            full = self._failover.names_full
-            if named := [item for item in items if not full or not _has_random_key(item.op)]:
-                await self._attempts(kind, named, None, deadline)
-            unnamed = [item for item in items if _has_random_key(item.op) and (full or needs_no_name(item.result))]
-            if unnamed:
-                for item in unnamed:
-                    item.history, item.result = None, _OPEN
-                    del item.shape["idempotency_key"]
-                await self._attempts(kind._replace(named=False), unnamed, None, deadline)
-        else:
-            await self._in_session(kind, items, timeout_s)
-            # Rule 5 of sessions: these had no effect.
-            again = [item for item in items if _expired_unsent(item.result)]
-            if again:
-                for item in again:
-                    item.history, item.result = None, _OPEN
-                await self._in_session(kind, again, deadline - self._pacing.now())
+        items = [_Item(op, kind.naming) for op in ops]
+        await self._failover.run(_BatchCall(kind), items, timeout_s)
         if not kind.write:
             for item in items:
                 if isinstance(item.result, TooLarge) and isinstance(item.op, Get):
                     item.result = await self._alone(item.op, deadline - self._pacing.now())
         return [item.result for item in items]
-
-    async def _in_session(self, kind: Kind, items: list[_Item], timeout_s: float) -> None:
-        assert self._sessions is not None
-        deadline = self._pacing.now() + timeout_s
-        try:
-            session, first = await self._sessions.take(timeout_s, len(items))
-        except (KvError, LocalError) as unsent:
-            for item in items:
-                item.result = copy.copy(unsent)
-            return
-        for number, item in enumerate(items):
-            item.sequence = item.shape["sequence"] = first + number
-        try:
-            await self._attempts(kind, items, session, deadline)
-        finally:
-            for item in items:
-                _retire(item, session)
-        if any(isinstance(item.result, (IdempotencyExpired, IdempotencyConflict)) for item in items):
-            self._sessions.abandon(session)
-
-    async def _attempts(self, kind: Kind, items: list[_Item], session: Session | None, deadline: float) -> None:
-        """Retries until each of `items` has its result."""
-        failover, count = self._failover, len(self._failover.endpoints)
-        index, attempts = failover.first(), 0
-        left = items
-        while True:
-            remaining = deadline - self._pacing.now()
-            if attempts and remaining < limits.RETRY_REMAINING_S_MIN:
-                for item in left:
-                    assert item.history is not None
-                    item.result = item.history.final_error()
-                return
-            failover.retries += attempts > 0
-            responses = await self._attempt(kind, left, session, index, remaining, attempts // count)
-            failures: list[KvError | AttemptFailed] = []
-            for item, result in zip(left, responses, strict=True):
-                if isinstance(result, (KvError, AttemptFailed)):
-                    self._record(kind, item, failover.endpoints[index], result)
-                    if item.result is _OPEN:
-                        failures.append(result)
-                else:
-                    item.result = result
-                if session is not None and item.result is not _OPEN:
-                    _retire(item, session)
-            attempts += 1
-            left = [item for item in left if item.result is _OPEN]
-            if not left:
-                failover.record_success(index)
-                return
-            worst = max(failures, key=lambda failure: (isinstance(failure, KvError) and failure.retry_after_s) or 0.0)
-            failover.record_failure(index, worst)
-            index = (index + 1) % count
-            if attempts % count == 0:
-                await failover.pause(attempts // count, worst, deadline)
-
-    async def _attempt(
-        self, kind: Kind, left: list[_Item], session: Session | None, index: int, remaining: float, rounds: int
-    ) -> Sequence[BatchResult | AttemptFailed]:
-        """The result of one attempt for each item; if the attempt failed as a whole, that failure for all."""
-        failure: KvError | AttemptFailed
-        try:
-            request = batch_request(kind, [item.shape for item in left], session)
-            reply = await self._failover.attempt(index, request, remaining, rounds)
-            if reply.status < 400:
-                return parse_results(reply.body, [item.op for item in left], read=not kind.write)
-            failure = problem(reply, read=not kind.write)
-        except (AttemptFailed, InternalError) as failed:
-            failure = failed
-        if isinstance(failure, KvError):
-            if not kind.write:
-                failure.outcome = None
-            # Each may be raised to another caller.
-            return [copy.copy(failure) for _ in left]
-        return [failure] * len(left)
-
-    def _record(self, kind: Kind, item: _Item, endpoint: str, failure: KvError | AttemptFailed) -> None:
-        if item.history is None:
-            item.history = Attempts(self._failover.endpoints, write=kind.write, named=kind.named)
-        try:
-            item.history.record(endpoint, failure)
-            if item.history.settled(failure):
-                item.result = item.history.final_error()
-        except (KvError, LocalError) as final:
-            item.result = final
 
 
 class AutoBatcher:
@@ -467,24 +374,3 @@ def _parts(ops: Sequence[BatchOp], positions: list[int]) -> Iterator[list[int]]:
         size += op_size
     if part:
         yield part
-
-
-def _key_of(op: BatchOp) -> str | None:
-    if isinstance(op, Get):
-        return None
-    return secrets.token_hex(16) if _has_random_key(op) else op.idempotency_key
-
-
-def _has_random_key(op: BatchOp) -> bool:
-    """Whether its idempotency key is a random one."""
-    return not isinstance(op, Get) and op.idempotency_key is None and op.level == "one"
-
-
-def _expired_unsent(result: object) -> bool:
-    return isinstance(result, IdempotencyExpired) and result.outcome == "not_applied"
-
-
-def _retire(item: _Item, session: Session) -> None:
-    if item.sequence is not None:
-        session.retire(item.sequence)
-        item.sequence = None

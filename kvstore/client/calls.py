@@ -1,7 +1,6 @@
 """The base of every client method: endpoints, failover, the session and deadlines."""
 
 import os
-import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from types import TracebackType
@@ -13,14 +12,15 @@ from kvstore.balancing import Balancer
 from kvstore.client import config
 from kvstore.client.arguments import Duration, level_name, seconds
 from kvstore.client.batches import key_problem
+from kvstore.client.choice import Choice
 from kvstore.client.data import Data, as_bytes, maybe_bytes
 from kvstore.client.discovery import DiscoveringTransport, Members
 from kvstore.client.endpoints import DEFAULT_ENDPOINT, DEFAULT_PORT, parse_endpoints
 from kvstore.client.lineage import LastRestore
-from kvstore.client.retry import Choice, Failover, Pacing, needs_no_name
-from kvstore.client.sessions import Sessions
-from kvstore.client.transport import AuthorizedTransport, NotSent, Reply, Request, StampedTransport, Stream, Transport
-from kvstore.errors import BadRequest, KeyTooLong, Overloaded
+from kvstore.client.login import Login
+from kvstore.client.retry import Failover, Pacing, naming_of
+from kvstore.client.transport import NotSent, Reply, Request, StampedTransport, Stream, Transport
+from kvstore.errors import BadRequest, KeyTooLong
 from kvstore.tls.certificates import Tls
 
 JSON: Final = {"Accept": "application/json"}
@@ -108,25 +108,27 @@ class Calls:
         self._members = members = Members(given)
         last_restore = LastRestore()  # outside the transport, which a fork replaces
 
-        def new_transport() -> Transport:
+        def new_login() -> Login | None:
+            return None if token is None and user is None else Login(pacing.now, token, user, password)
+
+        def new_transport(login: Login | None) -> Transport:
             carrier = _http_transport(tls, last_restore) if transport is None else transport
             if by_default:
                 carrier = _DefaultEndpointTransport(carrier)
-            if token is not None or user is not None:
-                carrier = AuthorizedTransport(carrier, pacing.now, token=token, user=user, password=password)
             if discover and transport is None:
-                carrier = DiscoveringTransport(carrier, members)
+                carrier = DiscoveringTransport(carrier, members, login, pacing.now)
             return StampedTransport(carrier) if stamps else carrier
 
+        self._new_login = new_login
         self._new_transport = new_transport
         self._new_choice: Callable[[], Choice] = lambda: Choice(given, balance, weights, address)
         self._open()
 
     def _open(self) -> None:
         """Creates what belongs to one process: connections and the session. Nothing connects before it is used."""
-        self._transport = self._new_transport()
-        self._failover = Failover(self._new_choice(), self._transport, self._pacing)
-        self._sessions = Sessions(self._failover, self._pacing, self._timeout_s) if self._use_sessions else None
+        self._login = self._new_login()
+        self._transport = self._new_transport(self._login)
+        self._failover = Failover(self._new_choice(), self._transport, self._login, self._pacing)
         self._pid = os.getpid()
 
     def _reopen_if_forked(self) -> None:
@@ -158,8 +160,9 @@ class Calls:
         """Closes the session, if that can be done quickly, and every connection."""
         self._reopen_if_forked()
         try:
-            if self._sessions is not None:
-                await self._sessions.close()
+            await self._failover.close_session()
+            if self._login is not None:
+                await self._login.close()
         finally:
             await self._transport.close()
 
@@ -167,26 +170,10 @@ class Calls:
         self, request: Request, level: str, idempotency_key: str | None, timeout_s: Duration | None
     ) -> Reply:
         self._reopen_if_forked()
-        if idempotency_key is None and level_name(level) == "one":
-            return await self._write_one(request, self._timeout(timeout_s))
         if idempotency_key is not None:
-            headers = {**request.headers, "Idempotency-Key": _checked(idempotency_key)}
-            return await self._send(request._replace(headers=headers, named=True), timeout_s)
-        if self._sessions is not None:
-            return await self._sessions.send(request, self._timeout(timeout_s))
-        return await self._send(request, timeout_s)
-
-    async def _write_one(self, request: Request, timeout_s: float) -> Reply:
-        """With a random idempotency key, as long as the cluster has room for one (rule 9 of `retry`)."""
-        deadline = self._pacing.now() + timeout_s
-        if not self._failover.names_full:
-            headers = {**request.headers, "Idempotency-Key": secrets.token_hex(16)}
-            try:
-                return await self._failover.send(request._replace(headers=headers, named=True), timeout_s)
-            except Overloaded as error:
-                if not needs_no_name(error):
-                    raise
-        return await self._failover.send(request, deadline - self._pacing.now())
+            request = request.with_name("Idempotency-Key", _checked(idempotency_key))
+        naming = naming_of(level_name(level), idempotency_key, sessions=self._use_sessions)
+        return await self._failover.send(request, self._timeout(timeout_s), naming)
 
     async def _send(self, request: Request, timeout_s: Duration | None) -> Reply:
         self._reopen_if_forked()

@@ -37,7 +37,7 @@ from kvstore.client.results import RangePage, WriteResult, parse_range, parse_re
 from kvstore.client.retry import Pacing
 from kvstore.client.tasks import Cleanups
 from kvstore.client.transport import Request, Transport
-from kvstore.errors import KvError, LocalError, NotFound, TooLarge, Unavailable
+from kvstore.errors import CannotConnect, DeadlineExceeded, KvError, LocalError, NotFound, TooLarge, Unavailable
 from kvstore.model.results import Receipt, Record
 from kvstore.tls.certificates import Tls
 
@@ -123,7 +123,7 @@ class AsyncClient(
 
     def _open(self) -> None:
         super()._open()
-        self._batches = Batches(self._failover, self._sessions, self._pacing, self._get_alone)
+        self._batches = Batches(self._failover, self._pacing, self._get_alone, sessions=self._use_sessions)
         self._auto_batcher = AutoBatcher(self._batches)
         self._closings = Cleanups()
         self._counters: Counters | None = None
@@ -280,18 +280,25 @@ class AsyncClient(
         """Polls `receipt` until the write is no longer pending. After `timeout_s` it returns the pending receipt."""
         deadline = self._pacing.now() + self._timeout(timeout_s)
         pause_s = limits.RECEIPT_POLL_S_MIN
+        latest: Receipt | Unavailable | None = None
         while True:
-            left_s = deadline - self._pacing.now()
             try:
-                receipt = await self.receipt(receipt_id, timeout_s=left_s)
-                if receipt.state != "pending" or left_s <= pause_s:
-                    return receipt
-            except Unavailable:
-                # The node that knows it may come back.
-                if left_s <= pause_s:
+                latest = await self.receipt(receipt_id, timeout_s=deadline - self._pacing.now())
+                if latest.state != "pending":
+                    return latest
+            except Unavailable as error:
+                latest = error  # the node that knows it may come back
+            except (DeadlineExceeded, CannotConnect):
+                # A later poll may have had too little time to get past a failed node.
+                if latest is None:
                     raise
+            if deadline - self._pacing.now() <= pause_s:
+                break
             await self._pacing.sleep(self._pacing.uniform(pause_s / 2, pause_s))
             pause_s = min(2 * pause_s, limits.RECEIPT_POLL_S_MAX)
+        if isinstance(latest, Unavailable):
+            raise latest
+        return latest
 
     async def get(
         self,

@@ -16,14 +16,16 @@ import asyncio
 import contextvars
 import logging
 import weakref
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from kvstore import limits
+from kvstore.client.attempt import Attempt, Credentials, TokenRejected
 from kvstore.client.results import decode_json, parse_cluster
+from kvstore.client.single_flight import Unsendable
 from kvstore.client.transport import AttemptFailed, Reply, Request, Stream, Transport
-from kvstore.errors import InternalError
+from kvstore.errors import KvError, Unauthenticated
 from kvstore.model.results import ClusterView, MemberView
 
 _log: Final = logging.getLogger("kvstore.client")
@@ -154,7 +156,11 @@ def _is_loopback(host: str) -> bool:
 class DiscoveringTransport:
     """A transport that keeps `members` current, and sends to the replacement of an endpoint if it has one."""
 
-    def __init__(self, transport: Transport, members: Members) -> None:
+    def __init__(
+        self, transport: Transport, members: Members, credentials: Credentials | None, now: Callable[[], float]
+    ) -> None:
+        self._credentials = credentials
+        self._now = now
         self._transport = transport
         self._members = members
         self._failing: set[str] = set()
@@ -226,15 +232,17 @@ class DiscoveringTransport:
         return {endpoint: view for endpoint, view in zip(endpoints, views, strict=True) if view is not None}
 
     async def _view(self, endpoint: str) -> ClusterView | None:
-        timeout_s = limits.DISCOVERY_REQUEST_S_MAX
+        deadline = self._now() + limits.DISCOVERY_REQUEST_S_MAX
         try:
-            reply = await self._transport.send(endpoint, _MEMBERS, total_s=timeout_s, idle_s=timeout_s)
-            if reply.status == 401 and self._timer is not None:
-                # An idle client with an outdated password must not get its user locked out.
+            reply = await Attempt(self._transport, self._credentials, endpoint, self._now, deadline).send(_MEMBERS)
+            return parse_cluster(decode_json(reply.body, read=True))
+        except Unauthenticated:
+            # An idle client with an outdated password must not get its user locked out.
+            if self._timer is not None:
                 self._timer.cancel()
                 self._timer = None
-            return parse_cluster(decode_json(reply.body, read=True)) if reply.status == 200 else None
-        except (AttemptFailed, InternalError):
+            return None
+        except (AttemptFailed, KvError, TokenRejected, Unsendable):
             return None
 
     async def _on_response(self, endpoint: str, status: int, ends: float) -> None:

@@ -4,7 +4,7 @@ import asyncio
 import base64
 import json
 import re
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final, Literal, NamedTuple
 from urllib.parse import quote_from_bytes
@@ -18,7 +18,8 @@ from kvstore.client.results import decode_json, foreign, parse_number
 from kvstore.client.transport import Request
 from kvstore.errors import GroupExists
 
-_FOLLOW_S: Final = 20.0
+# A frozen node is noticed at the end of a poll, so about as soon as a watch notices it.
+_FOLLOW_S: Final = 10.0
 
 
 class Event(NamedTuple):
@@ -143,16 +144,13 @@ class EventCalls(Calls):
         """The events after an id or a time, in order; with `reverse`, newest first. If there is none, it waits for one
         for `wait_s`, in addition to `timeout_s`.
         """
-        wait_s = seconds("wait_s", wait_s)
-        parameters = [
-            ("after", _position(after)),
-            ("limit", limit),
-            ("reverse", "true" if reverse else None),
-            ("wait_ms", int(wait_s * 1_000) or None),
-            ("level", level),
-        ]
-        request = Request("GET", _path(stream), query(parameters), JSON, None, write=False, waits_s=wait_s)
-        return _events((await self._send(request, self._timeout(timeout_s) + wait_s)).body, read=True)
+        parameters = [("after", _position(after)), ("limit", limit), ("reverse", "true" if reverse else None)]
+
+        def request(wait_s: float) -> Request:
+            encoded = query([*parameters, ("wait_ms", int(wait_s * 1_000) or None), ("level", level)])
+            return Request("GET", _path(stream), encoded, JSON, None, write=False, waits_s=wait_s)
+
+        return _events(await self._poll(request, wait_s, timeout_s), read=True)
 
     @flattened
     async def follow(
@@ -253,15 +251,17 @@ class EventCalls(Calls):
         long, which is how the events of a failed consumer are delivered again. `ids`: take exactly these events
         instead, even acknowledged ones. Raises StreamNotFound.
         """
-        wait_s = seconds("wait_s", wait_s)
         options: dict[str, Any] = {"group": _text("group", group), "consumer": _text("consumer", consumer)}
-        options |= {"limit": limit, "wait_seconds": wait_s, "ids": event_ids("ids", ids)}
+        options |= {"limit": limit, "ids": event_ids("ids", ids)}
         options |= {} if idle_s is None else {"idle_seconds": seconds("idle_s", idle_s)}
-        path, body = _path(stream, "/consume"), json.dumps(options).encode()
-        # A retry returns other events: those of the lost response are pending, and will be delivered again.
-        request = Request("POST", path, "", JSON_BODY, body, write=True, named=True, waits_s=wait_s)
+
+        def request(wait_s: float) -> Request:
+            path, body = _path(stream, "/consume"), json.dumps(options | {"wait_seconds": wait_s}).encode()
+            # A retry returns other events: those of the lost response are pending, and will be delivered again.
+            return Request("POST", path, "", JSON_BODY, body, write=True, named=True, waits_s=wait_s)
+
         with naming_stream(stream, group):
-            return _events((await self._send(request, self._timeout(timeout_s) + wait_s)).body, read=False)
+            return _events(await self._poll(request, wait_s, timeout_s), read=False)
 
     async def acknowledge(
         self,
@@ -316,3 +316,7 @@ class EventCalls(Calls):
         with naming_stream(stream):
             reply = await self._write(request, "quorum", idempotency_key, timeout_s)
         return parse_number(reply.body, "events", read=False)
+
+    async def _poll(self, build: Callable[[float], Request], wait_s: Duration, timeout_s: Duration | None) -> bytes:
+        self._reopen_if_forked()
+        return (await self._failover.poll(build, seconds("wait_s", wait_s), self._timeout(timeout_s))).body

@@ -114,7 +114,8 @@ class HttpTransport:
             connection = await self._connection(endpoint, request, ends, begin_s, stream=True)
             if self._needs_check(connection, request):
                 connection = await self._check_before_use(connection, request, ends, idle_s)
-            await connection.exchange(request, ends, idle_s, whole=False)
+            on_silence = self._probe_if_silent if request.movable else None
+            await connection.exchange(request, ends, idle_s, whole=False, on_silence=on_silence)
             self._check_response(connection)
         except BaseException:
             self._free_streams.release()

@@ -137,10 +137,12 @@ class Place:
             if until is not None and asyncio.get_running_loop().time() >= until:
                 raise TimeoutError
             key, revision = self._ahead
-            async with asyncio.timeout_at(until):
-                # Behind a waiting task of the same client no watch, and so no connection, is needed.
-                end_of_wait = local.end_of_wait(key)
-                await (self._deletion(key, revision) if end_of_wait is None else end_of_wait.wait())
+            # The queue is read after a timeout too: the watch may be at a frozen node, and have missed the release.
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(until):
+                    # Behind a waiting task of the same client no watch, and so no connection, is needed.
+                    end_of_wait = local.end_of_wait(key)
+                    await (self._deletion(key, revision) if end_of_wait is None else end_of_wait.wait())
             await self._read(None)
 
     async def _deletion(self, key: bytes, after: int) -> None:

@@ -1,46 +1,48 @@
 """The client's half of replicated sessions: every write gets a sequence number, so that it can be retried safely. The
 server's half is in kvstore/state/sessions.py.
 
-1. The first write that needs a session opens it. Concurrent writes wait for the same opening.
+1. The first write that needs a session opens it, as part of its attempt. Concurrent writes wait for the same opening.
 2. A write gets its sequence when it is sent, and keeps it for all its attempts, which carry SESSION/SEQUENCE/FLOOR.
 3. The floor is the lowest sequence whose call has not returned. A call returns with its response, or with an unknown
    outcome; it makes no attempt after that, so the floor may pass it. An attempt that arrives below the floor is not
    executed.
 4. No sequence is CLIENT_SESSION_WRITES_MAX or more above the floor: the cluster keeps that many responses. Further
    writes wait, in order of arrival.
-5. An expired session is replaced for later writes, and for the current one too if it certainly was not executed in the
-   old session (after the client was idle for long).
+5. An expired session is replaced. So is one that has been idle for so long that it may have expired: if the first
+   attempt of a write in it got no response, a retry could not tell whether the write was executed.
 """
 
 import asyncio
-import copy
 from collections import deque
+from collections.abc import Callable
 from typing import Final
 
 from kvstore import limits
+from kvstore.client.attempt import Attempt
 from kvstore.client.results import parse_session
-from kvstore.client.retry import Failover, Pacing
-from kvstore.client.transport import Reply, Request, WrongLoop
+from kvstore.client.single_flight import SingleFlight, Unsendable
+from kvstore.client.transport import Broken, QueueTimedOut, Request, TimedOut
 from kvstore.errors import (
-    CannotConnect,
-    IdempotencyConflict,
-    IdempotencyExpired,
-    InternalError,
+    DeadlineExceeded,
     KvError,
-    LocalError,
     Overloaded,
     Unavailable,
 )
 
 _PATH: Final = "/v1/sessions"
 _HEADERS: Final = {"Accept": "application/json"}
+# Opening can be repeated: a lost response only leaves an unused session, until it expires.
+_OPEN: Final = Request("POST", _PATH, "", _HEADERS, None, write=True, named=True)
+# A cluster keeps an idle session for `session_window_ms`, which is at least a minute.
+_IDLE_S_MAX: Final = 50.0
 
 
 class Session:
     """The sequences of one session, for one event loop."""
 
-    def __init__(self, number: int) -> None:
+    def __init__(self, number: int, opened_at: float = 0.0) -> None:
         self.number = number
+        self.used_at = opened_at  # when the cluster last confirmed that it exists
         self.floor = 1
         self._next = 1
         self._outstanding: set[int] = set()
@@ -106,101 +108,51 @@ class Session:
 
 
 class Sessions:
-    """Sends writes in the client's session, which it opens and replaces. `timeout_s`: how long opening may take."""
+    """The client's current session, which is opened and replaced on demand. `now`: monotonic seconds."""
 
-    def __init__(self, failover: Failover, pacing: Pacing, timeout_s: float) -> None:
-        self._failover = failover
-        self._pacing = pacing
-        self._timeout_s = timeout_s
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
         self._session: Session | None = None
-        self._opening: asyncio.Task[Session | KvError | LocalError] | None = None
-        self._opening_ends = 0.0
+        self._openings = SingleFlight()
 
-    async def send(self, request: Request, timeout_s: float) -> Reply:
-        """As Failover.send, with a sequence of the session."""
-        deadline = self._pacing.now() + timeout_s
+    async def take(self, attempt: Attempt, count: int) -> tuple[Session, int]:
+        """The session, and the first of `count` sequences, each of which must be retired. Raises Unsendable, or as
+        `Attempt.send` does for a write that was not applied.
+        """
+        if self._session is not None and self._now() - self._session.used_at > _IDLE_S_MAX:
+            self._session = None  # rule 5
+        while (session := self._session) is None:
+            await self._wait_for_opening(attempt)
         try:
-            return await self._send(request, timeout_s)
-        except IdempotencyExpired as expired:
-            if expired.outcome != "not_applied":
-                raise
-        # Rule 5: the write had no effect.
-        return await self._send(request, deadline - self._pacing.now())
-
-    async def _send(self, request: Request, timeout_s: float) -> Reply:
-        deadline = self._pacing.now() + timeout_s
-        session, sequence = await self.take(timeout_s)
-        try:
-            headers = {**request.headers, "KV-Session": session.header(sequence)}
-            named = request._replace(headers=headers, named=True)
-            return await self._failover.send(named, deadline - self._pacing.now())
-        except (IdempotencyExpired, IdempotencyConflict):
-            self.abandon(session)
-            raise
-        finally:
-            session.retire(sequence)
-
-    async def take(self, timeout_s: float, count: int = 1) -> tuple[Session, int]:
-        """The session, opened if necessary, and the first of `count` sequences, each of which must be retired."""
-        deadline = self._pacing.now() + timeout_s
-        session = self._session or await self._opened(timeout_s)
-        return session, await session.take(deadline - self._pacing.now(), count)
+            return session, await session.take(attempt.remaining_s, count)
+        except Overloaded as error:
+            raise Unsendable(error) from None
 
     def abandon(self, session: Session) -> None:
         """Abandons the session: later writes get a new one (rule 5)."""
         if self._session is session:
             self._session = None
 
-    async def _opened(self, timeout_s: float) -> Session:
-        now = self._pacing.now()
-        opening = self._opening
-        if opening is None or opening.done():
-            # Other writes may wait for this opening, so a short timeout of the first one must not shorten it.
-            opening_s = max(timeout_s, self._timeout_s)
-            self._opening_ends = now + opening_s
-            opening = self._opening = asyncio.create_task(self._open(opening_s))
-        # An opening that times out by itself gives the better error.
-        wait_s = None if self._opening_ends <= now + timeout_s else timeout_s
-        try:
-            async with asyncio.timeout(wait_s):
-                # Other writes wait for it, too; cancelling one of them must not cancel it.
-                opened = await asyncio.shield(opening)
-        except TimeoutError:
-            raise Unavailable("no session was opened before the deadline; the write was not sent") from None
-        if isinstance(opened, Session):
-            return self._session or opened
-        raise copy.copy(opened)
-
-    async def _open(self, timeout_s: float) -> Session | KvError | LocalError:
-        """A new session, or the error for the waiting writes, which were not applied in any case. Opening can be
-        retried: a lost response only leaves an unused session, until it expires.
-        """
-        try:
-            reply = await self._failover.send(
-                Request("POST", _PATH, "", _HEADERS, None, write=True, named=True), timeout_s
-            )
-            self._session = Session(parse_session(reply.body))
-            return self._session
-        except asyncio.CancelledError:
-            return Unavailable("the client was closed; the write was not sent")
-        except CannotConnect as error:
-            return error
-        except (KvError, LocalError) as error:
-            if isinstance(error, KvError) and (error.outcome == "not_applied" or isinstance(error, InternalError)):
-                error.outcome = "not_applied"
-                return error
-            return Unavailable(f"no session could be opened ({error}); the write was not sent")
-
-    async def close(self) -> None:
-        """Closes the session if that is quick and no call needs it; otherwise it expires by itself."""
+    async def close(self) -> Request | None:
+        """Abandons the session. Returns the request that closes it, unless a call still needs it."""
+        await self._openings.cancel()
         session, self._session = self._session, None
-        if self._opening is not None and not self._opening.done():
-            self._opening.cancel()
-            await asyncio.gather(self._opening, return_exceptions=True)
         if session is None or session.outstanding:
-            return
-        request = Request("DELETE", f"{_PATH}/{session.number}", "", _HEADERS, None, write=True, named=True)
+            return None
+        return Request("DELETE", f"{_PATH}/{session.number}", "", _HEADERS, None, write=True, named=True)
+
+    async def _wait_for_opening(self, attempt: Attempt) -> None:
         try:
-            await self._failover.send(request, limits.SESSION_CLOSE_S_MAX)
-        except (KvError, LocalError, WrongLoop):
-            return
+            await self._openings.join(attempt.endpoint, attempt, self._open).wait(attempt)
+        except (Broken, TimedOut, QueueTimedOut, DeadlineExceeded) as error:
+            raise Unavailable(
+                f"no session could be opened ({attempt.endpoint}: {error}); the write was not sent"
+            ) from None
+        except KvError as error:
+            error.outcome = "not_applied"  # that of the write, whatever has become of the opening
+            raise
+
+    async def _open(self, attempt: Attempt) -> None:
+        number = parse_session((await attempt.send(_OPEN)).body)
+        if self._session is None:  # an opening at another endpoint may have been faster
+            self._session = Session(number, self._now())

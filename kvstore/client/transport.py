@@ -1,17 +1,15 @@
-"""Transports: the interface for sending one request once, and wrappers that add a token, the highest stamp seen and the
-trace context. Also the binding of a client to its process and event loop.
+"""Transports: the interface for sending one request once, and wrappers that add the highest stamp seen and the trace
+context. Also the binding of a client to its process and event loop.
 """
 
 import asyncio
-import json
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final, NamedTuple, Protocol
 
 from kvstore import limits
-from kvstore.client.config import changed_password
 from kvstore.util.request_context import REQUEST, REQUEST_ID, current_context
 from kvstore.util.request_context import traceparent as valid
 
@@ -43,6 +41,10 @@ class Request(NamedTuple):
     urgent: bool = False
     movable: bool = False
     probe_s: float = 0.0
+
+    def with_name(self, header: str, name: str) -> "Request":
+        """This write with its session sequence or idempotency key."""
+        return self._replace(headers={**self.headers, header: name}, named=True)
 
 
 class Reply(NamedTuple):
@@ -106,152 +108,6 @@ class Transport(Protocol):
     async def close(self) -> None:
         """Closes every connection."""
         ...
-
-
-# Authentication: every request carries a token, which the client requests with a password and renews.
-#
-# A1. A token that was given is sent as it is, and never replaced.
-# A2. With a user and a password, a token is requested before the first request, and again after two thirds of its
-#     lifetime. While no node can issue one, the old token is used until it expires.
-# A3. A request that is refused with 401 had no effect: it is retried once, with a new token.
-# A4. If auth is not enabled, no token is requested again until a response is 401.
-# A5. If a password from a file is refused, the file is read again, and a changed password is tried at once.
-
-_PATH: Final = "/v1/auth/token"
-_JSON: Final = {"Accept": "application/json", "Content-Type": "application/json"}
-_RENEW_AFTER: Final = 2 / 3
-_DUE: Final = object()
-
-
-class AuthorizedTransport:
-    """A transport that authenticates each request. `now`: monotonic seconds."""
-
-    def __init__(
-        self,
-        transport: Transport,
-        now: Callable[[], float],
-        *,
-        token: str | None = None,
-        user: str | None = None,
-        password: str | None = None,
-    ) -> None:
-        self._transport = transport
-        self._now = now
-        self._given = token is not None
-        self._token = token
-        self._login = None if user is None or password is None else {"user": user, "password": password}
-        self._renew_at = float("inf") if token is not None else 0.0
-        self._expires_at = float("inf")
-        self._login_lock = asyncio.Lock()
-
-    async def send(self, endpoint: str, request: Request, *, total_s: float, idle_s: float) -> Reply:
-        """See Transport.send."""
-        started = self._now()
-        refused = await self._ensure_token(endpoint, request, total_s, idle_s)
-        if refused is not None:
-            return refused
-        token = self._token
-        reply = await self._transport.send(
-            endpoint, self._authorized(request), total_s=self._left(total_s, started), idle_s=idle_s
-        )
-        if reply.status != 401 or not self._renews:
-            return reply
-        refused = await self._ensure_token(endpoint, request, self._left(total_s, started), idle_s, instead_of=token)
-        if refused is not None:
-            return refused
-        return await self._transport.send(
-            endpoint, self._authorized(request), total_s=self._left(total_s, started), idle_s=idle_s
-        )
-
-    async def open(self, endpoint: str, request: Request, *, begin_s: float, idle_s: float) -> Stream:
-        """See Transport.open."""
-        await self._ensure_token(endpoint, request, begin_s, begin_s)
-        token = self._token
-        stream = await self._transport.open(endpoint, self._authorized(request), begin_s=begin_s, idle_s=idle_s)
-        if stream.status != 401 or not self._renews:
-            return stream
-        if await self._ensure_token(endpoint, request, begin_s, begin_s, instead_of=token) is not None:
-            return stream
-        stream.close()
-        return await self._transport.open(endpoint, self._authorized(request), begin_s=begin_s, idle_s=idle_s)
-
-    async def close(self) -> None:
-        """Closes every connection."""
-        await self._transport.close()
-
-    def _left(self, total_s: float, started: float) -> float:
-        return max(total_s - (self._now() - started), 0.001)
-
-    @property
-    def _renews(self) -> bool:
-        return self._login is not None and not self._given
-
-    def _authorized(self, request: Request) -> Request:
-        if self._token is None or request.path == _PATH:
-            return request
-        return request._replace(headers={**request.headers, "Authorization": f"Bearer {self._token}"})
-
-    async def _ensure_token(
-        self, endpoint: str, request: Request, total_s: float, idle_s: float, *, instead_of: object = _DUE
-    ) -> Reply | None:
-        """Makes sure of a token, if one is needed: one that is not due for renewal, or another than `instead_of`.
-        Returns the response if the login was refused. Raises NotSent: without a token the request itself was not sent.
-        """
-        due = instead_of is _DUE
-        if self._login is None or (due and self._now() < self._renew_at):
-            return None
-        async with self._login_lock:
-            if self._now() < self._renew_at if due else self._token != instead_of:
-                return None  # another task has renewed it meanwhile
-            try:
-                return await self._log_in(endpoint, request, total_s, idle_s)
-            except AttemptFailed as error:
-                if due and self._token is not None and self._now() < self._expires_at:
-                    return None
-                raise NotSent(f"no token: {error}") from error
-
-    async def _log_in(self, endpoint: str, request: Request, total_s: float, idle_s: float) -> Reply | None:
-        """Requests a token for `request`, and gives up on a frozen node as soon as that request would."""
-        assert self._login is not None
-        started = self._now()
-        body = json.dumps(self._login).encode()
-        login = Request(
-            "POST",
-            _PATH,
-            "",
-            _JSON,
-            body,
-            write=False,
-            urgent=request.urgent,
-            movable=request.movable,
-            probe_s=request.probe_s,
-        )
-        reply = await self._transport.send(endpoint, login, total_s=total_s, idle_s=idle_s)
-        if reply.status == 401 and (password := changed_password(self._login["password"])) is not None:
-            self._login["password"] = password
-            return await self._log_in(endpoint, request, self._left(total_s, started), idle_s)
-        now = self._now()
-        if reply.status == 409:
-            self._token, self._renew_at = None, float("inf")  # auth is not enabled
-            return None
-        issued = _token_of(reply)
-        if issued is None:
-            # If only issuing tokens fails, the old one still works for a while.
-            return None if reply.status >= 429 and self._token is not None and now < self._expires_at else reply
-        self._token, lifetime_s = issued
-        self._renew_at, self._expires_at = now + _RENEW_AFTER * lifetime_s, now + lifetime_s
-        return None
-
-
-def _token_of(reply: Reply) -> tuple[str, float] | None:
-    if reply.status != 200:
-        return None
-    try:
-        document = json.loads(reply.body)
-        token, lifetime_s = document["token"], float(document["expires_seconds"])
-    except (ValueError, KeyError, TypeError):
-        return None
-    return (token, lifetime_s) if isinstance(token, str) and len(token) <= limits.TOKEN_CHARS_MAX else None
 
 
 # Each request carries the highest stamp that the client has seen (header KV-Stamp).

@@ -1,17 +1,19 @@
 """Watches: server-sent events read, checked and resumed."""
 
 import json
+import math
 import weakref
 from collections import deque
 from types import TracebackType
 from typing import Any, Literal, NamedTuple, Self
 
 from kvstore import limits
+from kvstore.client.attempt import Attempt
 from kvstore.client.calls import query
 from kvstore.client.results import bytes_field, foreign, key_json, record_from_json, record_json
-from kvstore.client.retry import Attempts, Failover, Pacing, refused
-from kvstore.client.transport import AttemptFailed, Broken, Request, Stream, Transport
-from kvstore.errors import Compacted, InternalError, KvError
+from kvstore.client.retry import Failover, Pacing, StreamCall
+from kvstore.client.transport import AttemptFailed, Broken, Request, Stream
+from kvstore.errors import Compacted, InternalError, KvError, LocalError
 from kvstore.model.results import Record
 
 # A parser of server-sent events, as the HTML standard defines them. It does no I/O.
@@ -127,7 +129,6 @@ class AsyncWatch:
     def __init__(
         self,
         failover: Failover,
-        transport: Transport,
         pacing: Pacing,
         *,
         key: bytes | None,
@@ -140,7 +141,6 @@ class AsyncWatch:
         self.revision: int | None = None if start is None else start - 1
         """Every change up to this revision has been delivered; None until the watch has connected."""
         self._failover = failover
-        self._transport = transport
         self._pacing = pacing
         self._parameters = [
             ("key", key),
@@ -149,14 +149,13 @@ class AsyncWatch:
             ("timeout_ms", max(1, min(int(timeout_s * 1000), limits.TIMEOUT_MS_MAX))),
         ]
         self._timeout_s = timeout_s
-        self._reconnect_timeout_s = patience_s
+        self._reconnect_timeout_s = math.inf if patience_s is None else patience_s
         self._partial: list[WatchEvent] = []
         self._partial_bytes = 0
         self._ready: deque[WatchEvent] = deque()
         self._confirmed = 0  # the node has sent every change up to this revision
         self._line = _Connection()
-        self._index: int | None = None
-        self._begun = False
+        self._endpoint = ""  # of the last connection
         self._cluster_began: str | None = None  # identifies the cluster (rule 7)
         self._empty_connections = 0
         self._closed = False
@@ -216,9 +215,9 @@ class AsyncWatch:
                 raise Broken("the node ended the watch")
             for event in parser.feed(chunk):
                 self._on_event(event)
-        except AttemptFailed as error:
+        except AttemptFailed:
             if not self._closed:
-                self._drop(error)
+                self._drop()
         except ValueError as error:
             self._disconnect()
             raise foreign(f"not a watch ({error})", read=True) from error
@@ -245,7 +244,7 @@ class AsyncWatch:
         elif event.name in ("lagged", "closed"):
             if event.name == "closed":
                 self._confirmed = int(document.get("revision", 1)) - 1
-            self._drop(Broken(f"the node ended the watch: {event.name}"))
+            self._drop()
 
     def _change(self, event: Event, document: dict[str, Any]) -> None:
         change = _change(event.name, document)
@@ -266,55 +265,33 @@ class AsyncWatch:
         self._line.close()
         self._partial, self._partial_bytes = [], 0
 
-    def _drop(self, failure: KvError | AttemptFailed) -> None:
+    def _drop(self) -> None:
         self._disconnect()
         self._empty_connections += 1
-        if self._index is not None:
-            self._failover.record_failure(self._index, failure)
-            self._index = (self._index + 1) % len(self._failover.endpoints)
+        self._failover.stream_failed(self._endpoint)
 
     async def _connect(self) -> None:
-        """Rule 4: tries the endpoints in turn, with a pause between rounds, until one accepts the watch."""
-        started = self._pacing.now()
-        patience_s = self._reconnect_timeout_s if self._begun else self._timeout_s
-        endpoints = self._failover.endpoints
-        history = Attempts(endpoints, write=False, named=False)
-        # Connections that closed before their first event count as failed attempts, too.
-        attempts = self._empty_connections
-        while not self._closed:
-            if attempts and attempts % len(endpoints) == 0:
-                ceiling = min(limits.RETRY_BACKOFF_S_MIN * 2.0 ** min(attempts, 10), limits.CLIENT_WATCH_BACKOFF_S_MAX)
-                await self._pacing.sleep(self._pacing.uniform(limits.RETRY_BACKOFF_S_MIN, ceiling))
-            index = self._failover.first() if self._index is None else self._index
-            self._index = index
-            failure: KvError | AttemptFailed
-            try:
-                await self._attempt(index, attempts // len(endpoints))
-                return
-            except (KvError, AttemptFailed) as error:
-                failure = error
-            if self._closed:
-                return
-            self._drop(failure)
-            history.record(endpoints[index], failure)  # raises an error that every endpoint would return
-            attempts += 1
-            timed_out = patience_s is not None and self._pacing.now() - started >= patience_s
-            if timed_out or (not self._begun and history.settled(failure)):
-                raise history.final_error()
+        """Rule 4. Connections that closed before their first event count as failed attempts, too."""
+        resuming = bool(self._endpoint)
+        call = StreamCall(self._connect_once, persistent=resuming, earlier_failures=self._empty_connections)
+        try:
+            await self._failover.call(call, self._reconnect_timeout_s if resuming else self._timeout_s)
+        except (KvError, LocalError):
+            if not self._closed:
+                raise
 
-    async def _attempt(self, index: int, rounds: int) -> None:
+    async def _connect_once(self, attempt: Attempt) -> None:
+        if self._closed:
+            return
         start = None if self.revision is None else self._buffered_revision() + 1
         request = Request(
             "GET", "/v1/watch", query([*self._parameters, ("from", start)]), _HEADERS, None, write=False, timed=False
         )
-        stream = await self._transport.open(
-            self._failover.endpoints[index],
-            self._failover.with_probe(request, rounds),
-            begin_s=min(self._timeout_s, limits.READ_ATTEMPT_S_MAX + limits.CONNECT_S_MAX),
-            idle_s=limits.CLIENT_WATCH_SILENCE_S_MAX,
-        )
+        timeout_s = self._timeout_s if self._endpoint else attempt.remaining_s
+        begin_s = min(timeout_s, limits.READ_ATTEMPT_S_MAX + limits.CONNECT_S_MAX)
+        stream = await attempt.open(request, begin_s=begin_s, idle_s=limits.CLIENT_WATCH_SILENCE_S_MAX)
         try:
-            await self._check(stream)
+            self._check(stream)
         except BaseException:
             stream.close()
             raise
@@ -322,12 +299,11 @@ class AsyncWatch:
             stream.close()
             return
         self._line.begin(stream)
-        self._begun = True
-        self._failover.record_success(index)
+        self._endpoint = attempt.endpoint
 
-    async def _check(self, stream: Stream) -> None:
-        if stream.status != 200 or "event-stream" not in stream.headers.get("Content-Type", ""):
-            raise await refused(stream)
+    def _check(self, stream: Stream) -> None:
+        if "event-stream" not in stream.headers.get("Content-Type", ""):
+            raise foreign("not a watch", read=True)
         began = stream.headers.get("KV-Began", self._cluster_began)
         if self._cluster_began not in (None, began):
             raise Compacted.at(1, "the store was rebuilt, and has none of the history that this watch has followed")

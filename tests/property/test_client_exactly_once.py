@@ -19,7 +19,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.client import AsyncClient, retry
+from kvstore.client import AsyncClient
+from kvstore.client.history import History
 from kvstore.client.retry import Pacing
 from kvstore.client.transport import Broken, NotSent, Reply, Request, TimedOut
 from kvstore.errors import (
@@ -417,8 +418,8 @@ def test_a_client_that_breaks_a_rule_is_caught(broken: str, batching: bool, monk
 
     if broken == "the last one is believed":
         # The error of a later attempt does not undo an earlier attempt (rule 4 of kvstore.client.retry).
-        final_error = retry.Attempts.final_error
-        monkeypatch.setattr(retry.Attempts, "final_error", lambda history: history._problem or final_error(history))
+        final_error = History.final_error
+        monkeypatch.setattr(History, "final_error", lambda history: history._problem or final_error(history))
     else:
         monkeypatch.setattr(FaultyTransport, "send", altered)
     # Runs with fewer attempts expose a bug less often, but a few runs suffice for each.

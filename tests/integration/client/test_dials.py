@@ -8,7 +8,7 @@ import pytest
 from kvstore import limits
 from kvstore.client import http_transport
 from kvstore.client.dials import DialQueue
-from kvstore.client.retry import Attempts
+from kvstore.client.history import History
 from kvstore.client.transport import NotSent, QueueTimedOut, Request
 from tests.support.fakes.http2_client import run_until_idle
 from tests.support.servers.http_server import HttpFixture
@@ -109,8 +109,8 @@ async def test_timeout_in_the_queue_does_not_end_the_retries(held):
     (waiter,) = await held.start(WATCH, timeout_s=0.001)
     with pytest.raises(QueueTimedOut) as raised:
         await waiter
-    attempts = Attempts((held.endpoint,), write=False, named=False)
-    assert not any(attempts.settled(raised.value) for _ in range(100))
+    history = History((held.endpoint,), write=False, named=False)
+    assert not any(history.settled(raised.value) for _ in range(100))
 
 
 @pytest.mark.parametrize("cancelled_first", [False, True])

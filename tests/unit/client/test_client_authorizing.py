@@ -1,131 +1,152 @@
-"""The client fetches, renews and replaces its tokens automatically (rules A1 to A4 of kvstore/client/transport.py)."""
+"""The client fetches, renews and replaces its tokens automatically (the rules of kvstore/client/login.py)."""
 
 import asyncio
 import json
-from typing import Any
 
 import pytest
 
-from kvstore.client.transport import AuthorizedTransport, Broken, NotSent, Reply, Request
+from kvstore.client import AsyncClient
+from kvstore.client.retry import Pacing
+from kvstore.client.transport import Broken, Reply
+from kvstore.errors import AuthRefused, CannotConnect, DeadlineExceeded, InternalError, NoLeader, Unauthenticated
+from tests.support.fakes.scripted_transport import WRITTEN, A, ScriptedTransport, problem
 
-GET = Request("GET", "/v1/kv/a", "", {}, None, write=False)
-PUT = Request("PUT", "/v1/kv/a", "", {}, b"v", write=True)
+LOGIN, KEY = "/v1/auth/token", "/v1/kv/a"
 
 
-class FakeNode:
-    """A fake node. `valid_tokens` holds the valid tokens, and each login issues a new one."""
+class FakeNode(ScriptedTransport):
+    """Each login issues a new token, unless `login` is set to another response."""
 
-    def __init__(self) -> None:
-        self.valid_tokens: set[str] = set()
-        self.issued = 0
-        self.logins = 0
-        self.login: Reply | Exception | None = None
-        self.requests: list[tuple[str, str | None]] = []
-        self.now = 0.0
+    def __init__(self):
+        super().__init__(self.respond)
+        self.valid_tokens = set()
+        self.login = None
 
-    async def send(self, endpoint: str, request: Request, *, total_s: float, idle_s: float) -> Reply:
+    @property
+    def paths(self):
+        return [request.path for _, request in self.attempts]
+
+    @property
+    def logins(self):
+        return self.paths.count(LOGIN)
+
+    def respond(self, endpoint, number):
+        _, request = self.attempts[-1]
         token = request.headers.get("Authorization")
-        self.requests.append((request.path, token))
+        if request.path != LOGIN:
+            return WRITTEN if token in self.valid_tokens else problem(Unauthenticated("invalid token"))
+        assert (token, json.loads(request.body)) == (None, {"user": "u", "password": "p"})
+        if self.login is not None:
+            return self.login
+        self.valid_tokens.add(f"Bearer t{self.logins}")
+        return token_reply(f"t{self.logins}")
+
+    def client(self, **credentials):
+        pacing = Pacing(lambda: self.clock_s, self.sleep)
+        credentials = credentials or {"user": "u", "password": "p"}
+        return AsyncClient(A, sessions=False, transport=self, pacing=pacing, **credentials)
+
+
+def token_reply(token):
+    return Reply(200, {}, json.dumps({"token": token, "user": "u", "expires_seconds": 90}).encode())
+
+
+async def put(client):
+    """Writes, and lets a renewal in the background finish."""
+    assert (await client.put("a", "v")).outcome == "committed"
+    for _ in range(3):
         await asyncio.sleep(0)
-        if request.path == "/v1/auth/token":
-            self.logins += 1
-            assert json.loads(request.body or b"") == {"user": "u", "password": "p"}
-            if isinstance(self.login, Exception):
-                raise self.login
-            if self.login is not None:
-                return self.login
-            self.issued += 1
-            self.valid_tokens = {f"Bearer t{self.issued}"}
-            body = json.dumps({"token": f"t{self.issued}", "user": "u", "expires_seconds": 90}).encode()
-            return Reply(200, {}, body)
-        return Reply(200 if token in self.valid_tokens else 401, {}, b"")
-
-    async def open(self, *arguments: Any, **options: Any) -> Any:
-        raise NotImplementedError
-
-    async def close(self) -> None:
-        pass
 
 
-def client(node: FakeNode, **credentials: Any) -> AuthorizedTransport:
-    return AuthorizedTransport(node, lambda: node.now, **(credentials or {"user": "u", "password": "p"}))
+@pytest.fixture
+def node():
+    return FakeNode()
 
 
-async def status_of(transport: AuthorizedTransport, request: Request = GET) -> int:
-    return (await transport.send("http://n1", request, total_s=5.0, idle_s=5.0)).status
+async def test_token_is_fetched_once_and_renewed_in_the_background(node):
+    client = node.client()
+    for node.clock_s in (0, 59, 61, 62):
+        await put(client)
+    assert node.headers("Authorization") == [None, "Bearer t1", "Bearer t1", "Bearer t1", None, "Bearer t2"]
 
 
-async def test_token_is_fetched_once_and_renewed_before_expiry() -> None:
-    node = FakeNode()
-    transport = client(node)
-    assert [await status_of(transport) for _ in range(3)] == [200] * 3
-    assert node.logins == 1
-    node.now = 59.0
-    assert await status_of(transport) == 200
-    node.now = 61.0
-    assert await status_of(transport) == 200
-    assert node.logins == 2
-    assert ("/v1/auth/token", None) in node.requests
+async def test_concurrent_requests_share_one_login(node):
+    client = node.client()
+    for logins in (1, 2):
+        node.valid_tokens.clear()
+        await asyncio.gather(*(put(client) for _ in range(8)))
+        assert node.logins == logins
 
 
-async def test_concurrent_requests_share_one_login() -> None:
-    node = FakeNode()
-    transport = client(node)
-    assert await asyncio.gather(*(status_of(transport) for _ in range(8))) == [200] * 8
-    assert node.logins == 1
+async def test_write_with_rejected_token_is_resent_after_login(node):
+    client = node.client()
+    await put(client)
+    node.valid_tokens.clear()  # the signing keys were forgotten
+    await put(client)
+    assert node.paths == [LOGIN, KEY, KEY, LOGIN, KEY]
 
 
-async def test_write_with_rejected_token_is_resent_after_login() -> None:
-    node = FakeNode()
-    transport = client(node)
-    await status_of(transport)
-    node.valid_tokens = set()  # the signing keys were forgotten
-    assert await status_of(transport, PUT) == 200
-    assert [path for path, _ in node.requests] == [
-        "/v1/auth/token",
-        "/v1/kv/a",
-        "/v1/kv/a",
-        "/v1/auth/token",
-        "/v1/kv/a",
-    ]
+async def test_second_rejected_token_is_final(node):
+    node.login = token_reply("invalid")
+    with pytest.raises(Unauthenticated):
+        await put(node.client())
+    assert node.paths == [LOGIN, KEY, LOGIN, KEY]
 
 
-async def test_wrong_password_fails_without_sending_the_request() -> None:
-    node = FakeNode()
-    node.login = Reply(401, {}, b"wrong")
-    assert (await client(node).send("n", PUT, total_s=5.0, idle_s=5.0)).body == b"wrong"
-    assert [path for path, _ in node.requests] == ["/v1/auth/token"]
+async def test_wrong_password_is_tried_once_and_the_request_is_not_sent(node):
+    node.login = problem(Unauthenticated("wrong"))
+    with pytest.raises(Unauthenticated, match="wrong"):
+        await put(node.client())
+    assert node.paths == [LOGIN]
 
 
-async def test_valid_token_is_kept_when_renewal_fails() -> None:
-    node = FakeNode()
-    transport = client(node)
-    await status_of(transport)
-    for failure in (Reply(503, {}, b""), Broken("gone")):
-        node.login = failure
-        node.now = 80.0
-        assert await status_of(transport) == 200
-    node.now = 91.0
-    with pytest.raises(NotSent):  # the write itself was certainly not sent
-        await status_of(transport, PUT)
+async def test_password_that_is_refused_in_the_background_fails_the_next_call(node):
+    client = node.client()
+    await put(client)
+    node.clock_s, node.login = 80, problem(Unauthenticated("wrong"))
+    await put(client)
+    with pytest.raises(Unauthenticated, match="wrong"):
+        await put(client)
 
 
-async def test_no_token_is_used_until_auth_is_enabled() -> None:
-    node = FakeNode()
-    node.login = Reply(409, {}, b"")
-    transport = client(node)
-    node.valid_tokens = {None}  # type: ignore[arg-type]
-    assert [await status_of(transport) for _ in range(3)] == [200] * 3
+@pytest.mark.parametrize(
+    ("failure", "error"),
+    [
+        (problem(NoLeader("electing")), NoLeader),
+        (problem(DeadlineExceeded("late")), CannotConnect),
+        (Broken("gone"), CannotConnect),
+        (Reply(200, {}, b"<html>"), InternalError),
+    ],
+)
+async def test_token_is_kept_until_it_expires_when_renewal_fails(node, failure, error):
+    client = node.client()
+    await put(client)
+    node.clock_s, node.login = 80, failure
+    await put(client)
+    await put(client)
+    node.clock_s = 91
+    with pytest.raises(error) as raised:
+        await put(client)
+    assert error is CannotConnect or raised.value.outcome == "not_applied"
+    assert node.paths.count(KEY) == 3
+
+
+async def test_no_token_is_used_until_auth_is_enabled(node):
+    node.login, node.valid_tokens = problem(AuthRefused("auth is not enabled")), {None}
+    client = node.client()
+    for _ in range(3):
+        await put(client)
     assert node.logins == 1
     node.login, node.valid_tokens = None, set()
-    assert await status_of(transport) == 200
+    await put(client)
     assert node.logins == 2
 
 
-async def test_a_given_token_is_sent_as_it_is() -> None:
-    node = FakeNode()
+async def test_a_given_token_is_sent_as_it_is(node):
     node.valid_tokens = {"Bearer mine"}
-    assert await status_of(client(node, token="mine")) == 200
-    node.valid_tokens = set()
-    assert await status_of(client(node, token="mine")) == 401
-    assert node.logins == 0
+    client = node.client(token="mine")
+    await put(client)
+    node.valid_tokens.clear()
+    with pytest.raises(Unauthenticated):
+        await put(client)
+    assert node.paths == [KEY, KEY]

@@ -7,7 +7,8 @@ import pytest
 
 from kvstore import limits
 from kvstore.client import AsyncClient
-from kvstore.client.retry import Choice, Pacing
+from kvstore.client.choice import Choice
+from kvstore.client.retry import Pacing
 from kvstore.client.transport import NotSent, Reply, Request, TimedOut
 from kvstore.errors import NoLeader, NotFound, PreconditionFailed
 from tests.support.fakes.scripted_transport import RECORD, A, B, C, Script, ScriptedTransport, problem

@@ -64,7 +64,7 @@ class FakeCluster:
 class Application:
     def __init__(self, network: FakeCluster, *endpoints: str) -> None:
         self.network = network
-        self.transport = DiscoveringTransport(network, Members(endpoints))
+        self.transport = DiscoveringTransport(network, Members(endpoints), None, lambda: 0.0)
         pacing = Pacing(now=lambda: 0.0, sleep=lambda _: asyncio.sleep(0))
         self.client = AsyncClient(endpoints, timeout_s=3600, transport=self.transport, pacing=pacing)
 

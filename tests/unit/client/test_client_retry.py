@@ -164,7 +164,7 @@ class TestWrites:
             written, refused = await client(net).batch(ops)
             assert isinstance(written, WriteResult)
             assert isinstance(refused, Overloaded)
-        assert sent == 2 * [["named", "named"], ["plain"]]
+        assert sent == 2 * [["named"], ["named"], ["plain"]]
 
     async def test_no_attempt_begins_when_hardly_any_time_is_left(self) -> None:
         """A write that started so late would end as unknown instead of not applied."""

@@ -318,16 +318,26 @@ class TestSessions:
         assert (await kv.put(b"k", b"w")).revision == 7
         assert net.headers(SESSION) == ["1/1/1", "1/2/2", "2/1/1"]
 
-    async def test_expired_session_is_replaced_with_the_whole_timeout(self) -> None:
-        """A write finds its session expired with 20 of its 60 seconds left.
-
-        The request for a new session still gets 60 seconds, because other writes may need that session too.
-        """
+    async def test_expired_session_is_replaced_within_the_time_that_is_left(self) -> None:
         busy = problem(Overloaded("busy"), retry_after="40")
         net = ScriptedTransport(in_order(busy, problem(IdempotencyExpired("expired")), WRITTEN))
         await client(net, A, timeout_s=60.0).put(b"k", b"v")
-        assert net.opening_timeouts_s == [60.0, 60.0]
+        assert net.opening_timeouts_s == [60.0, 20.0]
         assert net.granted[-1] == (20.0, 20.0)
+
+    async def test_write_outlasts_the_opening_of_a_write_with_a_shorter_timeout(self) -> None:
+        session = Reply(201, {"Content-Type": "application/json"}, b'{"session":5}')
+        kv = client(ScriptedTransport(in_order(WRITTEN), in_order(TimedOut("silence"), session)), A)
+        short, long = await asyncio.gather(kv.put("k", "v", timeout_s=0.1), kv.put("k", "v"), return_exceptions=True)
+        assert (short.outcome, long.outcome) == ("not_applied", "committed")
+
+    async def test_session_is_replaced_only_after_idleness_that_may_have_expired_it(self) -> None:
+        net = ScriptedTransport(in_order(WRITTEN))
+        kv = client(net)
+        for idle_s in (0, 40, 40, 55):
+            net.clock_s += idle_s
+            await kv.put(b"k", b"v")
+        assert net.headers(SESSION) == ["1/1/1", "1/2/2", "1/3/3", "2/1/1"]
 
     async def test_session_expiry_after_an_unknown_attempt_gives_an_unknown_outcome(self) -> None:
         net = ScriptedTransport(in_order(Broken("reset"), problem(IdempotencyExpired("expired")), WRITTEN))

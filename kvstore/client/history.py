@@ -1,0 +1,114 @@
+"""Whether a failed operation may be retried, and which error it ends with. The rules are in retry.py."""
+
+from typing import Final
+
+from kvstore import limits
+from kvstore.client.transport import AttemptFailed, Broken, NotSent, QueueTimedOut
+from kvstore.errors import (
+    CannotConnect,
+    ConnectionLost,
+    DeadlineExceeded,
+    IdempotencyConflict,
+    IdempotencyExpired,
+    InternalError,
+    KvError,
+    LeaseNotFound,
+    LocalError,
+    MembersUnreachable,
+    NoQuorum,
+    NotAVoter,
+    NotFound,
+    Overloaded,
+    PreconditionFailed,
+    StorageFull,
+    UpgradeIncomplete,
+)
+
+_SETTLED: Final = (NotSent, NoQuorum, MembersUnreachable, StorageFull, NotAVoter, UpgradeIncomplete)
+_FOREIGN: Final = (InternalError,)
+# Results of the state machine: every attempt of a named write gets the same one.
+_RESULTS: Final = (NotFound, LeaseNotFound, PreconditionFailed, IdempotencyConflict)
+
+
+class History:
+    """The failed attempts of one operation, and the error that describes them best."""
+
+    __slots__ = ("_endpoints", "_named", "_problem", "_seen", "_settled", "_unknown", "_write")
+
+    def __init__(self, endpoints: tuple[str, ...], *, write: bool, named: bool) -> None:
+        self._endpoints = endpoints
+        self._write = write
+        self._named = named
+        self._settled = 0
+        self._seen: dict[str, AttemptFailed] = {}
+        self._problem: KvError | None = None
+        self._unknown: KvError | ConnectionLost | None = None
+
+    @property
+    def outcome_unknown(self) -> bool:
+        """Whether an attempt of this write may have taken effect, or may still."""
+        return self._unknown is not None
+
+    def record(self, endpoint: str, failure: KvError | AttemptFailed) -> None:
+        """Records the failure if another attempt is allowed, and raises otherwise (rules 1 to 5)."""
+        if isinstance(failure, KvError):
+            self._seen.pop(endpoint, None)
+            self._record_error(failure)
+            return
+        self._seen[endpoint] = failure
+        if not self._write or isinstance(failure, NotSent):
+            return
+        if isinstance(failure, Broken):
+            self._unknown = ConnectionLost(f"{endpoint}: {failure}")
+        else:
+            self._unknown = DeadlineExceeded(f"{endpoint} did not respond before the deadline")
+        if not self._named:
+            raise self._unknown from failure
+
+    def _record_error(self, failure: KvError) -> None:
+        self._problem = failure
+        if isinstance(failure, IdempotencyExpired):
+            if not self.outcome_unknown:
+                failure.outcome = "not_applied"
+            raise failure
+        if failure.retry_safe:
+            return
+        if isinstance(failure, _FOREIGN) and failure.outcome == "not_applied":
+            return  # of a login or the opening of a session; another endpoint may be a working node
+        if failure.outcome == "unknown":
+            self._unknown = failure
+            if self._named:
+                return
+        elif self._unknown is not None and failure.outcome != "committed" and not isinstance(failure, _RESULTS):
+            raise self._unknown from failure
+        raise failure
+
+    def settled(self, failure: KvError | AttemptFailed) -> bool:
+        """Whether, with this failure, waiting will not change the result (rule 7)."""
+        if isinstance(failure, KvError) and (failure.retry_after_s or 0) > limits.TIMEOUT_MS_MAX / 1000:
+            return True
+        if names_are_full(failure) and not self.outcome_unknown:
+            return True
+        final = _FOREIGN if self.outcome_unknown else _SETTLED + _FOREIGN
+        is_final = isinstance(failure, final) and not isinstance(failure, QueueTimedOut)
+        self._settled = self._settled + 1 if is_final else 0
+        return self._settled >= limits.RETRY_SETTLED_ROUNDS_MAX * len(self._endpoints)
+
+    def final_error(self) -> KvError | LocalError:
+        """The error to raise when no further attempt is allowed: a node's error, or else the connection failures."""
+        if self._unknown is not None:
+            if self._problem is not None and self._problem is not self._unknown:
+                self._unknown.add_note(f"A retry failed with: {self._problem.detail}.")
+            return self._unknown
+        if self._problem is not None:
+            return self._problem
+        seen = [endpoint for endpoint in self._endpoints if endpoint in self._seen]
+        reasons = "; ".join(f"{endpoint}: {self._seen[endpoint]}" for endpoint in seen)
+        if all(isinstance(failure, NotSent) for failure in self._seen.values()):
+            return CannotConnect(reasons)
+        return DeadlineExceeded(f"no endpoint responded before the deadline ({reasons})", read=True)
+
+
+def names_are_full(failure: object) -> bool:
+    """Whether the write would be accepted without its idempotency key (rule 9)."""
+    return isinstance(failure, Overloaded) and failure.names_full

@@ -1,0 +1,69 @@
+"""Requests that concurrent calls share: a login, and the opening of a session.
+
+They are shared only among the calls at the same endpoint, so a call that has left a frozen node never waits for it.
+"""
+
+import asyncio
+import copy
+from collections.abc import Callable, Coroutine, Hashable
+from typing import Any, NamedTuple
+
+from kvstore.client.attempt import Attempt
+from kvstore.client.transport import QueueTimedOut
+from kvstore.errors import KvError, Unavailable
+
+
+class Unsendable(Exception):
+    """The client itself cannot send a call, to any endpoint. The call ends with `error`."""
+
+    def __init__(self, error: KvError) -> None:
+        super().__init__(error)
+        self.error = error
+
+
+class Flight(NamedTuple):
+    """A shared request in progress, and the deadline of the call that started it."""
+
+    task: asyncio.Task[None]
+    deadline: float
+
+    async def wait(self, attempt: Attempt) -> None:
+        """Waits within the deadline of `attempt`, and raises what the request raised. If the caller is cancelled, the
+        request continues for the others.
+        """
+        # A request that times out by itself gives the better error.
+        await asyncio.wait([self.task], timeout=None if self.deadline <= attempt.deadline else attempt.remaining_s)
+        if not self.task.done():
+            raise QueueTimedOut("no response in time")
+        if self.task.cancelled():
+            raise Unsendable(Unavailable("the client was closed; the request was not sent"))
+        if (error := self.task.exception()) is not None:
+            raise copy.copy(error) from error.__cause__
+
+
+class SingleFlight:
+    """At most one request in progress for each key."""
+
+    def __init__(self) -> None:
+        self._flights: dict[Hashable, Flight] = {}
+
+    def join(self, key: Hashable, attempt: Attempt, send: Callable[[Attempt], Coroutine[Any, Any, None]]) -> Flight:
+        """The request in progress for `key`. If there is none, `send(attempt)` is started."""
+        if key not in self._flights:
+            task = asyncio.create_task(send(attempt))
+            task.add_done_callback(lambda _: self._on_done(key))
+            self._flights[key] = Flight(task, attempt.deadline)
+        return self._flights[key]
+
+    def _on_done(self, key: Hashable) -> None:
+        task = self._flights.pop(key).task
+        if not task.cancelled():
+            task.exception()  # asyncio would log an error for which no call has waited
+
+    async def cancel(self) -> None:
+        """Cancels the requests in progress in this event loop."""
+        loop = asyncio.get_running_loop()
+        tasks = [task for task, _ in self._flights.values() if task.get_loop() is loop]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
