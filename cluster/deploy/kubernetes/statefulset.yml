@@ -13,11 +13,18 @@
 #     $(for n in 0 1 2; do echo --from-file=certs/node-kvstore-$n.pem --from-file=certs/node-kvstore-$n-key.pem; done)
 #   kubectl apply -f cluster/deploy/kubernetes/statefulset.yml
 #
-# AS IT STANDS, EVERY CLIENT THAT REACHES THE PODS MAY READ AND WRITE. To refuse anonymous clients, set KV_AUTH_REQUIRED
-# below to "true". Then log in as root with its certificate, and create a user for each application (docs/operations/auth.md):
+# AS IT STANDS, EVERY CLIENT THAT REACHES THE PODS MAY READ AND WRITE. To refuse anonymous clients from the start, set
+# KV_AUTH_REQUIRED below to "true" before the first `kubectl apply`. Log in as root with its certificate, and create a user
+# for each application (docs/operations/auth.md):
 #
 #   kubectl port-forward service/kvstore 8480 &
-#   kv status --endpoints https://localhost:8480 --cacert certs/ca.pem --cert certs/client-root.pem --key certs/client-root-key.pem
+#   export KV_ENDPOINTS=https://localhost:8480 KV_CACERT=certs/ca.pem KV_CERT=certs/client-root.pem KV_KEY=certs/client-root-key.pem
+#   kv status
+#
+# If the pods are running already, enable auth before you set the variable. Otherwise the rollout stalls at its first pod
+# until you do, and the other pods stay open:
+#
+#   kv auth enable
 #
 # Clients connect to the Service kvstore, which has the ready nodes. For requests at level one, use kvstore-all: it has every
 # running node, and at that level even the last one serves.
@@ -28,10 +35,17 @@
 # To encrypt what is on the disk, `kv keyring add keys`, `kubectl create secret generic kvstore-keys --from-file=keys`, mount
 # that Secret as the other one, with defaultMode 0440, at /keys, and set KV_ENCRYPTION_KEY_FILE to /keys/keys.
 #
-# Raising `replicas` does not add a member: run `kv member add` first, and give the new pod KV_JOIN.
+# Raising `replicas` alone does not add a member. To add kvstore-3, make its certificate as above, and add that to the
+# Secret. The new pod logs in with it to join, so it needs a user of its name. Leave KV_PEERS as it is, and run:
 #
-# tests/e2e/operations/test_named_nodes.py runs three nodes with these certificates, variables and probes. The file is not
-# tested on Kubernetes itself.
+#   kv user add kvstore-3 --no-password
+#   kv member add kvstore-3 kvstore-3.kvstore-peers:8481
+#   kubectl set env statefulset/kvstore KV_JOIN=https://kvstore:8480
+#   kubectl rollout status statefulset/kvstore
+#   kubectl scale statefulset/kvstore --replicas=4
+#
+# tests/e2e/operations/test_named_nodes.py runs nodes with these certificates, variables, probes and `kv` commands. The file
+# is not tested on Kubernetes itself.
 apiVersion: v1
 kind: Service
 metadata:
@@ -126,6 +140,7 @@ spec:
             # Every interface, because port-forward connects to the loopback address. With IPv6, write "[::]:8480".
             - {name: KV_LISTEN, value: "0.0.0.0:8480"}
             - {name: KV_LISTEN_PEER, value: "0.0.0.0:8481"}
+            - {name: KV_ADVERTISE_PEER, value: "$(KV_NAME).kvstore-peers:8481"}
             - name: KV_PEERS
               value: kvstore-0=kvstore-0.kvstore-peers:8481,kvstore-1=kvstore-1.kvstore-peers:8481,kvstore-2=kvstore-2.kvstore-peers:8481
             - {name: KV_DATA_DIR, value: /data/kv}
