@@ -27,7 +27,7 @@ from kvstore.config import Address, ConfigError, ServerConfig
 from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.encryption.keys import KeySource
 from kvstore.encryption.reloader import KeyReloader, open_vault
-from kvstore.errors import CorruptData, KvError, LocalError, StorageFull, UnknownFeatureLevel
+from kvstore.errors import CorruptData, KvError, LocalError, StorageFull, Unauthenticated, UnknownFeatureLevel
 from kvstore.http.server import HttpServer
 from kvstore.node.alarms import CERTIFICATES, ENCRYPTION_KEYS, Alarm
 from kvstore.node.membership.connections import Connections
@@ -126,7 +126,12 @@ def _abort_stop() -> None:
 
 
 def _explained(error: OSError | KvError, data_dir: str) -> str:
-    """The reason for a failed start; for a problem with the data directory, also its path and a remedy."""
+    """The reason for a failed start, with a remedy if the join was refused or the data directory has a problem."""
+    if isinstance(error, Unauthenticated):
+        return (
+            f"the member at join has refused this node ({error}). Set join_token_file (--join-token-file) to a file "
+            "with a current token of any user, from 'kv token'"
+        )
     number = error.errno if isinstance(error, OSError) else None
     if isinstance(error, StorageFull) or number in DISK_FULL_ERRNOS:
         return (

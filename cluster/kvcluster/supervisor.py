@@ -24,6 +24,7 @@ from kvcluster.processes import Process, State
 from kvcluster.topology import LOG_FILE, PROXIES_PROCESS, Topology, lock_directory, port_is_free
 from kvstore.client import Tls
 from kvstore.config import SETTINGS
+from kvstore.config.loading import FILE_ENV
 from kvstore.errors import LocalError, Unauthenticated
 from kvstore.util.atomic_file import write_atomically
 
@@ -455,9 +456,9 @@ class Cluster:
 def _node_environment(module: str | None) -> dict[str, str]:
     """The environment for a node: that of this process, without KV_PEERS and KV_CLUSTER_TOKEN_FILE.
 
-    The node starts in its own directory, so paths in settings and in PYTHONPATH are made absolute. The directories that
-    contain `module` and kvstore's own packages are added to PYTHONPATH. They are not added if `module` is None, which
-    means that the node runs another release with its own packages.
+    The node starts in its own directory, so paths in settings, KV_CONFIG and PYTHONPATH are made absolute. The
+    directories that contain `module` and kvstore's own packages are added to PYTHONPATH. They are not added if `module`
+    is None, which means that the node runs another release with its own packages.
     """
     roots = [os.path.abspath(path) for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
     for package in () if module is None else (*_PACKAGES, module.partition(".")[0]):
@@ -470,4 +471,6 @@ def _node_environment(module: str | None) -> dict[str, str]:
         for name, value in os.environ.items()
         if name not in ("KV_PEERS", "KV_CLUSTER_TOKEN_FILE")
     }
+    if config_file := inherited.get(FILE_ENV):
+        inherited[FILE_ENV] = os.path.abspath(os.path.expanduser(config_file))
     return inherited | {"PYTHONPATH": os.pathsep.join(dict.fromkeys(roots))}

@@ -153,6 +153,9 @@ async def test_running_client_follows_the_cluster_when_its_members_are_replaced(
         token_file = cluster.topology.data_dir("n1").parent / "join.token"
         token_file.write_text(token)
         await client.add_member("n2", extra_nodes.reserve_addresses("n2"))
+        extra_nodes.start("n2", cluster.endpoints[0])
+        await extra_nodes.wait_for_log("n2", "Set join_token_file")
+        extra_nodes.kill("n2")
         extra_nodes.start("n2", cluster.endpoints[0], None, "--join-token-file", str(token_file))
         await wait_for_view(client, lambda view: "n2" in voters(view) and client._members.candidates)
         async with AsyncClient(extra_nodes.http["n2"], **login) as operator:

@@ -69,6 +69,13 @@ def test_node_runs_in_its_own_session_and_directory(directory: Path) -> None:
     assert Path(f"/proc/{process.pid}/cwd").readlink() == directory / "n1"
 
 
+def test_node_finds_a_relative_config_file(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KV_CONFIG", "shop-credentials/client.toml")
+    process = bring_up(directory, 1).process("n1")
+    expected = f"KV_CONFIG={Path.cwd()}/shop-credentials/client.toml\0"
+    assert expected.encode() in Path(f"/proc/{process.pid}/environ").read_bytes()
+
+
 def test_token_is_not_on_the_command_line(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = bring_up(directory, 1)
     process, token = cluster.process("n1"), cluster.topology.token
