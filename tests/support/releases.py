@@ -19,6 +19,8 @@ RELEASE_0_11 = "0ce2338"
 """0.11.0, the last version that raises the feature level only at its first use, and has no hold: level 8."""
 RELEASE_0_12 = "091c97a"
 """0.12.0, whose journals have no end marker: level 9."""
+RELEASE_0_13 = "ec9eb46"
+"""0.13.0: level 10."""
 
 
 def source_archive(commit: str) -> bytes:

@@ -34,6 +34,7 @@ from tests.support.releases import (
     RELEASE_0_10,
     RELEASE_0_11,
     RELEASE_0_12,
+    RELEASE_0_13,
     unpack_source,
 )
 from tests.support.steady import STEADY, eventually, wait_for
@@ -272,7 +273,7 @@ def test_collections_are_refused_until_every_node_knows_them(tmp_path: Path, whe
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("wheels", [RELEASE_0_10, RELEASE_0_11, RELEASE_0_12], indirect=True)
+@pytest.mark.parametrize("wheels", [RELEASE_0_10, RELEASE_0_11, RELEASE_0_12, RELEASE_0_13], indirect=True)
 @pytest.mark.parametrize("leader", ["n1", "n2"], ids=["new leader", "old leader"])
 def test_large_writes_snapshots_and_removals_work_between_versions(
     tmp_path: Path, wheels: tuple[str, str], leader: str
@@ -488,7 +489,10 @@ class MixedLoad:
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("wheels", "old_level"), [(RELEASE_0_11, 8), (RELEASE_0_12, 9)], indirect=["wheels"], ids=["0.11.0", "0.12.0"]
+    ("wheels", "old_level"),
+    [(RELEASE_0_11, 8), (RELEASE_0_12, 9), (RELEASE_0_13, 10)],
+    indirect=["wheels"],
+    ids=["0.11.0", "0.12.0", "0.13.0"],
 )
 @pytest.mark.parametrize("holds", [False, True], ids=["without a hold", "with a hold and back"])
 async def test_a_recent_release_is_upgraded_under_load(
@@ -526,10 +530,10 @@ async def test_a_recent_release_is_upgraded_under_load(
                 await load.progress()
                 if holds:
                     await restart_each_node(held, old_level)
-                    for command in ("status", "doctor"):
-                        assert f"feature_level_max={old_level} on n1, n2, n3 holds" in await asyncio.to_thread(
-                            kv, command
-                        )
+                    if old_level < LEVEL:
+                        for command in ("status", "doctor"):
+                            printed = await asyncio.to_thread(kv, command)
+                            assert f"feature_level_max={old_level} on n1, n2, n3 holds" in printed
                     await restart_each_node(old, old_level)
                     known = {member.feature_level_known for member in (await client.cluster()).members}
                     assert known <= {None, old_level}, "the old release should be running again"
