@@ -501,7 +501,7 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         file_or_none,
         "File with one key per line: a number and 32 bytes in base64. The first key encrypts `data_dir` and backups; "
         "the others decrypt older files (docs/operations/encryption.md). Only its owner may have access. Reloaded "
-        "every 2 s. Needs the extra `encryption`.",
+        "every 2 s.",
     ),
     _setting(
         "encryption_key_command",

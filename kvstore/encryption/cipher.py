@@ -1,4 +1,4 @@
-"""AES-256-GCM. The only module that imports `cryptography` for encryption at rest; it is an optional extra."""
+"""AES-256-GCM. The only module that imports `cryptography` for encryption at rest."""
 
 from functools import cache
 from importlib.util import find_spec
@@ -14,7 +14,7 @@ class BrokenSeal(Exception):
 
 
 def installed() -> bool:
-    """Whether `cryptography` is installed."""
+    """Whether `cryptography` is installed. An environment that was set up before 0.14 may lack it."""
     return find_spec("cryptography") is not None
 
 

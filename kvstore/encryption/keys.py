@@ -23,7 +23,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from kvstore import limits
-from kvstore.encryption.cipher import KEY_BYTES, installed
+from kvstore.encryption.cipher import KEY_BYTES
 from kvstore.errors import LocalError
 from kvstore.util.text_files import NotText, text_of
 
@@ -35,7 +35,6 @@ _NUMBER: Final = re.compile(rb"[1-9][0-9]{0,9}")
 _BASE64: Final = re.compile(rb"[A-Za-z0-9+/]{43}=")
 _KEY_MAX: Final = (1 << 32) - 1
 _BYTES_MAX: Final = limits.ENCRYPTION_KEYS_BYTES_MAX
-_EXTRA: Final = "encryption needs the library cryptography: pip install cryptography"
 
 
 class BadKeys(LocalError):
@@ -76,8 +75,6 @@ class KeySource(NamedTuple):
 
     def parse(self, content: bytes) -> KeyRing:
         """Parse the result of `read`. Raises BadKeys."""
-        if not installed():
-            raise BadKeys(_EXTRA)
         return _parse(content, self.file or "the output of the key command")
 
 

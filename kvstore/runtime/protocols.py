@@ -18,6 +18,7 @@ from kvstore.telemetry.slow_requests import OFF, SlowRequests
 from kvstore.tls.certificates import ServerFiles
 from kvstore.tls.reloader import CertificateReloader
 from kvstore.util.clock import Clock
+from kvstore.util.install_hints import install_command
 
 if TYPE_CHECKING:
     from kvstore.etcd.members import Consensus
@@ -100,7 +101,7 @@ def authenticator(
 ) -> Authenticator:
     """Raises LocalError for keys that cannot be used."""
     if config.jwt_keys and not jwt_tokens.installed():
-        raise ConfigError("jwt_keys: needs the libraries PyJWT and cryptography: pip install PyJWT cryptography")
+        raise ConfigError(f"jwt_keys: needs the library PyJWT: {install_command('PyJWT')}")
     return kind(
         store,
         keys=KeyFile(config.jwt_keys, clock.monotonic) if config.jwt_keys else None,

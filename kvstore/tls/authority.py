@@ -8,8 +8,8 @@ Keys are ECDSA over P-256: every TLS library has it, browsers and the public CAs
 what RSA takes, and Python, Go, Java, OpenSSL, curl and redis-cli accept it. Ed25519 would be as good, but browsers and
 Windows refuse certificates of it.
 
-Keys are written with mode 0600, certificates with 0644, each in place by one rename. The only file that knows the
-library `cryptography`, an optional extra.
+Keys are written with mode 0600, certificates with 0644, each in place by one rename. The library `cryptography` is
+imported on first use, because it is slow to load.
 """
 
 import datetime
@@ -65,8 +65,7 @@ class Certificate(NamedTuple):
 
 
 def read_certificates(pem: str) -> list[Certificate]:
-    """The certificates in `pem`; none if it is empty or damaged. Raises CertError without the library."""
-    _require_library()
+    """The certificates in `pem`; none if it is empty or damaged."""
     from cryptography import x509
     from cryptography.hazmat.primitives.serialization import Encoding
 
@@ -87,7 +86,6 @@ def read_certificates(pem: str) -> list[Certificate]:
 
 def make_ca(directory: Path, *, days: int = CA_DAYS, force: bool = False) -> IssuedCertificate:
     """Create a CA in `directory`, and the directory if needed. Raises CertError, OSError."""
-    _require_library()
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes
 
@@ -113,7 +111,6 @@ def make_node(
     """A certificate of the CA in `directory` for the node called `name`, which clients reach by `hosts`: names and
     addresses. Raises CertError, OSError.
     """
-    _require_library()
     from cryptography import x509
     from cryptography.x509.oid import ExtendedKeyUsageOID
 
@@ -128,7 +125,6 @@ def make_node(
 
 def make_client(directory: Path, name: str, *, days: int = LEAF_DAYS, force: bool = False) -> IssuedCertificate:
     """A certificate of the CA in `directory` for a client called `name`. Raises CertError, OSError."""
-    _require_library()
     from cryptography import x509
     from cryptography.x509.oid import ExtendedKeyUsageOID
 
@@ -171,17 +167,6 @@ def _make_leaf(
     if alternatives is not None:
         builder = builder.add_extension(alternatives, critical=False)
     return _write(cert_path, key_path, builder.sign(ca_key, hashes.SHA256()), key)
-
-
-def _require_library() -> None:
-    """Raises CertError if `cryptography` is not installed."""
-    try:
-        import cryptography  # noqa: F401
-    except ImportError:
-        raise CertError(
-            "making certificates needs the library cryptography, which is optional: pip install cryptography. Nodes "
-            "that get their certificates from another CA do not need it"
-        ) from None
 
 
 def _new_key() -> "ec.EllipticCurvePrivateKey":

@@ -20,6 +20,7 @@ from kvcli.options import global_options, output_mode
 from kvcli.output import Mode
 from kvcli.parsing.seconds import Seconds
 from kvjepsen import limits
+from kvstore.util.install_hints import install_command
 
 if TYPE_CHECKING:
     from kvjepsen.simulator.run import Result, Totals
@@ -124,7 +125,7 @@ def simulate(
     if members + workers + services + deployments + traffic > 1:
         raise click.UsageError("--members, --workers, --services, --deployments and --traffic cannot be combined.")
     if not (services or deployments or traffic or lua.is_installed()):
-        output.message("Lua scripts are left out, because lupa is not installed: pip install lupa")
+        output.message(f"Lua scripts are left out, because lupa is not installed: {install_command('lupa')}")
     totals = Totals()
     started = time.monotonic()
     results = campaign(range(seed, seed + seeds), jobs=jobs, members=members, mutant=mutant, run_seed=one)

@@ -10,6 +10,7 @@ import click
 
 from kvcli import output
 from kvstore.errors import LocalError
+from kvstore.util.install_hints import install_command
 
 # How similar a known word must be to be suggested.
 
@@ -341,7 +342,7 @@ def _written(bound: float) -> str:
 
 def needs(what: str, library: str) -> str:
     """The message for a missing optional library, with the command that installs it."""
-    return f"{what} needs {library}, which is optional: pip install {library}"
+    return f"{what} needs {library}, which is optional: {install_command(library)}"
 
 
 def require_linux(what: str) -> None:

@@ -90,7 +90,7 @@ def pack() -> Wheel:
     if distribution.version != __version__:  # an editable installation whose clone was updated
         raise PlanError(
             f"this code is kvstore {__version__}, but it was installed as {distribution.version}, whose name and "
-            "dependencies the bundles would get. In the clone, run: pip install '.[tls]'"
+            "dependencies the bundles would get. In the clone, run: pip install ."
         )
     stem = f"kvstore-{distribution.version}"
     files = {name: path.read_bytes() for name, path in _package_files()}

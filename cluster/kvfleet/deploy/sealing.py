@@ -1,7 +1,7 @@
 """Sealed boxes for secrets: anyone can encrypt with a public key, and only the private key's holder can decrypt.
 
 X25519 with an ephemeral key, HKDF-SHA256, AES-256-GCM. This is the only module here that imports the library
-`cryptography`, which is an optional extra.
+`cryptography`.
 """
 
 import base64
@@ -13,9 +13,10 @@ from typing import Any, Final
 from kvstore.encryption.cipher import KEY_BYTES, NONCE_BYTES, BrokenSeal, Cipher, installed
 from kvstore.errors import LocalError
 from kvstore.util.atomic_file import write_atomically
+from kvstore.util.install_hints import install_command
 
 _HKDF_INFO: Final = b"kvstore fleet secret"
-CRYPTOGRAPHY_MISSING_MESSAGE: Final = "secrets need the package cryptography: pip install cryptography"
+CRYPTOGRAPHY_MISSING_MESSAGE: Final = f"secrets need the package cryptography: {install_command('cryptography')}"
 
 
 class CannotDecrypt(LocalError):

@@ -37,6 +37,7 @@ from kvjepsen.workloads import ETCD, REDIS, WORKLOADS, Workload, WorkloadContext
 from kvstore import __version__
 from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.errors import KvError, LocalError
+from kvstore.util.install_hints import install_command
 
 # One run: load, faults, healing, final reads and checks. It writes:
 #
@@ -200,7 +201,7 @@ def run(
 def missing_package(plan: Plan) -> str | None:
     """Return an error message if the plan needs a package that is not installed."""
     if ETCD in plan.protocols and importlib.util.find_spec("grpc") is None:
-        return "--protocol etcd needs grpcio, which is optional: pip install grpcio"
+        return f"--protocol etcd needs grpcio, which is optional: {install_command('grpcio')}"
     return None
 
 

@@ -23,6 +23,7 @@ from kvstore.redis.wire.error_replies import CommandError, is_refusal, too_large
 from kvstore.redis.wire.replies import OK, Error, Paged, Reply
 from kvstore.state.collection_types import Hash, Set
 from kvstore.util import slices
+from kvstore.util.install_hints import install_command
 
 Script = Idiom | bytes
 
@@ -33,7 +34,7 @@ _LOOKUPS: Final = {"HEXISTS": Hash, "HGET": Hash, "SISMEMBER": Set}
 _CALLS_BEFORE_LOOKUP: Final = 8
 _FIELDS_PER_CALL: Final = 100  # sending so many to the script takes about as long as one call
 _LUA_EVENT_BYTES: Final = 256  # the tables and the id of one event
-_NO_LUA: Final = "this script needs Lua, which is not installed on this node: pip install lupa"
+_NO_LUA: Final = f"this script needs Lua, which is not installed on this node: {install_command('lupa')}"
 
 _cache: Final[OrderedDict[str, Script]] = OrderedDict()
 """The scripts that this process has seen, by SHA1, least recently used first."""

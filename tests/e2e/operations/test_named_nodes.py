@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.long, pytest.mark.root]
 
 @pytest.fixture
 def hosts(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[list[Host]]:
-    """n1, n2, ..., by default three, which also have the names of the StatefulSet's pods. Its Services lead to the first."""
+    """Three hosts by default, which also have the names of the StatefulSet's pods. Its Services lead to the first."""
     if why := namespaces.skip_reason():
         pytest.skip(why)
     network = namespaces.Network(tmp_path, [f"n{number + 1}" for number in range(getattr(request, "param", 3))])

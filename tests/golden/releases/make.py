@@ -2,7 +2,7 @@
 
     python -m tests.golden.releases.make KV FOLDER
 
-KV is the `kv` of the release, with the extras `encryption` and `lua`. FOLDER is a new directory named after it,
+KV is the `kv` of the release, with the extra `lua`. FOLDER is a new directory named after it,
 such as tests/golden/releases/0.1.0. test_stored_by_releases.py and test_frames_of_releases.py check every directory
 beside this file, so a new release needs no new test. Run this once per release and never regenerate the data: it must
 be what that very version wrote.

@@ -10,6 +10,7 @@ from redis.lock import Lock
 
 from kvstore.model import commands
 from kvstore.redis import lua
+from kvstore.util.install_hints import install_command
 from tests.support.servers.redis_server import RedisFixture, error_text
 
 
@@ -112,8 +113,8 @@ async def test_without_lua_other_scripts_are_refused(node: RedisFixture, monkeyp
     monkeypatch.setattr(lua, "is_installed", lambda: False)
     conn = await node.connect()
     script = "return redis.call('flushall')"
-    assert "pip install lupa" in error_text(await conn.call("EVAL", script, 0))
-    assert "pip install lupa" in error_text(await conn.call("SCRIPT", "LOAD", script))
+    assert install_command("lupa") in error_text(await conn.call("EVAL", script, 0))
+    assert install_command("lupa") in error_text(await conn.call("SCRIPT", "LOAD", script))
     assert error_text(await conn.call("EVALSHA", "0" * 40, 0)).startswith("NOSCRIPT ")
     release = await conn.call("SCRIPT", "LOAD", Lock.LUA_RELEASE_SCRIPT)
     assert await conn.call("SCRIPT", "EXISTS", release, "0" * 40, release.upper()) == [1, 0, 1]
@@ -130,6 +131,6 @@ async def test_without_lua_other_scripts_are_refused(node: RedisFixture, monkeyp
     await conn.call("MULTI")
     assert await conn.call("EVALSHA", release, 1, "k", "mine") == b"QUEUED"
     assert await conn.call("EVAL", script, 0) == b"QUEUED"
-    assert "pip install lupa" in error_text((await conn.call("EXEC"))[1])
+    assert install_command("lupa") in error_text((await conn.call("EXEC"))[1])
     await conn.call("KV.LEVEL", "one")
     assert error_text(await conn.call("EVALSHA", release, 1, "k", "mine")).startswith("LEVELONE ")

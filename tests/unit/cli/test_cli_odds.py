@@ -13,6 +13,7 @@ from matplotlib.figure import Figure
 
 from kvcli import main
 from kvcli.commands.odds import _percent, duration
+from kvstore.util.install_hints import install_command
 from tests.support.harness.exact_odds import is_served, probability_of
 
 GOLDEN = Path(__file__).parents[2] / "golden" / "cli" / "odds.txt"
@@ -245,7 +246,7 @@ class TestPlot:
         monkeypatch.setitem(sys.modules, "matplotlib", None)
         code, out, err = kv("--plot", str(tmp_path / "odds.png"))
         assert (code, out) == (2, "")
-        assert "--plot needs matplotlib, which is optional: pip install matplotlib" in err
+        assert f"--plot needs matplotlib, which is optional: {install_command('matplotlib')}" in err
         monkeypatch.undo()
         assert kv("--nodes", "3")[0] == 0
 

@@ -238,7 +238,7 @@ class TestCompletion:
 def test_missing_library_error_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "prompt_toolkit", None)
     monkeypatch.delitem(sys.modules, "kvcli.shell.typed", raising=False)
-    with pytest.raises(LocalError, match=r"pip install prompt-toolkit\. "):
+    with pytest.raises(LocalError, match=r"pip install .*prompt-toolkit\. "):
         importlib.import_module("kvcli.shell.typed")
 
 

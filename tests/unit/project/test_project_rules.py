@@ -173,7 +173,8 @@ def test_lock_files_pin_the_same_versions():
         for lock in ("requirements.lock", "requirements-image.lock", "requirements-dev.lock")
     ]
     assert pins[0].items() <= pins[1].items() <= pins[2].items()
-    assert {"cryptography", "pyjwt"} <= pins[1].keys()
+    assert "cryptography" in pins[0]
+    assert "pyjwt" in pins[1]
 
 
 def test_only_the_adapter_imports_the_consensus_library():

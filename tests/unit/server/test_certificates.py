@@ -1,6 +1,5 @@
 """Certificates from `kv cert`, and the errors when they cannot be created or used."""
 
-import builtins
 import json
 import ssl
 import stat
@@ -98,25 +97,6 @@ def test_invalid_request_is_refused_with_a_remedy(tmp_path: Path) -> None:
     (tmp_path / "ca-key.pem").write_text("nonsense")
     with pytest.raises(CertError, match="the CA cannot be read"):
         authority.make_node(tmp_path, "n1")
-
-
-def test_missing_library_error_names_the_extra_to_install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    real = builtins.__import__
-
-    def import_without_library(name: str, *rest: Any, **more: Any) -> Any:
-        if name.partition(".")[0] == "cryptography":
-            raise ImportError(name)
-        return real(name, *rest, **more)
-
-    monkeypatch.setattr(builtins, "__import__", import_without_library)
-    for make in (
-        lambda: authority.make_ca(tmp_path),
-        lambda: authority.make_node(tmp_path, "n1"),
-        lambda: authority.make_client(tmp_path, "alice"),
-    ):
-        with pytest.raises(CertError, match="pip install cryptography"):
-            make()
-    assert list(tmp_path.iterdir()) == []
 
 
 def test_commands_report_the_files_they_created(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:

@@ -105,12 +105,6 @@ def test_missing_or_irregular_key_file_is_refused(tmp_path: Path) -> None:
         KeySource(str(tmp_path)).load()
 
 
-def test_missing_library_error_says_what_to_install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.encryption.keys.installed", lambda: False)
-    with pytest.raises(BadKeys, match="pip install cryptography"):
-        load_keys(tmp_path, line(1))
-
-
 def test_key_ring_text_never_contains_a_key() -> None:
     assert str(key(1)) not in repr(ring(1)) + str(ring(1))
     assert repr(ring(2, 1)) == "KeyRing(active=2, numbers=[1, 2])"
