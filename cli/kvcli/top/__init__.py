@@ -1,1 +1,4 @@
-"""`kv top`: live statistics of a cluster."""
+"""`kv top`: live statistics of a cluster.
+
+May import the other helpers of `kvcli` and the product, but not `kvcli.commands`.
+"""

@@ -2,6 +2,8 @@
 
 nemesis = Nemesis(FaultContext(cluster, random.Random(7)))
 await nemesis.run(("kill", "pause"), (0.5, 2.0), stop)
+
+May import the rest of the harness and the packages below it, but not `kvcli`.
 """
 
 from kvjepsen.nemesis.driver import InjectedFault, Nemesis, pairing_error, split_pair

@@ -2,6 +2,8 @@
 
 async with operation.load(target, operation.size) as run:  # writes the data, opens the watchers
     await run()  # the heavy part; checks the replies
+
+May import the rest of the harness and the packages below it, but not `kvcli`.
 """
 
 from typing import Final

@@ -1,6 +1,8 @@
 """The report of a run: one self-contained HTML file, for readers who do not know the harness.
 
 write(directory)    reads results.json and history.jsonl in the directory, and writes report.html there
+
+May import the rest of the harness and the packages below it, but not `kvcli`.
 """
 
 from pathlib import Path

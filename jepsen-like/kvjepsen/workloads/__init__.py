@@ -2,6 +2,8 @@
 
 One per file, all listed in `WORKLOADS`. To add one, write a class with `run_operation`, which runs and records one
 operation, and `checks`, which checks the history. Then list it in `kinds.py`.
+
+May import the rest of the harness and the packages below it, but not `kvcli`.
 """
 
 from collections.abc import Iterable, Sequence

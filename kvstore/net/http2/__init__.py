@@ -6,4 +6,6 @@ bounds.py       what one client may do in a second
 stream.py       one request and its answer, as the application sees them
 connection.py   one connection: frames in, frames out
 server.py       all connections of a listener: keepalive, idle timeout, shutdown
+
+May import the rest of `net`, and the layers below it.
 """

@@ -1,4 +1,7 @@
-"""The table of commands: the source of the dispatch, of COMMAND, and of docs/reference/redis-commands.md."""
+"""The table of commands: the source of the dispatch, of COMMAND, and of docs/reference/redis-commands.md.
+
+May import the parts that `kvstore.redis` lists below it, and the layers below that package.
+"""
 
 from typing import Final
 

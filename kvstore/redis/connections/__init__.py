@@ -6,4 +6,6 @@ pipeline.py         consecutive writes that share an atomic batch
 input.py, output.py the bounded queues between the socket and the commands
 access.py           what a command needs of `kvstore.service`: its permission check and its audit record
 handouts.py         whether the client has received the elements that were popped for it
+
+May import the parts that `kvstore.redis` lists below it, and the layers below that package.
 """

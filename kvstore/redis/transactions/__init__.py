@@ -9,4 +9,6 @@ merged_steps.py     merges the steps of a script's loop
 script_keys.py      the keys that a script has used, for the audit log
 batching.py         submits reads and writes to the node
 before_level_7.py   the write path of clusters that have no atomic batches yet
+
+May import the parts that `kvstore.redis` lists below it, and the layers below that package.
 """

@@ -2,6 +2,8 @@
 
 Each module has `open_callers(plan)`, an asynchronous context manager that yields callers. Client i uses caller i modulo
 their number, so clients may share a connection. Keys are always created and deleted through the client library.
+
+May import the other helpers of `kvcli` and the product, but not `kvcli.commands`.
 """
 
 import importlib
