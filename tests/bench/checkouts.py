@@ -106,7 +106,7 @@ def _cells(ours: list[float | None], theirs: list[float | None]) -> list[str]:
         [statistics.mean(turns[at : at + TURNS_PER_ROUND]) for at in range(0, len(turns), TURNS_PER_ROUND)]
         for turns in (ours, theirs)
     ]
-    return [*map(markdown.median, rounds), markdown.ratio(*rounds)]
+    return [*map(markdown.median, rounds), markdown.ratio(*rounds, significant_digits=3)]
 
 
 def _row(title: str, ours: list[Sample], theirs: list[Sample]) -> list[str]:

@@ -3,6 +3,7 @@
 import argparse
 import statistics
 from collections.abc import Iterable, Sequence
+from decimal import Decimal
 from pathlib import Path
 
 from kvstore import __version__
@@ -30,12 +31,19 @@ def median_and_range(values: Iterable[float], digits: int = 0) -> str:
     return low if low == high else f"{median(ordered, digits)} ({low} to {high})"
 
 
-def ratio(numerators: Iterable[float], denominators: Iterable[float]) -> str:
+def _significant(value: float, digits: int) -> str:
+    """Rounds `value` to so many significant digits, and keeps trailing zeros: `0.70`, `1.0`, `13`."""
+    return f"{Decimal(f'{value:.{digits - 1}e}'):f}"
+
+
+def ratio(numerators: Iterable[float], denominators: Iterable[float], significant_digits: int = 2) -> str:
     """Formats the median and range of the per-round ratios.
 
     Dividing within a round cancels out changes in the machine's speed.
     """
-    return median_and_range((above / below for above, below in zip(numerators, denominators, strict=True)), 2)
+    ratios = [above / below for above, below in zip(numerators, denominators, strict=True)]
+    low, middle, high = (_significant(pick(ratios), significant_digits) for pick in (min, statistics.median, max))
+    return low if low == high else f"{middle} ({low} to {high})"
 
 
 def caption(rounds: int) -> str:
