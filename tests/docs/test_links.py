@@ -41,7 +41,7 @@ def test_every_link_resolves(page: str) -> None:
 
 def test_links_and_headings_are_found() -> None:
     assert "docs/internals/harness.md" in links("README.md")
-    assert "two-commands" in anchors(ROOT / "README.md")
+    assert "quick-start" in anchors(ROOT / "README.md")
 
 
 def test_every_page_is_listed_in_the_index() -> None:
