@@ -1,17 +1,17 @@
 """The services Lock and Election, built from keys as in etcd's own clients: each waiter for NAME has a key NAME/LEASE,
 with the lease in hexadecimal, and the oldest key holds the lock. `kv lock` and `etcdctl lock` use the same queue.
 
-A call that waits for its turn is cancelled when its client disconnects, and leaves the queue.
+A call that waits for its turn leaves the queue when it fails, or when its client disconnects.
 """
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import Final
 
 from kvstore import limits
-from kvstore.errors import Compacted, NotFound
+from kvstore.errors import AuthChanged, Compacted, KvError, NotFound
 from kvstore.etcd.errors import LEASE_NOT_FOUND, STOPPED, Code, EtcdError
 from kvstore.etcd.kv import KeyValues
 from kvstore.etcd.lease import Leases
@@ -32,7 +32,6 @@ from kvstore.etcd.proto.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,
     LeaseGrantRequest,
-    LeaseRevokeRequest,
     PutRequest,
     RangeRequest,
     RangeResponse,
@@ -40,13 +39,16 @@ from kvstore.etcd.proto.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from kvstore.etcd.records import span
+from kvstore.etcd.records import key_value, lease_of, span
 from kvstore.etcd.service import Call, retry_without_leader, unavailable_error
-from kvstore.etcd.transactions import check_put
+from kvstore.etcd.transactions import Plan, check_put
 from kvstore.model import commands, permissions
 from kvstore.model.auth import READ
-from kvstore.model.commands import MUST_BE_ABSENT
+from kvstore.model.commands import MUST_BE_ABSENT, Op
 from kvstore.model.primitives import prefix_end
+from kvstore.node.watches import Event
+from kvstore.service import Store
+from kvstore.util import slices
 
 _TTL_S: Final = 60
 """The TTL of the lease that is granted for a lock request without one."""
@@ -61,7 +63,7 @@ class Locks(KeyValues, Leases):
 
     async def lock(self, request: LockRequest, call: Call) -> LockResponse:
         """Wait for the lock. The returned key exists as long as the lock is held."""
-        waiter = await self._acquire(request.name, request.lease, b"", call)
+        waiter = await self._acquire(request.name, request.lease, None, call)
         return LockResponse(header=self.header(), key=waiter.key)
 
     @retry_without_leader
@@ -75,10 +77,9 @@ class Locks(KeyValues, Leases):
         return UnlockResponse(header=await self.written(deleted.result.revision, call))
 
     async def campaign(self, request: CampaignRequest, call: Call) -> CampaignResponse:
-        """Waits to be the leader."""
+        """Wait to be the leader. A candidate that campaigns again keeps its place, and gets the new value."""
         waiter = await self._acquire(request.name, request.lease, request.value, call)
-        leader = LeaderKey(name=request.name, key=waiter.key, rev=waiter.create_revision, lease=waiter.lease)
-        return CampaignResponse(header=self.header(), leader=leader)
+        return CampaignResponse(header=self.header(), leader=_leader_key(request.name, waiter))
 
     async def proclaim(self, request: ProclaimRequest, call: Call) -> ProclaimResponse:
         """Change the leader's value without an election."""
@@ -97,8 +98,7 @@ class Locks(KeyValues, Leases):
     async def _txn_if_leader(self, leader: LeaderKey, then: RequestOp, call: Call) -> TxnResponse:
         if not leader.key:
             raise EtcdError(*_NO_KEY)
-        same = Compare(key=leader.key, target=Compare.CREATE, create_revision=leader.rev)
-        return await self.txn(TxnRequest(compare=[same], success=[then]), call)
+        return await self.txn(_if_created_at(leader.key, leader.rev, then), call)
 
     async def leader(self, request: LeaderRequest, call: Call) -> LeaderResponse:
         """The current leader."""
@@ -108,38 +108,67 @@ class Locks(KeyValues, Leases):
         return LeaderResponse(header=first.header, kv=first.kvs[0])
 
     async def observe(self, request: LeaderRequest, call: Call) -> AsyncIterator[LeaderResponse]:
-        """The current leader, and each change of the leader or its value."""
-        prefix, sent_revision = request.name + b"/", 0
+        """The current leader, and then every change of the leader or its value, in order."""
+        sent: KeyValue | None = None
         while True:
-            first = await self._oldest_waiter(prefix, call)
-            if first.kvs and first.kvs[0].mod_revision != sent_revision:
-                sent_revision = first.kvs[0].mod_revision
-                yield LeaderResponse(header=first.header, kv=first.kvs[0])
-            await self._wait(first.kvs[0].key if first.kvs else prefix, not first.kvs, first.header.revision, call)
+            # An observer that has fallen behind the history continues with the current leader.
+            with suppress(Compacted):
+                async with aclosing(self._leaders(request.name + b"/", call)) as leaders:
+                    async for revision, leader in leaders:
+                        if leader != sent:
+                            sent = leader
+                            await slices.take(slices.WRITE_ITEMS, len(leader.value))
+                            yield LeaderResponse(header=self.header(revision - 1), kv=leader)
+
+    async def _leaders(self, prefix: bytes, call: Call) -> AsyncGenerator[tuple[int, KeyValue], None]:
+        """Each state of the oldest key with `prefix` from now on, and its revision in etcd's numbering. A state may be
+        repeated. Raises Compacted.
+        """
+        store = self.store(call, lasting=True)
+        oldest = await self._oldest_waiter(prefix, call)
+        revision = oldest.header.revision
+        while True:
+            leader = oldest.kvs[0] if oldest.kvs else None
+            if leader is None:
+                changes = self._changes(store, prefix, revision, call, prefix=True)
+            else:
+                yield revision, leader
+                changes = self._changes(store, leader.key, revision, call)
+            async with aclosing(changes):
+                async for event in changes:
+                    revision = event.revision + 1
+                    if leader is None or event.record is None or event.record.version == 1:
+                        break  # a key was created or deleted, so another one may lead
+                    yield revision, key_value(event.key, event.record)
+            # A read of the present would skip the leaders that have resigned since.
+            oldest = await self._oldest_waiter(prefix, call, revision)
 
     # -- the queue of waiters
 
-    async def _acquire(self, name: bytes, lease: int, value: bytes, call: Call) -> KeyValue:
-        """Join the queue for `name`, and return the waiter's key once it is the oldest."""
-        own = 0
+    async def _acquire(self, name: bytes, lease: int, value: bytes | None, call: Call) -> KeyValue:
+        """Join the queue for `name`, and return the waiter's key once it is the oldest. A lock has no `value`."""
+        own_lease = 0
         if not lease:
-            lease = own = (await self.lease_grant(LeaseGrantRequest(TTL=_TTL_S), _with_default_deadline(call))).ID
+            lease = own_lease = (await self.lease_grant(LeaseGrantRequest(TTL=_TTL_S), _with_default_deadline(call))).ID
         prefix = name + b"/"
         key = prefix + b"%x" % lease
         put = PutRequest(key=key, value=value, lease=lease)
         enqueuing, waits = asyncio.ensure_future(self._enqueue(put, _with_default_deadline(call))), False
         try:
             own_key, _ = await asyncio.shield(enqueuing)
+            if value is not None and value != own_key.value:
+                proclamation = ProclaimRequest(leader=_leader_key(name, own_key), value=value)
+                await self.proclaim(proclamation, _with_default_deadline(call))
             while before := await self._predecessor(prefix, own_key, call):
                 waits = True
-                await self._wait(before.kvs[0].key, False, before.header.revision, call)
+                await self._wait(before.kvs[0].key, before.header.revision, call)
                 # A key that was deleted and created again is at the end of the queue.
                 same_key = RangeRequest(key=key, max_create_revision=own_key.create_revision)
                 if not (await self.range(same_key, _with_default_deadline(call))).kvs:
                     raise EtcdError(*LEASE_NOT_FOUND)
         except BaseException:
             # Also when the client has disconnected: its key would block all later waiters.
-            await asyncio.shield(self._dequeue(enqueuing, key, own, call, waits=waits))
+            await asyncio.shield(self._dequeue(enqueuing, own_lease, call, waits=waits))
             raise
         return own_key
 
@@ -152,7 +181,7 @@ class Locks(KeyValues, Leases):
             if existing := (await self.range(RangeRequest(key=put.key), call)).kvs:
                 return existing[0], False
         header = await self.written(revision, call)
-        return KeyValue(key=put.key, create_revision=header.revision, lease=put.lease), True
+        return KeyValue(key=put.key, value=put.value, create_revision=header.revision, lease=put.lease), True
 
     async def _predecessor(self, prefix: bytes, own_key: KeyValue, call: Call) -> RangeResponse | None:
         """The waiter just before `own_key`; None if that is the oldest.
@@ -173,32 +202,42 @@ class Locks(KeyValues, Leases):
         )
         return found if found.kvs else None
 
-    async def _oldest_waiter(self, prefix: bytes, call: Call) -> RangeResponse:
-        """The oldest key with `prefix`."""
-        end = prefix_end(prefix) or b"\0"
-        return await self.range(
-            RangeRequest(key=prefix, range_end=end, limit=1, sort_target=RangeRequest.CREATE),
-            _with_default_deadline(call),
+    async def _oldest_waiter(self, prefix: bytes, call: Call, revision: int = 0) -> RangeResponse:
+        """The oldest key with `prefix`: now, or at a `revision` that this node has applied."""
+        request = RangeRequest(
+            key=prefix,
+            range_end=prefix_end(prefix) or b"\0",
+            limit=1,
+            sort_target=RangeRequest.CREATE,
+            revision=revision,
+            serializable=revision > 0,
         )
+        return await self.range(request, _with_default_deadline(call))
 
-    async def _wait(self, key: bytes, prefix: bool, after_revision: int, call: Call) -> None:
-        """Wait until `key` (with `prefix`, any key that starts with it) changes after `after_revision`, in etcd's
-        numbering. Wakeups may be spurious: the caller checks again.
+    async def _wait(self, key: bytes, after_revision: int, call: Call) -> None:
+        """Wait until `key` changes, or the credentials become invalid. Wakeups may be spurious."""
+        with suppress(Compacted):
+            async with aclosing(self._changes(self.store(call), key, after_revision, call)) as changes:
+                await anext(changes, None)
+
+    async def _changes(
+        self, store: Store, key: bytes, after_revision: int, call: Call, *, prefix: bool = False
+    ) -> AsyncGenerator[Event, None]:
+        """The changes of `key` (with `prefix`, of the keys that start with it) after `after_revision`, in etcd's
+        numbering, until the store ends the watch. Raises Compacted, and EtcdError if this node cannot serve.
         """
         loop = asyncio.get_running_loop()
-        store = self.store(call, lasting=True)
-        try:
-            watch = await store.watch(
-                key, prefix=prefix, start=after_revision, timeout_s=_with_default_deadline(call).left_s
-            )
-        except Compacted:
-            return
+        timeout_s = _with_default_deadline(call).left_s
+        watch = await store.watch(key, prefix=prefix, start=after_revision, timeout_s=timeout_s)
         try:
             with store.on_unavailable(lambda _reason: watch.close()):
                 while True:
                     self.check_authenticated(store)
-                    if await watch.changes(loop.time() + limits.WATCH_PROGRESS_S):
+                    events = await watch.changes(loop.time() + limits.WATCH_PROGRESS_S)
+                    if not isinstance(events, list):
                         break
+                    for event in events:
+                        yield event
         finally:
             watch.close()
         if self.stopping:
@@ -207,16 +246,42 @@ class Locks(KeyValues, Leases):
             raise unavailable_error(call)
 
     async def _dequeue(
-        self, enqueuing: asyncio.Future[tuple[KeyValue, bool]], key: bytes, own: int, call: Call, *, waits: bool
+        self, enqueuing: asyncio.Future[tuple[KeyValue, bool]], own_lease: int, call: Call, *, waits: bool
     ) -> None:
-        """Deletes the waiter's key. A key that existed before and was not waiting may hold the lock, and is kept."""
-        new = False
-        with suppress(Exception):  # the caller has received that error
-            _, new = await enqueuing
-        if new or waits:
-            await self.delete_range(DeleteRangeRequest(key=key), _with_default_deadline(call))
-        if own:
-            await self.lease_revoke(LeaseRevokeRequest(ID=own), _with_default_deadline(call))
+        """Delete the waiter's key, and revoke the lease that was granted for it, if any.
+
+        Errors are ignored: the client gets the one that ended its call, and the key ends with its lease at the latest.
+        """
+        with suppress(EtcdError, KvError):
+            own_key, new = await enqueuing
+            # A key that existed before and was not waiting may hold the lock.
+            if new or waits:
+                delete = RequestOp(request_delete_range=DeleteRangeRequest(key=own_key.key))
+                plan = Plan(_if_created_at(own_key.key, own_key.create_revision, delete))
+                await self._clean_up(plan.transaction, _with_default_deadline(call))
+        if own_lease:
+            with suppress(KvError):
+                await self._clean_up(commands.revoke(lease_of(own_lease)), _with_default_deadline(call))
+
+    @retry_without_leader
+    async def _clean_up(self, op: Op, call: Call) -> None:
+        """Write `op` without a permission check: the call may have failed because its credentials became invalid."""
+        while True:
+            auth_revision = self.layer.auth_revision
+            try:
+                await self.node.write(commands.checked(op, auth_revision), timeout_s=call.left_s)
+                return
+            except AuthChanged:
+                await self.layer.wait_for_auth_change(auth_revision, timeout_s=call.left_s)
+
+
+def _leader_key(name: bytes, waiter: KeyValue) -> LeaderKey:
+    return LeaderKey(name=name, key=waiter.key, rev=waiter.create_revision, lease=waiter.lease)
+
+
+def _if_created_at(key: bytes, revision: int, then: RequestOp) -> TxnRequest:
+    """A transaction that does nothing if `key` has been deleted since, even if it exists again."""
+    return TxnRequest(compare=[Compare(key=key, target=Compare.CREATE, create_revision=revision)], success=[then])
 
 
 def _with_default_deadline(call: Call) -> Call:

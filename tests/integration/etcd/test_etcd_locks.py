@@ -2,24 +2,28 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from unittest.mock import Mock
 
 import grpc
 import pytest
 
+from kvstore import limits
+from kvstore.auth import Authenticator
 from kvstore.client import AsyncClient, LockTimeout
-from kvstore.etcd.members import Members
 from kvstore.etcd.proto import lock_pb2
 from kvstore.etcd.proto.election_pb2 import CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest
+from kvstore.etcd.proto.rpc_pb2 import LeaseGrantRequest, LeaseLeasesRequest, RangeRequest
 from kvstore.etcd.records import LEASES_FROM
-from kvstore.etcd.server import EtcdServer
+from kvstore.etcd.service import Call
 from kvstore.http import HttpServer
+from kvstore.model import commands
+from kvstore.model.auth import KEY_ADD, USER_DELETE, USER_PASSWORD, USER_REVOKE
 from kvstore.telemetry.metrics import Metrics
 from tests.support.programs.etcd import Stub, channel
 from tests.support.programs.etcdctl import ETCDCTL, AsyncEtcdctl
-from tests.support.servers.accounts import Accounts
-from tests.support.servers.etcd_server import EtcdFixture, FakeConsensus
-from tests.support.steady import eventually
+from tests.support.security.tokens import FakeClock
+from tests.support.servers.accounts import ROOT_PASSWORD_RECORD, Accounts
+from tests.support.servers.etcd_server import EtcdFixture, etcd_with_auth
+from tests.support.steady import PATIENCE_S, eventually
 
 
 @pytest.fixture
@@ -134,23 +138,69 @@ async def test_unlock_without_a_key_is_refused(etcd: EtcdFixture) -> None:
     assert "key is not provided" in (await etcd.post("lock/unlock"))["message"]
 
 
-async def test_waiter_whose_token_expires_is_refused_only_at_its_turn(monkeypatch) -> None:
-    accounts, members = Accounts(), Members(FakeConsensus(), "the cluster", lambda: 4096)
-    server = EtcdServer(
-        accounts.store, Metrics(), members=members, listen=("127.0.0.1", 0), gate=accounts.gate, drain_s=0
-    )
-    await server.start()
-    holder, waiter = ([("token", accounts.token("root", ttl_s=ttl_s))] for ttl_s in (3_000, 1_000))
-    async with channel("{}:{}".format(*server.address)) as grpc_channel:
-        stub, request = Stub(grpc_channel), lock_pb2.LockRequest(name=b"job")
-        held = await stub.Lock(request, metadata=holder)
-        waiting = asyncio.ensure_future(stub.Lock(request, metadata=waiter))
+async def test_repeated_campaign_publishes_its_value_and_a_lock_keeps_it(endpoints: tuple[AsyncClient, str]) -> None:
+    async with channel(endpoints[1]) as connection:
+        stub = Stub(connection)
+        leader = (await stub.Campaign(CampaignRequest(name=b"e", value=b"old"))).leader
+        for value in (b"new", b""):
+            assert (await stub.Campaign(CampaignRequest(name=b"e", value=value, lease=leader.lease))).leader == leader
+            await stub.Lock(lock_pb2.LockRequest(name=b"e", lease=leader.lease))
+            assert (await stub.Leader(LeaderRequest(name=b"e"))).kv.value == value
+
+
+async def test_slow_observer_gets_every_value_of_every_leader_that_the_history_has(etcd: EtcdFixture) -> None:
+    def put(key, *values):
+        for value in values:
+            etcd.store.apply(commands.put(key, value))
+
+    observer = etcd.server.services.observe(LeaderRequest(name=b"e"), Call("127.0.0.1"))
+    put(b"e/1", b"before the call", b"first")
+    assert (await anext(observer)).kv.value == b"first"
+
+    proclaimed = [b"%d" % number for number in range(100)]
+    put(b"e/2", b"replaced while waiting", b"second")
+    put(b"e/1", *proclaimed)
+    etcd.store.apply(commands.delete(b"e/1"))
+    etcd.store.apply(commands.delete(b"e/2"))
+    put(b"e/1", b"third", b"third")
+    for value in (*proclaimed, b"second", b"third", b"third"):
+        assert (await anext(observer)).kv.value == value
+
+    etcd.store.apply(commands.delete(b"e/1"))
+    put(b"e/3", b"compacted", b"current")
+    etcd.store.apply(commands.compact(etcd.store.machine.revision))
+    assert (await anext(observer)).kv.value == b"current"
+    await observer.aclose()
+
+
+REVOCATIONS = {
+    "user deleted": (USER_DELETE, "app"),
+    "password changed": (USER_PASSWORD, "app", ROOT_PASSWORD_RECORD),
+    "role revoked": (USER_REVOKE, "app", "apps"),
+    "key forgotten": (KEY_ADD, bytes(32), 1),
+}
+
+
+@pytest.mark.parametrize("has_lease", [True, False])
+@pytest.mark.parametrize("reason", ["token expired", *REVOCATIONS])
+async def test_refused_waiter_leaves_the_queue(reason: str, has_lease: bool, monkeypatch) -> None:
+    monkeypatch.setattr(limits, "WATCH_PROGRESS_S", 0.01)
+    accounts, clock = Accounts(), FakeClock()
+    accounts.gate = Authenticator(accounts.store, clock=clock)
+    accounts.add_user("app", "apps", ["read", "write", "delete", "watch", "lease"], b"a/")
+    app = [("token", accounts.token("app", ttl_s=1_000))]
+    async with etcd_with_auth(accounts) as stub:
+        lease = (await stub.LeaseGrant(LeaseGrantRequest(TTL=600), metadata=app)).ID
+        # The key a/1 holds the lock.
+        waiting = stub.Lock(lock_pb2.LockRequest(name=b"a", lease=lease if has_lease else 0), metadata=app)
         await eventually(lambda: len(accounts.store.watches))
-        for clock in ("now_s", "monotonic"):
-            monkeypatch.setattr(accounts.gate, clock, Mock(return_value=getattr(accounts.gate, clock)() + 2_000))
-        assert [watch.allowed() for watch in accounts.gate.guards] == [True]
-        assert not waiting.done()
-        await stub.Unlock(lock_pb2.UnlockRequest(key=held.key), metadata=holder)
-        with pytest.raises(grpc.aio.AioRpcError, match="invalid auth token"):
-            await waiting
-    await server.close()
+        if reason in REVOCATIONS:
+            accounts.change(*REVOCATIONS[reason])
+        else:
+            clock.s += 2_000
+        with pytest.raises(grpc.aio.AioRpcError, match=r"invalid auth token|permission denied"):
+            await asyncio.wait_for(waiting, PATIENCE_S)
+        root = [("token", accounts.token("root"))]
+        queue = await stub.Range(RangeRequest(key=b"a/", range_end=b"a0"), metadata=root)
+        assert [each.key for each in queue.kvs] == [b"a/1"]
+        assert [each.ID for each in (await stub.LeaseLeases(LeaseLeasesRequest(), metadata=root)).leases] == [lease]
