@@ -477,7 +477,7 @@ SLOW_REQUESTS_LOGGED_PER_S_MAX: Final = 10
 SLOW_REQUEST_MS_MAX: Final = 600_000
 TRACEPARENT_CHARS_MAX: Final = 55
 
-# The odds of clusters that need not exist (availability.py: above 1,000 the choices do not fit into a double).
+# The odds of clusters that need not exist (availability/: above 1,000 the choices do not fit into a double).
 ODDS_NODES_MAX: Final = 999
 # Per HTTP request, which is computed on the event loop.
 ODDS_ASKED_NODES_MAX: Final = 99

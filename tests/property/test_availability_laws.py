@@ -28,7 +28,9 @@ from kvstore.availability import (
     steady_state_availability,
     wilson,
 )
-from tests.support.harness.exact_odds import failure_count_distribution
+from kvstore.availability.nodes import YEAR_S, failovers_per_second
+from kvstore.availability.zones import layout_row
+from tests.support.harness.exact_odds import failure_count_distribution, is_served, probability_of, zone_states
 
 NODES = st.integers(1, 101)
 PROBABILITIES = st.floats(0, 1) | st.sampled_from([0.0, 1e-9, 0.01, 0.5, 1.0])
@@ -39,6 +41,34 @@ SAMPLES = st.lists(st.floats(allow_nan=False, allow_infinity=False, width=32), m
 PERCENTILES = st.decimals(0, 100, places=3).map(float)
 
 ROUNDING = 1e-12
+
+
+class TestZones:
+    LAYOUTS = st.lists(st.integers(1, 4), min_size=1, max_size=4).filter(lambda zones: sum(zones) <= 6)
+    FRACTIONS = st.fractions(0, 1, max_denominator=1_000) | st.just(Fraction(1, 10**9))
+
+    @given(LAYOUTS, FRACTIONS, FRACTIONS)
+    def test_formulas_equal_the_sum_over_all_states_of_nodes_and_zones(self, zones, p, zone_p):
+        row = layout_row(zones, float(p), float(zone_p))
+        states = zone_states(zones, p, zone_p)
+        rules = {level: is_served(level, pinned=False) for level in ("one", "quorum", "all")}
+        rules |= {"raft": rules["quorum"], "documented": lambda up: 2 * up.count(False) <= len(up)}
+        for name, served in rules.items():
+            exact = sum(probability for up, probability in states if served(up))
+            assert row[name] == pytest.approx(float(exact), rel=1e-11, abs=0)
+            assert row["downtime_s_per_year"][name] == pytest.approx(float(1 - exact) * YEAR_S, rel=1e-11, abs=0)
+        assert row["survives_zone_failure"] == all(sum(zones) - size > size for size in zones)
+
+    @pytest.mark.parametrize("arguments", [([], 0, 0), ([2, 0], 0, 0), ([1], 2, 0), ([1], 0, 2), ([999, 1], 0, 0)])
+    def test_impossible_arguments_are_refused(self, arguments):
+        with pytest.raises(ValueError, match="must"):
+            layout_row(*arguments)
+
+
+@pytest.mark.parametrize("n", range(1, 8))
+def test_failovers_are_the_failures_of_a_leader_that_leave_a_majority(n):
+    replaceable = probability_of(lambda up: 2 * (sum(up) - 1) > n, n, Fraction(1, 4))
+    assert failovers_per_second(n, mttf_s=30, mttr_s=10) == pytest.approx(float(replaceable / 30))
 
 
 class TestSurvival:

@@ -1,17 +1,21 @@
-"""The chart of `kv odds --plot`: documented and exact availability by number of nodes.
+"""The charts of `kv odds --plot`: availability by number of nodes, or by layout of zones.
 
 The vertical axis counts nines, so that 99.9 % and 99.99 % are as far apart as 90 % and 99 %. This is the only module
 that imports matplotlib, an optional dependency.
 """
 
 import math
+from decimal import Decimal
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from kvcli.display.odds_tables import assumption, exact_percent
+from kvcli.help.sizes import duration
 from kvcli.help.usage_errors import needs
-from kvstore.availability import YEAR_S, documented_failure, nines, raft_failure
+from kvstore.availability import YEAR_S, nines
+from kvstore.availability.zones import layout_name
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -21,6 +25,12 @@ _EXACT: Final = "#1b4f8a"
 _GAP: Final = "#f2c9ad"
 _INK: Final = "#2b2b2b"
 _FAINT: Final = "#d9d9d9"
+_WARNING: Final = "#b3261e"
+_FAILOVER: Final = "#00795a"
+_LEVEL_COLORS: Final = {"one": "#b5d3e7", "quorum": _EXACT, "all": "#b9bec4"}
+_BAR_WIDTH: Final = 0.28
+_LAYOUT_WIDTH_INCHES: Final = 1.9
+_LAYOUTS_MAX: Final = 20
 _GAPS_NAMED_MAX: Final = 6
 _NODES_NAMED_MAX: Final = 20
 _DOWNTIMES_S: Final = {
@@ -36,25 +46,74 @@ _DOWNTIMES_S: Final = {
 }
 
 
-def draw(path: Path, nodes: list[int], p: float) -> None:
-    """Draws documented and exact survival over `nodes` into a .png or .svg file. Raises click.UsageError without
+def draw(path: Path, document: dict[str, Any], target: Decimal | None) -> None:
+    """Draws the JSON document of `kv odds` into a .png or .svg file. Raises click.UsageError without
     matplotlib, or if there is nothing to draw because no node ever fails."""
     try:
         from matplotlib import rc_context
         from matplotlib.figure import Figure
     except ImportError:
         raise click.UsageError(needs("--plot", "matplotlib")) from None
-    curves = [[nines(loss(n, p)) for n in nodes] for loss in (documented_failure, raft_failure)]
-    if math.inf in map(max, curves):
-        raise click.UsageError(f"--plot: with p = {p:g} some of these clusters practically never fail")
     # A fixed salt and no date make the SVG reproducible.
     with rc_context({"font.size": 10.5, "text.color": _INK, "axes.edgecolor": _FAINT, "svg.hashsalt": "kv odds"}):
         figure = Figure(figsize=(8, 5), dpi=150, layout="constrained")
         axes = figure.add_subplot()
-        _curves(axes, nodes, *curves)
-        _scales(axes, nodes, max(map(max, curves)))
-        axes.set_title(f"A majority of n nodes, each down with chance {p:g}", loc="left", fontsize=13, pad=14)
+        if "zone_p" in document:
+            figure.set_figwidth(max(8, _LAYOUT_WIDTH_INCHES * (len(document["rows"]) + 1)))
+            _draw_layouts(axes, document)
+        else:
+            _draw_sizes(axes, document)
+        if target is not None and (allowed := float(1 - target)):  # 100% has no place on a scale of nines
+            axes.axhline(nines(allowed), color=_INK, linestyle=":", label=f"target: {exact_percent(target)}")
+        _scales(axes, axes.dataLim.ymax)
+        columns = len(_LEVEL_COLORS) + 1 if "zone_p" in document else 2
+        figure.legend(loc="outside lower center", ncols=columns, frameon=False, fontsize=9)
         figure.savefig(path, metadata={"Date": None} if path.suffix.lower() == ".svg" else None)
+
+
+def _nines(document: dict[str, Any], name: str) -> list[float]:
+    """The nines of one level or formula, for each row."""
+    values = [row["nines"][name] for row in document["rows"]]
+    if None in values:
+        raise click.UsageError(f"--plot: with p = {document['p']:g} some of these clusters practically never fail")
+    return values
+
+
+def _draw_layouts(axes: "Axes", document: dict[str, Any]) -> None:
+    """Draw a bar for each layout and level, labelled with its downtime in a year."""
+    rows = document["rows"]
+    if len(rows) > _LAYOUTS_MAX:
+        raise click.UsageError(f"--plot has room for {_LAYOUTS_MAX} layouts, and --zones has {len(rows)}")
+    background = {"facecolor": "white", "edgecolor": "none", "pad": 0.5}
+    for offset, (level, color) in enumerate(_LEVEL_COLORS.items(), start=-1):
+        positions = [index + offset * _BAR_WIDTH for index in range(len(rows))]
+        bars = axes.bar(positions, _nines(document, level), _BAR_WIDTH, color=color, label=level.upper())
+        downtimes = [duration(row["downtime_s_per_year"][level], narrow=False) for row in rows]
+        axes.bar_label(bars, downtimes, padding=3, fontsize=9, bbox=background)
+    names = [
+        layout_name(row["zones"])
+        + ("\nsurvives any one zone" if row["survives_zone_failure"] else "\none zone can stop it")
+        for row in rows
+    ]
+    axes.set_xticks(range(len(rows)), names, fontsize=9.5)
+    for label, row in zip(axes.get_xticklabels(), rows, strict=True):
+        label.set_color(_INK if row["survives_zone_failure"] else _WARNING)
+    axes.set_xlabel("nodes in each zone", labelpad=8)
+    axes.set_title(f"Availability, and downtime per year,\nif {assumption(document)}", loc="left", pad=14)
+
+
+def _draw_sizes(axes: "Axes", document: dict[str, Any]) -> None:
+    """Draw both formulas for QUORUM over the number of nodes."""
+    nodes = [row["n"] for row in document["rows"]]
+    _curves(axes, nodes, _nines(document, "documented"), _nines(document, "raft"))
+    if "failover_s" in document:
+        totals = [nines(row["failovers"]["total_downtime_s_per_year"] / YEAR_S) for row in document["rows"]]
+        label = f"exact, with {document['failover_s']:g} s for each failover"
+        axes.plot(nodes, totals, marker="s", markersize=4, color=_FAILOVER, label=label)
+    axes.set_xlabel("nodes")
+    if len(nodes) <= _NODES_NAMED_MAX:
+        axes.set_xticks(nodes)
+    axes.set_title(f"QUORUM if {assumption(document)}, independently", loc="left", pad=14)
 
 
 def _curves(axes: "Axes", nodes: list[int], documented: list[float], exact: list[float]) -> None:
@@ -74,21 +133,17 @@ def _curves(axes: "Axes", nodes: list[int], documented: list[float], exact: list
     for i in even if len(even) <= _GAPS_NAMED_MAX else []:
         factor = 10 ** (documented[i] - exact[i])
         text = f"{factor:.{0 if factor >= 9.95 else 1}f}\N{MULTIPLICATION SIGN}"
-        axes.annotate(text, (nodes[i], exact[i]), xytext=(0, -8), textcoords="offset points",
-                      color=_DOCUMENTED, fontsize=9.5, ha="center", va="top")  # fmt: skip
-    axes.legend(loc="upper left", facecolor="white", edgecolor="white", framealpha=1, fontsize=9.5)
+        axes.annotate(text, (nodes[i], documented[i]), xytext=(0, 7), textcoords="offset points",
+                      color=_DOCUMENTED, fontsize=9.5, ha="center", va="bottom")  # fmt: skip
 
 
-def _scales(axes: "Axes", nodes: list[int], top: float) -> None:
-    height = max(1.0, top) * 1.35  # room for the legend
+def _scales(axes: "Axes", top: float) -> None:
+    height = max(1.0, top) * 1.12  # room for the labels
     step = math.ceil(height / 9)
     ticks = range(0, math.floor(height) + 1, step)
     axes.set_ylim(-0.06 * height, height)
     axes.set_yticks(ticks, [_percent(nine) for nine in ticks])
-    axes.set_ylabel("survives (higher is better)")
-    axes.set_xlabel("nodes")
-    if len(nodes) <= _NODES_NAMED_MAX:
-        axes.set_xticks(nodes)
+    axes.set_ylabel("availability (higher is better)")
     axes.grid(axis="y", color=_FAINT, linewidth=0.6)
     axes.set_axisbelow(True)
     axes.spines[["top", "right", "left"]].set_visible(False)

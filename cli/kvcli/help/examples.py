@@ -345,7 +345,11 @@ EXAMPLES: Final[dict[str, tuple[Example, ...]]] = {
         "chaos simulate": (("kv chaos simulate --seeds 200 --jobs 2", ""),),
         "chaos check": (("kv chaos check history.jsonl", ""),),
         "chaos odds": (("kv chaos odds --simulate --trials 1000", ""),),
-        "odds": (("kv odds", ""), ("kv odds --nodes 3,5 --p 1%", ""), ("kv odds --target 99.99%", "the fewest nodes")),
+        "odds": (
+            ("kv odds --p 1% --target 99.99%", "the fewest nodes"),
+            ("kv odds --zones 2+1,1+1+1 --zone-p 0.1%", "two zones or three"),
+            ("kv odds --mttf 30d --mttr 1h --failover 1s", "outages and pauses"),
+        ),
         # -- this tool
         "completion": (
             ('eval "$(kv completion bash)"', "in ~/.bashrc"),

@@ -22,9 +22,10 @@ def even_size(voters: int) -> str | None:
     )
 
 
-def duration(seconds: float) -> str:
-    """At most five characters."""
+def duration(seconds: float, *, narrow: bool = True) -> str:
+    """A duration in its largest unit. If `narrow`, it has at most five characters, so 6.3min becomes 6min."""
     for unit, length_s in _UNITS_S.items():
         if (count := seconds / length_s) >= 0.995:
-            return f"{count:.1f}{unit}" if count < 9.95 and len(unit) < 3 else f"{count:.0f}{unit}"
+            has_decimal = count < 9.95 and not (narrow and unit == "min")
+            return f"{count:.1f}{unit}" if has_decimal else f"{count:.0f}{unit}"
     return "0" if seconds == 0 else "<1us"

@@ -1,7 +1,7 @@
 """Availability in exact fractions, from first principles: by enumerating subsets of nodes, or adding one node at a
 time.
 
-It is independent of kvstore/availability.py, and uses no binomial coefficient. A double is an exact fraction, so the
+It is independent of kvstore.availability, and uses no binomial coefficient. A double is an exact fraction, so the
 results are exact for the p that the code under test receives.
 """
 
@@ -26,6 +26,15 @@ def subsets(n: int, p: Fraction) -> list[tuple[NodesUp, Fraction]]:
 def probability_of(served: Callable[[NodesUp], bool], n: int, p: Fraction) -> Fraction:
     """The total probability of the combinations for which `served` holds."""
     return sum((probability for up, probability in subsets(n, p) if served(up)), Fraction(0))
+
+
+def zone_states(zones: list[int], p: Fraction, zone_p: Fraction) -> list[tuple[NodesUp, Fraction]]:
+    """For every state of all nodes and zones: which nodes work, and the probability of that state."""
+    zone_of = [zone for zone, size in enumerate(zones) for _ in range(size)]
+    return [
+        (tuple(up and zones_up[zone] for up, zone in zip(nodes_up, zone_of, strict=True)), of_nodes * of_zones)
+        for (nodes_up, of_nodes), (zones_up, of_zones) in product(subsets(sum(zones), p), subsets(len(zones), zone_p))
+    ]
 
 
 def failure_count_distribution(n: int, p: Fraction) -> list[Fraction]:

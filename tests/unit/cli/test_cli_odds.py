@@ -4,6 +4,7 @@ import io
 import json
 import math
 import os
+import re
 import sys
 from fractions import Fraction
 from pathlib import Path
@@ -12,7 +13,8 @@ import pytest
 from matplotlib.figure import Figure
 
 from kvcli import main
-from kvcli.commands.odds import _percent, duration
+from kvcli.display.odds_tables import percent
+from kvcli.help.sizes import duration
 from kvstore.util.install_hints import install_command
 from tests.support.harness.exact_odds import is_served, probability_of
 
@@ -57,6 +59,10 @@ def test_output_of_each_mode_matches_the_golden_file() -> None:
         "--nodes 3,4 --p 0.1 -o json",
         "--nodes 2,3 --p 0 -o raw",
         "--nodes 1-3,99 --p 30% --target 99.9%",
+        "--zones 3,1+2,2+1,2+1+1,2+2+1,1+1+1 --p 0.1% --zone-p 0.1% --target 99.9%",
+        "--zones 1+1+1 --zone-p 0.1% --mttf 30d --mttr 1h",
+        "--nodes 1,3,5,999 --mttf 30d --mttr 1h --failover 1s -o table",
+        "--nodes 3 --mttf 30d --mttr 1h --failover 1s -o json",
     ):
         code, out, err = kv(*arguments.split())
         assert code == 0
@@ -128,6 +134,22 @@ def test_nodes_option_selects_the_cluster_sizes(given: str, nodes: list[int]) ->
         (["--p=-0.1"], "'-0.1' is not a share"),
         (["--p", "nan"], "'nan' is not a share"),
         (["--p", "some"], "'some' is not a share"),
+        (["--p", "1e9999999"], "is not a share"),
+        (["--zones", "2+1"], "--zones needs --zone-p"),
+        (["--zone-p", "1%"], "--zone-p needs --zones"),
+        (["--zones", "2+1", "--nodes", "3"], "--nodes cannot be used with --zones"),
+        (["--zones", "2+"], "'2+' is not a layout"),
+        (["--zones", "2+0"], "'2+0' has a zone without nodes"),
+        (["--zones", "999+1"], "'999+1' has more than 999 nodes"),
+        (["--zones", "2+1", "--zone-p", "2"], "'2' is not a share"),
+        (["--zones", "2+1", "--zone-p", "1%", "--failover", "1"], "--failover cannot be used with --zones"),
+        (["--mttf", "1d"], "--mttf needs --mttr"),
+        (["--mttr", "1h"], "--mttr needs --mttf"),
+        (["--mttf", "1d", "--mttr", "1h", "--p", "0.01"], "--p cannot be used with --mttf"),
+        (["--mttf", "inf", "--mttr", "1h"], "--mttf"),
+        (["--mttf", "1d", "--mttr", "0"], "--mttr"),
+        (["--failover", "1s"], "--failover needs --mttf"),
+        (["--mttf", "1d", "--mttr", "1h", "--failover", "1d"], "--failover must be shorter than --mttf"),
         (["--target", "inf"], "'inf' is not a share"),
         (["--plot", "odds.pdf"], "odds.pdf must end in .png or .svg"),
         (["--p", "0", "--plot", "odds.png"], "with p = 0 some of these clusters practically never fail"),
@@ -143,7 +165,27 @@ def test_invalid_arguments_are_reported(
     assert list(tmp_path.iterdir()) == []
 
 
+def test_table_of_layouts_on_the_sizing_page_is_true():
+    page = (GOLDEN.parents[3] / "docs/operations/sizing.md").read_text()
+    shown = re.findall(r"(?m)^\| (\d[+\d]+) \| (yes|no) \| ([\d.]+) min", page)
+    assert len(shown) == 4
+    for layout, survives, minutes in shown:
+        (row,) = json.loads(kv("--zones", layout, "--p", "0.1%", "--zone-p", "0.1%", "-o", "json")[1])["rows"]
+        assert list(row) == [*DOCUMENT_FIELDS, "zones", "survives_zone_failure"]
+        assert row["survives_zone_failure"] == (survives == "yes")
+        assert round(row["downtime_s_per_year"]["quorum"] / 60, minutes.count(".")) == float(minutes)
+
+
 class TestTarget:
+    def test_failovers_count_against_the_target(self):
+        arguments = ["--mttf", "30d", "--mttr", "1h", "--target", "99.99999%"]
+        assert kv(*arguments)[0] == 0
+        assert kv(*arguments, "--failover", "1s")[0] == 1
+
+    def test_two_zones_cannot_reach_the_availability_of_one(self):
+        code, _, err = kv("--zones", "2+1,3+2", "--zone-p", "0.1%", "--target", "99.9%")
+        assert (code, err.splitlines()[-1]) == (1, "kv: 99.9% at QUORUM is not reached by any of these layouts")
+
     def test_smallest_sufficient_cluster_is_reported(self) -> None:
         code, _, err = kv("--nodes", "1-99", "--p", "0.01", "--target", "0.9999", "-o", "json")
         assert (code, err) == (0, "kv: 99.99% at QUORUM needs at least n=5\n")
@@ -179,7 +221,7 @@ class TestCells:
         ],
     )
     def test_percentages_keep_their_significant_digits(self, probability: float, loss: float, outputs: str) -> None:
-        assert _percent(probability, loss) == outputs
+        assert percent(probability, loss) == outputs
 
     @pytest.mark.parametrize(
         ("seconds", "outputs"),
@@ -200,6 +242,18 @@ class TestCells:
 
 
 class TestPlot:
+    def test_layouts_have_a_bar_for_each_level_and_a_line_for_the_target(self, monkeypatch):
+        figures = []
+        monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: figures.append(figure))
+        kv("--zones", "2+1,1+1+1", "--p", "0", "--zone-p", "0.1", "--target", "99.999%", "--plot", "unused.png")
+        axes = figures[0].axes[0]
+        assert [10 ** -bar.get_height() for bar in axes.patches] == pytest.approx(
+            [0.01, 0.001, 0.1, 0.028, 0.19, 0.271]
+        )
+        assert axes.lines[0].get_ydata() == pytest.approx([5, 5])
+        assert axes.get_ylim()[1] > 5
+        assert ["can stop" in label.get_text() for label in axes.get_xticklabels()] == [True, False]
+
     def test_plotted_curves_match_the_odds(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         figures: list[Figure] = []
         save = Figure.savefig
@@ -258,4 +312,4 @@ class TestPlot:
 
 def test_rounding_error_does_not_change_how_a_probability_is_printed() -> None:
     losses = math.nextafter(1e-4, 0), 1e-4, math.nextafter(1e-4, 1)
-    assert {_percent(1 - loss, loss) for loss in losses} == {"99.99%"}
+    assert {percent(1 - loss, loss) for loss in losses} == {"99.99%"}
