@@ -136,12 +136,15 @@ READYZ: Final = Operation(parse.NOTHING, {200: _OK}, (Unavailable,))
 
 
 async def readyz(services: Services, request: Request, raw_key: str, query: str) -> Answer:
-    """200 when the node can serve, else 503 with the reason."""
+    """200 when the node can serve, else 503 with the reason. KV-Unhealthy marks a ready node that cannot store."""
     parse.no_options(query)
     reason = services.gate.not_ready()
     if reason is not None:
         raise Unavailable(reason, read=True)
-    return Answer(200, _PLAIN, b"ok\n")
+    headers = _PLAIN
+    if (unhealthy := services.gate.store.why_unhealthy()) is not None:
+        headers += b"KV-Unhealthy: %b\r\n" % unhealthy.encode()
+    return Answer(200, headers, b"ok\n")
 
 
 GET_OPENAPI: Final = Operation(parse.NOTHING, {200: Response("This document.", {JSON: {"type": "object"}})})

@@ -200,7 +200,8 @@ class MemberView(NamedTuple):
     `snapshots_installed` (since the member was last up to date). `ready` is whether the member says that it can serve,
     as at `/readyz`, and None if it did not answer or is older than 0.12. If it cannot, `not_ready` is the reason.
     `feature_level_known` is the highest feature level that its version knows, and `feature_level_max` its hold, if it
-    has one; both are known while it is connected. `round_trip_ms` is measured from the responding node.
+    has one; both are known while it is connected. `round_trip_ms` is measured from the responding node. `writable` is
+    false if its disk is full or does not respond, and None if that is unknown.
     """
 
     name: str
@@ -221,6 +222,7 @@ class MemberView(NamedTuple):
     feature_level_known: int | None = None
     feature_level_max: int | None = None
     round_trip_ms: int | None = None
+    writable: bool | None = None
 
 
 class ClusterView(NamedTuple):

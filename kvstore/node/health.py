@@ -29,6 +29,7 @@ from kvstore.errors import KvError, Unavailable
 from kvstore.model.membership import majority
 from kvstore.node.context import NodeContext
 from kvstore.node.overdue_syncs import OverdueSyncs
+from kvstore.node.peer_api import MemberHealth
 from kvstore.raft.context import RaftSettings
 from kvstore.raft.node import RaftNode
 from kvstore.util import slices
@@ -36,6 +37,8 @@ from kvstore.util import slices
 log = structlog.get_logger()
 
 _LISTENER_COST_ITEMS: Final = 4
+# A single check may fail only because the event loop has stalled.
+_OUTDATED_CHECKS_MIN: Final = 2
 
 
 class Health:
@@ -95,6 +98,17 @@ class Health:
         if own is not None and not own.identity:
             return "the leader has not registered this node's data directory yet"
         return None
+
+    def report(self) -> MemberHealth:
+        """This node's readiness, and whether it can store entries."""
+        cannot_store = self._engine.full or self._syncs.is_disk_stalled() or self._context.fence.reason is not None
+        return MemberHealth(self.reason(), writable=not cannot_store)
+
+    def may_be_outdated(self) -> bool:
+        """See `NodeStore.may_be_outdated`. This is true seconds before the node becomes unavailable."""
+        if self._started_s is not None and self._is_fresh():
+            return False
+        return self._failed_checks >= _OUTDATED_CHECKS_MIN or self.reason() is not None
 
     # -- the evidence
 

@@ -16,6 +16,7 @@ from kvstore.errors import CorruptData, KvError, StorageFull, UnknownFeatureLeve
 from kvstore.model import commands
 from kvstore.model.commands import Op
 from kvstore.model.footprints import ALL_KEYS, Footprint
+from kvstore.model.member_health import why_unhealthy
 from kvstore.model.membership import Configuration
 from kvstore.model.primitives import HybridClock, Level
 from kvstore.model.results import ClusterView, LeaseAnswer, Receipt
@@ -48,6 +49,7 @@ from kvstore.node.leases import LeaseKeeper
 from kvstore.node.low_memory import LowMemory
 from kvstore.node.membership.members import Membership
 from kvstore.node.membership.overview import DIGEST_EVERY_ENTRIES, Overview
+from kvstore.node.membership.preflight import Preflight
 from kvstore.node.membership.priority import PriorityHandover
 from kvstore.node.membership.removal import RemovalCheck
 from kvstore.node.overdue_syncs import OverdueSyncs
@@ -72,6 +74,7 @@ from kvstore.node.writes import Writes
 from kvstore.raft.context import RaftSettings
 from kvstore.raft.follower import Diverged
 from kvstore.raft.interfaces import ProposalCallback
+from kvstore.raft.membership import with_learner, without_member
 from kvstore.raft.node import RaftNode
 from kvstore.state.machine import Machine
 from kvstore.storage.disk import DiskExecutor
@@ -298,21 +301,28 @@ class Node(AppliedState):
         self._subscriber_reports = SubscriberReports(context, self.subscriber_counts)
         self.refresh_subscriber_counts = self._subscriber_reports.refresh
         self.removal = RemovalCheck(context)
-        self._priority_handover = PriorityHandover(loop, engine, self.alarms, settings.priority)
         own = self.announcements.own._replace(priority=settings.priority)
-        self._overview = Overview(context, identity.cluster_id, self._hints, self.alarms, own, self.ready)
+        self._overview = Overview(
+            context,
+            identity.cluster_id,
+            self._hints,
+            self.alarms,
+            own,
+            lambda: self.health.report(),  # created below
+        )
         self.membership = Membership(
             context,
             self._applied_waits,
             self._retirement,
             self._feature_level,
             identity.identity,
-            self._overview.can_serve,
+            Preflight(context, self._overview.query_health),
         )
         self.peer_poll = self._overview.peer_poll
+        self._priority_handover = PriorityHandover(loop, engine, self.alarms, self.peer_poll, settings.priority)
         logs = (engine.syncs, self._hints.syncs)
         syncs = OverdueSyncs(context, logs, self.clock.monotonic, self.alarms, self._overview)
-        self.health = Health(context, engine, settings, reads.catch_up, self.unavailable.on_check, syncs)
+        self.health: Health = Health(context, engine, settings, reads.catch_up, self.unavailable.on_check, syncs)
         self.commit_watchdog = CommitWatchdog(loop, engine, settings, self.trace.note, self._overview.writable_from)
 
         # Snapshots, and what is built on them.
@@ -494,12 +504,13 @@ class Node(AppliedState):
     async def add_member(self, name: str, peer: str, *, timeout_s: float) -> ClusterView:
         """See NodeStore."""
         await self.membership.add(name, peer, timeout_s)
-        return await self._overview.view()
+        known = self.engine.configuration  # on a follower, it may lack the change that the leader has committed
+        return await self._overview.view(known.members if name in known.names else with_learner(known, name, peer))
 
     async def remove_member(self, name: str, *, force: bool, timeout_s: float) -> tuple[ClusterView, int | None]:
         """See NodeStore."""
         lost = await self.membership.remove(name, timeout_s, force=force)
-        return await self._overview.view(), lost
+        return await self._overview.view(without_member(self.engine.configuration, name)), lost
 
     async def transfer_leader(self, name: str | None, *, timeout_s: float) -> ClusterView:
         """See NodeStore."""
@@ -515,6 +526,15 @@ class Node(AppliedState):
     def ready(self) -> str | None:
         """See NodeStore."""
         return self.health.reason()
+
+    def why_unhealthy(self) -> str | None:
+        """See NodeStore."""
+        not_ready, writable = self.health.report()
+        return why_unhealthy(not_ready=not_ready, writable=writable)
+
+    def may_be_outdated(self) -> bool:
+        """See NodeStore."""
+        return self.health.may_be_outdated()
 
     @property
     def data_bytes_max(self) -> int:

@@ -42,6 +42,13 @@ class OverdueSyncs:
         self._checked_s = monotonic()
         self.not_ready: str | None = None
 
+    def is_disk_stalled(self) -> bool:
+        """Whether a sync is overdue, or nearly so.
+
+        Disks that stall together, as on shared storage, become overdue moments apart. None of them is healthier.
+        """
+        return any(syncs.is_overdue(self._monotonic(), limits.SYNC_NEARLY_OVERDUE_S) for syncs in self._logs)
+
     def check(self) -> None:
         """Raise or clear the alarm. Call it periodically."""
         name, now_s = self._engine.name, self._monotonic()

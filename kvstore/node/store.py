@@ -342,6 +342,12 @@ class NodeStore(DataStore, Protocol):
     def ready(self) -> str | None:
         """None if the node can serve, otherwise the reason (`kvstore.node.health`)."""
 
+    def why_unhealthy(self) -> str | None:
+        """None if a majority can count on this node, otherwise the reason (`kvstore.model.member_health`)."""
+
+    def may_be_outdated(self) -> bool:
+        """Whether this node has stopped following the log, and so may lack changes that others have long applied."""
+
     def on_unavailable(self, listener: Callable[[str], object]) -> AbstractContextManager[object]:
         """Call `listener` with the reason about once a second while the node cannot serve.
 

@@ -163,9 +163,6 @@ class Engine(Protocol):
     def full(self) -> bool:
         """Whether this node's disk has no space for new entries, apart from the journal's reserve."""
 
-    def is_sync_overdue(self, limit_s: float = ...) -> bool:
-        """Whether the journal's syncs take `limit_s` or longer."""
-
     def configuration_at(self, index: int) -> Configuration:
         """The configuration that was in effect at log index `index`."""
 
@@ -217,18 +214,17 @@ class Engine(Protocol):
     def unreachable(self) -> list[str]:
         """The voters to which this node has no connection. A leader adds those silent for an election timeout."""
 
-    def is_responsive(self, name: str, since_s: float = float("-inf")) -> bool:
+    def is_responsive(self, name: str) -> bool:
         """Whether this leader is connected to `name` and has had a reply from it within an election timeout.
 
-        `name` must also have answered an append that was sent after the time `since_s`, in the current term, and after
-        `name` became a member.
+        `name` must also have answered an append that was sent in the current term, after it became a member.
         """
 
-    def probe(self) -> float:
-        """Send every follower a heartbeat now, and return the time.
+    def probe(self) -> int:
+        """Append a no-op if this node leads and can, and return the last index of the log."""
 
-        Pass that time to `is_responsive` as `since_s` to count only replies to this heartbeat or later messages.
-        """
+    def has_stored(self, name: str, index: int) -> bool:
+        """Whether the member `name` is known to have the log entry `index` on disk."""
 
     def has_contact_within(self, name: str, seconds: float) -> bool:
         """Whether this node leads and has received any message from its follower `name` in the last `seconds`."""

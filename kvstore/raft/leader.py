@@ -192,13 +192,10 @@ class Leadership:
             if each.busy_s > max(since_s, each.last_message_s)
         }
 
-    def has_replied_since(self, peer: str, since_s: float) -> bool:
-        """Whether the member `peer` has replied to an append that was sent after the monotonic time `since_s`.
-
-        Appends that were sent before `peer` last joined the cluster do not count.
-        """
+    def has_replied(self, peer: str) -> bool:
+        """Whether the member `peer` has replied to an append that was sent since it last joined the cluster."""
         progress = self.progress.get(peer)
-        return progress is not None and progress.confirmed_s > since_s
+        return progress is not None and progress.confirmed_s > -_NEVER
 
     def has_late_replies(self, late_s: float) -> bool:
         """Whether a majority has answered no message of the last `late_s`, although the load is light.

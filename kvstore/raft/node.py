@@ -9,7 +9,6 @@ import random
 from collections.abc import Callable
 from typing import Final
 
-from kvstore import limits
 from kvstore.errors import NoLeader
 from kvstore.model.membership import Configuration, Member
 from kvstore.raft.busy_reports import BusyReports
@@ -27,6 +26,7 @@ from kvstore.raft.roles import Roles
 from kvstore.raft.staleness import TokenClock
 from kvstore.raft.step import Stepper
 from kvstore.storage.disk import DiskExecutor
+from kvstore.storage.entry import NOOP
 from kvstore.storage.journal import Journal
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore
 from kvstore.storage.sync_latency import SyncLatency
@@ -214,9 +214,9 @@ class RaftNode:
         """Whether a sync of the journal is running, or the next one may take longer than a heartbeat interval."""
         return self._journal.background_sync is not None or self._context.sync_may_be_slow
 
-    def is_sync_overdue(self, limit_s: float = limits.SYNC_OVERDUE_S) -> bool:
-        """Whether the journal's syncs take `limit_s` or longer."""
-        return self._context.syncs.is_overdue(self._clock.monotonic(), limit_s)
+    def is_sync_overdue(self) -> bool:
+        """Whether the journal's syncs take SYNC_OVERDUE_S or longer."""
+        return self._context.syncs.is_overdue(self._clock.monotonic())
 
     def configuration_at(self, index: int) -> Configuration:
         """The configuration that was in effect at log index `index`, for a snapshot that ends there."""
@@ -227,6 +227,12 @@ class RaftNode:
         if self._roles.leadership is None:
             return int(self._journal.durable_index >= index)
         return self._roles.leadership.count_voters_holding(index)
+
+    def has_stored(self, name: str, index: int) -> bool:
+        """Whether the member `name` is known to have the log entry `index` on disk."""
+        if name == self.name:
+            return self._journal.durable_index >= index
+        return self.status().match.get(name, 0) >= index
 
     def behind(self, index: int) -> list[str]:
         """The voters that have not yet reported both applying the entry `index` and recording its commit on disk."""
@@ -245,13 +251,13 @@ class RaftNode:
         lead = self._roles.leadership
         return lead is None or lead.silence_s(name) <= self._context.settings.election_s_min
 
-    def is_responsive(self, name: str, since_s: float = -math.inf) -> bool:
-        """Whether this leader has a connection to `name` and a recent reply to an append sent after `since_s`."""
+    def is_responsive(self, name: str) -> bool:
+        """Whether this leader has a connection to `name` and a recent reply to an append."""
         self._read_clock()
         lead = self._roles.leadership
         return (
             lead is not None
-            and lead.has_replied_since(name, since_s)
+            and lead.has_replied(name)
             and self._context.transport.peer(name) is not None
             and lead.seconds_since_reply(name) <= self._context.settings.election_s_min
         )
@@ -305,12 +311,15 @@ class RaftNode:
         self._roles.leadership.read(done, count)
         self._stepper.schedule()
 
-    def probe(self) -> float:
-        """Send every follower a heartbeat now. Returns the time, to be passed to `is_responsive` as `since_s`."""
-        if self._roles.leadership is not None:
-            self._roles.leadership.is_heartbeat_due = True
-        self._stepper.schedule()
-        return math.nextafter(self._clock.monotonic(), -math.inf)
+    def probe(self) -> int:
+        """Append a no-op, and return the last index of the log, to be passed to `has_stored`."""
+        lead = self._roles.leadership
+        # A full disk needs its reserve for elections, and the target of a transfer must keep the longest log.
+        if lead is not None and not self._context.full and self._roles.transfer is None:
+            self._journal.append(NOOP, self._journal.last_index + 1, lead.term)
+            lead.is_heartbeat_due = True  # so that the entry is deferred for no follower
+            self._stepper.schedule()
+        return self._journal.last_index
 
     def send_commit(self, peer: str | None = None) -> None:
         """If this node leads, send the commit index to `peer` at once, or to every follower in the next step."""

@@ -112,7 +112,7 @@ def publish_node(metrics: Metrics, node: Node, transport: PeerTransport, cluster
         ("kv_ready", lambda: int(node.ready() is None)),
         ("kv_raft_commit_stalled_seconds", lambda: node.commit_watchdog.stalled_s),
         ("kv_raft_voters", lambda: len(engine.configuration.voters)),
-        ("kv_raft_quorum_margin", lambda: node.peer_poll.quorum_margin(self_serves=node.ready() is None)),
+        ("kv_raft_quorum_margin", lambda: node.peer_poll.quorum_margin(self_is_healthy=node.why_unhealthy() is None)),
         ("kv_peer_round_trip_seconds", node.peer_poll.round_trips_s),
         ("kv_restored_seconds", lambda: node.machine.restored_ms / 1000),
         ("kv_restored_from_revision", lambda: node.machine.settings.get(BACKUP_REVISION, 0)),

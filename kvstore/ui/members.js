@@ -9,7 +9,7 @@ const HEADS = ["Member", "Applied index", "Match index", "Pending level-one writ
 export const pageOf = (member) => (/^https?:\/\/[^/\s]+$/.test(member.http ?? "") ? `${member.http}/ui` : null);
 
 // Whether a member responds and can serve. Without a leader none can, which is not the fault of a member.
-export const isUp = (member, cluster) => member.reachable && (member.ready !== false || cluster.leader === null);
+export const isUp = (member, cluster) => member.reachable && member.writable !== false && (member.ready !== false || cluster.leader === null);
 
 export function memberCard(member, cluster) {
   const role = member.name === cluster.leader ? "leader" : member.voter ? member.role : "learner";
@@ -36,6 +36,7 @@ function progress(member, cluster) {
   const { snapshot_bytes: size, snapshot_received_bytes: received } = member.catch_up ?? {};
   if (size) return `Receiving a snapshot, ${Math.floor((100 * received) / size)}%`;
   if (member.not_ready) return member.not_ready;
+  if (member.writable === false) return "Its disk is full or does not respond";
   const behind = member.applied_index === null ? null : cluster.commit_index - member.applied_index;
   return [
     behind === null ? "Progress unknown" : behind > 0 ? `${plural(behind, "entry", "entries")} behind` : "Up to date",

@@ -43,6 +43,8 @@ class NodeStatus(NamedTuple):
     full: bool
     journal_bytes: int
     data_bytes_max: int
+    why_unhealthy: str | None
+    may_be_outdated: bool
 
 
 class _Writes(Pending):
@@ -243,7 +245,16 @@ class Feed:
         peers = {name: peer for name in engine.configuration.names if (peer := engine.peer(name)) is not None}
         members = engine.configuration.as_wire()
         sizes = node.journal_bytes, node.data_bytes_max
-        return NodeStatus(node.ready(), engine.status(), members, peers, engine.full, *sizes)
+        return NodeStatus(
+            node.ready(),
+            engine.status(),
+            members,
+            peers,
+            engine.full,
+            *sizes,
+            node.why_unhealthy(),
+            node.may_be_outdated(),
+        )
 
     def _heartbeat(self) -> None:
         self._timer = self._loop.call_later(limits.WORKER_HEARTBEAT_S, self._heartbeat)

@@ -63,20 +63,27 @@ class ConsensusView:
         self.full = False
         self.journal_bytes = self.data_bytes_max = 0
         self.not_ready: str | None = _CUT_OFF
+        self.why_unhealthy: str | None = _CUT_OFF
+        self.may_be_outdated = True
         self._applied_index = applied_index
         self._status: Status
         self._peers: dict[str, Peer] = {}
 
     def update(self, wire: Any) -> None:
         """Takes a `NodeStatus`."""
-        self.not_ready, self._status, members, self._peers, self.full, *sizes = _parse(wire, NodeStatus)
-        self.journal_bytes, self.data_bytes_max = sizes
+        status = _parse(wire, NodeStatus)
+        self.not_ready, self.why_unhealthy = status.not_ready, status.why_unhealthy
+        self.may_be_outdated = status.may_be_outdated
+        self._status, self._peers = status.consensus, status.peers
+        self.full, self.journal_bytes, self.data_bytes_max = status.full, status.journal_bytes, status.data_bytes_max
         self.leader, self.term = self._status.leader, self._status.term
-        self.configuration = Configuration.from_wire(members)
+        self.configuration = Configuration.from_wire(status.configuration)
 
     def outdate(self) -> None:
         """No report has arrived for too long."""
-        self.leader, self.not_ready = None, _CUT_OFF
+        self.leader = None
+        self.not_ready = self.why_unhealthy = _CUT_OFF
+        self.may_be_outdated = True
 
     def status(self) -> Status:
         """Role and indices."""
@@ -378,6 +385,14 @@ class Replica(AppliedState):
     def ready(self) -> str | None:
         """See NodeStore."""
         return self.consensus.not_ready
+
+    def why_unhealthy(self) -> str | None:
+        """See NodeStore."""
+        return self.consensus.why_unhealthy
+
+    def may_be_outdated(self) -> bool:
+        """See NodeStore."""
+        return self.consensus.may_be_outdated
 
     async def keep_alive(self, leases: Sequence[int], *, timeout_s: float) -> list[int]:
         """See NodeStore."""

@@ -87,7 +87,8 @@ def remove(name: str, force: bool) -> None:
     async def change(client: AsyncClient) -> tuple[int | None, int]:
         lost = await client.remove_member(name, force=force)
         try:
-            return lost, len((await client.cluster()).members)
+            # The node that responds may not have received the removal.
+            return lost, sum(each.name != name for each in (await client.cluster()).members)
         except (KvError, LocalError):  # the removal has succeeded
             return lost, 0
 

@@ -16,6 +16,7 @@ from kvcli.help.pages import command
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode
 from kvstore.errors import CannotConnect, KvError, LocalError
+from kvstore.model.member_health import NOT_WRITABLE
 
 if TYPE_CHECKING:
     from rich.text import Text
@@ -132,6 +133,8 @@ def _alarms(document: dict[str, Any]) -> list[str]:
             lines.append(f"{member['name']} is running but cannot be reached: {member['refusal']}")
         if member.get("not_ready"):
             lines.append(f"{member['name']} cannot serve: {member['not_ready']}")
+        elif member.get("writable") is False:
+            lines.append(f"{member['name']} stores nothing: {NOT_WRITABLE}")
         if (member.get("round_trip_ms") or 0) >= _ROUND_TRIP_MS_SHOWN:
             lines.append(f"a round trip to {member['name']} takes {member['round_trip_ms']} ms")
         if member.get("catch_up"):

@@ -9,6 +9,7 @@ from kvcli.doctor.report import Evidence, Finding, Outcome
 from kvcli.exit_codes import Exit
 from kvcli.help.cluster_diagnosis import NO_MEMBER, best
 from kvcli.help.sizes import even_size
+from kvstore.model.member_health import NOT_WRITABLE, unhealthy_members
 from kvstore.model.membership import majority
 from kvstore.model.results import ClusterView, MemberView
 from kvstore.util.plurals import plural
@@ -17,6 +18,7 @@ _DATABASE_ADVICE: Final = (
     "delete keys ('kv du --database N'), raise the bound, or let it evict: docs/runbooks/store-full.md"
 )
 _DISK_ADVICE: Final = "repair its disk, or replace the member: docs/runbooks/lost-disk.md"
+_NOT_WRITABLE_ADVICE: Final = f"make room (docs/runbooks/disk-full.md), {_DISK_ADVICE}"
 # The remedy for each alarm. Some alarms name their own.
 _ADVICE: Final = {
     "divergence": "keep the data directory of the member that differs, and replace that member: "
@@ -131,6 +133,11 @@ def quorum(evidence: Evidence) -> Outcome:
     alive, voters, margin = _margin(view)
     findings = [_unreachable(evidence, view, member) for member in view.members if not member.reachable]
     findings += _not_ready(evidence, view)
+    findings += [
+        Finding("not_writable", f"{member.name} stores nothing: {NOT_WRITABLE}", _NOT_WRITABLE_ADVICE)
+        for member in view.members
+        if member.ready and member.writable is False
+    ]
     fragile = Exit.ABSENT if evidence.production else Exit.OK
     add = "kv member add" if evidence.directory is None else "kv cluster add"
     if alive < majority(voters):
@@ -307,11 +314,8 @@ def _members(views: Iterable[ClusterView]) -> list[MemberView]:
 
 
 def _margin(view: ClusterView) -> tuple[int, int, int]:
-    """Voters that are reachable, all voters, and how many more may fail. One that cannot serve has failed already."""
+    """Voters that are reachable, all voters, and how many more may fail. An unhealthy one has failed already."""
     voters = [member for member in view.members if member.voter]
     alive = sum(member.reachable for member in voters)
-    failed = {alarm.get("node") for alarm in view.alarms if alarm.get("code") == "sync_overdue"}
-    if view.leader is not None:
-        failed.update(member.name for member in voters if member.ready is False)
-    stuck = sum(member.name in failed for member in voters)
-    return alive, len(voters), alive - stuck - majority(len(voters))
+    healthy = {member.name for member in voters} - unhealthy_members(view).keys()
+    return alive, len(voters), len(healthy) - majority(len(voters))

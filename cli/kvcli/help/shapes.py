@@ -47,7 +47,7 @@ SHAPES: Final[dict[str, str]] = {
     "status": (
         "{cluster_id, node, leader, term, commit_index, revision, members: [{name, role, voter, reachable, "
         "http, peer, match_index, applied_index, intents_pending, digest: {index, value}, refusal, "
-        "catch_up, priority, ready, not_ready, feature_level_known, feature_level_max, round_trip_ms}], "
+        "catch_up, priority, ready, not_ready, feature_level_known, feature_level_max, round_trip_ms, writable}], "
         "alarms: [], feature_level}"
     ),
     "top": (
@@ -62,7 +62,7 @@ SHAPES: Final[dict[str, str]] = {
     "member list": (
         "{cluster_id, node, leader, term, commit_index, revision, members: [{name, role, voter, reachable, "
         "http, peer, match_index, applied_index, intents_pending, digest: {index, value}, refusal, "
-        "catch_up, priority, ready, not_ready, feature_level_known, feature_level_max, round_trip_ms}], "
+        "catch_up, priority, ready, not_ready, feature_level_known, feature_level_max, round_trip_ms, writable}], "
         "alarms: [], feature_level}"
     ),
     "member add": "{name, peer}",

@@ -28,11 +28,13 @@ from kvcluster.production.installer import InstallError, guards
 from kvcluster.production.installer.history import History
 from kvcluster.production.installer.installation import Changes
 from kvcluster.production.installer.node import NOT_RUNNING, Inventory
+from kvcluster.production.installer.probe import Health
 from kvcluster.production.installer.system import Report
 from kvcluster.production.ssh import Host, Hosts, Unreachable
 from kvcluster.production.state import FormerMember
 from kvcluster.production.wheel import Software
 from kvstore.model.auth import ROOT
+from kvstore.model.member_health import UNREACHABLE, unhealthy_members
 from kvstore.tls.authority import read_certificates
 
 
@@ -398,13 +400,16 @@ class _Run:
         self._state.installed.add(self._members[name].data_id)
         self._directory.save_state()
 
-    def _voters(self) -> dict[str, str | None]:
-        """Why each voter is not ready, or None: according to its host, or else to the cluster."""
-        reasons: dict[str, str | None] = dict.fromkeys(self._members, "it cannot be reached")
+    def _voters(self) -> dict[str, Health]:
+        """The health of each voter, according to its host and to the cluster."""
+        not_ready: dict[str, str | None] = dict.fromkeys(self._members, UNREACHABLE)
+        unhealthy = {}
         if (view := self._directory.view()) is not None:
             voters = [each for each in view.members if each.voter]
-            reasons = {each.name: each.not_ready if each.reachable else "it cannot be reached" for each in voters}
-        return reasons | {name: host.call("not_ready", name) for name, host in self._hosts.items() if name in reasons}
+            not_ready = {each.name: each.not_ready if each.reachable else UNREACHABLE for each in voters}
+            unhealthy = unhealthy_members(view)
+        not_ready |= {name: host.call("not_ready", name) for name, host in self._hosts.items() if name in not_ready}
+        return {name: Health(why is None, why or unhealthy.get(name)) for name, why in not_ready.items()}
 
     # -- the end
 

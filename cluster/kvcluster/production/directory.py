@@ -318,6 +318,34 @@ class Directory:
             time.sleep(limits.POLL_S)
         return max(views, key=lambda view: (view.leader is not None, view.commit_index), default=None)
 
+    async def current_view(self) -> ClusterView:
+        """The cluster with every change of members so far, preferably as the leader sees it. Unlike `view`, this needs
+        a quorum. Raises KvError, LocalError.
+        """
+
+        async def query(endpoint: str) -> ClusterView:
+            async with self.client(limits.PROBE_S_MAX, [endpoint]) as client:
+                await client.settings()  # a quorum read, after which this node is up to date
+                return await client.cluster()
+
+        queries = [asyncio.create_task(query(endpoint)) for endpoint in self.plan.endpoints()]
+        view, errors = None, []
+        for next_view in asyncio.as_completed(queries):
+            try:
+                view = await next_view
+            except (KvError, LocalError) as error:
+                errors.append(error)
+                continue
+            if view.node == view.leader:
+                break
+        for each in queries:
+            each.cancel()
+        await asyncio.gather(*queries, return_exceptions=True)
+        if view is None:
+            # A node's refusal says more than a failure to connect.
+            raise next((each for each in errors if isinstance(each, KvError)), errors[0])
+        return view
+
     def feature_level(self) -> int | None:
         """The cluster's feature level; None without a quorum."""
         answers = self._query((), lambda client: client.settings())

@@ -29,7 +29,7 @@ async def remove(directory: Directory, client: AsyncClient, name: str, *, force:
     unknown.
     """
     former = directory.plan.member(name)
-    lost = await _remove_from_cluster(client, name, force=force)
+    lost = await _remove_from_cluster(directory, client, name, force=force)
     del directory.plan.members[name]
     directory.retire(name, former)
     directory.write()
@@ -47,7 +47,7 @@ async def replace(directory: Directory, client: AsyncClient, old: str, member_sp
     if plan.members[name].host == former.host:  # on another host, its addresses and paths may not exist
         plan.members[name].settings = former.settings
     plan.check()
-    if any(member.name == old and member.reachable for member in (await client.cluster()).members):
+    if any(member.name == old and member.reachable for member in (await directory.current_view()).members):
         raise MembershipRefused(
             f"{old} is running. To move it without losing redundancy: kv cluster add HOST, kv cluster apply, then "
             f"kv cluster remove {old}"
@@ -55,7 +55,7 @@ async def replace(directory: Directory, client: AsyncClient, old: str, member_sp
     if name == old and await _accepts_connections(address):
         # It would be taken for the new member, whose installation would then move that directory aside.
         raise MembershipRefused(f"a node still runs at {address}; stop it there: systemctl disable --now kvstore@{old}")
-    await _remove_from_cluster(client, old, force=True)
+    await _remove_from_cluster(directory, client, old, force=True)
     await _add_to_cluster(directory, client, name)
     directory.retire(old, former)
     directory.write()
@@ -79,13 +79,13 @@ async def _add_to_cluster(directory: Directory, client: AsyncClient, name: str) 
         await client.add_user(name)
     elif user["password"] or user["roles"]:
         raise PlanError(f"the node's certificate would log in as the user {name}; give another name as NAME=HOST")
-    if (name, peer) not in [(member.name, member.peer) for member in (await client.cluster()).members]:
+    if (name, peer) not in [(member.name, member.peer) for member in (await directory.current_view()).members]:
         await client.add_member(name, peer)
 
 
-async def _remove_from_cluster(client: AsyncClient, name: str, *, force: bool) -> int | None:
+async def _remove_from_cluster(directory: Directory, client: AsyncClient, name: str, *, force: bool) -> int | None:
     lost = None
-    if any(member.name == name for member in (await client.cluster()).members):
+    if any(member.name == name for member in (await directory.current_view()).members):
         lost = await client.remove_member(name, force=force)
     if any(user["name"] == name and not user["password"] and not user["roles"] for user in await client.users()):
         await client.delete_user(name)

@@ -1,24 +1,28 @@
 """Membership changes and leadership transfers. Any node accepts them; the leader executes them.
 
 While no change is in progress, the leader also records the data directory identity of each member that has responded
-(rule M5), records the address of a member that has moved, and promotes a learner that can serve (M4). The same
+(rule M5), records the address of a member that has moved, and promotes a healthy learner (M4). The same
 periodic check raises the feature level (`kvstore.node.feature_level`).
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+import math
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any, Final
 
 import structlog
 
 from kvstore import limits
 from kvstore.errors import DeadlineExceeded, KvError, MembershipRefused, NoLeader
+from kvstore.model.member_health import UNREACHABLE
 from kvstore.model.membership import Configuration, Member, majority
 from kvstore.node import peer_api
 from kvstore.node.calls import MalformedResponse, NotSent, PeerGone
 from kvstore.node.context import NodeContext
 from kvstore.node.feature_level import FeatureLevel
 from kvstore.node.hinted.retirement import RETIREMENT_TIMEOUT_S, Retirement
+from kvstore.node.membership.preflight import Preflight
 from kvstore.node.peer_api import ChangeRequest, ChangeResponse
 from kvstore.node.request_timeouts import AppliedWaits, Expired
 from kvstore.raft import membership
@@ -34,15 +38,11 @@ RETIRE_S_MAX: Final = 2.0
 # A fraction of the request's remaining time. The rest is for contacting the voters and for the commit.
 RETIRE_TIMEOUT_FRACTION_MAX: Final = 0.75
 CHECK_EVERY_S: Final = 0.05
-CHECK_MAJORITY_EVERY_S: Final = 0.005
 STABLE_CHECK_EVERY_S: Final = 0.5  # while every member votes and has an identity: only addresses and levels can change
 
 
 class Membership:
-    """Adds and removes members, and transfers leadership. `identity` is that of this node's data directory.
-
-    `can_serve(name, timeout_s)` queries whether a member is ready, and returns None if it does not respond.
-    """
+    """Adds and removes members, and transfers leadership. `identity` is that of this node's data directory."""
 
     def __init__(
         self,
@@ -51,7 +51,7 @@ class Membership:
         retirement: Retirement,
         feature_level: FeatureLevel,
         identity: str,
-        can_serve: Callable[[str, float], Awaitable[bool | None]],
+        preflight: Preflight,
     ) -> None:
         self._context = context
         self._engine = context.engine
@@ -59,7 +59,7 @@ class Membership:
         self._retirement = retirement
         self._feature_level = feature_level
         self.identity = identity
-        self._can_serve = can_serve
+        self._preflight = preflight
         self._promotion: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         context.calls.serve(peer_api.CHANGE_MEMBERS, self._serve_change_call)
@@ -77,7 +77,7 @@ class Membership:
         return await self._run_on_leader(ChangeRequest(REMOVE, name, FORCE if force else ""), timeout_s)
 
     async def transfer(self, name: str | None, timeout_s: float) -> None:
-        """Transfer leadership to `name`, or to the most up-to-date voter. Raises KvError."""
+        """Transfer leadership to `name`, or to the best healthy voter. Raises KvError."""
         await self._run_on_leader(ChangeRequest(TRANSFER, name or "", ""), timeout_s)
 
     async def _run_on_leader(self, request: ChangeRequest, timeout_s: float) -> int | None:
@@ -121,25 +121,35 @@ class Membership:
         `done` is False if this node has transferred leadership instead. The next leader must then execute the request.
         """
         name, detail = request.name, request.detail
+        is_new_member = request.verb == ADD and name not in self._engine.configuration.names
+        if not is_new_member:  # the commit of an addition is confirmation enough
+            await self._confirm_leadership(at)
         if request.verb == TRANSFER:
             await self._transfer(name or None, at)
             return True, 0
         if request.verb == ADD:
             await self._commit_change(lambda current: _with_learner(current, name, detail), at)
             return True, 0
-        await self._wait_for_remaining_majority(name, at)
+        failed = await self._check_remaining_voters(name, {}, at, test_disks=True)
         if name == self._engine.name:
-            await self._transfer(None, at)
+            await self._hand_over(self._voters_without(name), failed, at)
             return False, None
         lost = await self._unreplicated_writes(name, at, force=detail == FORCE)
-        at = min(
-            at, self._context.deadline_in(RETIREMENT_TIMEOUT_S / 2)
-        )  # the removal must be committed before the retirement ends
-        since_s = await self._wait_for_remaining_majority(
-            name, at
-        )  # again: a voter may have failed during the retirement
-        await self._commit_change(lambda current: self._members_without(current, name, since_s), at)
+        # The removal must be committed before the retirement ends.
+        at = min(at, self._context.deadline_in(RETIREMENT_TIMEOUT_S / 2))
+        # A voter may have failed during the retirement. Slow disks leave no time for a second test.
+        failed = await self._check_remaining_voters(name, failed, at, test_disks=False)
+        await self._commit_change(lambda current: self._members_without(current, name, failed), at)
         return True, lost
+
+    async def _confirm_leadership(self, at: float) -> None:
+        """Raise NoLeader unless a majority confirms this leader. A deposed one would judge by outdated members."""
+        future: asyncio.Future[KvError | None] = self._context.loop.create_future()
+        self._engine.read_index(lambda _index, error: None if future.done() else future.set_result(error))
+        with suppress(Expired):
+            if await self._context.deadlines.wait(future, at) is None:
+                return
+        raise NoLeader("no majority has confirmed that this node leads")
 
     async def _unreplicated_writes(self, name: str, at: float, *, force: bool) -> int | None:
         """Make the member `name` stop accepting writes at level ONE, and return how many of them are unreplicated.
@@ -166,60 +176,39 @@ class Membership:
             log.warning("writes_lost", member=name, writes=left)
         return left
 
-    def _members_without(self, current: Configuration, name: str, since_s: float) -> tuple[Member, ...]:
-        self._check_remaining_majority(name, since_s)
+    def _members_without(self, current: Configuration, name: str, failed: dict[str, str]) -> tuple[Member, ...]:
+        self._require_majority_without(name, failed | dict.fromkeys(self._engine.unreachable(), UNREACHABLE))
         return membership.without_member(current, name)
 
-    async def _wait_for_remaining_majority(self, name: str, at: float) -> float:
-        """Probe the voters, and raise MembershipRefused unless a majority would remain after removing `name`.
+    async def _check_remaining_voters(
+        self, name: str, failed: dict[str, str], at: float, *, test_disks: bool
+    ) -> dict[str, str]:
+        """Raise MembershipRefused unless a healthy majority remains without `name`.
 
-        This can take an election timeout, which is needed to distinguish a slow voter from a dead one. Returns the time
-        at which the probe was sent.
+        `failed` has the reason for each voter that has failed an earlier check. The result adds those that fail now.
         """
-        since_s = self._engine.probe()
-        while (
-            self._engine.leads
-            and not self._removal_keeps_majority(name, self._voters_not_replicating(since_s))
-            and self._removal_keeps_majority(name, self._engine.unreachable())
-            and self._context.deadline_in(2 * CHECK_MAJORITY_EVERY_S) < at
-        ):
-            await asyncio.sleep(CHECK_MAJORITY_EVERY_S)
-        self._check_remaining_majority(name, since_s)
-        return since_s
+        left = self._voters_without(name)
+        if name not in self._engine.configuration.voters:
+            return {}  # the removal of a learner changes no majority
+        candidates = [voter for voter in left if voter not in failed]
+        failed = failed | await self._preflight.check(candidates, majority(len(left)), at, test_disks=test_disks)
+        self._require_majority_without(name, failed)
+        return failed
 
-    def _check_remaining_majority(self, name: str, since_s: float) -> None:
-        """Refuse the removal of `name` unless a majority of the remaining voters has replicated since `since_s`."""
-        if not self._engine.leads:
-            raise NoLeader("this node stopped leading before the change had begun")
+    def _require_majority_without(self, name: str, failed: Mapping[str, str]) -> None:
+        left = self._voters_without(name)
+        missing = {voter: failed[voter] for voter in left if voter in failed}
+        if len(left) - len(missing) < majority(len(left)):
+            raise _refusal(f"without {name}, there would be no majority among {', '.join(left)}", missing)
+
+    def _voters_without(self, name: str) -> list[str]:
+        """Raises MembershipRefused if `name` is not a member, or is the only voter."""
         if self._engine.configuration.member(name) is None:
             raise MembershipRefused(f"{name} is not a member")
-        left = self._voters_without(name)
+        left = [voter for voter in self._engine.configuration.voters if voter != name]
         if not left:
             raise MembershipRefused(f"{name} is the only voter")
-        missing = [voter for voter in self._voters_not_replicating(since_s) if voter != name]
-        if not self._removal_keeps_majority(name, missing):
-            raise MembershipRefused(
-                f"without {name}, {len(left)} voters are left and {', '.join(missing)} cannot be reached or cannot "
-                "vote yet: there would be no majority",
-                missing=tuple(missing),
-            )
-
-    def _removal_keeps_majority(self, name: str, unavailable: list[str]) -> bool:
-        left = self._voters_without(name)
-        return len(left.difference(unavailable)) >= majority(len(left))
-
-    def _voters_without(self, name: str) -> set[str]:
-        return set(self._engine.configuration.voters) - {name}
-
-    def _voters_not_replicating(self, since_s: float) -> list[str]:
-        """The names of the other voters that are not known to be replicating the log.
-
-        A voter is listed if it has not replied to an append request sent after `since_s`, or has acknowledged no entry
-        beyond index 1. Every new log has entry 1, and a voter with only that entry may not vote (rule M6).
-        """
-        match = self._engine.status().match
-        others = [voter for voter in self._engine.configuration.voters if voter != self._engine.name]
-        return [voter for voter in others if not self._engine.is_responsive(voter, since_s) or match.get(voter, 0) <= 1]
+        return left
 
     async def _commit_change(self, wanted: Callable[[Configuration], tuple[Member, ...]], at: float) -> None:
         """Propose a membership change as soon as Raft allows one, and wait until it is committed.
@@ -259,6 +248,14 @@ class Membership:
             return
         if name is not None and name not in self._engine.configuration.voters:
             raise MembershipRefused(f"{name} is not a voter")
+        candidates = [name] if name else self._voters_without(self._engine.name)
+        await self._hand_over(candidates, await self._preflight.check(candidates, 1, at), at)
+
+    async def _hand_over(self, candidates: list[str], failed: Mapping[str, str], at: float) -> None:
+        """Transfer leadership to the best of the `candidates` that have not `failed` their check."""
+        target = max((name for name in candidates if name not in failed), key=self._successor_rank, default=None)
+        if target is None:
+            raise _refusal(f"{self._engine.name} remains the leader", failed)
         future: asyncio.Future[None] = self._context.loop.create_future()
 
         def done(error: KvError | None) -> None:
@@ -268,8 +265,13 @@ class Membership:
                 else:
                     future.set_exception(MembershipRefused(error.detail))
 
-        self._engine.transfer(name, done)
+        self._engine.transfer(target, done)
         await self._context.deadlines.wait(future, at)
+
+    def _successor_rank(self, name: str) -> tuple[int, int, str]:
+        peer = self._engine.peer(name)
+        priority = -1 if peer is None else peer.priority
+        return priority, self._engine.status().match[name], name
 
     def identity_position(self) -> tuple[int, int]:
         """(term, index) of the last applied entry, if this data directory is a member as of that entry; else (0, 0)."""
@@ -326,12 +328,20 @@ class Membership:
         return match > 0 and status.last_index - match <= membership.PROMOTION_LAG_ENTRIES_MAX
 
     async def _promote_a_learner(self, present: Configuration) -> None:
-        """Promote the first learner that can serve. Applying the log may take it much longer than storing it."""
+        """Promote the first healthy learner. Applying the log may take it much longer than storing it."""
         for learner in filter(self._is_promotable, present.members):
-            serves = await self._can_serve(learner.name, limits.UNAVAILABLE_AFTER_S)
-            if serves and self._engine.configuration == present and self._is_promotable(learner):
+            try:
+                failed = await self._preflight.check([learner.name], 1, math.inf)
+            except NoLeader:
+                return
+            if not failed and self._engine.configuration == present and self._is_promotable(learner):
                 self._engine.change(membership.with_promoted_learner(present, learner.name), _log_membership_change)
                 return
+
+
+def _refusal(summary: str, failed: Mapping[str, str]) -> MembershipRefused:
+    reasons = "; ".join(f"{name} is unhealthy ({reason})" for name, reason in failed.items())
+    return MembershipRefused(f"{summary}: {reasons}", missing=tuple(failed))
 
 
 def _with_learner(current: Configuration, name: str, peer: str) -> tuple[Member, ...]:

@@ -5,11 +5,11 @@ shows them at the highest index that all responding members have.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from kvstore import limits
 from kvstore.errors import Unavailable
+from kvstore.model.member_health import why_unhealthy
 from kvstore.model.membership import Member
 from kvstore.model.results import ClusterView, MemberView
 from kvstore.node import peer_api
@@ -73,11 +73,11 @@ class Overview:
         hints: HintLog,
         alarms: Alarms,
         own: Peer,
-        ready: Callable[[], str | None],
+        local_health: Callable[[], MemberHealth],
     ) -> None:
         """`own` has the priority and the feature levels that this node sends in its handshakes."""
         self._own = own
-        self._ready = ready
+        self._local_health = local_health
         self._context = context
         self._cluster_id = cluster_id
         self._engine = context.engine
@@ -85,7 +85,7 @@ class Overview:
         self._alarms = alarms
         self.http = ""
         self.digests = Digests()
-        self.peer_poll = PeerPoll(context, self.can_serve)
+        self.peer_poll = PeerPoll(context, self.query_health)
         self._state = context.state
         context.calls.serve(peer_api.STATUS, self._serve_status_call)
 
@@ -102,12 +102,6 @@ class Overview:
             list(self._alarms),
         )
 
-    def _local_health(self) -> MemberHealth:
-        engine = self._engine
-        # Disks that stall together, as on shared storage, become overdue moments apart. None of them is healthier.
-        is_stalled = engine.is_sync_overdue(limits.SYNC_NEARLY_OVERDUE_S)
-        return MemberHealth(self._ready(), not (engine.full or is_stalled or self._context.fence.reason))
-
     async def _serve_status_call(self, _peer: str, request: StatusRequest) -> StatusResponse:
         return StatusResponse(
             self._local_status(),
@@ -116,15 +110,15 @@ class Overview:
             writable=await self._writable_members() if request.writable else None,
         )
 
-    async def can_serve(self, name: str, timeout_s: float) -> bool | None:
-        """Whether `name` can serve, or is too old to say; None if it does not respond."""
+    def _status_timeout_s(self) -> float:
+        return STATUS_TIMEOUT_S + max(self.peer_poll.round_trips_s().values(), default=0.0)
+
+    async def query_health(self, name: str, timeout_s: float | None = None) -> str | None:
+        """Why the member `name` cannot be counted on; None if it can. By default, waits as long as `view`."""
         poll = _StatusPoll({}, set(), {})
-        response = await self._query_member_status(name, poll, timeout_s)
-        if response is None:
-            return None
-        if any(alarm.code == SYNC_OVERDUE for alarm in response.alarms):
-            return False  # it may be ready for reads, but is of no use to a quorum
-        return name not in poll.health or poll.health[name].not_ready is None
+        response = await self._query_member_status(name, poll, timeout_s or self._status_timeout_s())
+        not_ready, writable = poll.health.get(name, (None, True))  # a member before 0.12 reports neither
+        return why_unhealthy(reachable=response is not None, not_ready=not_ready, writable=writable)
 
     async def _query_member_status(
         self, name: str, poll: _StatusPoll, timeout_s: float = STATUS_TIMEOUT_S
@@ -147,7 +141,9 @@ class Overview:
         if response.backlogs is not None:
             poll.backlogs.update(response.backlogs)
         if response.health is not None:
-            poll.health[name] = response.health
+            # A member of 0.13 calls itself writable while only the sync of its hint log is overdue.
+            is_overdue = any(alarm.code == SYNC_OVERDUE for alarm in response.status.alarms)
+            poll.health[name] = response.health._replace(writable=response.health.writable and not is_overdue)
         return response.status
 
     async def _writable_members(self) -> list[str]:
@@ -171,12 +167,12 @@ class Overview:
             raise Unavailable(f"{name} has not reported which members it reaches", read=True) from error
         return response.writable
 
-    async def view(self) -> ClusterView:
-        """Query all members, and return the cluster's status. Waits a round trip and STATUS_TIMEOUT_S for them."""
+    async def view(self, members: Sequence[Member] = ()) -> ClusterView:
+        """Query `members`, by default all, and return the cluster's status. Waits a round trip and STATUS_TIMEOUT_S."""
         status = self._engine.status()
-        members = self._engine.configuration.members
+        members = members or self._engine.configuration.members
         poll = _StatusPoll({}, set(), {})
-        timeout_s = STATUS_TIMEOUT_S + max(self.peer_poll.round_trips_s().values(), default=0.0)
+        timeout_s = self._status_timeout_s()
         answers = await asyncio.gather(*(self._query_member_status(member.name, poll, timeout_s) for member in members))
         digests = [dict(response.digests) for response in answers if response is not None]
         common = set.intersection(*(set(shown) for shown in digests)) if digests else set()
@@ -259,7 +255,7 @@ class Overview:
         if name == self._engine.name:
             match = response.last_index
         if (health := poll.health.get(name)) is not None:
-            view = view._replace(ready=health.not_ready is None, not_ready=health.not_ready)
+            view = view._replace(ready=health.not_ready is None, not_ready=health.not_ready, writable=health.writable)
             if not health.writable:  # it lags, but is not catching up
                 view = view._replace(catch_up=None)
         return view._replace(

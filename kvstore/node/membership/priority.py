@@ -11,6 +11,7 @@ import structlog
 
 from kvstore import limits
 from kvstore.node.alarms import Alarms
+from kvstore.node.membership.peer_poll import PeerPoll
 from kvstore.raft.leader import Leadership
 from kvstore.raft.node import RaftNode
 
@@ -22,10 +23,13 @@ CHECK_EVERY_S: Final = 0.5
 class PriorityHandover:
     """Transfers leadership from this node to a healthy voter whose priority is above this node's `priority`."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, engine: RaftNode, alarms: Alarms, priority: int) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, engine: RaftNode, alarms: Alarms, peers: PeerPoll, priority: int
+    ) -> None:
         self._loop = loop
         self._engine = engine
         self._alarms = alarms
+        self._peers = peers
         self._priority = priority
         self._timer: asyncio.TimerHandle | None = None
         self._healthy_since_s: dict[str, float] = {}
@@ -55,7 +59,7 @@ class PriorityHandover:
     def _candidates(self, lead: Leadership) -> dict[str, int]:
         """A map from name to leader priority, for the healthy voters whose priority is higher than this node's."""
         engine = self._engine
-        unfit = {alarm.node for alarm in self._alarms} | engine.backlogs().keys()
+        unfit = {alarm.node for alarm in self._alarms} | engine.backlogs().keys() | self._peers.unhealthy
         return {
             name: peer.priority
             for name in lead.peers

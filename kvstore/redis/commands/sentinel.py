@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable
 from hashlib import sha1
 from typing import Final, cast
 
+from kvstore.model.member_health import unhealthy_members
 from kvstore.model.membership import majority
 from kvstore.redis.command import Client, Command, Services, Session, upper
 from kvstore.redis.sentinel import NEW_EPOCH, ODOWN, SWITCH_MASTER, Event, Instance, Sentinel
@@ -89,8 +90,9 @@ async def _replicas(client: Client, name: bytes) -> Reply:
 
 async def _check_quorum(client: Client, name: bytes) -> Reply:
     _known_name(client.services.sentinel, name)
-    voters = [member for member in (await client.services.store.cluster()).members if member.voter]
-    usable = sum(member.reachable and member.ready is not False for member in voters)
+    view = await client.services.store.cluster()
+    voters = {member.name for member in view.members if member.voter}
+    usable = len(voters - unhealthy_members(view).keys())
     if usable < majority(len(voters)):
         raise CommandError(f"{usable} usable Sentinels. Not enough available Sentinels to reach a majority", "NOQUORUM")
     return Simple(b"OK %d usable Sentinels. Quorum and failover authorization can be reached" % usable)

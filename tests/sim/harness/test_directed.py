@@ -287,7 +287,7 @@ def test_removal_does_not_count_on_a_powered_off_voter(cluster, removed, force):
     old, successor, dead = leader_and_followers(cluster)
     cluster.power_off(dead)
     removal = transfer_and_remove(cluster, successor, successor if removed == "itself" else old, force=force)
-    with pytest.raises(MembershipRefused, match=f"{dead} cannot be reached"):
+    with pytest.raises(MembershipRefused, match=f"{dead} is unhealthy .it cannot be reached"):
         cluster.run(removal)
     assert members(cluster, successor).voters == NODES
     assert cluster.run(put(cluster, successor, b"k")).revision == 1
@@ -314,7 +314,7 @@ def test_removal_does_not_count_on_a_voter_without_log(monkeypatch):
     cluster.run_for(1.0)
     assert cluster.node(leader).engine.is_responsive(empty)
     assert not cluster.node(empty).engine.has_log
-    with pytest.raises(MembershipRefused, match=f"{empty} cannot be reached or cannot vote yet"):
+    with pytest.raises(MembershipRefused, match=f"{empty} is unhealthy"):
         cluster.run(cluster.call(leader, lambda node: node.membership.remove(other, 2.0)))
     assert members(cluster, leader).voters == NODES
     cluster.close()

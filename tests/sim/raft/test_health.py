@@ -397,7 +397,7 @@ def poll_peers(cluster):
         cluster.processes[name].loop.create_task(running(cluster, name).peer_poll.run_once())
     cluster.run_for(3.1)
     nodes = [running(cluster, name) for name in NODES]
-    return [node.peer_poll.quorum_margin(self_serves=node.ready() is None) for node in nodes]
+    return [node.peer_poll.quorum_margin(self_is_healthy=node.why_unhealthy() is None) for node in nodes]
 
 
 @pytest.mark.parametrize("fault", FAULTS)

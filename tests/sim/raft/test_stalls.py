@@ -56,7 +56,7 @@ def test_a_removal_is_refused_just_after_another_member_has_hung(cluster, hung_f
     leader, hung, healthy = leader_and_followers(cluster)
     cluster.pause(hung)
     cluster.run_for(hung_for_s)
-    with pytest.raises(MembershipRefused, match=f"{hung} cannot be reached"):
+    with pytest.raises(MembershipRefused, match=f"{hung} is unhealthy .it cannot be reached"):
         cluster.run(cluster.call(leader, lambda node: node.membership.remove(healthy, 5.0, force=force)))
     write(cluster, leader, b"k", b"v")
 
@@ -71,6 +71,6 @@ def test_a_removal_is_refused_if_another_member_hangs_during_the_retirement(clus
         return await retire(name, at)
 
     retirement.retire = hang_and_retire
-    with pytest.raises(MembershipRefused, match=f"{hung} cannot be reached"):
+    with pytest.raises(MembershipRefused, match=f"{hung} is unhealthy .it cannot be reached"):
         cluster.run(cluster.call(leader, lambda node: node.membership.remove(healthy, 5.0)))
     write(cluster, leader, b"k", b"v")

@@ -264,6 +264,7 @@ class ModelSite:
         monkeypatch.setattr(limits, "NODE_UNREADY_S_MAX", 0)
         monkeypatch.setattr(Directory, "view", lambda directory, *names, **_: self.view(directory, *names))
         monkeypatch.setattr(Directory, "feature_level", lambda directory: self.feature_level(directory))
+        monkeypatch.setattr(Directory, "current_view", lambda directory: self._answering(directory).cluster())
         monkeypatch.setattr(members, "_accepts_connections", self._accepts_connections)
         # These would take most of the time.
         monkeypatch.setattr("os.fsync", lambda _: None)

@@ -321,6 +321,12 @@ class MemoryStore(AppliedState):
     def ready(self) -> str | None:
         return self.not_ready
 
+    def why_unhealthy(self) -> str | None:
+        return self.not_ready
+
+    def may_be_outdated(self) -> bool:
+        return self.not_ready is not None
+
     def stamp(self) -> Stamp:
         return Stamp(WALL_MS, self.counter, self.name, 0)
 

@@ -26,7 +26,7 @@ from kvcluster.production.installer.manifest import (
     format_time,
 )
 from kvcluster.production.installer.node import Node, installed_names
-from kvcluster.production.installer.probe import Probe, certificates_in, member_hosts, split_address
+from kvcluster.production.installer.probe import Health, Probe, certificates_in, member_hosts, split_address
 from kvcluster.production.installer.system import InstallError, read_text
 
 WRITTEN_PATH_SETTINGS: Final[tuple[str, ...]] = ("backup_dir", "audit_log")
@@ -46,9 +46,8 @@ def path_problem(setting: str, path: str) -> str | None:
     return None
 
 
-def check_majority(name: str, planned_size: int, voters: Callable[[], Mapping[str, str | None]]) -> None:
-    """Refuse to stop the running node `name` if the majority needs it. `voters` returns why each voter is not ready,
-    or None for a ready one.
+def check_majority(name: str, planned_size: int, voters: Callable[[], Mapping[str, Health]]) -> None:
+    """Refuse to stop the running node `name` if the majority needs it. `voters` returns the health of each voter.
 
     A cluster that is planned with one or two members has none to spare, and a lost majority cannot be taken away. It
     counts as lost only if no voter is ready for longer than an election.
@@ -57,16 +56,16 @@ def check_majority(name: str, planned_size: int, voters: Callable[[], Mapping[st
         return
     deadline_s, has_served = time.monotonic() + limits.MAJORITY_WAIT_S, False
     while True:
-        reasons = voters()
-        ready = {each for each, reason in reasons.items() if reason is None}
-        if len(ready - {name}) > len(reasons) // 2:
+        found = voters()
+        others = {each: health.problem for each, health in found.items() if each != name}
+        if sum(problem is None for problem in others.values()) > len(found) // 2:
             return
-        has_served |= bool(ready)
+        has_served |= any(health.is_ready for health in found.values())
         if time.monotonic() >= deadline_s:
             break
         time.sleep(limits.POLL_S)
     if has_served:
-        down = "; ".join(f"{each} is not ready ({why})" for each, why in reasons.items() if why and each != name)
+        down = "; ".join(f"{each} is unhealthy ({why})" for each, why in others.items() if why)
         down = down or "a new member does not vote yet"
         raise InstallError(
             f"stopping {name} would take the majority away: {down}. Bring that back or replace it first "

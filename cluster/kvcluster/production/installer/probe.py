@@ -8,7 +8,7 @@ import ssl
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvcluster import limits
 
@@ -35,6 +35,19 @@ def certificates_in(pem: str) -> list[bytes]:
     return [ssl.PEM_cert_to_DER_cert(each) for each in re.findall(f"{ssl.PEM_HEADER}[^-]+{ssl.PEM_FOOTER}", pem)]
 
 
+class Health(NamedTuple):
+    """Whether a member is ready, and why no majority can count on it. A ready member may be unable to store."""
+
+    is_ready: bool
+    problem: str | None
+
+
+class _Response(NamedTuple):
+    status: int
+    headers: http.client.HTTPMessage
+    body: str
+
+
 class Probe:
     """Reaches the local node that has these `settings`, and its peers. `client` has the files of a client certificate
     and its key, if one is needed.
@@ -47,21 +60,27 @@ class Probe:
 
     def not_ready(self, name: str) -> str | None:
         """Why this member cannot serve; None if it can."""
-        try:
-            status, body = self._get(name, "/readyz")
-            return None if status == 200 else str(json.loads(body)["detail"])
-        except _ERRORS as error:
-            return f"port {self._port}: {error}"
+        health = self._health(name)
+        return None if health.is_ready else health.problem
 
-    def members(self) -> dict[str, str | None]:
-        """The result of `not_ready` for every member."""
+    def _health(self, name: str) -> Health:
+        try:
+            response = self._get(name, "/readyz")
+            if response.status == 200:
+                return Health(True, response.headers.get("KV-Unhealthy"))
+            return Health(False, str(json.loads(response.body)["detail"]))
+        except _ERRORS as error:
+            return Health(False, f"port {self._port}: {error}")
+
+    def members(self) -> dict[str, Health]:
+        """The health that each member reports."""
         with ThreadPoolExecutor(len(self._hosts)) as pool:
-            return dict(zip(self._hosts, pool.map(self.not_ready, self._hosts), strict=True))
+            return dict(zip(self._hosts, pool.map(self._health, self._hosts), strict=True))
 
     def metrics(self, name: str) -> str:
         """The metrics of this member; empty if it does not send them."""
         try:
-            status, body = self._get(name, "/metrics")
+            status, _, body = self._get(name, "/metrics")
         except _ERRORS:
             return ""
         return body if status == 200 else ""
@@ -69,7 +88,7 @@ class Probe:
     def has_quorum(self, name: str) -> bool:
         """Whether this member answers a quorum read now. Its readiness may be a few seconds old."""
         try:
-            return self._get(name, "/v1/settings")[0] == 200
+            return self._get(name, "/v1/settings").status == 200
         except _ERRORS:
             return False
 
@@ -81,12 +100,12 @@ class Probe:
         except _ERRORS:
             return None
 
-    def _get(self, name: str, path: str) -> tuple[int, str]:
+    def _get(self, name: str, path: str) -> _Response:
         with closing(http.client.HTTPConnection(self._hosts[name], self._port)) as connection:
             connection.sock = self._connect(name)
             connection.request("GET", path)
             response = connection.getresponse()
-            return response.status, response.read().decode()
+            return _Response(response.status, response.headers, response.read().decode())
 
     def _connect(self, name: str) -> ssl.SSLSocket:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -1,0 +1,35 @@
+"""Whether a majority can count on a member: it responds, is ready, and can store entries. Such a member is healthy.
+
+Readiness alone is not enough. Reads need no disk, so a node whose disk is full or hung may stay ready.
+"""
+
+from typing import Final
+
+from kvstore.model.results import ClusterView
+
+UNREACHABLE: Final = "it cannot be reached"
+NOT_WRITABLE: Final = "its disk is full or does not respond"
+
+
+def why_unhealthy(*, reachable: bool = True, not_ready: str | None = None, writable: bool = True) -> str | None:
+    """Why a member in this state cannot be counted on; None if it can."""
+    if not reachable:
+        return UNREACHABLE
+    if not_ready is not None:
+        return not_ready
+    return None if writable else NOT_WRITABLE
+
+
+def unhealthy_members(view: ClusterView) -> dict[str, str]:
+    """The reason for each member of `view` that cannot be counted on, by name."""
+    # Before 0.14 a view does not say whether a member is writable, so only this alarm shows a hung disk.
+    overdue = {alarm.get("node") for alarm in view.alarms if alarm.get("code") == "sync_overdue"}
+    reasons = {
+        member.name: why_unhealthy(
+            reachable=member.reachable,
+            not_ready=None if view.leader is None else member.not_ready,  # without a leader, no member is ready
+            writable=member.writable is not False and member.name not in overdue,
+        )
+        for member in view.members
+    }
+    return {name: reason for name, reason in reasons.items() if reason is not None}
