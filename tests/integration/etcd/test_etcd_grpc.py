@@ -277,6 +277,17 @@ async def test_response_built_in_parts_equals_one_built_whole(
     assert etcd.server.budget.used == 0
 
 
+@pytest.mark.parametrize(("limit", "size"), [("ETCD_RANGE_PAGE_KEYS_MAX", 2), ("ETCD_RANGE_PAGE_BYTES_MAX", 250)])
+async def test_range_keeps_its_bounds_on_every_page(stub: Stub, monkeypatch: pytest.MonkeyPatch, limit, size) -> None:
+    monkeypatch.setattr(limits, limit, size)
+    keys = [b"k%d" % number for number in range(7)]
+    for key in (b"a", *keys, b"z"):
+        await stub.put(key, bytes(100))
+    for order, expected in (("ASCEND", keys), ("DESCEND", keys[::-1])):
+        response = await stub.range(key=b"b", range_end=b"z", sort_order=order)
+        assert [each.key for each in response.kvs] == expected
+
+
 async def test_range_read_stops_when_the_client_disconnects(
     etcd: EtcdFixture, stub: Stub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
