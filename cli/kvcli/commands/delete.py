@@ -15,7 +15,7 @@ from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode, printable
 from kvcli.parsing.prefixes import PrefixOption, key_and_prefix
-from kvstore.errors import KvError, LocalError, NotFound, TooLarge
+from kvstore.errors import Forbidden, KvError, LocalError, NotFound, TooLarge
 from kvstore.util.plurals import plural
 
 if TYPE_CHECKING:
@@ -82,11 +82,9 @@ def delete(
         raise click.UsageError("--all-types cannot be combined with --level one, --if-revision or --idempotency-key.")
     if key is not None:
         target = key_bytes(key)
-        return (
-            _delete_key_of_any_type(target, level)
-            if all_types
-            else _delete_string(target, level, if_revision, idempotency_key)
-        )
+        if all_types:
+            return run_with_client(lambda client: _delete_key_of_any_type(client, target, level))
+        return _delete_string(target, level, if_revision, idempotency_key)
     if not (prefix or start or end or dry_run or yes) and sys.stdin.isatty() and not _confirmed(all_types):
         output.message("nothing was deleted.")
         return Exit.REFUSED
@@ -114,13 +112,21 @@ def _delete_string(key: bytes, level: "LevelName", if_revision: int | None, idem
     return Exit.OK
 
 
-def _delete_key_of_any_type(key: bytes, level: "LevelName") -> int:
-    deleted = run_with_client(lambda client: client.delete_keys(key=key, level=level)).deleted
-    if not deleted:
+async def _delete_key_of_any_type(client: "AsyncClient", key: bytes, level: "LevelName") -> int:
+    # This request takes no idempotency key, so its retry cannot tell an absent key from one that it has just deleted.
+    was_absent = False
+    with suppress(Forbidden):  # deleting needs no permission to read
+        was_absent = not [info async for info in client.list_keys(key=key)]
+    retries_before = client.retries
+    deleted, _ = await client.delete_keys(key=key, level=level)
+    if deleted:
+        _show(deleted, None, dry_run=False)
+        return Exit.OK
+    if was_absent or client.retries == retries_before:
         output.message(f"key '{printable(key, 200)}' does not exist.")
         return Exit.ABSENT
-    _show(deleted, None, dry_run=False)
-    return Exit.OK
+    output.message(f"key '{printable(key, 200)}' is gone. An attempt whose response was lost may have deleted it.")
+    return Exit.UNKNOWN
 
 
 def _confirmed(all_types: bool) -> bool:
@@ -166,6 +172,7 @@ async def _delete_in_batches(client: "AsyncClient", bounds: _Range, level: "Leve
     if dry_run:
         _show(sum(await client.count_keys(prefix, start=start, end=end)), None, dry_run=True)
         return
+    retries_before = client.retries
     deleted, left = await client.delete_keys(prefix, start=start, end=end, level=level)
     total = deleted + left
     with Progress("deleted", total) as progress:
@@ -178,6 +185,8 @@ async def _delete_in_batches(client: "AsyncClient", bounds: _Range, level: "Leve
             progress.message(f"stopped after {progress.keys:,} of {plural(total, 'key')}; the command may be repeated")
             raise
     _show(progress.keys, None, dry_run=False)
+    if client.retries > retries_before:
+        output.message("a request was retried, so more keys may have been removed than were counted.")
     if left:
         output.message(f"{plural(left, 'key is', 'keys are')} left, because a client is still writing to this range.")
 
