@@ -25,7 +25,7 @@
 #
 # With --etcd-clients DIR nothing but etcd and programs that keep their state in it: PostgreSQL, and in environments of their
 # own in DIR Patroni, Traefik and three Python libraries. The environments are made with Debian's Python: PostgreSQL has a
-# user of its own, who must be able to read it.
+# user of its own, who must be able to read it. If npm is there, also etcd3 for Node.js.
 #
 # With --references only Redis and etcd with their command-line clients, which the default tests compare with.
 #
@@ -80,6 +80,7 @@ if [ "${1:-}" = --etcd-clients ]; then
         # shellcheck disable=SC2086  # they are several
         "$folder/bin/pip" install -q $packages
     done
+    ! command -v npm >/dev/null 2>&1 || npm install --prefix "$2" --ignore-scripts --no-audit --no-fund etcd3
     if command -v micromamba >/dev/null 2>&1; then
         micromamba create -y -q -p "$2/traefik" -c conda-forge traefik
     fi

@@ -88,6 +88,7 @@ class EtcdClientPrograms:
         self.python = directory / "patroni/bin"
         """Patroni, and a Python that has aetcd and etcd3gw."""
         self.etcetra = directory / "etcetra/bin"
+        self.node_modules = directory / "node_modules"
         self.traefik = directory / "traefik/bin/traefik"
 
 
