@@ -15,6 +15,7 @@ from kvjepsen.run.evaluation import EXIT_CODES
 from kvjepsen.run.observer import print_progress
 from kvjepsen.run.plan import Plan
 from kvjepsen.run.runner import run
+from kvjepsen.run.setup import SetupFailed
 from kvstore import limits
 
 _WORKLOADS: Final = ("register", "set", "counter", "levels", "mixed")
@@ -30,12 +31,17 @@ _WORKLOADS: Final = ("register", "set", "counter", "levels", "mixed")
 def main(kills: int, nodes: int, seed: int, directory: Path | None) -> NoReturn:
     """Kill nodes at random moments under load, and check that no acknowledged write is lost.
 
-    Exit code 0 if the run passed, 1 if it failed, 5 if it was vacuous. Without --dir nothing is left after a pass.
+    Exit code 0 if the run passed, 1 if it failed, 5 if it was vacuous or incomplete.
+    Without --dir nothing is left after a pass.
     """
     where = Path(tempfile.mkdtemp(prefix="kv-crashloop-")) if directory is None else directory
     faults = ("kill", "kill-leader", "kill-starting")
     plan = Plan(title=f"{kills} kills", nodes=nodes, workloads=_WORKLOADS, faults=faults, seconds=10.0, seed=seed)
-    result = run(plan, where, log=print_progress, faults_min=kills)
+    try:
+        result = run(plan, where, log=print_progress, faults_min=kills)
+    except SetupFailed as error:
+        click.echo(f"incomplete: {error}")
+        sys.exit(error.exit_code)
     for check in result.document["checks"]:
         for finding in check["findings"]:
             print_progress(f"{check['check']}: {finding['kind']}: {finding['problem']}")

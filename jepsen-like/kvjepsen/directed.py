@@ -36,6 +36,7 @@ from kvjepsen.programs import fault_agent, mutant_server
 from kvjepsen.report.results import RunVerdict
 from kvjepsen.run.evaluation import EXIT_CODES
 from kvjepsen.run.observer import NoNewLeader, Progress, in_thread, print_progress
+from kvjepsen.run.setup import SetupFailed, setting_up
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
 
@@ -245,7 +246,8 @@ def run_on_new_cluster(directory: Path, times: int, mutant: str | None, progress
     program = fault_agent.PROGRAM if mutant is None else mutant_server.PROGRAM
     outcome = Figure8Result(problem="the nodes did not start")
     try:
-        cluster = lifecycle.bring_up(directory, 5, progress=progress, env=env, program=program)
+        with setting_up("the cluster"):
+            cluster = lifecycle.bring_up(directory, 5, progress=progress, env=env, program=program)
         outcome = asyncio.run(figure8(cluster, times=times, progress=progress))
         return outcome
     finally:
@@ -261,10 +263,15 @@ def run_on_new_cluster(directory: Path, times: int, mutant: str | None, progress
 def main(times: int, mutant: str | None, directory: Path | None) -> NoReturn:
     """Reproduce figure 8 of the Raft paper, and check that no read returns an uncommitted write.
 
-    Exit code 0 if the run passed, 1 if it failed, 5 if it was vacuous. The directory is deleted after a pass.
+    Exit code 0 if the run passed, 1 if it failed, 5 if it was vacuous or incomplete.
+    The directory is deleted after a pass.
     """
     run_directory = Path(tempfile.mkdtemp(prefix="kv-figure8-")) if directory is None else directory
-    outcome = run_on_new_cluster(run_directory, times, mutant, print_progress)
+    try:
+        outcome = run_on_new_cluster(run_directory, times, mutant, print_progress)
+    except SetupFailed as error:
+        click.echo(f"incomplete: {error}")
+        sys.exit(error.exit_code)
     for line in [*outcome.findings, *([] if outcome.problem is None else [outcome.problem])]:
         print_progress(line)
     if outcome.verdict != "passed":

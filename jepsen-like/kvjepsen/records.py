@@ -150,6 +150,15 @@ class History:
         return [op for op in self.operations if op.client == FINAL and op.f == "read" and op.outcome == "ok"]
 
 
+def outcome_of(completion: Line, invoked_level: str | None = None) -> Outcome:
+    """The outcome that a line gives the operation which it completes."""
+    assert completion.type != "invoke"
+    is_write_at_one = completion.f != "read" and "one" in (completion.level, invoked_level)
+    if completion.type == "ok" and is_write_at_one and completion.revision is None:
+        return "info"  # accepted but not yet in effect: the receipt gives the outcome
+    return completion.type
+
+
 class Pairing:
     """Pairs invocations with completions. `add` raises ValueError for a line that cannot follow the earlier ones."""
 
@@ -208,16 +217,14 @@ class Pairing:
         operation = self._open.get(line.process)
         if operation is None:
             raise ValueError(f"process {line.process!r} has no operation that {line.type!r} could end")
-        event = line.type
-        if event == "ok" and line.revision is None and "one" in (line.level, operation.level) and line.f != "read":
-            event = "info"  # accepted but not yet in effect: the receipt gives the outcome
+        event = outcome_of(line, operation.level)
         if operation.answered != NEVER and event == "info":
             raise ValueError(f"{operation.f} (i {operation.i}) is of unknown outcome already")
         if line.f != operation.f or key_of(line) not in (None, operation.key):
             raise ValueError(f"it ends {line.f}, but process {line.process!r} invoked {operation.f} (i {operation.i})")
         if operation.answered == NEVER:
             operation.answered, operation.answered_ns = line.i, t_ns
-        operation.outcome = "info" if event == "info" else "ok" if event == "ok" else "fail"
+        operation.outcome = event
         operation.shown, operation.error = line.value, line.error
         operation.revision, operation.version = line.revision, line.version
         operation.node = line.node or operation.node
@@ -232,10 +239,16 @@ class Recorder:
     """Records a history as it happens, giving each line its index `i` and its time.
 
     Call `invoke` before sending a request, and `ok`, `fail` or `info` after the response. There is a single writer, so
-    the order of lines is the real-time order of events.
+    the order of lines is the real-time order of events. `on_line` is called with each line.
     """
 
-    def __init__(self, sink: BinaryIO, clock_ns: Callable[[], int] = time.monotonic_ns) -> None:
+    def __init__(
+        self,
+        sink: BinaryIO,
+        clock_ns: Callable[[], int] = time.monotonic_ns,
+        on_line: Callable[[Line], None] = lambda line: None,
+    ) -> None:
+        self._on_line = on_line
         self._sink = sink
         self._clock_ns = clock_ns
         self._next_i = 0
@@ -274,6 +287,7 @@ class Recorder:
         line = Line(self._next_i, self._clock_ns(), process, event, f, **more)
         self._sink.write(encode(line))
         self._next_i += 1
+        self._on_line(line)
         return line
 
 

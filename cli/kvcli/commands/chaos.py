@@ -12,7 +12,7 @@ import click
 
 from kvcli import output
 from kvcli.commands.chaos_odds import odds
-from kvcli.commands.chaos_run import listed_mutants, report, run_chaos, run_suite
+from kvcli.commands.chaos_run import check_mutant, listed_mutants, report, run_chaos, run_suite
 from kvcli.display.progress import Progress
 from kvcli.exit_codes import Exit
 from kvcli.help.pages import Choice, group
@@ -120,8 +120,7 @@ def simulate(
     if mutant == "help":
         output.write_explained(*listed_mutants(MUTANTS), output_mode())
         return Exit.OK
-    if mutant is not None and mutant not in MUTANTS:
-        raise click.UsageError(f"Unknown mutant {mutant!r}. Choose from: {', '.join(MUTANTS)}.")
+    check_mutant(mutant, MUTANTS)
     if members + workers + services + deployments + traffic > 1:
         raise click.UsageError("--members, --workers, --services, --deployments and --traffic cannot be combined.")
     if not (services or deployments or traffic or lua.is_installed()):

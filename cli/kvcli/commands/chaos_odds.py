@@ -5,24 +5,33 @@ import json
 import math
 import shlex
 import time
+from decimal import Decimal
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
-from click.core import ParameterSource
 
 from kvcli import output
-from kvcli.commands.chaos_run import reject_endpoints_flag
+from kvcli.commands.chaos_run import check_mutant, listed_mutants, reject_endpoints_flag
 from kvcli.display.progress import Progress
 from kvcli.exit_codes import Exit
 from kvcli.help.pages import Choice, command
 from kvcli.options import global_options, output_mode
 from kvcli.output import Mode
+from kvcli.parsing.odds_options import (
+    check_zone_options,
+    forbid_with,
+    is_given,
+    layouts_option,
+    parse_share,
+    share_option,
+)
 from kvcli.parsing.seconds import Seconds
 from kvjepsen import limits
 
 if TYPE_CHECKING:
-    from kvjepsen.odds.plan import FailureModel, Fault, Trial
+    from kvjepsen.odds.plan import FailureModel, Fault, Layout, Trial
     from kvjepsen.odds.results import Results
 
 REFUTED: Final = 1
@@ -44,21 +53,20 @@ def _nodes(context: click.Context, parameter: click.Parameter, text: str) -> lis
 
 
 def _chances(context: click.Context, parameter: click.Parameter, text: str) -> list[float]:
-    try:
-        chances = sorted({float(word) for word in text.split(",")})
-    except ValueError:
-        raise click.BadParameter(f"{text!r} is not a list like 0.1,0.3") from None
-    if not 0 <= chances[0] <= chances[-1] <= 1:
-        raise click.BadParameter(f"{text!r}: probabilities must be between 0 and 1")
-    return chances
+    return sorted({float(parse_share(word.strip())) for word in text.split(",")})
 
 
 @command(short_help="Test the availability formulas by experiment.")
 @click.option("--nodes", default="3,4", show_default=True, metavar="N,...", callback=_nodes, help="Cluster sizes.")
 @click.option(
     "--p", "ps", default="0.1,0.3,0.5", show_default=True, metavar="P,...", callback=_chances,
-    help="Probabilities that a node is down.",
+    help="Probabilities that a node is down: 0.01 or 1%.",
 )  # fmt: skip
+@click.option(
+    "--zones", metavar="LAYOUT,...", callback=partial(layouts_option, nodes_max=limits.ODDS_TRIAL_NODES_MAX),
+    help="Nodes in each zone, instead of --nodes: 2+1.",
+)  # fmt: skip
+@click.option("--zone-p", metavar="P", callback=share_option, help="Probability that a whole zone is down.")
 @click.option("--trials", type=click.IntRange(0), default=0, show_default=True, help="Random trials per N and P.")
 @click.option(
     "--exhaustive", is_flag=True, help="Try every subset, with and without the leader. [default without --trials]"
@@ -71,7 +79,7 @@ def _chances(context: click.Context, parameter: click.Parameter, text: str) -> l
 @click.option("--jobs", type=click.IntRange(1, 64), default=2, show_default=True, help="Concurrent clusters.")
 @click.option(
     "--budget", type=Seconds(1), default=_BUDGET_S, show_default=True, metavar="SECONDS",
-    help="Time limit; remaining trials are listed.",
+    help="Time limit. The default applies only with --trials or --combinations.",
 )  # fmt: skip
 @click.option(
     "--failovers",
@@ -94,6 +102,7 @@ def _chances(context: click.Context, parameter: click.Parameter, text: str) -> l
     help="With --simulate: try every combination of up to K faults of nodes, disks and links; with --trials, that many "
     "of exactly K.",
 )  # fmt: skip
+@click.option("--mutant", metavar="NAME", help="Inject a bug that the trials must detect.  ['help' lists them]")
 @click.option(
     "--out", type=click.Path(path_type=Path, file_okay=False), metavar="DIR",
     help="Directory for results (odds.json, odds.html); finished trials are not repeated.",
@@ -102,23 +111,32 @@ def _chances(context: click.Context, parameter: click.Parameter, text: str) -> l
 def odds(
     nodes: list[int], ps: list[float], trials: int, exhaustive: bool, fault: "Fault", seed: int, jobs: int,
     budget: float, failovers: int, over_time: float | None, mttf: float, mttr: float, simulate: bool, out: Path | None,
-    combinations: int | None,
+    combinations: int | None, zones: list[tuple[int, ...]], zone_p: Decimal | None, mutant: str | None,
 ) -> int:  # fmt: skip
-    """Fail subsets of the nodes of temporary clusters, and compare the observed availability with the formulas.
+    """Fail nodes of temporary clusters, and compare what each level serves with the availability formulas. See
+    docs/internals/availability.md.
 
-    A trial fails some nodes, waits for the longest election, and writes at each level through every node. At QUORUM it
-    also sends one write of each kind, and a read, through each protocol. The number of live nodes determines what must
-    succeed; a single mismatch refutes the formulas. OBSERVED is the share of random trials, or the probability-weighted
-    sum over all subsets. See docs/internals/availability.md.
-
-    Exit code 0 if the exact formulas are confirmed, 1 if refuted, 5 if the time limit left trials undone.
+    Exit code 0 if the exact formulas are confirmed, 1 if any trial refutes them, 5 if a cluster could not be set up or
+    the time limit left trials undone.
     """
-    from kvjepsen.odds.plan import FailureModel, plan_trials
+    from kvjepsen.mutants.odds import MUTANTS
+    from kvjepsen.odds.plan import FailureModel, Layout, plan_trials
     from kvjepsen.odds.results import Results, lock_folder
 
+    if mutant == "help":
+        output.write_explained(*listed_mutants(MUTANTS), output_mode())
+        return Exit.OK
+    check_mutant(mutant, MUTANTS)
     if combinations:
         _check_combination_options(nodes, simulate)
-        return _try_combinations(nodes, combinations, trials, seed, jobs, budget, out)
+        return _try_combinations(nodes, combinations, trials, seed, jobs, budget, out, mutant)
+    forbid_with("--zones", "--over-time", "over time, only single nodes fail")
+    check_zone_options()
+    if zone_p is None:
+        layouts = [Layout(n) for n in nodes]
+    else:
+        layouts = [Layout(sum(sizes), sizes, float(zone_p)) for sizes in zones]
+        nodes = sorted({layout.n for layout in layouts})
     if over_time and fault != "kill":
         raise click.UsageError("--over-time supports only --fault kill.")
     everything = exhaustive or not (trials or over_time)
@@ -131,20 +149,34 @@ def odds(
         raise click.UsageError("--failovers needs real clusters of three nodes or more")
     if not simulate:
         reject_endpoints_flag("kv chaos odds")
-    wanted = plan_trials(nodes, ps, trials, seed, every=everything)
+    if not trials and not is_given("--budget"):
+        budget = math.inf  # a sum over subsets needs all of them, and each trial has its own time limits
+    wanted = plan_trials(layouts, ps, trials, seed, every=everything)
     with lock_folder(out):
-        results = Results(out, seed=seed, fault=fault, simulated=simulate)
+        results = Results(out, seed=seed, fault=fault, simulated=simulate, mutant=mutant)
         started_at, before = time.monotonic(), len(results.observations)
-        if simulate:
-            _simulate(wanted, results, fault, seed, jobs, budget)
-        else:
-            asyncio.run(_run_real(wanted, results, fault, jobs, budget, failovers, nodes[-1]))
-        if over_time:
-            _run_over_time(results, [FailureModel(n, mttf, mttr, over_time, seed) for n in nodes], simulate)
+        with results.noting_setup_failure():
+            if simulate:
+                _simulate(wanted, results, jobs, budget)
+            else:
+                asyncio.run(_run_real(wanted, results, jobs, budget, failovers, nodes[-1]))
+            if over_time:
+                _run_over_time(results, [FailureModel(n, mttf, mttr, over_time, seed) for n in nodes])
         seconds = time.monotonic() - started_at
         if len(results.observations) > before:
             results.add_run(seconds)
-        return _print_result(wanted, results, ps, out, seed, fault, simulate, seconds)
+        document = _build_document(wanted, results, layouts, ps, seconds)
+        if out is not None:
+            _write_files(document, out)
+    _print_result(document)
+    return _exit_code(document)
+
+
+def _exit_code(document: dict[str, Any]) -> int:
+    """The exit code for a verdict. Warns if the trials missed an injected bug."""
+    if document["mutant"] and document["verdict"] == "confirmed":
+        output.warn(f"no trial exposed the bug {document['mutant']}; all subsets of 4 nodes expose every mutant")
+    return _EXIT_CODES[document["verdict"]]
 
 
 def _check_combination_options(nodes: list[int], simulate: bool) -> None:
@@ -152,15 +184,29 @@ def _check_combination_options(nodes: list[int], simulate: bool) -> None:
         raise click.UsageError("--combinations needs --simulate")
     if nodes[-1] > limits.ODDS_EXHAUSTIVE_NODES_MAX:
         raise click.UsageError(f"--combinations supports at most {limits.ODDS_EXHAUSTIVE_NODES_MAX} nodes")
-    context = click.get_current_context()
-    for option in context.command.params:
-        is_given = context.get_parameter_source(str(option.name)) is not ParameterSource.DEFAULT
-        if is_given and option.name in ("ps", "exhaustive", "fault", "failovers", "over_time", "mttf", "mttr"):
-            raise click.UsageError(f"{option.opts[0]} cannot be used with --combinations")
+    for flag in (
+        "--p",
+        "--zones",
+        "--zone-p",
+        "--exhaustive",
+        "--fault",
+        "--failovers",
+        "--over-time",
+        "--mttf",
+        "--mttr",
+    ):
+        forbid_with(flag, "--combinations", "the combinations decide what fails")
 
 
 def _try_combinations(
-    nodes: list[int], faults_max: int, sample: int, seed: int, jobs: int, budget_s: float, out: Path | None
+    nodes: list[int],
+    faults_max: int,
+    sample: int,
+    seed: int,
+    jobs: int,
+    budget_s: float,
+    out: Path | None,
+    mutant: str | None,
 ) -> int:
     from kvjepsen.odds.combinations.page import render_page
     from kvjepsen.odds.combinations.plan import plan_combinations
@@ -172,7 +218,7 @@ def _try_combinations(
     if not plan:
         raise click.UsageError(f"a single node has no combination of {faults_max} faults")
     with lock_folder(out):
-        results = CombinationResults(out, seed)
+        results = CombinationResults(out, seed, mutant)
         with Progress("simulated", len(results.remaining(plan)), unit="combinations") as progress:
             results.run(plan, jobs=jobs, budget_s=budget_s, each=progress.advance)
         document = results.document(plan, _command(budget_s))
@@ -185,27 +231,27 @@ def _try_combinations(
     else:
         output.write_rows(COLUMNS, table_rows(document), mode)
         output.flush()
-        for line in (*problem_lines(document), conclusion(document)):
+        for line in (*problem_lines(document), *document["setup_failures"], conclusion(document)):
             output.message(line)
-    return _EXIT_CODES[document["verdict"]]
+    return _exit_code(document)
 
 
-def _simulate(wanted: "list[Trial]", results: "Results", fault: "Fault", seed: int, jobs: int, budget_s: float) -> None:
+def _simulate(wanted: "list[Trial]", results: "Results", jobs: int, budget_s: float) -> None:
     from kvjepsen.odds.simulated import run_simulated_trials
     from kvjepsen.odds.trials import remaining_trials
 
     with Progress("simulated", len(remaining_trials(wanted, results)), unit="trials") as progress:
-        run_simulated_trials(wanted, results, fault, seed, jobs=jobs, budget_s=budget_s, each=progress.advance)
+        run_simulated_trials(wanted, results, jobs=jobs, budget_s=budget_s, each=progress.advance)
 
 
 async def _run_real(
-    wanted: "list[Trial]", results: "Results", fault: "Fault", jobs: int, budget_s: float, failovers: int, largest: int
+    wanted: "list[Trial]", results: "Results", jobs: int, budget_s: float, failovers: int, largest: int
 ) -> None:
     from kvjepsen.odds.clusters import measure_failover, real_cluster_factory
     from kvjepsen.odds.trials import remaining_trials, run_trials
 
     until = time.monotonic() + budget_s
-    open_cluster = real_cluster_factory(fault, output.message)
+    open_cluster = real_cluster_factory(results.fault, output.message, results.mutant)
     with Progress("ran", len(remaining_trials(wanted, results)), unit="trials") as progress:
         await run_trials(
             wanted, results, open_cluster, jobs=jobs, budget_s=budget_s, each=lambda _observation: progress.advance()
@@ -213,30 +259,31 @@ async def _run_real(
     await measure_failover(results, open_cluster, largest, failovers, until - time.monotonic(), output.message)
 
 
-def _run_over_time(results: "Results", wanted: "list[FailureModel]", simulated: bool) -> None:
+def _run_over_time(results: "Results", wanted: "list[FailureModel]") -> None:
     """Run one cluster after another, skipping those already in `results`."""
     from kvjepsen.odds.clusters import run_over_time_on_real_cluster
     from kvjepsen.odds.over_time import evaluate_over_time
     from kvjepsen.odds.plan import FailureModel
-    from kvjepsen.odds.simulated import simulate_over_time
+    from kvjepsen.odds.simulated import injected, simulate_over_time
 
     done = {tuple(result[name] for name in FailureModel._fields) for result in results.over_time}
     for model in (each for each in wanted if each not in done):
         output.message(f"n={model.n}: nodes fail and recover for {model.seconds:g} s")
-        if simulated:
-            record = simulate_over_time(model)
+        if results.simulated:
+            with injected(results.mutant):
+                record = simulate_over_time(model)
         else:
-            record = asyncio.run(run_over_time_on_real_cluster(model, output.message))
+            record = asyncio.run(run_over_time_on_real_cluster(model, output.message, results.mutant))
         if isinstance(record, str):
             results.add_problem(record)
         else:
             results.add_over_time(evaluate_over_time(record))
 
 
-def _sufficient_budget_s(results: "Results", simulated: bool) -> int:
+def _sufficient_budget_s(results: "Results") -> int:
     """A budget with which one run reproduces `results`."""
     # Results of older versions have no durations, and those of simulated trials are virtual.
-    trials_s = 0.0 if simulated else sum(each.seconds for each in results.observations)
+    trials_s = 0.0 if results.simulated else sum(each.seconds for each in results.observations)
     spent_s = sum(results.runs_s) or trials_s
     return _BUDGET_STEP_S * math.ceil(_BUDGET_MARGIN * spent_s / _BUDGET_STEP_S)
 
@@ -250,69 +297,77 @@ def _command(budget_s: float) -> str:
         if option.name == "budget":
             if budget_s > _BUDGET_S:
                 words += [option.opts[0], f"{budget_s:g}"]
-        elif context.get_parameter_source(str(option.name)) is not ParameterSource.DEFAULT and value is not None:
+        elif value is not None and is_given(option.opts[0]):
             values = value if isinstance(value, list) else [value]
-            shown = ",".join(f"{each:g}" if isinstance(each, float) else str(each) for each in values)
+            shown = ",".join(map(_as_argument, values))
             words += [option.opts[0]] if value is True else [option.opts[0], shown]
     return shlex.join(words)
 
 
-def _print_result(
-    wanted: "list[Trial]",
-    results: "Results",
-    ps: list[float],
-    out: Path | None,
-    seed: int,
-    fault: "Fault",
-    simulated: bool,
-    seconds: float,
-) -> int:
-    from kvjepsen.odds import clusters
-    from kvjepsen.odds.page import render_page, render_svg
+def _as_argument(value: object) -> str:
+    from kvstore.availability.zones import layout_name
+
+    if isinstance(value, tuple):
+        return layout_name(value)
+    return str(value).removesuffix(".0") if isinstance(value, float) else str(value)
+
+
+def _build_document(
+    wanted: "list[Trial]", results: "Results", layouts: "list[Layout]", ps: list[float], seconds: float
+) -> dict[str, Any]:
+    from kvjepsen.odds.clusters import summarize_failover
     from kvjepsen.odds.trials import remaining_trials
-    from kvjepsen.odds.verdict import (
-        COLUMNS,
-        OVER_TIME_COLUMNS,
-        build_document,
-        evaluate,
-        over_time_line,
-        over_time_rows,
-        summary_lines,
-        table_rows,
-    )
-    from kvstore.util.atomic_file import write_atomically
+    from kvjepsen.odds.verdict import build_document, evaluate
 
     left = remaining_trials(wanted, results)
-    evaluation = evaluate(results.observations, ps, left, results.problems, results.over_time)
-    failover_s = clusters.summarize_failover(results.failovers_s)
-    result = build_document(
+    evaluation = evaluate(
+        results.observations,
+        ps,
+        left,
+        results.problems,
+        results.over_time,
+        layouts=layouts,
+        setup_failures=results.setup_failures,
+    )
+    return build_document(
         evaluation,
-        command=_command(_sufficient_budget_s(results, simulated)),
-        seed=seed,
-        fault=fault,
-        simulated=simulated,
+        command=_command(_sufficient_budget_s(results) if is_given("--trials") else 0),
+        seed=results.seed,
+        fault=results.fault,
+        simulated=results.simulated,
+        mutant=results.mutant,
         trials=len(results.observations),
         unreached=left,
         seconds=sum(results.runs_s) or seconds,
-        failover_s=failover_s,
+        failover_s=summarize_failover(results.failovers_s),
         over_time=results.over_time,
     )
-    if out is not None:
-        write_atomically(out / "odds.json", json.dumps(result, indent=1) + "\n")
-        write_atomically(out / "odds.html", render_page(result))
-        if evaluation.cells:
-            write_atomically(out / "odds.svg", render_svg(result))
+
+
+def _write_files(document: dict[str, Any], out: Path) -> None:
+    from kvjepsen.odds.page import render_page
+    from kvjepsen.odds.plots import render_svg
+    from kvstore.util.atomic_file import write_atomically
+
+    write_atomically(out / "odds.json", json.dumps(document, indent=1) + "\n")
+    write_atomically(out / "odds.html", render_page(document))
+    if document["cells"]:
+        write_atomically(out / "odds.svg", render_svg(document))
+
+
+def _print_result(document: dict[str, Any]) -> None:
+    from kvjepsen.odds import tables
+
     mode = output_mode()
     if mode in (Mode.JSON, Mode.RAW):
-        output.write_json(result)
-    else:
-        if evaluation.cells:
-            output.write_rows(COLUMNS, table_rows(evaluation.cells), mode)
-        if results.over_time:
-            output.write_rows(OVER_TIME_COLUMNS, over_time_rows(results.over_time), mode)
-        output.flush()
-        for each in results.over_time:
-            output.message(over_time_line(each))
-        for line in summary_lines(evaluation, len(results.observations), left, seconds, failover_s):
-            output.message(line)
-    return _EXIT_CODES[evaluation.verdict]
+        output.write_json(document)
+        return
+    for table in (*tables.count_tables(document), *tables.availability_tables(document["cells"])):
+        output.write_line(f"{table.title}:")
+        output.write_rows(table.columns, table.rows, mode)
+        output.write_line("")
+    if document["over_time"]:
+        output.write_rows(tables.OVER_TIME_COLUMNS, tables.over_time_rows(document["over_time"]), mode)
+    output.flush()
+    for line in tables.summary_lines(document):
+        output.message(line)

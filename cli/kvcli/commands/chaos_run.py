@@ -150,7 +150,8 @@ def run_chaos(scenario: str | None, mutant: str | None, kv: Path | None, out: Pa
     """Start a cluster, inject faults under load, and check every response.
 
     Writes the history and a report, and prints the verdict: passed, failed (exit code 1), or vacuous (5) if too few
-    operations succeeded to judge. Faults that this machine cannot inject are skipped with a message.
+    operations succeeded to judge. If the nodes cannot start, it is incomplete (5). Faults that this machine cannot
+    inject are skipped with a message.
 
     With --endpoints, which must list all nodes, an existing cluster gets the load and no process faults. Keys begin
     with the workload's name. KV_ENDPOINTS is ignored. Exit code 3 if no node responds.
@@ -158,6 +159,7 @@ def run_chaos(scenario: str | None, mutant: str | None, kv: Path | None, out: Pa
     from kvjepsen.run.access import NO_CREDENTIALS, Access
     from kvjepsen.run.evaluation import EXIT_CODES
     from kvjepsen.run.runner import run
+    from kvjepsen.run.setup import SetupFailed
 
     listed = _help_table(scenario, mutant, options)
     if listed is not None:
@@ -169,16 +171,22 @@ def run_chaos(scenario: str | None, mutant: str | None, kv: Path | None, out: Pa
     line = StatusLine()
     endpoints = endpoints_on_command_line()
     access = Access(settings().tls, **settings().credentials._asdict()) if endpoints else NO_CREDENTIALS
-    result = run(
-        plan,
-        _folder(out, plan.seed),
-        on_status=line.show,
-        log=line.message,
-        endpoints=endpoints,
-        access=access,
-        mutant=mutant,
-        kv=kv,
-    )
+    try:
+        result = run(
+            plan,
+            _folder(out, plan.seed),
+            on_status=line.show,
+            log=line.message,
+            endpoints=endpoints,
+            access=access,
+            mutant=mutant,
+            kv=kv,
+        )
+    except SetupFailed as error:
+        line.message(str(error))
+        verdict = {"verdict": "incomplete", "problem": str(error)}
+        output.write_result(verdict, "incomplete: the set-up failed, so nothing was tested", output_mode())
+        return error.exit_code
     line.end()
     _print_result(result)
     return EXIT_CODES[result.verdict]
@@ -197,8 +205,8 @@ def _print_result(result: "RunResult") -> None:
     output.write_rows(["workload", "check", "verdict", "counts"], rows, output_mode())
     operations = document["operations"]
     output.write_line(
-        f"{document['verdict']}: {operations['ok']:,} operations succeeded, {operations['fail']:,} were refused or "
-        f"failed, {operations['info']:,} of unknown outcome, under {len(document['faults'])} faults"
+        f"{document['verdict']}: {operations['ok']:,} operations succeeded, {operations['fail']:,} were refused, "
+        f"{operations['info']:,} of unknown outcome, under {len(document['faults'])} faults"
     )
     for check in document["checks"]:
         for finding in check["findings"][:3]:
@@ -244,6 +252,12 @@ def _help_table(
     return None
 
 
+def check_mutant(mutant: str | None, mutants: Mapping[str, object]) -> None:
+    """Raises click.UsageError if `mutant` is given and is not one of `mutants`."""
+    if mutant is not None and mutant not in mutants:
+        raise click.UsageError(f"Unknown mutant {mutant!r}. Choose from: {', '.join(mutants)}.")
+
+
 def listed_mutants(mutants: Mapping[str, object]) -> tuple[list[str], list[tuple[str, str]]]:
     """A table of `mutants`, each with the first line of its docstring."""
     return ["mutant", "bug"], [(name, (each.__doc__ or "").split("\n")[0]) for name, each in mutants.items()]
@@ -255,8 +269,7 @@ def _with_mutant_defaults(mutant: str | None, options: dict[str, Any]) -> dict[s
 
     if mutant is None:
         return options
-    if mutant not in MUTANTS:
-        raise click.UsageError(f"Unknown mutant {mutant!r}. Choose from: {', '.join(MUTANTS)}.")
+    check_mutant(mutant, MUTANTS)
     spec = MUTANTS[mutant][1]
     usual = {
         "workloads": ",".join(spec.workloads),
@@ -363,7 +376,8 @@ def run_suite(scenarios: tuple[str, ...], rounds: int, seconds: float | None, ou
 
     Each starts a temporary cluster. 'kv chaos run --scenario help' lists them.
 
-    Exit code 0 if every run ended as its scenario expects, otherwise 1; 5 if no scenario could be run.
+    Exit code 0 if every run ended as its scenario expects, 1 if one did not; otherwise 5 if the set-up of a run
+    failed, or no scenario could be run.
     """
     from kvjepsen.run import suite
     from kvjepsen.run.plan import scenario_names
@@ -400,7 +414,11 @@ def run_suite(scenarios: tuple[str, ...], rounds: int, seconds: float | None, ou
     for name, plan in wanted:
         if name not in done and (missing := missing_package(plan)):
             output.message(f"{name} is left out: {missing}")
-    return 1 if summary.unexpected else Exit.OK if summary.runs else Exit.UNKNOWN
+    for name, reason in summary.incomplete.items():
+        output.message(f"{name} is incomplete: {reason}")
+    if summary.unexpected:
+        return 1
+    return Exit.OK if summary.runs and not summary.incomplete else Exit.UNKNOWN
 
 
 def _format(value: Any) -> str:

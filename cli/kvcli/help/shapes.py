@@ -199,7 +199,7 @@ ELSEWHERE: Final[dict[str, str]] = {
         "{dir, nodes, writers, attempt_s, kills: {rounds, median_s, p90_s, worst_s, ...}, pauses: {the same}, "
         "client: {kills, pauses}}"
     ),
-    "chaos run": "the run's results.json, without faults and phases",
+    "chaos run": "the run's results.json, without faults and phases; only verdict and problem if the set-up failed",
     "chaos suite": "the suite's summary.json: runs, operations, verdicts, injections, ...",
     "chaos report": "{report}",
     "chaos simulate": (

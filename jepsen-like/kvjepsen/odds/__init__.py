@@ -3,5 +3,5 @@
 A trial takes down a chosen set of nodes, and tests at which consistency levels a write is still acknowledged.
 At QUORUM it also tests every other kind of request.
 
-This package may import `nemesis`, `simulator`, `report` and `run`.
+This package may import `mutants`, `programs`, `nemesis`, `simulator`, `report` and `run`.
 """

@@ -7,20 +7,20 @@ import random
 import statistics
 import tempfile
 import time
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
 from kvcluster import lifecycle
-from kvcluster.supervisor import NO_ENV, PROGRAM, Cluster
+from kvcluster.supervisor import PROGRAM, Cluster
 from kvjepsen.failover import Failover
 from kvjepsen.nemesis.fault import FaultContext, Injection, ToggleFault
 from kvjepsen.nemesis.network import Isolate
 from kvjepsen.nemesis.processes import Kill, Pause
 from kvjepsen.odds.kinds import SETTING_NAME, Request
-from kvjepsen.odds.over_time import REAL_PROBES, OverTimeRecord, ProbeSettings, run_over_time
+from kvjepsen.odds.over_time import REAL_PROBES, OverTimeRecord, run_over_time
 from kvjepsen.odds.plan import FailureModel, Fault, Trial
 from kvjepsen.odds.protocols import SENDERS, request_once
 from kvjepsen.odds.results import Observation, Results
@@ -30,15 +30,19 @@ from kvjepsen.odds.trials import (
     NoResponse,
     assess_health,
     run_trial,
+    wait_healthy,
 )
 from kvjepsen.odds.write import CONNECTION_REFUSED, NO_RESPONSE, Attempt
+from kvjepsen.programs import mutant_server
 from kvjepsen.run.connection import Connection, HttpResponse
 from kvjepsen.run.observer import in_thread
+from kvjepsen.run.setup import SetupFailed, setting_up
 from kvstore.availability import nearest_rank_percentile
 from kvstore.client.results import parse_cluster
 from kvstore.config import SETTINGS
 from kvstore.errors import CannotConnect, ConnectionLost, LocalError
 from kvstore.model.results import ClusterView
+from kvstore.util.plurals import plural
 
 # Trials on a real cluster: its processes are killed, paused or isolated, and queried through each protocol.
 
@@ -179,23 +183,31 @@ RealClusterFactory = Callable[[int], AbstractAsyncContextManager[RealCluster]]
 
 
 def real_cluster_factory(
-    fault: Fault, progress: Callable[[str], None], program: str = PROGRAM, more_env: Mapping[str, str] = NO_ENV
+    fault: Fault, progress: Callable[[str], None], mutant: str | None = None
 ) -> RealClusterFactory:
     """Return a function that starts a temporary cluster of n nodes, as an async context manager.
 
-    The nodes run `program` (see kvcluster.supervisor.Cluster), with the additional environment `more_env`.
+    `mutant` names a bug to inject into the nodes. Entering the context raises SetupFailed unless they become healthy.
     """
-    env = {**election_settings(), **more_env}
+    env, program = election_settings(), PROGRAM
+    if mutant is not None:
+        env[mutant_server.ENV_VARIABLE] = mutant
+        program = mutant_server.PROGRAM
 
     @asynccontextmanager
     async def real_cluster(n: int) -> AsyncIterator[RealCluster]:
-        directory = Path(tempfile.mkdtemp(prefix=f"kv-odds-{n}-"))
+        what = f"a cluster of {plural(n, 'node')}"
+        with setting_up(what):
+            directory = Path(tempfile.mkdtemp(prefix=f"kv-odds-{n}-"))
         keep_logs, proxy = False, fault == "isolate" and n > 1
         try:
-            cluster = await in_thread(
-                lifecycle.bring_up, directory, n, env=env, proxy=proxy, redis=True, etcd=True, program=program
-            )
-            yield RealCluster(cluster, fault, int(env["KV_ELECTION_MS_MAX"]))
+            with setting_up(what):
+                processes = await in_thread(
+                    lifecycle.bring_up, directory, n, env=env, proxy=proxy, redis=True, etcd=True, program=program
+                )
+                cluster = RealCluster(processes, fault, int(env["KV_ELECTION_MS_MAX"]))
+                await wait_healthy(cluster)
+            yield cluster
         except LocalError:
             keep_logs = True
             progress(f"data and logs of the cluster that broke are kept in {directory}")
@@ -207,15 +219,17 @@ def real_cluster_factory(
 
 
 async def run_over_time_on_real_cluster(
-    failure_model: FailureModel, progress: Callable[[str], None], probe_settings: ProbeSettings = REAL_PROBES
+    failure_model: FailureModel, progress: Callable[[str], None], mutant: str | None = None
 ) -> OverTimeRecord | str:
     """Fail and repair the nodes of a real cluster at random, while probing its availability.
 
-    Return the record of the run, or an error message if the cluster did not recover.
+    Return the record of the run, or an error message if the cluster did not recover. Raises SetupFailed.
     """
     try:
-        async with real_cluster_factory("kill", progress)(failure_model.n) as cluster:
-            return await run_over_time(cluster, failure_model, probe_settings)
+        async with real_cluster_factory("kill", progress, mutant)(failure_model.n) as cluster:
+            return await run_over_time(cluster, failure_model, REAL_PROBES)
+    except SetupFailed:
+        raise
     except LocalError as error:
         return f"over time, n{failure_model.n}: {error}"
 
@@ -238,7 +252,7 @@ async def measure_failover(
 ) -> None:
     """Measure failover times by repeatedly killing the leader of an n-node cluster.
 
-    Stop when `results` has `rounds` measurements, or after `budget_s` seconds.
+    Stop when `results` has `rounds` measurements, or after `budget_s` seconds. Raises SetupFailed.
     """
     until = time.monotonic() + budget_s
     if len(results.failovers_s) >= rounds or budget_s <= 0:
@@ -250,6 +264,8 @@ async def measure_failover(
             while len(results.failovers_s) < rounds and time.monotonic() < until:
                 await measured.run(1, 0)
                 results.add_failover(n, measured.gaps_s["kill"][-1])
+    except SetupFailed:
+        raise
     except LocalError as error:
         results.add_problem(f"failover of {n} nodes: {error}")
 

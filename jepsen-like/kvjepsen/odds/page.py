@@ -1,174 +1,40 @@
-"""Renders odds.json as an HTML page and as SVG plots."""
+"""Renders odds.json as an HTML page: the verdict, the counts, the availability that follows, and the details."""
 
-import math
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
+from kvjepsen import limits
 from kvjepsen.odds.plan import LEVELS, exhaustive_trials
-from kvjepsen.odds.verdict import (
-    COLUMNS,
+from kvjepsen.odds.plots import STYLE, by_layout, caption, render_panel
+from kvjepsen.odds.tables import (
     KIND_COLUMNS,
     OVER_TIME_COLUMNS,
+    WRONG,
+    availability_tables,
     conclusion,
+    count_tables,
     kind_table_rows,
     over_time_line,
     over_time_rows,
-    table_rows,
 )
 from kvjepsen.report import markup
 from kvjepsen.report import page as report
-from kvjepsen.report.markup import Child, Html, coordinate, join, tag
+from kvjepsen.report.markup import Child, Html, tag
 from kvjepsen.report.results import RunVerdict
-from kvstore.availability import documented_survival, level_availability
 from kvstore.util.plurals import plural
 
-# Plots of availability against the probability that a node is down, for each cluster size and level. Pure.
-#
-# The exact formula is a solid line. The documented formula, which only covers majorities, is dashed, and the gap
-# between them is shaded. Points are observations, with 95 % confidence intervals for randomly drawn trials.
-
-WIDTH: Final = 300.0
-HEIGHT: Final = 220.0
-_MARGIN_LEFT, _MARGIN_TOP, _MARGIN_RIGHT, _MARGIN_BOTTOM = 34.0, 10.0, 8.0, 36.0
-_CURVE_STEPS: Final = [step / 80 for step in range(81)]
-_AXIS_TICKS: Final = (0.0, 0.25, 0.5, 0.75, 1.0)
-_ERROR_BAR_CAP: Final = 3.0
-_COLUMNS: Final = 3
-
-# Shared by the standalone SVG and the page.
-STYLE: Final = """
-.exact { stroke: #1b4f8a; stroke-width: 1.6; fill: none; }
-.documented { stroke: #c2571a; stroke-width: 1.6; stroke-dasharray: 5 3; fill: none; }
-.gap { fill: #f7dfcd; } .interval { stroke: #2b2b2b; stroke-width: 1.2; fill: none; }
-.grid { stroke: #e4e4e4; stroke-width: 1; } .point { fill: #2b2b2b; stroke: #fff; stroke-width: 0.8; }
-svg text { font: 10px system-ui, sans-serif; fill: #666; } svg .title { font-size: 13px; fill: #2b2b2b; }
-.middle { text-anchor: middle; } .end { text-anchor: end; }
-"""
-
-
-def render_panel(n: int, level: str, cells: Iterable[dict[str, Any]]) -> Html:
-    """Render the plot for one cluster size and level as an SVG element. `cells` are its results, one per value of p."""
-    return tag(
-        "svg", draw_panel(n, level, cells), viewBox=f"0 0 {coordinate(WIDTH)} {coordinate(HEIGHT)}", role="img",
-        aria_label=f"n = {n}, {level}: served over the chance that a node is down",
-    )  # fmt: skip
-
-
-def render_svg(document: dict[str, Any]) -> str:
-    """Render the QUORUM results of odds.json as an SVG file, with titled panels and a legend."""
-    cells = [cell for cell in document["cells"] if cell["level"] == "quorum"]
-    nodes = sorted({cell["n"] for cell in cells})
-    above, below, row = 22.0, 24.0, HEIGHT + 22.0
-    panels = [
-        tag(
-            "g",
-            tag("text", _title(n), x=_MARGIN_LEFT, y=-4.0, class_="title"),
-            draw_panel(n, "quorum", [cell for cell in cells if cell["n"] == n]),
-            transform=f"translate({coordinate(at % _COLUMNS * WIDTH)} {coordinate(above + at // _COLUMNS * row)})",
-        )
-        for at, n in enumerate(nodes)
-    ]
-    # The legend needs the width of two panels.
-    width, height = WIDTH * min(max(len(nodes), 2), _COLUMNS), below + row * math.ceil(len(nodes) / _COLUMNS)
-    found = tag(
-        "svg",
-        tag("style", Html(STYLE)),
-        tag("rect", width=width, height=height, fill="#fff"),
-        *panels,
-        _legend(height - 8),
-        xmlns=Html("http://www.w3.org/2000/svg"),
-        viewBox=f"0 0 {coordinate(width)} {coordinate(height)}",
-        width=width,
-        height=height,
-    )
-    return f"{found}\n"
-
-
-def _title(n: int) -> str:
-    return f"n = {n}" if n % 2 else f"n = {n}: the documented formula is too high"
-
-
-def _legend(y: float) -> Html:
-    marks = [
-        (_legend_line("exact"), "exact: a majority is alive", 170.0),
-        (_legend_line("documented"), "documented: no majority has failed", 210.0),
-        (tag("circle", cx=12.0, cy=-3.0, r=3.0, class_="point"), "observed, with 95 % intervals", 0.0),
-    ]
-    drawn, x = [], _MARGIN_LEFT
-    for mark, text, room in marks:
-        drawn.append(
-            tag("g", mark, tag("text", text, x=30.0, y=0.0), transform=f"translate({coordinate(x)} {coordinate(y)})")
-        )
-        x += room
-    return join(*drawn)
-
-
-def _legend_line(kind: str) -> Html:
-    return tag("line", x1=0.0, x2=24.0, y1=-3.0, y2=-3.0, class_=kind)
-
-
-def draw_panel(n: int, level: str, cells: Iterable[dict[str, Any]]) -> Html:
-    """Draw the contents of one panel, WIDTH by HEIGHT."""
-    parts: list[Html] = []
-    exact = [(p, level_availability(level, n, p)) for p in _CURVE_STEPS]
-    documented_curve = [(p, documented_survival(n, p)) for p in _CURVE_STEPS] if level == "quorum" else []
-    if n % 2 == 0 and documented_curve:
-        parts.append(tag("polygon", points=Html(_points([*documented_curve, *reversed(exact)])), class_="gap"))
-    for tick in _AXIS_TICKS:
-        parts.append(
-            tag(
-                "line",
-                x1=_x_coordinate(0),
-                x2=_x_coordinate(1),
-                y1=_y_coordinate(tick),
-                y2=_y_coordinate(tick),
-                class_="grid",
-            )
-        )
-        parts.append(tag("text", f"{tick:g}", x=_MARGIN_LEFT - 5, y=_y_coordinate(tick) + 3, class_="end"))
-        parts.append(tag("text", f"{tick:g}", x=_x_coordinate(tick), y=HEIGHT - 22, class_="middle"))
-    parts.append(tag("text", "chance that a node is down", x=_x_coordinate(0.5), y=HEIGHT - 8, class_="middle"))
-    parts.append(tag("polyline", points=Html(_points(exact)), class_="exact"))
-    if documented_curve:
-        parts.append(tag("polyline", points=Html(_points(documented_curve)), class_="documented"))
-    parts += [_draw_observation(cell) for cell in cells if cell["observed"] is not None]
-    return join(*parts)
-
-
-def _draw_observation(cell: dict[str, Any]) -> Html:
-    x, y = _x_coordinate(cell["p"]), _y_coordinate(cell["observed"])
-    tooltip = (
-        f"p = {cell['p']:g}: observed {cell['observed']:.4f}, exact {cell['exact']:.4f}, {cell['trials']:,} trials"
-    )
-    interval = None
-    if cell["from"] == "drawn":
-        low, high = map(_y_coordinate, cell["ci95"])
-        caps = "".join(f"M{x - _ERROR_BAR_CAP:.1f} {end:.1f}H{x + _ERROR_BAR_CAP:.1f}" for end in (low, high))
-        interval = tag("path", d=Html(f"M{x:.1f} {low:.1f}V{high:.1f}{caps}"), class_="interval")
-    return tag("g", tag("title", tooltip), interval, tag("circle", cx=x, cy=y, r=2.5, class_="point"))
-
-
-def _points(curve: Sequence[tuple[float, float]]) -> str:
-    return " ".join(f"{_x_coordinate(p):.1f},{_y_coordinate(value):.1f}" for p, value in curve)
-
-
-def _x_coordinate(p: float) -> float:
-    return _MARGIN_LEFT + p * (WIDTH - _MARGIN_LEFT - _MARGIN_RIGHT)
-
-
-def _y_coordinate(value: float) -> float:
-    return _MARGIN_TOP + (1 - value) * (HEIGHT - _MARGIN_TOP - _MARGIN_BOTTOM)
-
-
-# The HTML page for odds.json, in the style of all reports: verdict, plots, table of cells, kinds of request,
-# failures over time, and subsets. Pure.
-
 BANNER_VERDICTS: Final[dict[str, RunVerdict]] = {"confirmed": "passed", "refuted": "failed", "incomplete": "vacuous"}
+_HEADLINES: Final = {
+    "confirmed": "Exact formula confirmed",
+    "refuted": "Exact formula refuted",
+    "incomplete": "Incomplete",
+}
 _STYLE: Final = """
 .panels { display: grid; grid-template-columns: repeat(3, 1fr); gap: 8px; }
 @media (max-width: 45em) { .panels { grid-template-columns: 1fr; } }
 figure { margin: 0; } figcaption { font-size: 0.9em; }
 figure svg { width: 100%; height: auto; display: block; background: #fff; }
+tr:has(.wrong) { background: var(--faint); }
 td { white-space: nowrap; font-variant-numeric: tabular-nums; }
 .wrong { color: var(--failed); font-weight: 600; } .key { width: 2em; height: 0.7em; overflow: visible; }
 """
@@ -179,17 +45,12 @@ def render_page(document: dict[str, Any]) -> str:
     return report.document(f"The odds: {document['verdict']}", *_body(document), style=_STYLE + STYLE)
 
 
-def _body(document: dict[str, Any]) -> Iterator[Html]:
+def _body(document: dict[str, Any]) -> Iterator[Html | None]:
     yield from _verdict_section(document)
+    yield from _counts_section(document)
+    yield from _notes(document)
     if document["cells"]:
-        yield tag("h2", "Availability against the probability that a node is down")
-        yield tag("p", *_legend_entries())
-        yield tag("div", *_panels(document["cells"]), class_="panels")
-        yield tag("h2", "The same in figures")
-        yield tag("p", "WRONG counts single trials in which a level was served though too few nodes were alive, or not "
-                       "served though enough were. EXACT may miss one 95 % interval in twenty; it must lie in the "
-                       "wider one that is corrected for the number of cells (ci_family in odds.json).")  # fmt: skip
-        yield markup.table(COLUMNS, _highlight_refuted(table_rows(document["cells"])))
+        yield from _availability_section(document["cells"])
     if document.get("kinds"):
         yield tag("h2", "Every kind of request, at QUORUM")
         yield tag("p", "The plots and figures above count plain puts. These requests too must be served exactly when "
@@ -214,18 +75,63 @@ def _body(document: dict[str, Any]) -> Iterator[Html]:
             tried = f"{len(of_n) // len(LEVELS)} of {len(exhaustive_trials(n))} trials"
             title = f"n = {n}: {tried}, {plural(wrong, 'plain put')} not as predicted"
             yield tag("details", tag("summary", title), _subset_table(of_n), open="" if wrong else None)
+    yield tag("h2", "Run it again")
+    yield markup.verbatim(document["command"])
+    yield markup.note(", ".join(f"{name} {value}" for name, value in document["versions"].items()))
 
 
 def _verdict_section(document: dict[str, Any]) -> Iterator[Html]:
     where = "simulated clusters" if document["simulated"] else "real clusters"
-    versions = ", ".join(f"{name} {value}" for name, value in document["versions"].items())
-    done = f"{document['trials']:,} trials on {where}, fault {document['fault']}, seed {document['seed']}"
+    headline = _HEADLINES[document["verdict"]]
+    if document["mutant"]:
+        where += f" with the bug {document['mutant']}"
+        headline += ", with an injected bug"
+    done = f"{plural(document['trials'], 'trial')} on {where}, fault {document['fault']}, seed {document['seed']}"
+    yield report.banner(BANNER_VERDICTS[document["verdict"]], headline, done)
     found = conclusion(document["verdict"], document["documented_refuted"])
-    yield report.banner(BANNER_VERDICTS[document["verdict"]], f"The odds: {found}", done)
-    yield tag("pre", tag("code", document["command"]), class_="command")
-    yield markup.note(versions)
-    if document["notes"]:
-        yield tag("ul", *(tag("li", note) for note in document["notes"]))
+    yield tag("p", f"{found.capitalize()}.", class_="reason")
+    yield from map(markup.verbatim, document["setup_failures"])
+
+
+def _counts_section(document: dict[str, Any]) -> Iterator[Html]:
+    for table in count_tables(document):
+        yield tag("h2", table.title)
+        yield markup.table(table.columns, _highlight_refuted(table.rows))
+    if document["counts"]:
+        yield markup.note(
+            "A trial fails some nodes, waits for an election, and writes once at each level. A level that a formula "
+            "predicts must be served in every trial of its row, and any other in none. The documented formula makes "
+            "a claim only about QUORUM."
+        )
+
+
+def _availability_section(cells: Sequence[dict[str, Any]]) -> Iterator[Html]:
+    yield tag("h2", "Availability against the probability p that a node is down")
+    yield tag("p", *_legend_entries())
+    sources = {cell["from"] for cell in cells}
+    if "subsets" in sources:
+        yield markup.paragraph(
+            "Hollow points are weighted sums, not samples: every subset of nodes was failed, and its result is "
+            "weighted by the probability of that subset. They match the exact curve to the last digit if every trial "
+            "ends as predicted, and are left out until all subsets have been tried."
+        )
+    if "drawn" in sources:
+        yield markup.paragraph(
+            "Filled points are the share of random trials that were served, with 95 % intervals. The exact figure may "
+            "miss one such interval in twenty. It must lie in the wider one that is corrected for the number of "
+            "points (ci_family in odds.json)."
+        )
+    yield tag("div", *_panels(cells), class_="panels")
+    for table in availability_tables(cells):
+        yield tag("h3", table.title)
+        yield markup.table(table.columns, _highlight_refuted(table.rows))
+
+
+def _notes(document: dict[str, Any]) -> Iterator[Html | None]:
+    notes = document["notes"][: limits.REPORT_ROWS_MAX]
+    if notes:
+        yield tag("ul", *(tag("li", markup.verbatim(note) if "\n" in note else note) for note in notes))
+    yield markup.truncation_note(len(notes), len(document["notes"]), "notes")
     if (failover := document["failover_s"]) is not None:
         median, p99, worst = (f"{failover[name]:.2f} s" for name in ("median", "p99", "worst"))
         yield tag("p", "Failover, measured separately: after SIGKILL of the leader writes were unavailable for "
@@ -238,24 +144,24 @@ def _verdict_section(document: dict[str, Any]) -> Iterator[Html]:
 def _legend_entries() -> Iterator[Child]:
     for kind, text in (
         ("exact", "exact. "),
-        ("documented", "documented, where it claims something: for QUORUM. For odd n the two are one. "),
+        ("documented", "documented, for QUORUM. For odd n the two coincide."),
     ):
         line = tag("line", x1=0.0, x2=24.0, y1=5.0, y2=5.0, class_=kind)
         yield from (tag("svg", line, class_="key", viewBox="0 0 24 10"), f" {text}")
-    yield "Points: observed, with 95 % intervals where trials were drawn; without one it is the sum over all subsets, "
-    yield "each weighted by its probability. That sum has no point until every subset has been tried."
 
 
 def _panels(cells: Sequence[dict[str, Any]]) -> Iterator[Html]:
-    for n in sorted({cell["n"] for cell in cells}):
+    for layout, of_layout in by_layout(cells).items():
         for level in LEVELS:
-            of_panel = [cell for cell in cells if (cell["n"], cell["level"]) == (n, level)]
-            yield tag("figure", tag("figcaption", f"n = {n}, {level.upper()}"), render_panel(n, level, of_panel))
+            panel = render_panel(layout, level, [cell for cell in of_layout if cell["level"] == level])
+            yield tag("figure", tag("figcaption", f"{caption(layout)}, {level.upper()}"), panel)
 
 
 def _highlight_refuted(lines: Iterable[Sequence[str]]) -> Iterator[list[Child]]:
     for line in lines:
-        yield [tag("span", cell, class_="wrong") if cell == "refuted" else cell for cell in line]
+        yield [
+            tag("span", cell, class_="wrong") if cell == "refuted" or cell.endswith(WRONG) else cell for cell in line
+        ]
 
 
 def _subset_table(subsets: Sequence[dict[str, Any]]) -> Html:

@@ -1,11 +1,12 @@
 """Plans availability trials, with their expected results, and schedules of random node failures. Does no I/O."""
 
 import random
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import combinations
-from typing import Final, Literal, NamedTuple
+from collections.abc import Sequence
+from itertools import combinations, islice
+from typing import Any, Final, Literal, NamedTuple
 
 from kvstore.availability import majority
+from kvstore.availability.zones import layout_name
 
 # Trials and their expected results. Pure.
 #
@@ -20,11 +21,43 @@ FAULTS: Final[tuple[Fault, ...]] = ("kill", "pause", "isolate")
 LEVELS: Final = ("one", "quorum", "all")
 
 
+class Layout(NamedTuple):
+    """A cluster of n nodes. If it has zones, `zones` lists their sizes, and each is down with probability `zone_p`."""
+
+    n: int
+    zones: tuple[int, ...] = ()
+    zone_p: float = 0.0
+
+    @classmethod
+    def from_json(cls, fields: dict[str, Any]) -> "Layout":
+        """The layout of a stored trial or of a cell. Those of version 0.13 and earlier have no zones."""
+        layout = cls(int(fields["n"]), tuple(map(int, fields.get("zones", ()))), float(fields.get("zone_p", 0)))
+        if sum(layout.sizes) != layout.n or min(layout.sizes) < 1 or not 0 <= layout.zone_p <= 1:
+            raise ValueError(f"{layout} is impossible")
+        return layout
+
+    @property
+    def sizes(self) -> tuple[int, ...]:
+        """The nodes in each zone. A cluster without zones counts as one zone that never fails."""
+        return self.zones or (self.n,)
+
+    @property
+    def name(self) -> str:
+        """Such as 3, or 2+1."""
+        return layout_name(self.sizes)
+
+    def nodes_by_zone(self) -> list[tuple[str, ...]]:
+        """The names of the nodes in each zone: 2+1 has n1 and n2 in the first, and n3 in the second."""
+        names = iter(node_names(self.n))
+        return [tuple(islice(names, size)) for size in self.sizes]
+
+
 class Trial(NamedTuple):
     """One availability experiment: fail some of n nodes, then attempt a write at each level and of each kind.
 
     `failed` has the sorted names of the failed nodes. For a random trial, `p` is the failure probability and `number`
-    its sequence number; otherwise they are None and 0.
+    its sequence number; otherwise they are None and 0. Only a random trial has zones, because a trial of a chosen
+    subset is the same in every layout.
     """
 
     n: int
@@ -32,10 +65,19 @@ class Trial(NamedTuple):
     leader_failed: bool
     p: float | None = None
     number: int = 0
+    zones: tuple[int, ...] = ()
+    zone_p: float = 0.0
+
+    @property
+    def layout(self) -> Layout:
+        """The layout from which a random trial was drawn."""
+        return Layout(self.n, self.zones, self.zone_p)
 
     @property
     def id(self) -> str:
         """The trial's name, which is unique among the trials with the same seed and kind of fault."""
+        if self.zones:
+            return f"n{self.layout.name}/p{self.p!r}/z{self.zone_p!r}/{self.number}"
         if self.p is not None:
             return f"n{self.n}/p{self.p!r}/{self.number}"
         return f"n{self.n}/{'+'.join(self.failed) or 'none'}/leader-{'in' if self.leader_failed else 'out'}"
@@ -82,30 +124,34 @@ def exhaustive_trials(n: int) -> list[Trial]:
     ]
 
 
-def random_trial(n: int, p: float, number: int, seed: int) -> Trial:
-    """Return a random trial: each node fails with probability p, and the leader is chosen uniformly."""
-    rng = random.Random(f"odds {seed} {n} {p!r} {number}")
-    failed = tuple(name for name in node_names(n) if rng.random() < p)
-    return Trial(n, failed, rng.choice(node_names(n)) in failed, p, number)
+def random_trial(layout: Layout, p: float, number: int, seed: int) -> Trial:
+    """Return a random trial: each node fails with probability p, and each zone as a whole with its own probability.
+
+    The leader is chosen uniformly.
+    """
+    rng = random.Random(f"odds {seed} {layout.name} {p!r} {number}")
+    names = node_names(layout.n)
+    failed = {name for name in names if rng.random() < p}
+    leader = rng.choice(names)
+    for zone in layout.nodes_by_zone():
+        if rng.random() < layout.zone_p:
+            failed.update(zone)
+    return Trial(layout.n, tuple(sorted(failed)), leader in failed, p, number, layout.zones, layout.zone_p)
 
 
-def plan_trials(nodes: Iterable[int], ps: Sequence[float], trials: int, seed: int, *, every: bool) -> list[Trial]:
-    """Return the trials to run: `trials` random ones for each failure probability and cluster size.
+def plan_trials(layouts: Sequence[Layout], ps: Sequence[float], trials: int, seed: int, *, every: bool) -> list[Trial]:
+    """Return the trials to run: `trials` random ones for each failure probability and layout.
 
     If `every` is true, trials for all subsets of nodes come first.
     """
-    return list(_generate_trials(sorted(set(nodes)), ps, trials, seed, every=every))
-
-
-def _generate_trials(nodes: list[int], ps: Sequence[float], trials: int, seed: int, *, every: bool) -> Iterator[Trial]:
+    plan = []
     if every:
-        for n in nodes:
-            yield from exhaustive_trials(n)
+        for n in sorted({layout.n for layout in layouts}):
+            plan += exhaustive_trials(n)
     # Interleave the cells, so that a run that ends early has sampled them all equally.
     for number in range(trials):
-        for p in ps:
-            for n in nodes:
-                yield random_trial(n, p, number, seed)
+        plan += [random_trial(layout, p, number, seed) for p in ps for layout in layouts]
+    return plan
 
 
 # Schedules in which each node fails and recovers after exponentially distributed times, and their outages. Pure.

@@ -1,7 +1,7 @@
 """The result of one trial, and the folder that accumulates the results of many runs.
 
     DIR/trials.jsonl    a header, then one line per trial in order of completion. Other lines: {"problem"} for a
-                        trial that could not be run, {"failover_s", "n"} for a killed leader, {"over_time"} for
+                        cluster that did not recover, {"failover_s", "n"} for a killed leader, {"over_time"} for
                         random failures over time, and {"run_s"} for the duration of a run
 
 Each line is written whole and flushed. If a run is killed mid-line, the next run truncates the partial line.
@@ -10,6 +10,7 @@ Each line is written whole and flushed. If a run is killed mid-line, the next ru
 import fcntl
 import json
 import os
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
@@ -18,7 +19,8 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from kvjepsen.odds.plan import LEVELS, Trial, is_available
+from kvjepsen.odds.plan import LEVELS, Fault, Layout, Trial, is_available
+from kvjepsen.run.setup import SetupFailed
 from kvstore.errors import LocalError
 
 # unknown: the write may have taken effect, now or later. It counts as not served.
@@ -27,6 +29,8 @@ Outcome = Literal["acknowledged", "refused", "unknown"]
 TRIALS_FILE: Final = "trials.jsonl"
 _FILE_FORMAT_VERSION: Final = 1
 _NON_TRIAL_KEYS: Final = frozenset({"problem", "failover_s", "over_time", "run_s"})
+# Versions up to 0.13 stored a cluster that did not start as a problem, under its size instead of a trial's id.
+_STORED_SETUP_FAILURE: Final = re.compile(r"n\d+: ")
 
 
 class BadFolder(LocalError):
@@ -76,7 +80,8 @@ class Observation:
 
 def parse_observation(line: dict[str, Any]) -> Observation:
     """Parse a line of trials.jsonl. Raises KeyError, TypeError or ValueError if it is not a valid observation."""
-    trial = Trial(int(line["n"]), tuple(line["failed"]), bool(line["leader_failed"]), line["p"], int(line["number"]))
+    n, zones, zone_p = Layout.from_json(line)
+    trial = Trial(n, tuple(line["failed"]), bool(line["leader_failed"]), line["p"], int(line["number"]), zones, zone_p)
     outcomes = {level: line["outcomes"][level] for level in LEVELS}
     kinds = dict(line.get("kinds", {}))
     if trial.id != line["id"] or not {*outcomes.values(), *kinds.values()} <= {"acknowledged", "refused", "unknown"}:
@@ -148,14 +153,24 @@ class TrialLog:
 class Results:
     """The results of all trials with one seed and one kind of fault. They are persisted only if a folder is given."""
 
-    def __init__(self, folder: Path | None, *, seed: int, fault: str, simulated: bool) -> None:
+    def __init__(
+        self, folder: Path | None, *, seed: int, fault: Fault, simulated: bool, mutant: str | None = None
+    ) -> None:
         """Load the results already in `folder`. Raises BadFolder."""
+        self.seed = seed
+        self.fault = fault
+        self.simulated = simulated
+        self.mutant = mutant
+        # Not stored: they describe the machine during this run, and the next run tries again.
+        self.setup_failures: list[str] = []
         self.observations: list[Observation] = []
         self.problems: list[str] = []
         self.failovers_s: list[float] = []
         self.over_time: list[dict[str, Any]] = []
         self.runs_s: list[float] = []
         header = {"odds": _FILE_FORMAT_VERSION, "seed": seed, "fault": fault, "simulated": simulated}
+        if mutant is not None:
+            header["mutant"] = mutant
         self._log = TrialLog(folder, header, self._load)
 
     @property
@@ -169,7 +184,7 @@ class Results:
         self._log.append(each.to_json())
 
     def add_problem(self, problem: str) -> None:
-        """Store the error that prevented a trial from running. It is kept even if the trial is repeated later."""
+        """Store the error of a cluster that broke during a trial. It is kept even if the trial is repeated later."""
         self.problems.append(problem)
         self._log.append({"problem": problem})
 
@@ -188,8 +203,17 @@ class Results:
         self.runs_s.append(seconds)
         self._log.append({"run_s": round(seconds, 1)})
 
+    @contextmanager
+    def noting_setup_failure(self) -> Iterator[None]:
+        """If the block raises SetupFailed, add the reason to `setup_failures` and continue after it."""
+        try:
+            yield
+        except SetupFailed as error:
+            self.setup_failures.append(str(error))
+
     def _load(self, lines: list[dict[str, Any]]) -> None:
-        self.problems = [str(line["problem"]) for line in lines if "problem" in line]
+        problems = [str(line["problem"]) for line in lines if "problem" in line]
+        self.problems = [each for each in problems if not _STORED_SETUP_FAILURE.match(each)]
         self.failovers_s = [float(line["failover_s"]) for line in lines if "failover_s" in line]
         self.runs_s = [float(line["run_s"]) for line in lines if "run_s" in line]
         self.over_time = [dict(line["over_time"]) for line in lines if "over_time" in line]

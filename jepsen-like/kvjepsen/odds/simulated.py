@@ -9,16 +9,19 @@ import multiprocessing
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from itertools import islice
 from typing import Final, TypeVar
 
+from kvjepsen.mutants.odds import MUTANTS
 from kvjepsen.odds.kinds import READ, SETTING_NAME, TTL_S, Request, kind_of, setting_value
 from kvjepsen.odds.over_time import SIMULATED_PROBES, OverTimeRecord, ProbeSettings, run_over_time
 from kvjepsen.odds.plan import FailureModel, Fault, Trial, node_names
 from kvjepsen.odds.results import Observation, Results
-from kvjepsen.odds.trials import Health, NoResponse, assess_health, remaining_trials, run_trial
+from kvjepsen.odds.trials import Health, NoResponse, assess_health, remaining_trials, run_trial, wait_healthy
 from kvjepsen.odds.write import ATTEMPT_ERRORS, Attempt, failed_attempt
+from kvjepsen.run.setup import SetupFailed, setting_up
 from kvjepsen.simulator.run import deferred_gc, end_with_parent
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, LocalError
 from kvstore.model import commands, permissions, steps, stream_actions, transactions, txn_steps
@@ -184,15 +187,29 @@ class SimulatedCluster:
             raise NoResponse(repr(error)) from error
 
 
+def injected(mutant: str | None) -> AbstractContextManager[None]:
+    """A context in which the simulated nodes of this process have the bug named `mutant`, if any."""
+    return nullcontext() if mutant is None else MUTANTS[mutant]()
+
+
+def _start(cluster: SimCluster) -> None:
+    """Start the nodes, and wait until they are healthy. Raises SetupFailed, or InvariantBroken."""
+    with setting_up("a simulated cluster", NodeFailed, NothingLeft, OutOfTime):
+        cluster.start_all()
+        cluster.run(wait_healthy(SimulatedCluster(cluster)), timeout_s=_TRIAL_S_MAX)
+
+
 def simulate(trial: Trial, fault: Fault, seed: int) -> Observation | str:
     """Run the trial on a new cluster. Return its observation, or an error message if an invariant was violated."""
     silence_logs()
     cluster = SimCluster(node_names(trial.n), seed=f"odds {seed} {fault} {trial.id}")
     try:
-        cluster.start_all()
+        _start(cluster)
         election_ms_max = int(cluster.settings.election_s_max * 1_000)
         work = run_trial(SimulatedCluster(cluster), trial, fault, election_ms_max, new_cluster=True)
         return cluster.run(work, timeout_s=_TRIAL_S_MAX)
+    except SetupFailed:
+        raise
     except (*SIMULATION_ERRORS, LocalError) as error:
         return f"{trial.id}: {type(error).__name__}: {error}"
     finally:
@@ -207,12 +224,14 @@ def simulate_over_time(failure_model: FailureModel, probing: ProbeSettings = SIM
     silence_logs()
     cluster = SimCluster(node_names(failure_model.n), seed=f"lives {failure_model.seed} {failure_model.n}")
     try:
-        cluster.start_all()
+        _start(cluster)
         # Verifying the acknowledged writes takes extra time.
         return cluster.run(
             run_over_time(SimulatedCluster(cluster), failure_model, probing),
             timeout_s=2 * failure_model.seconds + _TRIAL_S_MAX,
         )
+    except SetupFailed:
+        raise
     except (*SIMULATION_ERRORS, LocalError) as error:
         return f"over time, n{failure_model.n}: {type(error).__name__}: {error}"
     finally:
@@ -222,16 +241,15 @@ def simulate_over_time(failure_model: FailureModel, probing: ProbeSettings = SIM
 def run_simulated_trials(
     plan: Sequence[Trial],
     results: Results,
-    fault: Fault,
-    seed: int,
     *,
     jobs: int,
     budget_s: float,
     each: Callable[[], None] = lambda: None,
 ) -> None:
-    """Run the trials of `plan` that are not yet in `results`, for at most `budget_s` real seconds."""
+    """Run the trials of `plan` that are not yet in `results`, for `budget_s` real seconds. Raises SetupFailed."""
     until = time.monotonic() + budget_s
-    for result in simulate_all(remaining_trials(plan, results), fault, seed, jobs=jobs):
+    trials = remaining_trials(plan, results)
+    for result in simulate_all(trials, results.fault, results.seed, jobs=jobs, mutant=results.mutant):
         if isinstance(result, str):
             results.add_problem(result)
         else:
@@ -241,16 +259,22 @@ def run_simulated_trials(
             return
 
 
-def simulate_all(trials: Sequence[Trial], fault: Fault, seed: int, *, jobs: int = 1) -> Iterator[Observation | str]:
+def simulate_all(
+    trials: Sequence[Trial], fault: Fault, seed: int, *, jobs: int = 1, mutant: str | None = None
+) -> Iterator[Observation | str]:
     """Yield the result of each trial, in arbitrary order if `jobs` is more than 1."""
-    return map_simulations(partial(simulate, fault=fault, seed=seed), trials, jobs=jobs, batch_size=BATCH_TRIALS)
+    return map_simulations(
+        partial(simulate, fault=fault, seed=seed), trials, jobs=jobs, batch_size=BATCH_TRIALS, mutant=mutant
+    )
 
 
-def map_simulations(run: Callable[[_T], _R], trials: Sequence[_T], *, jobs: int, batch_size: int) -> Iterator[_R]:
+def map_simulations(
+    run: Callable[[_T], _R], trials: Sequence[_T], *, jobs: int, batch_size: int, mutant: str | None = None
+) -> Iterator[_R]:
     """Yield `run(trial)` for each trial, from `jobs` processes that take `batch_size` trials at a time."""
     rest = iter(trials)
     batches = iter(lambda: list(islice(rest, batch_size)), [])
-    run_batch: Callable[[list[_T]], list[_R]] = partial(_run_batch, run)
+    run_batch: Callable[[list[_T]], list[_R]] = partial(_run_batch, run, mutant)
     if jobs == 1:
         for batch in batches:
             yield from run_batch(batch)
@@ -268,6 +292,6 @@ def map_simulations(run: Callable[[_T], _R], trials: Sequence[_T], *, jobs: int,
             pool.shutdown(wait=True, cancel_futures=True)
 
 
-def _run_batch(run: Callable[[_T], _R], trials: list[_T]) -> list[_R]:
-    with deferred_gc():
+def _run_batch(run: Callable[[_T], _R], mutant: str | None, trials: list[_T]) -> list[_R]:
+    with deferred_gc(), injected(mutant):
         return [run(trial) for trial in trials]

@@ -7,11 +7,12 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Final, NamedTuple, Protocol, TypeVar
 
-from kvcluster.supervisor import NotReady
+from kvcluster.supervisor import NotReady, PortTaken
 from kvjepsen.odds.kinds import READ, SETTING, KindSender, kind_key, kind_of, setting_value, try_each_kind
 from kvjepsen.odds.plan import Fault, Trial
 from kvjepsen.odds.results import Observation, Results
 from kvjepsen.odds.write import Attempt, WriteOutcome, write_with_retries
+from kvjepsen.run.setup import SetupFailed
 from kvstore.errors import LocalError
 from kvstore.model.results import ClusterView
 from kvstore.util.plurals import plural
@@ -37,16 +38,17 @@ class TrialRunner(Protocol):
 
 
 PROBLEMS_MAX: Final = 5
+_SETUP_FAILURES_MAX: Final = 2
 
 
 class TrialFailed(LocalError):
-    """A trial could not be run."""
+    """A cluster broke during a trial, or did not recover after it."""
 
     exit_code = 1
 
 
 RunnerFactory = Callable[[int], AbstractAsyncContextManager[TrialRunner]]
-"""Opens a runner with the given number of nodes, and cleans it up on exit."""
+"""Opens a runner with the given number of nodes, and cleans it up on exit. Raises SetupFailed."""
 
 
 async def run_trials(
@@ -62,6 +64,9 @@ async def run_trials(
     queue = _TrialQueue(plan, results, each)
     until = asyncio.get_running_loop().time() + budget_s
     await asyncio.gather(*(_run_trial_worker(queue, open_runner, results, until) for _ in range(jobs)))
+    # A failed set-up no longer matters if another cluster of that size has run the trials.
+    unfinished = {trial.n for trial in remaining_trials(plan, results)}
+    results.setup_failures += [reasons[-1] for n, reasons in sorted(queue.setup_failures.items()) if n in unfinished]
 
 
 def remaining_trials(plan: Sequence[Trial], results: Results) -> list[Trial]:
@@ -74,6 +79,7 @@ class _TrialQueue:
     """The remaining trials, by cluster size."""
 
     def __init__(self, plan: Sequence[Trial], results: Results, each: Callable[[Observation], None]) -> None:
+        self.setup_failures: dict[int, list[str]] = {}
         self._waiting: dict[int, deque[Trial]] = {}
         self._workers: Counter[int] = Counter()
         self._results = results
@@ -88,7 +94,11 @@ class _TrialQueue:
 
         The worker calls `release_size` when it has finished with that size.
         """
-        left = {n: trials for n, trials in self._waiting.items() if trials}
+        left = {
+            n: trials
+            for n, trials in self._waiting.items()
+            if trials and len(self.setup_failures.get(n, ())) < _SETUP_FAILURES_MAX
+        }
         if not left:
             return None
         # Trials with more nodes take longer, and a size with few trials left is not worth another cluster.
@@ -120,8 +130,10 @@ async def _run_trial_worker(queue: _TrialQueue, open_runner: RunnerFactory, resu
                 await _run_queued_trials(runner, n, queue, until)
         except TimeoutError:
             return
-        except LocalError as error:
-            results.add_problem(f"{'' if isinstance(error, TrialFailed) else f'n{n}: '}{error}")
+        except SetupFailed as error:
+            queue.setup_failures.setdefault(n, []).append(str(error))
+        except TrialFailed as error:
+            results.add_problem(str(error))
             if len(results.problems) - problems_before >= PROBLEMS_MAX:
                 return
         finally:
@@ -134,6 +146,9 @@ async def _run_queued_trials(runner: TrialRunner, n: int, queue: _TrialQueue, un
         async with asyncio.timeout_at(until):
             try:
                 observation = await runner.run_trial(trial)
+            except (SetupFailed, PortTaken) as error:
+                # Another program can take the port of a killed node, which is no fault of the store.
+                raise SetupFailed(f"{trial.id}: {error}") from error
             except LocalError as error:
                 raise TrialFailed(f"{trial.id}: {error}") from error
         queue.done(observation)
@@ -293,7 +308,9 @@ async def _place_leader(cluster: TrialCluster, trial: Trial) -> str:
     wanted = [name for name in cluster.names if (name in trial.failed) == trial.leader_failed]
     while (leader := await wait_healthy(cluster)) not in wanted:
         if asyncio.get_running_loop().time() >= until:
-            raise NotReady(f"leadership did not pass from {leader} to {' or '.join(wanted)}")
+            raise SetupFailed(
+                f"could not set up the trial: leadership did not pass from {leader} to {' or '.join(wanted)}"
+            )
         await cluster.transfer(leader, wanted[0])
     return leader
 

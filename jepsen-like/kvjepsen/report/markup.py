@@ -165,6 +165,13 @@ def table(head: Sequence[str], rows: Iterable[Sequence[Child]], class_: str = ""
     return tag("div", tag("table", tag("thead", columns), tag("tbody", *body), class_=class_ or None), class_="wide")
 
 
+def verbatim(text: str) -> Html:
+    """A block that shows `text` in full, with its line breaks. The caller bounds its length."""
+    size = limits.REPORT_TEXT_CHARS_MAX  # longer text would be truncated, so each line is passed in pieces
+    lines = (join(line[at : at + size] for at in range(0, len(line), size)) for line in text.splitlines())
+    return tag("pre", tag("code", Html("\n".join(lines))), class_="command")
+
+
 def paragraph(*text: Any) -> Html:
     """A paragraph of body text."""
     return tag("p", join(*text))

@@ -250,7 +250,10 @@ def _capability_table(run: Run) -> Html | None:
 
 def draw_outcomes(run: Run) -> Html:
     """Render the tables of outcomes by workload and latency by phase."""
-    return join(_workload_table(run), _phase_table(run))
+    refused = markup.note(
+        "Refused counts every operation that had no effect: errors, unmet conditions, and superseded writes at ONE."
+    )
+    return join(_workload_table(run), refused, _phase_table(run))
 
 
 def _workload_table(run: Run) -> Html:
@@ -422,19 +425,13 @@ def _replay_section(run: Run) -> list[Html]:
             "The seed decides the faults and the clients' operations. Real processes and disks decide "
             "the rest, so a second run is similar but not identical."
         ),
-        tag("pre", tag("code", _untruncated_command(command)), class_="command"),
+        markup.verbatim(command),
         markup.paragraph(
             "Everything on this page comes from ", tag("code", "results.json"), " and ", tag("code", "history.jsonl"),
             " in its directory. ", tag("code", "kv chaos report DIR"), " rebuilds it; ",
             tag("code", "kv chaos check DIR/history.jsonl"), " repeats the linearizability check.",
         ),
     ]  # fmt: skip
-
-
-def _untruncated_command(command: str) -> Html:
-    """Render a command in full. Long text is normally truncated, so it is passed in short pieces."""
-    size = limits.REPORT_TEXT_CHARS_MAX
-    return join(*(command[at : at + size] for at in range(0, len(command), size)))
 
 
 def _read_asset(name: str) -> str:

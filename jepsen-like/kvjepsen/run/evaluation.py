@@ -18,6 +18,7 @@ from kvjepsen.checking.verdict import Verdict
 from kvjepsen.nemesis.driver import InjectedFault
 from kvjepsen.records import FINAL, History, Operation
 from kvjepsen.report.results import RunVerdict
+from kvjepsen.run.outcomes import counted_workload
 from kvjepsen.workloads import WORKLOADS
 from kvjepsen.workloads.workload import Check, LinearizabilityResult, Workload, make_check
 from kvstore.util.plurals import plural
@@ -113,9 +114,8 @@ def ok_by_phase(history: History, phases: Sequence[Phase]) -> dict[str, int]:
 def count_operations(history: History) -> dict[str, Any]:
     """Count the operations by outcome and by workload."""
     by_workload = {name: Counter({"ok": 0, "fail": 0, "info": 0}) for name in WORKLOADS}
-    for op in _load_operations(history):
-        name = (op.key or "").partition("/")[0]
-        if name in by_workload:
+    for op in history.operations:
+        if name := counted_workload(op.key, op.client):
             by_workload[name][op.outcome] += 1
     used = {name: dict(counts) for name, counts in by_workload.items() if counts.total()}
     total = Counter[str]()

@@ -32,7 +32,9 @@ from kvjepsen.run.attach import FINAL_WRITE_KEY, attach_notice, probe_endpoints,
 from kvjepsen.run.capabilities import Capability, Requirement
 from kvjepsen.run.evaluation import Phase
 from kvjepsen.run.observer import NotConverged, Observer, wait_converged
+from kvjepsen.run.outcomes import OutcomeCounter
 from kvjepsen.run.plan import BadPlan, Plan
+from kvjepsen.run.setup import setting_up
 from kvjepsen.workloads import ETCD, REDIS, WORKLOADS, Workload, WorkloadContext
 from kvstore import __version__
 from kvstore.encryption.envelope import NO_KEYS, Vault
@@ -124,7 +126,7 @@ def run(
     `access` has the credentials for `endpoints`. `mutant` names a bug to inject. The load continues until at least
     `faults_min` faults were injected. `kv` is the executable of another release for the nodes to run.
 
-    Raises BadPlan, NotReady or OSError; and NoEndpointResponds, Unauthenticated or Forbidden if `endpoints` are
+    Raises BadPlan, SetupFailed or OSError; and NoEndpointResponds, Unauthenticated or Forbidden if `endpoints` are
     unusable.
     """
     if set(plan.protocols) & {REDIS, ETCD} and endpoints:
@@ -163,21 +165,22 @@ def run(
             env |= {} if mutant is None else {mutant_server.ENV_VARIABLE: mutant}
             env |= {"KV_WORKERS": str(plan.workers)} if plan.workers else {}
             env |= {"KV_MEMORY_BYTES_MAX": str(plan.memory_mib << 20)} if plan.memory_mib else {}
-            if plan.sealed:
-                sealed = SealedSetup(home)
-                env |= sealed.env
-            cluster = lifecycle.bring_up(
-                home,
-                plan.nodes,
-                env=env,
-                proxy=True,
-                redis=REDIS in plan.protocols,
-                etcd=ETCD in plan.protocols,
-                tls=plan.sealed,
-                program=program,
-            )
-            if sealed is not None:
-                access = sealed.grant_access(cluster)
+            with setting_up("the cluster"):
+                if plan.sealed:
+                    sealed = SealedSetup(home)
+                    env |= sealed.env
+                cluster = lifecycle.bring_up(
+                    home,
+                    plan.nodes,
+                    env=env,
+                    proxy=True,
+                    redis=REDIS in plan.protocols,
+                    etcd=ETCD in plan.protocols,
+                    tls=plan.sealed,
+                    program=program,
+                )
+                if sealed is not None:
+                    access = sealed.grant_access(cluster)
         except BaseException:
             lifecycle.destroy(home, keep=True)
             raise
@@ -347,7 +350,8 @@ class _PhaseRunner:
         self._log = log
         self._stop = asyncio.Event()
         self._finished = asyncio.Event()
-        self._recorder = Recorder(sink)
+        self._outcomes = OutcomeCounter()
+        self._recorder = Recorder(sink, on_line=self._outcomes.add)
         self._connectivity = connectivity
         self._workload_context = WorkloadContext(
             self._recorder,
@@ -376,7 +380,8 @@ class _PhaseRunner:
                     failed_operations=lambda: self._workload_context.failed_operations,
                 )
                 self._record.faults = self._nemesis.injected
-                self._workload_context.nodes |= await stack.enter_async_context(self._nemesis.prepare(faults))
+                with setting_up("the faults"):
+                    self._workload_context.nodes |= await stack.enter_async_context(self._nemesis.prepare(faults))
                 self._workload_context.receiver = context.receiver
             rate_hz = self._plan.rate_hz / len(self._plan.workloads)
             self._workloads = [WORKLOADS[name](self._workload_context, rate_hz) for name in self._plan.workloads]
@@ -478,12 +483,12 @@ class _PhaseRunner:
 
     async def _report_status(self) -> None:
         while not self._finished.is_set():
-            status, counts = self._status, self._workload_context.counts
+            status, counts = self._status, self._outcomes.counts
             status.elapsed_s = time.monotonic() - self._begun
             if status.phase in ("before", "faults"):
                 # Healing the last fault may overrun, and the `after` phase still gets its full time.
                 status.load_s = max(status.load_s, status.elapsed_s + self._quiet_s)
-            status.ok, status.refused, status.unknown = counts["ok"], counts["refused"], counts["info"]
+            status.ok, status.refused, status.unknown = counts["ok"], counts["fail"], counts["info"]
             status.leader = self._observer.leader
             self._on_status(status)
             with suppress(TimeoutError):

@@ -19,6 +19,7 @@ import msgspec
 from kvjepsen.report.results import RESULTS
 from kvjepsen.run import runner
 from kvjepsen.run.plan import Plan, read_scenario
+from kvjepsen.run.setup import SetupFailed
 
 SUMMARY: Final = "summary.json"
 POWER_LOSSES: Final = ("power",)
@@ -28,7 +29,10 @@ _SEEDS_PER_ROUND: Final = 1_000
 
 @dataclass
 class Summary:
-    """Totals over all runs of a suite. `unexpected` lists the folders of the runs with an unexpected verdict."""
+    """Totals over all runs of a suite. `unexpected` lists the folders of the runs with an unexpected verdict.
+
+    `incomplete` has the reason for each run whose set-up failed. Such a run leaves no results, so it is tried again.
+    """
 
     runs: int = 0
     seconds: float = 0.0
@@ -40,6 +44,7 @@ class Summary:
     nodes: Counter[str] = field(default_factory=Counter)
     skipped: Counter[str] = field(default_factory=Counter)
     unexpected: list[str] = field(default_factory=list)
+    incomplete: dict[str, str] = field(default_factory=dict)
 
     def add(self, name: str, document: dict[str, Any]) -> None:
         """Add a run, given its results.json."""
@@ -76,7 +81,12 @@ class Summary:
             "nodes": dict(sorted(self.nodes.items())),
             "skipped": dict(sorted(self.skipped.items())),
             "unexpected": self.unexpected,
+            "incomplete": list(self.incomplete),
         }
+
+    def write(self, out: Path) -> None:
+        """Write summary.json into the folder `out`."""
+        (out / SUMMARY).write_text(json.dumps(self.to_json(), indent=1) + "\n")
 
 
 def suite_plans(names: Sequence[str], rounds: int, overrides: dict[str, Any]) -> Iterator[tuple[str, Plan]]:
@@ -107,8 +117,13 @@ def run_suite(
             continue
         else:
             shutil.rmtree(folder, ignore_errors=True)  # left over from an interrupted run
-            document = runner.run(plan, folder, on_status=on_status, log=log).document
+            try:
+                document = runner.run(plan, folder, on_status=on_status, log=log).document
+            except SetupFailed as error:
+                summary.incomplete[name] = str(error)
+                summary.write(out)
+                continue
         summary.add(name, document)
         each(name, document)
-        (out / SUMMARY).write_text(json.dumps(summary.to_json(), indent=1) + "\n")
+        summary.write(out)
     return summary

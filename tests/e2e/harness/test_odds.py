@@ -16,7 +16,6 @@ from kvjepsen.odds.plan import LEVELS, Trial, exhaustive_trials
 from kvjepsen.odds.protocols import SENDERS
 from kvjepsen.odds.results import Results
 from kvjepsen.odds.trials import run_trials
-from kvjepsen.programs.mutant_server import ENV_VARIABLE, PROGRAM
 from tests.support.steady import wait_for
 
 MARKER_VARIABLE = "KVJEPSEN_ODDS_TEST"
@@ -91,6 +90,13 @@ def test_every_subset_matches_the_prediction_for_its_node_count(nodes: str, faul
     assert "the exact formula (a majority is alive) is confirmed" in again.stderr
 
 
+@pytest.mark.long
+def test_layouts_of_three_nodes_are_confirmed(tmp_path):
+    done = run_odds("--zones", "2+1,1+1+1", "--zone-p", "0.1%", "--p", "0.1%", "--out", str(tmp_path), "-o", "json")
+    assert_confirmed(done, tmp_path, "3")
+    assert [row["served"]["quorum"] for row in json.loads(done.stdout)["zone_counts"]] == [0, 2, 2, 2, 2]
+
+
 def assert_confirmed(done: Result, folder: Path, nodes: str) -> None:
     """Assert that the output and the result folder report a confirmation, and that each subset ran once."""
     assert (done.exception, done.return_value) == (None, 0), done.stderr
@@ -141,7 +147,7 @@ def test_random_failures_over_time_confirm_the_formulas(tmp_path: Path, monkeypa
 )
 async def test_trials_detect_a_store_with_a_broken_level(mutant: str, level: str, trials: list[Trial]) -> None:
     results = Results(None, seed=1, fault="kill", simulated=False)
-    open_cluster = real_cluster_factory("kill", print, PROGRAM, {ENV_VARIABLE: mutant})
+    open_cluster = real_cluster_factory("kill", print, mutant)
     await run_trials(trials, results, open_cluster, jobs=1, budget_s=120)
     assert results.problems == []
     assert len(results.observations) == len(trials)
@@ -158,7 +164,7 @@ async def test_broken_level_misses_its_prediction_only_at_that_level(mutant: str
     await run_trials(
         exhaustive_trials(4),
         results,
-        real_cluster_factory("kill", print, PROGRAM, {ENV_VARIABLE: mutant}),
+        real_cluster_factory("kill", print, mutant),
         jobs=2,
         budget_s=600,
     )
@@ -170,7 +176,7 @@ async def test_broken_level_misses_its_prediction_only_at_that_level(mutant: str
 async def test_trial_on_a_new_cluster_detects_a_first_use_that_needs_every_member() -> None:
     trials = [Trial(3, (), leader_failed=False), Trial(3, ("n1",), leader_failed=False)]
     results = Results(None, seed=1, fault="kill", simulated=False)
-    open_cluster = real_cluster_factory("kill", print, PROGRAM, {ENV_VARIABLE: "first-use-all"})
+    open_cluster = real_cluster_factory("kill", print, "first-use-all")
     await run_trials(trials, results, open_cluster, jobs=1, budget_s=120)
     assert results.problems == []
     first, second = results.observations

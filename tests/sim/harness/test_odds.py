@@ -3,8 +3,10 @@
 Each subset of failed nodes gives the predicted result, and faulty stores are detected.
 """
 
+import itertools
 import json
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -13,7 +15,7 @@ from click.testing import CliRunner
 from kvcli.main import cli
 from kvjepsen.mutants.odds import MUTANTS
 from kvjepsen.odds.over_time import evaluate_over_time
-from kvjepsen.odds.plan import FAULTS, FailureModel, Fault, Trial, exhaustive_trials, plan_trials
+from kvjepsen.odds.plan import FAULTS, FailureModel, Fault, Layout, Trial, exhaustive_trials, plan_trials
 from kvjepsen.odds.results import Observation
 from kvjepsen.odds.simulated import SimulatedCluster, simulate, simulate_all, simulate_over_time
 from kvjepsen.odds.verdict import evaluate
@@ -48,7 +50,10 @@ def test_every_subset_matches_its_prediction(n: int, fault: Fault) -> None:
 @pytest.mark.parametrize("trials", [10, pytest.param(400, marks=pytest.mark.long)])
 def test_random_trials_confirm_the_exact_formula_and_reject_the_documented_one(trials: int) -> None:
     found = evaluate(
-        run_trials(plan_trials([4], [0.5], trials, seed=7, every=False), "kill"), [0.5], unreached=[], problems=[]
+        run_trials(plan_trials([Layout(4)], [0.5], trials, seed=7, every=False), "kill"),
+        [0.5],
+        unreached=[],
+        problems=[],
     )
     quorum = next(cell for cell in found.cells if cell["level"] == "quorum")
     assert found.verdict == "confirmed"
@@ -78,6 +83,38 @@ def test_command_resumes_and_reports_how_to_reproduce_the_run(tmp_path: Path) ->
     assert {"odds.html", "odds.svg"} <= {path.name for path in tmp_path.iterdir()}
     again = odds("--trials", "3", "--p", "0.1,0.5", "--over-time", "60", "--mttf", "5", "--mttr", "5")
     assert {**again, "seconds": 0, "command": ""} == {**found, "seconds": 0, "command": ""}
+
+
+def run_command(arguments: str) -> tuple[int, dict[str, Any]]:
+    done = CliRunner().invoke(
+        cli, f"chaos odds --simulate -o json {arguments}", standalone_mode=False, catch_exceptions=False
+    )
+    return done.return_value, json.loads(done.stdout)
+
+
+@pytest.mark.long
+def test_layouts_of_five_nodes_are_confirmed():
+    code, found = run_command("--zones 3+2,2+2+1 --zone-p 0.1% --p 0.1%")
+    assert (code, found["trials"]) == (0, 62)
+    assert [row["served"]["quorum"] for row in found["zone_counts"]] == [0, 2, 2, 2, 2]
+
+
+@pytest.mark.parametrize("jobs", [1, pytest.param(2, marks=pytest.mark.long)])
+def test_mutant_is_refuted_with_zones(jobs):
+    code, found = run_command(f"--zones 1+1 --zone-p 10% --p 0% --mutant half-quorum --jobs {jobs}")
+    quorum = found["cells"][1]
+    assert (code, quorum["exact"], quorum["observed"]) == pytest.approx((1, 0.81, 0.99))
+    assert (
+        found["command"]
+        == f"kv chaos odds --p 0 --zones 1+1 --zone-p 0.1 --jobs {jobs} --simulate --mutant half-quorum"
+    )
+
+
+@pytest.mark.parametrize(("options", "code"), [("", 0), ("--budget 10m", 5), ("--trials 2", 5)])
+def test_subsets_have_no_time_limit_unless_one_is_given(options, code, monkeypatch):
+    hours = itertools.count(step=3_600)
+    monkeypatch.setattr("kvjepsen.odds.simulated.time", SimpleNamespace(monotonic=lambda: next(hours)))
+    assert run_command(f"--nodes 1 --p 1% --jobs 1 {options}")[0] == code
 
 
 def test_simulated_trial_is_deterministic() -> None:

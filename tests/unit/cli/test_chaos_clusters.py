@@ -115,3 +115,20 @@ def test_suite_names_the_scenarios_that_it_leaves_out_and_does_not_pass_without_
     monkeypatch.setattr(runner, "missing_package", lambda plan: "a package is missing")
     assert run("suite", "etcd-door") == 5
     assert "is left out: a package is missing" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("--zones 2+1", "--zones needs --zone-p"),
+        ("--zones 5+5 --zone-p 1%", "more than 9 nodes"),
+        ("--zones 3+3 --zone-p 1%", "every subset of 6 nodes takes too long"),
+        ("--zones 2+1 --zone-p 1% --over-time 9", "--zones cannot be used with --over-time"),
+        ("--zones 2+1 --simulate --combinations 1", "--zones cannot be used with --combinations"),
+        ("--p 0.1,nan,0.5", "'nan' is not a share"),
+        ("--mutant none", "Choose from: half-quorum"),
+    ],
+)
+def test_odds_start_no_cluster_with_impossible_options(options, message, run_endpoints, capsys):
+    assert (run("odds", *options.split()), run_endpoints) == (2, [])
+    assert message in capsys.readouterr().err

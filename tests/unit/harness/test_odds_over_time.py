@@ -25,8 +25,9 @@ from kvjepsen.odds.plan import (
     find_outages,
     is_available,
 )
+from kvjepsen.odds.tables import OVER_TIME_COLUMNS, over_time_rows
 from kvjepsen.odds.trials import Health
-from kvjepsen.odds.verdict import OVER_TIME_COLUMNS, evaluate, over_time_rows
+from kvjepsen.odds.verdict import evaluate
 from kvjepsen.odds.write import CONNECTION_REFUSED, Attempt, WriteOutcome
 from kvstore import availability
 from kvstore.errors import LocalError

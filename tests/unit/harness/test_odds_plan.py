@@ -6,14 +6,18 @@ import lzma
 import math
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 from xml.etree import ElementTree
 
 import pytest
 
+from kvcluster.supervisor import PortTaken
 from kvjepsen.odds import clusters
-from kvjepsen.odds.page import render_page, render_svg
+from kvjepsen.odds.cells import weighted_estimate
+from kvjepsen.odds.page import render_page
 from kvjepsen.odds.plan import (
     LEVELS,
+    Layout,
     Trial,
     exhaustive_trials,
     is_available,
@@ -21,11 +25,14 @@ from kvjepsen.odds.plan import (
     plan_trials,
     random_trial,
 )
+from kvjepsen.odds.plots import render_svg
 from kvjepsen.odds.results import TRIALS_FILE, BadFolder, Observation, Outcome, Results, lock_folder
+from kvjepsen.odds.tables import availability_tables, count_tables, format_share, summary_lines
 from kvjepsen.odds.trials import remaining_trials, run_trials
-from kvjepsen.odds.verdict import Evaluation, build_document, evaluate, stratified_estimate, summary_lines, table_rows
+from kvjepsen.odds.verdict import Evaluation, build_document, evaluate
 from kvjepsen.odds.write import CONNECTION_REFUSED, Attempt, write_with_retries
-from kvstore.availability import documented_survival, level_availability
+from kvjepsen.run.setup import SetupFailed
+from kvstore.availability import documented_survival, level_availability, odds_row
 from kvstore.errors import LocalError
 
 
@@ -38,6 +45,17 @@ def correct_observation(trial: Trial) -> Observation:
 
 def evaluate_with_defaults(observations: list[Observation], ps: list[float], **more: Any) -> Evaluation:
     return evaluate(observations, ps, **{"unreached": [], "problems": [], **more})
+
+
+def document_of(found: Evaluation, **more: Any) -> dict[str, Any]:
+    run = {"command": "", "seed": 1, "fault": "kill", "simulated": False, "trials": 1, "seconds": 2.0}
+    return build_document(found, **{**run, "unreached": [], "failover_s": None, **more})
+
+
+def table_rows(cells):
+    (table,) = availability_tables(cells)
+    assert {len(row) for row in table.rows} == {len(table.columns)}
+    return table.rows
 
 
 class TestPlan:
@@ -72,12 +90,19 @@ class TestPlan:
         )
 
     def test_random_trial_depends_only_on_seed_and_number(self) -> None:
-        assert random_trial(5, 0.3, 17, 1) == random_trial(5, 0.3, 17, 1) != random_trial(5, 0.3, 17, 2)
-        short, long = plan_trials([3], [0.1], 5, 1, every=False), plan_trials([3, 4], [0.1, 0.5], 9, 1, every=True)
+        assert (
+            random_trial(Layout(5), 0.3, 17, 1)
+            == random_trial(Layout(5), 0.3, 17, 1)
+            != random_trial(Layout(5), 0.3, 17, 2)
+        )
+        short, long = (
+            plan_trials([Layout(3)], [0.1], 5, 1, every=False),
+            plan_trials([Layout(3), Layout(4)], [0.1, 0.5], 9, 1, every=True),
+        )
         assert set(short) <= set(long)
 
     def test_nodes_fail_with_probability_p_and_any_may_lead(self) -> None:
-        trials = plan_trials([4], [0.3], 4000, 1, every=False)
+        trials = plan_trials([Layout(4)], [0.3], 4000, 1, every=False)
         failures = sum(len(trial.failed) for trial in trials)
         leaders = sum(trial.leader_failed for trial in trials)
         assert abs(failures / 16_000 - 0.3) < 4 * math.sqrt(0.21 / 16_000)
@@ -109,10 +134,11 @@ class TestResults:
         first = Results(tmp_path, seed=1, fault="kill", simulated=False)
         for trial in trials[:5]:
             first.add(correct_observation(trial))
-        first.add_problem("n3: it broke")
+        first.add_problem("n3/n1/leader-in: it broke")
+        first.add_problem("n3: n1 exited")  # how 0.13 stored a failed set-up
         second = Results(tmp_path, seed=1, fault="kill", simulated=False)
         assert second.observations == first.observations
-        assert second.problems == ["n3: it broke"]
+        assert second.problems == ["n3/n1/leader-in: it broke"]
         assert remaining_trials(trials, second) == trials[5:]
 
     def test_a_torn_last_line_is_cut_off(self, tmp_path: Path) -> None:
@@ -125,7 +151,7 @@ class TestResults:
         again.add(correct_observation(exhaustive_trials(3)[1]))
         assert Results(tmp_path, seed=1, fault="kill", simulated=False).observations == results.observations
 
-    @pytest.mark.parametrize("other", [{"seed": 2}, {"fault": "pause"}, {"simulated": True}])
+    @pytest.mark.parametrize("other", [{"seed": 2}, {"fault": "pause"}, {"simulated": True}, {"mutant": "half-quorum"}])
     def test_stored_results_of_a_run_with_other_parameters_are_refused(
         self, tmp_path: Path, other: dict[str, Any]
     ) -> None:
@@ -135,7 +161,7 @@ class TestResults:
             Results(tmp_path, **{**parameters, **other})
 
     @pytest.mark.parametrize(
-        "change", [{"id": "n3/none/leader-in"}, {"outcomes": {"one": "acknowledged"}}, {"n": None}]
+        "change", [{"id": "n3/none/leader-in"}, {"outcomes": {"one": "acknowledged"}}, {"n": None}, {"zones": [2, 2]}]
     )
     def test_a_line_that_contradicts_itself_is_refused(self, tmp_path: Path, change: dict[str, Any]) -> None:
         results = Results(tmp_path, seed=1, fault="kill", simulated=False)
@@ -215,7 +241,7 @@ class _StubRunner:
 class TestRunning:
     @pytest.mark.parametrize("jobs", [1, 3])
     async def test_every_trial_runs_once(self, jobs: int) -> None:
-        wanted = plan_trials([3, 4], [0.1], 20, 1, every=True)
+        wanted = plan_trials([Layout(3), Layout(4)], [0.1], 20, 1, every=True)
         results = Results(None, seed=1, fault="kill", simulated=False)
         await run_trials(wanted, results, lambda n: _StubRunner(set()), jobs=jobs, budget_s=30)
         assert sorted(each.trial.id for each in results.observations) == sorted(trial.id for trial in wanted)
@@ -238,10 +264,78 @@ class TestRunning:
         assert runner.closed == 1
 
 
+class TestSetup:
+    @pytest.mark.parametrize(("failures", "trials_left", "reasons"), [(1, 0, []), (99, 14, ["no room"])])
+    async def test_failed_setup_is_tried_again_and_is_no_problem_of_the_store(self, failures, trials_left, reasons):
+        errors = [SetupFailed("no room")] * failures
+
+        def open_runner(n):
+            if n == 3 and errors:
+                raise errors.pop()
+            return _StubRunner(set())
+
+        wanted = [*exhaustive_trials(2), *exhaustive_trials(3)]
+        results = Results(None, seed=1, fault="kill", simulated=False)
+        await run_trials(wanted, results, open_runner, jobs=1, budget_s=math.inf)
+        assert (results.problems, results.setup_failures) == ([], reasons)
+        assert len(remaining_trials(wanted, results)) == trials_left
+
+    async def test_port_that_another_program_took_refutes_nothing(self):
+        runner = _StubRunner(set())
+        runner.run_trial = AsyncMock(side_effect=PortTaken("n1", "its port is taken"))
+        results = Results(None, seed=1, fault="kill", simulated=False)
+        await run_trials(exhaustive_trials(1), results, lambda n: runner, jobs=1, budget_s=math.inf)
+        assert (results.problems, len(results.setup_failures)) == ([], 1)
+
+
+class TestZones:
+    def observe(self, layout, ps, trials=0):
+        return list(map(correct_observation, plan_trials([layout], ps, trials, 1, every=not trials)))
+
+    @pytest.mark.parametrize(("zones", "minutes"), [((2, 1), 529), ((3, 2), 528), ((1, 1, 1), 6.3), ((2, 2, 1), 4.7)])
+    def test_weighted_subsets_give_the_downtime_of_a_layout(self, zones, minutes):
+        layout = Layout(sum(zones), zones, 0.001)
+        found = evaluate_with_defaults(self.observe(layout, []), [0.001], layouts=[layout])
+        assert found.verdict == "confirmed"
+        assert (1 - found.cells[1]["observed"]) * 525_960 == pytest.approx(minutes, rel=0.01)
+
+    def test_weighted_figure_follows_the_trials(self):
+        layout = Layout(3, (2, 1), 0.1)
+        observations = self.observe(layout, [])
+        for each in observations:
+            if each.trial == Trial(3, ("n3",), leader_failed=True):
+                each.outcomes["quorum"] = "refused"
+        found = evaluate_with_defaults(observations, [0.0], layouts=[layout])
+        # Only the second zone is down with probability 0.09, and one of its two trials was not served.
+        assert (found.cells[1]["exact"], found.cells[1]["observed"]) == pytest.approx((0.9, 0.9 - 0.09 / 2))
+        assert [(row["zone"], row["served"]["quorum"]) for row in found.zone_counts] == [(["n1", "n2"], 0), (["n3"], 1)]
+
+    @pytest.mark.parametrize("trials", [0, 200])
+    def test_formula_that_ignores_zones_is_refuted_by_a_correct_store(self, trials, monkeypatch):
+        layout = Layout(3, (2, 1), 0.3)
+        observations = self.observe(layout, [0.1], trials)
+        assert evaluate_with_defaults(observations, [0.1], layouts=[layout]).verdict == "confirmed"
+        monkeypatch.setattr("kvjepsen.odds.cells.layout_row", lambda zones, p, zone_p: odds_row(sum(zones), p))
+        assert evaluate_with_defaults(observations, [0.1], layouts=[layout]).verdict == "refuted"
+
+    def test_random_trials_fail_whole_zones(self):
+        failed = {each.trial.failed for each in self.observe(Layout(3, (2, 1), 0.5), [0.0], 50)}
+        assert failed == {(), ("n1", "n2"), ("n3",), ("n1", "n2", "n3")}
+
+    def test_one_folder_keeps_the_random_trials_of_different_layouts_apart(self, tmp_path):
+        layouts = [Layout(3), Layout(3, (3,), 0.1), Layout(3, (2, 1), 0.1), Layout(3, (2, 1), 0.2)]
+        results = Results(tmp_path, seed=1, fault="kill", simulated=False)
+        for trial in plan_trials(layouts, [0.1], 2, 1, every=False):
+            results.add(correct_observation(trial))
+        again = Results(tmp_path, seed=1, fault="kill", simulated=False)
+        assert (again.observations, len(again.done)) == (results.observations, 8)
+        assert [cell["trials"] for cell in evaluate_with_defaults(again.observations, []).cells] == [2] * 12
+
+
 class TestFirstTrial:
     async def test_each_cluster_starts_with_a_failed_minority(self) -> None:
         results = Results(None, seed=1, fault="kill", simulated=False)
-        wanted = plan_trials([3, 4], [], 0, 1, every=True)
+        wanted = plan_trials([Layout(3), Layout(4)], [], 0, 1, every=True)
         await run_trials(wanted, results, lambda n: _StubRunner(set()), jobs=1, budget_s=30)
         for n in (3, 4):
             ids = [each.trial.id for each in results.observations if each.trial.n == n]
@@ -258,10 +352,7 @@ class TestUnfinishedRun:
         }
         assert {(row[5], row[-1]) for row in table_rows(found.cells)} == {("-", "incomplete")}
         assert {row["verdict"] for row in found.kinds} == {"incomplete"}
-        shown = build_document(
-            found, command="", seed=1, fault="kill", simulated=False, trials=done, unreached=trials[done:], seconds=1.0,
-            failover_s=None,
-        )  # fmt: skip
+        shown = document_of(found, trials=done, unreached=trials[done:])
         page = render_page(shown)
         assert ">confirmed<" not in page
         assert f"n = 3: {done} of 14 trials" in page
@@ -284,7 +375,7 @@ class TestUnfinishedRun:
         ("done", "planned", "verdict"), [(1, 1, "inconclusive"), (30, 40, "incomplete"), (30, 30, "confirmed")]
     )
     def test_row_of_random_trials_needs_all_of_them_and_enough(self, done: int, planned: int, verdict: str) -> None:
-        trials = plan_trials([3], [0.5], planned, 1, every=False)
+        trials = plan_trials([Layout(3)], [0.5], planned, 1, every=False)
         found = evaluate_with_defaults(list(map(correct_observation, trials[:done])), [0.5], unreached=trials[done:])
         assert {cell["verdict"] for cell in found.cells} == {verdict}
 
@@ -304,7 +395,7 @@ class TestKinds:
             "MISMATCH n3/n1/leader-in on a new cluster: redis/event must be served when 1 of 3 fail, "
             "and was refused with upgrade_incomplete"
         ]
-        assert "redis at quorum (event): refuted" in summary_lines(found, 14, [], 1.0)
+        assert "redis at quorum (event): refuted" in summary_lines(document_of(found))
 
     def test_kind_that_is_served_without_a_majority_refutes_the_prediction(self) -> None:
         observations = [correct_observation(trial) for trial in exhaustive_trials(2)]
@@ -330,7 +421,7 @@ class TestVerdict:
         )
         assert found.verdict == "confirmed"
         assert {cell["verdict"] for cell in found.cells} == {"confirmed"}
-        assert summary_lines(found, 1, [], 1.0)[-1].endswith("(no majority has failed) is refuted for n=4")
+        assert list(summary_lines(document_of(found)))[-1].endswith("(no majority has failed) is refuted for n=4")
         assert found.notes == [
             "n=4: the documented formula counts 2 failed of 4 as available; "
             "QUORUM was not served in 12 of 12 such trials"
@@ -361,7 +452,7 @@ class TestVerdict:
 
     def test_random_trials_reject_the_documented_formula_for_even_n(self) -> None:
         found = evaluate_with_defaults(
-            [correct_observation(trial) for trial in plan_trials([4], [0.5], 400, 1, every=False)], [0.5]
+            [correct_observation(trial) for trial in plan_trials([Layout(4)], [0.5], 400, 1, every=False)], [0.5]
         )
         quorum = next(cell for cell in found.cells if cell["level"] == "quorum")
         assert found.verdict == "confirmed"
@@ -371,26 +462,40 @@ class TestVerdict:
     def test_improbable_success_rate_refutes_the_prediction_without_a_mismatch(self) -> None:
         """This happens when failures are drawn with a probability other than the stated one."""
         observations = [
-            correct_observation(trial._replace(p=0.1)) for trial in plan_trials([3], [0.5], 200, 1, every=False)
+            correct_observation(trial._replace(p=0.1)) for trial in plan_trials([Layout(3)], [0.5], 200, 1, every=False)
         ]
         assert evaluate_with_defaults(observations, [0.1]).verdict == "refuted"
 
     def test_strata_are_weighted_by_probability(self) -> None:
         observations = [correct_observation(trial) for trial in exhaustive_trials(4)]
-        estimate, interval, complete = stratified_estimate(observations, 4, 0.1, "quorum")
+        estimate, _, interval, _ = weighted_estimate(observations, Layout(4), 0.1, "quorum")
         assert estimate == pytest.approx(0.9477, abs=1e-12)
-        assert complete
         assert interval.low < 0.9477 < interval.high
 
 
 class TestReport:
+    def test_counts_come_first_and_mark_the_formula_that_a_row_contradicts(self):
+        observations = [correct_observation(trial) for trial in exhaustive_trials(4)]
+        observations[1].outcomes["one"] = "unknown"
+        document = document_of(evaluate_with_defaults(observations, [0.3]))
+        (table,) = count_tables(document)
+        assert table.rows == [
+            ["0 of 4", "1", "1", "1", "1", "ONE, QUORUM, ALL", "QUORUM"],
+            ["1 of 4", "8", "7", "8", "0", "ONE, QUORUM (WRONG)", "QUORUM"],
+            ["2 of 4", "12", "12", "0", "0", "ONE", "QUORUM (WRONG)"],
+            ["3 of 4", "8", "8", "0", "0", "ONE", "no QUORUM"],
+            ["4 of 4", "1", "0", "0", "0", "nothing", "no QUORUM"],
+        ]
+        page = render_page(document)
+        assert page.index("<h1>Exact formula refuted</h1>") < page.index("<td>2 of 4") < page.index("<figure>")
+
+    def test_share_near_one_keeps_its_distance(self):
+        assert list(map(format_share, (0, 0.999, 0.999988, 1))) == ["0.0000", "0.9990", "0.999988", "1.0000"]
+
     def test_json_result_has_the_shape_of_odds_json(self) -> None:
-        trials = [*exhaustive_trials(4), *plan_trials([4], [0.3], 5, 1, every=False)]
+        trials = [*exhaustive_trials(4), *plan_trials([Layout(4)], [0.3], 5, 1, every=False)]
         found = evaluate_with_defaults([correct_observation(trial) for trial in trials], [0.3])
-        shown = build_document(
-            found, command="kv chaos odds", seed=1, fault="kill", simulated=False, trials=14, unreached=[], seconds=1.0,
-            failover_s=None,
-        )  # fmt: skip
+        shown = document_of(found)
         assert json.loads(json.dumps(shown, allow_nan=False)) == shown
         assert shown["version"] == 1
         assert {"n", "p", "level", "documented", "exact", "trials", "successes", "observed", "ci95", "mismatches",
@@ -400,20 +505,17 @@ class TestReport:
 
     def test_page_is_complete_and_self_contained(self) -> None:
         found = evaluate_with_defaults([correct_observation(trial) for trial in exhaustive_trials(4)], [0.3])
-        shown = build_document(
-            found, command="kv chaos odds --out '<x>'", seed=1, fault="kill", simulated=False, trials=14, unreached=[],
-            seconds=1.0, failover_s=None,
-        )  # fmt: skip
+        shown = document_of(found, command="kv chaos odds --out '<x>'")
         text = render_page(shown)
         assert "<x>" not in text
         assert not any(word in text for word in ("http:", "https:", "src=", "href=", "url("))
         assert text.count('role="img"') == 3
         assert text.count('<polyline points="') == 4
-        assert text.count('class="point"') == 3
+        assert text.count('class="weighted"') == 3
         assert "…" not in text, "a text of it is too long, and was cut"
 
     def test_the_picture_has_a_panel_for_each_number_of_nodes(self) -> None:
-        trials = [trial for n in (3, 4) for trial in plan_trials([n], [0.1, 0.3], 5, 1, every=False)]
+        trials = [trial for n in (3, 4) for trial in plan_trials([Layout(n)], [0.1, 0.3], 5, 1, every=False)]
         found = evaluate_with_defaults([correct_observation(trial) for trial in trials], [])
         drawing = render_svg({"cells": found.cells})
         root = ElementTree.fromstring(drawing)
@@ -425,8 +527,8 @@ class TestReport:
     def test_summary_names_trials_that_were_not_run(self) -> None:
         trials = exhaustive_trials(4)
         found = evaluate_with_defaults([correct_observation(trials[0])], [0.3], unreached=trials[1:])
-        lines = summary_lines(found, 1, trials[1:], 2.0)
-        assert lines[-1] == "1 trials, 2 s: incomplete, so neither formula is confirmed"
+        lines = list(summary_lines(document_of(found, unreached=trials[1:])))
+        assert lines[-1] == "1 trial, 2 s: incomplete, so neither formula is confirmed"
         assert trials[1].id in lines[-2]
         assert "and 9 more" in lines[-2]
 
@@ -436,16 +538,6 @@ class TestReport:
         assert gaps == {"rounds": 3, "median": 0.5, "p99": 0.9, "worst": 0.9}
         assert clusters.summarize_failover([]) is None
         line = "failover, measured apart: no write for 0.50 s (median of 3), p99 0.90 s, worst 0.90 s"
-        assert line in summary_lines(found, 14, [], 1.0, gaps)
-        shown = build_document(
-            found,
-            command="",
-            seed=1,
-            fault="kill",
-            simulated=False,
-            trials=14,
-            unreached=[],
-            seconds=1.0,
-            failover_s=gaps,
-        )
+        assert line in summary_lines(document_of(found, failover_s=gaps))
+        shown = document_of(found, failover_s=gaps)
         assert "0.50 s (median of 3)" in render_page(shown)

@@ -33,7 +33,7 @@ def render_page(document: dict[str, Any]) -> str:
 def _body(document: dict[str, Any]) -> Iterator[Html]:
     title = f"Combinations of faults on simulated clusters, seed {document['seed']}"
     yield report.banner(BANNER_VERDICTS[document["verdict"]], results.conclusion(document).capitalize(), title)
-    yield tag("pre", tag("code", document["command"]), class_="command")
+    yield from map(markup.verbatim, (document["command"], *document["setup_failures"]))
     yield markup.table(results.COLUMNS, results.table_rows(document))
     if problems := results.problem_lines(document):
         yield tag("h2", "Failed checks")

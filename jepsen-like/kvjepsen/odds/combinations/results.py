@@ -14,6 +14,7 @@ from kvjepsen.odds.combinations.trial import Result, run_combination
 from kvjepsen.odds.plan import LEVELS
 from kvjepsen.odds.results import TrialLog
 from kvjepsen.odds.simulated import map_simulations
+from kvjepsen.run.setup import SetupFailed
 from kvstore.util.plurals import plural
 
 COLUMNS: Final = ("n", "faults", "tried", "working majority", "longest pause", "wrong")
@@ -24,11 +25,16 @@ _BATCH_SIZE: Final = 4
 class CombinationResults:
     """The results of combinations with one seed, by id. They are persisted only if a folder is given."""
 
-    def __init__(self, folder: Path | None, seed: int) -> None:
+    def __init__(self, folder: Path | None, seed: int, mutant: str | None = None) -> None:
         """Load the results already in `folder`. Raises BadFolder."""
         self._seed = seed
         self._by_id: dict[str, Result] = {}
-        self._log = TrialLog(folder, {"combinations": _FILE_FORMAT_VERSION, "seed": seed}, self._load)
+        self._mutant = mutant
+        self._setup_failures: list[str] = []
+        header: dict[str, Any] = {"combinations": _FILE_FORMAT_VERSION, "seed": seed}
+        if mutant is not None:
+            header["mutant"] = mutant
+        self._log = TrialLog(folder, header, self._load)
 
     def _load(self, lines: list[dict[str, Any]]) -> None:
         self._by_id = {each.id: each for each in msgspec.convert(lines, list[Result])}
@@ -41,12 +47,16 @@ class CombinationResults:
         """Run the remaining combinations of `plan` for at most `budget_s` real seconds. `each` follows each one."""
         until = time.monotonic() + budget_s
         run = partial(run_combination, seed=self._seed)
-        for result in map_simulations(run, self.remaining(plan), jobs=jobs, batch_size=_BATCH_SIZE):
-            self._by_id[result.id] = result
-            self._log.append(asdict(result))
-            each()
-            if time.monotonic() >= until:
-                return
+        remaining = self.remaining(plan)
+        try:
+            for result in map_simulations(run, remaining, jobs=jobs, batch_size=_BATCH_SIZE, mutant=self._mutant):
+                self._by_id[result.id] = result
+                self._log.append(asdict(result))
+                each()
+                if time.monotonic() >= until:
+                    return
+        except SetupFailed as error:
+            self._setup_failures.append(str(error))
 
     def document(self, plan: Sequence[Combination], command: str) -> dict[str, Any]:
         """The contents of odds.json."""
@@ -64,6 +74,8 @@ class CombinationResults:
             "seed": self._seed,
             "combinations": tried,
             "unreached": unreached,
+            "mutant": self._mutant,
+            "setup_failures": self._setup_failures,
         }
 
 
@@ -106,6 +118,8 @@ def conclusion(document: dict[str, Any]) -> str:
     tried = plural(len(document["combinations"]), "combination")
     if document["verdict"] == "refuted":
         return f"refuted: {len(problem_lines(document)):,} of {tried} failed a check"
+    if document["setup_failures"]:
+        return f"incomplete: {tried} passed, and then a cluster could not be set up"
     if document["verdict"] == "incomplete":
         return f"incomplete: {tried} passed, and {len(document['unreached']):,} did not fit into --budget"
     return f"confirmed: {tried} served as predicted, and recovered"

@@ -22,10 +22,11 @@ from kvjepsen.odds.plan import LEVELS, node_names
 from kvjepsen.odds.results import Outcome
 from kvjepsen.odds.simulated import SIMULATION_ERRORS
 from kvjepsen.odds.write import ATTEMPT_ERRORS, failed_attempt
+from kvjepsen.run.setup import SetupFailed
 from kvjepsen.simulator.liveness import ADMIT_S
 from kvstore.model.primitives import Level
 from kvstore.raft.context import RaftSettings
-from kvstore.testing import SimCluster
+from kvstore.testing import InvariantBroken, SimCluster
 from kvstore.testing.cluster import SimNode, silence_logs
 
 FAULT_INTERVAL_S: Final = 4.0  # between faults that come one after the other
@@ -71,7 +72,7 @@ class _Request:
 
 
 def run_combination(combination: Combination, seed: int) -> Result:
-    """Run `combination`. The result depends only on the arguments."""
+    """Run `combination`. The result depends only on the arguments. Raises SetupFailed."""
     silence_logs()
     names, cluster_seed = node_names(combination.n), f"{seed} {combination.id}"
     with closing(
@@ -81,6 +82,8 @@ def run_combination(combination: Combination, seed: int) -> Result:
         try:
             cluster.run(trial.run())
         except SIMULATION_ERRORS as error:
+            if not trial.is_set_up and not isinstance(error, InvariantBroken):
+                raise SetupFailed(f"could not set up a simulated cluster: {error}") from error
             trial.report(f"{type(error).__name__}: {error}")
         return trial.result
 
@@ -99,6 +102,7 @@ class _Trial:
         self._clients_began_s = 0.0
         self._not_ready_s = [0.0] * combination.n  # when each node last said that it is not ready
         self._tasks: list[asyncio.Task[Any]] = []
+        self.is_set_up = False
         self.result = Result(combination.id, {}, [])
 
     def report(self, problem: str) -> None:
@@ -108,6 +112,7 @@ class _Trial:
     async def run(self) -> None:
         self._cluster.start_all()
         await self._wait_until_all_serve()
+        self.is_set_up = True
         self._names.sort(key=lambda name: name != self._cluster.leader())
         clients = asyncio.create_task(self._run_clients())
 
