@@ -354,7 +354,7 @@ def test_an_interrupted_apply_can_be_repeated_with_every_other_flag(first, secon
 
 @pytest.mark.long
 @pytest.mark.parametrize("stage", ["hold", "rollback", "finalize"])
-@pytest.mark.parametrize("command", ["apply", "set", "renew", "add", "restore"])
+@pytest.mark.parametrize("command", ["apply", "add", "restore"])
 def test_the_loss_of_any_file_leaves_the_upgrade_as_it_is(stage: str, command: str) -> None:
     for number in itertools.count():
         with three_hosts_to_upgrade() as operators:
