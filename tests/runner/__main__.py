@@ -1,4 +1,4 @@
-"""Runs the project's checks and tests in stages: style, layers and types, then the tests from quick to slow.
+"""Runs the project's checks and tests in stages: style and layers, then the tests, with types in the background.
 
   ./tests/run.sh                  the stages that belong in every change; ends at the first failure
   ./tests/run.sh --changed        the checks, and the in-process tests of the packages with uncommitted changes

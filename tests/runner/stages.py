@@ -108,7 +108,7 @@ _OWN_LONG_STAGE: Final = ("store", "redis", "etcd", "fleet", "operations", "manu
 
 
 def all_stages(commit: str) -> list[Stage]:
-    """Every stage: first those that belong in every change, from quick to slow, then the long ones."""
+    """Every stage: first those that belong in every change, then the long ones."""
     other_e2e = (f"--ignore=tests/e2e/{folder}" for folder in (*_OWN_LONG_STAGE, "harness"))
     without_slowest = [f"--ignore={path}" for path in (*_HOSTS.values(), *_SLOWEST_SERVICES)]
     return [
@@ -116,11 +116,12 @@ def all_stages(commit: str) -> list[Stage]:
         Stage("format", _program("ruff", "format", "--check", ".")),
         Stage("layers", _program("lint-imports")),
         _tests("unit", *_UNIT, processes=2),
-        Stage("types", _program("mypy"), starts_with="unit"),
         Stage("newest-python", ("tests/newest_python.sh",), starts_with="lint", skip_status=3, downloads=True),
         _tests("integration", "tests/integration", "tests/e2e", "jepsen-like/regressions", processes=3),
         _tests("browser", "tests/browser", processes=0),  # they share one browser and one cluster
-        replace(_tests("sim", "tests/sim", processes=2), starts_with="types"),  # mypy leaves a core idle
+        # These two only compute. Their turn comes last, so that they use the time in which other tests wait.
+        Stage("types", _program("mypy"), starts_with="unit"),
+        replace(_tests("sim", "tests/sim", processes=2), starts_with="integration"),
         _long_tests("unit", *_UNIT, processes=2, marks=""),  # some property tests carry no mark
         _long_tests("sim", "tests/sim", processes=2),
         _long_tests("integration", "tests/integration", "jepsen-like/regressions", "tests/e2e", *other_e2e),
