@@ -203,7 +203,7 @@ class ClusterCalls(Calls):
         """Removes the member `name`. Returns the number of its acknowledged writes at level one that were lost, or None
         if that is unknown. Raises MembershipRefused; without `force` also if such writes might be lost.
         """
-        path = f"/v1/cluster/members/{name}"
+        path = f"/v1/cluster/members/{quote(name, safe='')}"
         document = await self._change_document("DELETE", path, None, timeout_s, "force=true" if force else "")
         lost = document.get("lost_writes", 0)
         return lost if isinstance(lost, int) else None

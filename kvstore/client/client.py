@@ -130,13 +130,15 @@ class AsyncClient(
         self._mirrors: dict[int, AsyncMirror[Any]] = {}
 
     async def close(self) -> None:
-        """Stops mirrors, ends the loops over watches and `follow`, and closes the session and every connection."""
+        """Stops mirrors, ends the loops over watches and `follow`, and closes the session and every connection. Leases
+        and locks that are still held are lost, and expire after their `ttl`.
+        """
         self._reopen_if_forked()
         await self._closings.run(self._close())
 
     async def _close(self) -> None:
         try:
-            await self._leases.revocations.wait(limits.CLIENT_CLOSE_S_MAX / 2)
+            await self._leases.close(limits.CLIENT_CLOSE_S_MAX / 2)
             for mirror in list(self._mirrors.values()):
                 await mirror.close()
             for watch in list(self._watches):

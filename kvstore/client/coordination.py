@@ -140,6 +140,7 @@ class TransactionCalls(Calls):
         self._reopen_if_forked()
         watch = AsyncWatch(
             self._failover,
+            self._transport,
             self._pacing,
             key=key,
             prefix=prefix,

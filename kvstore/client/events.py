@@ -82,10 +82,17 @@ def _event_id(name: str, event: object, expected: str) -> str:
     return text
 
 
-def _position(after: Event | str | datetime | None) -> str | None:
-    if isinstance(after, datetime):
-        return str(milliseconds("after", after))
-    return None if after is None else _event_id("after", after, 'an event id, a datetime, or "0" for the beginning')
+def _position(position: Event | str | datetime | None, name: str = "after") -> str | None:
+    if position is None:
+        return None
+    if isinstance(position, datetime):
+        return str(milliseconds(name, position))
+    return _event_id(name, position, 'an event id, a datetime, or "0" for the beginning')
+
+
+def _order(event_id: str) -> tuple[int, int]:
+    ms, _, sequence = event_id.partition("-")
+    return int(ms), int(sequence or 0)
 
 
 def _events(body: bytes, *, read: bool) -> list[Event]:
@@ -135,22 +142,35 @@ class EventCalls(Calls):
         stream: Data,
         *,
         after: Event | str | datetime | None = None,
+        before: Event | str | datetime | None = None,
         limit: int = 100,
         reverse: bool = False,
         wait_s: Duration = 0.0,
         level: LevelName = "quorum",
         timeout_s: Duration | None = None,
     ) -> list[Event]:
-        """The events after an id or a time, in order; with `reverse`, newest first. If there is none, it waits for one
-        for `wait_s`, in addition to `timeout_s`.
+        """The first `limit` events between `after` and `before`, each an id or a time, and both exclusive. If there is
+        none, it waits for one for `wait_s`, in addition to `timeout_s`.
+
+        `reverse`: the last ones, newest first, without waiting. For the next page pass the last event as `before`. With
+        `reverse` and without `before`, `after` is an older name of `before`: it gives the *earlier* events.
         """
-        parameters = [("after", _position(after)), ("limit", limit), ("reverse", "true" if reverse else None)]
+        # A node takes only the position at which to start, in either direction.
+        start, stop = _position(after), _position(before, "before")
+        if reverse and stop is not None:
+            start, stop = stop, start
+        parameters = [("after", start), ("limit", limit), ("reverse", "true" if reverse else None)]
 
         def request(wait_s: float) -> Request:
             encoded = query([*parameters, ("wait_ms", int(wait_s * 1_000) or None), ("level", level)])
             return Request("GET", _path(stream), encoded, JSON, None, write=False, waits_s=wait_s)
 
-        return _events(await self._poll(request, wait_s, timeout_s), read=True)
+        events = _events(await self._poll(request, wait_s, timeout_s), read=True)
+        if stop is None:
+            return events
+        if reverse:
+            return [event for event in events if _order(event.id) > _order(stop)]
+        return [event for event in events if _order(event.id) < _order(stop)]
 
     @flattened
     async def follow(

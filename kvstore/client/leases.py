@@ -9,12 +9,17 @@
 4. A lease is revoked at its end even if the task that ends it is cancelled. A failure to revoke it is logged. If the
    revocation finds that the lease is gone already, or the key of its lock, it was lost before its end. The exception
    is a lease without a lock that its own client has revoked.
+5. The lease of a held lock is also lost when the lock's key is gone, which is checked after each keepalive.
+6. Closing the client stops the keepalives, and its leases are lost. They are not revoked: the work that a lock protects
+   may still be running.
 """
 
 import asyncio
 import logging
 import math
 import os
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from types import TracebackType
 from typing import Final, Protocol, Self
 
@@ -22,6 +27,7 @@ from kvstore import limits
 from kvstore.client.arguments import Duration, optional_seconds
 from kvstore.client.results import KeptAlive
 from kvstore.client.retry import Pacing
+from kvstore.client.spans import UNTRACED
 from kvstore.client.tasks import Cleanups
 from kvstore.errors import Forbidden, KvError, LeaseLost, LeaseNotFound, LocalError
 
@@ -82,6 +88,12 @@ class LeaseGroup:
         self.kept_alive: dict[int, AsyncLease] = {}
         self._batch: KeepAliveBatch | None = None
 
+    async def close(self, timeout_s: float) -> None:
+        """Rule 6. Waits for the revocations in progress, for at most `timeout_s`."""
+        for lease in list(self.kept_alive.values()):
+            lease._abandon()
+        await self.revocations.wait(timeout_s)
+
     def on_revoked(self, lease_id: int) -> None:
         """Notes that this client has revoked the lease (rule 4)."""
         if (lease := self.kept_alive.get(lease_id)) is not None:
@@ -116,6 +128,8 @@ class AsyncLease:
         self._revoked = False
         self._revoked_by_client = False
         self._keeping: asyncio.Task[None] | None = None
+        self._abandoned = False
+        self._has_key: Callable[[float], Awaitable[bool]] | None = None  # set by a lock; takes a timeout (rule 5)
         self._pid = os.getpid()
 
     @property
@@ -181,7 +195,7 @@ class AsyncLease:
         self._expires_at = started + self.ttl_seconds
         self._lost.clear()
         self._reason, self._pid = "", os.getpid()
-        self._revoked = self._revoked_by_client = False
+        self._revoked = self._revoked_by_client = self._abandoned = False
         self._keeping = asyncio.create_task(self._run(self._id))
 
     async def end(self) -> None:
@@ -212,7 +226,7 @@ class AsyncLease:
         try:
             deleted = await self._client.revoke(lease_id, timeout_s=min(self._timeout_s, self.ttl_seconds))
             if has_key and not deleted:
-                loss = f"the key of lease {lease_id} was deleted while it was held"
+                loss = _key_deleted(lease_id)
         except LeaseNotFound:
             loss = _gone(lease_id)
         except (KvError, LocalError) as error:
@@ -226,7 +240,15 @@ class AsyncLease:
         if loss and lease_id == self._id:  # after a cancellation, this object may have begun again meanwhile
             self._lose(loss)
 
+    def _abandon(self) -> None:
+        """Rule 6."""
+        if self._keeping is not None:
+            self._keeping.cancel()
+            self._abandoned = True
+            self._lose(f"lease {self._id} is no longer kept alive: its client was closed")
+
     async def _run(self, lease_id: int) -> None:
+        UNTRACED.set(True)
         self._group.kept_alive[lease_id] = self
         try:
             await asyncio.gather(self._keep_alive(), self._expire())
@@ -247,9 +269,19 @@ class AsyncLease:
                     self._lose(_gone(self._id))
                 elif not self.lost:
                     self._expires_at = sent + self.ttl_seconds
+                    await self._check_key(due)
             except (KvError, LocalError):
                 due = self._pacing.now() + min(limits.RETRY_BACKOFF_S_MAX, third_s)
             await sleep_until(due, self._pacing)
+
+    async def _check_key(self, keepalive_due: float) -> None:
+        """Rule 5. It is skipped if it could delay the next keepalive."""
+        timeout_s = self.ttl_seconds / 6
+        if self._has_key is None or self._pacing.now() + timeout_s > keepalive_due:
+            return
+        with suppress(KvError, LocalError):
+            if not await self._has_key(timeout_s):
+                self._lose(_key_deleted(self._id))
 
     async def _expire(self) -> None:
         """Rule 2, independent of a keepalive that is still waiting for its response."""
@@ -267,3 +299,7 @@ class AsyncLease:
 
 def _gone(lease_id: int) -> str:
     return f"the cluster has no lease {lease_id} any more: it expired or was revoked"
+
+
+def _key_deleted(lease_id: int) -> str:
+    return f"the key of lease {lease_id} was deleted while it was held"

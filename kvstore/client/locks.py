@@ -5,8 +5,8 @@
 2. Each waits for the deletion of the key just before its own, so a release wakes one contender, not all
    (lock_queue.py).
 3. The fencing token is the create_revision of the holder's key, and is higher than that of every earlier holder.
-4. A lock is lost with its lease. The holder may notice that late, so a write that must not happen then has `guard`
-   among its comparisons.
+4. A lock is lost with its lease or its key. The holder may notice that late, so a write that must not happen then has
+   `guard` among its comparisons.
 5. An election is a lock whose key has a value; the leader is the holder.
 6. One object serves all threads or tasks of a program, as threading.Lock does: while it is held or contending, other
    callers wait locally. So an object has at most one key.
@@ -26,12 +26,13 @@ from typing import Any, ClassVar, Final, NamedTuple, ParamSpec, Protocol, Self, 
 
 from kvstore.client import txn
 from kvstore.client.arguments import Duration, optional_seconds
+from kvstore.client.batches import Get
 from kvstore.client.data import Data, printable
 from kvstore.client.leases import AsyncLease
 from kvstore.client.lock_queue import LocalContenders, Place, Reader, contender_key, contenders, done_key, is_contender
 from kvstore.client.results import WriteResult
 from kvstore.client.txn import Comparison, Step, TxnResult
-from kvstore.errors import Compacted, KvError, LeaseLost, LeaseNotFound, LocalError
+from kvstore.errors import Compacted, ConnectionLost, KvError, LeaseLost, LeaseNotFound, LocalError
 from kvstore.model.results import Record
 
 P = ParamSpec("P")
@@ -57,6 +58,8 @@ class LockClient(Reader, Protocol):
     ) -> TxnResult: ...
 
     def lease(self, ttl_seconds: float = ..., *, timeout_s: float | None = ...) -> AsyncLease: ...
+
+    async def _in_batch(self, op: Get, timeout_s: float) -> object: ...
 
 
 class Leader(NamedTuple):
@@ -203,15 +206,17 @@ class AsyncLock:
         if error is None:
             lease.check()
 
-    async def acquire(self, wait_s: Duration | None = None) -> None:
+    async def acquire(self, wait_s: Duration | None = None) -> bool:
         """Waits for the lock for `wait_s`, by default as long as the lock was created with; 0 takes it only if it is
-        free. Raises LockTimeout, a TimeoutError, after that, and LeaseLost if the lease was lost while waiting.
+        free. Returns True. It never returns False: it raises LockTimeout, a TimeoutError, after `wait_s`, and LeaseLost
+        if the lease was lost while waiting.
 
         `wait_s` bounds only the waiting for other holders; each request has the lock's `timeout_s`.
         """
         if self._done_key is not None:
             raise RuntimeError("A lock with 'once' must be used in a 'with' block, whose end records the run.")
         await self._acquire(self._wait_s if wait_s is None else optional_seconds("wait_s", wait_s))
+        return True
 
     async def release(self) -> None:
         """Releases the lock. Does nothing if it is not held. Raises Forbidden if the user may not delete its key; after
@@ -279,6 +284,7 @@ class AsyncLock:
                 await self._unless_lost(place.wait_until_first(local, until))
             self.check()
             self.token = put.revision or 0
+            lease._has_key = functools.partial(_has_key, self._client, self.key, self.token)
         except LeaseNotFound:  # this process, or its network, stalled for longer than the lease lives
             await lease.end()
             raise LeaseLost(
@@ -302,6 +308,8 @@ class AsyncLock:
         lost = asyncio.ensure_future(self._lease.wait_lost())
         try:
             await asyncio.wait((task, lost), return_when=asyncio.FIRST_COMPLETED)
+            if self._lease._abandoned:
+                raise ConnectionLost("the client was closed while it waited for the lock")
             if not task.done():
                 self.check()
             return await task
@@ -378,9 +386,9 @@ class AsyncElection:
     ) -> None:
         await self._lock.__aexit__(kind, error, trace)
 
-    async def campaign(self, wait_s: Duration | None = None) -> None:
-        """Returns once this candidate leads. Raises LockTimeout after `wait_s`."""
-        await self._lock.acquire(wait_s)
+    async def campaign(self, wait_s: Duration | None = None) -> bool:
+        """Returns True once this candidate leads. Raises LockTimeout after `wait_s`."""
+        return await self._lock.acquire(wait_s)
 
     async def proclaim(self, value: Data) -> None:
         """Changes the leader's value. Raises LeaseLost if this candidate no longer leads."""
@@ -433,6 +441,12 @@ async def holder(client: Reader, name: bytes, timeout_s: float) -> Holder | None
         return None
     leader = _leader(queue)
     return None if leader is None else Holder(leader, _written_at(dict(queue)[leader.key]))
+
+
+async def _has_key(client: LockClient, key: bytes, token: int, timeout_s: float) -> bool:
+    # Locks that share a keepalive request share this one, too.
+    record = await client._in_batch(Get(key), timeout_s)
+    return isinstance(record, Record) and record.create_revision == token
 
 
 def _written_at(record: Record) -> datetime:

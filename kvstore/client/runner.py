@@ -5,18 +5,20 @@
 3. `close` cancels the operations in progress: their callers get ConnectionLost. Later calls raise RuntimeError.
 4. The thread does not survive a fork. In the child its methods raise WrongLoop instead of waiting for ever.
 5. Under gevent and eventlet the thread is a greenlet (greenlets.py), and a waiting caller lets the others run.
+6. A signal handler may interrupt a call at any point, and make calls itself. So a caller never holds a lock that
+   another call or the loop needs. That rules out concurrent.futures, threading.Event and threading.Condition.
 """
 
 import asyncio
-import concurrent.futures
 import functools
 import inspect
+import os
 import threading
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from types import GenericAlias
-from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar, get_args, get_origin
+from typing import Any, Concatenate, Final, Generic, NoReturn, ParamSpec, TypeVar, get_args, get_origin
 
 from kvstore import limits
 from kvstore.client import greenlets
@@ -30,6 +32,79 @@ T = TypeVar("T")
 A = TypeVar("A")
 A_co = TypeVar("A_co", covariant=True)
 
+_CLOSED: Final = "the client was closed before the response arrived"
+
+
+class Latch:
+    """An event that is set once, for one waiter, which holds no lock while it waits (rule 6)."""
+
+    def __init__(self) -> None:
+        self.is_set = False
+        self._unset = threading.Lock()
+        self._unset.acquire()
+
+    def set(self) -> None:
+        """Wakes the waiter."""
+        self.is_set = True
+        self._unset.release()
+
+    def wait(self, timeout_s: float = -1) -> bool:
+        """Returns whether it was set in time."""
+        return self._unset.acquire(True, timeout_s)
+
+
+class _Job(Generic[T]):
+    """A coroutine for which another thread waits. The loop starts and cancels it."""
+
+    _value: T
+
+    def __init__(self, work: Coroutine[Any, Any, T]) -> None:
+        self.work = work
+        self._task: asyncio.Task[None] | None = None
+        self._error: BaseException | None = None
+        self._done = Latch()
+
+    def start(self) -> None:
+        if not self._done.is_set:
+            self._task = asyncio.get_running_loop().create_task(self._run())
+
+    def cancel(self) -> None:
+        if self._task is None:
+            self.work.close()
+        else:
+            # After its first step: a task that is cancelled earlier would leave `work` unawaited.
+            asyncio.get_running_loop().call_soon(self._task.cancel)
+        self._finish(ConnectionLost(_CLOSED))
+
+    def result(self, timeout_s: float = -1) -> T:
+        if not self._done.wait(timeout_s):
+            raise TimeoutError
+        if self._error is None:
+            return self._value
+        try:
+            raise self._error
+        finally:
+            self._error = None  # its traceback refers to this object
+
+    @property
+    def done(self) -> bool:
+        return self._done.is_set
+
+    async def _run(self) -> None:
+        try:
+            self._value = await self.work
+        except asyncio.CancelledError:
+            self._finish(ConnectionLost(_CLOSED))
+        except BaseException as error:
+            self._finish(error)
+        else:
+            self._finish(None)
+
+    def _finish(self, error: BaseException | None) -> None:
+        if not self._done.is_set:
+            self._error = error
+            self._done.set()
+
 
 class LoopThread:
     """An event loop in a thread. It runs until `close`, or until this object is garbage collected."""
@@ -39,8 +114,9 @@ class LoopThread:
         self._loop = loop = greenlets.new_event_loop() if green else asyncio.new_event_loop()
         _ignore_frozen_time(loop)
         self._binding = LoopBinding(loop)
-        self._lock = threading.Lock()
-        self._open: set[concurrent.futures.Future[Any]] = set()
+        self._open: set[_Job[Any]] = set()
+        self._successors: dict[int, LoopThread] = {}  # by process id
+        self._first_close = threading.Lock()  # taken once, and never waited for
         self._closed = False
         # A daemon, so that a program that forgets to close can exit; its calls have all returned by then.
         self._thread = threading.Thread(target=_serve, args=(loop, green), name="kvstore-client", daemon=True)
@@ -59,8 +135,12 @@ class LoopThread:
 
     @property
     def forked(self) -> bool:
-        """Whether this process is a child of the one that has the thread. The lock may be held for ever in it."""
+        """Whether this process is a child of the one that has the thread."""
         return self._binding.forked
+
+    def successor(self) -> "LoopThread":
+        """The thread that replaces this one in a forked child. Concurrent callers get the same one."""
+        return self._successors.setdefault(os.getpid(), LoopThread())
 
     def check(self) -> None:
         """Raises WrongLoop in a forked child."""
@@ -70,26 +150,38 @@ class LoopThread:
         """The result of `work`. Raises RuntimeError after `close`, and ConnectionLost if it is closed meanwhile. A
         `cleanup` continues if its caller is interrupted.
         """
+        job = _Job(work)
         try:
-            self.check()
-            with self._lock:
-                if self._closed:
-                    raise RuntimeError("the client is closed")
-                future = asyncio.run_coroutine_threadsafe(work, self._loop)
-                self._open.add(future)
-        except RuntimeError:
-            work.close()
-            raise
-        try:
-            return future.result()
-        except concurrent.futures.CancelledError:
-            raise ConnectionLost("the client was closed before the response arrived") from None
+            self._submit(job)
+            return job.result()
         except BaseException:
-            if not cleanup:
-                future.cancel()
+            if not cleanup and not job.done and not self.forked:
+                with suppress(RuntimeError):  # the loop is closed
+                    self._loop.call_soon_threadsafe(job.cancel)
             raise
         finally:
-            self._open.discard(future)
+            self._open.discard(job)
+
+    def call(self, function: Callable[[], T]) -> T:
+        """Like `run`, for a plain function."""
+
+        async def work() -> T:
+            return function()
+
+        return self.run(work())
+
+    def _submit(self, job: _Job[Any]) -> None:
+        # The job is listed before `_closed` is read, so a concurrent `close` either finds it or prevents its start.
+        self._open.add(job)
+        if not self._closed and not self._binding.forked:
+            try:
+                self._loop.call_soon_threadsafe(job.start)
+                return
+            except RuntimeError:
+                pass  # `close` has closed the loop meanwhile
+        job.work.close()
+        self.check()
+        raise RuntimeError("the client is closed")
 
     def iterate(self, items: AsyncIterator[T], *, endless: bool) -> Iterator[T]:
         """The items, each fetched on demand. Closing ends an `endless` iteration. Any other raises then, so that a part
@@ -116,19 +208,16 @@ class LoopThread:
 
     def close(self, last: Coroutine[Any, Any, None]) -> None:
         """Cancels the operations in progress, runs `last`, and stops. A second call returns at once."""
-        if self.forked:
+        if self.forked or not self._first_close.acquire(blocking=False):
             last.close()
             return
-        with self._lock:
-            if self._closed:
-                last.close()
-                return
-            self._closed = True
-            waiting = list(self._open)
-        for future in waiting:
-            future.cancel()
+        self._closed = True
         try:
-            asyncio.run_coroutine_threadsafe(last, self._loop).result(limits.CLIENT_CLOSE_S_MAX)
+            for job in self._open.copy():
+                self._loop.call_soon_threadsafe(job.cancel)
+            closing = _Job(last)
+            self._loop.call_soon_threadsafe(closing.start)
+            closing.result(limits.CLIENT_CLOSE_S_MAX)
         finally:
             self._finalizer()
             self._thread.join(limits.CLIENT_CLOSE_S_MAX)

@@ -7,20 +7,24 @@ neither keys nor values.
 import sys
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import ContextVar
 from typing import Any, Final
 
 from kvstore import __version__
 from kvstore.errors import KvError, LocalError, NotFound, PreconditionFailed
 from kvstore.util.request_context import REQUEST
 
+UNTRACED: Final = ContextVar("kvstore_untraced", default=False)
+"""Set in the task that renews a lease: its spans would go on for hours in the trace that took the lease."""
+
 _NO_SPAN: Final = nullcontext()
 _RANGE_OPERATIONS: Final = {"GET": "range", "DELETE": "delete_range"}
 
 
 def span(method: str, path: str) -> AbstractContextManager[None]:
-    """The span of a request. Keepalives get none: they would go on for hours in the trace that took the lease."""
+    """The span of a request. Keepalives get none."""
     trace = sys.modules.get("opentelemetry.trace")
-    if not hasattr(trace, "get_tracer") or path == "/v1/leases/keepalive":
+    if not hasattr(trace, "get_tracer") or UNTRACED.get() or path == "/v1/leases/keepalive":
         return _NO_SPAN
     return _span(trace, _operation(method, path))
 

@@ -28,7 +28,7 @@ from kvstore.client.data import Data
 from kvstore.client.leases import AsyncLease
 from kvstore.client.locks import AsyncElection, AsyncLock
 from kvstore.client.mirror import AsyncMirror, MirrorMapping, log
-from kvstore.client.runner import LoopThread, Wrapper, blocking, blocking_iterator
+from kvstore.client.runner import Latch, LoopThread, Wrapper, blocking, blocking_iterator
 from kvstore.client.transport import Transport
 from kvstore.client.txn import Comparison
 from kvstore.client.watch import AsyncWatch, WatchEvent
@@ -41,9 +41,6 @@ V = TypeVar("V")
 C = TypeVar("C", bound=Callable[[set[str]], object])
 L_co = TypeVar("L_co", bound=AsyncLease | AsyncLock | AsyncElection, covariant=True)
 H_co = TypeVar("H_co", bound=AsyncLock | AsyncElection, covariant=True)
-
-# By process id: a lock that another thread held during a fork stays locked in the child.
-_reconnect_locks: dict[int, threading.Lock] = {}
 
 
 class Watch(Wrapper[AsyncWatch]):
@@ -149,7 +146,7 @@ class Mirror(MirrorMapping[V]):
         """
         self._current()
         self._client._runner().run(self._wrapped.wait_until_current(timeout_s))
-        self._callbacks.flush()
+        self._callbacks.flush(self._client._runner())
 
     def __enter__(self) -> Self:
         return self
@@ -177,44 +174,54 @@ class _CallbackThread:
 
     def _reset(self) -> None:
         self._pid = os.getpid()
-        self._progress = threading.Condition()
+        self._lock = threading.Lock()  # only for the loop and this thread (rule 6 of runner.py)
         self._names: set[str] = set()
-        self._submitted = self._finished = 0
+        self._flushes: list[Latch] = []
         self._thread: threading.Thread | None = None
 
     def submit(self, names: set[str]) -> None:
         """Called by the event loop for each change."""
         if self._pid != os.getpid():
             self._reset()
-        with self._progress:
+        with self._lock:
             self._names |= names
-            self._submitted += 1
             if self._thread is None:
                 self._thread = threading.Thread(target=self._run, name="kvstore-mirror", daemon=True)
                 self._thread.start()
 
-    def flush(self) -> None:
+    def flush(self, runner: LoopThread) -> None:
         """Waits for the callbacks of the changes so far, unless one of them is the caller."""
         if self._pid == os.getpid() and threading.current_thread() is not self._thread:
-            with self._progress:
-                submitted = self._submitted
-                self._progress.wait_for(lambda: self._finished >= submitted)
+            runner.call(self._add_flush).wait()
+
+    def _add_flush(self) -> Latch:
+        flushed = Latch()
+        with self._lock:
+            if self._thread is None:
+                flushed.set()
+            else:
+                self._flushes.append(flushed)
+        return flushed
 
     def _run(self) -> None:
-        submitted = self._finished
         while True:
-            with self._progress:
-                self._finished = submitted
-                self._progress.notify_all()
-                names, self._names, submitted = self._names, set(), self._submitted
-                if not names:
+            with self._lock:
+                names, self._names = self._names, set()
+                flushes, self._flushes = self._flushes, []
+                if not names and not flushes:
                     self._thread = None
                     return
-            for function in self.functions:
-                try:
-                    function(names)
-                except BaseException:  # also sys.exit(), which would end only this thread
-                    log.exception("A callback of a mirror failed")
+            if names:
+                self._call_all(names)
+            for flushed in flushes:
+                flushed.set()
+
+    def _call_all(self, names: set[str]) -> None:
+        for function in self.functions:
+            try:
+                function(names)
+            except BaseException:  # also sys.exit(), which would end only this thread
+                log.exception("A callback of a mirror failed")
 
 
 class _LeaseLike(Wrapper[L_co]):
@@ -236,7 +243,12 @@ class _LeaseLike(Wrapper[L_co]):
 
     def wait_lost(self, timeout_s: Duration | None = None) -> bool:
         """Waits until it is lost, or for `timeout_s`. Returns whether it is lost."""
-        return self._thread.run(self._wrapped.wait_lost(timeout_s))
+        try:
+            return self._thread.run(self._wrapped.wait_lost(timeout_s))
+        except (RuntimeError, ConnectionLost):
+            if not self._thread.closed:
+                raise
+            return True
 
     def check(self) -> None:
         """Raises LeaseLost if it is lost."""
@@ -268,8 +280,12 @@ class _LeaseLike(Wrapper[L_co]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if not self._thread.forked:  # only the parent ends it
+        if self._thread.forked:
+            return  # only the parent ends it
+        if not self._thread.closed:
             self._thread.run(self._wrapped.__aexit__(kind, error, trace), cleanup=True)
+        elif error is None:
+            self._wrapped.check()
 
 
 class Lease(_LeaseLike[AsyncLease]):
@@ -363,8 +379,8 @@ class Election(_LockLike[AsyncElection]):
 
 
 class Client(Wrapper[AsyncClient], Configurable):
-    """The client for programs without an event loop: `with Client() as kv: kv.put("k", "v")`. Threads may share it. In
-    a forked child it reconnects. After `close`, every method raises RuntimeError.
+    """The client for programs without an event loop: `with Client() as kv: kv.put("k", "v")`. Threads and signal
+    handlers may share it. In a forked child it reconnects. After `close`, every method raises RuntimeError.
 
     Every method takes `timeout_s`, its whole time including retries; durations are seconds or a timedelta. A method
     raises a KvError for an error response, and CannotConnect if no endpoint accepts a connection. A write that may have
@@ -429,13 +445,14 @@ class Client(Wrapper[AsyncClient], Configurable):
 
     def _runner(self) -> LoopThread:
         """The thread of this process: a forked child starts its own."""
-        if self._thread.forked and not self._thread.closed:
-            with _reconnect_locks.setdefault(os.getpid(), threading.Lock()):
-                if self._thread.forked:
-                    INHERITED.append(self._thread)
-                    self._wrapped._reopen_if_forked()
-                    self._thread = LoopThread()
-        return self._thread
+        thread = self._thread
+        if thread.forked and not thread.closed:
+            INHERITED.append(thread)
+            thread = thread.successor()
+            # In the loop, where neither another caller nor a signal handler can interrupt it.
+            thread.call(self._wrapped._reopen_if_forked)
+            self._thread = thread
+        return thread
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -457,7 +474,7 @@ class Client(Wrapper[AsyncClient], Configurable):
 
     def close(self) -> None:
         """Stops mirrors, ends the loops over watches and `follow`, cancels calls in progress, and closes the session,
-        every connection and the thread.
+        every connection and the thread. Leases and locks that are still held are lost, and expire after their `ttl`.
         """
         self._runner().close(self._wrapped.close())
 

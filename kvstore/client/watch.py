@@ -12,7 +12,7 @@ from kvstore.client.attempt import Attempt
 from kvstore.client.calls import query
 from kvstore.client.results import bytes_field, foreign, key_json, record_from_json, record_json
 from kvstore.client.retry import Failover, Pacing, StreamCall
-from kvstore.client.transport import AttemptFailed, Broken, Request, Stream
+from kvstore.client.transport import AttemptFailed, Broken, Request, Stream, Transport
 from kvstore.errors import Compacted, InternalError, KvError, LocalError
 from kvstore.model.results import Record
 
@@ -129,6 +129,7 @@ class AsyncWatch:
     def __init__(
         self,
         failover: Failover,
+        transport: Transport,  # unused, but part of a released signature
         pacing: Pacing,
         *,
         key: bytes | None,

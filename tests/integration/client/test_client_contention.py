@@ -5,7 +5,6 @@ import random
 import socket
 import threading
 from collections.abc import AsyncIterator
-from concurrent.futures import Future
 
 import anyio
 import pytest
@@ -14,6 +13,7 @@ from kvstore import limits
 from kvstore.client import AsyncClient, Forbidden, LeaseLost, Record
 from kvstore.client.http_transport import HttpTransport
 from kvstore.client.lock_queue import LocalContenders, Place, contender_key
+from kvstore.client.runner import Latch
 from kvstore.client.transport import Reply, Request, TimedOut
 from kvstore.state.leases import Leases
 from kvstore.testing import InProcessStore
@@ -133,22 +133,22 @@ async def test_anyio_cancellation_releases_holder_waiter_and_lease(
 def test_interrupted_blocking_caller_leaves_no_lock(
     kv_store: InProcessStore, monkeypatch: pytest.MonkeyPatch, moment: str
 ) -> None:
-    client, result = kv_store.client(timeout_s=PATIENCE_S), Future.result
+    client, wait = kv_store.client(timeout_s=PATIENCE_S), Latch.wait
     resume_loop = threading.Event()
 
-    def interrupt(future: Future) -> None:
-        monkeypatch.setattr(Future, "result", result)
+    def interrupt(latch: Latch, timeout_s: float) -> None:
+        monkeypatch.setattr(Latch, "wait", wait)
         if moment == "after the acquisition":
-            result(future)
+            wait(latch)
         raise KeyboardInterrupt
 
     def use_lock() -> None:
         lock = client.lock("l", 600)
         if moment == "after the acquisition":
-            monkeypatch.setattr(Future, "result", interrupt)
+            monkeypatch.setattr(Latch, "wait", interrupt)
         with lock:
             client._thread._loop.call_soon_threadsafe(resume_loop.wait)
-            monkeypatch.setattr(Future, "result", interrupt)
+            monkeypatch.setattr(Latch, "wait", interrupt)
 
     with pytest.raises(KeyboardInterrupt):
         use_lock()

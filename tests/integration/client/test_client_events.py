@@ -9,6 +9,7 @@ import pytest
 from kvstore.client import AsyncClient, Client, Event, txn
 from kvstore.errors import EventIdLow, EventNotPending, GroupExists, StreamFull, StreamNotFound
 from tests.support.servers.http_server import HttpFixture
+from tests.support.steady import PATIENCE_S
 
 
 @pytest.fixture
@@ -110,3 +111,19 @@ async def test_blocking_client_supports_streams(node: HttpFixture) -> None:
             return [next(iter(client.follow("s", after="0"))).text("n")]
 
     assert await asyncio.to_thread(work) == ["1"]
+
+
+def test_events_between_two_positions_in_both_directions(kv_store):
+    client = kv_store.client(timeout_s=PATIENCE_S)
+    a, b, c, d = (client.publish("s", {"n": "1"}, event_id=each) for each in ("9-1", "9-10", "10-0", "1000-0"))
+
+    def ids(**options):
+        return [event.id for event in client.events("s", **options)]
+
+    assert ids(before=c) == ids(before="10") == [a, b]
+    assert ids(before=datetime.fromtimestamp(1, UTC)) == [a, b, c]
+    assert ids(after=a, before=d) == [b, c]
+    assert ids(after=a, before=d, reverse=True) == [c, b]
+    assert ids(before=d, reverse=True, limit=2) == ids(after=d, reverse=True, limit=2) == [c, b]
+    with pytest.raises(ValueError, match="'before' must be"):
+        ids(before="yesterday")

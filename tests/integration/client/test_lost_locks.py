@@ -1,5 +1,6 @@
-"""A lease, lock or leadership that is lost before the next keepalive is due: the end of its block says so."""
+"""A lease, lock or leadership that is lost although its keepalives succeed, or before the next one is due."""
 
+import asyncio
 import sys
 
 import pytest
@@ -7,7 +8,7 @@ import pytest
 from kvcli import main
 from kvstore.client import Client, LeaseLost
 from kvstore.testing import InProcessStore
-from tests.support.steady import PATIENCE_S
+from tests.support.steady import PATIENCE_S, eventually
 
 TTL_S = 600
 HOLDERS = {
@@ -46,6 +47,28 @@ async def test_async_block_raises_if_the_test_store_is_advanced_beyond_the_ttl(k
 def test_block_raises_if_the_key_of_the_lock_was_deleted(client, kind):
     with pytest.raises(LeaseLost, match="was deleted while it was held"), HOLDERS[kind](client) as held:
         client.delete(held.key)
+
+
+@for_each_holder
+async def test_closed_async_client_stops_renewing(kv_store, holder):
+    before = asyncio.all_tasks()
+    async with kv_store.async_client(timeout_s=PATIENCE_S) as client:
+        held = await holder(client).__aenter__()
+    with pytest.raises(LeaseLost, match="its client was closed"):
+        held.check()
+    await eventually(lambda: asyncio.all_tasks() <= before)
+
+
+@for_each_holder
+def test_block_raises_if_its_client_was_closed(client, holder):
+    with pytest.raises(LeaseLost, match="its client was closed"), holder(client) as held:
+        client.close()
+    assert held.wait_lost()
+
+
+def test_acquire_and_campaign_return_true(client):
+    assert client.lock("a", ttl=TTL_S).acquire(wait_s=0) is True
+    assert client.elect("b", ttl=TTL_S).campaign(wait_s=0) is True
 
 
 def test_decorated_function_raises(client):
