@@ -3,8 +3,10 @@
   python -m tests.mutation --seed 1 --count 200               the first 200 mutants of that seed
   python -m tests.mutation --seed 1 --skip 200 --count 60     the next 60
   python -m tests.mutation --seed 1 --retry tests/unit/node   the survivors again, after strengthening these tests
+  python -m tests.mutation --seed 1 --target client           only mutants of the Python client
 
-A mutant meets the default in-process tests that cover its line, the quickest first, until one fails. Tests of real
+A mutant removes a statement, a branch, a negation or a keyword argument, or changes an operator or a constant.
+It meets the default in-process tests that cover its line, the quickest first, until one fails. Tests of real
 processes do not take part. Results are kept in .mutation/, so a repeated command continues where it stopped. Delete
 that folder after changing the product: a line that is newer than the measured coverage counts as not covered.
 
@@ -20,7 +22,7 @@ import signal
 import sys
 import time
 import tomllib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 import pytest
@@ -29,29 +31,36 @@ from tests.mutation.campaign import Campaign, Results
 from tests.mutation.mutants import Mutant, draw, mutants_of
 from tests.support.commands import ROOT
 
-# Patterns of modules in kvstore/.
+# Patterns of modules in the packages kvstore and kvcli.
 TARGETS = {
     "access": "service/* auth/* redis/connections/access",
-    "locks and leases": "node/lease* state/leases client/leases client/lock* etcd/lease etcd/locks",
-    "level one": "node/hinted/* state/applied_hints",
-    "backups": "node/recovery/backup* node/recovery/new_cluster state/new_cluster",
-    "Redis writes": "redis/connections/pipeline redis/transactions/executor redis/transactions/batching "
+    "client": "client/*",
+    "key-commands": "commands/put commands/get commands/delete commands/txn commands/watch commands/receipt "
+    "commands/import_ commands/export commands/du",
+    "node": "node/**/*",
+    "leases": "state/leases etcd/lease etcd/locks",
+    "recovery": "state/applied_hints state/new_cluster",
+    "redis-writes": "redis/connections/pipeline redis/transactions/executor redis/transactions/batching "
     "redis/commands/strings redis/commands/lists redis/commands/hashes redis/commands/*sets redis/commands/ttl",
 }
+PACKAGES = [Path("kvstore"), Path("cli/kvcli")]
 TESTS = [
-    *(f"tests/unit/{folder}" for folder in ("client", "etcd", "http", "node", "redis", "server", "state")),
-    *(f"tests/integration/{folder}" for folder in ("auth", "client", "etcd", "http", "redis", "server")),
-    *(f"tests/sim/{folder}" for folder in ("redis", "storage", "store")),
-    *(f"tests/property/test_{name}.py" for name in ("auth_model", "hint_log", "machine_model", "redis_equivalence")),
+    *(f"tests/unit/{folder}" for folder in ("cli", "client", "etcd", "http", "node", "redis", "server", "state")),
+    *(f"tests/integration/{folder}" for folder in ("auth", "cli", "client", "etcd", "http", "redis", "server")),
+    *(f"tests/sim/{folder}" for folder in ("raft", "redis", "storage", "store", "tables")),
+    *(
+        f"tests/property/test_{name}.py"
+        for name in ("auth_model", "client_exactly_once", "hint_log", "machine_model", "redis_equivalence")
+    ),
 ]
 STATE = ROOT / ".mutation"
 EQUIVALENT = tomllib.loads(Path(__file__).with_name("equivalent.toml").read_text(encoding="utf-8"))
 
 
-def all_mutants() -> list[Mutant]:
-    patterns = " ".join(TARGETS.values()).split()
-    paths = {path for pattern in patterns for path in Path("kvstore").glob(f"{pattern}.py") if path.stem != "__init__"}
-    return [mutant for path in sorted(paths) for mutant in mutants_of(path)]
+def modules_of(targets: Iterable[str]) -> set[Path]:
+    patterns = [pattern for target in targets for pattern in TARGETS[target].split()]
+    paths = (path for package in PACKAGES for pattern in patterns for path in package.glob(f"{pattern}.py"))
+    return {path for path in paths if path.stem != "__init__"}
 
 
 def report(drawn: Sequence[Mutant], verdicts: Results) -> None:
@@ -72,6 +81,7 @@ def main() -> int:
     )
     parser.add_argument("tests", nargs="*", default=TESTS, help="test files or folders; by default those of the store")
     parser.add_argument("--seed", type=int, required=True, help="decides the order of the mutants")
+    parser.add_argument("--target", action="append", choices=TARGETS, help="draw only from this code; repeatable")
     parser.add_argument("--count", type=int, default=200, help="how many mutants to draw (default: 200)")
     parser.add_argument("--skip", type=int, default=0, help="how many to leave out first")
     parser.add_argument("--retry", action="store_true", help="also try the survivors again")
@@ -82,8 +92,10 @@ def main() -> int:
     deadline = time.monotonic() + 60 * options.minutes
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that running tests are ended too
     os.chdir(ROOT)
-    mutants, coverage, verdicts = all_mutants(), Results(STATE / "coverage"), Results(STATE / "verdicts")
-    drawn = draw(mutants, options.seed)[options.skip :][: options.count]
+    coverage, verdicts = Results(STATE / "coverage"), Results(STATE / "verdicts")
+    mutants = [mutant for path in sorted(modules_of(TARGETS)) for mutant in mutants_of(path)]
+    chosen = modules_of(options.target or TARGETS)
+    drawn = draw((mutant for mutant in mutants if mutant.path in chosen), options.seed)[options.skip :][: options.count]
 
     def is_open(mutant: Mutant) -> bool:
         return mutant.id not in verdicts or (options.retry and not verdicts[mutant.id]["killer"])

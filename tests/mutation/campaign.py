@@ -74,7 +74,7 @@ class Campaign:
         if session.testsfailed:
             raise session.Interrupted("errors during collection")
         for path in {mutant.path for mutant in self.all_mutants}:
-            importlib.import_module(".".join(path.with_suffix("").parts))
+            importlib.import_module(".".join(path.with_suffix("").parts).removeprefix("cli."))
         by_path = defaultdict(list)
         for item in session.items:
             by_path[item.path].append(item)

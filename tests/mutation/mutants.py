@@ -40,7 +40,7 @@ class Mutant(NamedTuple):
     replacement: ast.AST
 
     def __str__(self) -> str:
-        after = "removed" if isinstance(self.original, ast.stmt) else ast.unparse(self.replacement)
+        after = "removed" if isinstance(self.original, ast.stmt | ast.keyword) else ast.unparse(self.replacement)
         return f"{self.id} {self.path}:{self.original.lineno} {self.function}: {ast.unparse(self.original)} -> {after}"
 
 
@@ -63,6 +63,8 @@ def _changes(node: ast.AST) -> Iterator[tuple[ast.AST, ast.AST]]:
             | ast.Delete()
         ):
             yield node, ast.If(ast.Constant(False), [node], [])
+        case ast.keyword(arg=str(), value=value):
+            yield node, ast.keyword(None, ast.IfExp(ast.Constant(False), value, ast.Dict([], [])))  # **{}
         case ast.If(test=test) | ast.IfExp(test=test):
             yield test, ast.BoolOp(ast.And(), [ast.Constant(False), test])
         case ast.Compare(ops=[first, *others]):

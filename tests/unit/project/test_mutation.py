@@ -39,6 +39,15 @@ def test_planted_bug_reaches_existing_and_new_closures(module, change, result):
     assert [add(add([], "a"), "b") for add in (existing, bounded(1))] == [result, result]
 
 
+def test_dropped_keyword_argument_leaves_the_others_in_place(module):
+    module.write_text("def bounds(end):\n    return lambda: dict(start='a', end=end, level='all')", encoding="utf-8")
+    bounds = runpy.run_path(str(module))["bounds"]
+    existing = bounds("b")
+    (mutant,) = [each for each in mutants_of(module) if str(each).endswith("end=end -> removed")]
+    plant(mutant, [bounds, existing])
+    assert existing() == bounds("b")() == {"start": "a", "level": "all"}
+
+
 def test_new_code_changes_neither_the_ids_nor_the_order_of_other_mutants(module):
     before = [mutant.id for mutant in draw(mutants_of(module), seed=1)]
     module.write_text(f"def following(number):\n    return number + 1\n{SOURCE}", encoding="utf-8")
