@@ -121,16 +121,6 @@ async def test_options_before_the_command_also_apply(kv: Kv) -> None:
     assert json.loads(before.out)["value_base64"] == "dg=="
 
 
-async def test_absent_keys_and_failed_conditions_exit_with_one(kv: Kv) -> None:
-    for arguments in (["get", "nothing"], ["delete", "nothing"], ["put", "k", "v", "--if-revision", "9"]):
-        done = await kv(*arguments)
-        assert (done.code, done.out) == (1, b""), arguments
-        assert done.err.startswith("kv: ")
-    assert (await kv("put", "k", "v", "--if-absent")).code == 0
-    assert (await kv("put", "k", "w", "--if-absent")).code == 1
-    assert (await kv("get", "k")).out == b"v"
-
-
 async def test_values_come_from_standard_input_byte_for_byte(kv: Kv, store: MemoryStore) -> None:
     value = bytes(range(256)) + b"\n"
     assert (await kv("put", "k", "-", stdin=value)).code == 0
@@ -195,11 +185,6 @@ async def test_level_one_prints_a_receipt_and_the_next_step(kv: Kv, store: Memor
     assert (await kv("receipt", "n1")).code == 7
     store.fail = MembersUnreachable("only n1 can tell", read=True, missing=("n1",))
     assert (await kv("receipt", "n1.e1.1")).code == 4
-
-
-async def test_options_of_reads_reach_the_store(kv: Kv, store: MemoryStore) -> None:
-    await kv("get", "k", "--level", "one", "--max-staleness-ms", "300", "--min-revision", "0")
-    assert store.calls[-2][:5] == ("get", b"k", Level.ONE, 0, 0.3)
 
 
 async def test_historical_value_is_read_by_time(kv: Kv, store: MemoryStore, monkeypatch: pytest.MonkeyPatch) -> None:

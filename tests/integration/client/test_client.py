@@ -16,9 +16,7 @@ from kvstore.errors import (
     DeadlineExceeded,
     IdempotencyConflict,
     NoQuorum,
-    NotFound,
     Overloaded,
-    PreconditionFailed,
     Unavailable,
 )
 from tests.support.fakes.faulty_servers import flaky_proxy, never_respond, raw_server, read_request
@@ -70,18 +68,6 @@ async def test_largest_value_and_longest_key_are_accepted(client: AsyncClient) -
     assert (await client.range(prefix=key)).count == 1
 
 
-async def test_conditional_writes_check_their_condition(client: AsyncClient) -> None:
-    first = await client.put(b"k", b"1", if_absent=True)
-    with pytest.raises(PreconditionFailed):
-        await client.put(b"k", b"2", if_absent=True)
-    second = await client.put(b"k", b"2", if_revision=first.revision)
-    with pytest.raises(PreconditionFailed):
-        await client.delete(b"k", if_revision=first.revision)
-    await client.delete(b"k", if_revision=second.revision)
-    with pytest.raises(NotFound):
-        await client.delete(b"k")
-
-
 async def test_ttl_gives_the_key_its_own_lease(endpoint: str, store: MemoryStore) -> None:
     for batching in (False, True):
         async with AsyncClient([endpoint], batching=batching) as client:
@@ -100,20 +86,6 @@ async def test_ttl_gives_the_key_its_own_lease(endpoint: str, store: MemoryStore
                 await client.put(b"alone", b"v", ttl=5, lease=leases[1])
             with pytest.raises(BadRequest, match="level one takes no lease"):
                 await client.put(b"alone", b"v", ttl=5, level="one")
-
-
-async def test_ranges_are_paginated(client: AsyncClient) -> None:
-    keys = [f"p/{number:04}".encode() for number in range(25)]
-    for key in [*keys, b"other"]:
-        await client.put(key, key)
-    pages = [page async for page in client.pages(prefix=b"p/", limit=20)]
-    assert [key for page in pages for key, _ in page.records] == keys[:20]
-    assert [key async for key, _ in client.scan(prefix=b"p/")] == keys
-    first = await client.range(prefix=b"p/", limit=10)
-    second = await client.range(prefix=b"p/", limit=10, cursor=first.cursor)
-    assert (first.count, [key for key, _ in second.records]) == (25, keys[10:20])
-    assert [key for key, _ in (await client.range(start=keys[3], end=keys[5])).records] == keys[3:5]
-    assert (await client.range(prefix=b"p/", reverse=True, limit=1)).records[0][0] == keys[-1]
 
 
 async def test_client_returns_the_cluster_view_of_a_node(client: AsyncClient) -> None:

@@ -1,0 +1,296 @@
+"""When a response is lost, no write reports that it was not applied, and every call ends by its deadline."""
+
+import asyncio
+import io
+import itertools
+import re
+from functools import partial
+from unittest.mock import call
+
+import pytest
+
+from kvcli.catalog import CHANGES
+from kvcli.exit_codes import Exit
+from kvstore.client import Delete, Get, KeyPart, Put, txn
+from kvstore.errors import ConnectionLost, DeadlineExceeded, KvError
+from tests.support.table_store import (
+    FOLLOWER,
+    LEASE,
+    METHODS,
+    NOW,
+    PASSWORD,
+    RECEIPT,
+    Finished,
+    TableStore,
+    name_of,
+    row_id,
+)
+
+KEY_WRITES = [
+    call.put("a", "2", if_revision=1),
+    call.put("a", "2", level="one"),
+    call.put("new", "2", level="all", if_absent=True, idempotency_key="mine"),
+    call.delete("a"),
+]
+WRITES = [
+    *KEY_WRITES,
+    call.put_json("new", 2, if_absent=True),
+    call.increment("a"),
+    call.increment("new", ttl=60),
+    call.batch([Put("new", "2", if_absent=True), Delete("a")]),
+    call.txn(then=txn.Delete("a")),
+    call.delete_range(prefix="k/"),
+    call.delete_keys("k/"),
+    call.restore([KeyPart(b"new", "list", [b"x"])]),
+    call.compact(2),
+    call.grant(60),
+    call.revoke(LEASE),
+    call.lease(),
+    call.lock("job", once="today"),
+    call.elect("leader"),
+    call.publish("s", {"f": "v"}, event_id="4-0"),
+    call.add_group("s", "new"),
+    call.move_group("s", "g"),
+    call.delete_group("s", "g"),
+    call.consume("s", "g", "c"),
+    call.acknowledge("s", "g", "1-0"),
+    call.bound_stream("s", events=5),
+    call.delete_stream("s"),
+    call.change_setting("history_revisions_max", 2_000),
+    call.add_member("n4", "n4:7000"),
+    call.enable_auth(PASSWORD),
+    call.disable_auth(),
+    call.rotate_keys(),
+    call.add_user("new"),
+    call.delete_user("u"),
+    call.set_password("u", PASSWORD),
+    call.grant_role("u", "r"),
+    call.revoke_role("u", "r"),
+    call.add_role("new"),
+    call.delete_role("r"),
+    call.grant_permission("r", ["write"], key="a"),
+    call.revoke_permission("r", ["read"], start="b", end="c"),
+    call.remove_member(FOLLOWER),
+    call.transfer_leader(FOLLOWER),
+]
+COMMANDS = [
+    "kv put new 2 --if-absent",
+    "kv put a 2 --level one",
+    "kv delete a",
+    "kv delete s --all-types",
+    "kv delete --prefix k/",
+    "kv delete --prefix k/ --all-types",
+    'kv txn <<< exists("a")\n\ndel a\n',
+    "kv import - --give-up 0 <<< NAME=value",
+    'kv import - --give-up 0 <<< {"key": "new", "type": "list", "value": ["x"]}',
+    "kv compact 2",
+    "kv lease grant 60",
+    f"kv lease revoke {LEASE}",
+    "kv events publish s text",
+    "kv events limit s --events 5",
+    "kv events replay s g 1-0",
+    "kv events replay s g --after 0",
+    "kv settings set history_revisions_max 2000",
+    "kv member add n4 n4:7000",
+    f"kv member remove {FOLLOWER}",
+    f"kv member transfer {FOLLOWER}",
+    f"kv auth enable --new-password-file - <<< {PASSWORD}",
+    "kv auth disable",
+    "kv auth rotate",
+    "kv user add new --no-password",
+    "kv user admit new --keys k/",
+    f"kv user passwd u --new-password-file - <<< {PASSWORD}",
+    "kv user grant u r",
+    "kv user revoke u r",
+    "kv user delete u",
+    "kv role add new",
+    "kv role grant r write --prefix k/",
+    "kv role revoke r read --start b --end c",
+    "kv role delete r",
+]
+SEVERAL_WRITES = {"lease", "lock", "elect", "kv user admit"}
+# Commands that change files or processes, and those of the platform for services, which write through the client.
+OTHER_COMMANDS = re.compile(
+    "cert|cluster|keyring|snapshot restore|member recover|member unfence"
+    "|agent|config|deploy|events webhook|restart|scale|schedule|service|start|stop"
+)
+READS = [
+    call.get("a"),
+    call.get_value("a"),
+    call.get_text("a"),
+    call.get_json("a"),
+    call.batch([Get("a")]),
+    call.range("k/"),
+    call.pages("k/"),
+    call.scan("k/"),
+    call.list_keys("k/"),
+    call.count_keys("k/"),
+    call.dump("k/"),
+    call.usage(),
+    call.delete_range(prefix="k/", dry_run=True),
+    call.revision_at(NOW),
+    call.watch("a", start=1),
+    call.receipt(RECEIPT),
+    call.wait_receipt(RECEIPT),
+    call.keep_alive(LEASE),
+    call.lease_status(LEASE),
+    call.leases(),
+    call.events("s"),
+    call.follow("s"),
+    call.stream("s"),
+    call.streams(),
+    call.cluster(),
+    call.cluster_document(),
+    call.metrics(),
+    call.settings(),
+    call.job_queues(),
+    call.backup(io.BytesIO()),
+    call.auth_status(),
+    call.get_token("u", PASSWORD),
+    call.user("u"),
+    call.users(),
+    call.role("r"),
+    call.roles(),
+]
+TIMEOUT_S = 1.0
+CLIENT_TIMEOUT_S = 100.0
+_WRITE_REQUEST = re.compile(r"(PUT|POST|DELETE) (?!/v1/(sessions|auth/token|leases/keepalive))")
+
+
+def connection_resets(_store, socket):
+    socket.other.reset()
+
+
+def node_dies(store, _socket):
+    store.cluster.kill(store.leader)
+
+
+def node_freezes(store, _socket):
+    store.cluster.pause(store.leader)
+
+
+def majority_dies(store, socket):
+    """The node then refuses each retry as not applied, which is true only of that retry."""
+    for name in store.followers:
+        store.cluster.kill(name)
+    store.cluster.loop.call_later(0.6, socket.other.reset)
+
+
+def lose_response(store, number, fault):
+    """Lose the response to the write request of this number, from 0, and call `fault` at that moment.
+
+    Returns a list that then holds the socket.
+    """
+    broken = []
+
+    def on_response(request, socket):
+        writes = list(filter(_WRITE_REQUEST.match, store.wiretap.requests))
+        if not broken and writes[number : number + 1] == [request]:
+            broken.append(socket)
+            store.cluster.loop.call_soon(fault, store, socket)
+        return socket not in broken
+
+    store.wiretap.on_response = on_response
+    return broken
+
+
+def with_timeout(row):
+    if isinstance(row, str):
+        return row.replace("kv", f"kv --timeout {TIMEOUT_S}", 1)
+    name, arguments, options = row
+    return name, arguments, {**options, "timeout_s": TIMEOUT_S}
+
+
+def assert_success_or_unknown_outcome(result):
+    if isinstance(result, Finished):
+        assert result.exit_code in (Exit.OK, Exit.UNKNOWN), result
+        assert not re.search("(?i)nothing was", result.messages), result
+    elif isinstance(result, KvError):
+        assert result.outcome in ("unknown", "committed"), repr(result)
+    elif isinstance(result, Exception):
+        assert isinstance(result, ConnectionLost), repr(result)
+
+
+def check_each_lost_response(row, fault, **options):
+    """Run `row` once for each write request that it sends, and lose the response to that request."""
+    nodes = 3 if fault is majority_dies or FOLLOWER in str(row) else 1
+    for number in itertools.count():
+        with TableStore(nodes).with_samples() as store:
+            broken = lose_response(store, number, fault)
+            started = store.cluster.time.now
+            result = store.run(with_timeout(row), timeout_s=CLIENT_TIMEOUT_S, **options)
+            assert broken or number, f"no write was sent: {result}"
+            assert_success_or_unknown_outcome(result)
+            assert store.cluster.time.now - started < CLIENT_TIMEOUT_S / 2
+        if not broken or name_of(row) not in SEVERAL_WRITES:
+            return
+
+
+long = partial(pytest.param, marks=pytest.mark.long)
+
+
+@pytest.mark.parametrize("fault", [connection_resets, node_freezes, long(node_dies), long(majority_dies)])
+@pytest.mark.parametrize("row", WRITES + COMMANDS, ids=row_id)
+def test_write_succeeds_or_has_an_unknown_outcome(row, fault, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    check_each_lost_response(row, fault)
+
+
+@pytest.mark.parametrize("fault", [connection_resets, node_freezes, node_dies, long(majority_dies)])
+@pytest.mark.parametrize("options", [{"batching": True}, {"sessions": False}], ids=str)
+@pytest.mark.parametrize("row", KEY_WRITES, ids=row_id)
+def test_outcome_is_honest_with_batching_and_without_sessions(row, options, fault):
+    check_each_lost_response(row, fault, **options)
+
+
+@pytest.mark.parametrize("row", [*KEY_WRITES, call.batch([Delete("a")]), call.compact(2), "kv delete a"], ids=row_id)
+def test_refusal_of_a_retry_is_not_taken_for_the_outcome(row):
+    check_each_lost_response(row, majority_dies)
+
+
+@pytest.mark.parametrize(("lost", "outcome"), [("GET /v1/kv", "not_applied"), ("POST /v1/txn", "unknown")])
+def test_increment_that_times_out_before_the_request_that_it_shares(lost, outcome):
+    async def increment_twice(kv):
+        calls = [store.call(call.increment("n", timeout_s=timeout_s), kv) for timeout_s in (1, 3)]
+        return await asyncio.gather(*calls)
+
+    with TableStore() as store:
+        store.wiretap.on_response = lambda request, _socket: not request.startswith(lost)
+        assert [error.outcome for error in store.run_with_client(increment_twice)] == [outcome, outcome]
+
+
+@pytest.mark.parametrize(
+    ("row", "exit_code", "message"),
+    [
+        ("kv delete s --all-types", Exit.UNKNOWN, "may have deleted it"),
+        ("kv delete absent --all-types", Exit.ABSENT, "does not exist"),
+        ("kv delete --prefix k/ --all-types", Exit.OK, "more keys may have been removed"),
+    ],
+)
+def test_retried_delete_of_all_types_says_what_it_could_not_count(row, exit_code, message):
+    with TableStore().with_samples() as store:
+        lose_response(store, 0, connection_resets)
+        finished = store.run(row)
+    assert finished.exit_code == exit_code
+    assert message in finished.messages
+
+
+@pytest.fixture(scope="module")
+def frozen_store():
+    with TableStore().with_samples() as store:
+        store.cluster.pause(store.leader)
+        yield store
+
+
+@pytest.mark.parametrize("row", READS, ids=row_id)
+def test_read_ends_by_its_deadline_and_has_no_outcome(frozen_store, row):
+    started = frozen_store.cluster.time.now
+    error = frozen_store.run(with_timeout(row), timeout_s=CLIENT_TIMEOUT_S)
+    assert (type(error), error.outcome) == (DeadlineExceeded, None)
+    allowed_s = 30 if name_of(row) == "backup" else TIMEOUT_S  # a node may have to write a snapshot first
+    assert frozen_store.cluster.time.now - started == pytest.approx(allowed_s, abs=0.25)
+
+
+def test_every_method_and_every_command_that_writes_has_a_row():
+    assert set(map(name_of, WRITES + READS)) == METHODS.keys() - {"close", "mirror"}  # these two take no timeout
+    assert set(map(name_of, COMMANDS)) == {f"kv {name}" for name in CHANGES if not OTHER_COMMANDS.match(name)}
