@@ -578,9 +578,16 @@ def is_idempotency_key(key: Any) -> bool:
     return len(key) <= IDEMPOTENCY_KEY_BYTES_MAX or len(unscoped_key(key)) <= IDEMPOTENCY_KEY_BYTES_MAX
 
 
-def has_token(op: Op) -> bool:
-    """Whether `op` has an idempotency token, so that it is applied once however often it is proposed."""
-    return (op.op if type(op) is Checked else op).token is not None
+_OPEN_SESSION: Final = (OpenSession, OpenSessionOf)
+
+
+def is_repeatable(op: Op) -> bool:
+    """Whether `op` may be proposed again after its outcome was lost. With an idempotency token it is applied only once.
+    Opening a session twice only leaves an unused one.
+    """
+    if type(op) is Checked:
+        op = op.op
+    return op.token is not None or type(op) in _OPEN_SESSION
 
 
 def request_digest(kind: int, key: bytes, value: bytes, condition: int | None) -> int:

@@ -76,7 +76,7 @@ class WriteForwarding:
         self, leader: str, ops: list[Op], level: Level, at: float, request: RequestContext | None
     ) -> list[Attempt]:
         writes = WritesRequest(ops, level, self._context.timeout_ms_until(at))
-        idempotent = all(map(commands.has_token, ops))
+        idempotent = all(map(commands.is_repeatable, ops))
         try:
             # Writes that cannot be retried keep waiting for a deposed leader: only it can report their outcome.
             response = await self._context.calls.call(

@@ -211,7 +211,7 @@ class Replica(AppliedState):
         for op in ops:
             size += op_bytes(op)
             plain = plain and type(commands.plain(op)) in PUT_AND_DELETE
-            idempotent = idempotent and commands.has_token(op)
+            idempotent = idempotent and commands.is_repeatable(op)
         pending.ops, pending.level, pending.at, pending.count, pending.size = ops, level, at, len(ops), size
         # The node refuses a group as a whole for one operation that is not a plain put or delete, retries it after a
         # change of leader only if all are idempotent, and forwards it with one trace context.

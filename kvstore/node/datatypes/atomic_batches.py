@@ -106,7 +106,7 @@ class AtomicBatchWriter:
             except KvError as error:
                 if error.outcome == "unknown":
                     unknown = error
-                    retry = commands.has_token(op) and not isinstance(error, IdempotencyExpired)
+                    retry = commands.is_repeatable(op) and not isinstance(error, IdempotencyExpired)
                 else:
                     retry = isinstance(error, _TRANSIENT_ERRORS)
                 if not retry or self._loop.time() + limits.ATOMIC_BATCH_RETRY_S >= until:

@@ -293,7 +293,7 @@ def test_malformed_auth_operations_are_rejected(op: Any) -> None:
 def test_wrapping_an_operation_with_its_auth_revision_preserves_its_properties() -> None:
     op = checked(put(b"k", b"v", idempotency_token=b"name"), 7)
     assert is_well_formed(op)
-    assert commands.has_token(op)
+    assert commands.is_repeatable(op)
     assert frees_room(checked(commands.delete(b"k"), 7))
     assert not frees_room(op)
     assert op_bytes(op) > op_bytes(op.op)
