@@ -34,6 +34,7 @@ client library raises the same class again, the CLI turns it into an exit code.
       Unavailable           503 ...                   not_applied   exit 4
         NoQuorum                no_quorum
         NoLeader                no_leader
+          NodeOutdated          no_leader             not_applied   exit 4
         MembersUnreachable      members_unreachable
         Discarded               discarded
         NotAVoter               not_a_voter
@@ -347,6 +348,12 @@ class NoLeader(Unavailable):
     """A majority is reachable, but has not elected a leader yet."""
 
     code, title = "no_leader", "No leader"
+
+
+class NodeOutdated(NoLeader):
+    """The node would refuse the caller, but its users and roles may be out of date. Clients receive it as NoLeader."""
+
+    title = "Node outdated"
 
 
 class MembersUnreachable(Unavailable):

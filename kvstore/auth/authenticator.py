@@ -2,12 +2,14 @@
 
 A verified token is cached, so that a request on the hot path needs no signature check. Whether it is still valid (not
 expired; user, password and key unchanged) is checked again by `rights`.
+
+A refusal is final: clients do not try another node. So a node that may lack the latest users, roles or signing keys
+raises NodeOutdated in place of a refusal that depends on them.
 """
 
 import asyncio
 import secrets
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
@@ -16,8 +18,17 @@ from kvstore.auth import jwt_tokens, tokens
 from kvstore.auth.jwt_key_file import KeyFile
 from kvstore.auth.login_throttle import LoginThrottle
 from kvstore.auth.passwords import Passwords
-from kvstore.auth.tokens import BadToken, ShortToken
-from kvstore.errors import AuthChanged, AuthRefused, Forbidden, KvError, Overloaded, Unauthenticated, Unavailable
+from kvstore.auth.tokens import BadToken, ShortToken, UnknownKey
+from kvstore.errors import (
+    AuthChanged,
+    AuthRefused,
+    Forbidden,
+    KvError,
+    NodeOutdated,
+    Overloaded,
+    Unauthenticated,
+    Unavailable,
+)
 from kvstore.model import commands, permissions
 from kvstore.model.auth import ADMIN, KEY_ADD, Rights, is_name
 from kvstore.model.permissions import Need
@@ -62,6 +73,8 @@ def _subject(certificate: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
 _SCHEME: Final = "bearer "
 _FOREVER: Final = float("inf")
 _CATCH_UP_S: Final = 1.0
+# The same for every cause, so that it does not reveal whether a user exists.
+_OUTDATED: Final = "this node cannot admit the request, but its users and roles may be out of date; try another node"
 
 
 class Caller(NamedTuple):
@@ -138,6 +151,11 @@ class Authenticator:
         if self._why_closed() is not None:
             raise Unavailable(f"this node does not accept clients yet: {self.not_ready()}")
 
+    def check_current(self) -> None:
+        """Raises NodeOutdated if this node's users and roles may be too old to justify a refusal."""
+        if self.store.may_be_outdated():
+            raise NodeOutdated(_OUTDATED) from None
+
     def _on_auth_changed(self) -> None:
         was_enabled, self.enabled = self.enabled, self._needs_credentials()
         self.known.clear()
@@ -190,6 +208,8 @@ class Authenticator:
             generation = self._keys.refresh()
             claims = jwt_tokens.read_jwt(text, self._keys.keys, self._audience)
         except BadToken as error:
+            if isinstance(error, UnknownKey):
+                self.check_current()
             raise Unauthenticated(str(error)) from None
         expires_s = claims.expires_s + limits.TOKEN_CLOCK_S_MAX
         return self._require_valid(Caller(claims.user, "jwt", expires_s, None, generation))
@@ -201,6 +221,10 @@ class Authenticator:
         if known is None or (
             caller.since not in (None, known.since) and caller.since not in self._valid_records(caller.user)
         ):
+            if caller.since is None:
+                self.check_current()
+            elif caller.since > auth.revision:  # the token is for a password that this node has yet to apply
+                raise NodeOutdated(_OUTDATED)
             # The message must not reveal whether the user exists.
             raise Unauthenticated("the credentials are invalid or were revoked; log in again")
         if caller.expires_s <= self.now_s():
@@ -220,8 +244,8 @@ class Authenticator:
     # -- passwords
 
     async def authenticate_password(self, user: str, password: str, address: str, timeout_s: float) -> Caller:
-        """The caller with this password. Raises Unauthenticated, TooManyTries, Overloaded. A password that is still
-        queued after `timeout_s` is not checked: its client has moved to another node by then.
+        """The caller with this password. Raises Unauthenticated, Unavailable, TooManyTries, Overloaded. A password that
+        is still queued after `timeout_s` is not checked: its client has moved to another node by then.
         """
         self._check_open()
         try:
@@ -253,6 +277,10 @@ class Authenticator:
         since = None
         try:
             since, records = await self._check_password(user, password, self._wrong_guesses.get(guess))
+            if since is None:
+                # The password may be a new one that this node has not applied yet.
+                is_current = await self._catch_up()
+                since, records = await self._check_password(user, password, records)
         finally:
             if since is None and guess in self._wrong_guesses:
                 self._tries.refund(user, address)
@@ -262,7 +290,17 @@ class Authenticator:
         self._wrong_guesses[guess] = records
         if len(self._wrong_guesses) > limits.LOGIN_TRIES_KEPT_MAX:
             del self._wrong_guesses[next(iter(self._wrong_guesses))]
-        raise Unauthenticated("the user or the password is wrong")
+        raise Unauthenticated("the user or the password is wrong") if is_current else NodeOutdated(_OUTDATED)
+
+    async def _catch_up(self) -> bool:
+        """Wait briefly until this node has applied every acknowledged change, and return whether it has."""
+        if self.store.ready() is not None and self.store.may_be_outdated():
+            return False  # waiting would only keep the client from a better node
+        try:
+            await self.store.view(queries.revision(), timeout_s=_CATCH_UP_S)
+        except KvError:
+            return False
+        return True
 
     async def _check_password(
         self, user: str, password: str, known_wrong: dict[int, bytes] | None
@@ -272,13 +310,6 @@ class Authenticator:
         """
         records = self._valid_records(user)
         matched = None if records == known_wrong else await self._match(records, password)
-        if matched not in self._valid_records(user):
-            # The password may be a new one that this node has not applied yet.
-            with suppress(KvError):
-                await self.store.view(queries.revision(), timeout_s=_CATCH_UP_S)
-            if records != self._valid_records(user):
-                records = self._valid_records(user)
-                matched = await self._match(records, password)
         return (matched if matched in self._valid_records(user) else None), records
 
     def _valid_records(self, user: str) -> dict[int, bytes]:
@@ -317,6 +348,7 @@ class Authenticator:
             self.permission_to_set_password(caller, user, given=True)(rights)
         except Forbidden:
             self.denied_total += 1
+            self.check_current()
             raise
         if rights.anywhere(ADMIN):
             return await self.passwords.hash_password(password)
@@ -337,6 +369,9 @@ class Authenticator:
     async def login(self, user: str, password: str, address: str, timeout_s: float) -> tuple[str, float]:
         """A token for a password, and its lifetime in seconds. Raises AuthRefused if auth is disabled."""
         if not self.enabled:
+            # Without a leader there may be no better node, and the client needs this answer to go on at level ONE.
+            if self.store.may_be_outdated() and (await self.store.cluster()).leader is not None:
+                raise NodeOutdated(_OUTDATED)
             raise AuthRefused("auth is not enabled: no token is needed, and none is issued")
         caller = await self.authenticate_password(user, password, address, timeout_s)
         await self._ensure_signing_key(timeout_s)

@@ -25,6 +25,10 @@ class BadToken(Exception):
     """An invalid token. The message gives the reason and contains nothing of the token."""
 
 
+class UnknownKey(BadToken):
+    """None of the given keys has signed the token."""
+
+
 class ShortToken(NamedTuple):
     """The content of a token. `since`: the version of the password that it was issued for. `key`: the number of its
     signing key; 0 before it is signed.
@@ -58,7 +62,7 @@ def read_token(text: str, keys: Sequence[tuple[int, bytes]]) -> ShortToken:
     for known, secret in keys:
         if known == number and hmac.compare_digest(_mac(secret, body), presented):
             return ShortToken(user, since, float(expires_s), number)
-    raise BadToken("the token is not signed with a key of this cluster")
+    raise UnknownKey("the token is not signed with a key of this cluster")
 
 
 def _mac(secret: bytes, body: str) -> bytes:

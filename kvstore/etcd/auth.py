@@ -278,7 +278,7 @@ class AuthService(Service):
         target is absent.
         """
         try:
-            written = await self.store(call).write(commands.auth(action, *arguments), timeout_s=call.left_s)
+            await self.store(call).write_and_catch_up(commands.auth(action, *arguments), timeout_s=call.left_s)
         except AuthRefused:
             if refused is None:
                 raise
@@ -287,7 +287,6 @@ class AuthService(Service):
             if missing is None:
                 raise
             raise EtcdError(*missing) from None
-        await self.gate.store.wait_for_auth_revision(written.result.revision, timeout_s=call.left_s)
 
 
 def _check_user(name: str) -> None:

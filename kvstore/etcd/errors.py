@@ -90,6 +90,7 @@ AUTH_OLD: Final = (Code.INVALID_ARGUMENT, "etcdserver: revision of auth store is
 NO_LEADER: Final = (Code.UNAVAILABLE, "etcdserver: no leader")
 LEADER_CHANGED: Final = (Code.UNAVAILABLE, "etcdserver: leader changed")
 NOT_CAPABLE: Final = (Code.FAILED_PRECONDITION, "etcdserver: not capable")
+OUTDATED: Final = (Code.UNAVAILABLE, "etcdserver: the users and roles of this member may be out of date")
 STOPPED: Final = (Code.UNAVAILABLE, "etcdserver: server stopped")
 TIMED_OUT: Final = (Code.UNAVAILABLE, "etcdserver: request timed out")
 CANCELLED: Final = (Code.CANCELLED, "etcdserver: request canceled")
@@ -109,6 +110,7 @@ _OF_STORE: Final[dict[type[KvError], Status]] = {
     of_store.Discarded: LEADER_CHANGED,
     of_store.UpgradeIncomplete: NOT_CAPABLE,
     of_store.AuthChanged: AUTH_OLD,
+    of_store.NodeOutdated: OUTDATED,
     of_store.Unavailable: NO_LEADER,
     of_store.DeadlineExceeded: TIMED_OUT,
     of_store.StorageFull: NO_SPACE,

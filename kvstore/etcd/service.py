@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar
 from kvstore import limits, service
 from kvstore.auth.authenticator import Caller, user_of
 from kvstore.errors import Discarded, KvError, NoLeader, NoQuorum, Overloaded, Unauthenticated
-from kvstore.etcd.errors import INVALID_TOKEN, NO_LEADER, PERMISSION_DENIED, TIMED_OUT, USER_EMPTY, EtcdError
+from kvstore.etcd.errors import INVALID_TOKEN, NO_LEADER, OUTDATED, PERMISSION_DENIED, TIMED_OUT, USER_EMPTY, EtcdError
 from kvstore.etcd.members import Members
 from kvstore.etcd.proto.rpc_pb2 import PutResponse, ResponseHeader
 from kvstore.model.primitives import Level
@@ -211,7 +211,8 @@ class Service:
         self, what: str, kind: str | None, call: Call, *, keys: Sequence[bytes] = (), failed: EtcdError | None = None
     ) -> None:
         """Writes the call to the audit log, if that records its kind."""
-        refused = failed is not None and (failed.code, failed.text) in (USER_EMPTY, INVALID_TOKEN, PERMISSION_DENIED)
+        refusals = (USER_EMPTY, INVALID_TOKEN, PERMISSION_DENIED, OUTDATED)
+        refused = failed is not None and (failed.code, failed.text) in refusals
         if self.layer.audits(kind, refused=refused):
             self.layer.audit(
                 call.caller, call.address, kind, what, keys, {"code": None if failed is None else failed.code.name}

@@ -42,7 +42,7 @@ def kind_of(route: Route) -> str | None:
 def audit(service: Service, route: Route, request: Request, answer: Answer, caller: Caller | None) -> None:
     """Writes the entry of a request that has been answered, or whose stream begins, if the audit log takes it."""
     about, kind = answer.about or {}, kind_of(route)
-    refused = answer.status in (401, 403) or bool(about.get("refused"))
+    refused = answer.status in (401, 403) or "outdated" in about or bool(about.get("refused"))
     if not service.audits(kind, refused=refused):
         return
     details: dict[str, Any] = {

@@ -186,9 +186,8 @@ async def changed(
     services: Services, request: Request, action: int, arguments: tuple[object, ...], timeout_s: float
 ) -> Answer:
     """Changes users, roles or keys, and responds once this node has applied the change."""
-    revision = (await services.store.write(commands.auth(action, *arguments), timeout_s=timeout_s)).result.revision
-    await services.gate.store.wait_for_auth_revision(revision, timeout_s=timeout_s)
-    return structured_answer(services, request, 200, AuthChangedBody(revision))
+    written = await services.store.write_and_catch_up(commands.auth(action, *arguments), timeout_s=timeout_s)
+    return structured_answer(services, request, 200, AuthChangedBody(written.result.revision))
 
 
 async def new_record(services: Services, request: Request, user: str, password: str | None) -> bytes:

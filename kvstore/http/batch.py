@@ -10,7 +10,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from kvstore import limits
-from kvstore.errors import BadRequest, Forbidden, KeyTooLong, KvError, TooLarge
+from kvstore.errors import BadRequest, Forbidden, KeyTooLong, KvError, NodeOutdated, TooLarge
 from kvstore.http import parse
 from kvstore.http.answer import (
     JSON,
@@ -178,7 +178,7 @@ async def post_batch(services: Services, request: Request, raw_key: str, query: 
     headers = content_type(offer) + _stamp_header(services, answers)
     answered = Answer(200, headers, encode(BatchAnswerBody(bodies), offer), level.value)
     if services.audited:
-        refused = [op.key for op, each in zip(ops, answers, strict=True) if isinstance(each, Forbidden)]
+        refused = [op.key for op, each in zip(ops, answers, strict=True) if isinstance(each, Forbidden | NodeOutdated)]
         answered.about = {"keys": [op.key for op in ops], "refused": refused}
     return answered
 

@@ -271,7 +271,7 @@ async def put_setting(services: Services, request: Request, raw_key: str, query:
         )
     if not bounds.allow(body.value):
         raise BadRequest(f"{name} must be between {bounds.least:,} and {bounds.most:,} {bounds.unit}")
-    await services.store.write(commands.set_setting(name, body.value), timeout_s=timeout_s)
+    await services.store.write_and_catch_up(commands.set_setting(name, body.value), timeout_s=timeout_s)
     return await _settings_answer(services, request, timeout_s)
 
 

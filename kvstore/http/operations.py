@@ -128,7 +128,7 @@ ANY_ERRORS: Final[tuple[type[KvError], ...]] = (
     errors.InternalError,
 )
 # Of every route that needs credentials.
-CLOSED_ERRORS: Final[tuple[type[KvError], ...]] = (errors.Unauthenticated, errors.Forbidden)
+CLOSED_ERRORS: Final[tuple[type[KvError], ...]] = (errors.Unauthenticated, errors.Forbidden, errors.NoLeader)
 READ_ERRORS: Final = (
     errors.NoQuorum,
     errors.NoLeader,

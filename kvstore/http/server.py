@@ -26,6 +26,7 @@ from kvstore.errors import (
     KeyTooLong,
     KvError,
     MethodNotAllowed,
+    NodeOutdated,
     Overloaded,
     RouteNotFound,
     Unauthenticated,
@@ -407,10 +408,13 @@ class HttpServer:
         if route.takes_level:
             level = parse.level_of(parse.split_target(request.raw_path)[1])
             # The stamp reveals when others write: it is not for a client without credentials or permission.
-            if not headers and not isinstance(error, (Unauthenticated, Forbidden)):
+            if not headers and not isinstance(error, (Unauthenticated, Forbidden, NodeOutdated)):
                 headers = stamp_header(services)
         raised.__traceback__ = None  # its frames may refer to it, and to the body
-        return problem(error, request_id=request_id, read=route.read, level=level, headers=headers)
+        answer = problem(error, request_id=request_id, read=route.read, level=level, headers=headers)
+        if isinstance(error, NodeOutdated):
+            answer.about = {"outdated": True}  # the audit log cannot tell this refusal by its status
+        return answer
 
     def _add_common_headers(self, request: Request, answer: Answer, request_id: str, *, ok: bool) -> None:
         answer.request_id = request_id.encode()

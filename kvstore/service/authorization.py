@@ -11,7 +11,7 @@ import structlog
 
 from kvstore import limits, write_failures
 from kvstore.auth import Authenticator, Caller
-from kvstore.errors import AuthChanged, KvError, UpgradeIncomplete
+from kvstore.errors import AuthChanged, Forbidden, KvError, UpgradeIncomplete
 from kvstore.model import features, permissions
 from kvstore.model.auth import Rights
 from kvstore.model.commands import (
@@ -64,7 +64,7 @@ class Authorizer:
 
     def check(self, need: Need, count_refusal: bool = True) -> int:
         """Returns the auth revision at which the caller has `need`, 0 while auth is disabled. Raises Forbidden,
-        Unauthenticated, and AuthChanged without a caller.
+        Unauthenticated, NodeOutdated, and AuthChanged without a caller.
         """
         authenticator, caller = self._authenticator, self._caller
         if not authenticator.enabled:
@@ -83,8 +83,10 @@ class Authorizer:
                 )
                 self._valid_until_s = now_s + valid_s
             need(self._rights)
-        except KvError:
+        except KvError as error:
             authenticator.denied_total += count_refusal
+            if isinstance(error, Forbidden):
+                authenticator.check_current()
             raise
         return auth.revision
 

@@ -5,7 +5,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from kvstore.errors import Forbidden, StreamNotFound
+from kvstore.errors import Forbidden, NodeOutdated, StreamNotFound
 from kvstore.model import permissions
 from kvstore.model.stream_actions import CreateGroup
 from kvstore.service.store import Store
@@ -22,7 +22,7 @@ async def create_group(
     if action.create_stream:
         try:
             store.check(permissions.manage_groups(stream), count_refusal=False)
-        except Forbidden:
+        except (Forbidden, NodeOutdated):
             with suppress(StreamNotFound):
                 await write(replace(action, create_stream=0))
                 return

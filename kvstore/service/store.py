@@ -1,11 +1,12 @@
 """The node as one caller may use it. Every method checks a permission, and does what `NodeStore` documents."""
 
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import TypeVar
 
 from kvstore.auth import Authenticator, Caller
-from kvstore.errors import KvError
+from kvstore.errors import DeadlineExceeded, KvError, Unavailable
 from kvstore.model import permissions
 from kvstore.model.auth import CONSUME, READ
 from kvstore.model.commands import Op
@@ -52,6 +53,21 @@ class Store:
     async def write(self, op: Op, *, level: Level = Level.QUORUM, timeout_s: float) -> Written:
         """Executes one operation at level QUORUM or ALL."""
         return await write_one(self, op, level, timeout_s)
+
+    async def write_and_catch_up(self, op: Op, *, timeout_s: float) -> Written:
+        """Like `write`, but returns only once this node has applied `op` too."""
+        node, now = self._node, asyncio.get_running_loop().time
+        if (reason := node.ready()) is not None and node.may_be_outdated():
+            raise Unavailable(reason)  # the leader would commit it, but this node could not apply it
+        at = now() + timeout_s
+        written = await self.write(op, timeout_s=timeout_s)
+        try:
+            await node.view(queries.revision(), timeout_s=max(at - now(), 0.001))
+        except KvError as error:
+            # The error of a read would invite a retry, which fails for a change such as adding a user.
+            detail = f"the change is committed, but {node.name} may not have applied it yet"
+            raise DeadlineExceeded(detail, outcome="committed") from error
+        return written
 
     async def check_session(self, session: int, *, timeout_s: float) -> None:
         """Raises Forbidden if the session belongs to another user."""

@@ -183,6 +183,7 @@ class SimCluster:
         # Monitors of permanently lost disks: the entries they acknowledged were durable at the time.
         self.lost_disks: list[NodeMonitor] = []
         self.wiped: set[str] = set()
+        self._cluster_id: str | None = None  # known once a node has booted; that of a single node is random
         self._disk_bytes = disk_bytes
         self.vaults: dict[str, Vault] = {}  # for nodes with encryption at rest
         self.sync_s: dict[str, float] = {}  # hosts whose disk is slow, and how long each sync takes
@@ -291,6 +292,7 @@ class SimCluster:
             segment_bytes=self._segment_bytes,
             vault=self.vaults.get(name, NO_KEYS),
         )
+        self._cluster_id = self._cluster_id or opened.identity.cluster_id
         self._check_recovered(host, opened)
         connections = Connections(
             loop=process.loop,
@@ -385,7 +387,7 @@ class SimCluster:
         if name in self.first_names and name not in self.wiped:
             return None
         first = {each: f"{each}:{PORT}" for each in self.first_names}
-        return cluster_id_of(Bootstrap(name, first, ""), random.Random(0))
+        return self._cluster_id or cluster_id_of(Bootstrap(name, first, ""), random.Random(0))
 
     def _check_recovered(self, name: str, opened: DataDirectory) -> None:
         before = self.monitors.get(name)

@@ -29,6 +29,7 @@ from kvstore.errors import (
     MembershipRefused,
     MembersUnreachable,
     MethodNotAllowed,
+    NodeOutdated,
     NoLeader,
     NoQuorum,
     NotAVoter,
@@ -84,6 +85,7 @@ PREFIXES: Final[dict[type[KvError], str]] = {
     Divergence: "DIVERGENCE",
     NoQuorum: "NOQUORUM",
     NoLeader: "NOLEADER",
+    NodeOutdated: "NOLEADER",
     Unavailable: "NOLEADER",
     MembersUnreachable: "MEMBERSUNREACHABLE",
     Discarded: "DISCARDED",
@@ -128,7 +130,8 @@ MEANINGS: Final = {
     "EXECABORT": "`EXEC` of a transaction in which a command was refused; nothing was applied",
     "NOPROTO": "`HELLO` with another protocol than 2 or 3",
     "LAGGED": "a subscriber was too slow: the connection is closed instead of skipping a message",
-    "LOADING": "precedes a transient error on a connection that uses collections or channels; nothing was applied",
+    "LOADING": "precedes a transient error on a connection that uses collections or channels, or from a node whose "
+    "users and roles may be out of date; nothing was applied",
     "SHUTTINGDOWN": "sent by a stopping node before 0.11, which did not execute the command; later ones just close "
     "the connection",
 }
@@ -202,7 +205,7 @@ def code_of(reply: Error) -> str:
 
 def is_refusal(reply: Reply) -> bool:
     """Whether `reply` is an error for lack of credentials or of a permission."""
-    return type(reply) is Error and reply.startswith((b"NOAUTH ", b"NOPERM ", b"WRONGPASS "))
+    return type(reply) is Error and reply.startswith((b"NOAUTH ", b"NOPERM ", b"WRONGPASS ", b"LOADING "))
 
 
 def wrong_type() -> CommandError:
@@ -237,7 +240,10 @@ LAGGED: Final = error("LAGGED", "this subscriber was too slow and has missed mes
 def error_reply(failure: KvError, *, read: bool = False) -> Error:
     """The reply for `failure`. `read`: it is known that nothing was to be changed."""
     failure.__traceback__ = None  # the frames that it came through may hold it, too, and what was to be written
-    return error(prefix_of(failure, read=read), _text(failure))
+    reply = error(prefix_of(failure, read=read), _text(failure))
+    if isinstance(failure, NodeOutdated) and failure.retry_safe:
+        return Error(b"LOADING " + reply)  # client libraries retry that, also as the reply to AUTH
+    return reply
 
 
 def prefix_of(failure: KvError, *, read: bool = False) -> str:

@@ -72,6 +72,14 @@ async def node(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[
     node.gate.close()
 
 
+@pytest.mark.parametrize("node", [AUDIT_DEFAULT], indirect=True)
+async def test_retryable_refusals_of_an_outdated_node_are_recorded(node: AuditFixture) -> None:
+    node.store.may_be_outdated = lambda: True
+    await node.request_as("r-read", "GET", "/v1/kv/b/1")
+    await (await node.connect_redis("r-read")).call("GET", "b/1")
+    assert await node.logged("code", "keys") == [("no_leader", ["b/1"]), ("LOADING", ["b/1"])]
+
+
 async def test_entry_records_user_operation_target_and_outcome(node: AuditFixture) -> None:
     assert (await node.request_as("r-write", "PUT", "/v1/kv/a/9", "X-Request-Id: mine", body=b"MARKER")).status == 200
     assert (await node.request_as("r-write", "PUT", "/v1/kv/b%2F9?level=one", body=b"MARKER")).status == 403

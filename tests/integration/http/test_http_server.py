@@ -441,6 +441,9 @@ async def test_health_and_readiness_are_reported(node: HttpFixture) -> None:
     conn = await node.connect()
     assert (await conn.request("GET", "/livez")).body == b"ok\n"
     assert (await conn.request("GET", "/readyz")).status == 200
+    node.store.why_unhealthy = lambda: "its disk is full"
+    reply = await conn.request("GET", "/readyz")
+    assert (reply.status, reply.headers["KV-Unhealthy"]) == (200, "its disk is full")
     node.store.not_ready = "no leader is known yet"
     reply = await conn.request("GET", "/readyz")
     assert (reply.status, reply.json["detail"]) == (503, "no leader is known yet")

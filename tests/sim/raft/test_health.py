@@ -332,6 +332,16 @@ def test_cluster_without_a_healthier_majority_keeps_serving_on_overdue_disks(nam
         assert cluster.invariants.elections_total == elections
 
 
+def test_nodes_stay_ready_if_all_disks_stall_under_writes_at_level_one(cluster):
+    cluster.run_for(1.0)
+    for name in NODES:
+        cluster.hang_disk(name, 20.0)
+        start_write(cluster, name, b"k", b"v", ONE).add_done_callback(ignore)
+        cluster.run_for(0.1)
+    assert readiness(cluster, NODES, 6.0) == always_ready(NODES)
+    assert poll_peers(cluster) == [-2, -2, -2]
+
+
 def test_followers_with_hung_disks_serve_reads_but_do_not_count_in_the_margin(cluster):
     leader, *followers = leader_and_followers(cluster)
     for name in followers:

@@ -260,6 +260,12 @@ class TestCluster:
         assert any("repair its disk" in finding.todo for finding in report.findings)
         assert report.summary.endswith("0 more may fail")
 
+    def test_ready_member_that_cannot_store_is_named_and_leaves_no_margin(self) -> None:
+        members = [*THREE_MEMBERS[:2], THREE_MEMBERS[2]._replace(ready=True, writable=False)]
+        report = diagnose(*(scrape_of(view(each.name, "n1", members)) for each in members))
+        assert finding_codes(report) == ["not_writable", "no_margin"]
+        assert report.findings[0].detail.startswith("n3 ")
+
     def test_two_leaders_in_one_term_are_reported(self) -> None:
         report = diagnose(*cluster()[::2], scrape_of(view("n2", "n2", THREE_MEMBERS)))
         assert (report.exit_code, finding_codes(report)) == (Exit.INTERNAL, ["two_leaders"])

@@ -29,6 +29,7 @@ from tests.support.steady import PATIENCE_S, deadline_in
 # Arguments for every method of Store that can be awaited.
 CALLS: dict[str, tuple[tuple[Any, ...], dict[str, Any]]] = {
     "write": ((commands.put(b"k", b"v"),), {}),
+    "write_and_catch_up": ((commands.put(b"k", b"v"),), {}),
     "view": ((queries.get(b"k"),), {}),
     "wait_for_events": (({b"s": bytes(16)},), {}),
     "watch": ((b"k",), {"prefix": False, "start": None}),

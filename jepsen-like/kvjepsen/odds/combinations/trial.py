@@ -17,6 +17,7 @@ from itertools import count, pairwise
 from typing import Any, Final
 
 from kvjepsen.odds.combinations import plan
+from kvjepsen.odds.combinations.faults import SEGMENT_BYTES, inject, use_up_segments
 from kvjepsen.odds.combinations.plan import Combination, Fault, node_label, predict
 from kvjepsen.odds.plan import LEVELS, node_names
 from kvjepsen.odds.results import Outcome
@@ -39,12 +40,7 @@ _LATE_S_MAX: Final = 0.5
 _PROMPT_S: Final = 0.25
 _ROUND_S: Final = 1.0  # in which each client reads and writes at QUORUM
 _POLL_S: Final = 0.1
-
-# A full disk has no effect until the journal has used up its segments. So they are small, and filled at once.
-_SEGMENT_BYTES: Final = 128 << 10
-_FILLER: Final = bytes(_SEGMENT_BYTES // 8)
-_FILLER_COUNT: Final = 24
-_FILL_S: Final = 0.5
+_FILL_S: Final = 0.5  # until a full disk takes effect
 
 
 @dataclass(slots=True)
@@ -75,9 +71,7 @@ def run_combination(combination: Combination, seed: int) -> Result:
     """Run `combination`. The result depends only on the arguments. Raises SetupFailed."""
     silence_logs()
     names, cluster_seed = node_names(combination.n), f"{seed} {combination.id}"
-    with closing(
-        SimCluster(names, seed=cluster_seed, settings=RaftSettings(), segment_bytes=_SEGMENT_BYTES)
-    ) as cluster:
+    with closing(SimCluster(names, seed=cluster_seed, settings=RaftSettings(), segment_bytes=SEGMENT_BYTES)) as cluster:
         trial = _Trial(cluster, combination)
         try:
             cluster.run(trial.run())
@@ -162,37 +156,12 @@ class _Trial:
         await asyncio.sleep(max(offsets_s))
 
     def _inject(self, fault: Fault, hung_until_s: float) -> None:
-        cluster = self._cluster
-        name, *others = (self._names[node] for node in fault.nodes)
-        match fault.kind:
-            case plan.KILLED:
-                self._running.remove(fault.nodes[0])
-                cluster.kill(name)
-            case plan.FROZEN:
-                self._running.remove(fault.nodes[0])
-                cluster.pause(name)
-            case plan.BEHIND:
-                cluster.network.fall_behind(name)
-            case plan.SLOW | plan.CRAWLING:
-                cluster.sync_s[name] = plan.SYNC_S[fault.kind]
-            case plan.HUNG:
-                cluster.hang_disk(name, hung_until_s - self._time.now)
-            case plan.FULL:
-                cluster.disks[name].capacity_bytes = 0
-                self._start(self._use_up_segments())
-            case plan.CUT:
-                cluster.partition([name], others)
-            case plan.ONE_WAY:
-                # A member sends only on connections that it has opened.
-                cluster.network.block_dialing(others[0], name)
-
-    async def _use_up_segments(self) -> None:
-        put = partial(SimNode.put, key=b"filler", value=_FILLER, level=Level.QUORUM, timeout_s=_TIMEOUT_S)
-        for _ in range(_FILLER_COUNT):
-            try:
-                await self._cluster.call(self._cluster.leader() or self._names[0], put)
-            except ATTEMPT_ERRORS:
-                await asyncio.sleep(_POLL_S)
+        names = [self._names[node] for node in fault.nodes]
+        inject(self._cluster, fault.kind, names, hang_s=hung_until_s - self._time.now)
+        if fault.kind in (plan.KILLED, plan.FROZEN):
+            self._running.remove(fault.nodes[0])
+        elif fault.kind == plan.FULL:
+            self._start(use_up_segments(self._cluster, self._names[0]))
 
     def _heal(self) -> None:
         cluster = self._cluster
