@@ -483,7 +483,10 @@ async def _bootstrap(config: ServerConfig, *, joining: bool = False) -> Bootstra
         except NotText as error:
             raise ConfigError(f"join_token_file: {config.join_token_file} {error}") from None
     tls = Tls(config.tls_ca, config.tls_cert, config.tls_key, config.tls_version_min) if config.tls else None
-    async with AsyncClient(config.join.split(","), tls=tls, token=token) as client:
+    endpoints = config.join.split(",")
+    if joining:
+        random.shuffle(endpoints)  # the first may be so outdated that its members lack the leader
+    async with AsyncClient(endpoints, tls=tls, token=token) as client:
         view = await client.cluster()
     others = {member.name: member.peer for member in view.members if member.name != config.name}
     return alone._replace(members=alone.members | others, joins=view.cluster_id)

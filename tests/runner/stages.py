@@ -97,6 +97,7 @@ def _seeds(number: int, commit: str) -> Stage:
 
 _UNIT: Final = ("tests/unit", "tests/property", "tests/docs")
 _SERVER_MUTANTS: Final = "tests/e2e/harness/test_server_mutants.py"
+_ADMINISTRATION: Final = "tests/sim/raft/test_administration.py"
 _ODDS: Final = "tests/e2e/harness/test_odds.py"
 _HOSTS: Final = {
     "runbooks": "tests/e2e/manual/test_production_pages.py",
@@ -123,7 +124,8 @@ def all_stages(commit: str) -> list[Stage]:
         Stage("types", _program("mypy"), starts_with="unit"),
         replace(_tests("sim", "tests/sim", processes=2), starts_with="integration"),
         _long_tests("unit", *_UNIT, processes=2, marks=""),  # some property tests carry no mark
-        _long_tests("sim", "tests/sim", processes=2),
+        _long_tests("sim", "tests/sim", f"--ignore={_ADMINISTRATION}", processes=2),
+        _long_tests("administration", _ADMINISTRATION, processes=2),
         _long_tests("integration", "tests/integration", "jepsen-like/regressions", "tests/e2e", *other_e2e),
         *(_long_tests(folder, f"tests/e2e/{folder}", *without_slowest) for folder in _OWN_LONG_STAGE),
         _long_tests("services", *_SLOWEST_SERVICES),
