@@ -1,11 +1,12 @@
 """The base of every client method: endpoints, failover, the session and deadlines."""
 
 import os
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from types import TracebackType
 from typing import ClassVar, Final, Self
-from urllib.parse import quote, quote_from_bytes
+from urllib.parse import quote_from_bytes
 
 from kvstore import limits
 from kvstore.balancing import Balancer
@@ -27,6 +28,7 @@ JSON: Final = {"Accept": "application/json"}
 JSON_BODY: Final = {**JSON, "Content-Type": "application/json"}
 
 _ENDPOINTS: Final = "KV_ENDPOINTS"
+_UNRESERVED: Final = re.compile(rb"[A-Za-z0-9_.~-]*")
 _DOTS: Final = {b".": "%2E", b"..": "%2E%2E"}
 
 
@@ -49,7 +51,7 @@ def key_path(key: Data) -> str:
         raise BadRequest("the key is empty; a key has 1 to 4,096 bytes")
     if len(key) > limits.KEY_BYTES_MAX:
         raise KeyTooLong(f"the key has {len(key):,} bytes; at most {limits.KEY_BYTES_MAX:,} are allowed")
-    return "/v1/kv/" + (_DOTS.get(key) or quote_from_bytes(key, safe=""))
+    return "/v1/kv/" + (_DOTS.get(key) or _percent_encoded(key))
 
 
 def query(parameters: Iterable[tuple[str, str | bytes | float | None]]) -> str:
@@ -58,9 +60,12 @@ def query(parameters: Iterable[tuple[str, str | bytes | float | None]]) -> str:
     for name, value in parameters:
         if value is None:
             continue
-        encoded = quote_from_bytes(value, safe="") if isinstance(value, bytes) else quote(str(value), safe="")
-        pairs.append(f"{name}={encoded}")
+        pairs.append(f"{name}={_percent_encoded(value if isinstance(value, bytes) else str(value).encode())}")
     return "&".join(pairs)
+
+
+def _percent_encoded(data: bytes) -> str:
+    return data.decode() if _UNRESERVED.fullmatch(data) else quote_from_bytes(data, safe=b"")
 
 
 # What a forked child has inherited is never finalized there: closing a connection would take it from the parent, too.

@@ -17,13 +17,14 @@
 
 import asyncio
 import logging
+import math
 import os
 import re
 import socket
 import ssl
 import weakref
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple, cast
 
 import httptools
@@ -55,6 +56,7 @@ _FORGOTTEN: Final = (
 
 # The delay before the next address of a host is tried in parallel (RFC 8305).
 _NEXT_S: Final = 0.25
+_READ_BYTES: Final = 64 << 10
 _TIMER_SLACK_S: Final = 0.01
 _PROBE: Final = Request("GET", "/livez", "", {}, None, write=False, timed=False, urgent=True)
 _ENDPOINT: Final = re.compile(r"(https?)://(\[([^\]]+)\]|([^:/]+))(?::([0-9]+))?")
@@ -74,6 +76,8 @@ class HttpTransport:
         self._free = asyncio.Semaphore(limits.CLIENT_CONNECTIONS_MAX)
         self._free_streams = asyncio.Semaphore(limits.CLIENT_STREAMS_MAX)
         self._free_urgent = asyncio.Semaphore(limits.CLIENT_LEASE_CONNECTIONS_MAX)
+        # All connections read into it, and parse it at once. Otherwise asyncio allocates 256 KiB for each read.
+        self._buffer = memoryview(bytearray(_READ_BYTES))
         self._open: set[_Connection] = set()
         self._contacts: dict[str, _Contact] = {}  # by endpoint
         self._probes: dict[str, asyncio.Task[None]] = {}  # by endpoint
@@ -277,7 +281,7 @@ class HttpTransport:
 
     async def _dial(self, endpoint: str, within_s: float) -> "_Connection":
         address, started = self._parsed[endpoint], asyncio.get_running_loop().time()
-        connection = await _connect(endpoint, address, self._context if address.tls else None, within_s)
+        connection = await _connect(endpoint, address, self._context if address.tls else None, self._buffer, within_s)
         connection.contact.response_s = connection.loop.time() - started
         connection.contact = self._contacts.setdefault(endpoint, connection.contact)
         self._open.add(connection)
@@ -337,24 +341,41 @@ class _Contact:
         return limits.CLIENT_PROBE_S_MIN + 2 * self.response_s
 
 
-class _Headers(dict[str, str]):
-    """Headers with lower-case names and case-insensitive lookup."""
+class _Headers(Mapping[str, str]):
+    """Headers with case-insensitive lookup. Most are never read, so they are decoded on demand."""
+
+    __slots__ = ("raw",)
+
+    def __init__(self) -> None:
+        self.raw: dict[bytes, bytes] = {}  # by lower-case name
 
     def get(self, name: str, default: str | None = None) -> str | None:  # type: ignore[override]
-        return super().get(name.lower(), default)
+        value = self.raw.get(name.lower().encode())
+        return default if value is None else value.decode("utf-8", "surrogateescape")
 
     def __getitem__(self, name: str) -> str:
-        return super().__getitem__(name.lower())
+        value = self.get(name)
+        if value is None:
+            raise KeyError(name)
+        return value
 
-    def __contains__(self, name: object) -> bool:
-        return isinstance(name, str) and super().__contains__(name.lower())
+    def __iter__(self) -> Iterator[str]:
+        return (name.decode("latin-1") for name in self.raw)
+
+    def __len__(self) -> int:
+        return len(self.raw)
 
 
-class _Connection(asyncio.Protocol):
+class _Connection(asyncio.BufferedProtocol):
     """One connection, with at most one request in progress. `_parts` holds the body received so far."""
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, endpoint: str, authority: str, context: ssl.SSLContext | None
+        self,
+        loop: asyncio.AbstractEventLoop,
+        endpoint: str,
+        authority: str,
+        context: ssl.SSLContext | None,
+        buffer: memoryview,
     ) -> None:
         self.loop = loop
         self.endpoint = endpoint
@@ -365,6 +386,7 @@ class _Connection(asyncio.Protocol):
         self.status = 0
         self.headers = _Headers()
         self._authority = authority
+        self._buffer = buffer
         self._transport: asyncio.Transport | None = None
         self._parser = httptools.HttpResponseParser(self)
         self._parts: deque[bytes] = deque()
@@ -376,6 +398,7 @@ class _Connection(asyncio.Protocol):
         self._failure: AttemptFailed | None = None
         self._waiter: asyncio.Future[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = self._check_at = math.inf
         self._on_silence: Callable[[_Connection], None] | None = None
         self._ends = self._idle_s = self._received_at = 0.0
 
@@ -451,27 +474,44 @@ class _Connection(asyncio.Protocol):
             raise self._failure
         self._ends, self._idle_s, self._received_at = ends, idle_s, self.loop.time()
         self._waiter = self.loop.create_future()
-        self._timer = self._next_check(self._received_at)
+        self._schedule_check(self._received_at)
         try:
             await self._waiter
         finally:
             self._waiter = None
+
+    def _schedule_check(self, now: float) -> None:
+        self._check_at = min(self._ends, self._received_at + self._idle_s)
+        if self._on_silence is not None:
+            self._check_at = min(self._check_at, now + self.contact.patience_s)
+        # The timer of an earlier request is kept unless it is too late, so most requests need none of their own.
+        if self._check_at < self._timer_at:
+            self._start_timer()
+
+    def _start_timer(self) -> None:
+        self._stop_timer()
+        self._timer = self.loop.call_at(self._check_at, self._on_timer)
+        self._timer_at = self._check_at
+
+    def _stop_timer(self) -> None:
+        if self._timer is not None:
             self._timer.cancel()
+        self._timer, self._timer_at = None, math.inf
 
-    def _check_timeout(self) -> None:
-        now = self.loop.time()
-        if now >= min(self._ends, self._received_at + self._idle_s):
-            self._wake(TimedOut("no response in time"))
+    def _on_timer(self) -> None:
+        of_earlier_request = self._timer_at < self._check_at
+        self._timer, self._timer_at = None, math.inf
+        if self._waiter is None:
             return
-        if self._on_silence is not None:
-            self._on_silence(self)
-        self._timer = self._next_check(now)
-
-    def _next_check(self, now: float) -> asyncio.TimerHandle:
-        at = min(self._ends, self._received_at + self._idle_s)
-        if self._on_silence is not None:
-            at = min(at, now + self.contact.patience_s)
-        return self.loop.call_at(at, self._check_timeout)
+        now = self.loop.time()
+        if of_earlier_request:
+            self._start_timer()
+        elif now >= min(self._ends, self._received_at + self._idle_s):
+            self._wake(TimedOut("no response in time"))
+        else:
+            if self._on_silence is not None:
+                self._on_silence(self)
+            self._schedule_check(now)
 
     def _wake(self, failure: AttemptFailed | None = None) -> None:
         if self._waiter is not None and not self._waiter.done():
@@ -481,6 +521,7 @@ class _Connection(asyncio.Protocol):
                 self._waiter.set_exception(failure)
 
     def _end(self, failure: AttemptFailed) -> None:
+        self._stop_timer()
         if self._failure is None:
             self._failure = failure
         self._wake(None if self._done else self._failure)
@@ -490,7 +531,13 @@ class _Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # that of uvloop is no instance of it
 
-    def data_received(self, data: bytes) -> None:
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self.data_received(self._buffer[:nbytes])
+
+    def data_received(self, data: bytes | memoryview) -> None:
         self._received_at = self.contact.received_at = self.loop.time()
         if self._done:
             self.abort("the server sent an unsolicited response")
@@ -528,9 +575,8 @@ class _Connection(asyncio.Protocol):
     def on_header(self, name: bytes, value: bytes) -> None:
         if self._done:
             return
-        header = name.decode("latin-1").lower()
-        text = value.decode("utf-8", "surrogateescape")
-        self.headers[header] = f"{dict.__getitem__(self.headers, header)}, {text}" if header in self.headers else text
+        raw, name = self.headers.raw, name.lower()
+        raw[name] = raw[name] + b", " + value if name in raw else value
 
     def on_headers_complete(self) -> None:
         if self._done or self._parser.get_status_code() < 200:
@@ -591,7 +637,9 @@ async def _acquire(slots: asyncio.Semaphore, within_s: float) -> None:
         raise NotSent("no connection was free in time") from error
 
 
-async def _connect(endpoint: str, address: _Address, context: ssl.SSLContext | None, within_s: float) -> _Connection:
+async def _connect(
+    endpoint: str, address: _Address, context: ssl.SSLContext | None, buffer: memoryview, within_s: float
+) -> _Connection:
     """A new connection to the first address of the host that accepts one. Raises NotSent."""
     loop = asyncio.get_running_loop()
     ends = loop.time() + within_s
@@ -608,7 +656,7 @@ async def _connect(endpoint: str, address: _Address, context: ssl.SSLContext | N
             else:
                 where = {"host": addresses[0][4][0] if addresses else address.host, "port": address.port}
             _, connection = await loop.create_connection(
-                lambda: _Connection(loop, endpoint, address.authority, context), **where, **secure
+                lambda: _Connection(loop, endpoint, address.authority, context, buffer), **where, **secure
             )
             return connection
     except TimeoutError as error:

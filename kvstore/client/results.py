@@ -98,7 +98,7 @@ class KeptAlive(NamedTuple):
 def decode_json(body: bytes, *, read: bool) -> dict[str, Any]:
     """The JSON object in `body`. Raises InternalError for anything else."""
     try:
-        document = json.loads(body)
+        document = json.loads(body.decode())
     except ValueError as error:
         raise foreign(f"not JSON ({error})", read) from error
     if not isinstance(document, dict):

@@ -24,7 +24,7 @@ _RANGE_OPERATIONS: Final = {"GET": "range", "DELETE": "delete_range"}
 def span(method: str, path: str) -> AbstractContextManager[None]:
     """The span of a request. Keepalives get none."""
     trace = sys.modules.get("opentelemetry.trace")
-    if not hasattr(trace, "get_tracer") or UNTRACED.get() or path == "/v1/leases/keepalive":
+    if trace is None or not hasattr(trace, "get_tracer") or UNTRACED.get() or path == "/v1/leases/keepalive":
         return _NO_SPAN
     return _span(trace, _operation(method, path))
 
