@@ -98,6 +98,7 @@ def _seeds(number: int, commit: str) -> Stage:
 _UNIT: Final = ("tests/unit", "tests/property", "tests/docs")
 _SERVER_MUTANTS: Final = "tests/e2e/harness/test_server_mutants.py"
 _ADMINISTRATION: Final = "tests/sim/raft/test_administration.py"
+_CLIENT_FAULTS: Final = "tests/sim/client/test_client_faults.py"
 _ODDS: Final = "tests/e2e/harness/test_odds.py"
 _HOSTS: Final = {
     "runbooks": "tests/e2e/manual/test_production_pages.py",
@@ -124,7 +125,7 @@ def all_stages(commit: str) -> list[Stage]:
         Stage("types", _program("mypy"), starts_with="unit"),
         replace(_tests("sim", "tests/sim", processes=2), starts_with="integration"),
         _long_tests("unit", *_UNIT, processes=2, marks=""),  # some property tests carry no mark
-        _long_tests("sim", "tests/sim", f"--ignore={_ADMINISTRATION}", processes=2),
+        _long_tests("sim", "tests/sim", f"--ignore={_CLIENT_FAULTS}", f"--ignore={_ADMINISTRATION}", processes=2),
         _long_tests("administration", _ADMINISTRATION, processes=2),
         _long_tests("integration", "tests/integration", "jepsen-like/regressions", "tests/e2e", *other_e2e),
         *(_long_tests(folder, f"tests/e2e/{folder}", *without_slowest) for folder in _OWN_LONG_STAGE),
@@ -139,6 +140,7 @@ def all_stages(commit: str) -> list[Stage]:
         _fuzzing("fuzz-tls", "--tls", "--frames=20000", "--requests=5000", "--api-requests=0", "--commands=5000",
                  "--calls=100000"),
         Stage("audit", _module("tests.tools.lock_audit"), long=True, skip_status=3, downloads=True),
+        replace(_long_tests("client", _CLIENT_FAULTS, processes=2), name="combinations-client"),
         _combinations("three", commit, "--nodes=3", "--combinations=3"),
         _combinations("five-pairs", commit, "--nodes=5", "--combinations=2"),
         _combinations("five-triples", commit, "--nodes=5", "--combinations=3", "--trials=1000"),

@@ -1,0 +1,70 @@
+"""While a majority works, the application works: every activity of the Python client, under every single fault.
+
+A slice of the combinations runs in every change, and all of them with `./tests/run.sh combinations-client`.
+"""
+
+import inspect
+import sys
+
+import pytest
+
+from kvstore import limits
+from kvstore.client import AsyncClient, AsyncElection, AsyncLease, AsyncLock
+from kvstore.testing import sockets
+from tests.support.client import activities
+from tests.support.client.simulation import COMBINATIONS, Combination, simulate
+
+
+@pytest.fixture(autouse=True)
+def _as_in_production(monkeypatch):
+    monkeypatch.setattr(limits, "DISCOVERY_S_MIN", 2.0)  # other tests turn discovery off
+    monkeypatch.setattr(sockets, "KERNEL_BUFFER_BYTES", 64 << 10)
+
+
+def problems(trials):
+    return {name: trial.problem for name, trial in trials.items() if trial.problem}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("combination", COMBINATIONS, ids=" ".join)
+def test_every_activity_works(combination):
+    assert problems(simulate(combination)) == {}
+
+
+@pytest.mark.parametrize(
+    ("combination", "names"),
+    [
+        ("password frozen own-follower before-first-call", "many-gets many-puts"),
+        ("anonymous frozen other-leader mid-call", "first-put first-put-one-endpoint"),
+        ("anonymous powered-off own-follower after-idleness", "put backup"),
+    ],
+)
+def test_failover_takes_about_a_second(combination, names):
+    trials = simulate(Combination(*combination.split()), names.split())
+    assert problems(trials) == {}
+    assert max(trial.slowest_call_s for trial in trials.values()) < 1.5
+
+
+def test_every_public_method_has_an_activity_that_works_with_a_frozen_node(monkeypatch):
+    unused = {name for name in dir(AsyncClient) if callable(getattr(AsyncClient, name)) and not name.startswith("_")}
+    kinds = (AsyncLease, AsyncLock, AsyncElection)
+    unused |= {f"{kind.__name__}.{name}" for kind in kinds for name in waiting_methods(kind)}
+
+    def record_use(instance, name):
+        caller = sys._getframe(1)
+        trial = caller.f_locals.get("trial") if caller.f_globals is vars(activities) else None
+        if trial is not None and instance is not trial.other:
+            unused.discard(name if isinstance(instance, AsyncClient) else f"{type(instance).__name__}.{name}")
+        return object.__getattribute__(instance, name)
+
+    for kind in (AsyncClient, *kinds):
+        monkeypatch.setattr(kind, "__getattribute__", record_use)
+    assert problems(simulate(Combination("password", "frozen", "own-follower", "token-renewal"))) == {}
+    assert unused == set(" ".join(activities.WITHOUT_ACTIVITY.values()).split()), "add an activity, or a reason"
+
+
+def waiting_methods(kind):
+    public = {name: method for name, method in vars(kind).items() if not name.startswith("_")}
+    return [
+        name for name, each in public.items() if inspect.iscoroutinefunction(each) or inspect.isasyncgenfunction(each)
+    ]
