@@ -189,7 +189,9 @@ class Sessions:
 
     def _forget_below(self, session: _Session, floor: int) -> None:
         answers = session.answers
-        if floor - session.floor <= len(answers):
+        if len(answers) == 1 and session.floor in answers:
+            removed = [answers.pop(session.floor)]  # the usual case: a client with one write at a time
+        elif floor - session.floor <= len(answers):
             removed = [answers.pop(each) for each in range(session.floor, floor) if each in answers]
             shrink(answers)
         else:
