@@ -11,7 +11,7 @@ from typing import NamedTuple
 import pytest
 
 from kvjepsen.odds.combinations import plan
-from kvstore.errors import KvError, MembershipRefused, Unavailable
+from kvstore.errors import DeadlineExceeded, KvError, MembershipRefused, Unavailable
 from kvstore.model import commands
 from kvstore.testing.cluster import PORT
 from tests.support.store.sick_nodes import SPARE, Site, use_fast_hash
@@ -19,7 +19,7 @@ from tests.support.store.sim_levels import QUORUM, run_until
 
 # An action is sent before any node knows of the fault, or after this many seconds of writes.
 NOTICED_S = 5.0
-SETTING = "data_bytes_max", 1 << 27
+SETTING = "leases_max", 12_345
 
 
 @pytest.fixture(autouse=True)
@@ -142,7 +142,7 @@ QUICK_CASES = {
 def error_of(site, request):
     try:
         site.run(request, timeout_s=12.0)
-    except KvError as error:
+    except (DeadlineExceeded, MembershipRefused, Unavailable) as error:
         return error
     return None
 

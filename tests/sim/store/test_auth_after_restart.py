@@ -6,7 +6,7 @@ import pytest
 
 from kvstore import limits
 from kvstore.auth import Authenticator
-from kvstore.errors import Unauthenticated, Unavailable
+from kvstore.errors import NodeOutdated, Unauthenticated, Unavailable
 from kvstore.model import auth, commands
 from kvstore.raft.context import RaftSettings
 from kvstore.testing.cluster import silence_logs
@@ -47,10 +47,10 @@ def verdict_of(authenticator):
         return "anonymous"
     try:
         authenticator.caller(None, CERTIFICATE)
+    except (Unauthenticated, NodeOutdated):  # a node that is alone makes its refusal retryable
+        return "refused"
     except Unavailable:
         return "unavailable"
-    except Unauthenticated:
-        return "refused"
     return "admitted"
 
 

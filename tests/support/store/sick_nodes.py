@@ -52,3 +52,5 @@ class Site:
         faults.inject(self.cluster, kind, [name], hang_s=1_000.0)
         if kind == plan.FULL:
             self.run(faults.use_up_segments(self.cluster, self.names[0]))
+        elif kind == plan.BEHIND:
+            self.cluster.run_for(1.0)  # the delay grows from zero, so at first there is no fault to detect
