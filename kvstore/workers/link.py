@@ -16,7 +16,7 @@ import msgpack
 import structlog
 
 from kvstore import limits, write_failures
-from kvstore.errors import DeadlineExceeded, InternalError, KvError, NoLeader, Overloaded, from_problem
+from kvstore.errors import DeadlineExceeded, InternalError, KvError, NodeOutdated, NoLeader, Overloaded, from_problem
 from kvstore.node.request_timeouts import RequestTimeouts
 
 log = structlog.get_logger("kvstore.workers")
@@ -35,7 +35,8 @@ def _error_to_wire(error: object) -> dict[str, Any]:
 
 def error_from_wire(wire: dict[str, Any]) -> KvError:
     """The error that was sent as `wire`."""
-    error = from_problem(wire)
+    # NodeOutdated has no code of its own, because older clients would not retry an unknown one.
+    error = NodeOutdated(wire["detail"]) if wire["title"] == NodeOutdated.title else from_problem(wire)
     error.retry_after_s = wire["retry_after_s"]
     return error
 

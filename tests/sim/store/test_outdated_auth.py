@@ -12,6 +12,7 @@ from kvstore.auth import Authenticator
 from kvstore.errors import NodeOutdated
 from kvstore.testing.cluster import SimCluster
 from kvstore.testing.workers import SimClusterWithWorkers
+from kvstore.workers import link
 from tests.support.store.sick_nodes import Site, use_fast_hash
 
 PASSWORD = "first-password"
@@ -97,6 +98,10 @@ def test_new_token_or_permission_gets_a_retryable_error_in_every_protocol(site, 
 def test_certificate_of_a_new_user_gets_a_retryable_error(site):
     with pytest.raises(NodeOutdated):
         Authenticator(site.cluster.node(site.sick)).caller(None, {"subject": [[("commonName", "new")]]})
+
+
+def test_worker_gets_the_same_error_for_a_password_that_its_main_process_has_checked():
+    assert type(link.error_from_wire(link._error_to_wire(NodeOutdated("why")))) is NodeOutdated
 
 
 def test_verdicts_that_no_later_change_can_alter_stay_final(site):
