@@ -73,8 +73,8 @@ class History:
             raise failure
         if failure.retry_safe:
             return
-        if isinstance(failure, _FOREIGN) and failure.outcome == "not_applied":
-            return  # of a login or the opening of a session; another endpoint may be a working node
+        if isinstance(failure, _FOREIGN) and failure.outcome in (None, "not_applied"):
+            return  # it had no effect, and another endpoint may be a working node
         if failure.outcome == "unknown":
             self._unknown = failure
             if self._named:

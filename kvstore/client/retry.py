@@ -3,8 +3,8 @@
 The loop owns the deadline, and each attempt is built from the time that is left (attempt.py). An attempt includes what
 its request needs first, at the same endpoint: a login (login.py), and the opening of a session (sessions.py).
 
-1. A request that certainly had no effect is tried at the next endpoint, within the deadline: after no connection, or
-   an error that is `retry_safe`.
+1. A request that certainly had no effect is tried at the next endpoint, within the deadline: after no connection, an
+   error that is `retry_safe`, or the internal error of a node or a proxy.
 2. A read changes nothing, and a named write (with a session sequence or an idempotency key) is applied once however
    often it arrives. Both are also retried, at any endpoint, after a broken connection, a timeout, and an error whose
    outcome is unknown. A silent node (it may be paused) costs an attempt READ_ATTEMPT_S_MAX or WRITE_ATTEMPT_S_MAX,

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from functools import partial
 
 from kvstore.client import Get, Put, txn
-from kvstore.errors import ConnectionLost, KvError, MembersUnreachable
+from kvstore.errors import ConnectionLost, DeadlineExceeded, KvError, MembersUnreachable
 from tests.support.client.trial import APPLICATION, CHANGES_AT, END_S, Activity, expect, while_running
 
 ACTIVITIES: dict[str, Activity] = {}
@@ -375,7 +375,7 @@ async def consume(trial, moments, wait_s):
 @activity()
 async def wait_for_events(trial):
     await trial.at(max(-1.0, trial.scenario.begin_s))
-    expect(await trial.call(trial.kv.events(trial.key, wait_s=10), wait_s=10), [])
+    expect(await trial.call(trial.kv.events(trial.key, wait_s=10), extra_s=10), [])
 
 
 @activity(balance="round_robin")
@@ -398,11 +398,12 @@ async def manage_streams(trial):
 
 @activity(admin=True)
 async def backup(trial):
+    """A node that still responds gets 30 s to write its snapshot."""
     await trial.begin()
     await trial.call(trial.kv.get(trial.key))
     await trial.at(-0.004)
     file = io.BytesIO()
-    expect(await trial.call(trial.kv.backup(file)), len(file.getvalue()))
+    expect(await trial.call(trial.kv.backup(file), extra_s=30), len(file.getvalue()))
 
 
 @activity(admin=True, balance="round_robin")
@@ -418,6 +419,14 @@ async def monitor(trial):
     assert "# TYPE" in await trial.call(kv.metrics())
 
 
+async def _committed(trial, change):
+    """A node that cannot apply a change of users or settings in time reports that it is committed."""
+    try:
+        await trial.call(change)
+    except DeadlineExceeded as error:
+        expect(error.outcome, "committed")
+
+
 @activity(admin=True, balance="round_robin")
 async def administer(trial):
     """Only changes that can be repeated safely."""
@@ -425,10 +434,10 @@ async def administer(trial):
     await trial.other.add_role("guest")
     await trial.other.add_user("guest")
     await trial.at(max(-0.01, trial.scenario.begin_s))
-    await trial.call(kv.change_setting("session_window_ms", 60_000))
+    await _committed(trial, kv.change_setting("session_window_ms", 60_000))
     expect((await trial.call(kv.settings()))["settings"]["session_window_ms"]["value"], 60_000)
-    await trial.call(kv.grant_permission("guest", ["read"], key="k"))
-    await trial.call(kv.grant_role("guest", "guest"))
+    await _committed(trial, kv.grant_permission("guest", ["read"], key="k"))
+    await _committed(trial, kv.grant_role("guest", "guest"))
     assert await trial.call(kv.role("guest")) in await trial.call(kv.roles())
     assert await trial.call(kv.user("guest")) in await trial.call(kv.users())
     if (await trial.call(kv.auth_status()))["enabled"]:

@@ -49,6 +49,8 @@ def _fill_disk(cluster: SimCluster, node: str) -> None:
 
 
 def _fall_behind_and_catch_up(cluster: SimCluster, node: str) -> None:
+    if node == cluster.leader():  # it has nothing to catch up with until it is replaced
+        _stall(cluster, node, seconds=1.0)
     cluster.network.fall_behind(node)
     cluster.loop.call_later(6.9, cluster.network.catch_up, node)
 

@@ -109,14 +109,14 @@ class Trial:
             await self.at(moment_s)
             yield next(count)
 
-    async def call(self, call: Awaitable[T], wait_s: float = 0.0) -> T:
-        """The result of `call`, which must return or raise by its deadline."""
+    async def call(self, call: Awaitable[T], extra_s: float = 0.0) -> T:
+        """The result of `call`, which must return or raise within the client's timeout plus `extra_s`."""
         started = self.now()
         try:
-            async with asyncio.timeout(wait_s + self.scenario.timeout_s + self.scenario.slack_s):
+            async with asyncio.timeout(extra_s + self.scenario.timeout_s + self.scenario.slack_s):
                 return await call
         finally:
-            self.slowest_call_s = max(self.slowest_call_s, self.now() - started - wait_s)
+            self.slowest_call_s = max(self.slowest_call_s, self.now() - started)
 
     async def changes(
         self, write: Callable[[str], Awaitable[object]], moments: Sequence[float] = CHANGES_AT

@@ -187,6 +187,12 @@ class TestWrites:
         assert caught.value.outcome == "unknown"
 
 
+@pytest.mark.parametrize("error", [Reply(502, {}, b"<html>"), problem(InternalError("disk error", read=True))])
+async def test_read_moves_on_after_an_internal_error(error: Reply) -> None:
+    net = ScriptedTransport(by_endpoint(a=error, b=RECORD))
+    assert (await client(net).get(b"k")).value == b"v"
+
+
 class TestFailingEarly:
     async def test_refused_connections_fail_long_before_the_deadline(self) -> None:
         net = ScriptedTransport(lambda endpoint, number: NotSent("connection refused"))
