@@ -47,7 +47,7 @@ PACKAGES = [Path("kvstore"), Path("cli/kvcli")]
 TESTS = [
     *(f"tests/unit/{folder}" for folder in ("cli", "client", "etcd", "http", "node", "redis", "server", "state")),
     *(f"tests/integration/{folder}" for folder in ("auth", "cli", "client", "etcd", "http", "redis", "server")),
-    *(f"tests/sim/{folder}" for folder in ("raft", "redis", "storage", "store", "tables")),
+    *(f"tests/sim/{folder}" for folder in ("client", "raft", "redis", "storage", "store", "tables")),
     *(
         f"tests/property/test_{name}.py"
         for name in ("auth_model", "client_exactly_once", "hint_log", "machine_model", "redis_equivalence")

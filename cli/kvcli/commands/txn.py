@@ -93,6 +93,11 @@ def _show_step(done: "StepDone", mode: Mode) -> None:
                 output.write_bytes(b"" if record is None else record.value)
             else:
                 output.write_line(printable(key) + ("" if record is None else "\t" + printable(record.value)))
+    elif isinstance(done, steps.TxnDone):
+        if mode is not Mode.RAW:
+            output.write_line("succeeded" if done.succeeded else "failed")
+        for each in done.results:
+            _show_step(each, mode)
     elif mode is Mode.RAW:
         return
     elif isinstance(done, steps.PutDone):
@@ -101,12 +106,8 @@ def _show_step(done: "StepDone", mode: Mode) -> None:
         output.write_line(f"deleted {done.deleted}")
     elif isinstance(done, steps.AppendDone):
         output.write_line(f"appended {done.id}")
-    elif isinstance(done, steps.AcknowledgeDone):
-        output.write_line(f"acknowledged {done.events}")
     else:
-        output.write_line("succeeded" if done.succeeded else "failed")
-        for each in done.results:
-            _show_step(each, mode)
+        output.write_line(f"acknowledged {done.events}")
 
 
 def _json(done: "StepDone") -> dict[str, Any]:

@@ -1,0 +1,85 @@
+"""The commands for keys: which options they refuse to combine, and what they print in each output mode."""
+
+import re
+
+import pytest
+
+from kvcli.exit_codes import Exit
+from tests.support.cli.golden_output import check_golden
+from tests.support.table_store import TableStore
+
+# A command, options that it must refuse one at a time, and a part of the message.
+REFUSED = [
+    ("put k v --if-absent", ["--if-exists", "--if-revision 1"], "cannot be combined"),
+    ("put k v --level one", ["--if-absent", "--if-exists", "--if-revision 1"], "not support conditions"),
+    ("put k v --level one", ["--lease 1", "--ttl 5"], "not support leases"),
+    ("put k v --lease 1", ["--ttl 5"], "cannot be combined"),
+    ("get k", ["--limit 1", "--keys-only", "--count-only"], "require --prefix"),
+    ("get k --all-types", ["", "--prefix --revision 1", "--prefix --at now"], "--all-types requires"),
+    ("get k --prefix --count-only", ["--limit 1", "--keys-only"], "--count-only cannot"),
+    ("get k --prefix", ["--level all", "--max-staleness-ms 1", "--min-revision 1"], "combined with --prefix"),
+    ("get k --max-staleness-ms 1", ["", "--level all"], "requires --level one"),
+    ("get k --revision 1", ["--level all", "--level one --max-staleness-ms 1", "--min-revision 1"], "and --at cannot"),
+    ("get k --at now", ["--level all", "--revision 1"], "cannot be combined"),
+    ("get k", ["--at soon"], "'--at'"),
+    ("delete", ["", "k --start a", "k --end b"], "either a KEY or a range"),
+    ("delete k", ["--dry-run"], "requires a range"),
+    ("delete --prefix k", ["--start a", "--end b"], "--prefix cannot"),
+    ("delete --level one", ["--prefix k", "k --if-revision 1"], "neither conditions nor ranges"),
+    ("delete --prefix k", ["--if-revision 1"], "requires a single key"),
+    ("delete k --all-types", ["--level one", "--if-revision 1", "--idempotency-key x"], "--all-types cannot"),
+    ("watch", ["", "k --prefix p"], "either a KEY or --prefix"),
+    ("watch -- k", ["echo"], "after KEY and --"),
+    ("txn", ["<<< {"], "not valid JSON"),
+    ("import", ["", "- --tree ."], "either a FILE"),
+    ("import -", ["--include x"], "requires --tree"),
+    ("import --format env", ["--tree .", "redis://unused"], "--format cannot"),
+    ("import --delete-extra", ["-", "redis://unused --no-verify"], "--delete-extra requires"),
+    ("import", ["redis://unused/16"], "no database 16"),
+]
+
+
+def test_options_that_contradict_each_other_are_refused_before_anything_is_sent():
+    with TableStore() as store:
+        for command, alternatives, message in REFUSED:
+            for options in alternatives:
+                finished = store.run(f"kv {command} {options}")
+                assert (finished.exit_code, store.wiretap.requests) == (Exit.USAGE, []), (command, options)
+                assert message in finished.messages, (command, options)
+
+
+SESSION = [
+    "get k/1 --revision 1",
+    "get 'k/*'",
+    "get s --revision 1",
+    "get s --level all",
+    "get s --prefix",
+    "get s --prefix --revision 1",
+    "get k/1 --prefix --all-types --keys-only",
+    "put empty - <<< ",
+    "put piped - <<< text",
+    'txn <<< value("a") = "1"\n\nput b 2\ndel z\nget a\nget absent\nget k/1 --prefix\n',
+    'txn <<< exists("z")\n\n\nget b\n',
+    "events replay s g 1-0",
+    'txn <<< {"then": [{"op": "txn", "then": [{"op": "get", "key": "b"}]}, '
+    '{"op": "append", "stream": "s", "fields": {"f": "v"}}, '
+    '{"op": "acknowledge", "stream": "s", "group": "g", "ids": ["1-0"]}]}',
+    "watch z --from 1 --limit 2 --previous",
+    "watch --from 2 --limit 1 -- k/1",
+    "delete --prefix k/ --dry-run",
+    "delete --start k/3",
+    "delete s --all-types",
+    "delete --prefix k/ --all-types",
+]
+# Times, and sizes that depend on the version of Python.
+VARYING = re.compile(r'\d{13}[^\s",]*|(?<="memory_bytes": )\d+|\d+ B\b')
+
+
+@pytest.mark.parametrize("mode", ["simple", "json", "raw"])
+def test_output_messages_and_exit_codes(mode):
+    transcript = ""
+    with TableStore().with_samples() as store:
+        for line in SESSION:
+            exit_code, output, messages = store.run(f"kv -o {mode} {line}")
+            transcript += f"$ kv {line.partition(' <<<')[0]}\n{output}[exit {exit_code}]\n{messages}\n"
+    check_golden(f"key_commands_{mode}", VARYING.sub("*", transcript))
