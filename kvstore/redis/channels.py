@@ -2,6 +2,8 @@
 
 Messages wait in one backlog, and are delivered in batches: a subscriber gets its part of a batch in one write, in the
 order of the log. While the backlog is late, publishers are slowed (`publisher_throttle`).
+
+If the memory budget evicts the backlog, the subscribers that miss one of its messages are disconnected.
 """
 
 import asyncio
@@ -28,6 +30,9 @@ _DELIVERY_ITEMS: Final = 4
 _MESSAGES_PER_ITEM: Final = 16
 _MESSAGE_OVERHEAD_BYTES: Final = 250
 _BATCH_BYTES_MAX: Final = limits.BUFFER_SMALL_BYTES
+# The backlog serves all subscribers. Up to this share of the memory budget, slow clients are evicted in its place.
+_PROTECTED_SHARE: Final = 0.25
+_DROPPED_CHANNELS_MAX: Final = 1_024
 
 
 class _Message(NamedTuple):
@@ -112,6 +117,12 @@ def _send(subscriber: Subscriber, feeds: list[_Feed]) -> None:
         subscriber.deliver(bytes(data))
 
 
+def _disconnect(table: dict[bytes, dict[Subscriber, _Subscription]], reason: Reply | None = None) -> None:
+    for subscribers in list(table.values()):
+        for subscriber in list(subscribers):
+            subscriber.end(reason)
+
+
 class Channels:
     """The subscriptions of one process."""
 
@@ -127,7 +138,9 @@ class Channels:
         self._counts.observers.append(self._compile_patterns)
         self._published = 0
         self._backlog: deque[_Message] = deque()
-        self._account = store.budget.account("messages", self._drop_backlog)
+        self._account = store.budget.account("messages")
+        self._dropped: dict[bytes, _Message] = {}
+        """The last dropped message of each channel, without its body, until its subscribers are disconnected."""
         self._delivering: asyncio.Task[None] | None = None
         store.on_collections_changed(self._on_applied)
         self._listening = ExitStack()  # to the node's health, while there are subscribers
@@ -188,22 +201,34 @@ class Channels:
                 message = _Message(self._published, channel, bulk(channel) + bulk(payload), self._loop.time())
                 self._published += 1
                 self._backlog.append(message)
-                self._account.add(message.size)
-        if self._backlog and self._delivering is None:
+                self._charge(message.size)
+        if (self._backlog or self._dropped) and self._delivering is None:
             self._delivering = self._loop.create_task(self._deliver_backlog())
+
+    def _charge(self, size: int) -> None:
+        is_protected = self._account.size + size <= self._store.budget.bytes_max * _PROTECTED_SHARE
+        self._account.evict = None if is_protected else self._drop_backlog
+        self._account.add(size)
 
     async def _deliver_backlog(self) -> None:
         try:
-            while self._backlog:
-                batch, account = [self._backlog.popleft()], self._account
-                size = batch[0].size
-                while self._backlog and size + self._backlog[0].size <= _BATCH_BYTES_MAX:
-                    batch.append(self._backlog.popleft())
-                    size += batch[-1].size
-                await self._deliver(batch)
-                account.add(-size)
+            while self._backlog or self._dropped:
+                if self._dropped:  # first, so that no subscriber gets a message after a gap
+                    await self._disconnect_subscribers_of_dropped()
+                else:
+                    await self._deliver_next_batch()
         finally:
             self._delivering = None
+
+    async def _deliver_next_batch(self) -> None:
+        batch, account = [self._backlog.popleft()], self._account
+        size = batch[0].size
+        while self._backlog and size + self._backlog[0].size <= _BATCH_BYTES_MAX:
+            batch.append(self._backlog.popleft())
+            size += batch[-1].size
+        await self._deliver(batch)
+        if not account.closed:  # an eviction has released everything
+            self._charge(-size)
 
     async def _deliver(self, batch: list[_Message]) -> None:
         feeds_of: dict[Subscriber, list[_Feed]] = {}
@@ -250,12 +275,31 @@ class Channels:
             self._account.touch()
 
     def _drop_backlog(self, _reason: Overloaded) -> None:
+        """Free the backlog at once. Matching its channels with patterns takes time, so the delivery task does that."""
+        last_messages = {message.channel: message for message in self._backlog}
         self._backlog.clear()
-        self._account = self._store.budget.account("messages", self._drop_backlog)
-        self._disconnect_all(LAGGED)
+        self._account = self._store.budget.account("messages")
+        has_unrecorded = False
+        for channel, message in last_messages.items():
+            if channel in self.by_channel or len(self._dropped) < _DROPPED_CHANNELS_MAX:
+                self._dropped[channel] = message._replace(body=b"")
+            else:
+                has_unrecorded = True
+        if has_unrecorded:  # any pattern may match those channels
+            _disconnect(self.by_pattern, LAGGED)
 
-    def _disconnect_all(self, reason: Reply | None = None) -> None:
+    async def _disconnect_subscribers_of_dropped(self) -> None:
+        dropped, self._dropped = self._dropped, {}
+        for feed in await self._feeds(list(dropped.values())):
+            for subscriber in list(feed.subscriptions):
+                await slices.take(_DELIVERY_ITEMS + len(feed.messages) // _MESSAGES_PER_ITEM)
+                try:
+                    if feed.messages_for(subscriber):
+                        subscriber.end(LAGGED)
+                except CommandError as error:
+                    subscriber.end(error.reply)
+
+    def _disconnect_all(self) -> None:
         """Client libraries subscribe again after a lost connection, but not after an error."""
-        for subscribers in [*self.by_channel.values(), *self.by_pattern.values()]:
-            for subscriber in list(subscribers):
-                subscriber.end(reason)
+        _disconnect(self.by_channel)
+        _disconnect(self.by_pattern)

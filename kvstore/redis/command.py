@@ -85,7 +85,7 @@ class Client(Protocol):
         """
 
     def end(self, last: Reply | None = None) -> None:
-        """Send `last`, and close the connection once everything has been sent."""
+        """Answer the command that is running, send `last`, and close the connection. No further command begins."""
 
 
 Local = Callable[[Client, list[bytes]], Reply]
@@ -204,6 +204,9 @@ def name_memory(name: bytes) -> int:
 class Subscription(Protocol):
     """A subscription to a channel or pattern."""
 
+    need: Need
+    """The permission for its published messages."""
+
     def end(self) -> None:
         """Unsubscribe. Harmless when repeated."""
 
@@ -236,6 +239,8 @@ class Session:
         """`queued_bytes` with the overhead of their objects."""
         self.aborted = False
         """Whether one of them was refused."""
+        self.queued_scripts: dict[str, bytes] = {}
+        """The scripts that they will load, by SHA1."""
         self.watched: dict[bytes, Watched] = {}
         self.subscriptions: dict[tuple[str, bytes], Subscription] = {}
         """(subscribe or psubscribe, channel or pattern) -> what listens."""
@@ -278,11 +283,13 @@ class Session:
         """A command was refused. If it was to be queued, EXEC will fail, so the queued ones are not kept."""
         if self.queue is not None:
             self.queue, self.aborted = [], True
+            self.queued_scripts.clear()
             self.queued_bytes = self.queued_memory = 0
 
     def end_transaction(self) -> None:
         """Discard the queued commands and the watched keys."""
         self.queue = None
+        self.queued_scripts.clear()
         self.queued_bytes = self.queued_memory = 0
         self.aborted = False
         self.unwatch()

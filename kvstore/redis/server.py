@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
-from typing import cast
+from typing import Final, cast
 
 from kvstore import limits
 from kvstore.auth.authenticator import Authenticator
@@ -16,6 +16,7 @@ from kvstore.redis.commands import COMMANDS
 from kvstore.redis.commands.sentinel import publish_event
 from kvstore.redis.connections.connection import Connection
 from kvstore.redis.connections.pipeline import SharedPipelines
+from kvstore.redis.connections.subscription_guard import SubscriptionGuard
 from kvstore.redis.metrics import requests_of
 from kvstore.redis.sentinel import DEFAULT_MASTER_NAMES, Consensus, Sentinel, SingleNode
 from kvstore.redis.wire.replies import RESP2, encode, error
@@ -25,6 +26,9 @@ from kvstore.telemetry.metrics import Metrics
 from kvstore.telemetry.slow_requests import SlowRequests
 from kvstore.tls.reloader import CertificateReloader
 from kvstore.util.tcp_keepalive import enable_keepalive
+
+# In this last part of `shutdown_s` no command begins, so that the replies to those that were executed can leave.
+_LAST_REPLIES_SHARE: Final = 0.25
 
 
 class RedisServer:
@@ -83,6 +87,7 @@ class RedisServer:
         services = self._services = Services(self._service, loop, self._meter, table, self, self.sentinel)
         shared = SharedPipelines()
         await self.listener.start(lambda: _Admitted(services, shared, self.listener, self._connections))
+        self._subscription_guard = SubscriptionGuard(services.authenticator, self._connections)
         services.port = self.address[1]
         self.sentinel.address = self._advertised(services.port)
         if (listener := self.sentinel_listener) is not None:
@@ -119,11 +124,16 @@ class RedisServer:
             await each.stop_accepting()
         await listener.drained(self._drain_s)
         self.sentinel.close()
+        self._subscription_guard.close()
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._shutdown_s
         while self._connections and loop.time() < deadline:
+            has_time = deadline - loop.time() > self._shutdown_s * _LAST_REPLIES_SHARE
             for connection in list(self._connections):
-                connection.retire()
+                if has_time:
+                    connection.retire()
+                else:
+                    connection.end()
             for each in listeners:
                 await each.drained(min(0.05, deadline - loop.time()))
         for each in listeners:

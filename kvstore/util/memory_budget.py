@@ -123,6 +123,11 @@ class MemoryBudget:
             self._evict(target, only_stalled=True)
         return self.used <= target
 
+    def can_spare(self, size: int) -> bool:
+        """Like `admits`, for work that is optional: it evicts no account, and yields to consumers that are waiting."""
+        was_short_recently = self.clock() < self._next_stall_check_at + limits.BUFFER_STALLED_S
+        return not was_short_recently and self.used + size <= self.admitted_bytes_max
+
     async def wait_for_room(self, size: int) -> None:
         """Return once `size` bytes more are admitted."""
         while not self.admits(size):
@@ -150,6 +155,8 @@ class MemoryBudget:
         for account in candidates:
             if self.used <= target:
                 break
+            if only_stalled and not stalled(account):
+                continue  # the eviction of its consumer's other account has let it continue
             if (evict := account.evict) is not None:
                 account.close()
                 evicted[account.kind] += 1

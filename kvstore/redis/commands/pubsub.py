@@ -29,7 +29,8 @@ _MISSPELT_EVENT: Final = b"switch-master"  # node-redis subscribes to this patte
 class _Subscription:
     """A subscription to keyspace notifications, published messages or Sentinel's events. A pattern may select all."""
 
-    def __init__(self) -> None:
+    def __init__(self, need: Need) -> None:
+        self.need = need
         self.on_end: list[Callable[[], None]] = []
 
     def end(self) -> None:
@@ -133,8 +134,9 @@ async def _subscribe(
 
 
 async def _begin(client: Client, name: bytes, request: _Request, *, pattern: bool) -> _Subscription:
-    services, subscription = client.services, _Subscription()
     topic, need, accepts, events = request
+    services, subscription = client.services, _Subscription(need or permissions.any_user)
+    client.permit(subscription.need)  # it may have been revoked while the command waited
     if topic is not None and topic.messages is not None:
         timeout_s = limits.REDIS_COMMAND_S_MAX
         watch = await services.store.watch(topic.key, prefix=topic.prefix, start=None, timeout_s=timeout_s)

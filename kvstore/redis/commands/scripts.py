@@ -6,7 +6,6 @@ again if a guard fails. The idioms of locks and counters need no interpreter (`i
 
 from collections import Counter, OrderedDict
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import partial
 from hashlib import sha1
 from typing import Final
@@ -14,7 +13,7 @@ from typing import Final
 from kvstore import limits
 from kvstore.model.features import PENDING_GUARDS
 from kvstore.redis import lua
-from kvstore.redis.command import COLLECTION_GROUPS, Client, Command, integer, upper
+from kvstore.redis.command import COLLECTION_GROUPS, Client, Command, Session, integer, upper
 from kvstore.redis.commands import databases, idioms, queue_purge, streams
 from kvstore.redis.commands.groups import ScriptAcks
 from kvstore.redis.commands.idioms import Idiom
@@ -67,27 +66,47 @@ def _flags(text: bytes) -> list[bytes]:
     return flags
 
 
-def _load(text: bytes) -> tuple[str, Script]:
-    """Raises CommandError."""
-    digest = sha1(text, usedforsecurity=False).hexdigest()
+def _sha1(text: bytes) -> str:
+    return sha1(text, usedforsecurity=False).hexdigest()
+
+
+def _parse(text: bytes) -> Script:
+    """The idiom that `text` spells, or else the text itself. Raises CommandError if this node cannot run it."""
+    idiom = idioms.recognize(text)
+    if idiom is None and not lua.is_installed():
+        raise CommandError(_NO_LUA)
+    if len(text) > limits.REDIS_SCRIPT_BYTES_MAX:
+        raise too_large(f"a script may have at most {limits.REDIS_SCRIPT_BYTES_MAX:,} bytes")
+    _flags(text)
+    return idiom or text
+
+
+def _load(text: bytes, *, cache: bool = True) -> Script:
+    """Like `_parse`, through the cache. Without `cache`, a new script is not added to it."""
+    digest = _sha1(text)
     script = _cached(digest)
-    if script is None:
-        script = idioms.recognize(text) or text
-        if script is text and not lua.is_installed():
-            raise CommandError(_NO_LUA)
-        if len(text) > limits.REDIS_SCRIPT_BYTES_MAX:
-            raise too_large(f"a script may have at most {limits.REDIS_SCRIPT_BYTES_MAX:,} bytes")
-        _flags(text)
+    if script is not None:
+        return script
+    script = _parse(text)
+    if cache:
         _cache[digest] = script
         if len(_cache) > limits.REDIS_SCRIPTS_CACHED_MAX:
             _cache.popitem(last=False)
-    return digest, script
+    return script
 
 
-def _script_of(arguments: Sequence[bytes]) -> Script:
+class _QueuedDigest(bytes):
+    """The argument of an EVALSHA whose script is loaded earlier in the same transaction, and so is not cached yet."""
+
+    text: bytes
+
+
+def _script_of(arguments: Sequence[bytes], *, cache: bool = True) -> Script:
     """The script of EVAL or EVALSHA. Raises CommandError."""
     if upper(arguments[0]) == "EVAL":
-        return _load(arguments[1])[1]
+        return _load(arguments[1], cache=cache)
+    if type(arguments[1]) is _QueuedDigest:
+        return _load(arguments[1].text, cache=cache)
     script = _cached(upper(arguments[1]).lower())
     if script is None:
         raise CommandError("No matching script. Please use EVAL.", "NOSCRIPT")
@@ -106,7 +125,7 @@ def _key_positions(arguments: Sequence[bytes]) -> range:
 
 def _needs(arguments: Sequence[bytes]) -> str:
     """Each command of a Lua script is authorized when it is called."""
-    script = _script_of(arguments)
+    script = _script_of(arguments, cache=False)  # the command may yet be refused or discarded
     return script.needs if isinstance(script, Idiom) else "known"
 
 
@@ -253,15 +272,21 @@ async def script(client: Client, arguments: list[bytes]) -> Reply:
     raise CommandError(f"SCRIPT {name} is not supported")
 
 
-def preload(arguments: list[bytes]) -> None:
-    """Cache the script of a queued SCRIPT LOAD, so that an EVALSHA in the same transaction finds it."""
-    if len(arguments) == 3 and upper(arguments[1]) == "LOAD":
-        with suppress(CommandError):  # it is reported when the command runs
-            _load(arguments[2])
+def link_queued_script(session: Session, command: Command, arguments: list[bytes]) -> None:
+    """Let a queued EVALSHA find a script that its transaction loads. The cache stays unchanged until EXEC."""
+    if command.name == "EVALSHA":
+        text = session.queued_scripts.get(upper(arguments[1]).lower())
+        if text is not None:
+            arguments[1] = digest = _QueuedDigest(arguments[1])
+            digest.text = text
+    elif command.name == "EVAL":
+        session.queued_scripts[_sha1(arguments[1])] = arguments[1]
+    elif len(arguments) == 3 and upper(arguments[1]) == "LOAD":
+        session.queued_scripts[_sha1(arguments[2])] = arguments[2]
 
 
 async def _compile(client: Client, text: bytes) -> Reply:
-    digest, script = _load(text)
+    digest, script = _sha1(text), _load(text)
     try:
         reply = None if isinstance(script, Idiom) else await client.services.lua.compile(text, client.new_deadline())
     except lua.ScriptAborted as aborted:

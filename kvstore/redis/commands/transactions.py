@@ -16,7 +16,6 @@ from kvstore.model import permissions
 from kvstore.model.auth import READ
 from kvstore.model.primitives import Level, database_prefix
 from kvstore.redis.command import Client, Command, Session, name_memory
-from kvstore.redis.commands import scripts
 from kvstore.redis.commands.connection import database_number
 from kvstore.redis.transactions.executor import Watched, WatchLost
 from kvstore.redis.transactions.view import Call
@@ -51,8 +50,6 @@ def enqueue(session: Session, command: Command, arguments: list[bytes]) -> None:
     session.queued_bytes += sum(map(len, arguments))
     session.queued_memory += memory_of(arguments)
     session.queued_database = database_after(command, arguments, session.queued_database)
-    if command.name == "SCRIPT":
-        scripts.preload(arguments)
 
 
 def database_after(command: Command, arguments: list[bytes], database: int) -> int:

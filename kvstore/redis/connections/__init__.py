@@ -1,11 +1,13 @@
 """A client's connection: it reads commands, executes them in order, and writes their replies.
 
-connection.py       the dispatch of commands, and the batches of GET and SET
-checks.py           what refuses a command before it runs
-pipeline.py         consecutive writes that share an atomic batch
-input.py, output.py the bounded queues between the socket and the commands
-access.py           what a command needs of `kvstore.service`: its permission check and its audit record
-handouts.py         whether the client has received the elements that were popped for it
+connection.py           the dispatch of commands, and the batches of GET and SET
+checks.py               what refuses a command before it runs
+pipeline.py             consecutive writes that share an atomic batch
+input.py, output.py     the bounded queues between the socket and the commands
+refused_pipeline.py     the errors for a pipeline that does not fit into memory
+access.py               what a command needs of `kvstore.service`: its permission check and its audit record
+subscription_guard.py   ends the subscriptions of users who have lost their permission
+handouts.py             whether the client has received the elements that were popped for it
 
 May import the parts that `kvstore.redis` lists below it, and the layers below that package.
 """

@@ -6,6 +6,7 @@ from kvstore import limits
 from kvstore.model import permissions
 from kvstore.model.primitives import Level, database_prefix
 from kvstore.redis.command import Client, Command
+from kvstore.redis.commands.scripts import link_queued_script
 from kvstore.redis.commands.sentinel import SENTINEL_PORT_COMMANDS
 from kvstore.redis.commands.unsupported import UNSUPPORTED
 from kvstore.redis.connections.access import need_of
@@ -38,8 +39,12 @@ def check_command(client: Client, command: Command | None, arguments: list[bytes
             f"Can't execute '{command.name.lower()}': only (P)SUBSCRIBE / (P)UNSUBSCRIBE / PING / QUIT / RESET are "
             "allowed in this context"
         )
-    prefix = session.prefix if session.queue is None else database_prefix(session.queued_database)
-    command.add_key_prefix(arguments, prefix)
+    if session.queue is None:
+        command.add_key_prefix(arguments, session.prefix)
+    else:
+        command.add_key_prefix(arguments, database_prefix(session.queued_database))
+        if command.group == "scripting" and not session.aborted:
+            link_queued_script(session, command, arguments)  # first, because its permissions depend on the script
     if client.services.authenticator.enabled and command.needs != "open":
         client.permit(need_of(command, arguments))
     queued = session.queue is not None and command.name not in CONTROL

@@ -4,8 +4,12 @@ Commands are executed one after the other. Consecutive GETs, and consecutive SET
 of one state are indistinguishable, and the writes of a batch are applied in order. Those two need no task: the node
 calls back. Other consecutive writes that read nothing share an atomic batch (`pipeline`).
 
-Everything is bounded. The client is slowed while the queue is full (`input`); while it does not read, nothing is
-executed; a client that does not read for REDIS_WRITE_S_MAX is disconnected.
+Everything is bounded. The client is slowed once the memory budget has no room for its commands (`input`). While it does
+not read, nothing is executed, and after REDIS_WRITE_S_MAX it is disconnected.
+
+A client that retries takes a closed connection for "send it again". So whatever was executed is answered first:
+`retire` answers all commands that have arrived, and `end` the one that is running. Replies are dropped only if the
+client does not read them or the budget evicts them, and for an unknown outcome (see `_send`).
 """
 
 import asyncio
@@ -102,6 +106,7 @@ class Connection(asyncio.Protocol):
         self._busy = False
         self._retiring = False
         self._ending = False
+        self._last_reply: Reply | None = None
         self._lost = False
         self._batch_keys: list[bytes] = []
         self._batch_ops: list[Op] = []
@@ -132,22 +137,22 @@ class Connection(asyncio.Protocol):
         self._deliveries = Deliveries(self.services.handouts, self.services.loop, self._output, self._tcp)
 
     def data_received(self, data: bytes) -> None:
+        now_s = self.session.active_s = self.services.loop.time()
         if self._ending or self._retiring:
             return
         if self._deliveries.sent:
             self._deliveries.on_sign_of_life()
-        now_s = self.session.active_s = self.services.loop.time()
         if self.services.sentinel.may_have_failed_over(now_s) and self._tcp.peer_has_closed():
             # The client has given up, and may have written newer values at another node.
-            self._abort()
+            self._on_peer_closed()
+            self.end()
             return
         self._input.feed(data)
 
     def eof_received(self) -> bool:
         """The client sends no more. What it has sent is still answered, up to a command that blocks."""
         self._on_peer_closed()
-        if self.idle and not self._deliveries.sent:
-            return False
+        self._output.on_eof_received()
         self._input.feed_eof()
         return True
 
@@ -203,7 +208,7 @@ class Connection(asyncio.Protocol):
                 self._wait = None
         else:
             wait.close()
-        self.end()  # without a reply, as in Redis: that is how BullMQ interrupts a blocked pop
+        self._end_now(self._last_reply)  # without a reply, as in Redis: that is how BullMQ interrupts a blocked pop
         raise CommandError("the connection was closed while the command waited")  # only counted and audited
 
     def _may_block(self) -> bool:
@@ -232,13 +237,23 @@ class Connection(asyncio.Protocol):
     def end(self, last: Reply | None = None) -> None:
         if self._ending:
             return
-        if last is not None:
-            self._send(last)
         self._ending = True
+        self._last_reply = last
         self._interrupt_wait()
         self._input.close()
+        if not self._busy:  # otherwise `_resume` does, after the reply of the running command
+            self._end_now(last)
+
+    def _end_now(self, last: Reply | None = None) -> None:
+        """Close the connection after the replies so far and `last`. A command that is running gets none."""
+        if self._output.finished:
+            return
+        self._ending = True
+        self._input.close()
+        if last is not None:
+            self._send(last)
         self._output.finish()
-        self._deliveries.close_when_settled(self._output.close)
+        self._deliveries.close_when_settled(partial(self._output.close, self._input.may_be_sending))
 
     # -- for the server
 
@@ -267,11 +282,8 @@ class Connection(asyncio.Protocol):
         if self.session.listens_only and self._output.unsent_bytes <= limits.REDIS_WRITE_BUFFER_BYTES_MAX * 4:
             self.end(LAGGED)
         else:
-            self._abort()
-
-    def _abort(self) -> None:
-        self._ending = True
-        self._output.abort()
+            self._ending = True
+            self._output.abort()
 
     def _drained(self) -> None:
         """No command is running or queued."""
@@ -340,7 +352,7 @@ class Connection(asyncio.Protocol):
         """
         if type(reply) is Error and self.session.uses_collections:
             if of_collections and reply.startswith(UNKNOWN_OUTCOME.encode()):
-                self.end()
+                self._end_now()
                 return
             if reply.startswith(_TRANSIENT):
                 reply = Error(b"LOADING " + reply)
@@ -512,7 +524,9 @@ class Connection(asyncio.Protocol):
         self._flush()
         if self._queue:
             self._pump()
-        elif not self._ending:
+        elif self._ending:
+            self._end_now(self._last_reply)
+        else:
             self._drained()
 
     # -- what it may do
@@ -644,8 +658,7 @@ class Connection(asyncio.Protocol):
             if replies is not None:
                 self._count(command.name, replies[position])
                 self._access.audit(command, arguments, replies[position])
-                if not self._ending:
-                    self._send(replies[position], of_collections=self.session.command_uses_collections)
+                self._send(replies[position], of_collections=self.session.command_uses_collections)
             elif not position or not self._ending:  # as if the others were still in the queue
                 await self._serve_alone(command, arguments)
         self.session.last_command = command.name.lower()
@@ -663,7 +676,7 @@ class Connection(asyncio.Protocol):
             self._output.write_chunks(chunks)
         elif reply is not NO_REPLY:
             self._send(reply, of_collections=self.session.command_uses_collections)
-        if self._deliveries.popped and not self._ending:
+        if self._deliveries.popped and not self._output.finished:
             self._flush()
             self._deliveries.on_reply_written()
 
@@ -677,7 +690,7 @@ class Connection(asyncio.Protocol):
         if (data := encode_small(reply, protocol)) is not None:
             return reply, [data]
         size, budget = estimate_bytes(reply), self.services.store.budget
-        with budget.account("responses", lambda _reason: self._abort()) as held:
+        with budget.account("responses", lambda _reason: self._end_now()) as held:
             # The largest replies would otherwise wait until no other client holds a byte.
             awaited = min(size, budget.admitted_bytes_max // 2)
             if "readonly" in command.flags and "blocking" not in command.flags and not held.admits(awaited):

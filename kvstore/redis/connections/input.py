@@ -1,12 +1,10 @@
 """The commands of one connection between the socket and their execution.
 
-Large input is parsed in slices, and only while the queue has room. Reading pauses while some input is unparsed, the
-queue is full, or an argument waits for memory.
+Large input is parsed in slices, and only while the queue has room. The socket is read ahead as far as the memory budget
+allows, because many clients send a whole pipeline before they read. If sending times out, they send all of it again.
 
-The exception is a client that does not read its replies, because it sends its whole pipeline first. Pausing would
-deadlock, so its input is read ahead as far as the memory budget admits. If it stalls there, the budget evicts it. Each
-remaining command then gets an error before the connection ends: a client that only lost its connection would repeat the
-commands that were executed.
+Beyond the budget, reading pauses. That only slows a client that reads its replies. One that does not is stuck, so the
+budget evicts it, and the rest of its pipeline is refused (`refused_pipeline`).
 """
 
 import asyncio
@@ -19,9 +17,10 @@ from kvstore.errors import Overloaded
 from kvstore.net.tcp import tcp_state
 from kvstore.redis.command import Session
 from kvstore.redis.connections.output import Output
+from kvstore.redis.connections.refused_pipeline import RefusedPipeline
 from kvstore.redis.wire.error_replies import error_reply, too_large
 from kvstore.redis.wire.replies import Error
-from kvstore.redis.wire.requests import Item, ProtocolError, Refused, Requests, memory_of
+from kvstore.redis.wire.requests import Item, ProtocolError, Requests, memory_of
 from kvstore.util import slices
 from kvstore.util.memory_budget import MemoryBudget
 
@@ -34,9 +33,9 @@ _LINES_PER_ITEM: Final = 4
 _PARSE_ITEMS: Final = 32
 # Reading ahead leaves this share of the budget to the large requests and replies that must be admitted meanwhile.
 _HEADROOM_SHARE: Final = 0.125
-_PIPELINE_TOO_LONG: Final = Refused(
-    too_large("not executed: the pipeline is too long for buffer_bytes_max; send it in parts").reply
-)
+_PIPELINE_TOO_LONG: Final = too_large(
+    "not executed: the pipeline is too long for buffer_bytes_max; send it in parts"
+).reply
 
 
 class EndOfInput:
@@ -73,8 +72,7 @@ class Input:
         self._unparsed: deque[bytes] = deque()
         self._unparsed_bytes = 0
         self._parse_scheduled = False
-        self._refusals_due: int | None = None
-        """Once a pipeline was too long: how many discarded commands have yet to get their error."""
+        self._refused: RefusedPipeline | None = None
         self._transport = transport
         self._output = output
         self._session = session
@@ -93,13 +91,13 @@ class Input:
     @property
     def is_empty(self) -> bool:
         """Whether all commands that were received have been taken."""
-        return not (self.queue or self._unparsed or self._refusals_due)
+        return not (self.queue or self._unparsed or self._refused)
 
     def feed(self, data: bytes) -> None:
         """Take bytes from the socket."""
         if self._account.closed:
             return
-        if len(data) <= _SMALL_BYTES and not self._unparsed and not self._account.size and self._refusals_due is None:
+        if len(data) <= _SMALL_BYTES and not self._unparsed and not self._account.size and self._refused is None:
             commands = self._requests.take(data)
             self.queue.extend(commands)
             self.queued_bytes += len(data)
@@ -119,7 +117,7 @@ class Input:
     def feed_eof(self) -> None:
         """The client has closed its side."""
         self._eof = True
-        if not self._unparsed and self._refusals_due is None:
+        if not self._unparsed and self._refused is None and not self._account.closed:
             self.queue.append(EndOfInput())
             self._on_commands()
 
@@ -128,8 +126,8 @@ class Input:
         self.queued_bytes = 0
         if self._unparsed:
             self._schedule_parse()
-        elif self._refusals_due is not None:
-            self._queue_refusals(self._refusals_due)
+        if self._refused is not None:
+            self._queue_refusals(self._refused)
         if self._paused or self._account.size or self._session.memory:
             self._update()
 
@@ -143,12 +141,25 @@ class Input:
         self._account.touch()
 
     def close(self) -> None:
-        """Drop everything, and ignore further input."""
+        """Drop everything, and discard further input."""
         self.queue.clear()
+        if self._refused is not None:
+            self._refused.close()
+            self._refused = None
+        self._discard_input()
+
+    def _discard_input(self) -> None:
         self._drop_unparsed()
-        self._refusals_due = None
         self._requests = Requests(lambda _: False)
         self._account.close()
+        if self._paused:
+            self._session.active_s = asyncio.get_running_loop().time()  # the socket probably holds more
+            self._pause_or_resume()
+
+    def may_be_sending(self) -> bool:
+        """Whether the client has sent something so recently that more may be on its way."""
+        silent_s = asyncio.get_running_loop().time() - self._session.active_s
+        return silent_s < limits.REDIS_RESET_WAIT_S
 
     def on_connection_lost(self) -> None:
         """Close, and release the consumer."""
@@ -179,7 +190,7 @@ class Input:
         self._enqueue(commands)
         if blocked := self._blocked_since_s is not None:
             self._retry_later()
-        if self._eof and not self._unparsed and self._refusals_due is None:
+        if self._eof and not self._unparsed and self._refused is None:
             self.queue.append(EndOfInput())
         self._on_commands()
         self._update()
@@ -189,21 +200,24 @@ class Input:
 
     def _enqueue(self, commands: list[Item]) -> None:
         is_malformed = bool(commands) and type(commands[-1]) is ProtocolError
-        if self._refusals_due is None:
+        if self._refused is None:
             self.queue.extend(commands)
             self.queued_bytes += sum(map(memory_of, commands))
         else:
-            self._refusals_due += len(commands)
+            self._refused.add(len(commands))
         if is_malformed:
             self._drop_unparsed()
             self._requests = Requests(self._admit_argument)
 
-    def _queue_refusals(self, due: int) -> None:
-        """Queue the next errors for a pipeline that was too long, and after the last one the end."""
-        count = min(due, limits.REDIS_PIPELINE_COMMANDS_MAX)
-        self._refusals_due = due - count
-        self.queue.extend([_PIPELINE_TOO_LONG] * count if count else [EndOfInput()])
-        asyncio.get_running_loop().call_soon(slices.call, self._on_commands, count)
+    def _queue_refusals(self, refused: RefusedPipeline) -> None:
+        """Queue the next errors of a refused pipeline, and after the last one the end."""
+        if errors := refused.take_errors():
+            self.queue.extend(errors)
+        elif refused.has_ended:
+            self.queue.append(EndOfInput())
+        else:
+            return
+        asyncio.get_running_loop().call_soon(slices.call, self._on_commands, len(errors))
 
     def _drop_unparsed(self) -> None:
         self._unparsed.clear()
@@ -225,9 +239,11 @@ class Input:
         self._pause_or_resume()
 
     def _may_read_ahead(self) -> bool:
-        if not self._output.paused or self._refusals_due is not None:
-            return False
-        return self._budget.admits(int(self._budget.bytes_max * _HEADROOM_SHARE))
+        headroom = int(self._budget.bytes_max * _HEADROOM_SHARE)
+        if self._output.paused:
+            # Neither side can continue otherwise, so stalled clients are evicted for it. That may be this one.
+            return self._budget.admits(headroom)
+        return self._budget.can_spare(headroom)
 
     def _pause_or_resume(self) -> None:
         pause = (bool(self._unparsed) or self._is_queue_full()) and not self._may_read_ahead()
@@ -257,8 +273,8 @@ class Input:
         """A large argument waits for room in the memory budget, for a bounded time."""
         now_s, since_s = self._budget.clock(), self._blocked_since_s
         self._blocked_since_s = None
-        if self._refusals_due is not None:
-            return _PIPELINE_TOO_LONG.reply
+        if self._refused is not None:
+            return self._refused.error
         if self._account.admits(size):
             return True
         if since_s is not None and now_s - since_s >= limits.BUFFER_WAIT_S_MAX:
@@ -267,17 +283,30 @@ class Input:
         return False
 
     def _evict(self, reason: Overloaded) -> None:
-        """The first error answers the first of the dropped commands; one that is running gets its own reply before."""
-        loop = asyncio.get_running_loop()
+        """Drop the commands that have not begun. One that is running gets its own reply before their errors."""
         self._session.end_transaction()
-        if self._output.paused and self._unparsed and self._refusals_due is None:
-            self._refusals_due = len(self.queue)
-            self.queue.clear()
-            self.queued_bytes = 0
-            self._account = self._budget.account("requests", self._evict)  # for the rest, until it is counted
-            self._output.touch()
-            loop.call_soon(self._schedule_parse)
-        else:
+        if self._refused is None and not self.is_empty:
+            self._refuse_pipeline(_PIPELINE_TOO_LONG if self._output.paused else error_reply(reason))
+        else:  # no command is waiting, or there is not even the memory to count them
             self.close()
             self.queue.append(ProtocolError(reason.detail, "OVERLOADED"))
-            loop.call_soon(self._on_commands)
+        asyncio.get_running_loop().call_soon(self._on_commands)
+
+    def _refuse_pipeline(self, error: Error) -> None:
+        self._refused = RefusedPipeline(error, self._has_uncounted_input, self._on_refused_pipeline_end)
+        self._refused.add(sum(type(item) is not EndOfInput for item in self.queue))
+        self.queue.clear()
+        self.queued_bytes = 0
+        self._account = self._budget.account("requests", self._evict)  # for the rest, until it is counted
+        self._output.touch()
+        loop = asyncio.get_running_loop()
+        loop.call_soon(self._schedule_parse)
+        loop.call_soon(self._update)
+
+    def _has_uncounted_input(self) -> bool:
+        is_within_command = self._requests.waiting > 0 and not self._eof
+        return bool(self._unparsed) or is_within_command
+
+    def _on_refused_pipeline_end(self) -> None:
+        self._discard_input()
+        self._on_commands()

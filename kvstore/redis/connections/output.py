@@ -2,19 +2,26 @@
 
 A transport keeps each write whole until its last byte is sent, and cannot drop anything. So once it is above its
 high-water mark, further replies wait here, where they are charged to the memory budget.
+
+The kernel resets a closed socket that has or gets unread input, and drops the replies that it has not delivered. So a
+connection ends with a lingering close: it shuts down its sending side, and discards input until the replies have
+arrived.
 """
 
 import asyncio
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Final
 
 from kvstore import limits
 from kvstore.errors import Overloaded
+from kvstore.net.tcp import tcp_state
 from kvstore.util import slices
 from kvstore.util.memory_budget import Evict, MemoryBudget
 
 _CHUNK_OVERHEAD_BYTES: Final = 48
+_LINGER_POLL_S: Final = 0.1
 
 
 class Output:
@@ -41,8 +48,11 @@ class Output:
         self._backlog_bytes = 0
         self._writable: asyncio.Future[None] | None = None
         self._cut_off: asyncio.TimerHandle | None = None
-        self._finished = False
+        self.finished = False
+        """Whether further replies are ignored."""
         self._closing = False
+        self._eof_written = False
+        self._eof_received = False
 
     @property
     def closed(self) -> bool:
@@ -69,7 +79,7 @@ class Output:
             self._write(chunk)
 
     def _write(self, data: bytes) -> None:
-        if self._finished:
+        if self.finished:
             return
         self.written_bytes += len(data)
         if self.paused:
@@ -97,7 +107,7 @@ class Output:
     def resume(self) -> None:
         """The transport accepts more."""
         self.paused = False
-        if self._cut_off is not None and not self._closing:
+        if self._cut_off is not None:
             self._cut_off.cancel()
             self._cut_off = None
         data = b""
@@ -108,14 +118,14 @@ class Output:
             slices.spend(0, len(data))
         self._account.touch()
         self._charge(len(data))
-        if self._closing and not self._backlog:
-            self._loop.call_soon(self._transport.close)  # asyncio's transport must not be closed from this callback
+        if self._closing:
+            self._cut_off_later()
         if not self.paused:
             self._wake_writers()
 
     async def writable(self) -> None:
         """Return once the client has read most of what was sent, or has disconnected."""
-        if self.paused and not self._finished:
+        if self.paused and not self.finished:
             if self._writable is None:
                 self._writable = self._loop.create_future()
             await asyncio.shield(self._writable)
@@ -125,7 +135,7 @@ class Output:
         connection has ended.
         """
         await self.writable()
-        while not self._finished:
+        while not self.finished:
             await slices.take(1, size)
             if self._budget.admits(size):
                 return True
@@ -135,25 +145,46 @@ class Output:
     def finish(self) -> None:
         """Send `replies`, and ignore all later ones."""
         self.flush()
-        self._finished = True
+        self.finished = True
 
-    def close(self) -> None:
-        """After `finish`, close the connection once everything is sent."""
-        if self._closing:
-            return
-        self._closing = True
-        if not self._backlog:
+    def close(self, may_be_sending: Callable[[], bool]) -> None:
+        """After `finish`, close the connection once the client has all replies, and `may_be_sending` is false."""
+        if not self._closing:
+            self._closing = True
+            self._cut_off_later()
+            self._linger(may_be_sending)
+
+    def on_eof_received(self) -> None:
+        """All input has been read, so closing can no longer cause a reset."""
+        self._eof_received = True
+        if self._closing and not self._backlog:
             self._transport.close()
-        self._cut_off_later()
+
+    def _linger(self, may_be_sending: Callable[[], bool]) -> None:
+        if self.closed:
+            return
+        if not self._backlog:
+            if self._eof_received or (self._is_acknowledged() and not may_be_sending()):
+                self._loop.call_soon(self._transport.close)  # asyncio forbids it within `resume_writing`
+                return
+            if not self._eof_written and not self.unsent_bytes:
+                self._eof_written = True
+                with suppress(OSError):  # it was reset, which the next read reports
+                    self._transport.write_eof()
+        # There is no event for an acknowledgement.
+        self._loop.call_later(_LINGER_POLL_S, self._linger, may_be_sending)
+
+    def _is_acknowledged(self) -> bool:
+        return not self.unsent_bytes and not tcp_state(self._transport).unacknowledged_bytes()
 
     def abort(self) -> None:
         """Close the connection at once."""
-        self._finished = self._closing = True
+        self.finished = self._closing = True
         self._transport.abort()
 
     def on_connection_lost(self) -> None:
         """Drop everything."""
-        self._finished = self._closing = True
+        self.finished = self._closing = True
         if self._cut_off is not None:
             self._cut_off.cancel()
         self._drop_backlog()
@@ -163,7 +194,7 @@ class Output:
 
     def _evict(self, reason: Overloaded) -> None:
         self._drop_backlog()
-        if self._finished:
+        if self.finished:
             self.abort()
         else:
             self._on_evict(reason)

@@ -46,6 +46,8 @@ _STAR: Final = 0x2A
 _LENGTHS: Final = tuple(b"$%d" % length for length in range(1_025))
 _SHORT_BYTES_MAX: Final = len(_LENGTHS) - 1
 _DOLLAR: Final = b"$"
+_EMPTY_ARGUMENT: Final = b"$0\r\n\r\n"
+_TOO_MANY_ARGUMENTS: Final = f"a command may have at most {limits.REDIS_ARGUMENTS_MAX:,} arguments"
 
 
 class ProtocolError:
@@ -204,9 +206,10 @@ class _IncrementalParser:
         count = _parse_decimal(line[1:])
         if count is None:
             return ProtocolError("Protocol error: invalid multibulk length")
+        if count * len(_EMPTY_ARGUMENT) > limits.REDIS_SKIPPED_BYTES_MAX:
+            return ProtocolError(_TOO_MANY_ARGUMENTS, "TOOLARGE")
         if count > limits.REDIS_ARGUMENTS_MAX:
-            # Redis would take it. The client gets the reason, and the connection ends.
-            return ProtocolError(f"a command may have at most {limits.REDIS_ARGUMENTS_MAX:,} arguments", "TOOLARGE")
+            self._refusal = Refused(too_large(_TOO_MANY_ARGUMENTS).reply)
         self._left = max(count, 0)
         return None
 
@@ -289,7 +292,7 @@ class _IncrementalParser:
         if words is None:
             return ProtocolError("Protocol error: unbalanced quotes in request")
         if len(words) > limits.REDIS_ARGUMENTS_MAX:
-            return ProtocolError(f"a command may have at most {limits.REDIS_ARGUMENTS_MAX:,} arguments", "TOOLARGE")
+            return Refused(too_large(_TOO_MANY_ARGUMENTS).reply)
         return words or None
 
     def _line(self, bytes_max: int) -> bytes | ProtocolError | None:

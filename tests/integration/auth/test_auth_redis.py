@@ -2,11 +2,13 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from hashlib import sha1
 from typing import Any
 
 import hiredis
 import pytest
 
+from kvstore import limits
 from kvstore.auth import passwords
 from kvstore.model import permissions
 from kvstore.model.auth import AUTH_DISABLE, AUTH_ENABLE, KEY_ADD, ROLE_GRANT, USER_ADD, USER_GRANT, USER_REVOKE, VERBS
@@ -188,12 +190,48 @@ async def test_read_racing_a_revocation_returns_no_data(node: AuthRedisFixture) 
         node.store.gate = None
 
 
-async def test_subscription_ends_when_permission_is_revoked(node: AuthRedisFixture) -> None:
-    conn = await node.connect("r-watch")
-    assert (await conn.call("SUBSCRIBE", "__keyspace@0__:a/1"))[0] == "subscribe"
+@pytest.mark.parametrize("command", ["SUBSCRIBE __keyspace@0__:a/1", "SUBSCRIBE a/channel", "PSUBSCRIBE a/*"])
+async def test_quiet_subscription_ends_when_permission_is_revoked(node: AuthRedisFixture, command) -> None:
+    conn, other = await node.connect("r-watch"), await node.connect("root")
+    for each in (conn, other):
+        assert (await each.call(*command.split()))[2] == 1
     node.change(USER_REVOKE, "r-watch", "watch")
     assert str(await conn.read()).startswith("NOPERM")
     assert await conn.read() is None
+    assert await other.call("PING") == ["pong", ""]
+
+
+@pytest.fixture
+def frequent_checks(monkeypatch):
+    monkeypatch.setattr(limits, "WATCH_PROGRESS_S", 0.02)
+
+
+@pytest.mark.parametrize("channel", ["a/channel", "+switch-master"])
+async def test_quiet_subscription_ends_when_its_token_expires(frequent_checks, node, channel) -> None:
+    conn = await node.connect("r-watch")
+    assert (await conn.call("SUBSCRIBE", channel))[2] == 1
+    node.gate.now_s = lambda: 1e12
+    assert await conn.read() == "NOAUTH the token has expired"
+    assert await conn.read() is None
+
+
+@pytest.mark.parametrize("end", ["EXEC", "DISCARD", "watched key", "refused command"])
+@pytest.mark.parametrize("loader", ["SCRIPT", "EVAL"])
+async def test_queued_script_is_cached_only_if_its_transaction_runs(node, loader, end) -> None:
+    script = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end"
+    digest, conn = sha1(script.encode()).hexdigest(), await node.connect("root")
+    await conn.call("SCRIPT", "FLUSH")
+    await conn.call("WATCH", "a/watched")
+    if end == "watched key":
+        await conn.call("SET", "a/watched", "1")
+    await conn.call("MULTI")
+    await conn.call(*(("SCRIPT", "LOAD", script) if loader == "SCRIPT" else ("EVAL", script, 1, "a/1", "other")))
+    assert await conn.call("EVALSHA", digest, 1, "a/1", "1") == "QUEUED"
+    if end == "refused command":
+        await conn.call("NOSUCH")
+    await conn.call("DISCARD" if end == "DISCARD" else "EXEC")
+    assert await conn.call("SCRIPT", "EXISTS", digest) == [end == "EXEC"]
+    assert await conn.call("EXISTS", "a/1") == (end != "EXEC")
 
 
 async def test_discarded_signing_key_invalidates_tokens_on_open_connections(node: AuthRedisFixture) -> None:

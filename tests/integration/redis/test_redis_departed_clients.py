@@ -67,6 +67,7 @@ async def test_a_blocking_command_ends_with_its_connection(server, redis, comman
 @pytest.mark.parametrize("command", BLOCKING[1::4])
 @pytest.mark.parametrize("noticed", ["by the timer", "on waking"])
 async def test_a_close_is_noticed_behind_a_full_pipeline(server, redis, command, noticed, monkeypatch):
+    monkeypatch.setattr(server.store.budget, "can_spare", lambda _size: False)  # so that reading pauses
     monkeypatch.setattr(limits, "REDIS_CLOSE_CHECK_S", 0.01 if noticed == "by the timer" else 600)
     monkeypatch.setattr(limits, "REDIS_PIPELINE_COMMANDS_MAX", 1)
     await redis("XGROUP CREATE s g $ MKSTREAM")

@@ -1,7 +1,6 @@
 """Heavy but legal load through the Redis protocol: turns of the loop stay short, and memory stays within its budget."""
 
 import asyncio
-import socket
 from unittest import mock
 
 import pytest
@@ -286,17 +285,6 @@ def budget(server, monkeypatch):
     return budget
 
 
-async def connect_without_reading(server):
-    """A client with small socket buffers that reads only when the test asks it to."""
-    client = await server.connect()
-    await client("PING")
-    port = client.writer.get_extra_info("sockname")[1]
-    (served,) = (each for each in server.server._connections if each.session.address.endswith(f":{port}"))
-    served._transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 64 << 10)
-    client.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 << 10)
-    return client
-
-
 async def test_open_transactions_share_the_budget_and_the_largest_is_refused(server, budget):
     clients = [await server.connect() for _ in range(5)]
     for number, client in enumerate(clients):
@@ -344,7 +332,7 @@ async def test_large_reads_wait_until_unread_replies_count_as_stalled(server, re
     await redis("RPUSH", "list", *["x" * 1_000] * 1_000)
     await redis("SET", "k", "x" * 1_000_000)
     expected = await redis(command)
-    idle = [await connect_without_reading(server) for _ in range(12)]
+    idle = [await server.connect_with_small_buffers() for _ in range(12)]
     for client in idle:
         client.write(command)
     await eventually(lambda: budget.used > 2 * MIB)
@@ -363,7 +351,7 @@ async def test_large_reads_wait_until_unread_replies_count_as_stalled(server, re
 
 
 async def test_stuck_subscribers_are_evicted_and_a_reading_one_gets_every_message(server, redis, budget):
-    stuck = [await connect_without_reading(server) for _ in range(6)]
+    stuck = [await server.connect_with_small_buffers() for _ in range(6)]
     prompt = await server.connect()
     for subscriber in (*stuck, prompt):
         await subscriber("SUBSCRIBE news")
@@ -378,6 +366,35 @@ async def test_stuck_subscribers_are_evicted_and_a_reading_one_gets_every_messag
         reading.cancel()
 
 
+def publish_at_once(server, channels, size):
+    server.store.apply(commands.atomic_batch((), [steps.Publish((name.encode(),), b"x" * size) for name in channels]))
+
+
+@pytest.mark.parametrize("other_channels", [0, 1_100])
+async def test_dropped_backlog_disconnects_only_subscribers_that_missed_a_message(server, budget, other_channels):
+    subscribers = {}
+    for command in ("SUBSCRIBE busy", "PSUBSCRIBE b*", "SUBSCRIBE quiet", "PSUBSCRIBE q*"):
+        subscribers[command] = await server.connect()
+        await subscribers[command](command)
+    publish_at_once(server, map(str, range(other_channels)), 1)
+    for _ in range(9):
+        publish_at_once(server, ["busy"], 1_000_000)
+    assert budget.evictions["messages"] == 1
+    publish_at_once(server, ["busy", "quiet"], 1)
+    served = [command for command, client in subscribers.items() if "LAGGED" not in await client.read()]
+    # With too many channels to remember, any pattern may have missed a message.
+    assert served == (["SUBSCRIBE quiet"] if other_channels else ["SUBSCRIBE quiet", "PSUBSCRIBE q*"])
+
+
+async def test_clients_are_evicted_before_a_moderate_backlog_although_it_is_larger(server, redis, budget):
+    await redis("SUBSCRIBE news")
+    for _ in range(15):
+        budget.account("responses", lambda _reason: None).add(MIB // 2)
+    publish_at_once(server, ["news"] * 20, 50_000)
+    assert budget.evictions["responses"]
+    assert [(await redis.read())[0] for _ in range(20)] == ["message"] * 20
+
+
 async def read_until_error(client):
     while type(reply := await client.read()) is list:
         pass
@@ -386,7 +403,7 @@ async def read_until_error(client):
 
 async def test_popped_element_returns_if_its_unread_reply_is_dropped(server, redis, budget):
     await redis("RPUSH", "jobs", "x" * 1_000_000)
-    worker = await connect_without_reading(server)
+    worker = await server.connect_with_small_buffers()
     worker.write("LPOP jobs")
     await eventually(lambda: server.handouts and budget.usage()["responses"])
     budget.bytes_max = 0

@@ -1,7 +1,6 @@
 """Each queue between a Redis client and the log has a bound in time, or slows its producer."""
 
 import asyncio
-import socket
 
 import pytest
 
@@ -14,6 +13,7 @@ from tests.support.servers.redis_server import TextRedisConnection, TextRedisFix
 from tests.support.steady import PATIENCE_S, eventually
 
 ECHOED = "e" * 2_000
+ECHO = f"*2\r\n$4\r\nECHO\r\n${len(ECHOED)}\r\n{ECHOED}\r\n".encode()
 INCREMENT = "return redis.call('INCRBY', 'runs', 1)"
 
 
@@ -24,14 +24,9 @@ async def server():
 
 
 async def send_before_reading(server, count):
-    """Send a pipeline as redis-py does, through small socket buffers. Returns the connection and the replies."""
-    client = await server.connect()
-    await client("PING")
-    (connection,) = server.server._connections
-    for transport in (client.writer.transport, connection._transport):
-        for option in (socket.SO_SNDBUF, socket.SO_RCVBUF):
-            transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, option, 128 << 10)
-    client.writer.write(f"*2\r\n$4\r\nECHO\r\n${len(ECHOED)}\r\n{ECHOED}\r\n".encode() * count)
+    """Send a pipeline as redis-py does. Returns the connection and the replies."""
+    client = await server.connect_with_small_buffers()
+    client.writer.write(ECHO * count)
     client.write("SET last 1")
     await asyncio.wait_for(client.writer.drain(), PATIENCE_S)
     return client, [await client.read() for _ in range(count + 1)]
@@ -53,6 +48,28 @@ async def test_each_command_of_a_pipeline_beyond_the_budget_gets_an_error(server
     assert all(reply.startswith("-TOOLARGE not executed") for reply in replies[executed:])
     assert await client.closed()
     assert server.value(b"last") is None
+
+
+async def test_pipeline_is_read_while_its_first_command_waits(server):
+    client = await server.connect_with_small_buffers()
+    server.store.gate = asyncio.Event()
+    client.writer.write(b"INCR runs\r\n" + ECHO * 3_000)
+    await asyncio.wait_for(client.writer.drain(), PATIENCE_S)
+    server.store.gate.set()
+    assert [await client.read() for _ in range(3_001)] == [1, *[ECHOED] * 3_000]
+
+
+async def test_client_that_reads_can_send_more_than_the_budget_and_evicts_no_other(server):
+    budget, client = server.store.budget, await server.connect()
+    budget.bytes_max, server.store.gate = 8 << 20, asyncio.Event()
+    stalled = budget.account("responses", lambda _reason: None)
+    stalled.add(100_000)
+    stalled.progress_at -= 3_600
+    client.writer.write(b"GET k\r\n" + f"EXISTS {ECHOED}\r\n".encode() * 5_000)
+    await eventually(lambda: budget.used > 3 << 20)
+    server.store.gate.set()
+    assert [await client.read() for _ in range(5_001)] == [None, *[0] * 5_000]
+    assert not stalled.closed
 
 
 async def test_burst_reaches_a_subscriber_in_one_write_and_in_order(server, monkeypatch):

@@ -71,7 +71,7 @@ async def test_one_failed_command_does_not_stop_the_next(node: RedisFixture) -> 
         b"*1\r\n$-1\r\n",
         b"*1\r\n$4\r\nPING\r\n*1000000000\r\n",
         b"*99999999999999999999\r\n",
-        b"*30000\r\n",
+        b"*30000000\r\n",
         b'"unbalanced\r\n',
         b"x" * (limits.REDIS_INLINE_BYTES_MAX + 10),
         b"*" + b"1" * 40,

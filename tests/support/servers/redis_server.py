@@ -1,6 +1,7 @@
 """A Redis server on loopback with an in-memory store, and RESP2 connections to it."""
 
 import asyncio
+import socket
 from typing import Any
 
 from hiredis import Reader, ReplyError
@@ -99,6 +100,20 @@ class RedisFixture:
     async def connect(self, **options):
         connection = self.connection_class(*await asyncio.open_connection(*self.server.address, **options))
         self.connections.append(connection)
+        return connection
+
+    async def connect_with_small_buffers(self):
+        """A connection for which the kernel holds little, so that unread data soon slows its sender."""
+        client = await self.connect()
+        await client.call("PING")
+        for transport in (client.writer.transport, self.server_side(client)._transport):
+            for option in (socket.SO_SNDBUF, socket.SO_RCVBUF):
+                transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, option, 64 << 10)
+        return client
+
+    def server_side(self, client):
+        port = client.writer.get_extra_info("sockname")[1]
+        (connection,) = (each for each in self.server._connections if each.session.address.endswith(f":{port}"))
         return connection
 
     def value(self, key: bytes) -> bytes | None:

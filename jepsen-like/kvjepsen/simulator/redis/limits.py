@@ -44,7 +44,7 @@ _MALFORMED_INPUT: Final = (
     (b'ECHO "open\r\n', "ERR"),
     (b"x" * 3 * _KIB, "ERR"),
     (b"POST / HTTP/1.1\r\nHost: n1\r\n\r\n", "ERR"),
-    (b"*99999\r\n", "TOOLARGE"),
+    (b"*99999999\r\n", "TOOLARGE"),
 )
 
 
