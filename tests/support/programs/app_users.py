@@ -4,7 +4,7 @@ import re
 
 from tests.support.commands import ROOT, kv
 
-# These libraries need only the databases that the failover guide gives them.
+# These libraries need only databases, which are those of the failover guide if it has them.
 _DATABASES = {
     "django": (5, 6),
     "channels": (7,),
@@ -12,6 +12,8 @@ _DATABASES = {
     "node-redis": (9,),
     "go-redis": (10,),
     "jedis": (11,),
+    "limits": (13,),
+    "faststream": (14,),
 }
 
 

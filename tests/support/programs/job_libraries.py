@@ -77,11 +77,13 @@ class Application:
         self.environment["PYTHONPATH"] = f"{APPS}{os.pathsep}{ROOT}"  # ROOT for kvstore.huey
         self.environment |= {"PYTHONDONTWRITEBYTECODE": "1", "PATH": os.environ["PATH"]}
         self.worker = self.producer = None
+        self.stdin = subprocess.DEVNULL
+        """With PIPE, the producer waits for a line before each job."""
         self.starts = 0
         self._events, self._read_bytes = [], 0
 
     def _spawn(self, words, log):
-        options = {"env": self.environment, "cwd": self.folder, "start_new_session": True}
+        options = {"env": self.environment, "cwd": self.folder, "stdin": self.stdin, "start_new_session": True}
         with (self.folder / log).open("a") as output:
             return subprocess.Popen([self.programs / words[0], *words[1:]], stdout=output, stderr=output, **options)
 
@@ -135,4 +137,4 @@ def _kill(process):
     for pid in [*pids, -process.pid]:
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
-    process.wait()
+    process.communicate()

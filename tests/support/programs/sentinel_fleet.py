@@ -38,12 +38,12 @@ def write_guide_files(folder):
 class SentinelApplication(Application):
     """An application that is configured as in the failover guide.
 
-    `settings` holds the guide's environment variables.
+    `settings` holds the guide's environment variables. `configure(folder)` may write other files than the guide's.
     """
 
-    def __init__(self, library, programs, settings, folder):
+    def __init__(self, library, programs, settings, folder, configure=write_guide_files):
         super().__init__(library, programs, "", folder)
-        write_guide_files(folder)
+        configure(folder)
         self.environment |= settings | {"JOBS_SECONDS": "0"}
         self.environment["PYTHONPATH"] = os.pathsep.join([str(APPS), str(folder), self.environment["PYTHONPATH"]])
         self.environment["NODE_PATH"] = os.pathsep.join([str(folder), str(programs.parent / "node_modules")])
@@ -77,8 +77,8 @@ def install_other_languages(folder):
 class OtherLanguageApplication(SentinelApplication):
     """An application with one of OTHER_LANGUAGES."""
 
-    def __init__(self, library, programs, settings, folder):
-        super().__init__(library, programs, settings, folder)
+    def __init__(self, library, programs, settings, folder, configure=write_guide_files):
+        super().__init__(library, programs, settings, folder, configure)
         self._installed = programs.parents[1]
         self._gems = self._installed / "debian/usr/share/rubygems-integration/all/gems"
         self.environment["PATH"] = f"{programs}{os.pathsep}{os.environ['PATH']}"

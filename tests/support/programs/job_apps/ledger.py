@@ -3,6 +3,8 @@
 python APP.py result            to print the result of one job
 python APP.py COUNT PAUSE       to enqueue COUNT numbered jobs, with PAUSE seconds after each
 
+Before each job, the producer waits for a line or the end of its standard input.
+
 All processes append what they do to the file `events`, as lines of time, event, job and process id.
 """
 
@@ -49,6 +51,7 @@ def main(enqueue, result):
         print(result(21))
         return
     for number in range(FIRST_JOB, FIRST_JOB + int(sys.argv[1])):
+        sys.stdin.readline()
         note("sent", number)
         try:
             enqueue(number)

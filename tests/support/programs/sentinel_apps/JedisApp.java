@@ -25,6 +25,7 @@ class JedisApp {
             System.exit(0);
         }
         for (int job = 100; job < 100 + Integer.parseInt(arguments[0]); job++) {
+            System.in.read();
             note("sent", job);
             try {
                 var result = twice(pool, job);

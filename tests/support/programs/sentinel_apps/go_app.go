@@ -45,6 +45,7 @@ func main() {
 	count, _ := strconv.Atoi(os.Args[1])
 	pause, _ := time.ParseDuration(os.Args[2] + "s")
 	for job := 100; job < 100+count; job++ {
+		fmt.Scanln()
 		note("sent", job)
 		if result, err := double(job); err != nil {
 			fmt.Println(err)

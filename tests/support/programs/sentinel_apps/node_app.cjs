@@ -2,6 +2,7 @@
 const { appendFileSync } = require("node:fs");
 const { setTimeout: sleep } = require("node:timers/promises");
 const redis = require(process.argv[2]);
+const lines = require("node:readline").createInterface({ input: process.stdin })[Symbol.asyncIterator]();
 
 const note = (event, job) =>
   appendFileSync(`${process.env.JOBS_DIR}/events`, `${Number(process.hrtime.bigint()) / 1e9} ${event} ${job} ${process.pid}\n`);
@@ -17,6 +18,7 @@ async function main([count, pause]) {
   if (redis.isOpen === false) await redis.connect(); // only node-redis needs it
   if (count === "result") console.log(await double(21));
   for (let job = 100; job < 100 + Number(count); job++) {
+    await lines.next();
     note("sent", job);
     try {
       const result = await double(job);

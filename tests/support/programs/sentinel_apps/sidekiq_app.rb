@@ -25,6 +25,7 @@ elsif ARGV[0] == "result"
   puts result
 else
   (100...100 + ARGV[0].to_i).each do |job|
+    $stdin.gets
     note("sent", job)
     begin
       Work.perform_async(job)
