@@ -1,7 +1,7 @@
 """One collection: a list, hash, set or sorted set, with its size and checksum kept up to date.
 
-Python's `set` is never used: its order differs between processes. Hashes and sets keep the order of insertion, and so
-do snapshots.
+Python's `set` never holds elements: its order differs between processes. Hashes and sets keep the order of insertion,
+and so do snapshots.
 """
 
 import math
@@ -23,6 +23,15 @@ from kvstore.util.shrinkage import shrink
 _pack_score: Final = Struct("<d").pack
 _new_hash: Final = blake2b(digest_size=8).copy  # faster than the constructor
 _HASHED_PREFIX_BYTES: Final = 512
+# Deleting in the middle of a deque takes linear time: beyond this many, rebuilding it is faster.
+_SINGLE_DELETES_MAX: Final = 8
+
+
+def _require_bytes(values: Sequence[Any]) -> Sequence[bytes]:
+    """Return `values`, which come from a snapshot. Raises TypeError unless all are bytes."""
+    if set(map(type, values)) - {bytes}:
+        raise TypeError("an element is not bytes")
+    return values
 
 
 def _hash_pair(first: bytes, second: bytes) -> int:
@@ -48,11 +57,15 @@ def _neighbour_hash(left: bytes, right: bytes) -> int:
 
 def _element_checksum(left: bytes | None, element: bytes, right: bytes | None) -> int:
     """The amount by which a list's checksum grows when `element` is inserted between `left` and `right`."""
-    share = _hash_pair(b"", element) if len(element) > _HASHED_PREFIX_BYTES else 0
+    share = 0
+    if len(element) > _HASHED_PREFIX_BYTES:  # the hashes of its pairs do not cover all of it
+        share += _hash_pair(b"", element)
     if left is not None:
         share += _neighbour_hash(left, element)
     if right is not None:
-        share += _neighbour_hash(element, right) - (0 if left is None else _neighbour_hash(left, right))
+        share += _neighbour_hash(element, right)
+        if left is not None:
+            share -= _neighbour_hash(left, right)  # they are no longer adjacent
     return share
 
 
@@ -65,14 +78,21 @@ def _end_elements_checksum(neighbour: bytes | None, elements: Sequence[bytes], *
     beginnings = [element[:_HASHED_PREFIX_BYTES] for element in elements] if long else list(elements)
     if neighbour is not None:
         beginnings.insert(len(beginnings) if left else 0, neighbour[:_HASHED_PREFIX_BYTES])
-    return _hash_sum(beginnings, islice(beginnings, 1, None)) + sum([_hash_pair(b"", element) for element in long])
+    checksum = _hash_sum(beginnings, islice(beginnings, 1, None))
+    for element in long:
+        checksum += _hash_pair(b"", element)
+    return checksum
 
 
 def index_range(start: int, stop: int, length: int) -> range:
     """The positions that Redis means by `start` and `stop`: both inclusive, negative ones counted from the end."""
-    start = min(max(start + length, 0) if start < 0 else start, length)
-    stop = min(stop + length if stop < 0 else stop, length - 1)
-    return range(start, max(stop + 1, start))
+    if start < 0:
+        start = max(start + length, 0)
+    if stop < 0:
+        stop += length
+    start = min(start, length)
+    end = min(stop + 1, length)
+    return range(start, max(end, start))
 
 
 class Collection:
@@ -166,7 +186,7 @@ class List(Collection):
         return iter(self.elements)
 
     def load(self, flat: Sequence[Any]) -> None:
-        self.push([b"" + element for element in flat], left=False)
+        self.push(_require_bytes(flat), left=False)
 
     def copy(self) -> Self:
         copied = super().copy()
@@ -181,12 +201,17 @@ class List(Collection):
         length = len(self.elements)
         if positions.start <= length - positions.stop:
             return list(islice(self.elements, positions.start, positions.stop))
-        return list(islice(reversed(self.elements), length - positions.stop, length - positions.start))[::-1]
+        backwards = islice(reversed(self.elements), length - positions.stop, length - positions.start)
+        return list(backwards)[::-1]
 
     def push(self, elements: Sequence[bytes], *, left: bool) -> None:
         """Add elements at one end, one after the other."""
-        self._account_for_end_elements(elements[::-1] if left else elements, 1, left=left)
-        (self.elements.extendleft if left else self.elements.extend)(elements)
+        if left:
+            self._account_for_end_elements(elements[::-1], 1, left=True)
+            self.elements.extendleft(elements)
+        else:
+            self._account_for_end_elements(elements, 1, left=False)
+            self.elements.extend(elements)
 
     def pop(self, count: int, *, left: bool) -> list[bytes]:
         """Remove `count` elements at one end, one after the other."""
@@ -223,7 +248,7 @@ class List(Collection):
 
     def trim(self, kept: range) -> None:
         """Keep only the elements at the positions `kept`."""
-        if 2 * len(kept) < len(self):
+        if 2 * len(kept) < len(self):  # hashing the kept elements is cheaper than hashing the removed ones
             elements = self.slice(kept)
             self.elements.clear()
             self.size = self.checksum = 0
@@ -234,10 +259,11 @@ class List(Collection):
 
     def positions(self, element: bytes, *, reverse: bool) -> Iterator[int]:
         """The positions of `element`, searched from the left or, with `reverse`, from the right."""
-        rest, offset = reversed(self.elements) if reverse else iter(self.elements), -1
+        rest = reversed(self.elements) if reverse else iter(self.elements)
+        offset = -1
         with suppress(ValueError):  # there is no further one
             while True:
-                offset += indexOf(rest, element) + 1
+                offset += indexOf(rest, element) + 1  # consumes `rest` up to the match
                 yield len(self.elements) - 1 - offset if reverse else offset
 
     def delete_all(self, positions: Sequence[int]) -> None:
@@ -246,13 +272,15 @@ class List(Collection):
             for position in reversed(positions):
                 self.delete(position)
             return
-        old, kept, start = list(self.elements), deque[bytes](), 0
+        old = list(self.elements)
+        kept: deque[bytes] = deque()
+        start = 0
         for position in positions:
             kept.extend(old[start:position])
             start = position + 1
-            self.checksum -= _element_checksum(
-                kept[-1] if kept else None, old[position], old[start] if start < len(old) else None
-            )
+            left = kept[-1] if kept else None
+            right = old[start] if start < len(old) else None
+            self.checksum -= _element_checksum(left, old[position], right)
             self.size -= len(old[position]) + self._ELEMENT_BYTES
         kept.extend(old[start:])
         self.elements = kept
@@ -260,13 +288,8 @@ class List(Collection):
     def _checksum_at(self, position: int) -> int:
         elements = self.elements
         left = elements[position - 1] if position else None
-        return _element_checksum(
-            left, elements[position], elements[position + 1] if position + 1 < len(elements) else None
-        )
-
-
-# Deleting in the middle of a deque takes linear time: beyond this many, rebuilding it is faster.
-_SINGLE_DELETES_MAX: Final = 8
+        right = elements[position + 1] if position + 1 < len(elements) else None
+        return _element_checksum(left, elements[position], right)
 
 
 class Scannable(Collection):
@@ -300,7 +323,9 @@ class Scannable(Collection):
         return self._index.page(cursor, count)
 
     def _on_added(self, members: Sequence[bytes]) -> None:
-        if len(self) > UNINDEXED_MEMBERS_MAX and (self._index is None or 2 * len(members) > len(self)):
+        length = len(self)
+        is_mostly_new = 2 * len(members) > length  # then a new index is cheaper than an update
+        if length > UNINDEXED_MEMBERS_MAX and (self._index is None or is_mostly_new):
             self._index = ScanIndex(self.members())
         elif self._index is not None:
             for member in members:
@@ -308,7 +333,7 @@ class Scannable(Collection):
 
     def _on_removed(self, members: Sequence[bytes]) -> None:
         shrink(self.members())
-        if len(self) <= UNINDEXED_MEMBERS_MAX // 2:
+        if len(self) <= UNINDEXED_MEMBERS_MAX // 2:  # a lower threshold, so that the index is not rebuilt often
             self._index = None
         elif self._index is not None:
             self._index.remove_all(members)
@@ -337,7 +362,9 @@ class Hash(Scannable):
         return chain.from_iterable(self.fields.items())
 
     def load(self, flat: Sequence[Any]) -> None:
-        self.put_all({b"" + field: b"" + value for field, value in zip(flat[::2], flat[1::2], strict=True)})
+        fields = _require_bytes(flat[::2])
+        values = _require_bytes(flat[1::2])
+        self.put_all(dict(zip(fields, values, strict=True)))
 
     def copy(self) -> Self:
         copied = super().copy()
@@ -365,7 +392,8 @@ class Hash(Scannable):
     def _update_size_and_checksum(self, fields: Mapping[bytes, bytes], sign: int) -> None:
         values = fields.values()
         self.checksum += sign * _hash_sum(fields, values)
-        self.size += sign * (sum(map(len, fields)) + sum(map(len, values)) + self._ELEMENT_BYTES * len(fields))
+        content_bytes = sum(map(len, fields)) + sum(map(len, values))
+        self.size += sign * (content_bytes + self._ELEMENT_BYTES * len(fields))
 
 
 class Set(Hash):
@@ -402,13 +430,16 @@ class SortedSet(Scannable):
         return (part for score, member in self.order for part in (member, score))
 
     def load(self, flat: Sequence[Any]) -> None:
-        if any(type(score) is not float or math.isnan(score) for score in flat[1::2]):
+        scores = flat[1::2]
+        if any(type(score) is not float or math.isnan(score) for score in scores):
             raise ValueError("a score is not a number")
-        self.put_all({b"" + member: score for member, score in zip(flat[::2], flat[1::2], strict=True)})
+        members = _require_bytes(flat[::2])
+        self.put_all(dict(zip(members, scores, strict=True)))
 
     def copy(self) -> Self:
         copied = super().copy()
-        copied.scores, copied.order = self.scores.copy(), self.order.copy()
+        copied.scores = self.scores.copy()
+        copied.order = self.order.copy()
         return copied
 
     def put_all(self, scores: Mapping[bytes, float]) -> None:
@@ -418,7 +449,8 @@ class SortedSet(Scannable):
         own.update(scores)
         added = [member for member in scores if member not in replaced]
         # A member that moves keeps its stored object; otherwise `scores` and `order` would each hold a copy.
-        for member in chain(self._remove_from_order(replaced) if replaced else (), added):
+        moved = self._remove_from_order(replaced) if replaced else ()
+        for member in chain(moved, added):
             self.order.add((scores[member], member))
         self._update_size_and_checksum(list(scores), scores.values(), 1)
         self._on_added(added)
@@ -437,24 +469,28 @@ class SortedSet(Scannable):
         return members
 
     def delete_range(self, ranks: range) -> None:
-        """Remove the members at `ranks`.
-
-        If most members are removed, the checksum is recomputed from those that remain, which is cheaper.
-        """
-        keeps_few = 2 * len(ranks) > len(self)
-        entries = self.order[: ranks.start] + self.order[ranks.stop :] if keeps_few else self.slice(ranks)
+        """Remove the members at `ranks`."""
+        if 2 * len(ranks) > len(self):
+            self._rebuild_without(ranks)
+            return
+        entries = self.slice(ranks)
         members = [member for _, member in entries]
         del self.order[ranks.start : ranks.stop]
-        if keeps_few:
-            self.scores = {member: score for score, member in entries}
-            self.size, self.checksum, self._index = 0, 0, None
-            self._update_size_and_checksum(members, self.scores.values(), 1)
-            self._on_added(members)
-        else:
-            for member in members:
-                del self.scores[member]
-            self._update_size_and_checksum(members, map(itemgetter(0), entries), -1)
-            self._on_removed(members)
+        for member in members:
+            del self.scores[member]
+        self._update_size_and_checksum(members, map(itemgetter(0), entries), -1)
+        self._on_removed(members)
+
+    def _rebuild_without(self, ranks: range) -> None:
+        """Remove most of the members. Recomputing the checksum from those that remain is cheaper then."""
+        kept = self.order[: ranks.start] + self.order[ranks.stop :]
+        del self.order[ranks.start : ranks.stop]
+        self.scores = {member: score for score, member in kept}
+        self.size = self.checksum = 0
+        self._index = None
+        members = list(self.scores)
+        self._update_size_and_checksum(members, self.scores.values(), 1)
+        self._on_added(members)
 
     def slice(self, ranks: range) -> list[tuple[float, bytes]]:
         """(score, member) at `ranks`, ascending."""

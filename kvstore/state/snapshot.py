@@ -40,7 +40,7 @@ import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, groupby, islice
 from types import MappingProxyType
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgpack
 
@@ -67,6 +67,8 @@ from kvstore.state.records import (
     with_local_nodes,
 )
 
+T = TypeVar("T")
+
 FORMAT: Final = 5
 _FORMAT_WITH_STORED_RECORDS: Final = 5
 _FORMAT_WITH_DEADLINES: Final = 4
@@ -86,6 +88,12 @@ _STREAMS: Final = 10
 _COLLECTIONS: Final = 11
 _DEADLINES: Final = 12
 _CACHES: Final = 20
+
+# The first field of a row of deadlines.
+_STRING_DEADLINE: Final = 0
+_OTHER_KEY_DEADLINE: Final = 1
+_LEASE_DEADLINE: Final = 2
+_EMPTIED_DEADLINE: Final = 3
 
 # Header fields that are verified against the frames that follow.
 _VERIFIED_FIELDS: Final = (
@@ -133,6 +141,7 @@ def snapshot(contents: Contents) -> Generator[bytes, None, None]:
 
 
 def _frames(contents: Contents) -> Generator[bytes, None, None]:
+    """Capture every section, yield an empty placeholder for `snapshot`, and then yield the frames."""
     fields = _header(contents)
     header = _pack(_HEADER, fields)
     encode_records = _stored_records if fields["format"] >= _FORMAT_WITH_STORED_RECORDS else _record_rows
@@ -162,17 +171,17 @@ def _frames(contents: Contents) -> Generator[bytes, None, None]:
         for frame_type, rows, rows_max in copies:
             for chunk in _chunks(rows, rows_max):
                 yield _pack(frame_type, chunk)
-        for changes in _group_changes_into_frames(history):
-            yield _pack(_HISTORY, [(each[0], each[1], each[4], each[3] and record_of(each[3])) for each in changes])
+        for changes in _sized_chunks(history, _change_size):
+            yield _pack(_HISTORY, [_change_row(change) for change in changes])
         for chunk in _chunks(auth, SNAPSHOT_FRAME_RECORDS):
             yield _pack(_AUTH, chunk)
-        for chunk in _group_rows_into_frames(streams):
+        for chunk in _sized_chunks(streams, _row_size):
             yield _pack(_STREAMS, chunk)
-        for chunk in _group_rows_into_frames(collections):
+        for chunk in _sized_chunks(collections, _row_size):
             yield _pack(_COLLECTIONS, chunk)
-        for chunk in _group_rows_into_frames(deadlines):
+        for chunk in _sized_chunks(deadlines, _row_size):
             yield _pack(_DEADLINES, chunk)
-        for chunk in _group_rows_into_frames(chain.from_iterable(caches)):
+        for chunk in _sized_chunks(chain.from_iterable(caches), _row_size):
             yield _pack(_CACHES, chunk)
     finally:
         records.close()
@@ -199,44 +208,41 @@ def _chunks(rows: Iterable[Any], size: int) -> Iterator[list[Any]]:
         yield chunk
 
 
-def _group_rows_into_frames(rows: Iterable[tuple[Any, ...]]) -> Iterator[list[tuple[Any, ...]]]:
-    """Group `rows` into frames of bounded size, by the lengths of their bytes fields."""
-    chunk: list[tuple[Any, ...]] = []
+def _sized_chunks(rows: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
+    """Group `rows` into the payloads of frames, which are bounded in rows and in bytes."""
+    chunk: list[T] = []
     room = SNAPSHOT_FRAME_BYTES_MAX
     for row in rows:
-        size = _ROW_OVERHEAD_BYTES + sum(len(part) for part in row if type(part) is bytes)
+        size = size_of(row)
         if chunk and (len(chunk) == SNAPSHOT_FRAME_RECORDS or size > room):
             yield chunk
-            chunk, room = [], SNAPSHOT_FRAME_BYTES_MAX
+            chunk = []
+            room = SNAPSHOT_FRAME_BYTES_MAX
         chunk.append(row)
         room -= size
     if chunk:
         yield chunk
 
 
-def _group_changes_into_frames(changes: list[RawChange]) -> Iterator[list[RawChange]]:
-    """Group `changes` into frames of bounded size."""
-    chunk: list[RawChange] = []
-    room = SNAPSHOT_FRAME_BYTES_MAX
-    for change in changes:
-        size = _ROW_OVERHEAD_BYTES + len(change[1]) + (value_bytes(change[3]) if change[3] else 0)
-        if chunk and (len(chunk) == SNAPSHOT_FRAME_RECORDS or size > room):
-            yield chunk
-            chunk, room = [], SNAPSHOT_FRAME_BYTES_MAX
-        chunk.append(change)
-        room -= size
-    if chunk:
-        yield chunk
+def _row_size(row: tuple[Any, ...]) -> int:
+    size = _ROW_OVERHEAD_BYTES
+    for field in row:
+        if type(field) is bytes:
+            size += len(field)
+    return size
+
+
+def _change_size(change: RawChange) -> int:
+    _, key, _, before, _ = change
+    return _ROW_OVERHEAD_BYTES + len(key) + (value_bytes(before) if before else 0)
+
+
+def _change_row(change: RawChange) -> tuple[Any, ...]:
+    revision, key, _, before, prior = change
+    return revision, key, prior, None if before is None else record_of(before)
 
 
 def _header(contents: Contents) -> dict[str, Any]:
-    auth, streams = contents.auth, contents.streams
-    auth_header = {
-        "enabled": auth.enabled,
-        "revision": auth.revision,
-        "users": len(auth.users),
-        "roles": len(auth.roles),
-    }
     return {
         "format": _format(contents.settings, has_deadlines=contents.deadlines.running),
         "index": contents.index,
@@ -257,14 +263,34 @@ def _header(contents: Contents) -> dict[str, Any]:
         "leases_next": contents.leases.next_id,
         "history": len(contents.history),
         "compaction_revision": contents.history.compacted,
-        **({"auth": auth_header} if auth.revision else {}),
-        **({"streams": [len(streams), streams.events, streams.bytes]} if len(streams) else {}),
-        **({"clock_steps": contents.clock_steps.row()} if contents.clock_steps.ages_from_ms else {}),
-        **({"collections": contents.collections.header()} if contents.collections.version else {}),
-        **({"deadlines": contents.deadlines.header()} if contents.deadlines.running else {}),
-        **({"caches": [(n, each.header()) for n, each in contents.caches.items()]} if contents.caches else {}),
-        **({"uncounted": list(contents.databases.uncounted.items())} if contents.databases.uncounted else {}),
+        **_optional_header_fields(contents),
     }
+
+
+def _optional_header_fields(contents: Contents) -> dict[str, Any]:
+    """Those of _OPTIONAL_FIELDS that the state needs."""
+    fields: dict[str, Any] = {}
+    auth, streams = contents.auth, contents.streams
+    if auth.revision:
+        fields["auth"] = {
+            "enabled": auth.enabled,
+            "revision": auth.revision,
+            "users": len(auth.users),
+            "roles": len(auth.roles),
+        }
+    if len(streams):
+        fields["streams"] = [len(streams), streams.events, streams.bytes]
+    if contents.clock_steps.ages_from_ms:
+        fields["clock_steps"] = contents.clock_steps.row()
+    if contents.collections.version:
+        fields["collections"] = contents.collections.header()
+    if contents.deadlines.running:
+        fields["deadlines"] = contents.deadlines.header()
+    if contents.caches:
+        fields["caches"] = [(database, cache.header()) for database, cache in contents.caches.items()]
+    if contents.databases.uncounted:
+        fields["uncounted"] = list(contents.databases.uncounted.items())
+    return fields
 
 
 def _format(settings: Mapping[str, int], *, has_deadlines: bool) -> int:
@@ -350,28 +376,33 @@ class SnapshotLoader:
         """Load the snapshot's next frame. Raises CorruptSnapshot if it is invalid, and UnknownFeatureLevel."""
         try:
             frame_type, payload = msgpack.unpackb(frame, use_list=False, strict_map_key=True)
-            if (frame_type == _HEADER) != (self._header is None) or frame_type < self._last_type:
-                raise CorruptSnapshot(f"a frame of type {frame_type!r} is out of order")
-            if self._last_type < _DEADLINES <= frame_type:
-                self._finish_loading_keys()
-            self._last_type = frame_type
-            if frame_type == _HEADER:
-                self._add_header(payload)
-            elif frame_type == _RECORDS and self.header["format"] >= _FORMAT_WITH_STORED_RECORDS:
-                self._add_stored_records(*payload)
-            elif frame_type == _RECORDS:
-                self._add_records(payload)
-            elif frame_type == _TOMBSTONES:
-                self._add_tombstones(payload)
-            else:
-                add_row = self._add_row[frame_type]
-                for row in payload:
-                    add_row(row)
+            self._add_frame(frame_type, payload)
         except (CorruptSnapshot, UnknownFeatureLevel):
             raise
         # Any malformed input is a CorruptSnapshot; struct.error, for example, comes from numbers out of range.
         except Exception as error:
             raise CorruptSnapshot(f"not a snapshot frame: {error!r}") from error
+
+    def _add_frame(self, frame_type: int, payload: Any) -> None:
+        is_first = self._header is None
+        is_header = frame_type == _HEADER
+        if is_header != is_first or frame_type < self._last_type:
+            raise CorruptSnapshot(f"a frame of type {frame_type!r} is out of order")
+        if self._last_type < _DEADLINES <= frame_type:  # the remaining sections refer to the keys
+            self._finish_loading_keys()
+        self._last_type = frame_type
+        if is_header:
+            self._add_header(payload)
+        elif frame_type == _RECORDS and self.header["format"] >= _FORMAT_WITH_STORED_RECORDS:
+            self._add_stored_records(*payload)
+        elif frame_type == _RECORDS:
+            self._add_records(payload)
+        elif frame_type == _TOMBSTONES:
+            self._add_tombstones(payload)
+        else:
+            add_row = self._add_row[frame_type]
+            for row in payload:
+                add_row(row)
 
     @property
     def header(self) -> Mapping[str, Any]:
@@ -404,16 +435,8 @@ class SnapshotLoader:
         for database, cache in contents.caches.items():
             contents.databases.add_index_bytes(database, cache.index_bytes)
         self._restore_history()
-        actual = _header(contents)
-        if auth_header != actual.get("auth"):
-            raise CorruptSnapshot("auth: the header does not match the frames")
-        for name in ("streams", "collections", "deadlines"):
-            if list(header.get(name, ())) != actual.get(name, []):
-                raise CorruptSnapshot(f"{name}: the header does not match the frames")
-        for name in _VERIFIED_FIELDS:
-            if header[name] != actual[name]:
-                raise CorruptSnapshot(f"{name}: the header says {header[name]}, the frames hold {actual[name]}")
-        contents.configure_caches()  # last, so that loading a key is no use of it
+        _compare_with_header(contents, header)
+        contents.configure_caches()  # last, so that loading a key does not count as using it
         return contents
 
     def _finish_loading_keys(self) -> None:
@@ -427,26 +450,25 @@ class SnapshotLoader:
     def _add_deadline(self, row: Any) -> None:
         kind, deadline, name = row
         contents, deadlines = self._contents, self._contents.deadlines
-        if kind == 0:
+        if kind == _STRING_DEADLINE:
             deadlines.load(deadlines.strings, self._keys.get(name) or contents.records.interned(name), deadline)
-        elif kind == 1:
+        elif kind == _OTHER_KEY_DEADLINE:
             _check(contents.collections.get(name) is not None or contents.streams.get(name) is not None, "deadline")
             deadlines.load(deadlines.others, contents.interned(name), deadline)
-        elif kind == 3:
+        elif kind == _EMPTIED_DEADLINE:
             _check(name in contents.collections.handed_out, "deadline")
             deadlines.load(deadlines.emptied, name, deadline)
         else:
-            _check(kind == 2 and type(name) is int and name in contents.leases, "checkpoint")
+            _check(kind == _LEASE_DEADLINE and type(name) is int and name in contents.leases, "checkpoint")
             deadlines.load(deadlines.leases, name, deadline)
 
     def _add_cached_key(self, row: Any) -> None:
         kind, value, name = row
         _check(self._contents.has(name), "key of a cache")
-        self._contents.caches[database_of(name)].load(
-            kind, value, self._keys.get(name) or self._contents.interned(name)
-        )
+        cache = self._contents.caches[database_of(name)]
+        cache.load(kind, value, self._keys.get(name) or self._contents.interned(name))
 
-    def _add_header(self, header: dict[str, Any]) -> None:
+    def _check_header(self, header: dict[str, Any]) -> None:
         check_known(header["settings"].get(FEATURE_LEVEL))
         expected_format = _format(header["settings"], has_deadlines="deadlines" in header)
         if header["format"] != expected_format or header.keys() - _OPTIONAL_FIELDS != self._expected:
@@ -457,16 +479,24 @@ class SnapshotLoader:
             _check(type(auth_header) is dict and type(auth_header.get("enabled")) is bool, "auth")
             _check(type(auth_header.get("revision")) is int and auth_header["revision"] > 0, "auth")
         settings = header["settings"]
-        _check(all(type(name) is str and type(value) is int for name, value in settings.items()), "settings")
-        contents = self._contents
-        _check(settings.keys() >= contents.settings.keys(), "settings")
+        for name, value in settings.items():
+            _check(type(name) is str and type(value) is int, "settings")
         # Every setting that this build reads is a bound or a duration, and applying needs it to be positive.
-        _check(all(settings[name] > 0 for name in contents.settings) and header["sessions_next"] > 0, "settings")
-        _check(header["leases_next"] > 0 and header["compaction_revision"] <= header["revision"], "counters")
-        contents.index, contents.term, contents.revision = header["index"], header["term"], header["revision"]
+        for name in self._contents.settings:
+            _check(name in settings and settings[name] > 0, "settings")
+        _check(header["sessions_next"] > 0, "settings")
+        _check(header["leases_next"] > 0, "counters")
+        _check(header["compaction_revision"] <= header["revision"], "counters")
+
+    def _add_header(self, header: dict[str, Any]) -> None:
+        self._check_header(header)
+        contents = self._contents
+        contents.index = header["index"]
+        contents.term = header["term"]
+        contents.revision = header["revision"]
         contents.last_stamp = self._parse_stamp(header["last_stamp"])
         contents.stamp_floor = self._parse_stamp(header["stamp_floor"])
-        contents.settings = dict(settings)
+        contents.settings = dict(header["settings"])
         if "clock_steps" in header:
             contents.clock_steps = ClockSteps.from_row(header["clock_steps"])
         if "deadlines" in header:
@@ -478,12 +508,14 @@ class SnapshotLoader:
         contents.history.compacted = header["compaction_revision"]
         version, floor = header.get("collections", (0, 0))[:2]
         _check(type(version) is type(floor) is int and 0 <= floor <= version, "collections")
-        contents.collections.version, contents.collections.floor = version, floor
+        contents.collections.version = version
+        contents.collections.floor = floor
         self._header = header
 
     def _add_stored_records(self, keys: Sequence[bytes], records: Sequence[PackedRecord], nodes: Any) -> None:
         records = with_local_nodes(records, nodes)
-        if self.header.get("deadlines", (0,))[-1] > self.header["records"] * _MANY_DEADLINES_SHARE:
+        deadline_count = self.header.get("deadlines", (0,))[-1]
+        if deadline_count > self.header["records"] * _MANY_DEADLINES_SHARE:
             self._keys.update(zip(keys, keys, strict=True))
         if self._rehash:
             self._add_records(_record_rows(zip(keys, records, strict=True)))
@@ -494,7 +526,8 @@ class SnapshotLoader:
                 self._add_records_of_one_database(*zip(*entries, strict=True))
 
     def _add_records_of_one_database(self, keys: Sequence[bytes], records: Sequence[PackedRecord]) -> None:
-        contents, total = self._contents, totals(records)
+        contents = self._contents
+        total = totals(records)
         contents.records.load(zip(keys, records, strict=True))
         size = KEY_OVERHEAD_BYTES * len(keys) + sum(map(len, keys)) + total.value_bytes
         contents.records_bytes += contents.databases.add(keys[0], size)
@@ -509,7 +542,7 @@ class SnapshotLoader:
         revision, last_key = contents.revision, self._last_key
         records: dict[bytes, PackedRecord] = {}
         size = digests = 0
-        count = contents.databases.add
+        add_to_database = contents.databases.add
         pack = record_packer(self._last_stamp)
         for key, value, create, mod, version, lease, stamp in rows:
             if type(key) is not bytes or (last_key is not None and key <= last_key):
@@ -523,7 +556,7 @@ class SnapshotLoader:
             records[key], digest = pack(key, value, create, mod, version, lease)
             if lease:
                 self._attached.append((lease, key))
-            size += count(key, KEY_OVERHEAD_BYTES + len(key) + len(value))
+            size += add_to_database(key, KEY_OVERHEAD_BYTES + len(key) + len(value))
             digests += digest
             last_key = key
         self._last_key = last_key
@@ -532,7 +565,7 @@ class SnapshotLoader:
         self._digest = (self._digest + digests) & DIGEST_MASK
 
     def _add_tombstones(self, rows: tuple[Any, ...]) -> None:
-        if not self._tombstones:
+        if not self._tombstones:  # their keys rise independently of those of the records
             self._last_key = None
         for key, raw_stamp, revision, *optional in rows:
             self._check_order(key)
@@ -547,16 +580,15 @@ class SnapshotLoader:
 
     def _parse_record(self, raw: Any) -> tuple[bytes, int, int, int, int, RawStamp]:
         value, create, mod, version, lease, raw_stamp = raw
-        _check(type(value) is bytes and type(create) is type(mod) is type(version) is type(lease) is int, "record")
+        _check(type(value) is bytes, "record")
+        _check(type(create) is type(mod) is type(version) is type(lease) is int, "record")
         _check(0 < create <= mod <= self._contents.revision and version > 0 and lease >= 0, "revisions")
         return value, create, mod, version, lease, self._parse_stamp(raw_stamp)
 
     def _add_change(self, row: Any) -> None:
         revision, key, prior, before = row
         _check(type(revision) is type(prior) is int and type(key) is bytes, "change")
-        last, last_key = self._changes[-1][:2] if self._changes else (self._contents.history.compacted, None)
-        same = revision == last and last_key is not None and key > last_key
-        _check((same or revision == last + 1) and 0 <= prior < revision, "order of changes")
+        _check(self._is_next_change(revision, key) and 0 <= prior < revision, "order of changes")
         record = None
         if before is not None:
             # As a tuple, and without its hash: it is superseded, and soon forgotten.
@@ -564,23 +596,30 @@ class SnapshotLoader:
             _check(record[2] == prior, "the record before a change")
         self._changes.append((revision, key, prior, record))
 
+    def _is_next_change(self, revision: int, key: bytes) -> bool:
+        """Revisions have no gaps, and the changes of one revision are in the order of their keys."""
+        if not self._changes:
+            return revision == self._contents.history.compacted + 1
+        last_revision, last_key, _, _ = self._changes[-1]
+        if revision == last_revision:
+            return key > last_key
+        return revision == last_revision + 1
+
     def _restore_history(self) -> None:
         """Rebuild the history. Each change's new record is found by walking back from the current state."""
         contents = self._contents
         last = self._changes[-1][0] if self._changes else contents.history.compacted
         _check(last == contents.revision, "history: its end is not the present")
+        # For each key, the revision and the record that its next change has replaced.
         following: dict[bytes, tuple[int, PackedRecord | None]] = {}
         restored: list[RawChange] = []
         for revision, key, prior, before in reversed(self._changes):
-            prior_of_next, after = following.get(key, (None, contents.records.get(key)))
-            if prior_of_next is None:
-                tombstone = contents.tombstones.get(key)
-                _check(
-                    (metadata(after)[1] if after else tombstone[1] if tombstone else 0) == revision,
-                    "last change of a key",
-                )
-            else:
+            if key in following:
+                prior_of_next, after = following[key]
                 _check(prior_of_next == revision, "change between two of a key")
+            else:
+                after = contents.records.get(key)
+                _check(_last_revision(contents, key) == revision, "last change of a key")
             following[key] = (prior, before)
             restored.append((revision, key, after, before, prior))
         for change in reversed(restored):
@@ -595,10 +634,33 @@ class SnapshotLoader:
         if raw == self._last_stamp:
             return self._last_stamp
         ms, counter, node, sequence = raw
-        _check(type(ms) is type(counter) is type(sequence) is int and type(node) is str, "stamp")
+        _check(type(ms) is type(counter) is type(sequence) is int, "stamp")
+        _check(type(node) is str, "stamp")
         _check(ms >= 0 and counter >= 0 and sequence >= 0, "stamp")
         self._last_stamp = (ms, counter, sys.intern(node), sequence)
         return self._last_stamp
+
+
+def _compare_with_header(contents: Contents, header: Mapping[str, Any]) -> None:
+    """Raises CorruptSnapshot unless the loaded contents have the counts and the digest that `header` states."""
+    actual = _header(contents)
+    if header.get("auth") != actual.get("auth"):
+        raise CorruptSnapshot("auth: the header does not match the frames")
+    for name in ("streams", "collections", "deadlines"):
+        if list(header.get(name, ())) != actual.get(name, []):
+            raise CorruptSnapshot(f"{name}: the header does not match the frames")
+    for name in _VERIFIED_FIELDS:
+        if header[name] != actual[name]:
+            raise CorruptSnapshot(f"{name}: the header says {header[name]}, the frames hold {actual[name]}")
+
+
+def _last_revision(contents: Contents, key: bytes) -> int:
+    """The revision of the key's record or tombstone; 0 if it has neither."""
+    record = contents.records.get(key)
+    if record:
+        return metadata(record)[1]
+    tombstone = contents.tombstones.get(key)
+    return tombstone[1] if tombstone else 0
 
 
 def _share_database(first: bytes, last: bytes) -> bool:

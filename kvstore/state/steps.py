@@ -64,6 +64,10 @@ class _PendingString(NamedTuple):
     ttl_ms: int = 0
     deadline: int | None = None
 
+    @property
+    def has_ttl(self) -> bool:
+        return self.lease != NO_LEASE or self.ttl_ms != 0 or self.deadline is not None
+
 
 def kind_of(contents: Contents, name: bytes) -> int | None:
     """The type that `name` holds (AB3); None if it is absent."""
@@ -109,7 +113,8 @@ def _exceeds_budget(contents: Contents, to_apply: Sequence[Step]) -> bool:
     """Whether the steps are too much work for one atomic batch (AB6)."""
     if len(to_apply) < 2:
         return False
-    budget, estimator = work.Budget(), Estimator(contents)
+    budget = work.Budget()
+    estimator = Estimator(contents)
     for step in to_apply:
         cost = STEP_EFFECTS[type(step)].work
         if cost is not _free:  # a batch has tens of thousands of puts and deletes
@@ -121,21 +126,32 @@ def _exceeds_budget(contents: Contents, to_apply: Sequence[Step]) -> bool:
 
 def _capacity_refusal(contents: Contents, now_ms: int, to_apply: Sequence[Step]) -> OpResult | None:
     """The result that refuses the whole batch if its new leases or events would exceed a bound, else None."""
-    leases, events = 0, []
-    counts_every_add = contents.feature_level < ABSENT_STREAM_NEEDS_NO_ROOM
+    if not contents.deadlines.running:  # each time to live takes a lease
+        leases = sum(steps.ttl_ms_of(step) > 0 for step in to_apply)
+        if leases and len(contents.leases) + leases > contents.settings[LEASES_MAX]:
+            return bound_reached(LEASES_MAX)
+    events = _new_events(contents, to_apply)
+    if not events:
+        return None
+    refusal = contents.streams.refusal(contents.stream_context(now_ms), events)
+    if refusal is not None and refusal.status == STREAM_FULL:
+        return refusal
+    return None  # any other failure affects only its own step
+
+
+def _new_events(contents: Contents, to_apply: Sequence[Step]) -> list[tuple[bytes, stream_actions.Add]]:
+    """The events for which the batch needs room, with the names of their streams."""
+    events = []
     created: set[bytes] = set()
     for step in to_apply:
         if type(step) is steps.ChangeStream and type(step.action) is stream_actions.Add:
             name = step.name
             if not step.action.must_exist:
                 created.add(name)
-            if counts_every_add or name in created or contents.streams.get(name) is not None:
+            has_stream = name in created or contents.streams.get(name) is not None
+            if has_stream or contents.feature_level < ABSENT_STREAM_NEEDS_NO_ROOM:
                 events.append((name, step.action))
-        leases += not contents.deadlines.running and steps.ttl_ms_of(step) > 0
-    if leases and len(contents.leases) + leases > contents.settings[LEASES_MAX]:
-        return bound_reached(LEASES_MAX)
-    refusal = contents.streams.refusal(contents.stream_context(now_ms), events) if events else None
-    return refusal if refusal is not None and refusal.status == STREAM_FULL else None
+    return events
 
 
 def step_applier(contents: Contents, stamp: RawStamp) -> Callable[[Step], StepResult]:
@@ -143,18 +159,18 @@ def step_applier(contents: Contents, stamp: RawStamp) -> Callable[[Step], StepRe
 
     All results of that function count against one size limit, like the results of one atomic batch.
     """
-    state = _BatchExecutor(contents, stamp)
-    return lambda step: _apply(state, (step,))[0]
+    executor = _BatchExecutor(contents, stamp)
+    return lambda step: _apply(executor, (step,))[0]
 
 
-def _apply(state: "_BatchExecutor", to_apply: Sequence[Step]) -> list[StepResult]:
+def _apply(executor: "_BatchExecutor", to_apply: Sequence[Step]) -> list[StepResult]:
     results: list[StepResult] = []
     for step in to_apply:
         try:
-            results.append((steps.NO_ERROR, STEP_EFFECTS[type(step)].apply(state, step)))
+            results.append((steps.NO_ERROR, STEP_EFFECTS[type(step)].apply(executor, step)))
         except _StepError as error:
             results.append((error.code, None))
-    state.write_strings()
+    executor.write_strings()
     return results
 
 
@@ -221,19 +237,24 @@ class _BatchExecutor:
             if string is not None and string.lease:
                 # First, so that a key's own lease does not end while RENAME moves it.
                 contents.leases.attach(string.lease, key)
-        revision, pack = contents.revision + 1, record_packer(self._stamp)
+        revision = contents.revision + 1
+        pack = record_packer(self._stamp)
         for key in sorted(self._strings):
-            string, old = self._strings[key], contents.records.get(key)
+            string = self._strings[key]
+            old = contents.records.get(key)
             if string is not None:
                 lease = contents.leases.grant(string.ttl_ms, own=True) if string.ttl_ms else string.lease
                 changes.write(contents, revision, key, string.value, old, pack, lease)
                 if string.deadline is not None:
-                    self._deadlines.strings.put(key if old is None else contents.records.interned(key), string.deadline)
+                    # The index shares the key object of an existing record, to save memory.
+                    stored_key = key if old is None else contents.records.interned(key)
+                    self._deadlines.strings.put(stored_key, string.deadline)
             elif old is not None:
                 changes.write_tombstone(contents, revision, key, old, self._stamp)
         self._strings.clear()
 
     def _string(self, name: bytes) -> _PendingString | None:
+        """The string `name` after the steps so far; None if there is none."""
         if name in self._strings:
             return self._strings[name]
         packed = self._contents.records.get(name)
@@ -265,6 +286,7 @@ class _BatchExecutor:
         return cls() if collection is None else collection
 
     def _store(self, name: bytes, collection: Collection, *, filled: bool = False) -> None:
+        """Record a change of `collection`. With `filled`, clients that are blocked on it are woken."""
         if not len(collection):
             self._leave_deadline_to_handouts(name)
         self._collections.store(name, collection)
@@ -280,7 +302,8 @@ class _BatchExecutor:
 
     def _count_result_bytes(self, parts: Sequence[Any]) -> None:
         """Count the bytes of `parts` against the size limit for the batch's results."""
-        size = _RESULT_ITEM_OVERHEAD_BYTES * len(parts) + sum([len(part) for part in parts if type(part) is bytes])
+        size = _RESULT_ITEM_OVERHEAD_BYTES * len(parts)
+        size += sum([len(part) for part in parts if type(part) is bytes])
         if size > self._result_bytes_left:
             raise _StepError(steps.RESULT_TOO_LARGE)
         self._result_bytes_left -= size
@@ -289,17 +312,19 @@ class _BatchExecutor:
 
     def put(self, step: steps.Put | steps.Replace) -> int:
         (name,) = step.names
-        pinned = name in self._guarded and (self._kind(name) is None or is_pinned(self._deadlines.strings.get(name)))
+        pinned = name in self._guarded and self._may_be_lock(name)
         self._collections.delete(name)
-        old = self._string(name) if step.ttl_ms == steps.KEEP_TTL else None
-        if step.ttl_ms != steps.KEEP_TTL:
+        if step.ttl_ms == steps.KEEP_TTL:
+            old = self._string(name) or _PendingString(b"")
+            self._strings[name] = old._replace(value=step.value)
+        else:
             pins.cancel_pending(self._contents, name)
-        self._strings[name] = (
-            self._string_with_ttl(name, step.value, max(step.ttl_ms, 0), pinned=pinned)
-            if old is None
-            else old._replace(value=step.value)
-        )
+            self._strings[name] = self._string_with_ttl(name, step.value, max(step.ttl_ms, 0), pinned=pinned)
         return 1
+
+    def _may_be_lock(self, name: bytes) -> bool:
+        """Whether a guarded put of `name` may take or renew a lock, which eviction must spare."""
+        return self._kind(name) is None or is_pinned(self._deadlines.strings.get(name))
 
     def replace(self, step: steps.Replace) -> int:
         (name,) = step.names
@@ -339,28 +364,33 @@ class _BatchExecutor:
         if self._kind(name) is None:
             return 0
         string = self._string(name)
-        volatile = self._collections.has_ttl(name) if string is None else string != _PendingString(string.value)
-        if step.condition == (steps.IF_PERSISTENT if volatile else steps.IF_VOLATILE):
+        has_ttl = self._collections.has_ttl(name) if string is None else string.has_ttl
+        if step.condition == steps.IF_PERSISTENT and has_ttl:
             return 0
-        if string is not None:
-            if string.lease and step.ttl_ms:  # the deadline replaces a lease, which may have been a lock's
-                self.possible_locks.add(name)
-            self._strings[name] = self._string_with_ttl(
-                name, string.value, step.ttl_ms, pinned=is_pinned(string.deadline)
-            )
-        elif not step.ttl_ms:
+        if step.condition == steps.IF_VOLATILE and not has_ttl:
+            return 0
+        if string is None:
+            self._expire_non_string(name, step.ttl_ms)
+            return 1
+        if string.lease and step.ttl_ms:  # the deadline replaces a lease, which may have been a lock's
+            self.possible_locks.add(name)
+        self._strings[name] = self._string_with_ttl(name, string.value, step.ttl_ms, pinned=is_pinned(string.deadline))
+        return 1
+
+    def _expire_non_string(self, name: bytes, ttl_ms: int) -> None:
+        """Set the time to live of a collection or stream; 0 removes it."""
+        if not ttl_ms:
             self._collections.expire(name)
         elif self._deadlines.running:
             pinned = is_pinned(self._deadlines.others.get(name))
-            deadline = self._deadlines.after(step.ttl_ms, name, pinned=pinned)
+            deadline = self._deadlines.after(ttl_ms, name, pinned=pinned)
             self._collections.expire(self._contents.interned(name), deadline=deadline)
         else:
-            self._collections.expire(name, self._contents.leases.grant(step.ttl_ms))
-        return 1
+            self._collections.expire(name, self._contents.leases.grant(ttl_ms))
 
     def rename(self, step: steps.Rename) -> int:
         source, target = step.names
-        kind, collections = self._kind(source), self._collections
+        kind = self._kind(source)
         if kind is None:
             raise _StepError(steps.NO_SUCH_KEY)
         if source == target or (step.only_if_absent and self._kind(target) is not None):
@@ -371,13 +401,16 @@ class _BatchExecutor:
             self.possible_locks.add(target)
         string = self._string(source)
         self.delete(steps.Delete((target,)))
-        if string is not None:
-            self._strings[target], self._strings[source] = (
-                string._replace(deadline=for_renamed_key(string.deadline, target)),
-                None,
-            )
-            return 1
-        delete_non_string(self._contents, target, self._stamp[0])
+        if string is None:
+            self._rename_non_string(source, target, kind)
+        else:
+            self._strings[target] = string._replace(deadline=for_renamed_key(string.deadline, target))
+            self._strings[source] = None
+        return 1
+
+    def _rename_non_string(self, source: bytes, target: bytes, kind: int) -> None:
+        collections = self._collections
+        delete_non_string(self._contents, target, self._stamp[0])  # a stream may have shared its name with a string
         self._leave_deadline_to_handouts(source)
         deadline = for_renamed_key(self._deadlines.others.pop(source), target)
         if kind == EVENTS:
@@ -385,11 +418,11 @@ class _BatchExecutor:
             collections.expire(target, collections.detach_stream_lease(source), deadline)
             collections.touch(source)
         else:
+            # An open snapshot may still need the collection under its old name, so this copies it if necessary.
             collections.writable(cast(Collection, collections.get(source)), source)
             self._store(target, collections.detach(source), filled=True)
             if deadline is not None:
                 self._deadlines.others.put(target, deadline)
-        return 1
 
     def next_revision(self, _step: steps.NextRevision) -> int:
         self.write_strings()
@@ -417,28 +450,33 @@ class _BatchExecutor:
         return len(target)
 
     def pop(self, step: steps.Pop) -> tuple[Any, ...] | None:
+        """Pop from the first collection that exists. Returns its name, the elements, and the lease that holds them."""
         for name in step.names:
             source = self._existing_collection(name, TYPES[step.kind])
-            if source is not None:
-                elements = self._pop(source, min(step.count, len(source)), left=bool(step.left))
-                lease = NO_LEASE
-                if elements and step.hold_ms:
-                    # Not bounded by `leases_max`: a full table of leases must not keep queues from draining.
-                    lease = self._contents.leases.grant(step.hold_ms)
-                    self._collections.add_handout(lease, Handout(name, step.kind, step.left, elements))
-                if elements:
-                    self._store(name, source)
-                return name, elements, lease
+            if source is None:
+                continue
+            elements = self._pop(source, min(step.count, len(source)), left=bool(step.left))
+            if not elements:
+                return name, elements, NO_LEASE
+            lease = NO_LEASE
+            if step.hold_ms:
+                # Not bounded by `leases_max`: a full table of leases must not keep queues from draining.
+                lease = self._contents.leases.grant(step.hold_ms)
+                self._collections.add_handout(lease, Handout(name, step.kind, step.left, elements))
+            self._store(name, source)
+            return name, elements, lease
         return None
 
     def _pop(self, source: Collection, count: int, *, left: bool) -> tuple[Any, ...]:
         positions = range(count) if left else range(len(source) - count, len(source))
-        direction = 1 if left else -1
         if isinstance(source, List):
             self._count_result_bytes(source.slice(positions))
             return tuple(source.pop(count, left=left))
         assert isinstance(source, SortedSet)
-        flat = tuple(part for score, member in source.slice(positions)[::direction] for part in (member, score))
+        entries = source.slice(positions)
+        if not left:
+            entries = entries[::-1]
+        flat = tuple(part for score, member in entries for part in (member, score))
         self._count_result_bytes(flat)
         source.delete_range(positions)
         return flat
@@ -458,7 +496,9 @@ class _BatchExecutor:
         kind = self._kind(handout.name)
         deadline = self._deadlines.emptied.get(handout.name) if kind is None else None
         self._collections.take_handout(lease)
-        if kind not in (None, handout.kind) or (deadline is not None and self._deadlines.has_passed(deadline)):
+        if kind not in (None, handout.kind):
+            return False
+        if deadline is not None and self._deadlines.has_passed(deadline):
             return False
         self._put_back(*handout)
         if deadline is not None:
@@ -482,7 +522,8 @@ class _BatchExecutor:
         if source is None:
             return None
         target = self._get_or_create(target_name, List)
-        _check_capacity(target, target is not source)
+        if target is not source:
+            _check_capacity(target, 1)
         (element,) = self._pop(source, 1, left=bool(step.from_left))
         target.push((element,), left=bool(step.to_left))
         self._store(source_name, source)
@@ -492,9 +533,11 @@ class _BatchExecutor:
     def list_remove(self, step: steps.ListRemove) -> int:
         (name,) = step.names
         target = self._get_or_create(name, List)
-        positions = sorted(
-            islice(target.positions(step.element, reverse=step.count < 0), min(abs(step.count), len(target)) or None)
-        )
+        # As in LREM, a negative count searches from the right, and 0 removes all matches.
+        matches = target.positions(step.element, reverse=step.count < 0)
+        if step.count:
+            matches = islice(matches, min(abs(step.count), len(target)))
+        positions = sorted(matches)
         if positions:
             target.delete_all(positions)
             self._store(name, target)
@@ -522,7 +565,7 @@ class _BatchExecutor:
         if position is None:
             return -1
         _check_capacity(target, 1)
-        target.insert(position + (not step.before), step.element)
+        target.insert(position if step.before else position + 1, step.element)
         self._store(name, target, filled=True)
         return len(target)
 
@@ -541,12 +584,11 @@ class _BatchExecutor:
     def hash_set(self, step: steps.HashSet) -> int:
         if step.only_new and self._kind(step.name) is None:
             self.possible_locks.add(step.name)
-        return self._put_fields(
-            step.name, Hash, dict(zip(step.elements[::2], step.elements[1::2], strict=True)), step.only_new
-        )
+        fields = zip(step.elements[::2], step.elements[1::2], strict=True)
+        return self._put_fields(step.name, Hash, dict(fields), only_new=step.only_new)
 
     def set_add(self, step: steps.SetAdd) -> int:
-        return self._put_fields(step.name, Set, dict.fromkeys(step.elements, b""), 1)
+        return self._put_fields(step.name, Set, dict.fromkeys(step.elements, b""), only_new=True)
 
     def _put_fields(self, name: bytes, cls: type[Hash], fields: dict[bytes, bytes], only_new: int) -> int:
         target = self._get_or_create(name, cls)
@@ -562,10 +604,11 @@ class _BatchExecutor:
         (name,) = step.names
         old = self._get_or_create(name, Hash).fields.get(step.field, b"0")
         value = _parse_and_increment(old, step.amount, steps.NOT_AN_INTEGER)
-        self._put_fields(name, Hash, {step.field: b"%d" % value}, 0)
+        self._put_fields(name, Hash, {step.field: b"%d" % value}, only_new=False)
         return value
 
     def score(self, step: steps.Score) -> tuple[int, int, float | None]:
+        """Returns the numbers of added and of updated members, and the last member's new score."""
         (name,) = step.names
         target = self._get_or_create(name, SortedSet)
         if step.flags & steps.ONLY_NEW and not len(target):
@@ -578,7 +621,10 @@ class _BatchExecutor:
             last = _new_score(old, given, step.flags)
             if last is not None and last != old:
                 planned[member] = last
-                added, updated = added + (old is None), updated + (old is not None)
+                if old is None:
+                    added += 1
+                else:
+                    updated += 1
         _check_capacity(target, added)
         if planned:
             target.put_all(planned)
@@ -622,8 +668,8 @@ class _BatchExecutor:
     def consume(self, step: steps.Consume) -> OpResult:
         if self._result_bytes_left < 0:
             raise _StepError(steps.RESULT_TOO_LARGE)
-        moment = self._contents.stream_context(self._stamp[0])
-        result = self._step_result(self._contents.streams.consume(moment, step.name, step.action))
+        context = self._contents.stream_context(self._stamp[0])
+        result = self._step_result(self._contents.streams.consume(context, step.name, step.action))
         self._result_bytes_left -= len(result.detail)
         return result
 
@@ -656,15 +702,18 @@ def _check_capacity(collection: Collection, added: int) -> None:
 
 def _new_score(old: float | None, given: float, flags: int) -> float | None:
     """The score that a member gets; None if `flags` exclude it."""
-    if flags & (steps.ONLY_EXISTING if old is None else steps.ONLY_NEW):
-        return None
     if old is None:
-        return given
+        return None if flags & steps.ONLY_EXISTING else given
+    if flags & steps.ONLY_NEW:
+        return None
     new = old + given if flags & steps.INCREMENT else given
     if math.isnan(new):
         raise _StepError(steps.NOT_A_NUMBER)
-    excluded = (flags & steps.ONLY_GREATER and new <= old) or (flags & steps.ONLY_LESS and new >= old)
-    return None if excluded else new
+    if flags & steps.ONLY_GREATER and new <= old:
+        return None
+    if flags & steps.ONLY_LESS and new >= old:
+        return None
+    return new
 
 
 S = TypeVar("S", bound=Step)

@@ -6,11 +6,12 @@ Databases share the store's keyspace (`database_prefix`). Database 0 is everythi
 from collections.abc import Iterator
 from functools import partial
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from kvstore import limits
 from kvstore.model import permissions, steps
 from kvstore.model.auth import DELETE, READ
+from kvstore.model.footprints import prefix_range
 from kvstore.model.primitives import DATABASE_PREFIXES, Level, database_prefix, prefix_end, successor
 from kvstore.node import queries
 from kvstore.node.protection import unprotected
@@ -32,6 +33,7 @@ _QUEUED_FLUSH_KEYS_MAX: Final = limits.REDIS_QUEUED_COMMANDS_MAX
 
 
 def _is_visible(name: bytes, database: bytes) -> bool:
+    """Whether a name that begins with the prefix `database` belongs to it. That of database 0 is empty."""
     return bool(database) or not name.startswith(DATABASE_PREFIXES)
 
 
@@ -43,17 +45,19 @@ def _visible_names(view: View, prefix: bytes = b"") -> Iterator[bytes]:
         if _is_visible(name, database):
             yield name
         else:
-            names = view.names(prefix, start=prefix_end(database_prefix(database_of(name))))
+            other_database = database_prefix(database_of(name))
+            names = view.names(prefix, start=prefix_end(other_database))
 
 
 async def _read(client: Client, prefix: bytes, query: queries.Query[T]) -> T:
     """Run a query on the keys with `prefix`, at the client's level."""
-    level, need = client.session.read_level, permissions.on_prefix(READ, prefix)
+    level = client.session.read_level
+    need = permissions.on_prefix(READ, prefix)
     if level is Level.ALL:
         raise CommandError("keys are listed at level one or quorum, not all")
     client.permit(need)
     result = await client.services.store.view(query, level=level, timeout_s=limits.REDIS_COMMAND_S_MAX)
-    client.permit(need)
+    client.permit(need)  # it may have been revoked during the read
     return result
 
 
@@ -65,76 +69,108 @@ async def _page(
     return await _read(client, prefix, query)
 
 
-async def _matching(client: Client, glob: Glob, names: list[bytes], until: float) -> list[bytes]:
+async def _matching(client: Client, glob: Glob, names: list[bytes], deadline: float) -> list[bytes]:
     """Those of the selected database that match, without its prefix. Raises KvError, CommandError."""
     database = client.session.prefix
     keys = [name.removeprefix(database) for name in glob.candidates(names) if _is_visible(name, database)]
-    matches = await slices.each(glob.matches, keys, size=match_size, until=until)
+    matches = await slices.each(glob.matches, keys, size=match_size, until=deadline)
     client.permit(permissions.on_prefix(READ, database + glob.prefix))
     return [key for key, match in zip(keys, matches, strict=True) if match]
 
 
-def _scan_options(arguments: list[bytes]) -> tuple[Glob, int, bytes | None]:
-    """(pattern, count, type)"""
-    match, count, wanted = b"*", limits.REDIS_SCAN_COUNT_DEFAULT, None
+class _ScanOptions(NamedTuple):
+    glob: Glob
+    limit: int
+    type_name: bytes | None
+
+
+def _scan_options(arguments: list[bytes]) -> _ScanOptions:
+    match = b"*"
+    count = limits.REDIS_SCAN_COUNT_DEFAULT
+    type_name = None
     for name, rest in options(arguments, 2):
         if name == "MATCH":
             match = value_of(rest)
         elif name == "COUNT":
             count = integer(value_of(rest))
         elif name == "TYPE":
-            wanted = value_of(rest).lower()
+            type_name = value_of(rest).lower()
         else:
             raise syntax_error()
     if count <= 0:
         raise syntax_error()
-    return pattern(match), min(count, limits.REDIS_SCAN_COUNT_MAX), wanted
+    return _ScanOptions(pattern(match), min(count, limits.REDIS_SCAN_COUNT_MAX), type_name)
 
 
 def queued_scan(client: Client, view: View, arguments: list[bytes]) -> Reply:
     """SCAN in a transaction or a script. Its cursors are valid outside, too."""
+    glob, limit, type_name = _scan_options(arguments)
+    database = view.context.prefix
+    prefix = database + glob.prefix
+    view.context.permit(permissions.on_prefix(READ, prefix))
+
     cursors = client.services.cursors
-    (glob, count, wanted), database = _scan_options(arguments), view.context.prefix
-    view.context.permit(permissions.on_prefix(READ, database + glob.prefix))
     after = cursors.key_of(arguments[1])
-    names = list(islice(view.names(database + glob.prefix, None if after is None else successor(after)), count))
+    start = None if after is None else successor(after)
+    names = list(islice(view.names(prefix, start), limit))
     view.charge(len(names))
-    cursor = cursors.after(names[-1] if len(names) == count else None)
-    names = [name for name in names if _is_visible(name, database) and glob.matches(name.removeprefix(database))]
-    typed = (name for name in names if wanted is None or TYPE_NAMES[view.kind(name)] == wanted)
-    return [cursor, view.counted(name.removeprefix(database) for name in typed)]
+    may_have_more = len(names) == limit
+    cursor = cursors.after(names[-1] if may_have_more else None)
+
+    matching = []
+    for name in names:
+        key = name.removeprefix(database)
+        if not _is_visible(name, database) or not glob.matches(key):
+            continue
+        if type_name is None or TYPE_NAMES[view.kind(name)] == type_name:
+            matching.append(key)
+    return [cursor, view.counted(matching)]
 
 
 async def scan(client: Client, arguments: list[bytes]) -> Reply:
     """SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]"""
-    services, (glob, count, wanted) = client.services, _scan_options(arguments)
-    after, until = services.cursors.key_of(arguments[1]), services.loop.time() + limits.REDIS_COMMAND_S_MAX
-    page = await _page(client, client.session.prefix + glob.prefix, after, count)
-    kind_of = services.store.machine.kind_of
-    names = [name for name in page.names if wanted is None or TYPE_NAMES[kind_of(name) or steps.STRING] == wanted]
-    return [services.cursors.after(page.last), await _matching(client, glob, names, until)]
+    services = client.services
+    glob, limit, type_name = _scan_options(arguments)
+    after = services.cursors.key_of(arguments[1])
+    deadline = services.loop.time() + limits.REDIS_COMMAND_S_MAX
+    page = await _page(client, client.session.prefix + glob.prefix, after, limit)
+    names = page.names
+    if type_name is not None:
+        names = [name for name in names if _type_name(services.store.machine, name) == type_name]
+    cursor = services.cursors.after(page.last)
+    return [cursor, await _matching(client, glob, names, deadline)]
+
+
+def _type_name(machine: Machine, name: bytes) -> bytes:
+    """A listed name that `machine` lacks is a pending write at level ONE, and those are strings."""
+    return TYPE_NAMES[machine.kind_of(name) or steps.STRING]
 
 
 async def keys(client: Client, arguments: list[bytes]) -> Reply:
     """KEYS pattern"""
-    glob, until = pattern(arguments[1]), client.services.loop.time() + limits.REDIS_COMMAND_S_MAX
+    glob = pattern(arguments[1])
     prefix = client.session.prefix + glob.prefix
-    pinned = client.session.read_level is not Level.ONE  # pending writes belong to no revision
+    deadline = client.services.loop.time() + limits.REDIS_COMMAND_S_MAX
     matching: list[bytes] = []
-    page: queries.NamePage | None = None
-    while page is None or page.last is not None:
-        after, revision = (None, None) if page is None else (page.last, page.revision)
-        page = await _page(client, prefix, after, limits.REDIS_KEYS_PAGE_KEYS_MAX, revision if pinned else None)
-        matching += await _matching(client, glob, page.names, until)
-        until += limits.REDIS_KEYS_EXTRA_PER_KEY_S * len(page.names)  # only an expensive pattern times out
+    after: bytes | None = None
+    revision: int | None = None
+    while True:
+        page = await _page(client, prefix, after, limits.REDIS_KEYS_PAGE_KEYS_MAX, revision)
+        matching += await _matching(client, glob, page.names, deadline)
         if len(matching) > limits.REDIS_KEYS_MAX:
             raise too_large(f"more than {limits.REDIS_KEYS_MAX:,} keys match; use SCAN")
-    return matching
+        if page.last is None:
+            return matching
+        after = page.last
+        deadline += limits.REDIS_KEYS_EXTRA_PER_KEY_S * len(page.names)  # only an expensive pattern times out
+        if client.session.read_level is not Level.ONE:  # pending writes belong to no revision
+            revision = page.revision
 
 
 def queued_keys(view: View, arguments: list[bytes]) -> Reply:
     """KEYS in a transaction or a script."""
-    glob, database = pattern(arguments[1]), view.context.prefix
+    glob = pattern(arguments[1])
+    database = view.context.prefix
     view.context.permit(permissions.on_prefix(READ, database + glob.prefix))
     names = list(islice(_visible_names(view, glob.prefix), limits.REDIS_KEYS_MAX + 1))
     view.charge(len(names), work.CHANGE_COST)  # matching a pattern costs about as much
@@ -147,19 +183,23 @@ def queued_keys(view: View, arguments: list[bytes]) -> Reply:
 def _count(machine: Machine, prefix: bytes) -> int:
     end = prefix_end(prefix)
     strings = machine.range(prefix, end, limit=0, bytes_max=0)[1]
+    # A stream that shares its name with a string is not a further key.
     streams = sum(machine.get(name) is None for name in machine.streams.names(prefix, end))
     return strings + streams + machine.collections.count(prefix, end)
 
 
 def count_keys(machine: Machine, database: int) -> int:
     """The number of keys of all types in a database."""
-    hidden = 0 if database else sum(_count(machine, prefix) for prefix in DATABASE_PREFIXES)
-    return _count(machine, database_prefix(database)) - hidden
+    count = _count(machine, database_prefix(database))
+    if database == 0:  # its range contains all other databases
+        count -= sum(_count(machine, prefix) for prefix in DATABASE_PREFIXES)
+    return count
 
 
 async def dbsize(client: Client, arguments: list[bytes]) -> Reply:
     """DBSIZE"""
-    prefix, end = client.session.prefix, prefix_end(client.session.prefix)
+    prefix = client.session.prefix
+    end = prefix_end(prefix)
 
     def count(state: queries.State) -> int:
         total = count_keys(state.machine, client.session.database)
@@ -175,15 +215,18 @@ async def dbsize(client: Client, arguments: list[bytes]) -> Reply:
 
 
 def _queued_dbsize(client: Client, view: View, arguments: list[bytes]) -> Reply:
-    machine, prefix = client.services.store.machine, view.context.prefix
+    """DBSIZE in a transaction: the applied count, corrected for the keys that the view has added or removed."""
+    machine = client.services.store.machine
+    prefix = view.context.prefix
     client.permit(permissions.on_prefix(READ, prefix))
-    database = database_of(prefix)
     changed = sorted(view.read_range(prefix, start=prefix))
     view.charge(len(changed) + len(machine.streams), work.CHANGE_COST)
-    added = sum(
-        view.has(name) - (machine.kind_of(name) is not None) for name in changed if database_of(name) == database
-    )
-    return count_keys(machine, database) + added
+    count = count_keys(machine, database_of(prefix))
+    for name in changed:
+        if _is_visible(name, prefix):
+            was_counted = machine.kind_of(name) is not None
+            count += view.has(name) - was_counted
+    return count
 
 
 def _flushes_everything(arguments: list[bytes]) -> bool:
@@ -197,37 +240,49 @@ def _queued_flush(client: Client, view: View, arguments: list[bytes]) -> Reply:
     everything = _flushes_everything(arguments)
     prefix = b"" if everything else view.context.prefix
     client.permit(permissions.on_prefix(DELETE, prefix))
-    names = list(islice(view.names(b"") if everything else _visible_names(view), _QUEUED_FLUSH_KEYS_MAX + 1))
+    all_names = view.names(b"") if everything else _visible_names(view)
+    names = list(islice(all_names, _QUEUED_FLUSH_KEYS_MAX + 1))
     view.charge(len(names), work.CHANGE_COST)
     if len(names) > _QUEUED_FLUSH_KEYS_MAX:
         raise too_large(f"a transaction can flush at most {_QUEUED_FLUSH_KEYS_MAX:,} keys; send it outside MULTI")
-    doomed = unprotected(client.services.store.machine, names)
-    return _delete_entirely(view, [b"DEL", *doomed]) if doomed else OK
+    deletable = unprotected(client.services.store.machine, names)
+    return _delete_entirely(view, [b"DEL", *deletable]) if deletable else OK
 
 
 async def flush(client: Client, arguments: list[bytes]) -> Reply:
     """FLUSHDB [ASYNC | SYNC], and FLUSHALL"""
-    services, everything = client.services, _flushes_everything(arguments)
+    store = client.services.store
+    everything = _flushes_everything(arguments)
     prefix = b"" if everything else client.session.prefix
-    need, start, end = permissions.on_prefix(DELETE, prefix), prefix, prefix_end(prefix)
+    need = permissions.on_prefix(DELETE, prefix)
     client.permit(need)
-    await services.batcher.wait_until_fresh(Level.QUORUM, [(start, end)])
-    while names := list(islice(services.store.machine.names(start, end), limits.REDIS_FLUSHED_KEYS_MAX)):
+    start, end = prefix_range(prefix)
+    await client.services.batcher.wait_until_fresh(Level.QUORUM, [(start, end)])
+    while names := list(islice(store.machine.names(start, end), limits.REDIS_FLUSHED_KEYS_MAX)):
         start = successor(names[-1])
-        visible = [name for name in dict.fromkeys(names) if everything or _is_visible(name, prefix)]
-        doomed = unprotected(services.store.machine, visible)
+        selected = list(dict.fromkeys(names))  # a string and a stream can share a name
+        if not everything:
+            selected = [name for name in selected if _is_visible(name, prefix)]
+        deletable = unprotected(store.machine, selected)
         await slices.take(len(names))
-        call = client.call(services.commands["DEL"], [b"DEL", *doomed])._replace(function=_delete_entirely)
-        if call.check is not None:  # the refusal of DEL would name a key that the client never knew
-            call = call._replace(check=partial(client.permit, need))
-        (reply,) = await services.executor.commit([call], client.session.write_level, {})
+        reply = await _flush_names(client, deletable, need)
         if type(reply) is Error:
             return reply
     return OK
 
 
+async def _flush_names(client: Client, names: list[bytes], need: permissions.Need) -> Reply:
+    """Delete one part of a database atomically. `need` is the permission for the whole database."""
+    call = client.call(client.services.commands["DEL"], [b"DEL", *names])
+    call = call._replace(function=_delete_entirely)
+    if call.check is not None:  # the refusal of DEL would name a key that the client never knew
+        call = call._replace(check=partial(client.permit, need))
+    (reply,) = await client.services.executor.commit([call], client.session.write_level, {})
+    return reply
+
+
 def _delete_entirely(view: View, arguments: list[bytes]) -> Reply:
-    """Twice, because a string can share its name with a stream."""
+    """Like DEL, but deletes each name twice, because a string can share its name with a stream."""
     return view.defer([steps.Delete((name,)) for name in arguments[1:] * 2], lambda *_: OK)
 
 

@@ -1,6 +1,9 @@
-"""Groups of consumers that share the events of a stream."""
+"""Commands on consumer groups, which share the events of a stream.
 
-from collections.abc import Callable, Sequence
+An event is pending from its delivery until it is acknowledged. Another consumer can claim it meanwhile.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice, takewhile
 from typing import Any, Final, NoReturn
@@ -64,54 +67,65 @@ _Claim = tuple[Consume, Callable[[Delivered], Reply]]
 async def xreadgroup(client: Client, arguments: list[bytes]) -> Reply:
     """XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key... id..."""
     options = read_options(arguments, "xreadgroup")
-    wanted = dict(zip(options.names, options.ids, strict=True))
-    after = {name: id_of(written) for name, written in wanted.items() if written != b">"}
-    new = [name for name in wanted if name not in after]
-    given: dict[bytes, Delivered] = {}
+    ids = dict(zip(options.names, options.ids, strict=True))
+    # The id `>` requests new events. Any other requests the consumer's pending events after it.
+    pending_after = {name: id_of(written) for name, written in ids.items() if written != b">"}
+    new = [name for name in ids if name not in pending_after]
+    delivered: dict[bytes, Delivered] = {}
     try:
-        for name, event in after.items():
-            given[name] = await _read_pending(client, options, name, event)
+        for name, event in pending_after.items():
+            delivered[name] = await _read_pending(client, options, name, event)
         if new:
-            given |= await _read_new(client, options, new, wait=not after)
+            delivered |= await _read_new(client, options, new, wait=not pending_after)
     except StreamNotFound:
-        await _no_group(client, options)
-    return by_stream(
-        client, client.session.prefix, [(name, _events_reply(given[name].events)) for name in wanted if name in given]
-    )
+        await _raise_no_group(client, options)
+    replies = [(name, _events_reply(delivered[name].events)) for name in ids if name in delivered]
+    return by_stream(client, client.session.prefix, replies)
+
+
+def _read_request(options: ReadOptions, written_id: bytes) -> stream_actions.Request:
+    """The request for one stream of a queued XREADGROUP. The streams share the limit in bytes."""
+    bytes_max = limits.EVENTS_BYTES_AT_ONCE_MAX // len(options.names)
+    if written_id == b">":
+        return stream_actions.ReadNew(options.group, options.consumer, options.limit, bytes_max, int(options.no_ack))
+    return stream_actions.ReadOwn(options.group, options.consumer, options.limit, bytes_max, id_of(written_id))
 
 
 def _queued_xreadgroup(client: Client, view: View, arguments: list[bytes]) -> Reply:
-    options, prefix = read_options(arguments, "xreadgroup"), view.context.prefix
-    group, consumer = options.group, options.consumer
-    size = limits.EVENTS_BYTES_AT_ONCE_MAX // len(options.names)
+    """XREADGROUP in a transaction: one step for each stream, and one reply for all of them."""
+    options = read_options(arguments, "xreadgroup")
+    prefix = view.context.prefix
     requests: dict[bytes, stream_actions.Request] = {}
     for name, written in zip(options.names, options.ids, strict=True):
         # Checked first if there are several, because the error would hide the events of the other streams.
         if len(options.names) > 1:
-            _group(view.stream_with_groups(name), name.removeprefix(prefix), group, _IN_XREADGROUP)
-        if written == b">":
-            requests[name] = stream_actions.ReadNew(group, consumer, options.most, size, int(options.no_ack))
-        else:
-            requests[name] = stream_actions.ReadOwn(group, consumer, options.most, size, id_of(written))
+            _existing_group(view.stream_with_groups(name), name.removeprefix(prefix), options.group, _IN_XREADGROUP)
+        requests[name] = _read_request(options, written)
 
     def events_of(name: bytes, result: OpResult) -> Reply:
         if result.status == STREAM_NOT_FOUND:
-            raise _no_group_error(name.removeprefix(prefix), group, _IN_XREADGROUP)
+            raise _no_group_error(name.removeprefix(prefix), options.group, _IN_XREADGROUP)
         return _events_reply(unpack_delivered(result.detail).events)
 
-    reads = [as_step(view, commands.consume(name, each), partial(events_of, name)) for name, each in requests.items()]
+    reads = []
+    for name, request in requests.items():
+        reads.append(as_step(view, commands.consume(name, request), partial(events_of, name)))
 
     def reply(*values: Any) -> Reply:
-        found, refusal = [], None
+        found = []
+        refusal = None
         for name, read, value in zip(requests, reads, values, strict=True):
             events = read.shape(value)
             if type(events) is Error:
                 refusal = events
-            elif events or type(requests[name]) is stream_actions.ReadOwn:
+            elif events or type(requests[name]) is stream_actions.ReadOwn:  # as in Redis, also without events
                 found.append((name, events))
-        return refusal if refusal and not found else by_stream(client, prefix, found)
+        if refusal and not found:  # otherwise the client must get the events that were delivered
+            return refusal
+        return by_stream(client, prefix, found)
 
-    return Deferred(range(reads[0].positions.start, reads[-1].positions.stop), reply)
+    positions = range(reads[0].positions.start, reads[-1].positions.stop)
+    return Deferred(positions, reply)
 
 
 def _events_reply(events: Sequence[Any]) -> Reply:
@@ -121,26 +135,29 @@ def _events_reply(events: Sequence[Any]) -> Reply:
 async def _read_pending(client: Client, options: ReadOptions, name: bytes, after: EventId) -> Delivered:
     """The consumer's pending events after `after`. If there are none, nothing is written to the log."""
 
-    def pending(stream: Stream | None) -> bool | None:
+    def check(stream: Stream | None) -> bool | None:
+        """Whether the read changes the group; None if there is no such group."""
         group = None if stream is None else stream.groups.get(options.group)
         if group is None:
             return None
         consumer = group.consumers.get(options.consumer)
-        return consumer is None or bool(consumer.after(after, 1))
+        if consumer is None:
+            return True  # the read creates it
+        return bool(consumer.after(after, 1))
 
-    has_pending = await store_of(client).view(queries.stream(name, pending), timeout_s=limits.REDIS_COMMAND_S_MAX)
-    if has_pending is None:
+    needs_write = await store_of(client).view(queries.stream(name, check), timeout_s=limits.REDIS_COMMAND_S_MAX)
+    if needs_write is None:
         raise StreamNotFound("no such group")
-    if not has_pending:
+    if not needs_write:
         return Delivered(())
     op = commands.consume(
         name,
-        stream_actions.ReadOwn(options.group, options.consumer, options.most, limits.EVENTS_BYTES_AT_ONCE_MAX, after),
+        stream_actions.ReadOwn(options.group, options.consumer, options.limit, limits.EVENTS_BYTES_AT_ONCE_MAX, after),
     )
-    return unpack_delivered((await _consumed(client, op)).detail)
+    return unpack_delivered((await _consume(client, op)).detail)
 
 
-async def _consumed(client: Client, op: Op) -> OpResult:
+async def _consume(client: Client, op: Op) -> OpResult:
     return (await store_of(client).write(op, timeout_s=limits.REDIS_COMMAND_S_MAX)).result
 
 
@@ -150,7 +167,7 @@ async def _read_new(client: Client, options: ReadOptions, names: list[bytes], *,
         names,
         options.group,
         options.consumer,
-        count=options.most,
+        count=options.limit,
         no_ack=options.no_ack,
         wait_s=options.wait_s if wait else None,
         timeout_s=limits.REDIS_COMMAND_S_MAX,
@@ -158,7 +175,7 @@ async def _read_new(client: Client, options: ReadOptions, names: list[bytes], *,
     )
 
 
-async def _no_group(client: Client, options: ReadOptions) -> NoReturn:
+async def _raise_no_group(client: Client, options: ReadOptions) -> NoReturn:
     """Name the first stream without the group, as Redis does."""
     for name in options.names:
         exists = await read_stream(client, name, lambda stream: stream is not None and options.group in stream.groups)
@@ -167,7 +184,7 @@ async def _no_group(client: Client, options: ReadOptions) -> NoReturn:
     raise _no_group_error(name.removeprefix(client.session.prefix), options.group, _IN_XREADGROUP)
 
 
-# Groups.
+# Pending events.
 
 
 def _xack(arguments: list[bytes]) -> ChangeStream:
@@ -194,7 +211,8 @@ class ScriptAcks:
 
     def xack(self, view: View, arguments: list[bytes]) -> Reply:
         """XACK key group id..."""
-        name, group, events = arguments[1], arguments[2], dict.fromkeys(ids_of(arguments[3:]))
+        name, group = arguments[1:3]
+        events = dict.fromkeys(ids_of(arguments[3:]))
         self._note_steps(view)
         if name in self._unpredictable:
             if view.stream(name) is None:
@@ -215,15 +233,16 @@ class ScriptAcks:
         for step in view.steps[self._steps_seen :]:
             if isinstance(step, steps.ChangeStream) and isinstance(step.action, stream_actions.Ack):
                 self._acknowledged.update((step.name, step.action.group, event) for event in step.action.ids)
-            elif isinstance(step, steps.Delete | steps.Rename | steps.Replace | steps.Consume) or _drops_pending(step):
+            elif _may_change_pending(step):
                 self._unpredictable.update(step.names)
         self._steps_seen = len(view.steps)
 
 
-def _drops_pending(step: steps.Step) -> bool:
-    return isinstance(step, steps.ChangeStream) and isinstance(
-        step.action, stream_actions.DestroyGroup | stream_actions.DeleteConsumer
-    )
+def _may_change_pending(step: steps.Step) -> bool:
+    """Whether a step other than XACK can change which events are pending."""
+    if isinstance(step, steps.ChangeStream):
+        return isinstance(step.action, stream_actions.DestroyGroup | stream_actions.DeleteConsumer)
+    return isinstance(step, steps.Delete | steps.Rename | steps.Replace | steps.Consume)
 
 
 def _no_group_error(key: bytes, group: bytes, where: str = "") -> CommandError:
@@ -233,33 +252,44 @@ def _no_group_error(key: bytes, group: bytes, where: str = "") -> CommandError:
 
 def _xpending(client: Client, prefix: bytes, arguments: list[bytes]) -> GroupReader:
     """XPENDING key group [[IDLE min-idle-time] start end count [consumer]]"""
-    key, name, rest = arguments[1].removeprefix(prefix), arguments[2], arguments[3:]
+    _, stored_key, name, *rest = arguments
+    key = stored_key.removeprefix(prefix)
     if not rest:
-        return lambda stream: _summary(_group(stream, key, name))
+        return lambda stream: _summary(_existing_group(stream, key, name))
     idle_ms = 0
     if upper(rest[0]) == "IDLE" and len(rest) > 1:
         idle_ms = integer(rest[1])
         rest = rest[2:]
     if len(rest) not in (3, 4):
         raise syntax_error()
-    start, end, count = bound(rest[0], end=False), bound(rest[1], end=True), count_of(rest[2])
-    consumer, at_ms = rest[3] if len(rest) == 4 else None, client.services.store.host_clock.wall_ms()
+    start = bound(rest[0], end=False)
+    end = bound(rest[1], end=True)
+    count = count_of(rest[2])
+    consumer = rest[3] if len(rest) == 4 else None
+    now_ms = client.services.store.host_clock.wall_ms()
+
+    def matching(group: Group) -> Iterator[tuple[EventId, PendingEntry]]:
+        owner = group if consumer is None else group.consumers.get(consumer)
+        if owner is None:
+            return
+        for event in owner.pending.irange(start, end):
+            entry = group.pending[event]
+            _, delivered_ms, _ = entry
+            if now_ms - delivered_ms >= idle_ms:
+                yield event, entry
 
     def row_of(entry: tuple[EventId, PendingEntry]) -> Reply:
-        event, (owner, ms, times) = entry
-        return [show_id(event), owner, max(at_ms - ms, 0), times]
+        event, (owner, delivered_ms, deliveries) = entry
+        return [show_id(event), owner, max(now_ms - delivered_ms, 0), deliveries]
 
-    def listed(stream: Stream | None) -> Reply:
-        group = _group(stream, key, name)
-        owner = group if consumer is None else group.consumers.get(consumer)
-        events = () if owner is None else owner.pending.irange(start, end)
-        wanted = ((event, entry) for event in events if at_ms - (entry := group.pending[event])[1] >= idle_ms)
-        return rows_reply([*islice(wanted, count)], row_of)
+    def read(stream: Stream | None) -> Reply:
+        group = _existing_group(stream, key, name)
+        return rows_reply(list(islice(matching(group), count)), row_of)
 
-    return listed
+    return read
 
 
-def _group(stream: Stream | None, key: bytes, name: bytes, where: str = "") -> Group:
+def _existing_group(stream: Stream | None, key: bytes, name: bytes, where: str = "") -> Group:
     result = None if stream is None else stream.groups.get(name)
     if result is None:
         raise _no_group_error(key, name, where)
@@ -267,49 +297,62 @@ def _group(stream: Stream | None, key: bytes, name: bytes, where: str = "") -> G
 
 
 def _summary(group: Group) -> Reply:
+    """The short form of XPENDING: the number of pending events, their first and last id, and each consumer's count."""
     if not group.pending:
         return [0, None, None, NIL_ARRAY]
-    each = [[name, str(len(one.pending))] for name, one in sorted(group.consumers.items()) if one.pending]
-    return [len(group.pending), show_id(group.pending.peekitem(0)[0]), show_id(group.pending.peekitem(-1)[0]), each]
+    first, _ = group.pending.peekitem(0)
+    last, _ = group.pending.peekitem(-1)
+    counts = []
+    for name, consumer in sorted(group.consumers.items()):
+        if consumer.pending:
+            counts.append([name, str(len(consumer.pending))])
+    return [len(group.pending), show_id(first), show_id(last), counts]
 
 
 def _xclaim(arguments: list[bytes]) -> _Claim:
     """XCLAIM key group consumer min-idle-time id... [IDLE ms] [TIME unix-ms] [RETRYCOUNT count] [FORCE] [JUSTID]
     [LASTID id]
     """
-    _, key, group, consumer, least, *rest = arguments
-    idle_ms = _parse_idle_ms(least, "XCLAIM")
+    _, key, group, consumer, min_idle, *rest = arguments
+    idle_ms = _parse_idle_ms(min_idle, "XCLAIM")
     events = ids_of([*takewhile(lambda each: each[:1].isdigit(), rest)])
-    del rest[: len(events)]
-    given = stream_actions.DEFAULT_CLAIM
+    options = _claim_options(rest[len(events) :])
+    request = stream_actions.Claim(group, consumer, idle_ms, events, options, limits.EVENTS_BYTES_AT_ONCE_MAX)
+
+    def reply(delivered: Delivered) -> Reply:
+        return _claimed_reply(delivered.events, ids_only=bool(options.ids_only))
+
+    return commands.consume(key, request), reply
+
+
+def _claim_options(rest: list[bytes]) -> stream_actions.ClaimOptions:
+    options = stream_actions.DEFAULT_CLAIM
     while rest:
         name = upper(rest.pop(0))
         if name == "FORCE":
-            given = given._replace(force=1)
+            options = options._replace(force=1)
         elif name == "JUSTID":
-            given = given._replace(ids_only=1)
-        elif name in ("IDLE", "TIME", "RETRYCOUNT", "LASTID") and rest:
-            value = rest.pop(0)
-            if name == "LASTID":
-                given = given._replace(last_id=id_of(value))
-            elif name == "IDLE":
-                given = given._replace(idle_ms=_option(value, "IDLE"), delivered_ms=-1)
-            elif name == "TIME":
-                given = given._replace(delivered_ms=max(_option(value, "TIME"), 0))
-            else:
-                given = given._replace(times=_option(value, "RETRYCOUNT"))
-                if given.times < 0:
-                    raise CommandError("Invalid RETRYCOUNT option argument for XCLAIM")
+            options = options._replace(ids_only=1)
+        elif name == "LASTID" and rest:
+            options = options._replace(last_id=id_of(rest.pop(0)))
+        elif name == "IDLE" and rest:
+            idle_ms = _integer_option(rest.pop(0), name)
+            options = options._replace(idle_ms=max(idle_ms, 0), delivered_ms=-1)  # it overrides an earlier TIME
+        elif name == "TIME" and rest:
+            delivered_ms = _integer_option(rest.pop(0), name)
+            options = options._replace(delivered_ms=max(delivered_ms, 0))
+        elif name == "RETRYCOUNT" and rest:
+            options = options._replace(times=_integer_option(rest.pop(0), name))
+            if options.times < 0:
+                raise CommandError("Invalid RETRYCOUNT option argument for XCLAIM")
         else:
             raise CommandError(f"Unrecognized XCLAIM option '{name}'")
-    size = limits.EVENTS_BYTES_AT_ONCE_MAX
-    op = commands.consume(key, stream_actions.Claim(group, consumer, idle_ms, events, given, size))
-    return op, lambda delivered: _claimed(delivered.events, alone=bool(given.ids_only))
+    return options
 
 
-def _option(value: bytes, name: str) -> int:
+def _integer_option(value: bytes, name: str) -> int:
     try:
-        return max(integer(value), 0) if name == "IDLE" else integer(value)
+        return integer(value)
     except CommandError:
         raise CommandError(f"Invalid {name} option argument for XCLAIM") from None
 
@@ -321,35 +364,43 @@ def _parse_idle_ms(written: bytes, command: str) -> int:
         raise CommandError(f"Invalid min-idle-time argument for {command}") from None
 
 
-def _claimed(events: Sequence[Any], *, alone: bool) -> Reply:
-    return [show_id(each) for each in events] if alone else _events_reply(events)
+def _claimed_reply(events: Sequence[Any], *, ids_only: bool) -> Reply:
+    return [show_id(each) for each in events] if ids_only else _events_reply(events)
 
 
 def _xautoclaim(arguments: list[bytes]) -> _Claim:
     """XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]"""
-    _, key, group, consumer, least, start, *rest = arguments
-    idle_ms, first = _parse_idle_ms(least, "XAUTOCLAIM"), bound(start, end=False)
-    count, alone = _COUNT_DEFAULT, 0
+    _, key, group, consumer, min_idle, start, *rest = arguments
+    idle_ms = _parse_idle_ms(min_idle, "XAUTOCLAIM")
+    first = bound(start, end=False)
+    count = _COUNT_DEFAULT
+    ids_only = 0
     while rest:
         name = upper(rest.pop(0))
         if name == "JUSTID":
-            alone = 1
+            ids_only = 1
         elif name == "COUNT" and rest:
             count = integer(rest.pop(0))
             if count <= 0:
                 raise CommandError("COUNT must be > 0")
         else:
             raise syntax_error()
-    count, size = min(count, limits.EVENTS_AT_ONCE_MAX), limits.EVENTS_BYTES_AT_ONCE_MAX
-    op = commands.consume(key, stream_actions.ClaimIdle(group, consumer, idle_ms, first, count, alone, size))
-    return op, lambda delivered: [
-        show_id(delivered.next_id),
-        _claimed(delivered.events, alone=bool(alone)),
-        [*map(show_id, delivered.gone)],
-    ]
+    count = min(count, limits.EVENTS_AT_ONCE_MAX)
+    bytes_max = limits.EVENTS_BYTES_AT_ONCE_MAX
+    request = stream_actions.ClaimIdle(group, consumer, idle_ms, first, count, ids_only, bytes_max)
+
+    def reply(delivered: Delivered) -> Reply:
+        claimed = _claimed_reply(delivered.events, ids_only=bool(ids_only))
+        deleted = [show_id(event) for event in delivered.gone]
+        return [show_id(delivered.next_id), claimed, deleted]
+
+    return commands.consume(key, request), reply
 
 
-_XGROUP: Final = {
+# XGROUP.
+
+# The smallest and the largest number of arguments of each subcommand.
+_XGROUP_ARGUMENTS: Final = {
     "CREATE": (5, 8),
     "SETID": (5, 7),
     "DESTROY": (4, 4),
@@ -363,22 +414,24 @@ def _parse_xgroup(arguments: list[bytes]) -> stream_actions.Change:
     | DESTROY key group | CREATECONSUMER key group consumer | DELCONSUMER key group consumer
     """
     action = upper(arguments[1])
-    if action not in _XGROUP:
+    if action not in _XGROUP_ARGUMENTS:
         raise CommandError(f"unknown subcommand '{shown(arguments[1])}'. Try XGROUP HELP.")
-    least, most = _XGROUP[action]
-    if not least <= len(arguments) <= most:
+    minimum, maximum = _XGROUP_ARGUMENTS[action]
+    if not minimum <= len(arguments) <= maximum:
         raise wrong_number(f"xgroup|{action.lower()}")
     if action in ("CREATE", "SETID"):
         return _parse_position(action, arguments)
     if action == "DESTROY":
         return stream_actions.DestroyGroup(arguments[3])
-    kind = stream_actions.CreateConsumer if action == "CREATECONSUMER" else stream_actions.DeleteConsumer
-    return kind(arguments[3], arguments[4])
+    if action == "CREATECONSUMER":
+        return stream_actions.CreateConsumer(arguments[3], arguments[4])
+    return stream_actions.DeleteConsumer(arguments[3], arguments[4])
 
 
 async def xgroup(client: Client, arguments: list[bytes]) -> Reply:
     """XGROUP outside a transaction."""
-    action, key = _parse_xgroup(arguments), arguments[2]
+    action = _parse_xgroup(arguments)
+    key = arguments[2]
     try:
         if isinstance(action, stream_actions.CreateGroup):
             await create_group(store_of(client), key, action, lambda each: change(client, commands.stream(key, each)))
@@ -394,7 +447,9 @@ async def xgroup(client: Client, arguments: list[bytes]) -> Reply:
 
 
 def _queued_xgroup(client: Client, view: View, arguments: list[bytes]) -> Reply:
-    action, key, prefix = _parse_xgroup(arguments), arguments[2], view.context.prefix
+    action = _parse_xgroup(arguments)
+    key = arguments[2]
+    prefix = view.context.prefix
     if isinstance(action, stream_actions.CreateGroup) and action.create_stream and view.has(key):
         action = replace(action, create_stream=0)  # which needs fewer permissions
     client.permit(stream_actions.permission(key, action))
@@ -403,7 +458,9 @@ def _queued_xgroup(client: Client, view: View, arguments: list[bytes]) -> Reply:
         if result.status == GROUP_EXISTS:
             raise _busy_group()
         if result.status == STREAM_NOT_FOUND:
-            raise no_such_group(key.removeprefix(prefix), arguments[3]) if result.version else _no_key()
+            if result.version:  # the stream exists
+                raise no_such_group(key.removeprefix(prefix), arguments[3])
+            raise _no_key()
         return OK if isinstance(action, stream_actions.CreateGroup | stream_actions.SetGroupId) else result.version
 
     return as_step(view, commands.stream(key, action), reply)
@@ -422,22 +479,27 @@ def _no_key() -> CommandError:
 
 def _parse_position(action: str, arguments: list[bytes]) -> stream_actions.Change:
     group, start, *rest = arguments[3:]
-    make, read = 0, UNKNOWN
+    create_stream = 0
+    read = UNKNOWN
     while rest:
         name = upper(rest.pop(0))
         if name == "MKSTREAM" and action == "CREATE":
-            make = 1
+            create_stream = 1
         elif name == "ENTRIESREAD" and rest:
             read = integer(rest.pop(0))
             if read < UNKNOWN:
                 raise CommandError("value for ENTRIESREAD must be positive or -1")
         else:
             raise syntax_error()
-    ends = {b"$": b"", b"-": FIRST_ID, b"+": LAST_ID} if action == "SETID" else {b"$": b""}
-    begin = ends[start] if start in ends else id_of(start)
+    if start == b"$":
+        after = b""  # the stream's last id when the action is applied
+    elif start in (b"-", b"+") and action == "SETID":
+        after = FIRST_ID if start == b"-" else LAST_ID
+    else:
+        after = id_of(start)
     if action == "CREATE":
-        return stream_actions.CreateGroup(group, begin, read, make)
-    return stream_actions.SetGroupId(group, begin, read)
+        return stream_actions.CreateGroup(group, after, read, create_stream)
+    return stream_actions.SetGroupId(group, after, read)
 
 
 _NEEDS: Final = "read consume"
@@ -453,7 +515,7 @@ def _claim_row(name: str, parse: Callable[[list[bytes]], _Claim], summary: str, 
     async def served(client: Client, arguments: list[bytes]) -> Reply:
         op, shape = parse(arguments)
         try:
-            return shape(unpack_delivered((await _consumed(client, op)).detail))
+            return shape(unpack_delivered((await _consume(client, op)).detail))
         except StreamNotFound:
             raise _no_group_error(arguments[1].removeprefix(client.session.prefix), arguments[2]) from None
 

@@ -17,7 +17,7 @@ from kvstore.redis.command import COLLECTION_GROUPS, Client, Command, Session, i
 from kvstore.redis.commands import databases, idioms, queue_purge, streams
 from kvstore.redis.commands.groups import ScriptAcks
 from kvstore.redis.commands.idioms import Idiom
-from kvstore.redis.transactions.view import Function, RemainingTtlNeeded, View
+from kvstore.redis.transactions.view import Call, Function, RemainingTtlNeeded, View
 from kvstore.redis.wire.error_replies import CommandError, is_refusal, too_large, wrong_number
 from kvstore.redis.wire.replies import OK, Error, Paged, Reply
 from kvstore.state.collection_types import Hash, Set
@@ -26,7 +26,7 @@ from kvstore.util.install_hints import install_command
 
 Script = Idiom | bytes
 
-_KEYS_AT: Final = 3
+_FIRST_KEY_POSITION: Final = 3
 _STREAM_CHANGES: Final = ("XADD", "XTRIM", "XDEL")  # a draft has no groups of consumers
 _FLAGS: Final = (b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys")
 _LOOKUPS: Final = {"HEXISTS": Hash, "HGET": Hash, "SISMEMBER": Set}
@@ -45,7 +45,7 @@ def _cached(digest: str) -> Script | None:
     return idioms.BY_SHA1.get(digest) or _cache.get(digest)
 
 
-def _flags(text: bytes) -> list[bytes]:
+def _parse_shebang(text: bytes) -> list[bytes]:
     """The flags of a first line `#!lua flags=...`. Raises CommandError."""
     if not text.startswith(b"#!"):
         return []
@@ -77,7 +77,7 @@ def _parse(text: bytes) -> Script:
         raise CommandError(_NO_LUA)
     if len(text) > limits.REDIS_SCRIPT_BYTES_MAX:
         raise too_large(f"a script may have at most {limits.REDIS_SCRIPT_BYTES_MAX:,} bytes")
-    _flags(text)
+    _parse_shebang(text)  # raises for a malformed one
     return idiom or text
 
 
@@ -115,12 +115,12 @@ def _script_of(arguments: Sequence[bytes], *, cache: bool = True) -> Script:
 
 def _key_positions(arguments: Sequence[bytes]) -> range:
     """The third argument is the number of keys that follow."""
-    count, given = integer(arguments[2]), len(arguments) - _KEYS_AT
+    count = integer(arguments[2])
     if count < 0:
         raise CommandError("Number of keys can't be negative")
-    if count > given:
+    if count > len(arguments) - _FIRST_KEY_POSITION:
         raise CommandError("Number of keys can't be greater than number of args")
-    return range(_KEYS_AT, _KEYS_AT + count)
+    return range(_FIRST_KEY_POSITION, _FIRST_KEY_POSITION + count)
 
 
 def _needs(arguments: Sequence[bytes]) -> str:
@@ -131,23 +131,32 @@ def _needs(arguments: Sequence[bytes]) -> str:
 
 def evaluate(view: View, arguments: list[bytes]) -> Reply:
     """EVAL script numkeys key... argument..., EVALSHA sha1 numkeys key... argument..."""
-    script, first_argument = _script_of(arguments), _key_positions(arguments).stop
-    keys, argv = arguments[_KEYS_AT:first_argument], arguments[first_argument:]
-    if not isinstance(script, Idiom):
-        assert view.context.run_script is not None
-        return view.context.run_script(view, script, [key.removeprefix(view.context.prefix) for key in keys], argv)
-    if not keys or len(argv) < script.arguments_min:
-        raise CommandError(f"this script needs its keys, followed by at least {script.arguments_min} arguments")
-    return script.run(view, keys, argv)
+    script = _script_of(arguments)
+    keys_end = _key_positions(arguments).stop
+    keys = arguments[_FIRST_KEY_POSITION:keys_end]
+    argv = arguments[keys_end:]
+    if isinstance(script, Idiom):
+        if not keys or len(argv) < script.arguments_min:
+            raise CommandError(f"this script needs its keys, followed by at least {script.arguments_min} arguments")
+        return script.run(view, keys, argv)
+    # Lua sees the keys as the client has named them. Each command that it calls adds the database's prefix again.
+    client_keys = [key.removeprefix(view.context.prefix) for key in keys]
+    assert view.context.run_script is not None
+    return view.context.run_script(view, script, client_keys, argv)
 
 
 async def serve_script(client: Client, arguments: list[bytes]) -> Reply:
     """EVAL and EVALSHA outside a transaction."""
-    command, script = client.services.commands[upper(arguments[0])], _script_of(arguments)
+    command = client.services.commands[upper(arguments[0])]
+    script = _script_of(arguments)
     keys = command.keys_of(arguments)
-    if keys and isinstance(script, bytes) and (affixes := queue_purge.recognize(script)) is not None:
-        return await queue_purge.purge(client, arguments, keys[0], affixes)
-    return await client.services.executor.execute(command, keys, client.call(command, arguments), client.session)
+    if keys and isinstance(script, bytes):
+        # RQ's script that empties a queue can be too large for one atomic write, so it is applied in parts.
+        affixes = queue_purge.recognize(script)
+        if affixes is not None:
+            return await queue_purge.purge(client, arguments, keys[0], affixes)
+    call = client.call(command, arguments)
+    return await client.services.executor.execute(command, keys, call, client.session)
 
 
 async def run_script(client: Client, view: View, script: bytes, keys: list[bytes], argv: list[bytes]) -> Reply:
@@ -164,58 +173,85 @@ class _ScriptCommands:
         self._client = client
         self._view = view
         self._prefix = view.context.prefix
-        self._read_only = b"no-writes" in _flags(script)
-        self._repeated: Counter[bytes] = Counter()
+        self._read_only = b"no-writes" in _parse_shebang(script)
+        self._lookups_by_key: Counter[bytes] = Counter()
         self._acks = ScriptAcks()
-        self._keys = view.context.script_keys
-        if self._keys is not None:
-            self._keys.clear()
+        self._audited_keys = view.context.script_keys
+        if self._audited_keys is not None:
+            self._audited_keys.clear()  # an earlier run may have lost a conflict
 
     async def execute(self, words: list[bytes]) -> Reply:
-        client, view = self._client, self._view
+        """Run one command of the script, and return its reply or its error."""
         try:
-            command = _command_of(client, words)
+            command = _command_of(self._client, words)
             if self._read_only and command.writes:
                 raise CommandError("Write commands are not allowed from read-only scripts.")
             command.add_key_prefix(words, self._prefix)
-            call = client.call(command, words, nested=True).in_database(self._prefix)
-            if command.name in _STREAM_CHANGES:
-                change = streams.xadd_in_script if command.name == "XADD" else call.function
-                call = call._replace(function=partial(_change_stream, change))
-            elif command.name == "XACK":
-                call = call._replace(function=self._acks.xack)
-            while True:
-                try:
-                    reply = view.resolve(view.run(call))
-                    break
-                except RemainingTtlNeeded as needed:
-                    view.guards()
-                    await client.services.executor.load_ttl(needed.lease, view.known_ttls)
+            reply = await self._run(self._call_of(command, words))
         except CommandError as error:
             return error.reply
         finally:
-            view.guards()
-        if self._keys is not None:
+            self._view.suspend()  # the node applies other writes while the script continues
+        if self._audited_keys is not None:
+            names = command.keys_and_channels(words)
             if is_refusal(reply):
-                self._keys.add_refused(command.keys_and_channels(words))
+                self._audited_keys.add_refused(names)
             else:
-                self._keys.add(command.keys_and_channels(words), writes=command.writes)
-        return await _decoded_events(reply) if type(reply) is Paged else reply
+                self._audited_keys.add(names, writes=command.writes)
+        if type(reply) is Paged:
+            return await _decoded_events(reply)
+        return reply
+
+    def _call_of(self, command: Command, words: list[bytes]) -> Call:
+        """A script needs each reply before the write is applied. Writes to streams have special forms for that."""
+        call = self._client.call(command, words, nested=True).in_database(self._prefix)
+        if command.name in _STREAM_CHANGES:
+            change = streams.xadd_in_script if command.name == "XADD" else call.function
+            return call._replace(function=partial(_change_stream, change))
+        if command.name == "XACK":
+            return call._replace(function=self._acks.xack)
+        return call
+
+    async def _run(self, call: Call) -> Reply:
+        """Run `call` on the view. If it needs a lease's remaining time, get that from the leader and run it again."""
+        view = self._view
+        while True:
+            try:
+                return view.resolve(view.run(call))
+            except RemainingTtlNeeded as needed:
+                view.suspend()
+                await self._client.services.executor.load_ttl(needed.lease, view.known_ttls)
 
     def lookup(self, words: list[bytes]) -> lua.Lookup | None:
-        """A loop that tests many fields of one hash or set gets all of them, once its calls have cost as much."""
+        """A table with which the script can answer further commands like `words` by itself, or None.
+
+        A loop that tests many fields of one hash or set gets it once its calls have cost as much as sending the table.
+        """
         name = upper(words[0])
         if name not in _LOOKUPS:
             return None
-        source = self._view.collection(words[1], _LOOKUPS[name])
-        self._repeated[words[1]] += 1
-        if (self._repeated[words[1]] - _CALLS_BEFORE_LOOKUP) * _FIELDS_PER_CALL < len(source):
+        key = words[1]
+        source = self._view.collection(key, _LOOKUPS[name])
+        self._lookups_by_key[key] += 1
+        affordable_fields = (self._lookups_by_key[key] - _CALLS_BEFORE_LOOKUP) * _FIELDS_PER_CALL
+        if affordable_fields < len(source):
             return None
-        del self._repeated[words[1]]
-        if name == "HGET":
-            return (dict(source.fields), None) if source.size <= limits.LUA_LOOKUP_BYTES_MAX else None
-        fits = sum(map(len, source.fields)) <= limits.LUA_LOOKUP_BYTES_MAX
-        return (dict.fromkeys(source.fields, 1), 0) if fits else None
+        del self._lookups_by_key[key]
+        return _value_table(source) if name == "HGET" else _membership_table(source)
+
+
+def _value_table(source: Hash) -> lua.Lookup | None:
+    """The replies of HGET, and that for an absent field. None if they are too large."""
+    if source.size > limits.LUA_LOOKUP_BYTES_MAX:
+        return None
+    return dict(source.fields), None
+
+
+def _membership_table(source: Hash) -> lua.Lookup | None:
+    """The same for HEXISTS and SISMEMBER."""
+    if sum(map(len, source.fields)) > limits.LUA_LOOKUP_BYTES_MAX:
+        return None
+    return dict.fromkeys(source.fields, 1), 0
 
 
 def _change_stream(change: Function, view: View, words: list[bytes]) -> Reply:
@@ -234,19 +270,27 @@ async def _decoded_events(events: Paged) -> Reply:
     return decoded
 
 
+def _is_allowed_in_scripts(command: Command) -> bool:
+    if command.pure is None or command.group in ("scripting", "transactions"):
+        return False
+    if command.group == "stream" and command.writes:
+        return command.name in _STREAM_CHANGES or command.name == "XACK"
+    return True
+
+
 def _command_of(client: Client, words: list[bytes]) -> Command:
+    """The row of the command that a script calls. Raises CommandError if a script cannot call it."""
     command = client.services.commands.get(upper(words[0])) if words else None
     if command is None:
         name = streams.shown(words[0]) if words else ""
         raise CommandError(f"Unknown Redis command called from script: '{name}'")
     if not command.fits(len(words)):
         raise CommandError("Wrong number of args calling Redis command from script")
-    if command.name == "SCAN":
+    if command.name == "SCAN":  # its row has no pure form, because it needs the node's cursors
         return command._replace(pure=partial(databases.queued_scan, client))
     if command.name == "XACK" and client.services.store.machine.feature_level < PENDING_GUARDS:
         raise CommandError(f"XACK in a script needs feature level {PENDING_GUARDS}: finish the upgrade of the cluster")
-    changes_group = command.group == "stream" and command.writes and command.name not in (*_STREAM_CHANGES, "XACK")
-    if command.pure is None or command.group in ("scripting", "transactions") or changes_group:
+    if not _is_allowed_in_scripts(command):
         raise CommandError(f"This Redis command is not allowed from script: '{command.name}'")
     if any(len(word) > limits.VALUE_BYTES_MAX for word in words):
         raise too_large(f"an argument may have at most {limits.VALUE_BYTES_MAX:,} bytes")
@@ -257,13 +301,15 @@ def _command_of(client: Client, words: list[bytes]) -> Command:
 
 async def script(client: Client, arguments: list[bytes]) -> Reply:
     """SCRIPT LOAD script, SCRIPT EXISTS sha1..., SCRIPT FLUSH [ASYNC | SYNC]"""
-    name, given = upper(arguments[1]), arguments[2:]
-    if name == "LOAD" and len(given) == 1:
-        return await _compile(client, given[0])
-    if name == "EXISTS" and given:
-        return [int(_cached(upper(each).lower()) is not None) for each in given]
+    name = upper(arguments[1])
+    operands = arguments[2:]
+    if name == "LOAD" and len(operands) == 1:
+        return await _compile(client, operands[0])
+    if name == "EXISTS" and operands:
+        return [int(_cached(upper(each).lower()) is not None) for each in operands]
     if name == "FLUSH":
-        if given and [upper(each) for each in given] not in (["ASYNC"], ["SYNC"]):
+        mode = [upper(each) for each in operands]
+        if mode not in ([], ["ASYNC"], ["SYNC"]):
             raise CommandError("SCRIPT FLUSH only support SYNC|ASYNC option")
         _cache.clear()
         return OK
@@ -286,15 +332,18 @@ def link_queued_script(session: Session, command: Command, arguments: list[bytes
 
 
 async def _compile(client: Client, text: bytes) -> Reply:
-    digest, script = _sha1(text), _load(text)
+    """Cache a script and return its SHA1. One that does not compile is not kept, and its error is returned."""
+    digest = _sha1(text)
+    if isinstance(_load(text), Idiom):
+        return digest
     try:
-        reply = None if isinstance(script, Idiom) else await client.services.lua.compile(text, client.new_deadline())
+        reply = await client.services.lua.compile(text, client.new_deadline())
     except lua.ScriptAborted as aborted:
         reply = aborted.reply
-    if type(reply) is not Error:
-        return digest
-    _cache.pop(digest, None)
-    return reply
+    if type(reply) is Error:
+        _cache.pop(digest, None)
+        return reply
+    return digest
 
 
 _EVAL: Final = Command(

@@ -1,10 +1,10 @@
-"""Sorted sets."""
+"""Commands on sorted sets. A member's rank is its position in ascending order of score, from 0."""
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from itertools import islice, takewhile
-from typing import Any, Final
+from itertools import chain, islice
+from typing import Any, Final, NamedTuple
 
 from kvstore.model import steps
 from kvstore.model.steps import SORTED_SET
@@ -37,37 +37,54 @@ _FLAGS: Final = {
     "GT": steps.ONLY_GREATER,
     "LT": steps.ONLY_LESS,
     "INCR": steps.INCREMENT,
-    "CH": 0,
+    "CH": 0,  # changes only the reply
 }
+
+
+def _zadd_flags(arguments: Sequence[bytes]) -> tuple[set[str], int]:
+    """The flags of ZADD, and the position of the first score."""
+    flags = set()
+    position = 2
+    while position < len(arguments) and upper(arguments[position]) in _FLAGS:
+        flags.add(upper(arguments[position]))
+        position += 1
+    return flags, position
 
 
 def zadd(view: View, arguments: list[bytes]) -> Reply:
     """ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member..."""
-    first = 2
-    while first < len(arguments) and upper(arguments[first]) in _FLAGS:
-        first += 1
-    given, pairs = {upper(each) for each in arguments[2:first]}, arguments[first:]
-    if not pairs or len(pairs) % 2:
+    flags, first_score = _zadd_flags(arguments)
+    scores = arguments[first_score::2]
+    members = arguments[first_score + 1 :: 2]
+    if not scores or len(scores) != len(members):
         raise syntax_error()
-    if {"NX", "XX"} <= given:
+    if {"NX", "XX"} <= flags:
         raise CommandError("XX and NX options at the same time are not compatible")
-    if len(given & {"NX", "GT", "LT"}) > 1:
+    if len(flags & {"NX", "GT", "LT"}) > 1:
         raise CommandError("GT, LT, and/or NX options at the same time are not compatible")
-    if "INCR" in given and len(pairs) > 2:
+    if "INCR" in flags and len(members) > 1:
         raise CommandError("INCR option supports a single increment-element pair")
-    flat = tuple(part for at in range(0, len(pairs), 2) for part in (pairs[at + 1], number(pairs[at])))
 
     def reply(result: tuple[int, int, float | None]) -> Reply:
         added, updated, score = result
-        return score if "INCR" in given else added + (updated if "CH" in given else 0)
+        if "INCR" in flags:
+            return score
+        return added + updated if "CH" in flags else added
 
-    return view.step(steps.Score((arguments[1],), flat, sum(_FLAGS[name] for name in given)), shape=reply)
+    flat = _flatten(zip(members, map(number, scores), strict=True))
+    flag_bits = sum(_FLAGS[name] for name in flags)
+    return view.step(steps.Score((arguments[1],), flat, flag_bits), shape=reply)
+
+
+def _flatten(pairs: Iterable[tuple[bytes, float]]) -> tuple[Any, ...]:
+    """Members and scores in turn, as steps have them."""
+    return tuple(chain.from_iterable(pairs))
 
 
 def _zadd_needs(arguments: Sequence[bytes]) -> str:
-    return (
-        "read write" if "INCR" in map(upper, takewhile(lambda each: upper(each) in _FLAGS, arguments[2:])) else "write"
-    )
+    """With INCR, the reply reveals the score."""
+    flags, _ = _zadd_flags(arguments)
+    return "read write" if "INCR" in flags else "write"
 
 
 def zincrby(view: View, arguments: list[bytes]) -> Reply:
@@ -86,9 +103,14 @@ def zrem(view: View, arguments: list[bytes]) -> Reply:
 _Ranks = Callable[[SortedSet], range]
 
 
+def _score_bound(bound: bytes) -> tuple[float, int]:
+    """The score, and 1 if the bound excludes it."""
+    score = number(bound.removeprefix(b"("), "min or max is not a float")
+    return score, int(bound.startswith(b"("))
+
+
 def _score_bounds(low: bytes, high: bytes) -> tuple[float, int, float, int]:
-    scores = [number(bound.removeprefix(b"("), "min or max is not a float") for bound in (low, high)]
-    return scores[0], int(low.startswith(b"(")), scores[1], int(high.startswith(b"("))
+    return _score_bound(low) + _score_bound(high)
 
 
 def _by_score(low: bytes, high: bytes) -> _Ranks:
@@ -97,26 +119,47 @@ def _by_score(low: bytes, high: bytes) -> _Ranks:
 
 
 def _by_member(low: bytes, high: bytes) -> _Ranks:
-    if any(bound not in (b"-", b"+") and bound[:1] not in (b"(", b"[") for bound in (low, high)):
-        raise CommandError("min or max not valid string range item")
+    for bound in (low, high):
+        if bound not in (b"-", b"+") and not bound.startswith((b"(", b"[")):
+            raise CommandError("min or max not valid string range item")
 
-    def rank(source: SortedSet, bound: bytes, *, after: bool) -> int:
-        if bound in (b"-", b"+") or not len(source):
-            return 0 if bound == b"-" else len(source)
-        bisect = source.order.bisect_right if after else source.order.bisect_left
-        return bisect((source.order[0][0], bound[1:]))  # as in Redis, all scores are assumed to be equal
+    def ranks(source: SortedSet) -> range:
+        start = _rank_of_bound(source, low, after=low.startswith(b"("))
+        stop = _rank_of_bound(source, high, after=high.startswith(b"["))
+        return range(start, stop)
 
-    return lambda source: range(rank(source, low, after=low[:1] == b"("), rank(source, high, after=high[:1] == b"["))
+    return ranks
+
+
+def _rank_of_bound(source: SortedSet, bound: bytes, *, after: bool) -> int:
+    """The rank at or `after` the member that `bound` names."""
+    if bound == b"-" or not len(source):
+        return 0
+    if bound == b"+":
+        return len(source)
+    score, _ = source.order[0]  # as in Redis, all scores are assumed to be equal
+    entry = score, bound[1:]
+    return source.order.bisect_right(entry) if after else source.order.bisect_left(entry)
 
 
 _PARSERS: Final = {"BYSCORE": _by_score, "BYLEX": _by_member}
 
 
-def zrange(view: View, arguments: list[bytes], *, by: str | None = None, reverse: bool | None = None) -> Reply:
-    """ZRANGE key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]. The older commands fix `by` and
-    `reverse`.
-    """
-    with_scores, offset, count = False, 0, -1
+class _RangeOptions(NamedTuple):
+    by: str | None
+    """BYSCORE or BYLEX. Otherwise the bounds are ranks."""
+    reverse: bool
+    offset: int
+    limit: int
+    """Negative for no limit."""
+    with_scores: bool
+
+
+def _range_options(arguments: list[bytes], by: str | None, reverse: bool | None) -> _RangeOptions:
+    """Parse the options of ZRANGE. They can set `by` and `reverse` only if those are None."""
+    with_scores = False
+    offset = 0
+    count = -1
     for name, rest in options(arguments, 4):
         if name == "WITHSCORES":
             with_scores = True
@@ -132,42 +175,93 @@ def zrange(view: View, arguments: list[bytes], *, by: str | None = None, reverse
         raise CommandError("syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX")
     if with_scores and by == "BYLEX":
         raise CommandError("syntax error, WITHSCORES not supported in combination with BYLEX")
-    direction = -1 if reverse else 1
-    if by:
-        select = _PARSERS[by](*arguments[2:4][::direction])
-        source = view.collection(arguments[1], SortedSet)
-        ranks = select(source)[::direction][offset:][: count if count >= 0 else None] if offset >= 0 else range(0)
+    return _RangeOptions(by, bool(reverse), offset, count, with_scores)
+
+
+def _by_rank(first: bytes, last: bytes, *, reverse: bool) -> _Ranks:
+    start = integer(first)
+    stop = integer(last)
+
+    def ranks(source: SortedSet) -> range:
+        positions = index_range(start, stop, len(source))
+        if reverse:  # the positions count from the highest score
+            return range(len(source) - positions.stop, len(source) - positions.start)
+        return positions
+
+    return ranks
+
+
+def _apply_limit(ranks: range, request: _RangeOptions) -> range:
+    """The part of `ranks` that LIMIT selects, ascending. It counts in the order of the reply."""
+    if request.offset < 0:
+        return range(0)
+    direction = -1 if request.reverse else 1
+    selected = ranks[::direction][request.offset :]
+    if request.limit >= 0:
+        selected = selected[: request.limit]
+    return selected[::direction]
+
+
+def zrange(view: View, arguments: list[bytes], *, by: str | None = None, reverse: bool | None = None) -> Reply:
+    """ZRANGE key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]
+
+    The older commands, such as ZREVRANGEBYSCORE, fix `by` and `reverse`.
+    """
+    request = _range_options(arguments, by, reverse)
+    key, start, stop = arguments[1:4]
+    if not request.by:
+        select = _by_rank(start, stop, reverse=request.reverse)
+    elif request.reverse:  # the higher bound comes first
+        select = _PARSERS[request.by](stop, start)
     else:
-        start, stop = integer(arguments[2]), integer(arguments[3])
-        source = view.collection(arguments[1], SortedSet)
-        chosen = index_range(start, stop, len(source))
-        ranks = range(len(source))[::direction][chosen.start : chosen.stop]
-    entries = source.slice(ranks[::direction]) if ranks else []
-    if reverse:
+        select = _PARSERS[request.by](start, stop)
+
+    source = view.collection(key, SortedSet)
+    ranks = select(source)
+    if request.by:
+        ranks = _apply_limit(ranks, request)
+    entries = source.slice(ranks) if ranks else []
+    if request.reverse:
         entries.reverse()
-    if with_scores:
-        return listing(view, len(entries), lambda part: Pairs((member, score) for score, member in entries[part]))
-    return listing(view, len(entries), lambda part: [member for _, member in entries[part]])
+
+    def page(positions: slice) -> Reply:
+        if request.with_scores:
+            return Pairs((member, score) for score, member in entries[positions])
+        return [member for _, member in entries[positions]]
+
+    return listing(view, len(entries), page)
 
 
 def _count(parse: Callable[[bytes, bytes], _Ranks]) -> Function:
-    return lambda view, arguments: len(parse(*arguments[2:])(view.collection(arguments[1], SortedSet)))
+    def run(view: View, arguments: list[bytes]) -> Reply:
+        """ZCOUNT key min max, and ZLEXCOUNT"""
+        _, key, low, high = arguments
+        select = parse(low, high)
+        return len(select(view.collection(key, SortedSet)))
+
+    return run
 
 
 def zremrangebyrank(view: View, arguments: list[bytes]) -> Reply:
     """ZREMRANGEBYRANK key start stop"""
-    return view.step(steps.RemoveRanks((arguments[1],), integer(arguments[2]), integer(arguments[3])))
+    _, key, start, stop = arguments
+    return view.step(steps.RemoveRanks((key,), integer(start), integer(stop)))
 
 
 def zremrangebyscore(view: View, arguments: list[bytes]) -> Reply:
     """ZREMRANGEBYSCORE key min max"""
-    return view.step(steps.RemoveScores((arguments[1],), *_score_bounds(*arguments[2:])))
+    _, key, low, high = arguments
+    return view.step(steps.RemoveScores((key,), *_score_bounds(low, high)))
 
 
 def zremrangebylex(view: View, arguments: list[bytes]) -> Reply:
     """ZREMRANGEBYLEX key min max"""
-    ranks = _by_member(*arguments[2:])(view.collection(arguments[1], SortedSet))
-    return view.step(steps.RemoveRanks((arguments[1],), ranks[0], ranks[-1])) if ranks else 0
+    _, key, low, high = arguments
+    select = _by_member(low, high)
+    ranks = select(view.collection(key, SortedSet))
+    if not ranks:
+        return 0
+    return view.step(steps.RemoveRanks((key,), ranks[0], ranks[-1]))
 
 
 # Pops.
@@ -179,6 +273,7 @@ def _pairs(flat: tuple[Any, ...]) -> list[tuple[bytes, float]]:
 
 def _pop(*, lowest: int) -> Function:
     def run(view: View, arguments: list[bytes]) -> Reply:
+        """ZPOPMIN key [count], and ZPOPMAX"""
         if len(arguments) > 3:
             raise syntax_error()
         if len(arguments) == 2:
@@ -191,7 +286,8 @@ def _pop(*, lowest: int) -> Function:
 
 def _blocking_pop(*, lowest: int) -> Function:
     def run(view: View, arguments: list[bytes]) -> Reply:
-        timeout_of(arguments[-1])
+        """One attempt of BZPOPMIN key... timeout, or of BZPOPMAX."""
+        timeout_of(arguments[-1])  # raises for an invalid one
         return pop(view, arguments[1:-1], SORTED_SET, lowest, 1, lambda name, flat: [name, *flat], NIL_ARRAY)
 
     return run
@@ -205,7 +301,7 @@ def zmpop(view: View, arguments: list[bytes], position: int = 1) -> Reply:
 
 def bzmpop(view: View, arguments: list[bytes]) -> Reply:
     """BZMPOP timeout numkeys key... MIN | MAX [COUNT count]"""
-    timeout_of(arguments[1])
+    timeout_of(arguments[1])  # raises for an invalid one
     return zmpop(view, arguments, 2)
 
 
@@ -223,7 +319,8 @@ def zmscore(view: View, arguments: list[bytes]) -> Reply:
 
 def zrank(view: View, arguments: list[bytes], *, reverse: bool = False) -> Reply:
     """ZRANK key member, and ZREVRANK"""
-    source, member = view.collection(arguments[1], SortedSet), arguments[2]
+    _, key, member = arguments
+    source = view.collection(key, SortedSet)
     if member not in source.scores:
         return None
     rank = source.order.bisect_left((source.scores[member], member))
@@ -233,8 +330,10 @@ def zrank(view: View, arguments: list[bytes], *, reverse: bool = False) -> Reply
 def zrandmember(view: View, arguments: list[bytes]) -> Reply:
     """ZRANDMEMBER key [count [WITHSCORES]]"""
     if len(arguments) == 2:
-        return next(iter(sample(view, _scores(view, arguments), 1)), None)
-    count, with_scores = integer(arguments[2]), [upper(each) for each in arguments[3:]]
+        members = sample(view, _scores(view, arguments), 1)
+        return next(iter(members), None)
+    count = integer(arguments[2])
+    with_scores = [upper(each) for each in arguments[3:]]
     if with_scores not in ([], ["WITHSCORES"]):
         raise syntax_error()
     return sample_reply(view, _scores(view, arguments), count, with_values=bool(with_scores))
@@ -244,7 +343,8 @@ def zscan(view: View, arguments: list[bytes]) -> Reply:
     """ZSCAN key cursor [MATCH pattern] [COUNT count]"""
     source = view.collection(arguments[1], SortedSet)
     cursor, page = scan(view, source, arguments)
-    return [cursor, view.counted(part for member in page for part in (member, double(source.scores[member])))]
+    pairs = ((member, double(source.scores[member])) for member in page)
+    return [cursor, view.counted(chain.from_iterable(pairs))]
 
 
 # Intersections.
@@ -267,23 +367,33 @@ _AGGREGATES: Final[dict[str, _Aggregate]] = {
 
 
 def _intersection_options(arguments: list[bytes], count: int) -> tuple[list[float], _Aggregate]:
-    weights, aggregate = [1.0] * count, _AGGREGATES["SUM"]
+    """The weight of each of the `count` sources, and the function that combines their scores."""
+    weights = [1.0] * count
+    aggregate = "SUM"
     for name, rest in options(arguments, 3 + count):
-        if name == "WEIGHTS" and len(written := list(islice(rest, count))) == count:
-            weights = [number(each, "weight value is not a float") for each in written]
-        elif name == "AGGREGATE" and (chosen := upper(value_of(rest))) in _AGGREGATES:
-            aggregate = _AGGREGATES[chosen]
+        if name == "WEIGHTS":
+            values = list(islice(rest, count))
+            if len(values) != count:
+                raise syntax_error()
+            weights = [number(each, "weight value is not a float") for each in values]
+        elif name == "AGGREGATE":
+            aggregate = upper(value_of(rest))
+            if aggregate not in _AGGREGATES:
+                raise syntax_error()
         else:
             raise syntax_error()
-    return weights, aggregate
+    return weights, _AGGREGATES[aggregate]
 
 
 def _source_scores(view: View, key: bytes) -> Mapping[bytes, float | bytes | None]:
     """A source may also be a set, whose members have no scores."""
-    return view.collection(key, Set).fields if view.kind(key) == steps.SET else view.collection(key, SortedSet).scores
+    if view.kind(key) == steps.SET:
+        return view.collection(key, Set).fields
+    return view.collection(key, SortedSet).scores
 
 
 def _weighted(score: object, weight: float) -> float:
+    """The members of a set have the score 1."""
     return score * weight if isinstance(score, float) else weight
 
 
@@ -293,12 +403,15 @@ def zinterstore(view: View, arguments: list[bytes]) -> Reply:
         raise CommandError("at least 1 input key is needed for 'zinterstore' command")
     sources = [_source_scores(view, arguments[position]) for position in keys_after_count(arguments, 2)]
     weights, aggregate = _intersection_options(arguments, len(sources))
-    (smallest, weight), *others = sorted(zip(sources, weights, strict=True), key=lambda pair: len(pair[0]))
-    if len(smallest) * len(sources) > _INTERSECTION_LOOKUPS_MAX:
+    by_size = sorted(zip(sources, weights, strict=True), key=lambda pair: len(pair[0]))
+    smallest, weight = by_size[0]
+    lookups = len(smallest) * len(sources)
+    if lookups > _INTERSECTION_LOOKUPS_MAX:
         raise too_large(f"the smallest of these sets may have {_INTERSECTION_LOOKUPS_MAX // len(sources):,} members")
-    view.charge(len(smallest) * len(sources))
+    view.charge(lookups)
+
     totals = {member: _zero_if_nan(_weighted(score, weight)) for member, score in smallest.items()}
-    for scores, weight in others:
+    for scores, weight in by_size[1:]:
         totals = {
             member: aggregate(total, _weighted(scores[member], weight))
             for member, total in totals.items()
@@ -306,7 +419,7 @@ def zinterstore(view: View, arguments: list[bytes]) -> Reply:
         }
     changes: list[steps.Step] = [steps.Delete((arguments[1],))]
     if totals:
-        changes.append(steps.Score((arguments[1],), tuple(part for pair in totals.items() for part in pair), 0))
+        changes.append(steps.Score((arguments[1],), _flatten(totals.items()), 0))
     return view.defer(changes, lambda *_: len(totals))
 
 

@@ -1,4 +1,8 @@
-"""Streams: events, and groups of consumers that share them (`kvstore.state.stream_store`, whose one model this is)."""
+"""Commands that add, remove and read the events of streams, and the helpers that `groups` shares with them.
+
+Most have two forms: one that runs alone and uses the store, and one that runs on the view of a transaction or script.
+The rules of streams are in `kvstore.state.stream_store`.
+"""
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -42,7 +46,7 @@ from kvstore.redis.wire.error_replies import (
 from kvstore.redis.wire.replies import NIL_ARRAY, RESP3, Paged, Reply
 from kvstore.service import Store
 from kvstore.state import work
-from kvstore.state.stream_types import UNKNOWN, Group, Stream, event_of
+from kvstore.state.stream_types import UNKNOWN, Consumer, Group, PendingEntry, Stream, event_of
 from kvstore.util import slices
 
 T = TypeVar("T")
@@ -57,6 +61,9 @@ _IDS_EXHAUSTED: Final = "The stream has exhausted the last possible ID, unable t
 _TYPED_ACTIONS: Final = (stream_actions.Add, stream_actions.CreateGroup, stream_actions.Trim, stream_actions.Delete)
 # The failures for which each command has Redis' own error.
 _SHAPED_FAILURES: Final = (EVENT_ID_LOW, GROUP_EXISTS, STREAM_NOT_FOUND)
+_ID_MS_BYTES: Final = 8  # an id begins with its milliseconds
+_FULL_COUNT_DEFAULT: Final = 10
+_READ_OPTION_VALUES: Final = {"COUNT": 1, "BLOCK": 1, "GROUP": 2}
 _UNBOUNDED: Final = 1 << 62
 # The cost of decoding an event, which may consist of many short fields.
 _EVENT_ITEMS: Final = 2
@@ -74,16 +81,22 @@ def store_of(client: Client) -> Store:
 async def change(client: Client, op: ChangeStream) -> OpResult:
     """Apply an operation on a stream, at the client's level. Raises KvError.
 
-    The operation itself ignores a string of the same name, which this node may not have applied yet. A step does not.
-    So streams are created by steps, and steps decide whether a count of 0 is right. The operation is cheaper.
+    The name may hold a string that this node has not applied yet. The plain operation ignores that, while a step of an
+    atomic batch reports WRONGTYPE. So an action that would succeed without a stream is written as a step.
     """
-    machine, name, action = client.services.store.machine, op.stream, op.action
+    machine = client.services.store.machine
+    name, action = op.stream, op.action
     if machine.feature_level < STREAM_STEPS_CHECK_TYPE or type(action) not in _TYPED_ACTIONS:
         return await _write(client, op)
     if type(action) is stream_actions.Add and machine.streams.get(name) is not None:
+        # The plain operation is cheaper, and is safe as long as it cannot create the stream.
         result = await _write(client, commands.stream(name, replace(action, must_exist=1)))
         if result.status != NOT_FOUND:
             return result
+    return await _write_as_step(client, name, action)
+
+
+async def _write_as_step(client: Client, name: bytes, action: stream_actions.Change) -> OpResult:
     batch = await _write(client, commands.atomic_batch((), [steps.change_stream(name, action)]))
     ((_, value),) = steps.unpack_results(batch.detail)
     result = OpResult(*value)
@@ -117,9 +130,11 @@ async def check_are_streams(client: Client, names: Sequence[bytes], level: Level
     Unless this node knows all of them as streams, it first catches up as `level` requires. Raises KvError.
     """
     store = client.services.store
-    if any(store.machine.streams.get(name) is None for name in names):
-        await client.services.batcher.wait_until_fresh(Level.ONE if level is Level.ONE else Level.QUORUM, names)
-        if any(store.machine.streams.get(name) is None and store.machine.kind_of(name) is not None for name in names):
+    if all(store.machine.streams.get(name) is not None for name in names):
+        return
+    await client.services.batcher.wait_until_fresh(Level.ONE if level is Level.ONE else Level.QUORUM, names)
+    for name in names:
+        if store.machine.streams.get(name) is None and store.machine.kind_of(name) is not None:
             raise wrong_type()
 
 
@@ -135,7 +150,9 @@ def as_step(view: View, op: ChangeStream | Consume, shape: Callable[[OpResult], 
         result = OpResult(*value)
         if result.status == WRONG_TYPE:
             raise wrong_type()
-        error = None if result.status in _SHAPED_FAILURES else refusal(result, Level.QUORUM, None)
+        if result.status in _SHAPED_FAILURES:
+            return shape(result)
+        error = refusal(result, Level.QUORUM, None)
         return shape(result) if error is None else error_reply(error)
 
     step = steps.consume(name, op.action) if isinstance(op, Consume) else steps.change_stream(name, op.action)
@@ -174,63 +191,79 @@ def bound(written: bytes, *, end: bool) -> EventId:
     """Parse one end of a range: `-`, `+`, an id, or `(` and an id for an exclusive bound."""
     if written in (b"-", b"+"):
         return FIRST_ID if written == b"-" else LAST_ID
+    default_sequence = _SEQUENCE_MAX if end else 0
     if not written.startswith(b"("):
-        return id_of(written, _SEQUENCE_MAX if end else 0)
-    open_ = id_of(written[1:], _SEQUENCE_MAX if end else 0)
-    result = id_before(open_) if end else id_after(open_)
+        return id_of(written, default_sequence)
+    excluded = id_of(written[1:], default_sequence)
+    result = id_before(excluded) if end else id_after(excluded)
     if result is None:
         raise CommandError(f"invalid {'end' if end else 'start'} ID for the interval")
     return result
 
 
-def _trim(arguments: Sequence[bytes], first: int, *, alone: bool) -> tuple[stream_actions.TrimRule | None, int, bool]:
-    """Parse the options of XADD and XTRIM from position `first`: (trim, next position, whether NOMKSTREAM
-    was given).
-    """
-    trim: stream_actions.TrimRule | None = None
-    place, must_exist, limit, about = first, False, -1, False
-    while place < len(arguments):
-        name = upper(arguments[place])
-        more = len(arguments) - place - 1
-        if name == "NOMKSTREAM" and not alone:
+class _TrimOptions(NamedTuple):
+    """The options of XADD and XTRIM."""
+
+    rule: stream_actions.TrimRule | None
+    must_exist: bool
+    end: int
+    """The position of the first argument after them."""
+
+
+def _trim_options(arguments: Sequence[bytes], *, is_xadd: bool) -> _TrimOptions:
+    """Parse [NOMKSTREAM] [MAXLEN | MINID [= | ~] threshold [LIMIT count]]. Raises CommandError."""
+    rule: stream_actions.TrimRule | None = None
+    limit: int | None = None
+    must_exist = is_approximate = False
+    position = 2
+    while position < len(arguments):
+        name = upper(arguments[position])
+        remaining = len(arguments) - position - 1
+        if name == "NOMKSTREAM" and is_xadd:
             must_exist = True
-        elif name in ("MAXLEN", "MINID") and more:
-            if trim is not None:
+            position += 1
+        elif name in ("MAXLEN", "MINID") and remaining:
+            if rule is not None:
                 raise CommandError("syntax error, MAXLEN and MINID options at the same time are not compatible")
-            about = arguments[place + 1] == b"~" and more > 1
-            place += about or (arguments[place + 1] == b"=" and more > 1)
-            place += 1
-            if name == "MINID":
-                trim = stream_actions.KeepFrom(id_of(arguments[place]), 0)
-            else:
-                kept = integer(arguments[place])
-                if kept < 0:
-                    raise CommandError("The MAXLEN argument must be >= 0.")
-                trim = stream_actions.KeepNewest(kept, 0)
-        elif name == "LIMIT" and more:
-            place += 1
-            limit = integer(arguments[place])
-            if limit < 0:
-                raise CommandError("The LIMIT argument must be >= 0.")
-        elif alone:
-            raise syntax_error()
+            if remaining > 1 and arguments[position + 1] in (b"=", b"~"):
+                position += 1
+                is_approximate = arguments[position] == b"~"
+            rule = _trim_rule(name, arguments[position + 1])
+            position += 2
+        elif name == "LIMIT" and remaining:
+            limit = _non_negative(name, arguments[position + 1])
+            position += 2
+        elif is_xadd:
+            break  # this is the event's id
         else:
-            break
-        place += 1
-    if limit >= 0 and trim is None:
-        raise CommandError("syntax error, LIMIT cannot be used without specifying a trimming strategy")
-    if limit >= 0 and not about:
-        raise CommandError("syntax error, LIMIT cannot be used without the special ~ option")
-    return trim if trim is None or limit <= 0 else replace(trim, limit=limit), place, must_exist
+            raise syntax_error()
+    if limit is not None:
+        if rule is None:
+            raise CommandError("syntax error, LIMIT cannot be used without specifying a trimming strategy")
+        if not is_approximate:
+            raise CommandError("syntax error, LIMIT cannot be used without the special ~ option")
+        rule = replace(rule, limit=limit)
+    return _TrimOptions(rule, must_exist, position)
 
 
-def _pairs(fields: Sequence[bytes]) -> list[bytes]:
-    return list(fields)
+def _trim_rule(strategy: str, threshold: bytes) -> stream_actions.TrimRule:
+    if strategy == "MINID":
+        return stream_actions.KeepFrom(id_of(threshold), limit=0)
+    return stream_actions.KeepNewest(_non_negative(strategy, threshold), limit=0)
+
+
+def _non_negative(option: str, written: bytes) -> int:
+    value = integer(written)
+    if value < 0:
+        raise CommandError(f"The {option} argument must be >= 0.")
+    return value
 
 
 def event_reply(event: Event | EventId) -> Reply:
     """The reply for an event; only the id for a deleted one."""
-    return [show_id(event.id), _pairs(event.fields)] if isinstance(event, Event) else [show_id(event), NIL_ARRAY]
+    if isinstance(event, Event):
+        return [show_id(event.id), list(event.fields)]
+    return [show_id(event), NIL_ARRAY]
 
 
 def _events_reply(records: list[bytes], *, budgeted: bool = False) -> Reply:
@@ -268,7 +301,9 @@ def rows_reply(entries: list[T], row_of: Callable[[T], Reply]) -> Reply:
     def part(positions: slice) -> Reply:
         return [*map(row_of, entries[positions])]
 
-    return part(slice(None)) if len(entries) <= limits.SLICE_ITEMS_MAX else Paged(len(entries), part, weight=2)
+    if len(entries) <= limits.SLICE_ITEMS_MAX:
+        return part(slice(None))
+    return Paged(len(entries), part, weight=2)
 
 
 def count_of(written: bytes) -> int:
@@ -281,22 +316,31 @@ def count_of(written: bytes) -> int:
 
 def _parse_xadd(arguments: Sequence[bytes]) -> stream_actions.Add:
     """The action for the arguments of XADD. Raises CommandError."""
-    trim, place, must_exist = _trim(arguments, 2, alone=False)
-    fields = arguments[place + 1 :]
-    if place >= len(arguments) or not fields or len(fields) % 2:
+    options = _trim_options(arguments, is_xadd=True)
+    fields = arguments[options.end + 1 :]
+    if not fields or len(fields) % 2:
         raise wrong_number("xadd")
-    written = arguments[place]
-    wanted = b""
-    if written.endswith(b"-*"):
-        wanted = id_of(written[:-2])[:8]
-    elif written != b"*":
-        wanted = id_of(written)
-        if wanted == FIRST_ID:
-            raise CommandError("The ID specified in XADD must be greater than 0-0")
+    requested_id = _requested_id(arguments[options.end])
     packed = pack_fields(fields)
     if len(packed) > limits.EVENT_BYTES_MAX:
         raise too_large(f"an event may have at most {limits.EVENT_BYTES_MAX:,} bytes")
-    return stream_actions.Add(wanted, packed, trim, int(must_exist))
+    return stream_actions.Add(requested_id, packed, options.rule, int(options.must_exist))
+
+
+def _requested_id(written: bytes) -> bytes:
+    """The part of a new id that the client has chosen: nothing, its milliseconds, or all of it."""
+    if written == b"*":
+        return b""
+    if written.endswith(b"-*"):
+        return id_of(written.removesuffix(b"-*"))[:_ID_MS_BYTES]
+    event = id_of(written)
+    if event == FIRST_ID:
+        raise CommandError("The ID specified in XADD must be greater than 0-0")
+    return event
+
+
+def _last_id(stream: Stream | None) -> EventId:
+    return FIRST_ID if stream is None else stream.last_id
 
 
 async def xadd(client: Client, arguments: list[bytes]) -> Reply:
@@ -304,7 +348,7 @@ async def xadd(client: Client, arguments: list[bytes]) -> Reply:
     try:
         result = await change(client, commands.stream(arguments[1], _parse_xadd(arguments)))
     except EventIdLow:
-        if await read_stream(client, arguments[1], lambda stream: stream is not None and stream.last_id == LAST_ID):
+        if await read_stream(client, arguments[1], _last_id) == LAST_ID:
             raise CommandError(_IDS_EXHAUSTED) from None
         raise CommandError(_ID_LOW) from None
     return _new_id(result)
@@ -322,8 +366,9 @@ def xadd_in_script(view: View, arguments: list[bytes]) -> Reply:
     add = _parse_xadd(arguments)
     if not add.id:
         stream = view.stream(arguments[1])
-        now = view.host_clock.wall_ms().to_bytes(8, "big")
-        add = replace(add, id=now if stream is None else max(now, stream.last_id[:8]))
+        now = view.host_clock.wall_ms().to_bytes(_ID_MS_BYTES, "big")
+        last = _last_id(stream)[:_ID_MS_BYTES]
+        add = replace(add, id=max(now, last))
     return as_step(view, commands.stream(arguments[1], add), _new_id)
 
 
@@ -341,7 +386,7 @@ def _xadd_needs(arguments: Sequence[bytes]) -> str:
 
 def _xtrim(arguments: list[bytes]) -> ChangeStream:
     """XTRIM key MAXLEN | MINID [= | ~] threshold [LIMIT count]"""
-    trim, _, _ = _trim(arguments, 2, alone=True)
+    trim = _trim_options(arguments, is_xadd=False).rule
     if trim is None:
         raise syntax_error()
     return commands.stream(arguments[1], stream_actions.Trim(trim))
@@ -355,8 +400,11 @@ def _xdel(arguments: list[bytes]) -> ChangeStream:
 def _range_reader(arguments: list[bytes]) -> _Reader:
     """XRANGE key start end [COUNT count], XREVRANGE key end start [COUNT count]"""
     reverse = upper(arguments[0]) == "XREVRANGE"
-    start, end = arguments[2:4][:: -1 if reverse else 1]
-    first, last = bound(start, end=False), bound(end, end=True)
+    start, end = arguments[2:4]
+    if reverse:
+        start, end = end, start
+    first = bound(start, end=False)
+    last = bound(end, end=True)
     count = _UNBOUNDED
     rest = arguments[4:]
     while rest:
@@ -373,15 +421,15 @@ def _range_reader(arguments: list[bytes]) -> _Reader:
     return read
 
 
-# Reading on.
+# Reading from a position.
 
 
 class ReadOptions(NamedTuple):
-    """The options of XREAD and XREADGROUP. `wait_s`: None for not at all."""
+    """The options of XREAD and XREADGROUP. `wait_s` is None without BLOCK."""
 
     names: list[bytes]
     ids: list[bytes]
-    most: int
+    limit: int
     wait_s: float | None
     group: bytes
     consumer: bytes
@@ -390,62 +438,70 @@ class ReadOptions(NamedTuple):
 
 def _streams_at(arguments: Sequence[bytes]) -> int:
     """The position after STREAMS. Raises CommandError."""
-    place = 1
-    while place < len(arguments):
-        name = upper(arguments[place])
+    position = 1
+    while position < len(arguments):
+        name = upper(arguments[position])
         if name == "STREAMS":
-            return place + 1
-        place += {"COUNT": 2, "BLOCK": 2, "GROUP": 3}.get(name, 1)
+            return position + 1
+        position += 1 + _READ_OPTION_VALUES.get(name, 0)
     raise syntax_error()
 
 
 def read_keys(arguments: Sequence[bytes]) -> range:
     """The positions of the streams that XREAD and XREADGROUP name. Raises CommandError."""
-    place = _streams_at(arguments)
-    return range(place, place + (len(arguments) - place) // 2)
+    position = _streams_at(arguments)
+    return range(position, position + (len(arguments) - position) // 2)
 
 
 def read_options(arguments: list[bytes], command: str) -> ReadOptions:
     """The options of `xread` or `xreadgroup`. Raises CommandError."""
-    count, wait_s, no_ack = limits.EVENTS_AT_ONCE_MAX, None, False
+    count = limits.EVENTS_AT_ONCE_MAX
+    wait_s = None
+    no_ack = False
     group: tuple[bytes, bytes] | None = None
-    place = 1
-    first = _streams_at(arguments)
-    while place < first - 1:
-        name, more = upper(arguments[place]), first - 2 - place
-        if name == "COUNT" and more:
-            count = min(count_of(arguments[place + 1]) or _UNBOUNDED, limits.EVENTS_AT_ONCE_MAX)
-            place += 2
-        elif name == "BLOCK" and more:
-            wait_s = _block_s(arguments[place + 1])
-            place += 2
-        elif name == "GROUP" and more > 1:
+    position = 1
+    first_key = _streams_at(arguments)
+    while position < first_key - 1:  # `_streams_at` has checked that each option has its values
+        name = upper(arguments[position])
+        if name == "COUNT":
+            count = min(count_of(arguments[position + 1]) or _UNBOUNDED, limits.EVENTS_AT_ONCE_MAX)
+            position += 2
+        elif name == "BLOCK":
+            wait_s = _block_s(arguments[position + 1])
+            position += 2
+        elif name == "GROUP":
             if command == "xread":
                 raise CommandError("The GROUP option is only supported by XREADGROUP. You called XREAD instead.")
-            group = arguments[place + 1], arguments[place + 2]
-            place += 3
+            group = arguments[position + 1], arguments[position + 2]
+            position += 3
         elif name == "NOACK" and command == "xreadgroup":
             no_ack = True
-            place += 1
+            position += 1
         else:
             raise syntax_error()
-    rest = arguments[first:]
+    rest = arguments[first_key:]
     if not rest or len(rest) % 2:
         raise CommandError("Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.")
     if command == "xreadgroup" and group is None:
         raise CommandError("Missing GROUP option for XREADGROUP")
     half = len(rest) // 2
-    if command == "xread" and b">" in rest[half:]:
+    ids = rest[half:]
+    _check_special_ids(command, ids)
+    group_name, consumer = group or (b"", b"")
+    return ReadOptions(rest[:half], ids, count, wait_s, group_name, consumer, no_ack)
+
+
+def _check_special_ids(command: str, ids: list[bytes]) -> None:
+    if command == "xread" and b">" in ids:
         raise CommandError(
             "The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option."
         )
-    if command == "xreadgroup" and b"$" in rest[half:]:
+    if command == "xreadgroup" and b"$" in ids:
         raise CommandError(
             "The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by "
             "specifying a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result "
             "set."
         )
-    return ReadOptions(rest[:half], rest[half:], count, wait_s, *(group or (b"", b"")), no_ack)
 
 
 def _block_s(written: bytes) -> float:
@@ -469,36 +525,35 @@ def by_stream(client: Client, prefix: bytes, result: list[tuple[bytes, list[Repl
 async def xread(client: Client, arguments: list[bytes]) -> Reply:
     """XREAD [COUNT count] [BLOCK milliseconds] STREAMS key... id..."""
     options = read_options(arguments, "xread")
-    store, loop = store_of(client), client.services.loop
-    behind: dict[bytes, EventId] = {}
+    store = store_of(client)
+    loop = client.services.loop
+    after: dict[bytes, EventId] = {}
     for name, written in zip(options.names, options.ids, strict=True):
-        behind[name] = (
-            await read_stream(client, name, lambda stream: FIRST_ID if stream is None else stream.last_id)
-            if written == b"$"
-            else id_of(written)
-        )
-    until = loop.time() + (options.wait_s or 0.0)
+        if written == b"$":
+            after[name] = await read_stream(client, name, _last_id)
+        else:
+            after[name] = id_of(written)
+    deadline = loop.time() + (options.wait_s or 0.0)
     level = client.session.read_level
     while True:
         result = []
-        for name, event in behind.items():
-            events = await store.view(
-                queries.stream(name, partial(_events_after, options, event)),
-                level=level,
-                timeout_s=limits.REDIS_COMMAND_S_MAX,
-            )
+        for name, event in after.items():
+            query = queries.stream(name, partial(_events_after, options, event))
+            events = await store.view(query, level=level, timeout_s=limits.REDIS_COMMAND_S_MAX)
             if events:
                 result.append((name, events))
-        left_s = until - loop.time()
+        left_s = deadline - loop.time()
         if result or options.wait_s is None or left_s <= 0:
             return by_stream(client, client.session.prefix, result)
         level = client.session.read_level
-        if await client.block(store.wait_for_events(behind, level=level, timeout_s=left_s), level):
-            level = Level.ONE
+        if await client.block(store.wait_for_events(after, level=level, timeout_s=left_s), level):
+            level = Level.ONE  # this node has just applied the events, so reading them needs no quorum
 
 
 def _queued_xread(client: Client, view: View, arguments: list[bytes]) -> Reply:
-    options, result = read_options(arguments, "xread"), []
+    """XREAD in a transaction. It never blocks, so `$` finds nothing."""
+    options = read_options(arguments, "xread")
+    result = []
     for name, written in dict(zip(options.names, options.ids, strict=True)).items():
         after = LAST_ID if written == b"$" else id_of(written)
         if events := _events_after(options, after, view.stream(name)):
@@ -508,10 +563,11 @@ def _queued_xread(client: Client, view: View, arguments: list[bytes]) -> Reply:
 
 
 def _events_after(options: ReadOptions, event: EventId, stream: Stream | None) -> Reply:
-    start, size = id_after(event), limits.REDIS_REPLY_BYTES_MAX // len(options.names)
+    start = id_after(event)
+    bytes_max = limits.REDIS_REPLY_BYTES_MAX // len(options.names)
     if stream is None or start is None:
         return []
-    return _events_reply([*stream.records(start, LAST_ID, options.most, size)])
+    return _events_reply([*stream.records(start, LAST_ID, options.limit, bytes_max)])
 
 
 def _charge_events(view: View, events: list[Reply] | Paged) -> None:
@@ -520,7 +576,7 @@ def _charge_events(view: View, events: list[Reply] | Paged) -> None:
         view.counted(part for _, fields in events for part in fields)
 
 
-# What there is.
+# XINFO.
 
 
 def _xinfo(client: Client, prefix: bytes, arguments: list[bytes]) -> GroupReader:
@@ -528,10 +584,11 @@ def _xinfo(client: Client, prefix: bytes, arguments: list[bytes]) -> GroupReader
     action = upper(arguments[1])
     if action not in ("STREAM", "GROUPS", "CONSUMERS"):
         raise CommandError(f"unknown subcommand '{shown(arguments[1])}'. Try XINFO HELP.")
-    fits = {"GROUPS": len(arguments) == 3, "CONSUMERS": len(arguments) == 4}.get(action, len(arguments) >= 3)
-    if not fits:
+    required = 4 if action == "CONSUMERS" else 3
+    has_options = len(arguments) > required
+    if len(arguments) < required or (has_options and action != "STREAM"):
         raise wrong_number(f"xinfo|{action.lower()}")
-    at_ms = client.services.store.host_clock.wall_ms()
+    now_ms = client.services.store.host_clock.wall_ms()
 
     def read(stream: Stream | None) -> Reply:
         if stream is None:
@@ -542,13 +599,23 @@ def _xinfo(client: Client, prefix: bytes, arguments: list[bytes]) -> GroupReader
             group = stream.groups.get(arguments[3])
             if group is None:
                 raise no_such_group(arguments[2].removeprefix(prefix), arguments[3])
-            return [
-                {"name": name, "pending": len(one.pending), "idle": max(at_ms - one.seen_ms, 0)}
-                for name, one in sorted(group.consumers.items())
-            ]
+            return [_consumer_row(name, consumer, now_ms) for name, consumer in sorted(group.consumers.items())]
         return _stream_row(stream, arguments[3:], client.services.store.budget.admitted_bytes_max)
 
     return read
+
+
+def _consumer_row(name: bytes, consumer: Consumer, now_ms: int) -> Reply:
+    idle_ms = max(now_ms - consumer.seen_ms, 0)
+    return {"name": name, "pending": len(consumer.pending), "idle": idle_ms}
+
+
+def _group_progress(stream: Stream, group: Group) -> dict[str, Reply]:
+    return {
+        "last-delivered-id": show_id(group.last_id),
+        "entries-read": None if group.read == UNKNOWN else group.read,
+        "lag": stream.lag(group),
+    }
 
 
 def _group_row(stream: Stream, name: bytes, group: Group) -> Reply:
@@ -556,58 +623,80 @@ def _group_row(stream: Stream, name: bytes, group: Group) -> Reply:
         "name": name,
         "consumers": len(group.consumers),
         "pending": len(group.pending),
-        "last-delivered-id": show_id(group.last_id),
-        "entries-read": None if group.read == UNKNOWN else group.read,
-        "lag": stream.lag(group),
+        **_group_progress(stream, group),
     }
 
 
-def _stream_row(stream: Stream, rest: list[bytes], bytes_max: int) -> Reply:
-    whole = {
+def _stream_row(stream: Stream, options: list[bytes], bytes_max: int) -> Reply:
+    tree_keys = min(len(stream), 1)  # there is no radix tree, but clients expect these fields
+    info: dict[str, Reply] = {
         "length": len(stream),
-        "radix-tree-keys": int(len(stream) > 0),
-        "radix-tree-nodes": 1 + int(len(stream) > 0),
+        "radix-tree-keys": tree_keys,
+        "radix-tree-nodes": 1 + tree_keys,
         "last-generated-id": show_id(stream.last_id),
         "max-deleted-entry-id": show_id(stream.deleted_id),
         "entries-added": stream.added,
         "recorded-first-entry-id": show_id(stream.first_id),
     }
-    if not rest:
-        ends = [stream.range(limit=1, bytes_max=0, reverse=reverse) for reverse in (False, True)]
-        first, last = (event_reply(result[0]) if result else None for result in ends)
-        return whole | {"groups": len(stream.groups), "first-entry": first, "last-entry": last}
-    if upper(rest[0]) != "FULL" or len(rest) not in (1, 3) or (len(rest) == 3 and upper(rest[1]) != "COUNT"):
+    if options:
+        count = _parse_full_count(options)
+        groups = sorted(stream.groups.items())
+        info["entries"] = _range_reply(stream, FIRST_ID, LAST_ID, count, bytes_max)
+        info["groups"] = [_full_group_row(stream, name, group, count) for name, group in groups]
+    else:
+        info["groups"] = len(stream.groups)
+        info["first-entry"] = _end_event(stream, last=False)
+        info["last-entry"] = _end_event(stream, last=True)
+    return info
+
+
+def _end_event(stream: Stream, *, last: bool) -> Reply:
+    events = stream.range(limit=1, bytes_max=0, reverse=last)
+    return event_reply(events[0]) if events else None
+
+
+def _parse_full_count(options: list[bytes]) -> int:
+    """Parse FULL [COUNT count]. Raises CommandError."""
+    if upper(options[0]) != "FULL":
         raise syntax_error()
-    count = (count_of(rest[2]) or _UNBOUNDED) if len(rest) == 3 else 10
-    return whole | {
-        "entries": _range_reply(stream, FIRST_ID, LAST_ID, count, bytes_max),
-        "groups": [_full_group_row(stream, name, group, count) for name, group in sorted(stream.groups.items())],
-    }
+    if len(options) == 1:
+        return _FULL_COUNT_DEFAULT
+    if len(options) != 3 or upper(options[1]) != "COUNT":
+        raise syntax_error()
+    return count_of(options[2]) or _UNBOUNDED
 
 
 def _full_group_row(stream: Stream, name: bytes, group: Group, count: int) -> Reply:
-    def pending(events: Iterable[EventId], *, with_consumer: bool) -> Reply:
-        entries = [(event, group.pending[event]) for event in islice(events, count)]
-        return rows_reply(entries, lambda entry: [show_id(entry[0]), *entry[1][0 if with_consumer else 1 :]])
-
     return {
         "name": name,
-        "last-delivered-id": show_id(group.last_id),
-        "entries-read": None if group.read == UNKNOWN else group.read,
-        "lag": stream.lag(group),
+        **_group_progress(stream, group),
         "pel-count": len(group.pending),
-        "pending": pending(group.pending, with_consumer=True),
-        "consumers": [
-            {
-                "name": consumer,
-                "seen-time": one.seen_ms,
-                "pel-count": len(one.pending),
-                "pending": pending(one.after(FIRST_ID, count), with_consumer=False),
-            }
-            for consumer, one in sorted(group.consumers.items())
-        ],
+        "pending": _pending_rows(group, islice(group.pending, count), with_consumer=True),
+        "consumers": [_full_consumer_row(group, consumer, count) for consumer in sorted(group.consumers)],
     }
 
+
+def _full_consumer_row(group: Group, name: bytes, count: int) -> Reply:
+    consumer = group.consumers[name]
+    return {
+        "name": name,
+        "seen-time": consumer.seen_ms,
+        "pel-count": len(consumer.pending),
+        "pending": _pending_rows(group, consumer.after(FIRST_ID, count), with_consumer=False),
+    }
+
+
+def _pending_rows(group: Group, events: Iterable[EventId], *, with_consumer: bool) -> Reply:
+    def row_of(entry: tuple[EventId, PendingEntry]) -> Reply:
+        event, (consumer, delivered_ms, deliveries) = entry
+        if with_consumer:
+            return [show_id(event), consumer, delivered_ms, deliveries]
+        return [show_id(event), delivered_ms, deliveries]
+
+    return rows_reply([(event, group.pending[event]) for event in events], row_of)
+
+
+# The table of commands.
 
 _KEY: Final = (1, 1, 1)
 SECOND: Final = (2, 2, 1)
@@ -673,11 +762,13 @@ def _read_row(
     name: str, arity: int, reader: Callable[[list[bytes]], _Reader], summary: str, differs: str = ""
 ) -> Command:
     async def served(client: Client, arguments: list[bytes]) -> Reply:
-        read, bytes_max = reader(arguments), client.services.store.budget.admitted_bytes_max
+        read = reader(arguments)
+        bytes_max = client.services.store.budget.admitted_bytes_max
         return await read_stream(client, arguments[1], lambda stream: read(stream, bytes_max))
 
     def pure(view: View, arguments: list[bytes]) -> Reply:
-        read, stream = reader(arguments), view.stream(arguments[1])
+        read = reader(arguments)
+        stream = view.stream(arguments[1])
         try:
             reply = read(stream, view.context.reply_bytes_max)
         except CommandError:  # the range may have been copied to measure it
@@ -703,7 +794,8 @@ def group_read_row(
         read = reader(client, view.context.prefix, arguments)
         stream = view.stream_with_groups(arguments[key_at])
         if stream is not None:  # an upper bound on what the command visits
-            view.charge(sum(1 + len(group.pending) + len(group.consumers) for group in stream.groups.values()))
+            for group in stream.groups.values():
+                view.charge(1 + len(group.pending) + len(group.consumers))
         reply = read(stream)
         if isinstance(reply, dict):  # of XINFO STREAM
             ends = [reply[end] for end in ("first-entry", "last-entry") if reply.get(end)]

@@ -14,9 +14,8 @@ client does not read them or the budget evicts them, and for an unknown outcome 
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
-from contextlib import nullcontext
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, NoReturn, TypeVar, cast
 
 import structlog
 
@@ -82,9 +81,10 @@ _GET: Final = BY_NAME[b"GET"]
 _SET: Final = BY_NAME[b"SET"]
 _EXEC: Final = BY_NAME[b"EXEC"]
 _WRONG_TYPE: Final = wrong_type().reply
-_GOT: Final = ("GET", "ok")
-_WAS_SET: Final = ("SET", "ok")
-_STRAY: Final = "other"
+# Labels of the metrics.
+_GET_OK: Final = ("GET", "ok")
+_SET_OK: Final = ("SET", "ok")
+_UNKNOWN_COMMAND: Final = "other"
 _OP_OVERHEAD_BYTES: Final = 32
 _OUT_REPLIES_MAX: Final = 64
 # The work of a command that needs no task, in items of `kvstore.util.slices`.
@@ -103,11 +103,11 @@ class Connection(asyncio.Protocol):
         self.services = services
         self._shared_pipelines = shared
         self._on_close = on_close
-        self._busy = False
-        self._retiring = False
-        self._ending = False
-        self._last_reply: Reply | None = None
-        self._lost = False
+        self._busy = False  # a command is running; it ends with a call of `_resume`
+        self._retiring = False  # no further input is accepted
+        self._ending = False  # no further command begins
+        self._last_reply: Reply | None = None  # follows the reply of the running command
+        self._lost = False  # the transport is gone
         self._batch_keys: list[bytes] = []
         self._batch_ops: list[Op] = []
         self._batch_auth_revision = 0
@@ -121,9 +121,10 @@ class Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        ends = map(self._transport.get_extra_info, ("peername", "sockname"))
-        address, local_address = (f"{end[0]}:{end[1]}" if isinstance(end, tuple) else "" for end in ends)
-        login = Login(self.services.service, address.rpartition(":")[0], transport.get_extra_info("peercert"))
+        address = _address(transport, "peername")
+        local_address = _address(transport, "sockname")
+        host, _, _ = address.rpartition(":")
+        login = Login(self.services.service, host, transport.get_extra_info("peercert"))
         self.session = Session(login, address, local_address, self.services.loop.time())
         self.session.buffered_bytes = lambda: (self._input.queued_bytes, self._output.unsent_bytes)
         self._access = Access(self.services.service, self.session)
@@ -131,6 +132,7 @@ class Connection(asyncio.Protocol):
         self._input = Input(
             self._transport, self._output, self.session, self.services.store.budget, self._pump, self._on_peer_closed
         )
+        # Shortcuts for what every command uses.
         self._queue = self._input.queue
         self._out, self._flush = self._output.replies, self._output.flush
         self._tcp = tcp_state(transport)
@@ -188,27 +190,35 @@ class Connection(asyncio.Protocol):
         return not self._ending
 
     async def block(self, wait: Coroutine[Any, Any, T], level: Level = Level.QUORUM) -> T:
-        if self._may_block():
-            self._wait = self.services.loop.create_task(wait)
-            self.services.blocked_clients += 1
-            try:
-                with (
-                    nullcontext() if level is Level.ONE else self.services.store.on_unavailable(lambda _: self.retire())
-                ):
-                    result: T = await self._wait
-            except asyncio.CancelledError:
-                if self._may_block():
-                    raise
-            else:
-                # The end of the input is not read while the queue is full, or may be next in this turn of the loop.
-                if self._may_block() and not self._tcp.peer_has_closed():
-                    return result
-            finally:
-                self.services.blocked_clients -= 1
-                self._wait = None
-        else:
+        if not self._may_block():
             wait.close()
-        self._end_now(self._last_reply)  # without a reply, as in Redis: that is how BullMQ interrupts a blocked pop
+            self._end_blocked_command()
+        try:
+            result = await self._wait_interruptibly(wait, level)
+        except asyncio.CancelledError:
+            if self._may_block():
+                raise  # not by `_interrupt_wait`
+            self._end_blocked_command()
+        # The end of the input may be unread: reading is paused, or it is next in this turn of the loop.
+        if not self._may_block() or self._tcp.peer_has_closed():
+            self._end_blocked_command()
+        return result
+
+    async def _wait_interruptibly(self, wait: Coroutine[Any, Any, T], level: Level) -> T:
+        task = self._wait = self.services.loop.create_task(wait)
+        self.services.blocked_clients += 1
+        try:
+            if level is Level.ONE:  # a node can serve that without the cluster
+                return await task
+            with self.services.store.on_unavailable(lambda _reason: self.retire()):
+                return await task
+        finally:
+            self.services.blocked_clients -= 1
+            self._wait = None
+
+    def _end_blocked_command(self) -> NoReturn:
+        """Close the connection without a reply, as Redis does. That is how BullMQ interrupts a blocked pop."""
+        self._end_now(self._last_reply)
         raise CommandError("the connection was closed while the command waited")  # only counted and audited
 
     def _may_block(self) -> bool:
@@ -274,7 +284,7 @@ class Connection(asyncio.Protocol):
         """Whether no command is running or queued."""
         return not self._busy and self._input.is_empty
 
-    # -- in
+    # -- the queue of commands
 
     def _evict_output(self, _reason: Overloaded) -> None:
         """After dropped replies an error would seem to answer a command that was executed: only subscribers get one."""
@@ -295,7 +305,10 @@ class Connection(asyncio.Protocol):
         """Execute queued commands until one has to wait."""
         if self._busy:
             return
-        queue, session, out, output = self._queue, self.session, self._out, self._output
+        queue = self._queue
+        session = self.session
+        out = self._out
+        output = self._output
         left = limits.REDIS_RUN_COMMANDS_MAX
         while left and queue and not self._busy and not self._ending and not output.paused:
             item = queue[0]
@@ -305,12 +318,7 @@ class Connection(asyncio.Protocol):
                 continue
             command = BY_NAME.get(item[0]) or find(item[0])
             if session.plain:
-                if (
-                    command is _GET
-                    and len(item) == 2
-                    and session.read_level is not Level.ALL
-                    and self._can_batch(READ, item)
-                ):
+                if command is _GET and self._starts_read_batch(item):
                     self._read_batch(session.read_level)
                     break
                 if command is _SET and len(item) == 3 and self._can_batch(WRITE, item):
@@ -338,7 +346,7 @@ class Connection(asyncio.Protocol):
         if isinstance(item, EndOfInput):
             self.end()
             return
-        self._count(_STRAY, item.reply)
+        self._count(_UNKNOWN_COMMAND, item.reply)
         if isinstance(item, ProtocolError):
             self.end(item.reply)
             return
@@ -358,24 +366,28 @@ class Connection(asyncio.Protocol):
                 reply = Error(b"LOADING " + reply)
         self._out.append(encode(reply, self.session.protocol))
 
-    # -- batches
+    # -- batches of GET and SET
+
+    def _starts_read_batch(self, get: list[bytes]) -> bool:
+        if self.session.read_level is Level.ALL:
+            return False  # the voters compare each key by itself
+        return len(get) == 2 and self._can_batch(READ, get)
 
     def _read_batch(self, level: Level) -> None:
-        """The GETs that are at the head of the queue."""
+        """Begin the GETs at the head of the queue."""
         queue = self._queue
         keys = self._batch_keys
         keys.clear()
         while queue and len(keys) < limits.REDIS_RUN_COMMANDS_MAX:
             item = queue[0]
-            # The first one is known to be such a command.
-            if keys and (
-                type(item) is not list
-                or len(item) != 2
-                or item[0] not in (b"GET", b"get")
-                or not self._can_batch(READ, item)
-            ):
+            if type(item) is not list:
                 break
-            keys.append(self.session.prefix + cast(list[bytes], item)[1])
+            if keys:  # `_pump` has checked the first one
+                if len(item) != 2 or item[0] not in (b"GET", b"get"):
+                    break
+                if not self._can_batch(READ, item):
+                    break
+            keys.append(self.session.prefix + item[1])
             queue.popleft()
         self._busy = True
         self._batch_auth_revision = self.services.service.auth_revision
@@ -389,14 +401,13 @@ class Connection(asyncio.Protocol):
                 self._send(error_reply(failed))
                 self._access.audit(_GET, [b"GET", key], error_reply(failed))
             meter.done(("GET", prefix_of(failed)), len(keys))
-        else:
-            meter.done(_GOT, len(keys))
-            if len(keys) <= _UNSLICED_READS_MAX:
-                self._begin_read_replies()
-            else:
-                slices.call(self._begin_read_replies, len(keys))
+            self._resume()
             return
-        self._resume()
+        meter.done(_GET_OK, len(keys))
+        if len(keys) <= _UNSLICED_READS_MAX:
+            self._begin_read_replies()
+        else:
+            slices.call(self._begin_read_replies, len(keys))
 
     def _begin_read_replies(self) -> None:
         if size := self._reply_to_reads(limits.BUFFER_SMALL_BYTES):
@@ -408,22 +419,28 @@ class Connection(asyncio.Protocol):
         """Reply to the GETs of the batch while their values fit into `room` bytes. Returns the size of the next value,
         0 if none is left.
         """
-        keys, out, protocol = self._batch_keys, self._out, self.session.protocol
-        read, level = self.services.executor.cache_reads.reader(), self.session.read_level
-        again = self.services.service.auth_revision != self._batch_auth_revision
-        audited = self.services.service.audits("read", refused=again)
+        keys = self._batch_keys
+        out = self._out
+        protocol = self.session.protocol
+        level = self.session.read_level
+        read = self.services.executor.cache_reads.reader()
+        auth_changed = self.services.service.auth_revision != self._batch_auth_revision
+        audited = self.services.service.audits("read", refused=auth_changed)
         for position, key in enumerate(keys):
-            failure = self._read_refusal(key) if again else None
+            failure = self._read_refusal(key) if auth_changed else None
             if failure is not None:
                 out.append(encode(failure, protocol))
-            elif (record := read(key, level)) is None:
-                failure = _WRONG_TYPE if self._holds_other_type(key) else None
-                out.append(NIL_BYTES[protocol] if failure is None else encode(failure, protocol))
-            elif (room := room - len(record.value)) >= 0:
+            elif (record := read(key, level)) is not None:
+                room -= len(record.value)
+                if room < 0:
+                    del keys[:position]
+                    return len(record.value)
                 out.append(bulk(record.value))
+            elif self._holds_other_type(key):
+                failure = _WRONG_TYPE
+                out.append(encode(failure, protocol))
             else:
-                del keys[:position]
-                return len(record.value)
+                out.append(NIL_BYTES[protocol])
             if audited:
                 self._access.audit(_GET, [b"GET", key], failure)
         return 0
@@ -443,7 +460,7 @@ class Connection(asyncio.Protocol):
         self._resume()
 
     def _write_batch(self, level: Level) -> None:
-        """The SETs that are at the head of the queue."""
+        """Begin the SETs at the head of the queue."""
         queue = self._queue
         ops: list[Op] = []
         size = 0
@@ -451,15 +468,14 @@ class Connection(asyncio.Protocol):
         condition = ANY_TYPE if replaces else None
         while queue and len(ops) < limits.REDIS_RUN_COMMANDS_MAX:
             item = queue[0]
-            # The first one is known to be such a command.
-            if ops and (
-                type(item) is not list
-                or len(item) != 3
-                or item[0] not in (b"SET", b"set")
-                or not self._can_batch(WRITE, item)
-            ):
+            if type(item) is not list:
                 break
-            _, key, value = cast(list[bytes], item)
+            if ops:  # `_pump` has checked the first one
+                if len(item) != 3 or item[0] not in (b"SET", b"set"):
+                    break
+                if not self._can_batch(WRITE, item):
+                    break
+            _, key, value = item
             key = self.session.prefix + key
             op_size = _OP_OVERHEAD_BYTES + len(key) + len(value)
             if ops and size + op_size > limits.REDIS_RUN_BYTES_MAX:
@@ -480,20 +496,23 @@ class Connection(asyncio.Protocol):
 
     async def _replace_collections(self, results: Sequence[Result]) -> None:
         """Below feature level 9: a put has met a collection that this node had not applied yet. SET replaces it."""
-        final, executor = list(results), self.services.executor
+        final = list(results)
         for position, op in enumerate(self._batch_ops):
             if type(results[position]) is WrongType:
-                put = _put_of(op)
-                try:
-                    reply = await executor.execute(
-                        _SET, [], self.call(_SET, [b"SET", put.key, put.value]), self.session
-                    )
-                except CommandError as exc:
-                    reply = exc.reply
-                except KvError as failure:
-                    reply = error_reply(failure)
-                final[position] = parse_error(reply.decode()) if type(reply) is Error else OpResult(APPLIED, 0, 0)
+                final[position] = await self._set_on_general_path(_put_of(op))
         self._reply_to_writes(final)
+
+    async def _set_on_general_path(self, put: Put) -> Result:
+        try:
+            call = self.call(_SET, [b"SET", put.key, put.value])
+            reply = await self.services.executor.execute(_SET, [], call, self.session)
+        except CommandError as exc:
+            reply = exc.reply
+        except KvError as failure:
+            reply = error_reply(failure)
+        if type(reply) is Error:
+            return parse_error(reply.decode())
+        return OpResult(APPLIED, 0, 0)
 
     def _reply_to_writes(self, results: Sequence[Result]) -> None:
         meter = self.services.meter
@@ -506,7 +525,7 @@ class Connection(asyncio.Protocol):
                 failed += 1
                 meter.done(("SET", prefix_of(result)))
                 self._send(error_reply(result))
-            else:
+            else:  # at level ONE
                 self.session.receipt = result
                 out.append(OK_BYTES)
         if self.services.service.audited:
@@ -514,7 +533,7 @@ class Connection(asyncio.Protocol):
                 reply = error_reply(result) if isinstance(result, KvError) else None
                 self._access.audit(_SET, [b"SET", _put_of(op).key], reply)
         if failed < len(results):
-            meter.done(_WAS_SET, len(results) - failed)
+            meter.done(_SET_OK, len(results) - failed)
         self._batch_ops = []  # an idle connection must not keep their values
         self._resume()
 
@@ -529,20 +548,22 @@ class Connection(asyncio.Protocol):
         else:
             self._drained()
 
-    # -- what it may do
+    # -- calls and their permissions
 
     def call(
         self, command: Command, arguments: list[bytes], *, nested: bool = False, deadline: Deadline | None = None
     ) -> Call:
         assert command.pure is not None
         check = partial(self.permit, need_of(command, arguments)) if self.services.authenticator.enabled else None
-        on_handout = None if nested else self._deliveries.popped.append
-        subscribers, bytes_max = self._count_subscribers, self.services.store.budget.admitted_bytes_max
-        keys = self._access.script_keys(arguments) if command.group == "scripting" else None
-        if not nested:
-            deadline = self.new_deadline()
         context = Context(
-            self.session.prefix, subscribers, on_handout, self.permit, self._run_script, bytes_max, keys, deadline
+            prefix=self.session.prefix,
+            subscribers=self._count_subscribers,
+            on_handout=None if nested else self._deliveries.popped.append,
+            permit=self.permit,
+            run_script=self._run_script,
+            reply_bytes_max=self.services.store.budget.admitted_bytes_max,
+            script_keys=self._access.script_keys(arguments) if command.group == "scripting" else None,
+            deadline=deadline if nested else self.new_deadline(),
         )
         return Call(command.pure, arguments, check, context)
 
@@ -577,17 +598,17 @@ class Connection(asyncio.Protocol):
     # -- all other commands
 
     def _begin(self, command: Command | None, arguments: list[bytes]) -> Reply:
-        """The reply, or NO_REPLY: it was sent, or comes later, if the connection is busy then."""
+        """Check a command and begin it. Returns its reply; NO_REPLY if that was sent already, or a task sends it."""
         session = self.session
         if command is None and arguments[0].upper() in _HTTP:
-            self._count(_STRAY, _NO_HTTP)
+            self._count(_UNKNOWN_COMMAND, _NO_HTTP)
             self.end(_NO_HTTP)
             return NO_REPLY
         try:
             check_command(self, command, arguments)
         except CommandError as exc:
             session.abort_transaction()
-            self._count(_STRAY if command is None else command.name, exc.reply)
+            self._count(_UNKNOWN_COMMAND if command is None else command.name, exc.reply)
             self._access.audit(command, arguments, exc.reply)
             return exc.reply
         assert command is not None
@@ -640,7 +661,9 @@ class Connection(asyncio.Protocol):
         """Answer a write together with those that follow it in the queue, as far as they read nothing."""
         await slices.take(_PIPELINED_ITEMS * min(1 + len(self._queue), limits.REDIS_RUN_COMMANDS_MAX))
         if command.group == "string" and not self._queue:
-            commands, commit = [(command, arguments)], self._shared_pipelines.write(self, command, arguments)
+            # A single write shares its batch with those of other connections.
+            commands = [(command, arguments)]
+            commit = self._shared_pipelines.write(self, command, arguments)
         else:
             pipeline = Pipeline(self)
             if not pipeline.add(self, command, arguments):
@@ -648,7 +671,8 @@ class Connection(asyncio.Protocol):
                 return
             while self._queue and pipeline.add_request(self, self._queue[0]):
                 self._queue.popleft()
-            commands, commit = pipeline.commands, pipeline.commit()
+            commands = pipeline.commands
+            commit = pipeline.commit()
         try:
             replies = await commit
         except Exception as exc:
@@ -659,7 +683,8 @@ class Connection(asyncio.Protocol):
                 self._count(command.name, replies[position])
                 self._access.audit(command, arguments, replies[position])
                 self._send(replies[position], of_collections=self.session.command_uses_collections)
-            elif not position or not self._ending:  # as if the others were still in the queue
+            elif not position or not self._ending:
+                # Nothing was applied, so each runs by itself. Only the first counts as begun if the connection ends.
                 await self._serve_alone(command, arguments)
         self.session.last_command = command.name.lower()
 
@@ -681,44 +706,55 @@ class Connection(asyncio.Protocol):
             self._deliveries.on_reply_written()
 
     async def _encoded_reply(self, command: Command, arguments: list[bytes]) -> tuple[Reply, list[bytes]]:
-        """The reply and, unless it is an error, its bytes. A read whose reply finds no room in the memory budget drops
-        its copy of the data, waits, and is executed again.
+        """Execute a command. Returns the reply and, unless it is an error, its bytes.
+
+        A read whose reply finds no room in the memory budget drops its copy of the data, waits, and is executed again.
         """
-        reply, protocol = await self._reply_to(command, arguments), self.session.protocol
+        reply = await self._reply_to(command, arguments)
         if reply is NO_REPLY or type(reply) is Error:
             return reply, []
-        if (data := encode_small(reply, protocol)) is not None:
+        protocol = self.session.protocol
+        data = encode_small(reply, protocol)
+        if data is not None:
             return reply, [data]
-        size, budget = estimate_bytes(reply), self.services.store.budget
-        with budget.account("responses", lambda _reason: self._end_now()) as held:
-            # The largest replies would otherwise wait until no other client holds a byte.
-            awaited = min(size, budget.admitted_bytes_max // 2)
-            if "readonly" in command.flags and "blocking" not in command.flags and not held.admits(awaited):
-                reply = None
+
+        budget = self.services.store.budget
+        size = estimate_bytes(reply)
+        # The largest replies would otherwise wait until no other client holds a byte.
+        awaited = min(size, budget.admitted_bytes_max // 2)
+        can_repeat = "readonly" in command.flags and "blocking" not in command.flags
+        with budget.account("responses", lambda _reason: self._end_now()) as account:
+            if can_repeat and not account.admits(awaited):
+                reply = None  # frees its memory during the wait
                 if not await self._output.wait_to_send(awaited):
                     return NO_REPLY, []
-                held.add(size)
-                if type(reply := await self._reply_to(command, arguments)) is Error:
+                account.add(size)
+                reply = await self._reply_to(command, arguments)
+                if type(reply) is Error:
                     return reply, []
                 size = estimate_bytes(reply)
-            held.set(size)
+            account.set(size)
             try:
-                return reply, await LargeReply(protocol, held, budget.admitted_bytes_max).encode(reply)
+                return reply, await LargeReply(protocol, account, budget.admitted_bytes_max).encode(reply)
             except CommandError as exc:
                 return exc.reply, []
 
     async def _reply_to(self, command: Command, arguments: list[bytes]) -> Reply:
-        queued, database = None, self.session.database
+        """Authorize and execute a command. Any failure becomes its reply."""
+        queued = None
+        database = self.session.database
+        is_restricted = command.needs != "open"
         try:
-            if (
-                self.services.authenticator.enabled and command.needs != "open"
-            ):  # it may be another turn of the loop by now
+            # `check_command` ran in an earlier turn of the loop, and permissions may have changed since.
+            if is_restricted and self.services.authenticator.enabled:
                 self.permit(need_of(command, arguments))
-            seen = self.services.service.auth_revision
-            queued = self.session.queue if command.name == "EXEC" else None
+            auth_revision = self.services.service.auth_revision
+            if command is _EXEC:
+                queued = self.session.queue
             reply = await self._execute(command, arguments)
-            reads = command.only_reads if queued is None else not any(each.writes for each, _ in queued)
-            if reads and command.needs != "open" and self.services.service.auth_revision != seen:
+            # A write is checked again when it is applied, and a read here.
+            auth_changed = self.services.service.auth_revision != auth_revision
+            if auth_changed and is_restricted and _only_reads(command, queued):
                 self.permit(need_of(command, arguments))
         except CommandError as exc:
             reply = exc.reply
@@ -741,6 +777,19 @@ class Connection(asyncio.Protocol):
 
     def _count(self, name: str, reply: Reply) -> None:
         self.services.meter.done((name, code_of(reply) if type(reply) is Error else "ok"))
+
+
+def _address(transport: asyncio.BaseTransport, end: str) -> str:
+    """HOST:PORT of one end of the connection; empty if it is unknown."""
+    address = transport.get_extra_info(end)
+    return f"{address[0]}:{address[1]}" if isinstance(address, tuple) else ""
+
+
+def _only_reads(command: Command, queued: list[tuple[Command, list[bytes]]] | None) -> bool:
+    """`queued` has the commands of the transaction if `command` is EXEC."""
+    if queued is None:
+        return command.only_reads
+    return not any(each.writes for each, _ in queued)
 
 
 def _fault(command: Command, fault: Exception) -> Error:

@@ -228,7 +228,7 @@ class View:
     def suspend(self) -> None:
         """Before a command lets other work run: the write depends on what was read so far, as it is now."""
         self.suspended = True
-        self.guards()
+        self._guard_new_reads()
 
     def check_work(self) -> None:
         """Raises TooMuchWork if the commands so far have used up their budget. Nothing may be written then."""
@@ -278,11 +278,14 @@ class View:
         return [*self._records, *self.ranges]
 
     def guards(self) -> Iterable[Guard]:
-        """A guard for each name that was read. Call it before the applied state can change."""
+        """A guard for each name that was read. Call it, or `suspend`, before the applied state can change."""
+        self._guard_new_reads()
+        return self._guards.values()
+
+    def _guard_new_reads(self) -> None:
         while self._unguarded:
             name = self._unguarded.pop()
             self._guards[name] = self._machine.guard_of(name)
-        return self._guards.values()
 
     def all_steps(self) -> list[Step]:
         """All changes as steps. The positions of `steps` stay."""
