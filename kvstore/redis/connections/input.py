@@ -284,6 +284,10 @@ class Input:
 
     def _evict(self, reason: Overloaded) -> None:
         """Drop the commands that have not begun. One that is running gets its own reply before their errors."""
+        if self.is_empty and not self._requests.waiting and not self._session.memory:
+            # The client only waits for a large command, such as a throttled PUBLISH. Closing would free nothing.
+            self._reopen_account()
+            return
         self._session.end_transaction()
         if self._refused is None and not self.is_empty:
             self._refuse_pipeline(_PIPELINE_TOO_LONG if self._output.paused else error_reply(reason))
@@ -292,12 +296,15 @@ class Input:
             self.queue.append(ProtocolError(reason.detail, "OVERLOADED"))
         asyncio.get_running_loop().call_soon(self._on_commands)
 
+    def _reopen_account(self) -> None:
+        self.queued_bytes = 0
+        self._account = self._budget.account("requests", self._evict)
+
     def _refuse_pipeline(self, error: Error) -> None:
         self._refused = RefusedPipeline(error, self._has_uncounted_input, self._on_refused_pipeline_end)
         self._refused.add(sum(type(item) is not EndOfInput for item in self.queue))
         self.queue.clear()
-        self.queued_bytes = 0
-        self._account = self._budget.account("requests", self._evict)  # for the rest, until it is counted
+        self._reopen_account()  # for the rest, until it is counted
         self._output.touch()
         loop = asyncio.get_running_loop()
         loop.call_soon(self._schedule_parse)

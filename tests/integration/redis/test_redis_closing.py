@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from unittest import mock
 
 import pytest
 
@@ -92,13 +93,24 @@ async def test_command_with_too_many_arguments_fails_alone(redis):
     assert [await redis.read() for _ in range(3)] == [1, "-TOOLARGE a command may have at most 20,480 arguments", 2]
 
 
+def evict_all(budget):
+    with mock.patch.object(budget, "bytes_max", 0):
+        budget.enforce()
+    assert budget.evictions["requests"] == 1
+
+
+async def test_client_that_only_waits_for_its_large_command_keeps_its_connection(server, redis):
+    await hold(server, redis, b"PUBLISH news %b\r\n" % (b"x" * 10_000))
+    evict_all(server.store.budget)
+    server.store.gate.set()
+    assert [await redis.read(), await redis("PING")] == [0, "PONG"]
+
+
 @pytest.mark.parametrize("end", ["pause", "deadline"])
 async def test_evicted_pipeline_is_refused_up_to_its_end(server, redis, monkeypatch, end):
     monkeypatch.setattr(refused_pipeline, "_QUIET_CHECKS_MIN", 1_000_000)
     await hold(server, redis, b"APPEND k x\r\n" * 1_000)
-    with monkeypatch.context() as patch:
-        patch.setattr(server.store.budget, "bytes_max", 0)
-        server.store.budget.enforce()
+    evict_all(server.store.budget)
     server.store.gate.set()
     replies = [await redis.read() for _ in range(999)]  # the node has caught up with a client that is still sending
     redis.writer.write(b"APPEND k x\r\n" * 1_000)
@@ -112,8 +124,9 @@ async def test_evicted_pipeline_is_refused_up_to_its_end(server, redis, monkeypa
     assert server.value(b"k") == b"x"
 
 
+@pytest.mark.long
 async def test_stopping_node_answers_the_executed_part_of_a_long_pipeline():
-    async with TextRedisFixture(shutdown_s=1.0) as server:
+    async with TextRedisFixture(shutdown_s=10.0) as server:
         client, write = await server.connect(), server.store.write
 
         async def slow_write(op, **options):

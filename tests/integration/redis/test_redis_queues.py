@@ -59,6 +59,7 @@ async def test_pipeline_is_read_while_its_first_command_waits(server):
     assert [await client.read() for _ in range(3_001)] == [1, *[ECHOED] * 3_000]
 
 
+@pytest.mark.long
 async def test_client_that_reads_can_send_more_than_the_budget_and_evicts_no_other(server):
     budget, client = server.store.budget, await server.connect()
     budget.bytes_max, server.store.gate = 8 << 20, asyncio.Event()

@@ -72,3 +72,22 @@ def test_account_without_an_eviction_callback_is_never_evicted(clients):
         clients.account_holding("other", 2)
         assert (clients.evicted, executing.size) == (["other"], 15 * MIB)
     assert (clients.budget.used, clients.budget.accounts) == (0, {})
+
+
+def test_optional_work_evicts_no_consumer_and_yields_to_a_waiting_one(clients):
+    clients.account_holding("idle", 5)
+    assert clients.budget.can_spare(3 * MIB)
+    assert not clients.budget.admits(4 * MIB)
+    assert not clients.budget.can_spare(1)
+    clients.now += limits.BUFFER_STALLED_S + 1
+    assert clients.budget.can_spare(3 * MIB)
+    assert not clients.budget.can_spare(4 * MIB)
+    assert not clients.evicted
+
+
+def test_account_that_continues_after_the_eviction_of_another_is_spared(clients):
+    replies = clients.account_holding("replies", 1)
+    clients.budget.account("requests", lambda _error: replies.touch()).add(2 * MIB)
+    clients.now += limits.BUFFER_STALLED_S + 1
+    assert not clients.budget.admits(8 * MIB)
+    assert (clients.budget.used, clients.evicted) == (MIB, [])
