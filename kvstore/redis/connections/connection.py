@@ -205,7 +205,8 @@ class Connection(asyncio.Protocol):
         return result
 
     async def _wait_interruptibly(self, wait: Coroutine[Any, Any, T], level: Level) -> T:
-        task = self._wait = self.services.loop.create_task(wait)
+        task = self.services.loop.create_task(wait)
+        self._wait = task
         self.services.blocked_clients += 1
         try:
             if level is Level.ONE:  # a node can serve that without the cluster
