@@ -103,10 +103,11 @@ class Operators(RuleBasedStateMachine):
         assert has_hold or host.address not in self.held, "the hold has ended unasked"
 
     def effective_holds(self) -> set[str]:
-        """The hosts that keep their cluster below the newest level."""
-        installed = [host for host in self.site.hosts.values() if host.installed.settings]
+        """The data ids of the members that keep their cluster below the newest level."""
         return {
-            host.address for host in installed if max(host.announced_level(), self.site.cluster_of(host).level) < LEVEL
+            host.installed.data_id
+            for host in self.site.hosts.values()
+            if host.installed.settings and max(host.announced_level(), self.site.cluster_of(host).level) < LEVEL
         }
 
     def check_authorities(self, host: ModelHost) -> None:
@@ -127,7 +128,7 @@ class Operators(RuleBasedStateMachine):
         assert self.site.printed[-1].endswith(f"ready: {', '.join(directory.plan.members)}")
         assert self.site.clusters[directory.plan.token].voters == directory.plan.members.keys()
         if any("is on hold" in line for line in self.site.printed):
-            assert self.effective_holds() >= directory.plan.members.keys()
+            assert self.effective_holds() >= {member.data_id for member in directory.plan.members.values()}
         for name in directory.plan.members:
             host = self.site.hosts[name]
             assert host.is_ready()
@@ -169,8 +170,8 @@ class Operators(RuleBasedStateMachine):
         self.request = None
         self.check_majority()
         if request == "hold":
-            lifted = holds - self.effective_holds()
-            assert not any(self.site.hosts[name].installed.settings for name in lifted), "--hold has lifted a hold"
+            remaining = {host.installed.data_id for host in self.site.hosts.values() if host.installed.settings}
+            assert holds & remaining <= self.effective_holds(), "--hold has lifted a hold"
 
     @rule(copy=COPIES, then=THEN, request=st.sampled_from([*REQUESTS, "hold"]))
     def apply(self, copy, then, request):

@@ -298,15 +298,17 @@ class _Run:
     # -- the comparison
 
     def _choose_software(self) -> None:
-        directory = self._directory
+        directory, request = self._directory, self._options.request
+        upgraded = [name for name in self._hosts if self._had_data(name)]
+        if request == "hold" and self._restores():  # a restored cluster would otherwise begin at the newest level
+            upgraded = [name for name, found in self._found.items() if found.settings]
         known = {each.digest: each for each in (directory.previous_software, directory.own_software) if each}
-        running = {self._found[name].wheel_digest: name for name in filter(self._had_data, self._hosts)}
+        running = {self._found[name].wheel_digest: name for name in upgraded}
         others = [
             known.get(digest) or self._software_of(name)
             for digest, name in running.items()
             if digest not in ("", directory.own_software.digest)
         ]
-        request = self._options.request
         holds = {name: upgrade.hold_of(found.settings) for name, found in self._found.items()}
         observed = upgrade.Observed(
             recorded=entries.to_upgrade(self._recorded().entries()),

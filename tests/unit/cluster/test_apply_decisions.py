@@ -305,6 +305,14 @@ def test_an_interrupted_finalization_can_be_put_on_hold(site: ModelSite) -> None
     assert site.setting("feature_level_max") == [str(LEVEL - 1)] * 3
 
 
+def test_hold_also_applies_to_an_upgrade_that_comes_with_a_restore(site: ModelSite) -> None:
+    site.create(1)
+    site.run_version("0.9.0", LEVEL - 1)
+    site.restore()
+    site.apply(request="hold")
+    assert site.open().feature_level() == LEVEL - 1
+
+
 def test_hold_does_not_lift_the_hold_of_a_setting(site: ModelSite) -> None:
     site.create(1, f"feature_level_max={LEVEL - 1}")
     site.set("feature_level_max=")
