@@ -189,6 +189,7 @@ HTTP_REFUSAL_S_MAX: Final = 1.0
 HTTP_READ_BUFFER_BYTES: Final = 32 << 10
 REQUEST_ID_CHARS_MAX: Final = 128
 IDEMPOTENCY_KEY_BYTES_MAX: Final = 256
+AUTOMATIC_KEY_PREFIX: Final = "kv-auto-"  # of generated idempotency keys, which get only part of the room at level ONE
 
 # Buffers of all clients (`buffer_bytes_max`). The default is a share of the memory within these bounds; with etcd's API
 # the upper one holds two of its largest ranges.

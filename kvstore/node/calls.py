@@ -4,7 +4,7 @@ The methods are declared in `peer_api`. Bodies are validated here, so callers an
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 
@@ -162,6 +162,32 @@ class Calls:
             raise MalformedResponse(f"the response of {peer} to {method.name!r} is malformed: {error}") from None
         finally:
             del self._open[number]
+
+    async def call_each(
+        self, peers: Iterable[str], method: Method[Request, Response], request: Request, at: float
+    ) -> dict[str, Response]:
+        """Call `method` on all `peers` at once, and return their responses. A peer whose call fails is left out."""
+        numbers = []
+        responses = {}
+        try:
+            for peer in peers:
+                self._next_id = number = self._next_id + 1
+                future: asyncio.Future[list[Any]] = self._loop.create_future()
+                self._open[number] = (peer, future, False)
+                numbers.append(number)
+                if not self._send(peer, Call(number, method.name, request.to_wire())) and not future.done():
+                    future.set_exception(NotSent(peer))
+            for number in numbers:
+                peer, future, _ = self._open[number]
+                try:
+                    responses[peer] = method.response.from_wire(await self._deadlines.wait(future, at))
+                except (*CALL_ERRORS, ValidationError):
+                    continue
+        finally:
+            for number in numbers:
+                _, future, _ = self._open.pop(number)
+                future.cancel()  # if this task is cancelled, asyncio would log the errors that were never awaited
+        return responses
 
     def on_message(self, peer: str, message: Call | Return) -> None:
         """Handles a call from a peer, or the response to one."""

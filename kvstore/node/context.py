@@ -29,3 +29,8 @@ class NodeContext(NamedTuple):
     def timeout_ms_until(self, at: float) -> int:
         """The time until loop time `at`, as the timeout to send to a peer. It is at least 1, because 0 is refused."""
         return max(int((at - self.loop.time()) * 1000), 1)
+
+    def is_older_peer(self, name: str, calls: int) -> bool:
+        """Whether `name` is connected, and the version of its calls is below `calls`."""
+        peer = self.engine.peer(name)
+        return peer is not None and peer.calls < calls

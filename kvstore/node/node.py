@@ -37,6 +37,7 @@ from kvstore.node.fence import Fence
 from kvstore.node.health import Health, join_instructions
 from kvstore.node.hinted.barrier import HintBarrier
 from kvstore.node.hinted.drains import Drains
+from kvstore.node.hinted.duplicates import DuplicateCheck
 from kvstore.node.hinted.handoff import Forwarder
 from kvstore.node.hinted.hints import HintLog
 from kvstore.node.hinted.local_writes import LocalWrites
@@ -83,7 +84,7 @@ from kvstore.storage.snapshots import SnapshotInfo
 from kvstore.telemetry.protocol_trace import ProtocolTrace
 from kvstore.telemetry.slow_requests import SlowRequests
 from kvstore.transport.interfaces import Peer, Transport
-from kvstore.transport.messages import CALLS, Busy, Call, Message, Return
+from kvstore.transport.messages import TRACED_CALLS, Busy, Call, Message, Return
 from kvstore.util.clock import Clock
 
 log = structlog.get_logger()
@@ -199,7 +200,14 @@ class Node(AppliedState):
         )
         self.alarms = Alarms()
         self.fence = Fence(self.name, loop, self.alarms)
-        self._leaders = LeaderTracker(loop, deadlines, engine, self.fence, patience_s=2 * settings.election_s_max)
+        self._leaders = LeaderTracker(
+            loop,
+            deadlines,
+            engine,
+            self.fence,
+            patience_s=2 * settings.election_s_max,
+            heartbeat_s=settings.heartbeat_s,
+        )
         self._context = context = NodeContext(loop, deadlines, engine, self._calls, self._leaders, self.fence, self)
         self.low_memory = LowMemory(context, self.alarms)
         self.quota = Quota(self.name, self, self.alarms, self.low_memory.member)
@@ -230,10 +238,6 @@ class Node(AppliedState):
             quota=self.quota,
         )
         self._hints.settle(self.machine.applied_index, opened.journal.durable_commit)
-        self._drains = Drains(context, self._hints, self._drained_waits)
-        self._retirement = Retirement(context, self._drains, self._hints)
-        committed_members = engine.configuration_at(opened.journal.commit_index)
-        self._status = VoterStatus(context, opened, self._retirement, committed_members)
 
         # Writes through the log. They wait at the barrier for earlier writes at level ONE.
         self._proposals = Proposals(
@@ -250,12 +254,18 @@ class Node(AppliedState):
         self._feature_level = FeatureLevel(
             context, self.announcements, self._proposals, self._revision_base.propose_if_due
         )
-        self.forwarder: Forwarder = Forwarder(context, self._proposals, self._hints, self._applied_waits)
-        self._barrier = HintBarrier(
+        duplicates = DuplicateCheck(context, self._hints, lambda *wait: self._barrier.wait_for_stamp(*wait))
+        self.forwarder: Forwarder = Forwarder(
+            context, self._proposals, self._hints, duplicates, self._applied_waits, self._drained_waits
+        )
+        self._drains = Drains(context, self._hints, self.forwarder)
+        self._retirement = Retirement(context, self._drains, self._hints)
+        committed_members = engine.configuration_at(opened.journal.commit_index)
+        self._status = VoterStatus(context, opened, self._retirement, committed_members)
+        self._barrier: HintBarrier = HintBarrier(
             context,
             self._hints,
             self.forwarder,
-            self._drained_waits,
             lambda at: self.reads.catch_up(at),  # created with the reads
         )
         self.wait_for_stamps = self._barrier.wait_for_stamps
@@ -574,7 +584,7 @@ class Node(AppliedState):
 
     def _peer_accepts_traces(self, name: str) -> bool:
         peer = self.engine.peer(name)
-        return peer is not None and peer.calls >= CALLS
+        return peer is not None and peer.calls >= TRACED_CALLS
 
     def unreachable(self) -> list[str]:
         """Voters that cannot be reached, as far as this node can tell now."""

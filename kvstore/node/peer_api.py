@@ -217,6 +217,41 @@ class LastHint(Body, frozen=True):
 LAST_HINT: Final = Method("last_hint", Empty, LastHint)
 
 
+class ContactRequest(Body, frozen=True):
+    """A query to the leader: has the member `name` sent it anything in the last `within_ms`?"""
+
+    name: str
+    within_ms: Unsigned
+
+
+class ContactResponse(Body, frozen=True):
+    """See `ContactRequest`."""
+
+    in_contact: bool
+
+
+CONTACT: Final = Method("contact", ContactRequest, ContactResponse, read=True)
+
+
+class DuplicateRequest(Body, frozen=True):
+    """Hints of the caller, each as its idempotency key and the milliseconds and counter of its stamp."""
+
+    writes: Annotated[list[tuple[bytes, int, int]], Meta(max_length=limits.ENTRY_OPS_MAX)]
+
+
+class DuplicateResponse(Body, frozen=True):
+    """The place of the first of those writes of which a member holds an earlier copy, and that copy's `hint_number`.
+
+    If there is none, the place is past the last write.
+    """
+
+    place: Unsigned
+    number: int
+
+
+DUPLICATE: Final = Method("duplicate", DuplicateRequest, DuplicateResponse, read=True)
+
+
 class ReceiptRequest(Body, frozen=True):
     """Requests the outcome of a write from the member that has acknowledged it."""
 

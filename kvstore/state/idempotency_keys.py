@@ -7,7 +7,8 @@ I3. New keys are refused at the limit on their number or on the bytes of their r
     older version, matches every user's requests; and an unscoped request matches any user's key.
 I4. A write that was acknowledged at level ONE can no longer be refused: it is always applied and its key stored. Such
     keys are counted separately, so that they take no room from others. While their number is at the limit, nodes
-    accept no level ONE write that has an idempotency key.
+    accept no level ONE write that has a new idempotency key. Keys that a client library has generated are refused
+    sooner.
 """
 
 from collections.abc import Iterator, Mapping

@@ -173,10 +173,10 @@ class Machine:
         return key in self._contents.idempotency_keys
 
     @property
-    def hint_idempotency_keys_full(self) -> bool:
-        """Whether the number of stored idempotency keys of level ONE writes has reached its limit (I4)."""
+    def hint_idempotency_keys(self) -> tuple[int, int]:
+        """The number of stored idempotency keys of level ONE writes, and its limit (I4)."""
         contents = self._contents
-        return contents.idempotency_keys.hint_count >= contents.settings[IDEMPOTENCY_KEYS_MAX]
+        return contents.idempotency_keys.hint_count, contents.settings[IDEMPOTENCY_KEYS_MAX]
 
     def last_hint(self, node: str, epoch: int) -> int | None:
         """The sequence number of the last level ONE write of `node` applied in `epoch`; None if that epoch is not

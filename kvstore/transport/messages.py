@@ -143,8 +143,11 @@ class Call(_Message, frozen=True, tag=10):
     body: list[Any]
 
 
-# The version of a build's calls, sent in its handshake: 2 knows TracedCall.
-CALLS: Final = 2
+# The version of a build's calls, sent in its handshake.
+CALLS: Final = 3
+# The first versions that know TracedCall, and the methods of these names in `kvstore.node.peer_api`.
+TRACED_CALLS: Final = 2
+DUPLICATE_CALLS: Final = 3
 
 
 class TracedCall(Call, frozen=True, tag=12):

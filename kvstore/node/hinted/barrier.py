@@ -7,7 +7,9 @@ HB1. This node's hints are found by the keys of the request, whichever client ha
 HB2. Another node's hints are named by the stamp of their acknowledgement, which the client returns. The applied state
      shows how far each node's handoff has got, so the usual wait needs no message.
 HB3. A wait for another node lasts only while that node confirms that it holds the hint and is in contact with a
-     majority. Otherwise the stamp is abandoned, and delays no request again. Other stamps of that node are unaffected.
+     majority. A node that lags or has a slow link confirms too late. It is awaited while its handoff advances, and for
+     `UNCONFIRMED_S_MAX` beyond that while it is in contact with the leader. Otherwise the stamp is abandoned, and
+     delays no request again.
 HB4. No request waits for hints that the leader refuses for lack of disk space: it may be the delete that frees some.
 """
 
@@ -15,23 +17,25 @@ import asyncio
 import copy
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final
 
 from kvstore import limits, write_failures
 from kvstore.errors import DeadlineExceeded, KvError, NoLeader, NoQuorum, Overloaded
 from kvstore.model.primitives import Stamp
 from kvstore.node import peer_api
-from kvstore.node.calls import MalformedResponse, NotSent, PeerGone
+from kvstore.node.calls import CALL_ERRORS, MalformedResponse, NotSent, PeerGone
 from kvstore.node.context import NodeContext
 from kvstore.node.hinted.handoff import Forwarder
 from kvstore.node.hinted.hints import HintLog, hint_number
-from kvstore.node.peer_api import EMPTY, Empty, LastHint
+from kvstore.node.peer_api import EMPTY, ContactRequest, ContactResponse, Empty, LastHint
 from kvstore.node.request_timeouts import AppliedWaits, Expired
 from kvstore.state.machine import Machine
 
 # Together, and with the resolution of timeouts, these two stay below the second that the manual promises.
 CHECK_INTERVAL_S: Final = 0.2
 CONFIRMATION_S_MAX: Final = 0.6
+UNCONFIRMED_S_MAX: Final = 5.0
 _ABANDONED_STAMPS_MAX: Final = 16_384
 _LATE_DETAIL: Final = "an earlier write at level one was not committed in time"
 
@@ -53,8 +57,7 @@ def write_refusal(error: KvError) -> KvError:
 class HintBarrier:
     """Waits for hints. The waits raise the errors of a read at QUORUM, by loop time `at`.
 
-    `drained` holds the futures that wait for positions in the hint log. `catch_up` waits until this node has applied
-    everything that was committed before the call.
+    `catch_up` waits until this node has applied everything that was committed before the call.
     """
 
     def __init__(
@@ -62,19 +65,19 @@ class HintBarrier:
         context: NodeContext,
         hints: HintLog,
         forwarder: Forwarder,
-        drained: AppliedWaits,
         catch_up: Callable[[float], Awaitable[None]],
     ) -> None:
         self._context = context
         self._hints = hints
         self._forwarder = forwarder
-        self._drained = drained
         self._catch_up = catch_up
         self._abandoned: dict[Stamp, None] = {}  # oldest first
+        self._unconfirmed: dict[str, tuple[tuple[int, int], float]] = {}  # holder -> its progress, and since when
         self.overlay = hints.overlay
         self.waiting: defaultdict[str, AppliedWaits] = defaultdict(AppliedWaits)
         """The futures that wait for hint numbers, by the member that holds the hints."""
         context.calls.serve(peer_api.LAST_HINT, self._serve_last_hint_call, served_max=limits.CALLS_SERVED_MAX // 8)
+        context.calls.serve(peer_api.CONTACT, self._serve_contact_call)
 
     # -- this node's hints
 
@@ -83,14 +86,16 @@ class HintBarrier:
         while position > self._hints.drained_position:
             if self._forwarder.leader_is_full:
                 return  # the request may be the delete without which the hints never fit (HB4)
-            if not await self._reaches(self._drained, position, CHECK_INTERVAL_S, at):
+            if not await self._reaches(self._forwarder.wait_until_drained, position, CHECK_INTERVAL_S, at):
                 await self._context.leaders.wait(at, read=True)  # without a majority, fail before the deadline
 
-    async def _reaches(self, waits: AppliedWaits, target: int, within_s: float, at: float) -> bool:
+    async def _reaches(
+        self, wait: Callable[[int, float], Awaitable[None]], target: int, within_s: float, at: float
+    ) -> bool:
         if self._context.loop.time() >= at:
             raise DeadlineExceeded(_LATE_DETAIL, read=True)
         try:
-            await waits.wait(self._context.deadlines, target, min(at, self._context.deadline_in(within_s)))
+            await wait(target, min(at, self._context.deadline_in(within_s)))
         except Expired:
             return False
         return True
@@ -99,9 +104,10 @@ class HintBarrier:
 
     async def wait_for_stamps(self, stamps: Sequence[Stamp], *, timeout_s: float) -> None:
         """See `kvstore.node.store.NodeStore`."""
-        await asyncio.gather(*(self._wait_for_stamp(stamp, timeout_s) for stamp in stamps))
+        await asyncio.gather(*(self.wait_for_stamp(stamp, timeout_s) for stamp in stamps))
 
-    async def _wait_for_stamp(self, stamp: Stamp, timeout_s: float) -> None:
+    async def wait_for_stamp(self, stamp: Stamp, timeout_s: float) -> None:
+        """Wait until the hint that `stamp` names is applied here, or abandoned (HB3)."""
         engine = self._context.engine
         at = self._context.deadline_in(timeout_s)
         # A request with a short timeout gives up sooner, so that it has time left to execute.
@@ -110,13 +116,14 @@ class HintBarrier:
         if stamp.node not in engine.configuration.names:
             await self._catch_up(at)  # it may have joined just now
         while self._is_awaited(stamp):
-            if await self._reaches(self.waiting[stamp.node], stamp.sequence, interval_s, at):
+            wait = partial(self.waiting[stamp.node].wait, self._context.deadlines)
+            if await self._reaches(wait, stamp.sequence, interval_s, at):
                 return
             # The holder is at fault only if the cluster has worked, under one leader, before and after the call.
             await self._catch_up(at)
             term = engine.status().term
             confirm_by = self._context.deadline_in(confirmation_s)
-            if await self._holder_confirms(stamp, min(at, confirm_by)):
+            if await self._holder_confirms(stamp, min(at, confirm_by), at):
                 confirmation_s = CONFIRMATION_S_MAX  # it is reachable, so one slow response must not end the wait
                 continue
             if self._context.loop.time() >= at and confirm_by > at:
@@ -141,18 +148,52 @@ class HintBarrier:
         if len(self._abandoned) > _ABANDONED_STAMPS_MAX:
             del self._abandoned[next(iter(self._abandoned))]
 
-    async def _holder_confirms(self, stamp: Stamp, at: float) -> bool:
+    async def _holder_confirms(self, stamp: Stamp, confirm_by: float, at: float) -> bool:
+        began = self._context.loop.time()
         progress = self._context.state.machine.hint_progress(stamp.node)
         try:
-            last_hint = await self._query_holder(stamp.node, at)
+            last_hint = await self._query_holder(stamp.node, confirm_by)
         except Overloaded:
             return True  # it is reachable; the next call decides
         except (Expired, DeadlineExceeded):
-            # A node that is busy with a backlog may respond late, but its handoff advances.
-            return self._context.state.machine.hint_progress(stamp.node) != progress
+            if self._context.state.machine.hint_progress(stamp.node) != progress:
+                return True  # it is busy with a backlog
+            if self._unconfirmed_s(stamp.node, progress) > UNCONFIRMED_S_MAX:
+                return False
+            # The first half of the call does not count: the last messages of a failed node may have been in flight.
+            return await self._has_contacted_leader(stamp.node, (began + confirm_by) / 2, at)
         except (KvError, MalformedResponse):
             return False
+        self._unconfirmed.pop(stamp.node, None)
         return stamp.sequence <= last_hint.number
+
+    def _unconfirmed_s(self, name: str, progress: tuple[int, int]) -> float:
+        """Record that `name` has failed to confirm, and return for how long it has done so at this `progress`."""
+        now = self._context.loop.time()
+        earlier_progress, since = self._unconfirmed.get(name, (None, now))
+        if earlier_progress != progress:
+            since = now
+        self._unconfirmed[name] = progress, since
+        return now - since
+
+    async def _has_contacted_leader(self, name: str, since: float, at: float) -> bool:
+        """Whether the leader has had a message from `name` after loop time `since`."""
+        engine = self._context.engine
+        within_s = max(0.0, self._context.loop.time() - since)
+        if engine.leader is None or engine.leads:
+            return engine.has_contact_within(name, within_s)
+        request = ContactRequest(name, int(within_s * 1000))
+        try:
+            response = await self._context.calls.call(engine.leader, peer_api.CONTACT, request, at, while_leading=True)
+        except CALL_ERRORS:
+            return False  # also from a leader of 0.13 or earlier, which does not know the call
+        return response.in_contact
+
+    async def _serve_contact_call(self, _peer: str, request: ContactRequest) -> ContactResponse:
+        engine = self._context.engine
+        if request.name == engine.name:
+            return ContactResponse(engine.leads)
+        return ContactResponse(engine.has_contact_within(request.name, request.within_ms / 1000))
 
     async def _query_holder(self, name: str, at: float) -> LastHint:
         """Call `name` until `at`, because after a partition its connections return one by one. Raises Expired."""
@@ -164,10 +205,10 @@ class HintBarrier:
         raise Expired
 
     async def _serve_last_hint_call(self, _peer: str, _request: Empty) -> LastHint:
-        # Without a majority this node could not hand off its hints, and the caller would wait in vain (HB3).
-        await self._catch_up(self._context.deadline_in(CONFIRMATION_S_MAX))
         if self._forwarder.leader_is_full:
             return LastHint(0)  # the caller's request may be the delete that frees space (HB4)
+        # Without a majority this node could not hand off its hints, and the caller would wait in vain (HB3).
+        await self._catch_up(self._context.deadline_in(CONFIRMATION_S_MAX))
         return LastHint(self._hints.last_number)
 
     def on_applied(self) -> None:

@@ -15,9 +15,10 @@ from kvstore.errors import (
 from kvstore.node import peer_api
 from kvstore.node.calls import CALL_ERRORS
 from kvstore.node.context import NodeContext
+from kvstore.node.hinted.handoff import Forwarder
 from kvstore.node.hinted.hints import HintLog
 from kvstore.node.peer_api import EMPTY, Empty
-from kvstore.node.request_timeouts import AppliedWaits, Expired
+from kvstore.node.request_timeouts import Expired
 
 DRAIN_ROUND_S_MAX: Final = 1.0
 
@@ -25,14 +26,13 @@ DRAIN_ROUND_S_MAX: Final = 1.0
 class Drains:
     """Waits until every voter has applied its pending writes at level ONE, which is called draining.
 
-    It also drains this node when a peer asks for that. `drained` holds the futures that wait for this node's own
-    pending writes, ordered by position in the hint log.
+    It also drains this node when a peer asks for that.
     """
 
-    def __init__(self, context: NodeContext, hints: HintLog, drained: AppliedWaits) -> None:
+    def __init__(self, context: NodeContext, hints: HintLog, forwarder: Forwarder) -> None:
         self._context = context
         self._hints = hints
-        self._drained = drained
+        self._forwarder = forwarder
         self._waiting: list[asyncio.Future[tuple[str, ...]]] = []
         self._round: asyncio.Task[None] | None = None
         self._outstanding: set[str] = set()
@@ -101,7 +101,7 @@ class Drains:
         while True:
             epoch, position = self._hints.epoch, self._hints.last_position
             if position > self._hints.drained_position:
-                await self._drained.wait(self._context.deadlines, position, at)
+                await self._forwarder.wait_until_drained(position, at)
             if epoch == self._hints.epoch:  # otherwise they were moved to a new epoch, after that position
                 return
 

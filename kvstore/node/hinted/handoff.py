@@ -5,11 +5,16 @@ The forwarder sends this node's hints (acknowledged writes at level ONE) through
 One batch is in flight at a time. Each batch is built from the writes that the local applied state does not cover, so
 after a lost request or response it is simply sent again; sequence numbers identify the duplicates (rule O2 of
 `kvstore.state.applied_hints`). A batch goes to the leader, or is proposed locally if this node leads.
+
+A log entry costs the cluster far more than a hint does. So while writes keep arriving, small batches are `GATHER_S`
+apart. The first write after a pause is sent at once, and so are those that a request waits for.
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Sequence
-from typing import Final
+from contextlib import suppress
+from typing import Final, NamedTuple
 
 import structlog
 
@@ -21,7 +26,8 @@ from kvstore.model.commands import HintedWrite, Origin
 from kvstore.node import peer_api
 from kvstore.node.calls import CALL_ERRORS
 from kvstore.node.context import NodeContext
-from kvstore.node.hinted.hints import HintLog
+from kvstore.node.hinted.duplicates import DuplicateCheck
+from kvstore.node.hinted.hints import Hint, HintLog
 from kvstore.node.peer_api import HintsRequest, LogIndex
 from kvstore.node.proposals import NotProposed, Proposals
 from kvstore.node.request_timeouts import AppliedWaits, Expired
@@ -30,13 +36,24 @@ log = structlog.get_logger()
 
 
 RESPONSE_S_MAX: Final = 5.0
+GATHER_S: Final = 0.01
+_GATHERED_BYTES_MAX: Final = 128 << 10
+_LAG_S: Final = 0.05  # a node lags if it takes longer than this to apply a committed batch
 _SEND_ERRORS: Final = (*CALL_ERRORS, NotProposed)
+
+
+class _CommittedBatch(NamedTuple):
+    """The index of a batch in the Raft log, and its last hint."""
+
+    log_index: int
+    last: Hint
 
 
 class Forwarder:
     """Sends this node's hints (acknowledged writes at level ONE) to the leader.
 
-    Its background task runs only while hints are pending.
+    Its background task runs only while hints are pending. `applied` holds the futures that wait for indexes of the Raft
+    log, and `drained` those that wait for positions in the hint log.
     """
 
     def __init__(
@@ -44,12 +61,17 @@ class Forwarder:
         context: NodeContext,
         proposals: Proposals,
         hints: HintLog,
+        duplicates: DuplicateCheck,
         applied: AppliedWaits,
+        drained: AppliedWaits,
     ) -> None:
         self._context = context
         self._proposals = proposals
         self._hints = hints
+        self._duplicates = duplicates
         self._applied = applied
+        self._drained = drained
+        self._gathered = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self.batches_total = 0
         self.leader_is_full = False
@@ -59,17 +81,20 @@ class Forwarder:
     def wake(self) -> None:
         """Start forwarding, unless it is running."""
         if self._task is None:
+            self._duplicates.on_handoff_started()
             self._task = self._context.loop.create_task(self._run())
+
+    async def wait_until_drained(self, position: int, at: float) -> None:
+        """Wait until this node has applied its hints up to `position`, which is pending. Raises Expired."""
+        self._gathered.set()
+        await self._drained.wait(self._context.deadlines, position, at)
 
     async def _run(self) -> None:
         try:
             while batch := self._hints.batch():
-                first = batch[0]
+                next_batch_at = self._context.deadline_in(GATHER_S)
                 try:
-                    index = await self._send(first.epoch, first.sequence, [hint.op for hint in batch])
-                    self.leader_is_full = False
-                    # Hints stay pending until this node applies them, so the next batch would repeat this one.
-                    await self._wait_until_applied(index)
+                    await self._hand_off(batch)
                 except _SEND_ERRORS as error:
                     self.leader_is_full = isinstance(error, StorageFull)
                     log.debug("intents_wait", pending=len(self._hints), why=repr(error))
@@ -78,12 +103,61 @@ class Forwarder:
                     log.exception("intents_wait", pending=len(self._hints))  # forwarding must survive any failure
                     await self._context.leaders.sleep_before_retry()
                 else:
-                    if self._hints.oldest == first:
-                        # If the cluster has refused their numbers, it would do so forever unless they get new ones.
-                        self._hints.on_refused()
-                        await self._context.leaders.sleep_before_retry()  # refused, or not fully applied locally yet
+                    await self._gather_until(next_batch_at)
         finally:
             self._task = None
+
+    async def _gather_until(self, at: float) -> None:
+        """Let more hints arrive for the next batch, if that is worth a delay."""
+        if not 0 < self._hints.size_bytes < _GATHERED_BYTES_MAX:
+            return  # the writes have paused, or the batch is large enough
+        if self._drained.waiting or self._context.loop.time() >= at:
+            return
+        self._gathered.clear()
+        timer = self._context.loop.call_at(at, self._gathered.set)
+        try:
+            await self._gathered.wait()
+        finally:
+            timer.cancel()
+
+    async def _hand_off(self, batch: list[Hint]) -> None:
+        """Send `batch`, and wait until this node has applied it. Before that, `HintLog.batch` would repeat it.
+
+        A node that lags sends its further hints meanwhile, because their clients may wait for them at other nodes.
+        """
+        unapplied = deque([await self._commit(batch)])
+        while unapplied:
+            index, last = unapplied[0]
+            if last.position <= self._hints.drained_position:
+                unapplied.popleft()
+            elif index <= self._context.engine.applied_index:
+                # If the cluster has refused their numbers, it would do so forever unless they get new ones.
+                self._hints.on_refused()
+                await self._context.leaders.sleep_before_retry()
+                return
+            else:
+                with suppress(Expired):
+                    await self._applied.wait(self._context.deadlines, index, self._context.deadline_in(_LAG_S))
+                if further := self._batch_after(unapplied[-1].last):
+                    unapplied.append(await self._commit(further))
+
+    def _batch_after(self, sent: Hint) -> list[Hint]:
+        """The hints that may follow `sent` into the log before this node knows whether the cluster has accepted it."""
+        if sent.position <= self._hints.drained_position:
+            return []  # this node does not lag, so the next batch may gather
+        batch = self._hints.batch(after=sent)
+        # Within an epoch, the cluster refuses all that follows a refused hint (O2). A new epoch would skip it (O3).
+        return batch if batch and batch[0].epoch == sent.epoch else []
+
+    async def _commit(self, batch: list[Hint]) -> _CommittedBatch:
+        """Get `batch` into the log, or as much of it as need not wait for other nodes."""
+        batch = await self._duplicates.ready_prefix(batch)
+        if batch[-1].position <= self._hints.drained_position:
+            # They were applied or renumbered during that wait. Sending them now could revive their epoch (O3).
+            return _CommittedBatch(0, batch[-1])
+        index = await self._send(batch[0].epoch, batch[0].sequence, [hint.op for hint in batch])
+        self.leader_is_full = False
+        return _CommittedBatch(index, batch[-1])
 
     async def _send(self, epoch: int, sequence: int, ops: Sequence[HintedWrite]) -> int:
         """Send a batch of hints to the leader, and return the batch's log index once the leader has applied it.
@@ -109,21 +183,19 @@ class Forwarder:
         _, index = await self._context.deadlines.wait(self._proposals.add_hints(ops, origin), at)
         return index
 
-    async def _wait_until_applied(self, index: int) -> None:
-        if index > self._context.engine.applied_index:
-            await self._applied.wait(self._context.deadlines, index, self._context.deadline_in(RESPONSE_S_MAX))
-
     async def _serve_hints_call(self, peer: str, request: HintsRequest) -> LogIndex:
         # The origin is the connection's peer, so that no member can advance the sequence numbers of another.
         origin = Origin(peer, request.epoch, request.previous_epoch, request.first_sequence)
         if not self._context.engine.leads:
             raise NoLeader("this node does not lead")
         try:
-            return LogIndex(await self._propose(request.ops, origin, self._context.deadline_in(RESPONSE_S_MAX)))
+            index = await self._propose(request.ops, origin, self._context.deadline_in(RESPONSE_S_MAX))
         except NotProposed:
             raise NoLeader("this node stopped leading before the batch was appended") from None
         except Expired:
             raise NoLeader("the batch was not committed in time") from None
+        self._context.engine.send_commit(peer)  # its hints stay pending until it has applied them
+        return LogIndex(index)
 
     def close(self) -> None:
         """Stop. Pending writes stay in the hint log."""

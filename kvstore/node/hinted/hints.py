@@ -21,17 +21,19 @@ applied before that epoch began, or belong to the other copy.
 
 import asyncio
 import random
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable
 from functools import partial
 from itertools import islice
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 import structlog
 
 from kvstore import limits
 from kvstore.errors import IdempotencyConflict, Overloaded, StorageFull
-from kvstore.model.commands import HintedDelete, HintedPut, HintedWrite
+from kvstore.model.commands import HintedDelete, HintedPut, HintedWrite, unscoped_key
 from kvstore.model.operations import hint_bytes
 from kvstore.model.primitives import HybridClock, Stamp
 from kvstore.node.hinted.overlay import Overlay, OverlayEntry
@@ -48,8 +50,12 @@ log = structlog.get_logger()
 
 _EPOCH_RANDOM_BITS: Final = 32
 _APPLIED_POSITIONS_KEPT_MAX: Final = 1_024
+_AUTOMATIC_KEYS_SHARE: Final = 0.75
+_AUTOMATIC_KEY_PREFIX: Final = limits.AUTOMATIC_KEY_PREFIX.encode()
 _NUMBERS_PER_EPOCH: Final = 10**12
 _NUMBERS: Final = 10**18  # a field of a stamp has at most 18 digits
+
+_get_position: Final = attrgetter("position")
 
 
 def hint_number(epoch: int, sequence: int) -> int:
@@ -209,16 +215,30 @@ class HintLog:
         """
         if idempotency_key is None:
             return self._append(key, value, None)
-        if (known := self._by_idempotency_key.get(idempotency_key)) is not None:
+        if (known := self.find(idempotency_key)) is not None:
             # A retry. As a new hint it would have a newer stamp, and hide writes that were accepted in between.
             done: asyncio.Future[Hint] = self._loop.create_future()
             done.set_result(self._check_retry_matches(known, key, value))
             return done
-        if self._state.machine.hint_idempotency_keys_full:
+        if not self._has_room_for(idempotency_key):
             full = Overloaded("too many idempotency keys of writes at level one are remembered", retry_after_s=5.0)
             full.names_full = True
             raise full
         return self._append(key, value, idempotency_key)
+
+    def _has_room_for(self, idempotency_key: bytes) -> bool:
+        """Whether the cluster can store this key (rule I4 of `kvstore.state.idempotency_keys`)."""
+        machine = self._state.machine
+        count, count_max = machine.hint_idempotency_keys
+        if unscoped_key(idempotency_key).startswith(_AUTOMATIC_KEY_PREFIX):
+            # Its client can do without it. The rest of the room is for the keys that applications choose.
+            count += len(self._by_idempotency_key) + len(self._unsynced)
+            count_max = int(count_max * _AUTOMATIC_KEYS_SHARE)
+        return count < count_max or machine.has_idempotency_key(idempotency_key)
+
+    def find(self, idempotency_key: bytes) -> Hint | None:
+        """The pending write with this idempotency key, or None."""
+        return self._by_idempotency_key.get(idempotency_key)
 
     def _check_retry_matches(self, known: Hint, key: bytes, value: bytes | None) -> Hint:
         if (known.op.key, _value_of(known.op)) != (key, value):
@@ -343,11 +363,18 @@ class HintLog:
 
     # -- handoff
 
-    def batch(self) -> list[Hint]:
-        """The next batch of hints to forward to the leader: in order, all from one epoch, and of limited size."""
+    def batch(self, after: Hint | None = None) -> list[Hint]:
+        """The next batch of hints to forward to the leader: in order, all from one epoch, and of limited size.
+
+        It begins with the oldest pending hint, or with the first that follows `after`.
+        """
+        start = 0 if after is None else bisect_right(self._pending, after.position, key=_get_position)
+        hints = list(islice(self._pending, start, start + limits.ENTRY_OPS_MAX))
+        if hints and hints[0].epoch == hints[-1].epoch and self._bytes <= limits.HINTS_BATCH_BYTES_MAX:
+            return hints
         taken: list[Hint] = []
         size = 0
-        for hint in islice(self._pending, limits.ENTRY_OPS_MAX):
+        for hint in hints:
             size += hint_bytes(hint.op)
             if taken and hint.epoch != taken[0].epoch:
                 break  # a batch names only the epoch and the sequence number of its first hint
@@ -355,6 +382,11 @@ class HintLog:
                 break  # never before the first hint, or a large one would block the handoff
             taken.append(hint)
         return taken
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the writes that are not applied yet, with an overhead for each."""
+        return self._bytes
 
     @property
     def unsettled(self) -> bool:

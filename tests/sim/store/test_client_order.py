@@ -6,16 +6,19 @@ from itertools import product
 from typing import NamedTuple
 
 import pytest
+from msgspec.structs import replace
 
 from kvjepsen.mutants.rules import MUTANTS
 from kvjepsen.simulator.redis.environment import deterministic
 from kvstore import limits
 from kvstore.client import batches, txn
 from kvstore.errors import DeadlineExceeded, NoQuorum, NotFound, Overloaded, PreconditionFailed, StorageFull
+from kvstore.node.hinted.barrier import UNCONFIRMED_S_MAX
 from kvstore.node.hinted.handoff import Forwarder
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.workers import SimClusterWithWorkers
+from kvstore.transport.messages import Append
 from tests.support.servers.etcd_server import b64
 from tests.support.servers.simulated_protocols import MovingClient, Protocols
 from tests.support.store.sim_levels import NODES, QUORUM, isolate, leader_and_followers, new_lease, write
@@ -31,7 +34,7 @@ class Site:
         self.cluster, self.run, self.delay_s = cluster, cluster.run, DELAY_S
         self.protocols = cluster.redis = Protocols(cluster)
         cluster.start_all()
-        cluster.run_for(2.0)
+        cluster.run_for(3.0)
         self.leader, self.holder, self.other = leader_and_followers(cluster)
         self.client = MovingClient(self.protocols)
 
@@ -370,6 +373,51 @@ def test_order_holds_while_a_slow_holder_works_off_its_backlog(site, monkeypatch
     site.delay_s = 0.2
     site.run(site.client.at(site.holder).batch([batches.Put(key, "1", "one") for key in "abcdefghijk"]))
     assert site.get(site.other) == "1"
+
+
+def slow_link(site, delay_s):
+    """Delay all messages to and from the holder. The delay grows gradually, so that no connection falls silent."""
+    for step in range(1, 11):
+        for name in (site.leader, site.other):
+            for link in ((name, site.holder), (site.holder, name)):
+                site.cluster.network.extra_s[link] = delay_s * step / 10
+        site.cluster.run_for(0.1)
+
+
+@pytest.mark.parametrize("where", ["leader", "other"])
+def test_delete_follows_a_put_behind_a_slow_link(site, where):
+    site.delay_s = 0
+    slow_link(site, 0.45)
+    site.put_at_one("earlier")
+    site.cluster.run_for(0.5)
+    site.delay_s = 1.0
+    site.put_at_one()
+    site.run(site.client.at(getattr(site, where)).delete("k"))
+
+
+def test_holder_that_cannot_apply_the_log_keeps_handing_off(site):
+    site.delay_s = 0
+    holder = site.cluster.node(site.holder)
+    receive = holder.engine.peer_message
+
+    def hide_commits(name, message, more):
+        if isinstance(message, Append):
+            message = replace(message, commit_index=holder.engine.applied_index)
+        receive(name, message, more)
+
+    holder.engine.peer_message = hide_commits
+    for key in "abc":
+        site.put_at_one(key)
+        assert site.seconds(site.client.at(site.leader).delete(key)) < AT_ONCE_S
+    assert (holder.hints_pending, holder.forwarder.batches_total) == (3, 3)
+
+
+def test_holder_that_neither_confirms_nor_hands_off_is_abandoned(site):
+    site.delay_s = 60
+    slow_link(site, 0.45)
+    site.put_at_one()
+    waited_s = site.seconds(site.client.at(site.other).get("k", timeout_s=20))
+    assert UNCONFIRMED_S_MAX < waited_s < UNCONFIRMED_S_MAX + 2
 
 
 # -- what does not wait

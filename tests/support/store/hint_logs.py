@@ -65,7 +65,7 @@ class FakeMachine:
         self.at = epoch, mark
         self.applied: set[tuple[int, int]] = set()
         self.keys: set[bytes] = set()
-        self.hint_idempotency_keys_full = False
+        self.hint_idempotency_keys = (0, 100_000)
 
     def hint_progress(self, node: str) -> tuple[int, int]:
         assert node == NODE

@@ -7,7 +7,7 @@ import pytest
 
 from kvstore import limits
 from kvstore.errors import CorruptData, IdempotencyConflict, Overloaded, StorageFull
-from kvstore.model.commands import OP_PUT
+from kvstore.model.commands import OP_PUT, user_scoped_key
 from kvstore.model.operations import hint_bytes
 from kvstore.model.primitives import Stamp
 from kvstore.node.hinted.hints import count_unapplied_hints, hint_number
@@ -515,7 +515,7 @@ def test_duplicate_of_a_remembered_write_is_not_visible() -> None:
 
 def test_writes_with_idempotency_keys_are_refused_while_the_key_table_is_full() -> None:
     node = HintLogFixture(node_disk())
-    node.machine.hint_idempotency_keys_full = True
+    node.machine.hint_idempotency_keys = (100_000, 100_000)
     with pytest.raises(Overloaded, match="idempotency keys"):
         node.submit(b"k", b"v", b"once")
     assert node.add(b"k").sequence == 1
@@ -644,3 +644,21 @@ def test_only_the_latest_renumberings_are_remembered(monkeypatch) -> None:
         ids.append((node.log.epoch, 1))
         node.settle(node.log.epoch + (1 << 40), 0)
     assert [node.log.current_id(*each) for each in ids] == [ids[0], (node.log.epoch, 1), (node.log.epoch, 1)]
+
+
+@pytest.mark.parametrize("scope", [b"", user_scoped_key("app", b"")])
+def test_automatic_idempotency_keys_leave_room_for_chosen_ones(scope) -> None:
+    node = HintLogFixture(SimDisk())
+    node.machine.hint_idempotency_keys = (74, 100)
+    node.add(b"k", b"v", scope + b"kv-auto-1")
+    with pytest.raises(Overloaded) as refused:
+        node.add(b"k", b"v", scope + b"kv-auto-2")
+    assert refused.value.names_full
+    node.add(b"k", b"v", scope + b"chosen")
+
+
+def test_retry_of_an_applied_write_needs_no_room_for_its_idempotency_key() -> None:
+    node = HintLogFixture(SimDisk())
+    node.machine.hint_idempotency_keys = (100, 100)
+    node.machine.keys.add(b"applied")
+    assert node.add(b"k", b"v", b"applied").idempotency_key == b"applied"

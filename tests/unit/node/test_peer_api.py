@@ -56,7 +56,9 @@ CASES = {
         api.ClockRequest(api.LogTime(4, MS + 1153), api.ExpiryTime(1, 1000)),
         api.ClockResponse(MS + 890, MS + 189, 0, []),
     ),
+    "contact": (api.ContactRequest("n2", 100), api.ContactResponse(True)),
     "drain": (EMPTY, EMPTY),
+    "duplicate": (api.DuplicateRequest([(b"k", 5, 1)]), api.DuplicateResponse(place=0, number=7)),
     "flush_subscribers": (EMPTY, EMPTY),
     "inspect": (api.InspectRequest(b"k", 5), api.KeyReport(applied_index=5, revision=1, digest="578f4b361ea73f95")),
     "intents": (
