@@ -126,6 +126,7 @@ PUT: Final = Operation(
 
 
 _DELETE_LINES: Final = b"KV-Revision: %d\r\nKV-Version: %d\r\n%b%b"
+_ACCEPTED_LINES: Final = b"%bLocation: /v1/receipts/%b\r\nKV-Stamp: %d.%d.%b.%d\r\n"
 _PUT_LINES: Final = b'ETag: "%d"\r\n' + _DELETE_LINES
 
 
@@ -184,10 +185,12 @@ class _Write(KeyCall):
 
     def _accepted(self, receipt: str) -> Answer:
         """The response at level ONE."""
-        body = WriteBody(*text_or_bytes(self.key), None, None, Level.ONE, 1, 1, "pending", receipt)
-        stamp = stamp_line(acknowledgement_stamp(self.services.store.stamp(), receipt))
-        headers = b"%bLocation: /v1/receipts/%b\r\n%b" % (_WRITE_TYPE[self.offer], receipt.encode(), stamp)
-        return Answer(202, headers, encode(body, self.offer), Level.ONE._value_)
+        level = self.level
+        body = WriteBody(*text_or_bytes(self.key), None, None, level, 1, 1, "pending", receipt)
+        ms, counter, node, number = acknowledgement_stamp(self.services.store.stamp(), receipt)
+        name = node.encode("ascii", "backslashreplace")
+        headers = _ACCEPTED_LINES % (_WRITE_TYPE[self.offer], receipt.encode(), ms, counter, name, number)
+        return Answer(202, headers, encode(body, self.offer), level._value_)
 
 
 def _shared(entry: Entry, level: Level, stamp: bytes) -> tuple[str, bytes, bytes]:

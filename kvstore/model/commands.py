@@ -40,6 +40,7 @@ from kvstore.model.fields import IdempotencyToken as IdempotencyToken
 from kvstore.model.primitives import Stamp
 from kvstore.model.steps import Guard, Step
 from kvstore.model.txn_steps import Comparison
+from kvstore.util.tuples import new_tuple
 
 ENVELOPE_VERSION: Final = 1
 KIND_OPS: Final = 0
@@ -708,4 +709,4 @@ def decode(data: bytes) -> Command:
         ops, hints = ((), _decode_hints(envelope.body)) if is_hints else (_decode_ops(envelope.body), ())
     except _DECODE_ERRORS as error:
         raise UnknownCommand(f"malformed or unknown operation: {error}") from error
-    return Command(envelope.kind, ops, envelope.stamp, envelope.origin, envelope.clock, hints)
+    return new_tuple(Command, (envelope.kind, ops, envelope.stamp, envelope.origin, envelope.clock, hints))

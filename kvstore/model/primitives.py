@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 
 from kvstore.limits import REDIS_DATABASES, STAMP_COUNTER_TOLD_MAX
 from kvstore.util.clock import Clock
+from kvstore.util.tuples import new_tuple
 
 
 class Level(StrEnum):
@@ -78,14 +79,14 @@ class HybridClock:
             self._ms, self._counter = wall_ms, 0
         else:
             self._counter += 1
-        stamp = Stamp(self._ms, self._counter, self._node, sequence)
+        stamp = new_tuple(Stamp, (self._ms, self._counter, self._node, sequence))
         self._highest = None if sequence else stamp
         return stamp
 
     def highest(self) -> Stamp:
         """The clock's current value; the next stamp will be above it."""
         if self._highest is None:
-            self._highest = Stamp(self._ms, self._counter, self._node, 0)
+            self._highest = new_tuple(Stamp, (self._ms, self._counter, self._node, 0))
         return self._highest
 
     def resume(self, ms: int, counter: int) -> None:

@@ -26,6 +26,7 @@ from kvstore.node.peer_api import (
 from kvstore.node.proposals import AwaitedProposal, NotProposed, PartlyRefused, Proposals
 from kvstore.node.request_timeouts import Expired
 from kvstore.node.store import Pending, Written
+from kvstore.util.tuples import new_tuple
 
 
 class LeaderWrites:
@@ -73,7 +74,7 @@ class LeaderWrites:
             return [self.expire(waiting)] * len(ops)
         except KvError as error:
             return [without_traceback(error)] * len(ops)
-        written = [Written(result, entry.required, entry.acked) for result in results]
+        written = [new_tuple(Written, (result, entry.required, entry.acked)) for result in results]
         if level is Level.ALL:
             return await self._wait_for_all_voters(ops, written, entry.at_index, at)
         return written
@@ -112,7 +113,7 @@ class LeaderWrites:
             elif missed is not None:
                 outcomes.append(missed)
             else:
-                outcomes.append(Written(attempt.result, required=voters, acked=voters))
+                outcomes.append(new_tuple(Written, (attempt.result, voters, voters)))
         return outcomes
 
     async def _wait_until_all_applied(self, index: int, at: float) -> None:

@@ -22,6 +22,7 @@ from kvstore.node.calls import Body, Method
 from kvstore.node.store import Written
 from kvstore.node.subscriber_counts import Row
 from kvstore.raft.interfaces import Backlog
+from kvstore.util.tuples import new_tuple
 
 _TimeoutMs = Annotated[int, Meta(gt=0, le=limits.TIMEOUT_MS_MAX)]
 _ClockMs = Annotated[int, Meta(ge=0, le=limits.REVISION_MAX)]
@@ -125,7 +126,8 @@ def decode_attempt(outcome: object) -> Attempt:
     if isinstance(outcome, dict):
         return from_problem(outcome)
     flat = WriteResult.from_wire(outcome)
-    return Written(OpResult(flat.status, flat.revision, flat.version, flat.detail), flat.required, flat.acked)
+    result = new_tuple(OpResult, (flat.status, flat.revision, flat.version, flat.detail))
+    return new_tuple(Written, (result, flat.required, flat.acked))
 
 
 WRITES: Final = Method("writes", WritesRequest, WritesResponse)
@@ -174,6 +176,24 @@ class KeyReport(Body, frozen=True):
 
 
 INSPECT: Final = Method("inspect", InspectRequest, KeyReport, read=True)
+
+SURVEY_KEYS_MAX: Final = 64
+
+
+class SurveyRequest(Body, frozen=True):
+    """Requests a voter's report on `keys`, once it has applied the writes at level ONE that it has acknowledged."""
+
+    keys: Annotated[list[Annotated[bytes, Meta(max_length=limits.KEY_BYTES_MAX)]], Meta(max_length=SURVEY_KEYS_MAX)]
+
+
+class SurveyResponse(Body, frozen=True):
+    """The voter's applied index, and the revision and the digest of each key at that index."""
+
+    applied_index: int
+    contents: list[tuple[int, int]]
+
+
+SURVEY: Final = Method("survey", SurveyRequest, SurveyResponse, read=True)
 
 # -- writes at ONE
 

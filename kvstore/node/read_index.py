@@ -67,6 +67,13 @@ class QuorumReads:
         else:  # the revision is still that of the backup, below those that clients have seen
             proposal.add_done_callback(lambda _: self._read_as_leader(done, count))
 
+    def try_once(self) -> "asyncio.Future[int]":
+        """Request a read index now, without retries. Cancel the future if its result is not needed after all."""
+        future: asyncio.Future[int] = self._context.loop.create_future()
+        if not self.request(partial(_complete_future, future)):
+            future.set_exception(NoLeader("no leader is known", read=True))
+        return future
+
     async def index(self, at: float) -> int:
         """The read index, with retries until loop time `at`. Raises KvError."""
         while True:

@@ -1,9 +1,9 @@
 """Reads at every level: wait until the applied state is as fresh as the level requires, then read it."""
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 import structlog
 
@@ -24,15 +24,15 @@ from kvstore.node.all_reads import ReplicaComparison
 from kvstore.node.context import NodeContext
 from kvstore.node.hinted.barrier import HintBarrier
 from kvstore.node.hinted.voter_status import VoterStatus
+from kvstore.node.peer_api import SURVEY_KEYS_MAX
 from kvstore.node.queries import Query, State, execute
 from kvstore.node.read_index import NODE_FAULT_DETAIL, NOT_CONFIRMED_DETAIL, QuorumReads
 from kvstore.node.request_timeouts import NOT_CAUGHT_UP_DETAIL, AppliedWaits
 from kvstore.node.store import Pending
+from kvstore.util.tuples import new_tuple
 
 log = structlog.get_logger()
 T = TypeVar("T")
-
-_new_tuple: Final = tuple.__new__
 
 
 class AwaitedFreshness(Pending):
@@ -84,6 +84,7 @@ class Reads:
         self._revisions = revisions
         self._tasks: set[asyncio.Task[None]] = set()
         self._arrived: list[Pending] = []  # the reads at QUORUM of this turn of the event loop
+        self._next_survey: list[Pending] = []  # reads at ALL, whose survey has not begun
         self.open = 0
         """How many reads wait."""
 
@@ -116,7 +117,10 @@ class Reads:
         self.open += 1
         if level is not Level.QUORUM:
             pending.deadline_bucket = None
-            self._continue_in_task(pending)
+            if level is Level.ALL:
+                self._join_survey(pending)
+            else:
+                self._continue_in_task(pending)
             return
 
         pending.ended = False
@@ -190,18 +194,20 @@ class Reads:
             pending.deadline_bucket.pop(pending, None)
             pending.deadline_bucket = None
         pending.ended = True  # only the task completes it now
-        task = self._context.loop.create_task(self._wait_in_task(pending, hint_position))
+        self._start_task(self._complete_after(pending, partial(self._wait_for_state, pending, hint_position)))
+
+    async def _wait_for_state(self, pending: Pending, hint_position: int) -> None:
+        await self._wait_for_freshness(pending.level, pending.at)
+        await self._barrier.wait_for_position(hint_position, pending.at)
+
+    def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
+        task = self._context.loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _wait_in_task(self, pending: Pending, hint_position: int) -> None:
+    async def _complete_after(self, pending: Pending, wait: Callable[[], Awaitable[None]]) -> None:
         try:
-            if pending.level is Level.ALL:
-                await self._all_reads.verify_key_on_all_voters(pending.key, pending.at)
-                await self.wait_until_fresh(Level.ONE, pending.at)
-            else:
-                await self._wait_for_freshness(pending.level, pending.at)
-                await self._barrier.wait_for_position(hint_position, pending.at)
+            await wait()
         except Exception as error:
             self.open -= 1
             if not isinstance(error, KvError):
@@ -210,6 +216,38 @@ class Reads:
             self._fail(pending, error)
         else:
             self.reached(pending)
+
+    # -- reads at ALL
+
+    def _join_survey(self, pending: Pending) -> None:
+        if 0 < len(self._next_survey) < SURVEY_KEYS_MAX:
+            self._next_survey.append(pending)
+        else:
+            self._next_survey = [pending]
+            self._start_task(self._survey(self._next_survey))
+
+    async def _survey(self, reads: list[Pending]) -> None:
+        self._next_survey = []  # a read that joined now could miss a write that is acknowledged during the survey
+        try:
+            keys = list(dict.fromkeys([each.key for each in reads]))
+            unconfirmed = await self._all_reads.survey(keys, min([each.at for each in reads]))
+        except Exception:
+            log.exception("read_failed")
+            unconfirmed = None
+        can_read = self._can_read_at_level_one and self._status.refusal(Level.ONE, read=True) is None
+        for pending in reads:
+            if can_read and unconfirmed is not None and pending.key not in unconfirmed:
+                self.reached(pending)
+            else:
+                wait = partial(self._verify_alone, pending, is_fresh=unconfirmed is not None)
+                self._start_task(self._complete_after(pending, wait))
+
+    async def _verify_alone(self, pending: Pending, *, is_fresh: bool) -> None:
+        if is_fresh:
+            await self._all_reads.compare_key(pending.key, pending.at)
+        else:
+            await self._all_reads.verify_key_on_all_voters(pending.key, pending.at)
+        await self.wait_until_fresh(Level.ONE, pending.at)
 
     # -- reads for coroutines
 
@@ -250,7 +288,9 @@ class Reads:
         elif query.key is None:
             raise BadRequest(f"level all reads single keys only; read a {query.name} at level one or quorum", read=True)
         else:
-            await self._wait_within_read_limit(level, self._all_reads.verify_key_on_all_voters(query.key, at))
+            waiting = AwaitedFreshness(self._context.loop)
+            self.read(waiting, query.key, level, at)
+            await waiting.future
             await self.wait_until_fresh(Level.ONE, at, query.min_revision)
         return await execute(query, lambda: self._state_for_query(level), at)
 
@@ -265,8 +305,7 @@ class Reads:
         """See `kvstore.node.store.NodeStore`."""
         machine = self._state.machine
         record = self.record_now(key, level) if level is Level.ONE else machine.get(key)
-        # tuple.__new__, because the constructor of a NamedTuple costs as much as the rest.
-        return _new_tuple(
+        return new_tuple(
             ReadAnswer,
             (record, machine.revision, machine.applied_index, self._context.leaders.leader, self._clock.highest()),
         )

@@ -14,7 +14,7 @@ O5. The number of nodes is bounded. Beyond the bound, the least recently active 
 
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
 from kvstore.limits import NAME_CHARS_MAX
@@ -85,14 +85,21 @@ class _NodeHintResults:
         self.runs: OrderedDict[int, _ResultRuns] = OrderedDict()
         self.count = 0
 
-    def record(self, result: OpResult, runs_max: int) -> None:
-        """Record the result of the node's next hint (write at level ONE). Old runs beyond `runs_max` are dropped."""
-        self.mark += 1
+    def record(self, results: Iterable[OpResult], runs_max: int) -> None:
+        """Record the results of the node's next hints. Old runs beyond `runs_max` are dropped."""
         runs = self.runs[self.epoch]
-        before = len(runs.starts)
-        runs.add(self.mark, result.status, result.revision)
-        self.count += len(runs.starts) - before
-        self._trim(runs_max)
+        next_revision = None  # the one that continues the last run
+        for status, revision, _, _ in results:
+            self.mark += 1
+            if revision == next_revision and status == APPLIED:
+                runs.counts[-1] += 1
+                next_revision = revision + 1
+                continue
+            before = len(runs.starts)
+            runs.add(self.mark, status, revision)
+            self.count += len(runs.starts) - before
+            self._trim(runs_max)
+            next_revision = revision + 1 if status == APPLIED and runs.starts else None
 
     def drop(self, epoch: int) -> None:
         """Drop the stored results of `epoch` (one run of the node's process), if there are any."""
@@ -186,9 +193,9 @@ class AppliedHints:
             known.drop(next(iter(known.runs)))
         return known
 
-    def record(self, node: str, result: OpResult, settings: Mapping[str, int]) -> None:
-        """Record the result of the next hint of `node`."""
-        self._nodes[node].record(result, settings[RECEIPT_RUNS_MAX])
+    def record(self, node: str, results: Iterable[OpResult], settings: Mapping[str, int]) -> None:
+        """Record the results of the next hints of `node`."""
+        self._nodes[node].record(results, settings[RECEIPT_RUNS_MAX])
 
     def last_sequence(self, node: str, epoch: int) -> int | None:
         """The sequence number of the last hint of `node` applied in `epoch`; None if that epoch is not stored."""

@@ -296,7 +296,8 @@ def end_lease(contents: "Contents", lease: int, stamp: RawStamp) -> int:
 def stamp_of(contents: "Contents", key: bytes, record: PackedRecord | None) -> RawStamp:
     """The stamp of the last change of `key`, given its current `record`. A hint with a lower stamp is superseded."""
     if record is not None:
-        return contents.clock_steps.effective(record_stamp(record), metadata(record)[1])
+        stamp, steps = record_stamp(record), contents.clock_steps
+        return steps.effective(stamp, metadata(record)[1]) if steps.back else stamp
     tombstone = contents.tombstones.get(key)
     return contents.stamp_floor if tombstone is None else contents.clock_steps.effective(*tombstone[:2])
 

@@ -60,8 +60,8 @@ from kvstore.state.digest import RawStamp
 from kvstore.state.eviction import pins
 from kvstore.state.new_cluster import complete_restore, record_founding
 from kvstore.state.records import PackedRecord, RecordPacker, metadata, record_packer
+from kvstore.util.tuples import new_tuple
 
-_new_tuple: Final = tuple.__new__
 _WRONG_TYPE: Final = OpResult(WRONG_TYPE, 0, 0)
 
 # The operations of clients, applied to the contents in the order of their entry (SM3 to SM7 and SM9 of `machine`).
@@ -76,7 +76,7 @@ class EntryContext(NamedTuple):
 
 def apply_operations(contents: Contents, ops: Sequence[Op], stamp: RawStamp, term: int) -> list[OpResult]:
     """Apply the operations of a log entry, and return one result for each."""
-    entry = EntryContext(stamp, term)
+    entry = new_tuple(EntryContext, (stamp, term))
     auth = contents.auth
     results, pack = [], None
     for op in ops:
@@ -126,7 +126,7 @@ def _put_unconditional(
         version = changes.write(contents, revision, key, value, old, pack)
         if contents.caches:
             pins.cancel_pending(contents, key)
-        result = _new_tuple(OpResult, (APPLIED, revision, version, b""))
+        result = new_tuple(OpResult, (APPLIED, revision, version, b""))
     if idempotency_token is not None:
         contents.sessions.store_result(session, sequence, digest, result)
     return result
@@ -423,14 +423,14 @@ def apply_hints(
     results = [_DUPLICATE] * min(known, len(hints))
     # Not counted from the entry's own stamp: batch after batch would push log time ahead of every clock.
     bound = max((origin.wall_ms + contents.settings[CLOCK_DRIFT_MS_MAX], 0), entry_stamp[:2])
-    for place in range(len(results), len(hints)):
-        hint = hints[place]
-        # Hints that are capped to the same time are ordered by their sequence.
-        ms, counter = min((hint.ms, hint.counter), bound)
-        stamp = (ms, counter, origin.node, origin.first_sequence + place)
-        result = _apply_hint(contents, hint, stamp, entry_stamp[0])
-        contents.origins.record(origin.node, result, contents.settings)
-        results.append(result)
+    node, now_ms, bound_ms = origin.node, entry_stamp[0], bound[0]
+    for sequence, hint in enumerate(hints[known:], origin.first_sequence + known):
+        stamp = (hint.ms, hint.counter, node, sequence)
+        if hint.ms >= bound_ms:
+            # Hints that are capped to the same time are ordered by their sequence.
+            stamp = min(stamp, (*bound, node, sequence))
+        results.append(_apply_hint(contents, hint, stamp, now_ms))
+    contents.origins.record(node, results[known:], contents.settings)
     return results
 
 
@@ -448,11 +448,12 @@ def _apply_hint(contents: Contents, hint: HintedWrite, stamp: RawStamp, now_ms: 
         result = _SUPERSEDED
     elif type(hint) is HintedPut:
         version = changes.write(contents, revision, key, hint.value, old, record_packer(stamp))
-        result = OpResult(APPLIED, revision, version)
+        result = new_tuple(OpResult, (APPLIED, revision, version, b""))
     else:
         changes.write_tombstone(contents, revision, key, old, stamp)
         result = OpResult(APPLIED, revision, 0)
-    contents.last_stamp = max(contents.last_stamp, stamp)
+    if stamp > contents.last_stamp:
+        contents.last_stamp = stamp
     if idempotency_token is not None:
         contents.idempotency_keys.store_result(idempotency_token, digest, result, now_ms, hint=True)
     return result

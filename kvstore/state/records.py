@@ -21,6 +21,7 @@ from zlib import crc32
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import Record
 from kvstore.state.digest import RECORD_TAG, RawStamp, hasher_for_stamp, pack_record_fields
+from kvstore.util.tuples import new_tuple
 
 RawRecord = tuple[bytes, int, int, int, int, RawStamp, int]
 """(value, create_revision, mod_revision, version, lease, stamp, hash)"""
@@ -155,22 +156,18 @@ def stored_bytes(key: bytes, record: PackedRecord) -> int:
     return KEY_OVERHEAD_BYTES + len(key) + value_bytes(record)
 
 
-_new_tuple: Final = tuple.__new__
-
-
 def record_of(record: PackedRecord) -> Record:
     """Unpack a stored record into a public `Record`."""
-    # tuple.__new__, because the NamedTuple constructor would add 50% to the cost of each key read.
     if isinstance(record, bytes):
         if record[0] == _COMPACT_LAYOUT:
             _, node, clock, _, mod = _unpack_compact(record)
-            stamp = _new_tuple(Stamp, (clock >> _COUNTER_BITS, clock & _COUNTER_MAX, _NODE_NAMES[node], 0))
-            return _new_tuple(Record, (record[_COMPACT_HEAD_BYTES:], mod, mod, 1, 0, stamp))
+            stamp = new_tuple(Stamp, (clock >> _COUNTER_BITS, clock & _COUNTER_MAX, _NODE_NAMES[node], 0))
+            return new_tuple(Record, (record[_COMPACT_HEAD_BYTES:], mod, mod, 1, 0, stamp))
         _, node, clock, sequence, _, create, mod, version, lease = _unpack_full(record)
-        stamp = _new_tuple(Stamp, (clock >> _COUNTER_BITS, clock & _COUNTER_MAX, _NODE_NAMES[node], sequence))
-        return _new_tuple(Record, (record[_FULL_HEAD_BYTES:], create, mod, version, lease, stamp))
+        stamp = new_tuple(Stamp, (clock >> _COUNTER_BITS, clock & _COUNTER_MAX, _NODE_NAMES[node], sequence))
+        return new_tuple(Record, (record[_FULL_HEAD_BYTES:], create, mod, version, lease, stamp))
     value, create, mod, version, lease, raw, _ = cast(RawRecord, record)
-    return _new_tuple(Record, (value, create, mod, version, lease, _new_tuple(Stamp, raw)))
+    return new_tuple(Record, (value, create, mod, version, lease, new_tuple(Stamp, raw)))
 
 
 def matches_hash(key: bytes, record: PackedRecord) -> bool:

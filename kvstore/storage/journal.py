@@ -47,6 +47,7 @@ from kvstore.storage.segments import (
     recover,
     state_header,
 )
+from kvstore.util.tuples import new_tuple
 
 _NOT_AN_ENTRY: Final = 0
 
@@ -310,7 +311,7 @@ class Journal:
         group.indices.append(index)
         group.size += form.ENTRY_OVERHEAD_BYTES + len(command)
         group.any = True
-        self.log.append(LogEntry(command, index, term))
+        self.log.append(new_tuple(LogEntry, (command, index, term)))
 
     def truncate(self, index: int) -> None:
         """Drop the log entries from `index` on, if there are any. Raises ValueError if entry `index` is committed."""

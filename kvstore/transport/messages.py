@@ -148,6 +148,7 @@ CALLS: Final = 3
 # The first versions that know TracedCall, and the methods of these names in `kvstore.node.peer_api`.
 TRACED_CALLS: Final = 2
 DUPLICATE_CALLS: Final = 3
+SURVEY_CALLS: Final = 3
 
 
 class TracedCall(Call, frozen=True, tag=12):

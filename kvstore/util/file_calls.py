@@ -24,7 +24,8 @@ def sync(fd: int) -> None:
 
 def sync_data(fd: int) -> None:
     """Like `sync`, but the file's times may be left out."""
-    if hasattr(os, "fdatasync") and not hasattr(fcntl, "F_FULLFSYNC"):
+    # Not `hasattr`: for a name that a module lacks, it builds an exception.
+    if hasattr(os, "fdatasync") and "F_FULLFSYNC" not in fcntl.__dict__:
         os.fdatasync(fd)
     else:
         sync(fd)

@@ -11,11 +11,14 @@ must give the reason.
 import argparse
 import csv
 import gc
+import itertools
+import json
 import sys
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from types import CodeType
 from typing import NamedTuple
@@ -35,7 +38,7 @@ TOLERANCE = 0.03
 TOTAL = "total"
 PACKAGE = f"{Path(kvstore.__file__).parent}/"
 VALUE = b"v" * 100
-SUCCESS = {"http": b"HTTP/1.1 200", "redis": b"+OK"}
+SUCCESS = {"http": b"HTTP/1.1 20", "redis": b"+OK"}
 WARM_UP_ROUNDS = 2
 
 Costs = dict[str, Counter[str]]
@@ -47,18 +50,25 @@ def _http(line: str, token: str, *headers: str) -> bytes:
     return "\r\n".join([f"{line} HTTP/1.1", "Host: localhost", *authorization, *headers, "", ""]).encode()
 
 
-def _put(key: str, token: str) -> bytes:
-    return _http(f"PUT /v1/kv/{key}", token, f"Content-Length: {len(VALUE)}") + VALUE
+def _put(key: str, token: str, query: str = "") -> bytes:
+    return _http(f"PUT /v1/kv/{key}{query}", token, f"Content-Length: {len(VALUE)}") + VALUE
 
 
-def _get(key: str, token: str) -> bytes:
-    return _http(f"GET /v1/kv/{key}", token)
+def _get(key: str, token: str, query: str = "") -> bytes:
+    return _http(f"GET /v1/kv/{key}{query}", token)
 
 
 def _client_get(key: str, token: str) -> bytes:
     """A GET with the query and the headers of the Python client."""
     line = f"GET /v1/kv/{quote(key, safe='')}?level=quorum&timeout_ms=900"
     return _http(line, token, "Accept: application/json", "KV-Stamp: 1.0.n1.0")
+
+
+def _client_put(key: str, token: str, session: str) -> bytes:
+    """A PUT with the query and the headers of the Python client."""
+    line = f"PUT /v1/kv/{quote(key, safe='')}?level=quorum&timeout_ms=1800"
+    headers = ("Accept: application/json", "KV-Stamp: 1.0.n1.0", f"KV-Session: {session}")
+    return _http(line, token, *headers, f"Content-Length: {len(VALUE)}") + VALUE
 
 
 def _set(key: str, _: str) -> bytes:
@@ -70,12 +80,17 @@ def _set_ex(key: str, _: str) -> bytes:
 
 
 class Load(NamedTuple):
-    """In each round, every client sends `pipelined` requests. `request` makes one from a key and a token."""
+    """In each round, every client sends `pipelined` requests. `request` makes one from a key and a token.
+
+    With `in_session`, it also gets the value of the header KV-Session.
+    """
 
     protocol: str
-    request: Callable[[str, str], bytes]
+    request: Callable[..., bytes]
     clients: int = 1
     pipelined: int = 1
+    at_follower: bool = False
+    in_session: bool = False
 
 
 # The reads find the keys of the writes before them.
@@ -89,6 +104,12 @@ LOADS = {
     "setex-1": Load("redis", _set_ex),
     "setex-16": Load("redis", _set_ex, clients=16),
     "setex-1x16": Load("redis", _set_ex, pipelined=16),
+    "client-put-1": Load("http", _client_put, in_session=True),
+    "put-one-16": Load("http", partial(_put, query="?level=one"), clients=16),
+    "put-all-16": Load("http", partial(_put, query="?level=all"), clients=16),
+    "get-all-16": Load("http", partial(_get, query="?level=all"), clients=16),
+    "follower-put-16": Load("http", _put, clients=16, at_follower=True),
+    "follower-get-16": Load("http", _get, clients=16, at_follower=True),
 }
 
 
@@ -125,17 +146,30 @@ class _Tracer:
         return self.on_event
 
 
+def _open_session(cluster: CountedCluster) -> Iterator[str]:
+    """The values of KV-Session for consecutive writes in a new session."""
+    (connection,) = cluster.connect("http", 1)
+    cluster.exchange([connection], [[_http("POST /v1/sessions", cluster.token, "Content-Length: 0")]], SUCCESS["http"])
+    session = json.loads(connection.received.partition(b"\r\n\r\n")[2])["session"]
+    return (f"{session}/{sequence}/{sequence}" for sequence in itertools.count(1))
+
+
 def _measure_load(cluster: CountedCluster, load: Load) -> Counter[str]:
-    connections, success = cluster.connect(load.protocol, load.clients), SUCCESS[load.protocol]
+    connections = cluster.connect(load.protocol, load.clients, at_follower=load.at_follower)
+    success = SUCCESS[load.protocol]
     if load.protocol == "redis" and cluster.token:
         cluster.exchange(connections, [[pack_command(("AUTH", cluster.token))]] * load.clients, success)
-    requests = [
-        [load.request(f"{PREFIX.decode()}{client + number}", cluster.token) for number in range(load.pipelined)]
-        for client in range(load.clients)
-    ]
+    session_headers = _open_session(cluster) if load.in_session else None
+
+    def request(number: int) -> bytes:
+        session = [] if session_headers is None else [next(session_headers)]
+        return load.request(f"{PREFIX.decode()}{number}", cluster.token, *session)
 
     def run(rounds: int) -> None:
         for _ in range(rounds):
+            requests = [
+                [request(client + number) for number in range(load.pipelined)] for client in range(load.clients)
+            ]
             cluster.exchange(connections, requests, success)
         cluster.wait_for_followers()
 

@@ -27,6 +27,7 @@ COMMANDS = {
     ),
     "fleet": ("--agents 3 --changes 2", r"15 at once.*: p50 \d"),
     "idle": ("--seconds 0.5", r"this checkout \| \d\.\d \| [1-9]"),
+    "levels": ("--rounds 1 --requests 3", r"get at `all` \| 1 \| 0 \| \d"),
     "pipelines": ("--rounds 1 --commands 2560", r"`XADD` \| [1-9]"),
     "production": ("http-get lock list watch python-put --rounds 1 --seconds 0.3", r"50 watches \| 1 gRPC \| [1-9]"),
     "scale": ("--out {out} --keys 500 --seconds 1", r"new member until it votes, s \| \d"),

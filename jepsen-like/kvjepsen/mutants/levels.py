@@ -10,6 +10,7 @@ from unittest import mock
 
 from kvstore.errors import KvError
 from kvstore.model.primitives import HybridClock
+from kvstore.node import all_reads
 from kvstore.node.hinted.barrier import HintBarrier
 from kvstore.node.hinted.drains import Drains
 from kvstore.node.hinted.handoff import Forwarder
@@ -125,7 +126,17 @@ def no_drain() -> Iterator[None]:
     async def skip_drain(self: Drains, _at: float, *, read: bool) -> tuple[str, ...]:
         return self._context.engine.configuration.voters
 
-    with mock.patch.object(Drains, "drain_all_voters", skip_drain):
+    with (
+        mock.patch.object(Drains, "drain_all_voters", skip_drain),
+        mock.patch.object(Drains, "drain_for_peer", mock.AsyncMock()),
+    ):
+        yield
+
+
+@contextmanager
+def survey_stops_at_read_index() -> Iterator[None]:
+    """A read at level ALL waits only for its read index, which may precede the handoffs that its survey has awaited."""
+    with mock.patch.object(all_reads, "_covering_index", lambda read_index, _reports: read_index):
         yield
 
 
@@ -216,6 +227,7 @@ LEVEL_MUTANTS = {
     "intents-applied-twice": hints_applied_twice,
     "pruned-when-sent": hints_dropped_when_sent,
     "no-drain": no_drain,
+    "all-at-read-index": survey_stops_at_read_index,
     "stamps-ignored": pending_stamps_ignored,
     "quorum-overtakes": quorum_overtakes_one,
     "no-overlay": no_overlay,

@@ -106,12 +106,16 @@ class Drains:
                 return
 
     async def _serve_drain_call(self, _peer: str, _request: Empty) -> Empty:
+        await self.drain_for_peer()
+        return EMPTY
+
+    async def drain_for_peer(self) -> None:
+        """Drain this node for a peer's request at level ALL. Raises KvError."""
         self._context.fence.check(read=True)
         try:
             await self.drain_local(self._context.deadline_in(DRAIN_ROUND_S_MAX))
         except Expired:
             raise MembersUnreachable("this node's writes at level one are not applied yet") from None
-        return EMPTY
 
     def close(self) -> None:
         """Cancel the drain requests to the voters that are in progress."""

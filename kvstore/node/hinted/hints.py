@@ -31,19 +31,21 @@ from typing import Final, NamedTuple
 
 import structlog
 
-from kvstore import limits
+from kvstore import limits, write_failures
 from kvstore.errors import IdempotencyConflict, Overloaded, StorageFull
 from kvstore.model.commands import HintedDelete, HintedPut, HintedWrite, unscoped_key
 from kvstore.model.operations import hint_bytes
 from kvstore.model.primitives import HybridClock, Stamp
 from kvstore.node.hinted.overlay import Overlay, OverlayEntry
 from kvstore.node.hinted.records import StateRecord, WriteRecord, read_records
+from kvstore.node.hinted.sync_waiters import SyncWaiters
 from kvstore.node.quota import Quota
 from kvstore.state.machine import Machine, MachineOwner
 from kvstore.storage.disk import DiskExecutor
 from kvstore.storage.journal import Journal, JournalFailed
 from kvstore.storage.segments import last_index_before_key
 from kvstore.storage.sync_latency import SyncLatency
+from kvstore.util.tuples import new_tuple
 
 log = structlog.get_logger()
 
@@ -55,6 +57,7 @@ _AUTOMATIC_KEY_PREFIX: Final = limits.AUTOMATIC_KEY_PREFIX.encode()
 _NUMBERS_PER_EPOCH: Final = 10**12
 _NUMBERS: Final = 10**18  # a field of a stamp has at most 18 digits
 
+_get_id: Final = attrgetter("epoch", "sequence")
 _get_position: Final = attrgetter("position")
 
 
@@ -138,10 +141,12 @@ class HintLog:
         self.overlay = Overlay()
         self._pending: deque[Hint] = deque()
         self._bytes = 0
-        self._unsynced: list[tuple[Hint, asyncio.Future[Hint]]] = []
+        self._unsynced: list[Hint] = []
+        self.sync_waiters = SyncWaiters(loop)
+        self.synced_position = 0
+        """The position of the last write that is durable."""
         self._unsynced_states: deque[_UnsyncedState] = deque()
         self._by_idempotency_key: dict[bytes, Hint] = {}
-        self._spans: dict[int, range] = {}  # the pending sequence numbers of each epoch
         self._moved: dict[tuple[int, int], tuple[int, int]] = {}  # the old (epoch, sequence) -> the new one
         self._dropped_bytes = 0
         self.due = True
@@ -178,6 +183,7 @@ class HintLog:
             highest = max(highest, record.epoch)
         for hint in hints.values():
             if hint.position > self.drained_position:
+                self._bytes += hint_bytes(hint.op)
                 self._add_pending(hint)
         return highest
 
@@ -205,21 +211,16 @@ class HintLog:
         """The `hint_number` of the newest pending write; 0 if none is pending."""
         return hint_number(self._pending[-1].epoch, self._pending[-1].sequence) if self._pending else 0
 
-    def append_write(self, key: bytes, value: bytes | None, idempotency_key: bytes | None) -> "asyncio.Future[Hint]":
-        """Append a write to the hint log, and return a future that yields its `Hint` once it is durable.
+    def append_write(self, key: bytes, value: bytes | None, idempotency_key: bytes | None) -> Hint:
+        """Append a write to the hint log. It must not be acknowledged before it is durable; see `sync_waiters`.
 
-        `value` is None for a delete.
-
-        Overloaded, StorageFull or IdempotencyConflict may be raised at once or through the future. In either case
-        nothing is stored.
+        `value` is None for a delete. Raises Overloaded, StorageFull or IdempotencyConflict, with nothing stored.
         """
         if idempotency_key is None:
             return self._append(key, value, None)
         if (known := self.find(idempotency_key)) is not None:
             # A retry. As a new hint it would have a newer stamp, and hide writes that were accepted in between.
-            done: asyncio.Future[Hint] = self._loop.create_future()
-            done.set_result(self._check_retry_matches(known, key, value))
-            return done
+            return self._check_retry_matches(known, key, value)
         if not self._has_room_for(idempotency_key):
             full = Overloaded("too many idempotency keys of writes at level one are remembered", retry_after_s=5.0)
             full.names_full = True
@@ -245,13 +246,13 @@ class HintLog:
             raise IdempotencyConflict("this idempotency key was already used for a different request")
         return known
 
-    def _append(self, key: bytes, value: bytes | None, idempotency_key: bytes | None) -> "asyncio.Future[Hint]":
+    def _append(self, key: bytes, value: bytes | None, idempotency_key: bytes | None) -> Hint:
         size = limits.HINT_OVERHEAD_BYTES + len(key) + len(value or b"")
-        if len(self) >= limits.HINTS_PENDING_MAX:
+        if len(self._pending) + len(self._unsynced) >= limits.HINTS_PENDING_MAX:
             raise Overloaded(f"{len(self)} writes at level one wait for a leader already")
         if self._bytes + size > limits.HINTS_PENDING_BYTES_MAX:
             raise Overloaded(f"{self._bytes:,} bytes of writes at level one wait for a leader already")
-        if not self._journal.has_room(size):
+        if not (self._journal.fits_current_segment(size) or self._journal.has_room(size)):
             raise StorageFull("this node has no room on disk for another write at level one")
         if value is not None and self._quota is not None:
             # This is the only chance: the leader's quota does not refuse a write that is acknowledged already.
@@ -264,16 +265,15 @@ class HintLog:
             op: HintedWrite = HintedPut(key, value, stamp.ms, stamp.counter, idempotency_key)
         else:
             op = HintedDelete(key, stamp.ms, stamp.counter, idempotency_key)
-        hint = Hint(self._journal.last_index + 1, self.epoch, sequence, op, stamp)
+        hint = new_tuple(Hint, (self._journal.last_index + 1, self.epoch, sequence, op, stamp))
         self._journal.append(WriteRecord(self.epoch, sequence, op).encode(), hint.position, self._term)
         self._sequence = sequence
-        future: asyncio.Future[Hint] = self._loop.create_future()
         if not self._unsynced:
             self._loop.call_soon(self._flush)
-        self._unsynced.append((hint, future))
+        self._unsynced.append(hint)
         self.due = True
         self._bytes += hint_bytes(op)
-        return future
+        return hint
 
     def _flush(self, *, reserve: bool = False) -> None:
         """Start a sync of the buffered records, unless one is running.
@@ -307,7 +307,7 @@ class HintLog:
             self.syncs.end(began, self._monotonic())
             self._synced(self.syncs.last_s)
             # Writes that arrived during the sync are not covered by it. A crash would lose them.
-            durable = sum(hint.position <= journal.durable_index for hint, _ in self._unsynced)
+            durable = bisect_right(self._unsynced, journal.durable_index, key=_get_position)
             done, self._unsynced = self._unsynced[:durable], self._unsynced[durable:]
             self._acknowledge(done)
             while states and states[0].position <= journal.durable_index:
@@ -318,9 +318,9 @@ class HintLog:
             self._loop.call_soon(self._flush)
 
     def _fail(self, error: Exception) -> None:
-        unsynced, self._unsynced = self._unsynced, []
-        for _, future in unsynced:
-            future.cancel()  # their outcome is unknown, and the node is about to stop
+        self._unsynced = []
+        # Their outcome is unknown, and the node is about to stop.
+        self.sync_waiters.fail_all(write_failures.error(write_failures.STOPPED))
         self._on_failure(error)
 
     def _flush_and_wait(self, *, reserve: bool = False) -> None:
@@ -329,35 +329,29 @@ class HintLog:
         self._flush(reserve=reserve)
         self._executor.finish()
 
-    def _acknowledge(self, durable: list[tuple[Hint, "asyncio.Future[Hint]"]]) -> None:
-        for hint, future in durable:
-            self._bytes -= hint_bytes(hint.op)
+    def _acknowledge(self, durable: list[Hint]) -> None:
+        for hint in durable:
             self._add_pending(hint)
-            if not future.done():
-                future.set_result(hint)
+        self.sync_waiters.on_synced(self.synced_position)
         self._wake()
 
     def _roll_back(self, full: StorageFull) -> None:
         """Undo writes for which the disk had no room after all. None of them was written."""
         unsynced, self._unsynced = self._unsynced, []
-        first, _ = unsynced[0]
+        first = unsynced[0]
         self._journal.truncate(first.position)
         # Their numbers are used again, because the cluster refuses every hint after a gap.
         self._sequence = first.sequence - 1
-        for hint, future in unsynced:
-            self._bytes -= hint_bytes(hint.op)
-            if not future.done():
-                future.set_exception(StorageFull(full.detail))
+        self._bytes -= sum(hint_bytes(hint.op) for hint in unsynced)
+        self.sync_waiters.fail_all(StorageFull(full.detail))
 
     def _add_pending(self, hint: Hint) -> None:
+        position, _, _, op, stamp = hint
         self._pending.append(hint)
+        self.synced_position = position
         self.due = True
-        self._bytes += hint_bytes(hint.op)
-        span = self._spans.get(hint.epoch)
-        first = hint.sequence if span is None else span.start
-        self._spans[hint.epoch] = range(first, hint.sequence + 1)
-        op, idempotency_key = hint.op, hint.idempotency_key
-        self.overlay.add(op.key, OverlayEntry(hint.position, hint.stamp, _value_of(op), idempotency_key))
+        idempotency_key = op.idempotency_key
+        self.overlay.add(op.key, new_tuple(OverlayEntry, (position, stamp, _value_of(op), idempotency_key)))
         if idempotency_key is not None:
             self._by_idempotency_key[idempotency_key] = hint
 
@@ -435,16 +429,14 @@ class HintLog:
 
     def _drop_hint(self, hint: Hint) -> None:
         """Remove an applied or renumbered hint from the overlay and from the in-memory indexes."""
+        op = hint.op
+        size = hint_bytes(op)
         self.drained_position = hint.position
-        self._bytes -= hint_bytes(hint.op)
-        self._dropped_bytes += hint_bytes(hint.op)
-        self.overlay.remove(hint.op.key, hint.position)
-        if hint.idempotency_key is not None and self._by_idempotency_key.get(hint.idempotency_key) is hint:
-            del self._by_idempotency_key[hint.idempotency_key]
-        if rest := range(hint.sequence + 1, self._spans[hint.epoch].stop):
-            self._spans[hint.epoch] = rest
-        else:
-            del self._spans[hint.epoch]
+        self._bytes -= size
+        self._dropped_bytes += size
+        self.overlay.remove(op.key, hint.position)
+        if op.idempotency_key is not None and self._by_idempotency_key.get(op.idempotency_key) is hint:
+            del self._by_idempotency_key[op.idempotency_key]
 
     def _compact(self) -> None:
         """Drop the records of applied hints from disk and memory. The hybrid clock's value is saved first."""
@@ -521,7 +513,7 @@ class HintLog:
             moved = Hint(position, self.epoch, self._sequence, hint.op, hint.stamp._replace(sequence=self._sequence))
             self._journal.append(WriteRecord(self.epoch, self._sequence, hint.op).encode(), position, self._term)
             self._moved[hint.epoch, hint.sequence] = (self.epoch, self._sequence)
-            self._unsynced.append((moved, self._loop.create_future()))
+            self._unsynced.append(moved)
             self._bytes += hint_bytes(moved.op)
         # The new records must be durable before the old ones are dropped, or a crash would lose the writes.
         self._flush_and_wait(reserve=True)
@@ -534,7 +526,8 @@ class HintLog:
 
     def is_pending(self, epoch: int, sequence: int) -> bool:
         """Whether this node has acknowledged the write with this epoch and sequence number, but not applied it yet."""
-        return sequence in self._spans.get(epoch, ())
+        place = bisect_right(self._pending, (epoch, sequence), key=_get_id)
+        return place > 0 and _get_id(self._pending[place - 1]) == (epoch, sequence)
 
     def current_id(self, epoch: int, sequence: int) -> tuple[int, int]:
         """The current (epoch, sequence number) of the hint that was acknowledged with the given ones.

@@ -1,6 +1,6 @@
 """Accepts writes at level ONE, and acknowledges them once the hint log has made them durable."""
 
-import asyncio
+import copy
 from collections.abc import Sequence
 from typing import Final
 
@@ -28,61 +28,39 @@ _LEVEL_ONE_ENTRY_METADATA: Final = Entry(at_index=0, required=1, acked=1)
 class _SyncWait:
     """Completes a request at level ONE once its writes are durable, or at its deadline.
 
-    `writes` has, for each operation, the future of its hint or the error that refused it.
+    `results` has, for each operation, its receipt or the error that refused it. `unsynced` has the places of those that
+    wait for the sync.
     """
 
-    __slots__ = ("_deadline_bucket", "_node", "_pending", "_unsynced", "_writes")
+    __slots__ = ("deadline_bucket", "pending", "results", "unsynced")
 
-    def __init__(self, node: str, pending: Pending, writes: "list[asyncio.Future[Hint] | KvError]") -> None:
-        self._node = node
-        self._pending = pending
-        self._writes = writes
-        self._unsynced = 0
+    deadline_bucket: dict[object, None]
 
-    def start(self, deadlines: RequestTimeouts, at: float) -> None:
-        """Wait for the accepted writes until loop time `at`."""
-        for write in self._writes:
-            if not isinstance(write, KvError):
-                self._unsynced += 1
-                write.add_done_callback(self._on_synced)
-        if self._unsynced:
-            self._deadline_bucket = deadlines.add_waiter(self, at)
-        else:
-            self._complete(NO_ENTRY)
+    def __init__(self, pending: Pending, results: list[Result], unsynced: list[int]) -> None:
+        self.pending = pending
+        self.results = results
+        self.unsynced = unsynced
 
     def done(self) -> bool:
         """Whether the request has been completed."""
-        return not self._unsynced
+        return not self.unsynced
 
     def set_exception(self, _expired: Exception) -> None:
         """Called by `RequestTimeouts` at the deadline."""
-        self._unsynced = 0
-        self._complete(_LEVEL_ONE_ENTRY_METADATA)
+        # The sync may still finish, and the write is then handed off. So it must not be reported as refused.
+        self.on_synced(write_failures.error(write_failures.NOT_SYNCED))
 
-    def _on_synced(self, _write: "asyncio.Future[Hint]") -> None:
-        if not self._unsynced:
+    def on_synced(self, error: KvError | None) -> None:
+        """See `SyncCallback`."""
+        if not self.unsynced:
             return  # the request has timed out
-        self._unsynced -= 1
-        if not self._unsynced:
-            del self._deadline_bucket[self]
-            self._complete(_LEVEL_ONE_ENTRY_METADATA)
-
-    def _complete(self, entry: Entry) -> None:
-        self._pending.on_result(list(map(self._result_of, self._writes)), 0, entry)
-
-    def _result_of(self, write: "asyncio.Future[Hint] | KvError") -> Result:
-        if isinstance(write, KvError):
-            return write
-        if not write.done():
-            # The sync may still finish, and the write is then handed off. So it must not be reported as refused.
-            return write_failures.error(write_failures.NOT_SYNCED, level=Level.ONE)
-        if write.cancelled():
-            return write_failures.error(write_failures.STOPPED, level=Level.ONE)
-        if (failed := write.exception()) is None:
-            return receipt_id(self._node, write.result())
-        assert isinstance(failed, KvError)
-        failed.level = Level.ONE
-        return failed
+        if error is not None:
+            for place in self.unsynced:
+                self.results[place] = own = copy.copy(error)
+                own.level = Level.ONE
+        self.unsynced.clear()
+        del self.deadline_bucket[self]
+        self.pending.on_result(self.results, 0, _LEVEL_ONE_ENTRY_METADATA)
 
 
 class LocalWrites:
@@ -105,15 +83,28 @@ class LocalWrites:
         pending.level = Level.ONE
         pending.count = len(ops)
         pending.ended = True  # only `_SyncWait` completes it
-        writes: list[asyncio.Future[Hint] | KvError] = []
+        results: list[Result] = []
+        unsynced: list[int] = []
+        entry, position = NO_ENTRY, 0
         for op in ops:
             try:
-                writes.append(self._accept(op))
+                hint = self._accept(op)
             except KvError as error:
-                writes.append(error)
-        _SyncWait(self._name, pending, writes).start(self._deadlines, at)
+                results.append(error)
+                continue
+            entry = _LEVEL_ONE_ENTRY_METADATA
+            if hint.position > self._hints.synced_position:  # otherwise it is a retry
+                position = hint.position
+                unsynced.append(len(results))
+            results.append(receipt_id(self._name, hint))
+        if unsynced:
+            wait = _SyncWait(pending, results, unsynced)
+            wait.deadline_bucket = self._deadlines.add_waiter(wait, at)
+            self._hints.sync_waiters.add(position, wait.on_synced)
+        else:
+            pending.on_result(results, 0, entry)
 
-    def _accept(self, op: Op) -> "asyncio.Future[Hint]":
+    def _accept(self, op: Op) -> Hint:
         level = Level.ONE
         op = commands.plain(op)
         idempotency_token = op.token

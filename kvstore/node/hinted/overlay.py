@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple, Protocol
 
-from sortedcontainers import SortedDict
+from sortedcontainers import SortedDict, SortedList
 
 from kvstore.model.footprints import Footprint
 from kvstore.model.primitives import Stamp
@@ -44,7 +44,8 @@ class Overlay:
     """This node's unapplied writes at level ONE (hints), by key and oldest first. Reads at level ONE see them."""
 
     def __init__(self) -> None:
-        self._keys: SortedDict[bytes, deque[OverlayEntry]] = SortedDict()
+        self._keys: dict[bytes, deque[OverlayEntry]] = {}
+        self._sorted: SortedList[bytes] | None = None  # the keys, from the first range read until none is left
         self.subscribers: Sequence[OverlaySubscriber] = ()
         self.newest_position = 0
         """No hint has a higher position. It is 0 while the overlay is empty, which every request checks."""
@@ -54,15 +55,18 @@ class Overlay:
 
     def hints(self) -> list[tuple[bytes, OverlayEntry]]:
         """All pending hints as (key, hint) pairs, sorted by key and then from oldest to newest."""
-        return [(key, pending) for key, of_key in self._keys.items() for pending in of_key]
+        return [(key, pending) for key in sorted(self._keys) for pending in self._keys[key]]
 
     def add(self, key: bytes, pending: OverlayEntry) -> None:
         """Add a hint that has become durable. Hints arrive in the order of their stamps."""
         of_key = self._keys.get(key)
         if of_key is None:
             of_key = self._keys[key] = deque()
+            if self._sorted is not None:
+                self._sorted.add(key)
         of_key.append(pending)
-        self.newest_position = max(self.newest_position, pending.position)
+        if pending.position > self.newest_position:
+            self.newest_position = pending.position
         for subscriber in self.subscribers:
             subscriber.on_hint_added(key, pending)
 
@@ -77,6 +81,9 @@ class Overlay:
             del self._keys[key]
             if not self._keys:
                 self.newest_position = 0
+                self._sorted = None
+            elif self._sorted is not None:
+                self._sorted.remove(key)
         for subscriber in self.subscribers:
             subscriber.on_hints_removed(key, position)
 
@@ -114,7 +121,11 @@ class Overlay:
 
     def keys(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
         """The keys from `start` to before `end` that have pending hints, ascending."""
-        return iter(self._keys.irange(start, end, inclusive=(True, False)) if self._keys else ())
+        if not self._keys:
+            return iter(())
+        if self._sorted is None:
+            self._sorted = SortedList(self._keys)
+        return iter(self._sorted.irange(start, end, inclusive=(True, False)))
 
     def overrides(self, machine: Machine, start: bytes, end: bytes | None) -> Overrides:
         """The records that replace the applied ones in a read of this range; see `Machine.range`."""

@@ -22,6 +22,7 @@ from kvstore.node.hinted.hints import Hint, HintLog, hint_number
 from kvstore.node.peer_api import ReceiptRequest, ReceiptResponse
 from kvstore.node.request_timeouts import Expired
 from kvstore.util.request_context import current_context
+from kvstore.util.tuples import new_tuple
 
 _EPOCH_OR_SEQUENCE_MAX: Final = (1 << 63) - 1
 _ID_FORMAT: Final = "%s.%x.%d"
@@ -63,7 +64,7 @@ def parse_receipt_id(text: str) -> ReceiptId:
 def acknowledgement_stamp(highest: Stamp, receipt: str) -> Stamp:
     """The stamp for the client of the write `receipt`: the node's `highest` one, with the write's `hint_number`."""
     node, epoch, sequence = receipt.rsplit(".", 2)
-    return Stamp(highest.ms, highest.counter, node, hint_number(int(epoch, 16), int(sequence)))
+    return new_tuple(Stamp, (highest.ms, highest.counter, node, hint_number(int(epoch, 16), int(sequence))))
 
 
 class Receipts:

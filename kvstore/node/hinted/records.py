@@ -18,7 +18,7 @@ from kvstore.storage.journal import Journal
 DIRECTORY: Final = "intents"
 
 
-class WriteRecord(NamedTuple):
+class WriteRecord(msgspec.Struct, array_like=True, frozen=True):
     """A write at level ONE."""
 
     epoch: int

@@ -1,7 +1,6 @@
-"""Three simulated nodes with constant delays and the leader's real protocol servers, for counting bytecodes."""
+"""Three simulated nodes with constant delays and their real protocol servers, for counting bytecodes."""
 
 import asyncio
-import random
 import ssl
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -14,31 +13,18 @@ from kvstore.model import commands
 from kvstore.model.auth import AUTH_ENABLE, ROLE_ADD, ROLE_GRANT, USER_ADD, USER_GRANT, VERBS
 from kvstore.model.primitives import prefix_end
 from kvstore.node.node import Node
-from kvstore.raft.context import RaftSettings
 from kvstore.runtime import protocols
 from kvstore.telemetry.audit import AuditLog
 from kvstore.telemetry.metrics import Metrics
-from kvstore.testing import SimCluster
 from tests.support.security.pki import Pki
 from tests.support.servers.accounts import ROOT_PASSWORD_RECORD, SIGNING_KEY
+from tests.support.store.constant_delays import constant_delay_cluster
 
 PREFIX = b"app/"
 """The keys that the clients' user may access."""
 USER = "app"
 DELAY_S = 0.0003
 TIMEOUT_S = 5.0
-
-
-class _Constant(random.Random):
-    def __init__(self, value: float) -> None:
-        super().__init__(0)
-        self._value = value
-
-    def random(self) -> float:
-        return self._value
-
-    def uniform(self, a: float, b: float) -> float:
-        return DELAY_S
 
 
 class Connection(asyncio.Transport):
@@ -93,17 +79,14 @@ class TlsConnection(Connection):
 
 
 class CountedCluster:
-    """With `production`, the leader has the settings of `kv cluster init`, and `token` is that of a restricted user."""
+    """With `production`, servers have the settings of `kv cluster init`, and `token` is that of a restricted user."""
 
     def __init__(self, directory: Path, *, production: bool) -> None:
         self.token = ""
         self._directory = directory
         self._pki = Pki(directory) if production else None
         self._audit: AuditLog | None = None
-        self._cluster = cluster = SimCluster(["n1", "n2", "n3"], settings=RaftSettings(), segment_bytes=1 << 24)
-        cluster._steps_rng = _Constant(0.0)  # every node uses Raft's fast path, as real nodes do
-        cluster._offload_rng = _Constant(0.9)  # no sync is slow
-        cluster.network.delay_s = (DELAY_S, DELAY_S)
+        self._cluster = cluster = constant_delay_cluster(message_s=DELAY_S, thread_s=DELAY_S, segment_bytes=1 << 24)
         cluster.start_all()
         cluster.run_for(TIMEOUT_S)
         for process in cluster.processes.values():
@@ -111,7 +94,10 @@ class CountedCluster:
             process.loop.after = None
             process.node.__class__ = type("UncheckedNode", (type(process.node),), {"apply": Node.apply})
         self._leader = cluster.processes[cluster.leader()]
-        cluster.run(cluster.call(self._leader.name, self._start_servers))
+        self._follower = next(process for process in cluster.processes.values() if process is not self._leader)
+        self._servers = {}
+        for process in (self._leader, self._follower):
+            cluster.run(cluster.call(process.name, self._start_servers))
 
     async def _start_servers(self, node: Node) -> None:
         settings = {"name": node.name, "listen_redis": "127.0.0.1:6379", "memory_bytes_max": str(4 << 30)}
@@ -121,31 +107,32 @@ class CountedCluster:
             settings |= {"tls_cert": str(cert), "tls_key": str(key), "tls_ca": str(self._pki.ca)}
         # Tracing makes requests slow in real time, and they must not be logged for that.
         config = load(settings | {"slow_request_ms": "60000"})
-        if config.audit_log:
+        if config.audit_log and self._audit is None:
             self._audit = AuditLog(config.audit_log, config.audit_kinds, config.name)
         gate = protocols.authenticator(config, node, self._leader.clock, self._audit)
-        if config.auth_required:
+        if config.auth_required and not self.token:
             await _enable_auth(node)
             claims = tokens.ShortToken(USER, node.auth.users[USER].since, gate.now_s() + config.token_seconds)
             self.token = tokens.sign(claims, node.auth.keys)
         info = protocols.ClusterInfo("counted", node.engine, lambda: 0)
         tls, slow = protocols.certificates(config), protocols.slow_requests(config)
-        self._servers = protocols.servers(config, node, info, Metrics(), gate, tls, slow)
-        for server in self._servers.values():
+        self._servers[node.name] = protocols.servers(config, node, info, Metrics(), gate, tls, slow)
+        for server in self._servers[node.name].values():
             server.listener.listens_elsewhere(("127.0.0.1", 1))
             await server.start()
 
-    def connect(self, protocol: str, count: int) -> list[Connection]:
-        """Open `count` connections to the leader's "http" or "redis" server."""
+    def connect(self, protocol: str, count: int, *, at_follower: bool = False) -> list[Connection]:
+        """Open `count` connections to the "http" or "redis" server of the leader, or of a follower."""
+        process = self._follower if at_follower else self._leader
 
         async def connect(_: Node) -> list[Connection]:
-            accepted = [self._servers[protocol].listener.new_protocol() for _ in range(count)]
+            accepted = [self._servers[process.name][protocol].listener.new_protocol() for _ in range(count)]
             if self._pki is None:
-                return [Connection(each, self._leader.loop) for each in accepted]
+                return [Connection(each, process.loop) for each in accepted]
             context = self._pki.context()
-            return [TlsConnection(each, self._leader.loop, context) for each in accepted]
+            return [TlsConnection(each, process.loop, context) for each in accepted]
 
-        connections = self._cluster.run(self._cluster.call(self._leader.name, connect))
+        connections = self._cluster.run(self._cluster.call(process.name, connect))
         self._cluster.run_for(0.1)
         return connections
 
@@ -157,7 +144,9 @@ class CountedCluster:
         self._run_until(lambda: all(each.received.count(success) == len(requests[0]) for each in connections))
 
     def wait_for_followers(self) -> None:
-        """Run until all nodes have applied the same entries."""
+        """Run until all nodes have applied the same entries, including all writes at level ONE."""
+        hint_logs = [process.node._hints for process in self._cluster.processes.values()]
+        self._run_until(lambda: not any(hints._pending for hints in hint_logs))
         machines = [process.node.machine for process in self._cluster.processes.values()]
         # Not `applied_index`: the property's bytecodes would count.
         self._run_until(lambda: len({machine._contents.index for machine in machines}) == 1)

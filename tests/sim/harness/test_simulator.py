@@ -33,7 +33,7 @@ SEEDS_WITH_MEMBERS = [range(20_000, 20_004), pytest.param(range(20_004, 20_030),
 
 DETECTING_SEEDS = pinned_seeds()
 # Random search hardly ever finds these: a directed schedule in this folder shows them.
-DIRECTED_MUTANT_NAMES = {"termless-replies", "commit-beyond-match", "no-pre-vote", "delay-is-free"}
+DIRECTED_MUTANT_NAMES = {"termless-replies", "commit-beyond-match", "no-pre-vote", "delay-is-free", "all-at-read-index"}
 
 
 def problems(results: list[Result]) -> dict[int, str]:

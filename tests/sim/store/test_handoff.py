@@ -414,12 +414,10 @@ def test_learner_refuses_writes_at_level_one_until_it_is_promoted(monkeypatch):
 
 
 def test_write_that_finds_no_room_at_its_sync_is_refused_with_its_level(cluster, monkeypatch):
-    def fail_later(*_write):
-        future = cluster.processes["n1"].loop.create_future()
-        future.set_exception(StorageFull("the disk is full"))
-        return future
+    def fail(*_arguments, **_options):
+        raise StorageFull("the disk is full")
 
-    monkeypatch.setattr(running(cluster, "n1")._hints, "append_write", fail_later)
+    monkeypatch.setattr(running(cluster, "n1")._hints._journal, "sync_in_background", fail)
     with pytest.raises(StorageFull) as refused:
         write_one(cluster, "n1", b"k", b"v")
     assert (refused.value.outcome, refused.value.level) == ("not_applied", ONE)

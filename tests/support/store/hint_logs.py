@@ -5,10 +5,12 @@ import random
 from collections.abc import Callable
 from typing import Any, cast
 
+from kvstore.errors import KvError
 from kvstore.model.commands import HintedPut, HintedWrite
 from kvstore.model.primitives import HybridClock
 from kvstore.model.results import APPLIED, OpResult
 from kvstore.node.hinted.hints import Hint, HintLog
+from kvstore.node.hinted.sync_waiters import notify
 from kvstore.state.machine import MachineOwner
 from kvstore.storage.journal import Journal
 from kvstore.testing.disk import SimDisk
@@ -25,7 +27,10 @@ class ManualLoop(asyncio.AbstractEventLoop):
         self.soon: list[tuple[Callable[..., Any], tuple[Any, ...]]] = []
 
     def call_soon(self, callback: Callable[..., Any], *args: Any, context: Any = None) -> Any:
-        self.soon.append((callback, args))
+        if callback is notify:
+            callback(*args)  # the waiters of these tests only complete futures
+        else:
+            self.soon.append((callback, args))
 
     def create_future(self) -> "asyncio.Future[Any]":
         return asyncio.Future(loop=self)
@@ -147,7 +152,21 @@ class HintLogFixture:
         The result is known after the next loop iteration, or at once for a repeated write. Raises an error if the write
         is refused.
         """
-        return self.log.append_write(key, value, idempotency_key)
+        hint, future = self.log.append_write(key, value, idempotency_key), self.loop.create_future()
+
+        def on_synced(error: KvError | None) -> None:
+            if error is None:
+                future.set_result(hint)
+            elif error.outcome == "unknown":
+                future.cancel()
+            else:
+                future.set_exception(error)
+
+        if hint.position > self.log.synced_position:
+            self.log.sync_waiters.add(hint.position, on_synced)
+        else:
+            on_synced(None)
+        return future
 
     def add(self, key: bytes, value: bytes | None = b"v", idempotency_key: bytes | None = None) -> Hint:
         """Submit a write, run one loop iteration, and return the acknowledged hint."""

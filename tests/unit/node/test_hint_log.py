@@ -294,7 +294,7 @@ def test_files_and_memory_stay_bounded_under_sustained_writes(monkeypatch) -> No
     assert peak_bytes <= 5 * 32_000, "of 600,000 that were written"
     assert peak_entries < 600, "of 3,000"
     assert len(disk.list(DIRECTORY)) <= 5
-    assert (node.log._bytes, len(node.log), node.log._by_idempotency_key, node.log._spans) == (0, 0, {}, {})
+    assert (node.log._bytes, len(node.log), node.log._by_idempotency_key, len(node.log.sync_waiters)) == (0, 0, {}, 0)
 
 
 def test_the_clock_survives_the_compaction_of_all_records_that_held_it(monkeypatch) -> None:

@@ -60,6 +60,7 @@ CASES = {
     "drain": (EMPTY, EMPTY),
     "duplicate": (api.DuplicateRequest([(b"k", 5, 1)]), api.DuplicateResponse(place=0, number=7)),
     "flush_subscribers": (EMPTY, EMPTY),
+    "survey": (api.SurveyRequest([b"k"]), api.SurveyResponse(applied_index=5, contents=[(1, 7)])),
     "inspect": (api.InspectRequest(b"k", 5), api.KeyReport(applied_index=5, revision=1, digest="578f4b361ea73f95")),
     "intents": (
         api.HintsRequest(

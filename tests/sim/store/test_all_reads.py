@@ -1,0 +1,111 @@
+"""Reads at level ALL share a survey, and keep their guarantees."""
+
+import asyncio
+from contextlib import nullcontext
+
+import pytest
+
+from kvjepsen.mutants.rules import MUTANTS
+from kvstore.errors import MembersUnreachable
+from kvstore.node import peer_api
+from kvstore.node.context import NodeContext
+from kvstore.transport.messages import Append, Call
+from tests.support.store.sim_levels import (
+    ALL,
+    leader_and_followers,
+    three_nodes,
+    value,
+    values,
+    write,
+    write_one,
+)
+
+
+@pytest.fixture
+def cluster():
+    cluster = three_nodes()
+    write(cluster, "n1", b"k", b"old", ALL)
+    yield cluster
+    cluster.close()
+
+
+def record_calls(cluster, name):
+    """A list that collects the calls which reads at level ALL make to `name`."""
+    methods, calls = [], cluster.node(name)._calls
+    receive = calls.on_message
+
+    def record(peer, message):
+        if isinstance(message, Call) and message.method in ("survey", "drain", "inspect"):
+            methods.append(message.method)
+        receive(peer, message)
+
+    calls.on_message = record
+    return methods
+
+
+def start_reads(cluster, name, timeouts_s):
+    async def read_together(node):
+        reads = [node.get(b"k", level=ALL, timeout_s=timeout_s) for timeout_s in timeouts_s]
+        return await asyncio.gather(*reads, return_exceptions=True)
+
+    return cluster.call(name, read_together)
+
+
+def test_reads_that_arrive_together_share_a_call(cluster):
+    methods = record_calls(cluster, "n2")
+    answers = cluster.run(start_reads(cluster, "n1", [2.0] * (peer_api.SURVEY_KEYS_MAX + 1)))
+    assert {answer.record.value for answer in answers} == {b"old"}
+    assert methods == ["survey"] * 2
+
+
+def test_read_does_not_join_a_survey_that_has_begun(cluster):
+    leader, near, _ = leader_and_followers(cluster)
+    cluster.network.extra_s[near, leader] = 0.1
+    start_reads(cluster, leader, [2.0])
+    cluster.run_for(0.03)
+    write_one(cluster, near, b"k", b"new")
+    assert value(cluster, leader, b"k", ALL) == b"new"
+
+
+@pytest.mark.parametrize(("mutant", "expected"), [(nullcontext, b"new"), (MUTANTS["all-at-read-index"], b"old")])
+def test_read_sees_a_handoff_that_follows_its_read_index(cluster, mutant, expected):
+    leader, holder, reader = leader_and_followers(cluster)
+    cluster.network.extra_s[holder, leader] = 0.05
+    write_one(cluster, holder, b"k", b"new")
+    with mutant():
+        reads = start_reads(cluster, reader, [2.0])
+        cluster.run_for(0.03)
+        # From now on the reader gets responses to its calls, but for a while no entries.
+        engine = cluster.node(reader).engine
+        receive, until = engine.peer_message, cluster.time.now + 0.1
+
+        def drop_entries(name, message, more):
+            if not isinstance(message, Append) or cluster.time.now > until:
+                receive(name, message, more)
+
+        engine.peer_message = drop_entries
+        assert cluster.run(reads)[0].record.value == expected
+
+
+@pytest.mark.parametrize("new", [b"new", None])
+def test_every_voter_has_the_value_that_a_read_has_returned(cluster, new):
+    leader, near, far = leader_and_followers(cluster)
+    cluster.network.extra_s[leader, far] = 0.1
+    write(cluster, leader, b"k", new)
+    assert value(cluster, near, b"k", ALL) == new
+    assert values(cluster, b"k") == [new] * 3
+
+
+def test_each_read_of_a_survey_keeps_its_own_deadline(cluster):
+    _, near, far = leader_and_followers(cluster)
+    cluster.network.extra_s[far, near] = 0.3
+    short, long = cluster.run(start_reads(cluster, near, [0.1, 3.0]))
+    assert (type(short), short.missing, long.record.value) == (MembersUnreachable, (far,), b"old")
+
+
+def test_older_voter_gets_only_the_calls_that_it_knows(cluster, monkeypatch):
+    monkeypatch.setattr(NodeContext, "is_older_peer", lambda _self, name, _calls: name == "n2")
+    methods = record_calls(cluster, "n2")
+    write_one(cluster, "n2", b"k", b"new")
+    assert value(cluster, "n1", b"k", ALL) == b"new"
+    assert methods == ["drain", "inspect"]
