@@ -280,7 +280,7 @@ class Failover:
                 if names_full:
                     operation.naming = Naming.NONE
                 else:
-                    operation.random_key = secrets.token_hex(16)
+                    operation.random_key = limits.AUTOMATIC_KEY_PREFIX + secrets.token_hex(12)
 
     def _record(
         self,

@@ -20,6 +20,7 @@ from kvstore.model.transactions import unpack_results
 from kvstore.node.refusals import refusal
 from kvstore.node.store import DataStore, Entry, Pending, Result, Writer, Written
 from kvstore.util.request_context import REQUEST, RequestContext, context_of
+from kvstore.util.tuples import new_tuple
 
 
 class _AwaitedWrite(Pending):
@@ -66,7 +67,7 @@ async def write_one(writer: Writer, op: Op, level: Level, timeout_s: float) -> W
         raise without_traceback(result)
     if (refused := refusal(result, level, entry.leader, of=op)) is not None:
         raise without_traceback(refused)
-    return Written(result, entry.required, entry.acked)
+    return new_tuple(Written, (result, entry.required, entry.acked))
 
 
 def write_answer(op: AnyPut | Delete, level: Level, result: Result, entry: Entry) -> WriteAnswer | KvError:

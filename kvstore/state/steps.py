@@ -32,6 +32,7 @@ from kvstore.state.expiry_deadlines import for_renamed_key, is_pinned
 from kvstore.state.guards import holds
 from kvstore.state.records import record_of, record_packer
 from kvstore.state.work import Estimator
+from kvstore.util.tuples import new_tuple
 
 # Part of the format: these decide what applying a batch does.
 ELEMENTS_MAX: Final = 1_000_000
@@ -96,7 +97,7 @@ def apply_batch(contents: Contents, stamp: RawStamp, guards: Sequence[Guard], to
     results = _apply(executor, to_apply)
     if executor.possible_locks:
         pins.pin(contents, sorted(executor.possible_locks))
-    return OpResult(APPLIED, contents.revision, 1, steps.pack_results(results))
+    return new_tuple(OpResult, (APPLIED, contents.revision, 1, steps.pack_results(results)))
 
 
 def estimate_changes(contents: Contents, batch: AtomicBatch) -> int:

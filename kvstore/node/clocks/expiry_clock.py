@@ -27,6 +27,7 @@ from kvstore.model.commands import KIND_OPS, ClockReading, Op
 from kvstore.model.features import DEADLINES, FEATURE_LEVEL, LEVEL
 from kvstore.state.machine import MachineOwner
 from kvstore.storage.entry import REGULAR_ENTRY, LogEntry
+from kvstore.util.tuples import new_tuple
 
 # Monotonic clocks run at slightly different rates. An old estimate is discounted by this share of its age when it is
 # compared with a new reading, so that a fast follower does not get ahead of the leader during a long term.
@@ -221,7 +222,7 @@ class ExpiryClock:
             or self._state.machine.feature_level >= DEADLINES
             or any(op in ops for op in _ENABLE_DEADLINES_OPS)
         )
-        return ClockReading(self.now_ms(), self._resumed) if self._is_logged else None
+        return new_tuple(ClockReading, (self.now_ms(), self._resumed)) if self._is_logged else None
 
     def reading_for_followers(self) -> tuple[int, int] | None:
         """The (term, clock value) that the leader sends to its followers, or None if it must not send one yet.

@@ -31,6 +31,7 @@ from kvstore.node.feature_level import Announcements
 from kvstore.raft.interfaces import ProposalCallback
 from kvstore.storage.entry import REGULAR_ENTRY, LogEntry
 from kvstore.util.clock import Clock
+from kvstore.util.tuples import new_tuple
 
 log = structlog.get_logger()
 
@@ -137,7 +138,7 @@ class LogClock:
         else:
             ms, counter = now_ms, 0
         self._hybrid.resume(ms, counter)
-        return Stamp(ms, counter, name, 0)
+        return new_tuple(Stamp, (ms, counter, name, 0))
 
     def reading(self) -> list[int]:
         """The pair [applied index, log time in milliseconds] that the leader sends to its followers.

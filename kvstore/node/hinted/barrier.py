@@ -83,7 +83,7 @@ class HintBarrier:
 
     async def wait_for_position(self, position: int, at: float) -> None:
         """Wait until this node's hints up to `position` in the hint log are applied; see `Overlay.last_position`."""
-        while position > self._hints.drained_position:
+        while position := self._hints.awaited_position(position):
             if self._forwarder.leader_is_full:
                 return  # the request may be the delete without which the hints never fit (HB4)
             if not await self._reaches(self._forwarder.wait_until_drained, position, CHECK_INTERVAL_S, at):

@@ -98,12 +98,9 @@ class Drains:
 
     async def drain_local(self, at: float) -> None:
         """Wait until the writes at level ONE that are now pending on this node are applied here. Raises Expired."""
-        while True:
-            epoch, position = self._hints.epoch, self._hints.last_position
-            if position > self._hints.drained_position:
-                await self._forwarder.wait_until_drained(position, at)
-            if epoch == self._hints.epoch:  # otherwise they were moved to a new epoch, after that position
-                return
+        position = self._hints.last_position
+        while position := self._hints.awaited_position(position):
+            await self._forwarder.wait_until_drained(position, at)
 
     async def _serve_drain_call(self, _peer: str, _request: Empty) -> Empty:
         await self.drain_for_peer()

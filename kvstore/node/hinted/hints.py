@@ -148,6 +148,7 @@ class HintLog:
         self._unsynced_states: deque[_UnsyncedState] = deque()
         self._by_idempotency_key: dict[bytes, Hint] = {}
         self._moved: dict[tuple[int, int], tuple[int, int]] = {}  # the old (epoch, sequence) -> the new one
+        self._last_moved_position = 0
         self._dropped_bytes = 0
         self.due = True
         """Whether `settle` may have work to do."""
@@ -210,6 +211,15 @@ class HintLog:
     def last_number(self) -> int:
         """The `hint_number` of the newest pending write; 0 if none is pending."""
         return hint_number(self._pending[-1].epoch, self._pending[-1].sequence) if self._pending else 0
+
+    def awaited_position(self, position: int) -> int:
+        """The position to wait for, so that the hints up to `position` are applied; 0 if they are.
+
+        It is a later one if they have moved to a new epoch.
+        """
+        if position:
+            position = max(position, self._last_moved_position)
+        return position if position > self.drained_position else 0
 
     def append_write(self, key: bytes, value: bytes | None, idempotency_key: bytes | None) -> Hint:
         """Append a write to the hint log. It must not be acknowledged before it is durable; see `sync_waiters`.
@@ -513,6 +523,7 @@ class HintLog:
             moved = Hint(position, self.epoch, self._sequence, hint.op, hint.stamp._replace(sequence=self._sequence))
             self._journal.append(WriteRecord(self.epoch, self._sequence, hint.op).encode(), position, self._term)
             self._moved[hint.epoch, hint.sequence] = (self.epoch, self._sequence)
+            self._last_moved_position = position
             self._unsynced.append(moved)
             self._bytes += hint_bytes(moved.op)
         # The new records must be durable before the old ones are dropped, or a crash would lose the writes.

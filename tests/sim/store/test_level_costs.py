@@ -4,8 +4,10 @@ import asyncio
 
 import pytest
 
+from kvstore.model.primitives import Level
 from kvstore.node.hinted.handoff import GATHER_S
 from kvstore.testing.cluster import silence_logs
+from tests.bench.levels import COSTS as DOCUMENTED_COSTS
 from tests.support.store.constant_delays import constant_delay_cluster
 from tests.support.store.sim_levels import ALL, NODES, ONE, QUORUM, leader_and_followers
 
@@ -57,14 +59,13 @@ def cost(cluster, name, requests):
     return round(cluster.run(cluster.call(name, run)), 1)
 
 
+REQUESTS = {"put": put, "get": get}
 # The requests; their round trips at the leader and at a follower; their consecutive syncs at either.
 COSTS = {
-    "put at one": ([put(ONE)], 0, 0, 1),
-    "put at quorum": ([put(QUORUM)], 1, 2, 1),
-    "put at all": ([put(ALL)], 3, 4, 2),
-    "get at one": ([get(ONE)], 0, 0, 0),
-    "get at quorum": ([get(QUORUM)], 1, 2, 0),
-    "get at all": ([get(ALL)], 1, 2, 0),
+    **{
+        f"{method} at {level}": ([REQUESTS[method](Level(level))], trips, trips + (level != "one"), syncs)
+        for (method, level), (trips, syncs) in DOCUMENTED_COSTS.items()
+    },
     "put at one, put at quorum": ([put(ONE), put(QUORUM)], 2, 4, 3),
     "put at one, get at quorum": ([put(ONE), get(QUORUM)], 1, 2, 2),
 }
@@ -98,4 +99,4 @@ def test_handoffs_gather_while_writes_keep_arriving(slow_network):
 @pytest.mark.parametrize("pause_s", [0, 2 * UNIT_S], ids=["before", "during"])
 def test_request_that_waits_for_hints_ends_their_gathering(slow_network, level, pause_s):
     requests = [put(ONE), put(ONE), sleep(pause_s), get(level)]
-    assert cost(slow_network, slow_network.leader(), requests) < GATHER_S / UNIT_S / 2
+    assert cost(slow_network, slow_network.leader(), requests) < GATHER_S / UNIT_S

@@ -23,9 +23,7 @@ def restore_older_disk(cluster, name):
     cluster.run_for(0.1)
 
 
-@pytest.mark.parametrize(
-    "level", [ALL, pytest.param(QUORUM, marks=pytest.mark.xfail(reason="the barrier ignores the move"))]
-)
+@pytest.mark.parametrize("level", [ALL, QUORUM])
 def test_read_that_began_before_the_move_sees_the_writes(cluster, monkeypatch, level):
     monkeypatch.setattr("kvstore.limits.HINTS_BATCH_BYTES_MAX", 1)  # so that the handoff takes many round trips
     leader, restored, _ = leader_and_followers(cluster)
