@@ -3,6 +3,7 @@
 from typing import Final
 
 _UNITS_S: Final = {"d": 86_400.0, "h": 3_600.0, "min": 60.0, "s": 1.0, "ms": 1e-3, "us": 1e-6}
+_DAYS_MAX: Final = 999
 
 # The probability that a node is down, for the example in the advice.
 _DOWN: Final = 0.01
@@ -24,6 +25,8 @@ def even_size(voters: int) -> str | None:
 
 def duration(seconds: float, *, narrow: bool = True) -> str:
     """A duration in its largest unit. If `narrow`, it has at most five characters, so 6.3min becomes 6min."""
+    if seconds > _DAYS_MAX * _UNITS_S["d"]:
+        return f">{_DAYS_MAX}d"
     for unit, length_s in _UNITS_S.items():
         if (count := seconds / length_s) >= 0.995:
             has_decimal = count < 9.95 and not (narrow and unit == "min")

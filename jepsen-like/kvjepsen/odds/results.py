@@ -168,7 +168,7 @@ class Results:
         self.failovers_s: list[float] = []
         self.over_time: list[dict[str, Any]] = []
         self.runs_s: list[float] = []
-        header = {"odds": _FILE_FORMAT_VERSION, "seed": seed, "fault": fault, "simulated": simulated}
+        header: dict[str, Any] = {"odds": _FILE_FORMAT_VERSION, "seed": seed, "fault": fault, "simulated": simulated}
         if mutant is not None:
             header["mutant"] = mutant
         self._log = TrialLog(folder, header, self._load)

@@ -40,8 +40,9 @@ def count_tables(document: dict[str, Any]) -> Iterator[Table]:
 
 
 def _count_cells(row: dict[str, Any]) -> list[str]:
+    levels = ", ".join(level.upper() for level in LEVELS if row["exact"][level]) or "nothing"
     predictions = {
-        "exact": ", ".join(level.upper() for level in LEVELS if row["exact"][level]) or "nothing",
+        "exact": "only ONE" if levels == "ONE" else levels,
         "documented": "QUORUM" if row["documented"]["quorum"] else "no QUORUM",
     }
     return [

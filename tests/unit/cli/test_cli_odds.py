@@ -235,6 +235,7 @@ class TestCells:
             (59.9, "1min"),
             (9_459.0, "2.6h"),
             (YEAR_S, "365d"),
+            (1e200, ">999d"),
         ],
     )
     def test_durations_are_printed_compactly(self, seconds: float, outputs: str) -> None:

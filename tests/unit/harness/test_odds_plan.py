@@ -482,8 +482,8 @@ class TestReport:
         assert table.rows == [
             ["0 of 4", "1", "1", "1", "1", "ONE, QUORUM, ALL", "QUORUM"],
             ["1 of 4", "8", "7", "8", "0", "ONE, QUORUM (WRONG)", "QUORUM"],
-            ["2 of 4", "12", "12", "0", "0", "ONE", "QUORUM (WRONG)"],
-            ["3 of 4", "8", "8", "0", "0", "ONE", "no QUORUM"],
+            ["2 of 4", "12", "12", "0", "0", "only ONE", "QUORUM (WRONG)"],
+            ["3 of 4", "8", "8", "0", "0", "only ONE", "no QUORUM"],
             ["4 of 4", "1", "0", "0", "0", "nothing", "no QUORUM"],
         ]
         page = render_page(document)
