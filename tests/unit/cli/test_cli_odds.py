@@ -176,6 +176,12 @@ def test_table_of_layouts_on_the_sizing_page_is_true():
         assert round(row["downtime_s_per_year"]["quorum"] / 60, minutes.count(".")) == float(minutes)
 
 
+def test_comparison_of_layouts_in_the_readme_is_true():
+    readme = (GOLDEN.parents[3] / "README.md").read_text(encoding="utf-8")
+    (arguments,) = re.findall(r"`kv odds (--zones .+?)`", readme)
+    assert f"```text\n{kv(*arguments.split())[1]}```" in readme
+
+
 class TestTarget:
     def test_failovers_count_against_the_target(self):
         arguments = ["--mttf", "30d", "--mttr", "1h", "--target", "99.99999%"]
