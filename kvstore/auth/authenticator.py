@@ -34,6 +34,7 @@ from kvstore.model.auth import ADMIN, KEY_ADD, Rights, is_name
 from kvstore.model.permissions import Need
 from kvstore.node import queries
 from kvstore.node.store import NodeStore
+from kvstore.node.token_renewals import TokenId
 from kvstore.state.auth import Auth
 from kvstore.telemetry.audit import AuditSink
 from kvstore.util.clock import Clock, SystemClock
@@ -73,6 +74,7 @@ def _subject(certificate: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
 _SCHEME: Final = "bearer "
 _FOREVER: Final = float("inf")
 _CATCH_UP_S: Final = 1.0
+_RENEWALS_PER_LIFETIME: Final = 10
 # The same for every cause, so that it does not reveal whether a user exists.
 _OUTDATED: Final = "this node cannot admit the request, but its users and roles may be out of date; try another node"
 
@@ -89,6 +91,20 @@ class Caller(NamedTuple):
     since: int | None = None
     generation: int | None = None
     key: int | None = None
+    sliding_token: TokenId | None = None
+    """The token, if it expires only when unused. `expires_s` does not apply to it."""
+    outlasts_rotations: bool = False
+
+    def lasting(self) -> "Caller":
+        """This caller beyond the expiry of its token and rotations of the signing key. Revocations still apply."""
+        return self._replace(expires_s=_FOREVER, sliding_token=None, outlasts_rotations=True)
+
+
+def _caller_of(token: ShortToken) -> Caller:
+    if token.sliding:
+        token_id = (token.key, token.user, token.since, int(token.expires_s))
+        return Caller(token.user, "token", _FOREVER, token.since, key=token.key, sliding_token=token_id)
+    return Caller(token.user, "token", token.expires_s, token.since, key=token.key)
 
 
 class Authenticator:
@@ -121,6 +137,8 @@ class Authenticator:
         self._keys = keys
         self._audience = audience
         self._token_s = token_s
+        self.renewal_interval_s = token_s / _RENEWALS_PER_LIFETIME
+        """How often a sliding token in constant use is renewed."""
         self._clock = clock or SystemClock()
         self.monotonic = self._clock.monotonic
         self._tries = LoginThrottle(self.monotonic)
@@ -201,8 +219,7 @@ class Authenticator:
         self._check_open()
         try:
             if text.startswith(tokens.PREFIX):
-                short = tokens.read_token(text, self.store.auth.keys)
-                return self._require_valid(Caller(short.user, "token", short.expires_s, short.since, key=short.key))
+                return self._require_valid(_caller_of(tokens.read_token(text, self.store.auth.keys)))
             if self._keys is None:
                 raise BadToken("the token was not issued by this cluster, which accepts no external tokens")
             generation = self._keys.refresh()
@@ -215,7 +232,7 @@ class Authenticator:
         return self._require_valid(Caller(claims.user, "jwt", expires_s, None, generation))
 
     def _require_valid(self, caller: Caller) -> Caller:
-        """Returns `caller` if its credentials are still valid."""
+        """Returns `caller` if its credentials are still valid. That counts as a use of a sliding token."""
         auth = self.store.auth
         known = auth.users.get(caller.user)
         if known is None or (
@@ -230,11 +247,27 @@ class Authenticator:
         if caller.expires_s <= self.now_s():
             raise Unauthenticated("the token has expired")
         if caller.key is not None and caller.key not in dict(auth.keys):
-            raise Unauthenticated("the key that signed the token has been removed; request a new token")
+            # A rotation keeps the previous key, unless it is meant to revoke all tokens.
+            all_revoked = len(auth.keys) == 1
+            if all_revoked or not caller.outlasts_rotations:
+                raise Unauthenticated("the key that signed the token has been removed; request a new token")
         if caller.generation is not None and self._keys is not None and self._keys.refresh() != caller.generation:
             self.known.clear()
             raise Unauthenticated("the token signing keys have changed; send the request again")
+        if caller.sliding_token is not None:
+            self._renew(caller.sliding_token)
         return caller
+
+    def _renew(self, token: TokenId) -> None:
+        """Make a sliding token valid for a whole lifetime from now, unless it has expired."""
+        renewals, now_s = self.store.token_renewals, self.now_s()
+        left_s = renewals.expires_s(token) - now_s
+        if left_s <= 0:
+            self.check_current()  # it may have been renewed at a member that this node is cut off from
+            raise Unauthenticated("the token has expired")
+        if left_s < self._token_s:
+            # Each renewal is sent to every member, so it covers the uses of the next interval too.
+            renewals.merge([(token, now_s + self._token_s + self.renewal_interval_s)])
 
     def rights(self, caller: Caller) -> Rights:
         """The present rights of `caller`. Raises Unauthenticated if its credentials are no longer valid."""
@@ -366,7 +399,9 @@ class Authenticator:
         known = self.store.auth.users.get(user)
         return b"" if known is None else known.password
 
-    async def login(self, user: str, password: str, address: str, timeout_s: float) -> tuple[str, float]:
+    async def login(
+        self, user: str, password: str, address: str, timeout_s: float, *, sliding: bool = False
+    ) -> tuple[str, float]:
         """A token for a password, and its lifetime in seconds. Raises AuthRefused if auth is disabled."""
         if not self.enabled:
             # Without a leader there may be no better node, and the client needs this answer to go on at level ONE.
@@ -375,7 +410,7 @@ class Authenticator:
             raise AuthRefused("auth is not enabled: no token is needed, and none is issued")
         caller = await self.authenticate_password(user, password, address, timeout_s)
         await self._ensure_signing_key(timeout_s)
-        token = ShortToken(user, caller.since or 0, self.now_s() + self._token_s)
+        token = ShortToken(user, caller.since or 0, self.now_s() + self._token_s, sliding=sliding)
         return tokens.sign(token, self.store.auth.keys), self._token_s
 
     async def _ensure_signing_key(self, timeout_s: float) -> None:

@@ -5,6 +5,10 @@
     MAC                   HMAC-SHA256 over everything before it
 
 The signing keys are random and replicated (`kvstore.state.auth`, rules AU6 and AU7, which also say what `since` is).
+
+The expiry of a *sliding* token is postponed whenever it is used (`kvstore.node.token_renewals`), as etcd's clients
+expect. Its JSON is followed by a newline. Releases before 0.14.0 take that for an ordinary token, whereas they would
+refuse a fifth field, so clients can use any node during an upgrade.
 """
 
 from __future__ import annotations
@@ -19,6 +23,7 @@ from typing import Final, NamedTuple
 from kvstore import limits
 
 PREFIX: Final = "kvt1."
+_SLIDING_MARK: Final = b"\n"
 
 
 class BadToken(Exception):
@@ -38,12 +43,16 @@ class ShortToken(NamedTuple):
     since: int
     expires_s: float
     key: int = 0
+    sliding: bool = False
 
 
 def sign(token: ShortToken, keys: Sequence[tuple[int, bytes]]) -> str:
     """`token`, signed with the newest of `keys`, which must not be empty."""
     number, secret = keys[-1]
-    body = PREFIX + _encode_base64(json.dumps([number, token.user, token.since, int(token.expires_s)]).encode())
+    payload = json.dumps([number, token.user, token.since, int(token.expires_s)]).encode()
+    if token.sliding:
+        payload += _SLIDING_MARK
+    body = PREFIX + _encode_base64(payload)
     return f"{body}.{_encode_base64(_mac(secret, body))}"
 
 
@@ -53,7 +62,8 @@ def read_token(text: str, keys: Sequence[tuple[int, bytes]]) -> ShortToken:
         raise BadToken("the token is malformed")
     body, _, mac = text.rpartition(".")
     try:
-        number, user, since, expires_s = json.loads(_decode_base64(body.removeprefix(PREFIX)))
+        payload = _decode_base64(body.removeprefix(PREFIX))
+        number, user, since, expires_s = json.loads(payload)
         presented = _decode_base64(mac)
     except (ValueError, binascii.Error, RecursionError, TypeError):
         raise BadToken("the token is malformed") from None
@@ -61,7 +71,7 @@ def read_token(text: str, keys: Sequence[tuple[int, bytes]]) -> ShortToken:
         raise BadToken("the token is malformed")
     for known, secret in keys:
         if known == number and hmac.compare_digest(_mac(secret, body), presented):
-            return ShortToken(user, since, float(expires_s), number)
+            return ShortToken(user, since, float(expires_s), number, payload.endswith(_SLIDING_MARK))
     raise UnknownKey("the token is not signed with a key of this cluster")
 
 

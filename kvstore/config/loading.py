@@ -393,6 +393,7 @@ ends `kv serve` with exit code 2 and a message that says which, where it was giv
 
 Sizes may be written with `KiB`, `MiB` or `GiB`. Addresses are `HOST:PORT`, or `[::1]:PORT` for IPv6. Node names are 1
 to {name_chars} of `a-z 0-9 _ . -` with a letter or digit first. A path may begin with `~`.
+A listener on `[::]` accepts only IPv6, and one on `0.0.0.0` only IPv4.
 
 Each port has an address to listen on and one to advertise, which members and clients are given. On a host of its own,
 a node listens on `0.0.0.0` and has its host name in `peers`; every port then advertises that name.

@@ -106,9 +106,9 @@ class AuthService(Service):
     """The Auth service. Refusals use etcd's error messages."""
 
     async def authenticate(self, request: AuthenticateRequest, call: Call) -> AuthenticateResponse:
-        """A token for a password."""
+        """A token for a password. It expires only when unused: some clients never log in again."""
         try:
-            token, _ = await self.gate.login(request.name, request.password, call.address, call.left_s)
+            token, _ = await self.gate.login(request.name, request.password, call.address, call.left_s, sliding=True)
         except AuthRefused:
             raise EtcdError(*AUTH_NOT_ENABLED) from None
         except Unauthenticated:

@@ -216,7 +216,7 @@ class Locks(KeyValues, Leases):
 
     async def _wait(self, key: bytes, after_revision: int, call: Call) -> None:
         """Wait until `key` changes, or the credentials become invalid. Wakeups may be spurious."""
-        with suppress(Compacted):
+        with suppress(Compacted), self.renewing_token(call):
             async with aclosing(self._changes(self.store(call), key, after_revision, call)) as changes:
                 await anext(changes, None)
 

@@ -2,7 +2,8 @@
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import wraps
 from typing import Any, Final, TypeVar
@@ -182,12 +183,32 @@ class Service:
 
     def store(self, call: Call, *, lasting: bool = False) -> Store:
         """The store as the caller may use it. `lasting`: beyond the expiry of its token, as for etcd's watches;
-        deleting the user, changing its password or revoking a permission still ends it. Raises EtcdError, KvError.
+        revoking the token or a permission still ends it. Raises EtcdError, KvError.
         """
         caller = self.caller(call)
         if lasting and caller is not None:
-            caller = caller._replace(expires_s=float("inf"), key=None)
+            caller = caller.lasting()
         return self.layer.store(caller)
+
+    @contextmanager
+    def renewing_token(self, call: Call) -> Iterator[None]:
+        """Keep a sliding token from expiring during a stream or a wait. The client needs it afterwards: to add a watch,
+        to unlock, or to resume at another node.
+        """
+        if not call.token:
+            yield
+            return
+        renewing = asyncio.create_task(self._keep_renewing(call.token))
+        try:
+            yield
+        finally:
+            renewing.cancel()
+
+    async def _keep_renewing(self, token: str) -> None:
+        while True:
+            with suppress(KvError):  # the call checks its credentials itself
+                self.gate.caller(authorization_of(token))
+            await asyncio.sleep(self.gate.renewal_interval_s)
 
     async def wait_for_leader(self, call: Call) -> None:
         """Returns once this node has a leader and can serve. Clients give up on "no leader", so a short election is

@@ -100,8 +100,9 @@ class Services(AuthService, Maintenance, Watches, Locks):
                 await self.wait_for_leader(call)
             answers = self._handler_for(method)(requests, call)
             try:
-                async for answer in answers:
-                    yield answer
+                with self.renewing_token(call):
+                    async for answer in answers:
+                        yield answer
             finally:
                 await answers.aclose()
         except Exception as error:

@@ -9,6 +9,7 @@ from kvstore.node.health import UnavailableListeners
 from kvstore.node.request_timeouts import AppliedWaits, RequestTimeouts
 from kvstore.node.store import CollectionsListener
 from kvstore.node.subscriber_counts import SubscriberCounts
+from kvstore.node.token_renewals import TokenRenewals
 from kvstore.node.watches import Watches
 from kvstore.state.machine import Machine
 from kvstore.util.memory_budget import MemoryBudget
@@ -33,6 +34,7 @@ class AppliedState:
         self.deadlines = deadlines
         self.budget = MemoryBudget(loop.time)
         self.subscriber_counts = SubscriberCounts()
+        self.token_renewals = TokenRenewals()
         self._set_machine(machine)
         self.expiry_clock = ExpiryClock(monotonic, self)
         self.clock_ms = self.expiry_clock.now_ms

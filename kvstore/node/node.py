@@ -70,6 +70,7 @@ from kvstore.node.recovery.snapshots import Compaction, Offload
 from kvstore.node.request_timeouts import AppliedWaits, Expired, RequestTimeouts
 from kvstore.node.store import Written
 from kvstore.node.subscriber_reports import SubscriberReports
+from kvstore.node.token_gossip import TokenGossip
 from kvstore.node.watches import Watch, WatchTarget
 from kvstore.node.writes import Writes
 from kvstore.raft.context import RaftSettings
@@ -310,6 +311,7 @@ class Node(AppliedState):
         identity = opened.identity
         self._subscriber_reports = SubscriberReports(context, self.subscriber_counts)
         self.refresh_subscriber_counts = self._subscriber_reports.refresh
+        self._token_gossip = TokenGossip(context, self.token_renewals, self.clock)
         self.removal = RemovalCheck(context)
         own = self.announcements.own._replace(priority=settings.priority)
         self._overview = Overview(
@@ -420,6 +422,7 @@ class Node(AppliedState):
         self._drains.close()
         self.health.close()
         self._subscriber_reports.close()
+        self._token_gossip.close()
         self.commit_watchdog.close()
         self.engine.stop()
         self.renewal.close()
@@ -754,6 +757,7 @@ class Node(AppliedState):
         self.announcements.on_handshake(peer)
         self._leaders.on_message(peer.name)
         self.engine.peer_connected(peer)
+        self._token_gossip.on_connected(peer.name)
 
     def peer_disconnected(self, name: str) -> None:
         """The connection to `name` is down."""

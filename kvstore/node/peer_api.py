@@ -21,6 +21,7 @@ from kvstore.node.alarms import Alarm
 from kvstore.node.calls import Body, Method
 from kvstore.node.store import Written
 from kvstore.node.subscriber_counts import Row
+from kvstore.node.token_renewals import Renewal
 from kvstore.raft.interfaces import Backlog
 from kvstore.util.tuples import new_tuple
 
@@ -517,6 +518,17 @@ class MemoryReport(Body, frozen=True):
 
 
 LOW_MEMORY: Final = Method("low_memory", MemoryReport, Empty)
+
+# -- tokens
+
+
+class RenewalsReport(Body, frozen=True):
+    """Renewals of sliding tokens that the peer may not have yet."""
+
+    renewals: list[Renewal]
+
+
+RENEW_TOKENS: Final = Method("renew_tokens", RenewalsReport, Empty)
 
 # -- Redis subscribers
 

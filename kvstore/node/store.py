@@ -16,6 +16,7 @@ from kvstore.model.results import ClusterView, LeaseAnswer, OpResult, ReadAnswer
 from kvstore.model.streams import EventId
 from kvstore.node.queries import Query
 from kvstore.node.subscriber_counts import SubscriberCounts
+from kvstore.node.token_renewals import TokenRenewals
 from kvstore.node.watches import Event
 from kvstore.state.auth import Auth
 from kvstore.state.machine import Machine
@@ -241,6 +242,7 @@ class NodeStore(DataStore, Protocol):
     budget: MemoryBudget
     """The memory budget for this process's client buffers."""
     subscriber_counts: SubscriberCounts
+    token_renewals: TokenRenewals
 
     # -- the applied state
 

@@ -22,6 +22,7 @@ from kvstore.node.node import Node
 from kvstore.node.queries import Query
 from kvstore.node.store import NO_ENTRY, Backup, Entry, Pending, Result
 from kvstore.node.subscriber_counts import THIS_PROCESS, Row, Source
+from kvstore.node.token_renewals import Renewal
 from kvstore.raft.interfaces import Status
 from kvstore.transport.interfaces import Peer
 from kvstore.util.request_context import RequestContext
@@ -112,6 +113,7 @@ class Feed:
             ensure_fresh=self._ensure_fresh,
             observe_stamp=lambda stamp: node.observe_stamp(Stamp(*stamp)),
             subscribers=lambda rows: node.subscriber_counts.update(self._number, rows),
+            token_renewals=node.token_renewals.merge,
             close_backup=self._close_backup,
             open_backup=self._open_backup,
         )
@@ -145,6 +147,7 @@ class Feed:
         if self._loaded:
             self._node.subscriber_counts.observers.remove(self._send_subscribers)
             self._node.subscriber_counts.update(self._number, None)
+            self._node.token_renewals.observers.remove(self._send_renewals)
         self._unloaded = None
         self._backlog.clear()
         for number in list(self._backups):
@@ -168,6 +171,8 @@ class Feed:
         self._node.subscriber_counts.observers.append(self._send_subscribers)
         for source, table in self._node.subscriber_counts.tables.items():
             self._send_subscribers(source, [*table.rows()])
+        self._node.token_renewals.observers.append(self._send_renewals)
+        self._send_renewals([*self._node.token_renewals.expiries.items()])
         link.notify("loaded")
         self._send_heartbeat()
 
@@ -228,6 +233,9 @@ class Feed:
     def _send_subscribers(self, source: Source, rows: Sequence[Row] | None) -> None:
         if source != self._number:
             self._send_change(self.link.pack("subscribers", _MAIN_PROCESS if source == THIS_PROCESS else source, rows))
+
+    def _send_renewals(self, renewals: Sequence[Renewal]) -> None:
+        self._send_change(self.link.pack("token_renewals", renewals))
 
     def _send_node_state(self) -> None:
         """Precedes the messages of each flush, so that responses show the present stamp and leader."""

@@ -147,6 +147,7 @@ class _Process:
         audit = _AuditForwarder(config.audit_kinds, self._link) if config.audit_log else None
         clock = SteadyClock(replica.host_clock, lambda: replica.machine.clock_drift_ms_max)
         gate = protocols.authenticator(config, replica, clock, audit, WorkerAuthenticator)
+        replica.token_renewals.observers.append(lambda _new: replica.token_renewals.drop_expired(gate.now_s()))
         tls = protocols.certificates(config)
         self._link.handle(reload=lambda: None if tls is None else tls.refresh_now())
         metrics.watch("kv_slow_requests_total", lambda: slow.total)

@@ -154,8 +154,10 @@ class Replica(AppliedState):
             expiry_clock=self.expiry_clock.on_reading,
             heartbeat=self._on_heartbeat,
             subscribers=self.subscriber_counts.update,
+            token_renewals=self.token_renewals.merge,
         )
         self.subscriber_counts.observers.append(self._send_subscribers)
+        self.token_renewals.observers.append(partial(link.notify, "token_renewals"))
         link.notify("load")
         self._timer = loop.call_later(limits.WORKER_HEARTBEAT_S, self._check_contact)
 

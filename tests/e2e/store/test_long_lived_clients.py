@@ -11,13 +11,13 @@ from itertools import count
 
 import pytest
 
-from tests.support.programs.long_lived import http_apps, redis_apps
+from tests.support.programs.long_lived import etcd_apps, http_apps, redis_apps
 from tests.support.programs.long_lived.deployment import SESSION_S, TOKEN_S, Deployment
 from tests.support.steady import PATIENCE_S
 
 pytestmark = pytest.mark.long
 
-PROTOCOLS = {"http": http_apps, "redis": redis_apps}
+PROTOCOLS = {"etcd": etcd_apps, "http": http_apps, "redis": redis_apps}
 PAUSE_S = 0.5
 ROUNDS_TO_RECOVER = 10
 """A library has recovered after this many successful rounds in a row: each pooled connection may fail once."""

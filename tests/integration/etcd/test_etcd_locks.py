@@ -6,24 +6,18 @@ from collections.abc import AsyncIterator
 import grpc
 import pytest
 
-from kvstore import limits
-from kvstore.auth import Authenticator
 from kvstore.client import AsyncClient, LockTimeout
 from kvstore.etcd.proto import lock_pb2
 from kvstore.etcd.proto.election_pb2 import CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest
-from kvstore.etcd.proto.rpc_pb2 import LeaseGrantRequest, LeaseLeasesRequest, RangeRequest
 from kvstore.etcd.records import LEASES_FROM
 from kvstore.etcd.service import Call
 from kvstore.http import HttpServer
 from kvstore.model import commands
-from kvstore.model.auth import KEY_ADD, USER_DELETE, USER_PASSWORD, USER_REVOKE
 from kvstore.telemetry.metrics import Metrics
 from tests.support.programs.etcd import Stub, channel
 from tests.support.programs.etcdctl import ETCDCTL, AsyncEtcdctl
-from tests.support.security.tokens import FakeClock
-from tests.support.servers.accounts import ROOT_PASSWORD_RECORD, Accounts
-from tests.support.servers.etcd_server import EtcdFixture, etcd_with_auth
-from tests.support.steady import PATIENCE_S, eventually
+from tests.support.servers.etcd_server import EtcdFixture
+from tests.support.steady import eventually
 
 
 @pytest.fixture
@@ -171,36 +165,3 @@ async def test_slow_observer_gets_every_value_of_every_leader_that_the_history_h
     etcd.store.apply(commands.compact(etcd.store.machine.revision))
     assert (await anext(observer)).kv.value == b"current"
     await observer.aclose()
-
-
-REVOCATIONS = {
-    "user deleted": (USER_DELETE, "app"),
-    "password changed": (USER_PASSWORD, "app", ROOT_PASSWORD_RECORD),
-    "role revoked": (USER_REVOKE, "app", "apps"),
-    "key forgotten": (KEY_ADD, bytes(32), 1),
-}
-
-
-@pytest.mark.parametrize("has_lease", [True, False])
-@pytest.mark.parametrize("reason", ["token expired", *REVOCATIONS])
-async def test_refused_waiter_leaves_the_queue(reason: str, has_lease: bool, monkeypatch) -> None:
-    monkeypatch.setattr(limits, "WATCH_PROGRESS_S", 0.01)
-    accounts, clock = Accounts(), FakeClock()
-    accounts.gate = Authenticator(accounts.store, clock=clock)
-    accounts.add_user("app", "apps", ["read", "write", "delete", "watch", "lease"], b"a/")
-    app = [("token", accounts.token("app", ttl_s=1_000))]
-    async with etcd_with_auth(accounts) as stub:
-        lease = (await stub.LeaseGrant(LeaseGrantRequest(TTL=600), metadata=app)).ID
-        # The key a/1 holds the lock.
-        waiting = stub.Lock(lock_pb2.LockRequest(name=b"a", lease=lease if has_lease else 0), metadata=app)
-        await eventually(lambda: len(accounts.store.watches))
-        if reason in REVOCATIONS:
-            accounts.change(*REVOCATIONS[reason])
-        else:
-            clock.s += 2_000
-        with pytest.raises(grpc.aio.AioRpcError, match=r"invalid auth token|permission denied"):
-            await asyncio.wait_for(waiting, PATIENCE_S)
-        root = [("token", accounts.token("root"))]
-        queue = await stub.Range(RangeRequest(key=b"a/", range_end=b"a0"), metadata=root)
-        assert [each.key for each in queue.kvs] == [b"a/1"]
-        assert [each.ID for each in (await stub.LeaseLeases(LeaseLeasesRequest(), metadata=root)).leases] == [lease]

@@ -2,8 +2,6 @@
 
 import base64
 import json
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from typing import Any
 
 from kvstore.etcd.members import Members
@@ -13,8 +11,6 @@ from kvstore.raft.interfaces import Status
 from kvstore.telemetry.metrics import Metrics
 from kvstore.tls.reloader import CertificateReloader
 from kvstore.transport.interfaces import Peer
-from tests.support.programs.etcd import Stub, channel
-from tests.support.servers.accounts import Accounts
 from tests.support.servers.http_server import HttpFixture
 
 
@@ -60,21 +56,6 @@ class EtcdFixture(HttpFixture):
     async def post(self, path: str, *lines: str, **members: Any) -> Any:
         """POSTs these fields and returns the response."""
         return (await self.request("POST", f"/v3/{path}", *lines, body=json.dumps(members).encode())).json
-
-
-@asynccontextmanager
-async def etcd_with_auth(accounts: Accounts) -> AsyncIterator[Stub]:
-    """A client of an etcd server for the store of `accounts`."""
-    members = Members(FakeConsensus(), "the cluster", lambda: 4096)
-    server = EtcdServer(
-        accounts.store, Metrics(), members=members, listen=("127.0.0.1", 0), gate=accounts.gate, drain_s=0
-    )
-    await server.start()
-    try:
-        async with channel("{}:{}".format(*server.address)) as connection:
-            yield Stub(connection)
-    finally:
-        await server.close()
 
 
 def b64(text: str | bytes) -> str:

@@ -82,6 +82,7 @@ CASES = {
     "membership/leader": (EMPTY, api.MembershipResponse(api.MembershipVerdict(True, 4))),
     "read_index": (EMPTY, api.LogIndex(5)),
     "receipt": (api.ReceiptRequest("n1.ffffffffff.1", 2000), api.ReceiptResponse("unknown", None, "lost")),
+    "renew_tokens": (api.RenewalsReport([((1, "app", 5, 900), 1890.0)]), EMPTY),
     "report_subscribers": (api.SubscribersReport(True, [(b"news", False, 2)]), api.SubscribersResponse(True)),
     "retire": (api.RetireRequest(), api.RetireResponse(0)),
     "status/plain": (api.StatusRequest(), api.StatusResponse(status(last_index=8))),

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from structlog.testing import capture_logs
 
 from kvstore import limits
-from kvstore.auth import Authenticator, jwt_tokens, passwords, tokens
+from kvstore.auth import Authenticator, Caller, jwt_tokens, passwords, tokens
 from kvstore.auth.authenticator import user_of
 from kvstore.auth.jwt_key_file import BadKeyFile, KeyFile, parse
 from kvstore.auth.login_throttle import LoginThrottle
@@ -244,7 +244,7 @@ def test_cache_is_bounded_and_invalidated_by_expiry_and_credential_changes(
 
 def test_certificate_authenticates_only_an_existing_user(auth_fixture: AuthFixture) -> None:
     named = {"subject": ((("commonName", "app"),),)}
-    assert auth_fixture.gate.caller(None, named) == ("app", "certificate", float("inf"), None, None, None)
+    assert auth_fixture.gate.caller(None, named) == Caller("app", "certificate")
     for certificate in (None, {}, {"subject": ((("commonName", "stranger"),),)}):
         with pytest.raises(Unauthenticated):
             auth_fixture.gate.caller(None, certificate)

@@ -1,0 +1,65 @@
+"""Every process of a cluster learns of the renewals of tokens, through faults."""
+
+import pytest
+
+from kvstore.testing.cluster import silence_logs
+from kvstore.testing.workers import SimClusterWithWorkers
+from tests.support.store.sim_levels import NODES, heal, isolate
+
+LIFETIME_S = 30
+FAULTS = {
+    "restart": (SimClusterWithWorkers.kill, SimClusterWithWorkers.start),
+    "pause": (SimClusterWithWorkers.pause, SimClusterWithWorkers.resume),
+    "partition": (isolate, lambda cluster, _name: heal(cluster)),
+}
+
+
+@pytest.fixture
+def cluster():
+    silence_logs()
+    cluster = SimClusterWithWorkers(NODES, seed=1)
+    cluster.start_all()
+    cluster.run_for(2.0)
+    yield cluster
+    cluster.close()
+
+
+def renew_in_worker(cluster, name, user, count):
+    async def renew(store):
+        expires_s = store.host_clock.wall_ms() / 1000 + LIFETIME_S
+        store.token_renewals.merge(((1, user, 1, number), expires_s) for number in range(count))
+
+    cluster.run(cluster.call_worker(cluster.workers[name], renew))
+    cluster.run_for(1.0)
+
+
+async def table_size(store):
+    return len(store.token_renewals.expiries)
+
+
+def size_in_worker(cluster, name):
+    return cluster.run(cluster.call_worker(cluster.workers[name], table_size))
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_member_that_was_away_gets_all_renewals(cluster, fault):
+    begin, end = FAULTS[fault]
+    renew_in_worker(cluster, "n3", "before", 1_000)
+    begin(cluster, "n3")
+    renew_in_worker(cluster, "n1", "meanwhile", 1)
+    assert size_in_worker(cluster, "n2") == 1_001
+    cluster.run_for(6.0)
+    end(cluster, "n3")
+    cluster.run_for(8.0)
+    assert size_in_worker(cluster, "n3") == 1_001
+
+
+def test_renewals_outlast_a_rolling_restart_until_they_expire(cluster):
+    renew_in_worker(cluster, "n1", "app", 1)
+    for name in NODES:
+        cluster.kill(name)
+        cluster.start(name)
+        cluster.run_for(2.0)
+    assert [size_in_worker(cluster, name) for name in NODES] == [1, 1, 1]
+    cluster.run_for(LIFETIME_S)
+    assert [cluster.run(cluster.call(name, table_size)) for name in NODES] == [0, 0, 0]
