@@ -56,7 +56,9 @@ class FirstElection:
     @property
     def waits_for(self) -> tuple[str, ...]:
         """The initial members that keep this node from voting: they have a log, or have not connected yet."""
-        if self._missing and self._context.journal.last_index > 1:
+        if not self._missing:
+            return ()
+        if self._context.journal.last_index > 1:
             self._missing.clear()
             self._founds = False
         return tuple(sorted(self._missing & self._have_logs if self._incomplete else self._missing))

@@ -53,6 +53,7 @@ from operator import attrgetter
 import msgspec
 
 from kvstore.storage.entry import EntryId, LogEntry
+from kvstore.util.tuples import new_tuple
 
 
 class AcceptedAppend(msgspec.Struct, frozen=True):
@@ -131,7 +132,7 @@ def normalise_append(
             if term_at(log, index) == term:
                 continue
             before = entry_at(log, index - 1)
-        new.append(LogEntry(command, index, term))
+        new.append(new_tuple(LogEntry, (command, index, term)))
 
     # Entries beyond the request may be left over from a deposed leader. Committing them would apply writes that the
     # cluster never made (R2).
