@@ -151,6 +151,8 @@ def _problem(reply: Reply, *, read: bool) -> KvError:
     if not isinstance(body.get("status"), int):
         body["status"] = reply.status
     error = from_problem(body)
+    if read and error.outcome == "unknown":
+        error.outcome = None  # a node takes a keepalive for a write, but it can be repeated like a read
     error.retry_after_s = _seconds(reply.headers.get("Retry-After"))
     if isinstance(error, Unauthenticated):
         error.add_note(_HOW_TO_AUTHENTICATE)

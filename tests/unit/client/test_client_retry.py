@@ -193,6 +193,12 @@ async def test_read_moves_on_after_an_internal_error(error: Reply) -> None:
     assert (await client(net).get(b"k")).value == b"v"
 
 
+async def test_keepalive_with_an_unknown_outcome_is_repeated() -> None:
+    gone = Reply(200, {}, b'{"leases":[],"gone":[7]}')
+    net = ScriptedTransport(by_endpoint(a=problem(DeadlineExceeded("the leader did not answer")), b=gone))
+    assert (await client(net).keep_alive(7)).gone == [7]
+
+
 class TestFailingEarly:
     async def test_refused_connections_fail_long_before_the_deadline(self) -> None:
         net = ScriptedTransport(lambda endpoint, number: NotSent("connection refused"))
