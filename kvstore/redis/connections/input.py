@@ -133,6 +133,7 @@ class Input:
 
     def on_output_paused(self) -> None:
         """The client does not read its replies, perhaps because it is still sending."""
+        self._account.touch()  # its stall begins now: until here it has waited for this node
         if self._paused:
             asyncio.get_running_loop().call_soon(self._pause_or_resume)  # it may evict, so not in the middle of a write
 
@@ -290,7 +291,9 @@ class Input:
             return
         self._session.end_transaction()
         if self._refused is None and not self.is_empty:
-            self._refuse_pipeline(_PIPELINE_TOO_LONG if self._output.paused else error_reply(reason))
+            # Without a deadlock, the pipeline may fit once other clients need less memory.
+            is_deadlocked = self._paused and self._output.paused and bool(self._unparsed)
+            self._refuse_pipeline(_PIPELINE_TOO_LONG if is_deadlocked else error_reply(reason))
         else:  # no command is waiting, or there is not even the memory to count them
             self.close()
             self.queue.append(ProtocolError(reason.detail, "OVERLOADED"))

@@ -73,6 +73,17 @@ async def test_client_that_reads_can_send_more_than_the_budget_and_evicts_no_oth
     assert not stalled.closed
 
 
+async def test_time_spent_waiting_for_the_node_is_not_a_stall_of_the_client(server):
+    budget, client = server.store.budget, await server.connect_with_small_buffers()
+    budget.bytes_max, server.store.gate = 8 << 20, asyncio.Event()
+    budget.clock = lambda: 0.0
+    client.writer.write(b"GET k\r\n" + ECHO * 2_000)
+    await eventually(lambda: budget.used > 3 << 20)
+    budget.clock = lambda: 3_600.0
+    server.store.gate.set()
+    assert [await client.read() for _ in range(2_001)].count(ECHOED) == 2_000
+
+
 async def test_burst_reaches_a_subscriber_in_one_write_and_in_order(server, monkeypatch):
     publisher, subscriber, writes = await server.connect(), await server.connect(), []
     for command in ("SUBSCRIBE a", "SUBSCRIBE b", "PSUBSCRIBE [bc]"):
