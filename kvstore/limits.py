@@ -257,7 +257,7 @@ REDIS_SUBSCRIPTIONS_MAX: Final = 128
 REDIS_CHANNELS_MAX: Final = 10_000
 REDIS_CHANNEL_PATTERN_BYTES_MAX: Final = 256
 REDIS_SUBSCRIBER_BYTES_MAX: Final = 8 << 20
-# Members report their numbers of subscribers to each other (`kvstore.node.subscriber_counts`).
+# Members report their numbers of subscribers to each other (`kvstore.node.local.subscriber_counts`).
 SUBSCRIBERS_REPORT_S: Final = 1.0
 SUBSCRIBERS_REPORT_ITEMS_MAX: Final = 256
 SUBSCRIBERS_REMOVAL_DELAY_S: Final = 0.02

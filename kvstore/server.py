@@ -29,11 +29,8 @@ from kvstore.encryption.keys import KeySource
 from kvstore.encryption.reloader import KeyReloader, open_vault
 from kvstore.errors import CorruptData, KvError, LocalError, StorageFull, Unauthenticated, UnknownFeatureLevel
 from kvstore.http.server import HttpServer
-from kvstore.node.alarms import CERTIFICATES, ENCRYPTION_KEYS, Alarm
-from kvstore.node.membership.connections import Connections
-from kvstore.node.node import Node
-from kvstore.node.recovery.backup_schedule import Schedule, ScheduledBackups
-from kvstore.node.recovery.directory import (
+from kvstore.node.base.alarms import CERTIFICATES, ENCRYPTION_KEYS, Alarm
+from kvstore.node.base.directory import (
     Bootstrap,
     DataDirectory,
     Identity,
@@ -42,8 +39,11 @@ from kvstore.node.recovery.directory import (
     lock_directory,
     open_directory,
 )
+from kvstore.node.lineage import LineageGuard
+from kvstore.node.membership.connections import Connections
+from kvstore.node.node import Node
+from kvstore.node.recovery.backup_schedule import Schedule, ScheduledBackups
 from kvstore.node.recovery.foreign_data import refuse_foreign_data
-from kvstore.node.recovery.lineage import LineageGuard
 from kvstore.node.recovery.record_check import verify_records
 from kvstore.raft.context import RaftSettings
 from kvstore.redis import RedisServer

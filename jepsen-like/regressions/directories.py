@@ -4,7 +4,7 @@ import random
 
 from kvstore.model import commands
 from kvstore.model.primitives import Stamp
-from kvstore.node.recovery.directory import Bootstrap, DataDirectory, open_directory
+from kvstore.node.base.directory import Bootstrap, DataDirectory, open_directory
 from kvstore.storage.snapshots import SnapshotInfo
 from kvstore.testing.disk import SimDisk
 

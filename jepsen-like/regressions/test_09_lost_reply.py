@@ -2,8 +2,8 @@
 
 PySyncObj: `SyncObj._checkCommandsToApply` keeps the callback in `__commandsWaitingReply` until the leader changes.
 
-kvstore: the library's forwarding is not used. `kvstore.node.calls.Calls` forwards with a deadline, and fails pending
-calls when their connection closes.
+kvstore: the library's forwarding is not used. `kvstore.node.base.calls.Calls` forwards with a deadline, and fails
+pending calls when their connection closes.
 """
 
 from pathlib import Path

@@ -2,7 +2,7 @@
 
 PySyncObj: `SyncObj.__loadDumpFile` clears the journal unless it begins exactly where the dump ends.
 
-kvstore: `kvstore.node.recovery.directory` keeps the entries after the snapshot if the log holds the snapshot's last
+kvstore: `kvstore.node.base.directory` keeps the entries after the snapshot if the log holds the snapshot's last
 entry.
 """
 

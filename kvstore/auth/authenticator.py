@@ -33,8 +33,8 @@ from kvstore.model import commands, permissions
 from kvstore.model.auth import ADMIN, KEY_ADD, Rights, is_name
 from kvstore.model.permissions import Need
 from kvstore.node import queries
+from kvstore.node.local.token_renewals import TokenId
 from kvstore.node.store import NodeStore
-from kvstore.node.token_renewals import TokenId
 from kvstore.state.auth import Auth
 from kvstore.telemetry.audit import AuditSink
 from kvstore.util.clock import Clock, SystemClock

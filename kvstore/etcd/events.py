@@ -7,7 +7,7 @@ from kvstore.etcd.proto import kv_pb2
 from kvstore.etcd.proto.rpc_pb2 import WatchResponse
 from kvstore.etcd.records import fill_key_value
 from kvstore.model.results import Change
-from kvstore.node.watches import ENCODING_COST_ITEMS, Event
+from kvstore.node.local.watches import ENCODING_COST_ITEMS, Event
 from kvstore.util import slices
 
 

@@ -35,8 +35,8 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import PRECONDITION_FAILED, OpResult, ReadAnswer
 from kvstore.net.http2.headers import Headers
 from kvstore.net.http2.stream import Stream
-from kvstore.node.refusals import refusal
 from kvstore.node.store import Entry, Pending, Result
+from kvstore.node.writes.refusals import refusal
 from kvstore.service import Store
 from kvstore.util.request_context import RequestContext, context_of
 

@@ -38,7 +38,7 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import RangeAnswer, Record
 from kvstore.model.transactions import EQUAL, TARGET_EXISTS, TARGET_MOD_REVISION, large_transaction
 from kvstore.node import queries
-from kvstore.node.awaited_writes import transact
+from kvstore.node.writes.awaited_writes import transact
 from kvstore.service import Store
 from kvstore.state.records import PACKED_VALUE_BYTES_MAX
 from kvstore.util import slices

@@ -46,7 +46,7 @@ from kvstore.model import commands, permissions
 from kvstore.model.auth import READ
 from kvstore.model.commands import MUST_BE_ABSENT, Op
 from kvstore.model.primitives import prefix_end
-from kvstore.node.watches import Event
+from kvstore.node.local.watches import Event
 from kvstore.service import Store
 from kvstore.util import slices
 

@@ -50,7 +50,7 @@ from kvstore.etcd.proto.rpc_pb2 import (
 )
 from kvstore.etcd.service import Call, Service
 from kvstore.model.primitives import Level
-from kvstore.node.alarms import DATA_FULL, DIVERGENCE, MEMORY_LOW
+from kvstore.node.base.alarms import DATA_FULL, DIVERGENCE, MEMORY_LOW
 from kvstore.storage.backup_files import BackupTrailer
 
 VERSION: Final = "3.5.24"

@@ -29,8 +29,8 @@ from kvstore.etcd.records import Span, span
 from kvstore.etcd.service import Call, Service, unavailable_error
 from kvstore.model.primitives import Level, prefix_end, successor
 from kvstore.node import queries
+from kvstore.node.local.watches import Event
 from kvstore.node.store import Watch
-from kvstore.node.watches import Event
 from kvstore.service import Store
 from kvstore.util import slices
 

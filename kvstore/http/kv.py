@@ -82,8 +82,8 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult, RangeAnswer, ReadAnswer, Record, WriteAnswer
 from kvstore.node import queries
 from kvstore.node.hinted.receipts import acknowledgement_stamp
-from kvstore.node.refusals import refusal
 from kvstore.node.store import Entry, Result
+from kvstore.node.writes.refusals import refusal
 from kvstore.util import slices
 from kvstore.util.memory_budget import Account
 

@@ -49,7 +49,8 @@ from kvstore.model.primitives import Level, Stamp, prefix_end
 from kvstore.model.results import Record
 from kvstore.model.streams import show_id
 from kvstore.model.txn_steps import Comparison, Step
-from kvstore.node import awaited_writes, queries
+from kvstore.node import queries
+from kvstore.node.writes import awaited_writes
 
 _RELATIONS: Final = {
     "=": transactions.EQUAL,

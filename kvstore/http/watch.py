@@ -46,8 +46,8 @@ from kvstore.http.operations import (
 from kvstore.http.request import Request, Services
 from kvstore.model.lineage import began_ms
 from kvstore.model.results import Change
+from kvstore.node.local.watches import ENCODING_COST_ITEMS, Event
 from kvstore.node.store import Watch
-from kvstore.node.watches import ENCODING_COST_ITEMS, Event
 from kvstore.util import slices
 
 # A buffering proxy (nginx) would hold changes back.

@@ -2,7 +2,8 @@
 
 A node stops at a command that it does not know. So a new operation, and any change to the result of an entry, to a
 digest or to a stored format, applies only from a new feature level. The level is part of the replicated state
-(`feature_level`, 1 if absent). The leader raises it once every member has announced it (`kvstore.node.feature_level`).
+(`feature_level`, 1 if absent). The leader raises it once every member has announced it
+(`kvstore.node.admission.feature_level`).
 That is permanent: an older version can no longer be a member.
 
 The entry that raises the level, and the `settings` in a snapshot's header, must stay readable for older versions, so

@@ -19,7 +19,7 @@ T = TypeVar("T", bound=Step)
 
 
 class QuotaRole(Enum):
-    """How a step is treated once a storage limit is reached (`kvstore.node.quota`)."""
+    """How a step is treated once a storage limit is reached (`kvstore.node.admission.quota`)."""
 
     WRITE = auto()
     """It is refused, unless it frees room or writes a lock or a protected key."""

@@ -3,14 +3,14 @@
 import asyncio
 from collections.abc import Callable
 
+from kvstore.node.base.request_timeouts import AppliedWaits, RequestTimeouts
 from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.datatypes.streams import StreamWaits
-from kvstore.node.health import UnavailableListeners
-from kvstore.node.request_timeouts import AppliedWaits, RequestTimeouts
+from kvstore.node.health.health import UnavailableListeners
+from kvstore.node.local.subscriber_counts import SubscriberCounts
+from kvstore.node.local.token_renewals import TokenRenewals
+from kvstore.node.local.watches import Watches
 from kvstore.node.store import CollectionsListener
-from kvstore.node.subscriber_counts import SubscriberCounts
-from kvstore.node.token_renewals import TokenRenewals
-from kvstore.node.watches import Watches
 from kvstore.state.machine import Machine
 from kvstore.util.memory_budget import MemoryBudget
 

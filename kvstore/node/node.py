@@ -20,59 +20,59 @@ from kvstore.model.member_health import why_unhealthy
 from kvstore.model.membership import Configuration
 from kvstore.model.primitives import HybridClock, Level
 from kvstore.model.results import ClusterView, LeaseAnswer, Receipt
-from kvstore.node.alarms import FORMER_MEMBER, Alarms
-from kvstore.node.all_reads import ReplicaComparison
+from kvstore.node.admission.feature_level import Announcements, FeatureLevel
+from kvstore.node.admission.proposals import Proposals
+from kvstore.node.admission.quota import Quota
+from kvstore.node.admission.revision_base import RevisionBase
 from kvstore.node.applied import AppliedState
-from kvstore.node.awaited_writes import write_one
-from kvstore.node.calls import Calls
+from kvstore.node.base.alarms import FORMER_MEMBER, Alarms
+from kvstore.node.base.calls import Calls
+from kvstore.node.base.context import NodeContext
+from kvstore.node.base.directory import Bootstrap, DataDirectory, first_configuration
+from kvstore.node.base.fence import Fence
+from kvstore.node.base.leader_tracker import LeaderTracker
+from kvstore.node.base.request_timeouts import AppliedWaits, Expired, RequestTimeouts
 from kvstore.node.clocks.log_clock import LogClock, SteadyClock
 from kvstore.node.clocks.monitor import ClockMonitor
 from kvstore.node.clocks.resume import resume_clock
-from kvstore.node.commit_watchdog import CommitWatchdog
-from kvstore.node.context import NodeContext
 from kvstore.node.datatypes.streams import check_claim_bound
-from kvstore.node.expiry import KeyExpiry
-from kvstore.node.feature_level import Announcements, FeatureLevel
-from kvstore.node.fence import Fence
-from kvstore.node.health import Health, join_instructions
+from kvstore.node.gossip.subscriber_reports import SubscriberReports
+from kvstore.node.gossip.token_gossip import TokenGossip
+from kvstore.node.health.commit_watchdog import CommitWatchdog
+from kvstore.node.health.health import Health, join_instructions
+from kvstore.node.health.low_memory import LowMemory
+from kvstore.node.health.overdue_syncs import OverdueSyncs
 from kvstore.node.hinted.barrier import HintBarrier
 from kvstore.node.hinted.drains import Drains
 from kvstore.node.hinted.duplicates import DuplicateCheck
 from kvstore.node.hinted.handoff import Forwarder
 from kvstore.node.hinted.hints import HintLog
 from kvstore.node.hinted.local_writes import LocalWrites
-from kvstore.node.hinted.overlay import OverlayEntry, OverlaySubscriber
 from kvstore.node.hinted.receipts import Receipts
 from kvstore.node.hinted.retirement import Retirement
 from kvstore.node.hinted.voter_status import VoterStatus
-from kvstore.node.leader_tracker import LeaderTracker
-from kvstore.node.leases import LeaseKeeper
-from kvstore.node.low_memory import LowMemory
+from kvstore.node.leases.expiry import KeyExpiry
+from kvstore.node.leases.leases import LeaseKeeper
+from kvstore.node.local.overlay import OverlayEntry, OverlaySubscriber
+from kvstore.node.local.watches import Watch, WatchTarget
 from kvstore.node.membership.members import Membership
 from kvstore.node.membership.overview import DIGEST_EVERY_ENTRIES, Overview
 from kvstore.node.membership.preflight import Preflight
 from kvstore.node.membership.priority import PriorityHandover
 from kvstore.node.membership.removal import RemovalCheck
-from kvstore.node.overdue_syncs import OverdueSyncs
-from kvstore.node.proposals import Proposals
-from kvstore.node.quota import Quota
-from kvstore.node.read_index import QuorumReads
-from kvstore.node.reads import Reads
+from kvstore.node.reads.all_reads import ReplicaComparison
+from kvstore.node.reads.read_index import QuorumReads
+from kvstore.node.reads.reads import Reads
 from kvstore.node.recovery.auth_replay import last_auth_change
 from kvstore.node.recovery.backups import Backup, Backups
-from kvstore.node.recovery.directory import Bootstrap, DataDirectory, first_configuration
 from kvstore.node.recovery.disk_recovery import DiskRecovery
 from kvstore.node.recovery.key_rotation import KeyRotation
-from kvstore.node.recovery.revision_base import RevisionBase
 from kvstore.node.recovery.snapshot_load import IncrementalSnapshotLoad
 from kvstore.node.recovery.snapshot_repair import SnapshotRepair
 from kvstore.node.recovery.snapshots import Compaction, Offload
-from kvstore.node.request_timeouts import AppliedWaits, Expired, RequestTimeouts
 from kvstore.node.store import Written
-from kvstore.node.subscriber_reports import SubscriberReports
-from kvstore.node.token_gossip import TokenGossip
-from kvstore.node.watches import Watch, WatchTarget
-from kvstore.node.writes import Writes
+from kvstore.node.writes.awaited_writes import write_one
+from kvstore.node.writes.writes import Writes
 from kvstore.raft.context import RaftSettings
 from kvstore.raft.follower import Diverged
 from kvstore.raft.interfaces import ProposalCallback

@@ -17,11 +17,11 @@ from kvstore.model.commands import HintedPut, HintedWrite, Op
 from kvstore.model.fields import Unsigned
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import OpResult
-from kvstore.node.alarms import Alarm
-from kvstore.node.calls import Body, Method
+from kvstore.node.base.alarms import Alarm
+from kvstore.node.base.calls import Body, Method
+from kvstore.node.local.subscriber_counts import Row
+from kvstore.node.local.token_renewals import Renewal
 from kvstore.node.store import Written
-from kvstore.node.subscriber_counts import Row
-from kvstore.node.token_renewals import Renewal
 from kvstore.raft.interfaces import Backlog
 from kvstore.util.tuples import new_tuple
 

@@ -20,7 +20,7 @@ from kvstore.model.permissions import Need
 from kvstore.model.primitives import Stamp, successor
 from kvstore.model.results import RangeAnswer, ReadAnswer, Record
 from kvstore.model.settings import with_defaults
-from kvstore.node.hinted.overlay import Overlay
+from kvstore.node.local.overlay import Overlay
 from kvstore.state.auth import Auth
 from kvstore.state.machine import Compacted as NotKept
 from kvstore.state.machine import Machine

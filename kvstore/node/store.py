@@ -14,10 +14,10 @@ from kvstore.model.footprints import Footprint
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import ClusterView, LeaseAnswer, OpResult, ReadAnswer, Receipt, Record
 from kvstore.model.streams import EventId
+from kvstore.node.local.subscriber_counts import SubscriberCounts
+from kvstore.node.local.token_renewals import TokenRenewals
+from kvstore.node.local.watches import Event
 from kvstore.node.queries import Query
-from kvstore.node.subscriber_counts import SubscriberCounts
-from kvstore.node.token_renewals import TokenRenewals
-from kvstore.node.watches import Event
 from kvstore.state.auth import Auth
 from kvstore.state.machine import Machine
 from kvstore.util.clock import Clock
@@ -342,7 +342,7 @@ class NodeStore(DataStore, Protocol):
         """Advance the hybrid clock past a client's stamp, unless that exceeds the allowed clock drift."""
 
     def ready(self) -> str | None:
-        """None if the node can serve, otherwise the reason (`kvstore.node.health`)."""
+        """None if the node can serve, otherwise the reason (`kvstore.node.health.health`)."""
 
     def why_unhealthy(self) -> str | None:
         """None if a majority can count on this node, otherwise the reason (`kvstore.model.member_health`)."""

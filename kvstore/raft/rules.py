@@ -39,8 +39,8 @@ R15 Bulk data between a leader and its follower carries keepalives of the term i
     counts as contact for R7, R8 and R10. It never counts for reads, staleness or changes of members. A former leader
     sends no keepalives, so its traffic prevents no election.
 R16 Contact is not progress. A leader that cannot commit in time steps down if another majority could
-    (`kvstore.node.commit_watchdog`). A node whose sync is overdue goes on taking part in Raft, but
-    leaves the leadership and its clients to a healthier majority (`kvstore.node.overdue_syncs`).
+    (`kvstore.node.health.commit_watchdog`). A node whose sync is overdue goes on taking part in Raft, but
+    leaves the leadership and its clients to a healthier majority (`kvstore.node.health.overdue_syncs`).
 R17 A node that computes for long without a turn of its event loop is reported as busy by a process of its own. Between
     a leader and its follower of the same term, a report counts as contact for R7, R8, R10 and R16, for at most
     BUSY_TURN_S_MAX after the last Raft message. It never counts for reads, staleness, readiness or changes of members.

@@ -17,8 +17,8 @@ from kvstore import limits
 from kvstore.errors import Overloaded
 from kvstore.model.permissions import Need
 from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
+from kvstore.node.local.subscriber_counts import THIS_PROCESS, Row, Source
 from kvstore.node.store import NodeStore
-from kvstore.node.subscriber_counts import THIS_PROCESS, Row, Source
 from kvstore.redis import publisher_throttle
 from kvstore.redis.patterns import Glob, match_size
 from kvstore.redis.transactions import claims

@@ -1,7 +1,7 @@
 """The last guard against the kernel's out-of-memory killer. The quota uses estimates; this uses the kernel's figures.
 
 MG1. A node is low on memory when less than a margin is available under one of its limits: `memory_bytes_max`, a control
-     group's, or the machine's. Writes that add data are then refused (`kvstore.node.low_memory`).
+     group's, or the machine's. Writes that add data are then refused (`kvstore.node.health.low_memory`).
 MG2. A limit is ignored while the node itself uses only a small share of it. Other programs have caused the shortage,
      and stopping the cluster's writes would not end it.
 MG3. A process keeps much of the memory that deletes have freed, and reuses it. So writes also resume while the data is
@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from kvstore import limits
+from kvstore.node.admission.quota import format_mib
 from kvstore.node.node import Node
-from kvstore.node.quota import format_mib
 from kvstore.runtime import memory
 from kvstore.runtime.memory import MemoryLimit
 

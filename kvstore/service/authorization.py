@@ -30,8 +30,8 @@ from kvstore.model.permissions import Need
 from kvstore.model.primitives import Level
 from kvstore.model.results import AUTH_OLD, OpResult, ReadAnswer
 from kvstore.node import queries
-from kvstore.node.awaited_writes import submit_future
 from kvstore.node.store import NO_ENTRY, Entry, NodeStore, Pending, Result
+from kvstore.node.writes.awaited_writes import submit_future
 from kvstore.state.auth import Auth
 from kvstore.util.request_context import REQUEST, RequestContext
 

@@ -21,10 +21,10 @@ from kvstore.model.operations import op_bytes
 from kvstore.model.primitives import Level
 from kvstore.model.results import Record, WriteAnswer
 from kvstore.node import queries
-from kvstore.node.awaited_writes import submit_future, write_answer
 from kvstore.node.queries import Query, State
 from kvstore.node.store import Entry, Result
-from kvstore.node.writes import parts
+from kvstore.node.writes.awaited_writes import submit_future, write_answer
+from kvstore.node.writes.writes import parts
 from kvstore.service.store import Store
 from kvstore.util import slices
 

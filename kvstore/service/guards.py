@@ -8,8 +8,8 @@ from kvstore import limits
 from kvstore.auth import Authenticator, Caller
 from kvstore.errors import KvError, Unauthenticated
 from kvstore.model.permissions import Need
+from kvstore.node.local.watches import Event
 from kvstore.node.store import Backup, Watch, WatchEnd
-from kvstore.node.watches import Event
 
 
 class _Closed(NamedTuple):

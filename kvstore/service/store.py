@@ -15,10 +15,10 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import ClusterView, LeaseAnswer, Receipt
 from kvstore.model.streams import EventId
 from kvstore.node import queries
-from kvstore.node.alarms import DIVERGENCE
-from kvstore.node.awaited_writes import write_one
+from kvstore.node.base.alarms import DIVERGENCE
 from kvstore.node.queries import Query
 from kvstore.node.store import Backup, NodeStore, Pending, Watch, Written
+from kvstore.node.writes.awaited_writes import write_one
 from kvstore.service.authorization import AuthorizedRead, AuthorizedWrite, Authorizer, NotCaughtUp
 from kvstore.service.guards import GuardedBackup, GuardedWatch
 

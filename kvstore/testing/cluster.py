@@ -28,11 +28,11 @@ from kvstore.model import commands
 from kvstore.model.primitives import Level
 from kvstore.model.results import RangeAnswer, ReadAnswer, WriteAnswer
 from kvstore.node import queries
-from kvstore.node.awaited_writes import submit_future, write_answer
+from kvstore.node.base.directory import Bootstrap, DataDirectory, cluster_id_of, open_directory
 from kvstore.node.membership.connections import Connections
 from kvstore.node.node import Node
-from kvstore.node.recovery.directory import Bootstrap, DataDirectory, cluster_id_of, open_directory
 from kvstore.node.store import DataStore
+from kvstore.node.writes.awaited_writes import submit_future, write_answer
 from kvstore.raft.context import RaftSettings
 from kvstore.testing.disk import KEPT, Fate, PowerLoss, SimDisk
 from kvstore.testing.invariants import InvariantBroken, Invariants, NodeMonitor

@@ -31,8 +31,8 @@ from kvstore.client.runner import LoopThread
 from kvstore.errors import LeaseNotFound, Outcome
 from kvstore.model import commands, steps
 from kvstore.model.features import LEVEL
+from kvstore.node.base.directory import Bootstrap, open_directory
 from kvstore.node.node import Node
-from kvstore.node.recovery.directory import Bootstrap, open_directory
 from kvstore.raft.context import RaftSettings
 from kvstore.redis import RedisServer
 from kvstore.telemetry.metrics import Metrics

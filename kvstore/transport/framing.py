@@ -48,7 +48,7 @@ class FrameTooLong(ValueError):
 
 
 class Lineage(msgspec.Struct, array_like=True, frozen=True):
-    """What a node tells the members of other clusters about its own (`kvstore.node.recovery.lineage`).
+    """What a node tells the members of other clusters about its own (`kvstore.node.lineage`).
 
     `began_ms`: when it was founded or restored; 0 if that was not recorded, None if it has not begun yet. `replaces`:
     the token digests of the clusters whose members must stop serving. `fenced`: this node has stopped for that reason.

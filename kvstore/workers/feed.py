@@ -17,12 +17,12 @@ from kvstore.model.commands import ops_from_wire
 from kvstore.model.footprints import Footprint
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import AUTH_OLD, ClusterView, OpResult
-from kvstore.node.hinted.overlay import OverlayEntry
+from kvstore.node.local.overlay import OverlayEntry
+from kvstore.node.local.subscriber_counts import THIS_PROCESS, Row, Source
+from kvstore.node.local.token_renewals import Renewal
 from kvstore.node.node import Node
 from kvstore.node.queries import Query
 from kvstore.node.store import NO_ENTRY, Backup, Entry, Pending, Result
-from kvstore.node.subscriber_counts import THIS_PROCESS, Row, Source
-from kvstore.node.token_renewals import Renewal
 from kvstore.raft.interfaces import Status
 from kvstore.transport.interfaces import Peer
 from kvstore.util.request_context import RequestContext

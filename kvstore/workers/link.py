@@ -17,7 +17,7 @@ import structlog
 
 from kvstore import limits, write_failures
 from kvstore.errors import DeadlineExceeded, InternalError, KvError, NodeOutdated, NoLeader, Overloaded, from_problem
-from kvstore.node.request_timeouts import RequestTimeouts
+from kvstore.node.base.request_timeouts import RequestTimeouts
 
 log = structlog.get_logger("kvstore.workers")
 

@@ -24,14 +24,14 @@ from kvstore.model.operations import op_bytes
 from kvstore.model.primitives import ZERO_STAMP, Level, Stamp
 from kvstore.model.results import ClusterView, LeaseAnswer, OpResult, ReadAnswer, Receipt, Record
 from kvstore.node.applied import AppliedState
-from kvstore.node.awaited_writes import write_one
-from kvstore.node.hinted.overlay import Overlay, OverlayEntry
+from kvstore.node.local.overlay import Overlay, OverlayEntry
+from kvstore.node.local.subscriber_counts import THIS_PROCESS, Row, Source
+from kvstore.node.local.watches import Watch, WatchTarget
 from kvstore.node.queries import Query, State, execute
-from kvstore.node.reads import AwaitedFreshness
+from kvstore.node.reads.reads import AwaitedFreshness
 from kvstore.node.store import NO_ENTRY, Entry, Pending, Result, Written
-from kvstore.node.subscriber_counts import THIS_PROCESS, Row, Source
-from kvstore.node.watches import Watch, WatchTarget
-from kvstore.node.writes import DEADLINE_TOLERANCE_S, parts
+from kvstore.node.writes.awaited_writes import write_one
+from kvstore.node.writes.writes import DEADLINE_TOLERANCE_S, parts
 from kvstore.raft.interfaces import Status
 from kvstore.state.machine import Machine, MachineLoader
 from kvstore.transport.interfaces import Peer

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 
 from kvcluster.supervisor import START_TIMEOUT_S
 from kvcluster.topology import HOST, free_ports
-from kvstore.node.recovery.directory import Bootstrap
+from kvstore.node.base.directory import Bootstrap
 from kvstore.node.recovery.new_cluster import restore
 from kvstore.storage.disk import OsDisk
 from kvstore.tls import authority

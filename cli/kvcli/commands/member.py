@@ -145,8 +145,8 @@ def recover(old: str, yes: bool, without_auth: bool, config_path: str | None, **
     start it and add members (kv member add).
     """
     from kvstore.config import load
+    from kvstore.node.base.directory import bootstrap_of
     from kvstore.node.recovery import new_cluster
-    from kvstore.node.recovery.directory import bootstrap_of
     from kvstore.storage.disk import OsDisk
 
     config = load(flags, os.environ, config_path)
@@ -176,8 +176,8 @@ def unfence(directory: str) -> int:
 
     Exit code 1 if the node is not fenced.
     """
-    from kvstore.node.recovery.directory import has_identity
-    from kvstore.node.recovery.lineage import lift_fence
+    from kvstore.node.base.directory import has_identity
+    from kvstore.node.lineage import lift_fence
     from kvstore.storage.disk import OsDisk
 
     if not has_identity(OsDisk(), directory):

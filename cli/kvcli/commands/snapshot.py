@@ -163,8 +163,8 @@ def restore(file: str, without_auth: bool, config_path: str | None, **flags: Any
     older watches get 410 compacted.
     """
     from kvstore.config import load
+    from kvstore.node.base.directory import bootstrap_of
     from kvstore.node.recovery import new_cluster
-    from kvstore.node.recovery.directory import bootstrap_of
     from kvstore.storage.disk import OsDisk
 
     config = load(flags, os.environ, config_path)

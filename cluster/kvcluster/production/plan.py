@@ -15,7 +15,7 @@ from kvstore import limits
 from kvstore.config import SETTINGS, Address, ConfigError, ServerConfig, load, parse_address, parse_name
 from kvstore.errors import LocalError
 from kvstore.model.auth import ROOT
-from kvstore.node.recovery.lineage import token_digest
+from kvstore.node.lineage import token_digest
 
 FORMAT: Final = 1
 DEFAULT_PORTS: Final = {"http": 8480, "peer": 8481, "redis": 6379, "etcd": 2379}

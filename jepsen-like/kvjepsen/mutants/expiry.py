@@ -8,7 +8,7 @@ from unittest import mock
 
 from kvstore.model import commands
 from kvstore.node.clocks.expiry_clock import ExpiryClock
-from kvstore.node.lease_timers import LeaseTimers
+from kvstore.node.leases.lease_timers import LeaseTimers
 from kvstore.state import expiry
 from kvstore.state.expiry_deadlines import Deadlines
 from kvstore.storage.entry import REGULAR_ENTRY, LogEntry

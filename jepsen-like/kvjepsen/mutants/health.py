@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest import mock
 
-from kvstore.node.health import Health
+from kvstore.node.health.health import Health
 from kvstore.raft.busy_reports import BusyReports
 from kvstore.raft.node import RaftNode
 from kvstore.runtime.busy_reporter_child import LongTurnDetector

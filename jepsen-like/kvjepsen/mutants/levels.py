@@ -10,14 +10,14 @@ from unittest import mock
 
 from kvstore.errors import KvError
 from kvstore.model.primitives import HybridClock
-from kvstore.node import all_reads
 from kvstore.node.hinted.barrier import HintBarrier
 from kvstore.node.hinted.drains import Drains
 from kvstore.node.hinted.handoff import Forwarder
 from kvstore.node.hinted.hints import HintLog
-from kvstore.node.hinted.overlay import Overlay
+from kvstore.node.local.overlay import Overlay
 from kvstore.node.peer_api import HintsRequest, LogIndex
-from kvstore.node.read_index import QuorumReads
+from kvstore.node.reads import all_reads
+from kvstore.node.reads.read_index import QuorumReads
 from kvstore.raft.follower import Follower
 from kvstore.raft.interfaces import ReadCallback
 from kvstore.raft.leader import Leadership

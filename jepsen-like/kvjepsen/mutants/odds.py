@@ -18,10 +18,10 @@ from kvstore.model.commands import Op
 from kvstore.model.operations import required_level
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult
-from kvstore.node.feature_level import Announcements, FeatureLevel
+from kvstore.node.admission.feature_level import Announcements, FeatureLevel
 from kvstore.node.hinted.local_writes import LocalWrites
 from kvstore.node.store import NO_ENTRY, Pending, Written
-from kvstore.node.writes import Writes
+from kvstore.node.writes.writes import Writes
 
 _LEADER_WAIT_S: Final = 1.0
 

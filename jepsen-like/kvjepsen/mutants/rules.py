@@ -17,8 +17,8 @@ from kvjepsen.mutants.expiry import EXPIRY_MUTANTS
 from kvjepsen.mutants.health import HEALTH_MUTANTS
 from kvjepsen.mutants.levels import LEVEL_MUTANTS
 from kvjepsen.mutants.redis import REDIS_MUTANTS
-from kvstore.node.feature_level import Announcements
-from kvstore.node.recovery import directory
+from kvstore.node.admission.feature_level import Announcements
+from kvstore.node.base import directory
 from kvstore.raft import rules
 from kvstore.raft.dispatch import Dispatcher
 from kvstore.raft.elections import Elections

@@ -35,9 +35,9 @@ from kvstore.model.results import APPLIED
 from kvstore.model.transactions import TARGET_CREATE_REVISION
 from kvstore.model.txn_steps import Comparison
 from kvstore.node.datatypes.queues import Handouts
-from kvstore.node.lease_timers import LeaseTimers
-from kvstore.node.read_index import QuorumReads
-from kvstore.node.watches import Batch, Event, Watch
+from kvstore.node.leases.lease_timers import LeaseTimers
+from kvstore.node.local.watches import Batch, Event, Watch
+from kvstore.node.reads.read_index import QuorumReads
 from kvstore.raft import rules
 from kvstore.raft.interfaces import ReadCallback
 from kvstore.raft.leader import Leadership

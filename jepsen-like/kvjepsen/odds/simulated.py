@@ -29,7 +29,7 @@ from kvstore.model.commands import NO_LEASE, IdempotencyToken, Op
 from kvstore.model.primitives import Level
 from kvstore.model.streams import pack_fields
 from kvstore.node import queries
-from kvstore.node.request_timeouts import Expired
+from kvstore.node.base.request_timeouts import Expired
 from kvstore.testing import InvariantBroken, NodeFailed, NothingLeft, OutOfTime, SimCluster
 from kvstore.testing.cluster import SimNode, silence_logs
 

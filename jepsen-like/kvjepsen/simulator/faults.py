@@ -32,8 +32,8 @@ from kvjepsen.simulator.requests import try_write
 from kvstore.errors import CannotConnect, ConnectionLost, KvError
 from kvstore.model import commands
 from kvstore.model.features import FEATURE_LEVEL, LEVEL
+from kvstore.node.base.request_timeouts import Expired
 from kvstore.node.node import Node
-from kvstore.node.request_timeouts import Expired
 from kvstore.raft.membership import decode_configuration
 from kvstore.storage.entry import CONFIGURATION, REGULAR_ENTRY
 from kvstore.testing import SimCluster

@@ -36,7 +36,7 @@ from kvjepsen.simulator.shrink import shrink
 from kvstore import limits
 from kvstore.errors import KvError
 from kvstore.model.features import LEVEL
-from kvstore.node.alarms import DIVERGENCE
+from kvstore.node.base.alarms import DIVERGENCE
 from kvstore.raft import membership, rules
 from kvstore.state import snapshot
 from kvstore.testing import InvariantBroken, NodeFailed, NothingLeft, OutOfTime, SimCluster

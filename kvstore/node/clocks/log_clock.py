@@ -26,8 +26,8 @@ from kvstore.errors import KvError
 from kvstore.model import commands
 from kvstore.model.features import CLOCK_STEPS
 from kvstore.model.primitives import HybridClock, Stamp
-from kvstore.node.context import NodeContext
-from kvstore.node.feature_level import Announcements
+from kvstore.node.admission.feature_level import Announcements
+from kvstore.node.base.context import NodeContext
 from kvstore.raft.interfaces import ProposalCallback
 from kvstore.storage.entry import REGULAR_ENTRY, LogEntry
 from kvstore.util.clock import Clock

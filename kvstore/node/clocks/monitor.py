@@ -21,11 +21,11 @@ import structlog
 from kvstore.model.features import CLOCK_STEPS, DEADLINES, EXPIRY_CLOCK_QUERY
 from kvstore.model.primitives import HybridClock, Stamp
 from kvstore.node import peer_api
-from kvstore.node.alarms import CLOCK_DRIFT, Alarm, Alarms
-from kvstore.node.calls import CALL_ERRORS
+from kvstore.node.base.alarms import CLOCK_DRIFT, Alarm, Alarms
+from kvstore.node.base.calls import CALL_ERRORS
+from kvstore.node.base.context import NodeContext
 from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.clocks.log_clock import LogClock, SteadyClock
-from kvstore.node.context import NodeContext
 from kvstore.node.peer_api import ClockRequest, ClockResponse, ExpiryTime, LogTime
 from kvstore.util.clock import Clock
 

@@ -2,7 +2,7 @@
 
 from kvstore.model import commands
 from kvstore.model.primitives import HybridClock
-from kvstore.node.recovery.directory import DataDirectory
+from kvstore.node.base.directory import DataDirectory
 from kvstore.storage.entry import REGULAR_ENTRY
 
 

@@ -14,7 +14,7 @@ from kvstore.model.dumps import KeyInfo, KeyPart, database_of
 from kvstore.model.footprints import prefix_range
 from kvstore.model.primitives import prefix_end
 from kvstore.model.results import Record
-from kvstore.node.protection import unprotected
+from kvstore.node.admission.protection import unprotected
 from kvstore.node.queries import Query, State
 from kvstore.state import dumps, inventory
 from kvstore.state.dumps import Copies, Copy, Cursor

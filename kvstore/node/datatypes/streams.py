@@ -24,9 +24,9 @@ from kvstore.model.streams import (
     unpack_delivered,
 )
 from kvstore.node import queries
+from kvstore.node.base.request_timeouts import Expired, RequestTimeouts
 from kvstore.node.datatypes.blocking import Interruptible, uninterrupted
-from kvstore.node.health import fail_wait
-from kvstore.node.request_timeouts import Expired, RequestTimeouts
+from kvstore.node.health.health import fail_wait
 from kvstore.node.store import DataStore
 from kvstore.state.machine import Machine, MachineOwner
 from kvstore.state.stream_types import Stream

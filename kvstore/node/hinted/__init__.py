@@ -1,5 +1,4 @@
 """Writes at level ONE: the hint log, and its handoff to the leader.
 
-Like the rest of `kvstore.node`, it may import `raft`, `storage`, `state` and the layers below them, but no client
-protocol.
+May import the parts that `kvstore.node` lists below it, and the layers below that package.
 """

@@ -24,12 +24,12 @@ from kvstore import limits, write_failures
 from kvstore.errors import DeadlineExceeded, KvError, NoLeader, NoQuorum, Overloaded
 from kvstore.model.primitives import Stamp
 from kvstore.node import peer_api
-from kvstore.node.calls import CALL_ERRORS, MalformedResponse, NotSent, PeerGone
-from kvstore.node.context import NodeContext
+from kvstore.node.base.calls import CALL_ERRORS, MalformedResponse, NotSent, PeerGone
+from kvstore.node.base.context import NodeContext
+from kvstore.node.base.request_timeouts import AppliedWaits, Expired
 from kvstore.node.hinted.handoff import Forwarder
 from kvstore.node.hinted.hints import HintLog, hint_number
 from kvstore.node.peer_api import EMPTY, ContactRequest, ContactResponse, Empty, LastHint
-from kvstore.node.request_timeouts import AppliedWaits, Expired
 from kvstore.state.machine import Machine
 
 # Together, and with the resolution of timeouts, these two stay below the second that the manual promises.

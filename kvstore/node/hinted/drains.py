@@ -13,12 +13,12 @@ from kvstore.errors import (
     MembersUnreachable,
 )
 from kvstore.node import peer_api
-from kvstore.node.calls import CALL_ERRORS
-from kvstore.node.context import NodeContext
+from kvstore.node.base.calls import CALL_ERRORS
+from kvstore.node.base.context import NodeContext
+from kvstore.node.base.request_timeouts import Expired
 from kvstore.node.hinted.handoff import Forwarder
 from kvstore.node.hinted.hints import HintLog
 from kvstore.node.peer_api import EMPTY, Empty
-from kvstore.node.request_timeouts import Expired
 
 DRAIN_ROUND_S_MAX: Final = 1.0
 

@@ -18,7 +18,7 @@ from typing import Final
 from kvstore.errors import NoLeader, NoQuorum
 from kvstore.model.primitives import Stamp
 from kvstore.node import peer_api
-from kvstore.node.context import NodeContext
+from kvstore.node.base.context import NodeContext
 from kvstore.node.hinted.hints import Hint, HintLog, hint_number
 from kvstore.node.peer_api import DuplicateRequest, DuplicateResponse
 from kvstore.transport.messages import DUPLICATE_CALLS

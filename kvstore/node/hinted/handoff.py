@@ -24,13 +24,13 @@ from kvstore.errors import (
 )
 from kvstore.model.commands import HintedWrite, Origin
 from kvstore.node import peer_api
-from kvstore.node.calls import CALL_ERRORS
-from kvstore.node.context import NodeContext
+from kvstore.node.admission.proposals import NotProposed, Proposals
+from kvstore.node.base.calls import CALL_ERRORS
+from kvstore.node.base.context import NodeContext
+from kvstore.node.base.request_timeouts import AppliedWaits, Expired
 from kvstore.node.hinted.duplicates import DuplicateCheck
 from kvstore.node.hinted.hints import Hint, HintLog
 from kvstore.node.peer_api import HintsRequest, LogIndex
-from kvstore.node.proposals import NotProposed, Proposals
-from kvstore.node.request_timeouts import AppliedWaits, Expired
 
 log = structlog.get_logger()
 

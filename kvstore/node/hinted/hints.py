@@ -36,10 +36,10 @@ from kvstore.errors import IdempotencyConflict, Overloaded, StorageFull
 from kvstore.model.commands import HintedDelete, HintedPut, HintedWrite, unscoped_key
 from kvstore.model.operations import hint_bytes
 from kvstore.model.primitives import HybridClock, Stamp
-from kvstore.node.hinted.overlay import Overlay, OverlayEntry
+from kvstore.node.admission.quota import Quota
 from kvstore.node.hinted.records import StateRecord, WriteRecord, read_records
 from kvstore.node.hinted.sync_waiters import SyncWaiters
-from kvstore.node.quota import Quota
+from kvstore.node.local.overlay import Overlay, OverlayEntry
 from kvstore.state.machine import Machine, MachineOwner
 from kvstore.storage.disk import DiskExecutor
 from kvstore.storage.journal import Journal, JournalFailed

@@ -15,10 +15,10 @@ from kvstore.model import commands
 from kvstore.model.commands import Op
 from kvstore.model.features import USER_SCOPES, is_user_scoped
 from kvstore.model.primitives import Level
+from kvstore.node.base.request_timeouts import RequestTimeouts
 from kvstore.node.hinted.hints import Hint, HintLog
 from kvstore.node.hinted.receipts import receipt_id
 from kvstore.node.hinted.voter_status import VoterStatus
-from kvstore.node.request_timeouts import RequestTimeouts
 from kvstore.node.store import NO_ENTRY, Entry, Pending, Result
 from kvstore.state.machine import MachineOwner
 

@@ -16,11 +16,11 @@ from kvstore.errors import (
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import APPLIED, IDEMPOTENCY_CONFLICT, SUPERSEDED, OpResult, Receipt
 from kvstore.node import peer_api
-from kvstore.node.calls import MalformedResponse, NotSent, PeerGone
-from kvstore.node.context import NodeContext
+from kvstore.node.base.calls import MalformedResponse, NotSent, PeerGone
+from kvstore.node.base.context import NodeContext
+from kvstore.node.base.request_timeouts import Expired
 from kvstore.node.hinted.hints import Hint, HintLog, hint_number
 from kvstore.node.peer_api import ReceiptRequest, ReceiptResponse
-from kvstore.node.request_timeouts import Expired
 from kvstore.util.request_context import current_context
 from kvstore.util.tuples import new_tuple
 

@@ -16,12 +16,12 @@ from kvstore.errors import (
     StorageFull,
 )
 from kvstore.node import peer_api
-from kvstore.node.calls import CALL_ERRORS
-from kvstore.node.context import NodeContext
+from kvstore.node.base.calls import CALL_ERRORS
+from kvstore.node.base.context import NodeContext
+from kvstore.node.base.request_timeouts import Expired
 from kvstore.node.hinted.drains import Drains
 from kvstore.node.hinted.hints import HintLog
 from kvstore.node.peer_api import RetireRequest, RetireResponse
-from kvstore.node.request_timeouts import Expired
 
 log = structlog.get_logger()
 

@@ -6,9 +6,9 @@ from kvstore.errors import (
 )
 from kvstore.model.membership import Configuration
 from kvstore.model.primitives import Level
-from kvstore.node.context import NodeContext
+from kvstore.node.base.context import NodeContext
+from kvstore.node.base.directory import DataDirectory
 from kvstore.node.hinted.retirement import Retirement
-from kvstore.node.recovery.directory import DataDirectory
 
 
 class VoterStatus:

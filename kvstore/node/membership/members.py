@@ -2,7 +2,7 @@
 
 While no change is in progress, the leader also records the data directory identity of each member that has responded
 (rule M5), records the address of a member that has moved, and promotes a healthy learner (M4). The same
-periodic check raises the feature level (`kvstore.node.feature_level`).
+periodic check raises the feature level (`kvstore.node.admission.feature_level`).
 """
 
 import asyncio
@@ -18,13 +18,13 @@ from kvstore.errors import DeadlineExceeded, KvError, MembershipRefused, NoLeade
 from kvstore.model.member_health import UNREACHABLE
 from kvstore.model.membership import Configuration, Member, majority
 from kvstore.node import peer_api
-from kvstore.node.calls import MalformedResponse, NotSent, PeerGone
-from kvstore.node.context import NodeContext
-from kvstore.node.feature_level import FeatureLevel
+from kvstore.node.admission.feature_level import FeatureLevel
+from kvstore.node.base.calls import MalformedResponse, NotSent, PeerGone
+from kvstore.node.base.context import NodeContext
+from kvstore.node.base.request_timeouts import AppliedWaits, Expired
 from kvstore.node.hinted.retirement import RETIREMENT_TIMEOUT_S, Retirement
 from kvstore.node.membership.preflight import Preflight
 from kvstore.node.peer_api import ChangeRequest, ChangeResponse
-from kvstore.node.request_timeouts import AppliedWaits, Expired
 from kvstore.raft import membership
 from kvstore.util.request_context import current_context
 

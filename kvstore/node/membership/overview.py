@@ -13,13 +13,13 @@ from kvstore.model.member_health import why_unhealthy
 from kvstore.model.membership import Member
 from kvstore.model.results import ClusterView, MemberView
 from kvstore.node import peer_api
-from kvstore.node.alarms import DIVERGENCE, SYNC_OVERDUE, Alarm, Alarms, minority_nodes
-from kvstore.node.calls import CALL_ERRORS
-from kvstore.node.context import NodeContext
+from kvstore.node.base.alarms import DIVERGENCE, SYNC_OVERDUE, Alarm, Alarms, minority_nodes
+from kvstore.node.base.calls import CALL_ERRORS
+from kvstore.node.base.context import NodeContext
+from kvstore.node.base.request_timeouts import Expired
 from kvstore.node.hinted.hints import HintLog
 from kvstore.node.membership.peer_poll import PeerPoll
 from kvstore.node.peer_api import MemberHealth, MemberStatus, StatusRequest, StatusResponse
-from kvstore.node.request_timeouts import Expired
 from kvstore.raft.interfaces import Backlog
 from kvstore.state.machine import Machine
 from kvstore.transport.interfaces import Peer

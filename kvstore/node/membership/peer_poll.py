@@ -11,7 +11,7 @@ from typing import Final
 from kvstore import limits
 from kvstore.model.member_health import UNREACHABLE
 from kvstore.model.membership import majority
-from kvstore.node.context import NodeContext
+from kvstore.node.base.context import NodeContext
 
 # A busy process answers late, so the round trip is the shortest of several.
 _SAMPLES_MIN: Final = 3

@@ -12,7 +12,7 @@ from typing import Final
 from kvstore import limits
 from kvstore.errors import NoLeader
 from kvstore.model.member_health import UNREACHABLE
-from kvstore.node.context import NodeContext
+from kvstore.node.base.context import NodeContext
 
 _NOT_STORED: Final = "it has not stored the latest log entry in time"
 _QUERY_PAUSE_S: Final = 0.05

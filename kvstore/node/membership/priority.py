@@ -10,7 +10,7 @@ from typing import Final
 import structlog
 
 from kvstore import limits
-from kvstore.node.alarms import Alarms
+from kvstore.node.base.alarms import Alarms
 from kvstore.node.membership.peer_poll import PeerPoll
 from kvstore.raft.leader import Leadership
 from kvstore.raft.node import RaftNode

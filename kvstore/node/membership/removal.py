@@ -9,8 +9,8 @@ import asyncio
 from typing import Final
 
 from kvstore.node import peer_api
-from kvstore.node.calls import CALL_ERRORS
-from kvstore.node.context import NodeContext
+from kvstore.node.base.calls import CALL_ERRORS
+from kvstore.node.base.context import NodeContext
 from kvstore.node.peer_api import EMPTY, Empty, MembershipResponse, MembershipVerdict
 
 _RESPONSE_S_MAX: Final = 1.0

@@ -1,5 +1,4 @@
-"""The data directory and its recovery: snapshots, backups, restores, fencing of former members, and full disks.
+"""Recovery of the data directory: snapshots, backups, restores, key rotation and full disks.
 
-Like the rest of `kvstore.node`, it may import `raft`, `storage`, `state` and the layers below them, but no client
-protocol.
+May import the parts that `kvstore.node` lists below it, and the layers below that package.
 """

@@ -1,7 +1,7 @@
 """How far a restarted node must replay its log before it may authorize a request."""
 
 from kvstore.model import commands
-from kvstore.node.recovery.directory import DataDirectory
+from kvstore.node.base.directory import DataDirectory
 from kvstore.storage.entry import REGULAR_ENTRY
 
 

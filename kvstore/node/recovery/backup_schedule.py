@@ -1,9 +1,9 @@
 """Scheduled backups into a directory. The newest are kept, and optionally one a day; the others are removed.
 
-A backup that is due waits until the node can serve (`kvstore.node.health`). Operators restore the newest file, so it
-must not come from a member that is new, lags or is cut off. A backup gets its final name once it is durable and has
-been verified: `<cluster id>-<node>-<log index>-<UTC time>.kvsnap`. Files with other names are never touched. No backup
-is written while nothing has been applied since the last one. A failure raises an alarm and is retried.
+A backup that is due waits until the node can serve (`kvstore.node.health.health`). Operators restore the newest file,
+so it must not come from a member that is new, lags or is cut off. A backup gets its final name once it is durable and
+has been verified: `<cluster id>-<node>-<log index>-<UTC time>.kvsnap`. Files with other names are never touched. No
+backup is written while nothing has been applied since the last one. A failure raises an alarm and is retried.
 
 The directory may be on a network file system that stops responding. So all file operations on it run in a dedicated
 thread, which cannot block the event loop, snapshots or the exit of the process.
@@ -26,7 +26,7 @@ from kvstore import limits
 from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.errors import CorruptData, KvError
 from kvstore.model.primitives import Level
-from kvstore.node.alarms import BACKUP_FAILED, Alarm, Alarms
+from kvstore.node.base.alarms import BACKUP_FAILED, Alarm, Alarms
 from kvstore.node.recovery.backups import Backup, Backups
 from kvstore.storage.disk import Disk, File
 from kvstore.storage.snapshots import check_snapshot

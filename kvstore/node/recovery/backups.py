@@ -10,10 +10,10 @@ from functools import partial
 from kvstore import limits
 from kvstore.errors import DeadlineExceeded, InternalError, Overloaded
 from kvstore.model.primitives import Level
-from kvstore.node.context import NodeContext
+from kvstore.node.base.context import NodeContext
+from kvstore.node.base.request_timeouts import Expired
 from kvstore.node.recovery.snapshot_repair import SnapshotRepair
 from kvstore.node.recovery.snapshots import Compaction, Offload
-from kvstore.node.request_timeouts import Expired
 from kvstore.storage.disk import File
 from kvstore.storage.snapshots import SnapshotInfo
 

@@ -15,9 +15,9 @@ import structlog
 from kvstore import limits
 from kvstore.errors import KvError, StorageFull
 from kvstore.model import commands
-from kvstore.node.proposals import NotProposed, Proposals
+from kvstore.node.admission.proposals import NotProposed, Proposals
+from kvstore.node.base.request_timeouts import Expired
 from kvstore.node.recovery.snapshots import Compaction
-from kvstore.node.request_timeouts import Expired
 from kvstore.raft.node import RaftNode
 from kvstore.state.machine import MachineOwner
 from kvstore.storage.snapshots import SnapshotStore

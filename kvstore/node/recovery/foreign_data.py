@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.errors import LocalError
-from kvstore.node.recovery.directory import IDENTITY_FILE
+from kvstore.node.base.directory import IDENTITY_FILE
 
 # The store, the files that identify it, and the command that copies its data.
 _STORES: Final = (

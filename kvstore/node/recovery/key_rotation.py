@@ -14,9 +14,9 @@ import structlog
 from kvstore import limits
 from kvstore.encryption.envelope import Vault
 from kvstore.errors import KvError
+from kvstore.node.base.request_timeouts import Expired
 from kvstore.node.hinted.hints import HintLog
 from kvstore.node.recovery.snapshots import Compaction
-from kvstore.node.request_timeouts import Expired
 from kvstore.state.machine import MachineOwner
 from kvstore.storage.journal import Journal
 from kvstore.storage.segments import last_index_before_key

@@ -26,9 +26,7 @@ from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.errors import CorruptData, LocalError, NewerFormat, UnknownFeatureLevel
 from kvstore.model import commands
 from kvstore.model.membership import Configuration
-from kvstore.node.hinted.hints import count_unapplied_hints
-from kvstore.node.hinted.records import DIRECTORY as HINTS_DIRECTORY
-from kvstore.node.recovery.directory import (
+from kvstore.node.base.directory import (
     IDENTITY_FILE,
     LOCK_FILE,
     UNFINISHED_MARKER_FILE,
@@ -42,6 +40,8 @@ from kvstore.node.recovery.directory import (
     open_directory,
     write_identity,
 )
+from kvstore.node.hinted.hints import count_unapplied_hints
+from kvstore.node.hinted.records import DIRECTORY as HINTS_DIRECTORY
 from kvstore.state.machine import Machine, MachineLoader
 from kvstore.state.snapshot import CorruptSnapshot, is_from_newer_version
 from kvstore.storage.backup_files import BackupDisk

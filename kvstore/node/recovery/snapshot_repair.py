@@ -9,10 +9,10 @@ from typing import Final
 
 from kvstore import limits
 from kvstore.errors import KvError
-from kvstore.node.alarms import SNAPSHOT_DAMAGED, Alarm, Alarms
-from kvstore.node.context import NodeContext
+from kvstore.node.base.alarms import SNAPSHOT_DAMAGED, Alarm, Alarms
+from kvstore.node.base.context import NodeContext
+from kvstore.node.base.request_timeouts import Expired
 from kvstore.node.recovery.snapshots import Compaction, Offload
-from kvstore.node.request_timeouts import Expired
 from kvstore.storage.snapshots import SnapshotStore
 
 _RETRY_S: Final = 10.0

@@ -16,9 +16,9 @@ import structlog
 from kvstore import limits
 from kvstore.errors import InternalError, StorageFull
 from kvstore.model.membership import Configuration
+from kvstore.node.base.request_timeouts import RequestTimeouts
 from kvstore.node.recovery.snapshot_interval import SnapshotInterval
 from kvstore.node.recovery.snapshot_pacing import SnapshotPacing
-from kvstore.node.request_timeouts import RequestTimeouts
 from kvstore.raft.context import RaftSettings
 from kvstore.state.machine import Machine, MachineOwner
 from kvstore.storage.disk import File

@@ -14,7 +14,7 @@ from kvstore.model.auth import DELETE, READ
 from kvstore.model.footprints import prefix_range
 from kvstore.model.primitives import DATABASE_PREFIXES, Level, database_prefix, prefix_end, successor
 from kvstore.node import queries
-from kvstore.node.protection import unprotected
+from kvstore.node.admission.protection import unprotected
 from kvstore.redis.command import Client, Command, integer, options, pattern, upper, value_of
 from kvstore.redis.commands.keys import TYPE_NAMES
 from kvstore.redis.commands.rows import NO_KEYS

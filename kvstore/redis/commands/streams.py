@@ -31,7 +31,7 @@ from kvstore.model.streams import (
     show_id,
 )
 from kvstore.node import queries
-from kvstore.node.refusals import refusal
+from kvstore.node.writes.refusals import refusal
 from kvstore.redis.command import Client, Command, Queued, integer, upper
 from kvstore.redis.transactions.view import Deferred, Function, View
 from kvstore.redis.wire.error_replies import (

@@ -19,8 +19,8 @@ from kvstore.model.footprints import Footprint
 from kvstore.model.operations import op_bytes
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult
-from kvstore.node.refusals import refusal
 from kvstore.node.store import Entry, Pending, Result
+from kvstore.node.writes.refusals import refusal
 from kvstore.redis.wire.error_replies import too_large
 from kvstore.service import Service
 from kvstore.telemetry.meters import RedisMeter

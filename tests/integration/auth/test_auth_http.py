@@ -31,7 +31,7 @@ from kvstore.model.auth import (
 from kvstore.model.features import USER_SCOPES
 from kvstore.model.operations import required_level
 from kvstore.model.primitives import prefix_end
-from kvstore.node.alarms import Alarm
+from kvstore.node.base.alarms import Alarm
 from tests.support.request_limits import memory_grows_by_at_most
 from tests.support.security.permission_table import OPEN_ROUTES
 from tests.support.servers.accounts import ROOT_PASSWORD, ROOT_PASSWORD_RECORD, SIGNING_KEY

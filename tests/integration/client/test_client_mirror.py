@@ -12,7 +12,7 @@ from kvstore.client import AsyncClient, Client, Put, txn
 from kvstore.client.http_transport import HttpTransport
 from kvstore.model import commands
 from kvstore.model.lineage import FOUNDED_MS
-from kvstore.node.watches import Watches
+from kvstore.node.local.watches import Watches
 from kvstore.state.machine import Machine
 from tests.support.servers.http_server import HttpFixture, ThreadedHttpServer, connect
 from tests.support.steady import eventually

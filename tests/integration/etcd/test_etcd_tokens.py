@@ -13,7 +13,7 @@ from kvstore.etcd.proto.election_pb2 import LeaderRequest
 from kvstore.etcd.proto.lock_pb2 import LockRequest, UnlockRequest
 from kvstore.etcd.server import EtcdServer
 from kvstore.model.auth import KEY_ADD, USER_DELETE, USER_PASSWORD, USER_REVOKE
-from kvstore.node import token_renewals
+from kvstore.node.local import token_renewals
 from kvstore.telemetry.metrics import Metrics
 from tests.support.programs.etcd import Stub, channel
 from tests.support.security.tokens import FakeClock

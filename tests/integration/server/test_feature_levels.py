@@ -12,7 +12,7 @@ from kvstore.errors import UnknownFeatureLevel
 from kvstore.model import commands, features
 from kvstore.model.features import DEADLINES, FEATURE_LEVEL, LEVEL
 from kvstore.model.primitives import Level
-from kvstore.node.recovery.directory import bootstrap_of
+from kvstore.node.base.directory import bootstrap_of
 from kvstore.node.recovery.new_cluster import restore, verify
 from kvstore.server import Server
 from kvstore.storage.backup_files import BackupDisk

@@ -10,8 +10,8 @@ from click.testing import CliRunner
 from kvcli.commands.member import unfence
 from kvstore.client import AsyncClient, Tls
 from kvstore.errors import CannotConnect, NotAVoter
-from kvstore.node.recovery.directory import bootstrap_of
-from kvstore.node.recovery.lineage import token_digest
+from kvstore.node.base.directory import bootstrap_of
+from kvstore.node.lineage import token_digest
 from kvstore.node.recovery.new_cluster import restore
 from kvstore.state.new_cluster import REVISIONS_SKIPPED
 from kvstore.storage.disk import OsDisk

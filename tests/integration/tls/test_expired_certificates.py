@@ -11,7 +11,7 @@ from cryptography import x509
 
 from kvstore.client import AsyncClient
 from kvstore.errors import CannotConnect
-from kvstore.node.alarms import Alarms
+from kvstore.node.base.alarms import Alarms
 from kvstore.runtime.monitoring import Monitor
 from kvstore.tls.certificates import BadCertificates, load
 from kvstore.tls.expiry import CA_EXPIRED, explain_der, explain_pem

@@ -11,9 +11,9 @@ from kvjepsen.mutants.health import never_ready_again, no_step_down, ready_on_co
 from kvjepsen.odds.combinations.plan import Combination, Fault, plan_combinations, predict
 from kvjepsen.odds.combinations.trial import run_combination
 from kvjepsen.odds.plan import LEVELS
+from kvstore.node.health.overdue_syncs import OverdueSyncs
 from kvstore.node.hinted.hints import HintLog
 from kvstore.node.hinted.local_writes import _SyncWait
-from kvstore.node.overdue_syncs import OverdueSyncs
 
 
 def combination(n, text):

@@ -15,7 +15,7 @@ from kvjepsen.simulator.shrink import shrink
 from kvjepsen.simulator.workers import WorkersRun
 from kvstore.model.steps import Push
 from kvstore.node.datatypes.queues import Waiters
-from kvstore.node.health import UnavailableListeners
+from kvstore.node.health.health import UnavailableListeners
 from kvstore.redis import server
 from kvstore.redis.channels import Channels
 from kvstore.redis.command import Session

@@ -6,8 +6,8 @@ import pytest
 
 from kvstore import limits
 from kvstore.model import features
-from kvstore.node.calls import Calls
-from kvstore.node.subscriber_counts import THIS_PROCESS
+from kvstore.node.base.calls import Calls
+from kvstore.node.local.subscriber_counts import THIS_PROCESS
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.workers import SimClusterWithWorkers
 from tests.support.store.sim_levels import NODES, heal, isolate

@@ -14,8 +14,8 @@ import pytest
 from kvstore.encryption.envelope import NO_KEYS
 from kvstore.errors import CorruptData
 from kvstore.model import commands
+from kvstore.node.base.directory import Bootstrap, open_directory
 from kvstore.node.hinted.hints import count_unapplied_hints
-from kvstore.node.recovery.directory import Bootstrap, open_directory
 from kvstore.storage import journal_format as form
 from kvstore.storage.entry import REGULAR_ENTRY
 from kvstore.testing import SimCluster

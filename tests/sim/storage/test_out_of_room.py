@@ -8,7 +8,7 @@ import pytest
 from kvstore import limits
 from kvstore.errors import KvError, StorageFull
 from kvstore.model import commands, transactions, txn_steps
-from kvstore.node import awaited_writes
+from kvstore.node.writes import awaited_writes
 from kvstore.raft.context import RaftSettings
 from kvstore.service.batch import BatchItem
 from kvstore.testing import SimCluster

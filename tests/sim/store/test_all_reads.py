@@ -8,7 +8,7 @@ import pytest
 from kvjepsen.mutants.rules import MUTANTS
 from kvstore.errors import MembersUnreachable
 from kvstore.node import peer_api
-from kvstore.node.context import NodeContext
+from kvstore.node.base.context import NodeContext
 from kvstore.transport.messages import Append, Call
 from tests.support.store.sim_levels import (
     ALL,

@@ -7,9 +7,10 @@ import pytest
 from kvstore import limits
 from kvstore.errors import Overloaded
 from kvstore.model import commands, steps
-from kvstore.node import backlog, leases
-from kvstore.node.proposals import Proposals
-from kvstore.node.read_index import confirm_leadership
+from kvstore.node.admission import backlog
+from kvstore.node.admission.proposals import Proposals
+from kvstore.node.leases import leases
+from kvstore.node.reads.read_index import confirm_leadership
 from kvstore.raft.applier import Applier
 from kvstore.raft.step import Stepper
 from kvstore.testing.busy_reporter import LongTurn

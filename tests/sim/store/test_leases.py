@@ -9,7 +9,7 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import WriteAnswer
 from kvstore.model.transactions import transaction
 from kvstore.node import queries
-from kvstore.node.lease_timers import STALE_HEAP_ENTRIES_MAX
+from kvstore.node.leases.lease_timers import STALE_HEAP_ENTRIES_MAX
 from kvstore.node.node import Node
 from kvstore.testing import SimCluster
 from tests.support.store.sim_levels import batch_of, new_lease, put_item, running

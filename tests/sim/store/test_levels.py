@@ -9,7 +9,7 @@ from kvjepsen.mutants.rules import MUTANTS
 from kvstore.errors import DeadlineExceeded, Divergence, KvError, MembersUnreachable, PreconditionFailed
 from kvstore.model.commands import MUST_BE_ABSENT
 from kvstore.model.results import Receipt
-from kvstore.node.alarms import CLOCK_DRIFT, DIVERGENCE
+from kvstore.node.base.alarms import CLOCK_DRIFT, DIVERGENCE
 from kvstore.state.records import metadata, record_of
 from kvstore.testing import SimCluster
 from kvstore.transport.messages import SnapshotChunk

@@ -11,8 +11,8 @@ from kvstore.model import commands, txn_steps
 from kvstore.model.primitives import Level
 from kvstore.model.results import Change
 from kvstore.model.transactions import transaction
+from kvstore.node.local.watches import Watch, WatchEnd
 from kvstore.node.node import Node
-from kvstore.node.watches import Watch, WatchEnd
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
 

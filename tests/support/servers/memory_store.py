@@ -34,13 +34,13 @@ from kvstore.model.results import (
 )
 from kvstore.node import queries
 from kvstore.node.applied import AppliedState
-from kvstore.node.awaited_writes import write_one
-from kvstore.node.hinted.overlay import Overlay, OverlayEntry
+from kvstore.node.base.request_timeouts import RequestTimeouts
 from kvstore.node.hinted.receipts import ReceiptId, _receipt_of_result, parse_receipt_id
+from kvstore.node.local.overlay import Overlay, OverlayEntry
+from kvstore.node.local.watches import Watch, WatchTarget
 from kvstore.node.queries import Query, State
-from kvstore.node.request_timeouts import RequestTimeouts
 from kvstore.node.store import Entry, Pending, Result, Written
-from kvstore.node.watches import Watch, WatchTarget
+from kvstore.node.writes.awaited_writes import write_one
 from kvstore.state.machine import Machine
 from kvstore.telemetry.protocol_trace import ProtocolTrace
 from kvstore.util.clock import SystemClock

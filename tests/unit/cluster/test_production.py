@@ -25,8 +25,8 @@ from kvcluster.production.plan import PlanError, new_plan
 from kvstore.config import SETTINGS, load
 from kvstore.limits import HINT_SEGMENT_BYTES, SEGMENT_BYTES
 from kvstore.model.features import LEVEL
-from kvstore.node.recovery.directory import lock_directory
-from kvstore.node.recovery.lineage import token_digest
+from kvstore.node.base.directory import lock_directory
+from kvstore.node.lineage import token_digest
 from kvstore.tls import authority
 from tests.support.cli.json_shapes import shape_of
 from tests.support.cli.kv_command import Kv

@@ -4,8 +4,8 @@ import random
 
 from kvstore.config import Address, parse_address
 from kvstore.model.membership import Configuration, Member
+from kvstore.node.base.directory import Bootstrap, cluster_id_of
 from kvstore.node.membership.connections import addresses_to_dial
-from kvstore.node.recovery.directory import Bootstrap, cluster_id_of
 
 
 def cluster_id(members: dict[str, str], token: str) -> str:

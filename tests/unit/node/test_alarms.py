@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.node.alarms import minority_nodes
+from kvstore.node.base.alarms import minority_nodes
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from kvstore.node.request_timeouts import AppliedWaits
+from kvstore.node.base.request_timeouts import AppliedWaits
 
 
 async def test_abandoned_waits_do_not_accumulate() -> None:

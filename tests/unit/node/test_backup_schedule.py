@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore.node.alarms import Alarms
+from kvstore.node.base.alarms import Alarms
 from kvstore.node.recovery.backup_schedule import Schedule, ScheduledBackups
 from kvstore.node.recovery.new_cluster import verify
 from kvstore.storage.disk import OsDisk

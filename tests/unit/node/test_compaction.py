@@ -8,8 +8,8 @@ import pytest
 
 from kvstore.errors import InternalError
 from kvstore.model.membership import Configuration
+from kvstore.node.base.request_timeouts import RequestTimeouts
 from kvstore.node.recovery.snapshots import Compaction
-from kvstore.node.request_timeouts import RequestTimeouts
 from kvstore.raft.context import RaftSettings
 from tests.support.store.machines import new_machine
 

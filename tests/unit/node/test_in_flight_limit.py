@@ -6,9 +6,9 @@ from typing import cast
 
 import pytest
 
-from kvstore.node.context import NodeContext
-from kvstore.node.in_flight_limit import InFlightLimit
-from kvstore.node.request_timeouts import Expired, RequestTimeouts
+from kvstore.node.base.context import NodeContext
+from kvstore.node.base.request_timeouts import Expired, RequestTimeouts
+from kvstore.node.writes.in_flight_limit import InFlightLimit
 
 
 def new_limit(bytes_max: int) -> tuple[InFlightLimit, asyncio.AbstractEventLoop]:

@@ -9,8 +9,8 @@ from kvstore import limits
 from kvstore.model.commands import grant, revoke
 from kvstore.model.results import APPLIED, OpResult
 from kvstore.node.clocks.expiry_clock import ExpiryClock
-from kvstore.node.lease_timers import LeaseTimers
-from kvstore.node.leases import LeaseKeeper
+from kvstore.node.leases.lease_timers import LeaseTimers
+from kvstore.node.leases.leases import LeaseKeeper
 from kvstore.node.store import NO_ENTRY
 from kvstore.state.machine import Machine
 from tests.support.store.machines import apply, new_machine

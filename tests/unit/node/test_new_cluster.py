@@ -32,7 +32,7 @@ from kvstore.model.streams import (
     pack_fields,
     unpack_delivered,
 )
-from kvstore.node.recovery.directory import (
+from kvstore.node.base.directory import (
     UNFINISHED_MARKER_FILE,
     Bootstrap,
     DataDirectory,

@@ -9,7 +9,7 @@ from kvstore import limits
 from kvstore.model import commands, steps, stream_actions, transactions, txn_steps
 from kvstore.model.primitives import ZERO_STAMP
 from kvstore.model.streams import FIRST_ID, pack_fields
-from kvstore.node.proposals import Proposals
+from kvstore.node.admission.proposals import Proposals
 from tests.support.store.machines import apply, new_machine
 
 MEMBERS = tuple(b"m%d" % number for number in range(100))

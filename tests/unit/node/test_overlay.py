@@ -5,7 +5,7 @@ import pytest
 from kvstore.model.commands import Origin, delete, put
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import Record
-from kvstore.node.hinted.overlay import Overlay, OverlayEntry, to_record
+from kvstore.node.local.overlay import Overlay, OverlayEntry, to_record
 from tests.support.store.machines import apply, apply_hints, hint_delete, hint_put, new_machine, small_machine
 
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from kvstore.model.commands import delete, put
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import Record
-from kvstore.node.hinted.overlay import Overlay, OverlayEntry
+from kvstore.node.local.overlay import Overlay, OverlayEntry
 from kvstore.state.machine import Machine
 from tests.support.store.machines import apply, new_machine
 

@@ -11,9 +11,9 @@ from kvstore.model import commands
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import OpResult
 from kvstore.node import peer_api as api
-from kvstore.node.calls import Calls, MalformedResponse, Method
+from kvstore.node.base.calls import Calls, MalformedResponse, Method
+from kvstore.node.base.request_timeouts import RequestTimeouts
 from kvstore.node.peer_api import EMPTY
-from kvstore.node.request_timeouts import RequestTimeouts
 from kvstore.node.store import Written
 from tests.support.commands import ROOT
 from tests.support.steady import deadline_in

@@ -11,8 +11,8 @@ from kvstore.model.commands import KEEP_LEASE
 from kvstore.model.features import FEATURE_LEVEL, LEVEL
 from kvstore.model.streams import FIRST_ID, event_id
 from kvstore.model.transactions import transaction
-from kvstore.node.alarms import Alarms
-from kvstore.node.quota import Quota
+from kvstore.node.admission.quota import Quota
+from kvstore.node.base.alarms import Alarms
 from tests.support.store.machines import apply, new_machine
 
 QUEUE, CACHE_KEY = b"__db1__:queue", b"__db2__:cached"

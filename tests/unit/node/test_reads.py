@@ -9,15 +9,15 @@ from structlog.testing import capture_logs
 
 from kvstore.errors import InternalError, KvError
 from kvstore.model.primitives import Level
-from kvstore.node.alarms import Alarms
-from kvstore.node.calls import Calls
-from kvstore.node.context import NodeContext
-from kvstore.node.fence import Fence
-from kvstore.node.hinted.overlay import Overlay
-from kvstore.node.leader_tracker import LeaderTracker
-from kvstore.node.read_index import QuorumReads
-from kvstore.node.reads import AwaitedFreshness, Reads
-from kvstore.node.request_timeouts import AppliedWaits, RequestTimeouts
+from kvstore.node.base.alarms import Alarms
+from kvstore.node.base.calls import Calls
+from kvstore.node.base.context import NodeContext
+from kvstore.node.base.fence import Fence
+from kvstore.node.base.leader_tracker import LeaderTracker
+from kvstore.node.base.request_timeouts import AppliedWaits, RequestTimeouts
+from kvstore.node.local.overlay import Overlay
+from kvstore.node.reads.read_index import QuorumReads
+from kvstore.node.reads.reads import AwaitedFreshness, Reads
 from kvstore.raft.interfaces import Engine
 from tests.support.steady import deadline_in
 from tests.support.store.machines import new_machine

@@ -11,7 +11,7 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import FULL, STREAM_FULL, OpResult
 from kvstore.model.settings import ALL_SETTING_BOUNDS
 from kvstore.model.streams import pack_fields
-from kvstore.node.refusals import refusal
+from kvstore.node.writes.refusals import refusal
 from kvstore.workers.link import Link
 from tests.support.store.machines import apply, new_machine, with_settings
 

@@ -1,6 +1,6 @@
 """One timer for all deadlines, in virtual time."""
 
-from kvstore.node.request_timeouts import Expired, RequestTimeouts
+from kvstore.node.base.request_timeouts import Expired, RequestTimeouts
 from kvstore.testing.loop import SimLoop, VirtualTime
 
 

@@ -9,8 +9,8 @@ import pytest
 from kvstore.model import stream_actions
 from kvstore.model.commands import Op, stream
 from kvstore.model.streams import FIRST_ID, pack_fields
+from kvstore.node.base.request_timeouts import RequestTimeouts
 from kvstore.node.datatypes.streams import StreamWaits
-from kvstore.node.request_timeouts import RequestTimeouts
 from kvstore.state.machine import Machine
 from tests.support.store.machines import apply, new_machine
 

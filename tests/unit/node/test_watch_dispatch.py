@@ -10,8 +10,8 @@ from kvstore import limits
 from kvstore.model import txn_steps
 from kvstore.model.commands import compact, delete, put
 from kvstore.model.transactions import transaction
-from kvstore.node.request_timeouts import RequestTimeouts
-from kvstore.node.watches import WatchEnd, Watches, WatchTarget
+from kvstore.node.base.request_timeouts import RequestTimeouts
+from kvstore.node.local.watches import WatchEnd, Watches, WatchTarget
 from kvstore.state.machine import Machine
 from kvstore.util.memory_budget import MemoryBudget
 from tests.support.steady import eventually

@@ -4,8 +4,8 @@ import asyncio
 from types import SimpleNamespace
 
 from kvstore.model.commands import delete, put
-from kvstore.node.request_timeouts import RequestTimeouts
-from kvstore.node.watches import WatchEnd, Watches, WatchTarget
+from kvstore.node.base.request_timeouts import RequestTimeouts
+from kvstore.node.local.watches import WatchEnd, Watches, WatchTarget
 from kvstore.state.machine import Machine
 from kvstore.util.memory_budget import MemoryBudget
 from tests.support.steady import deadline_in, eventually

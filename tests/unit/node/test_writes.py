@@ -23,19 +23,19 @@ from kvstore.model.commands import Origin
 from kvstore.model.membership import Configuration, Member
 from kvstore.model.primitives import ZERO_STAMP, HybridClock, Level
 from kvstore.model.results import OpResult
-from kvstore.node.alarms import Alarms
-from kvstore.node.awaited_writes import submit_future
-from kvstore.node.calls import Calls
-from kvstore.node.context import NodeContext
-from kvstore.node.feature_level import Announcements, FeatureLevel
-from kvstore.node.fence import Fence
+from kvstore.node.admission.feature_level import Announcements, FeatureLevel
+from kvstore.node.admission.proposals import Proposals
+from kvstore.node.base.alarms import Alarms
+from kvstore.node.base.calls import Calls
+from kvstore.node.base.context import NodeContext
+from kvstore.node.base.fence import Fence
+from kvstore.node.base.leader_tracker import LeaderTracker
+from kvstore.node.base.request_timeouts import Expired, RequestTimeouts
 from kvstore.node.hinted.drains import Drains
-from kvstore.node.hinted.overlay import Overlay
-from kvstore.node.leader_tracker import LeaderTracker
+from kvstore.node.local.overlay import Overlay
 from kvstore.node.peer_api import SingleWriteRequest
-from kvstore.node.proposals import Proposals
-from kvstore.node.request_timeouts import Expired, RequestTimeouts
-from kvstore.node.writes import Writes
+from kvstore.node.writes.awaited_writes import submit_future
+from kvstore.node.writes.writes import Writes
 from kvstore.raft.interfaces import Engine
 from kvstore.transport.interfaces import Peer
 from kvstore.transport.messages import Call, Return

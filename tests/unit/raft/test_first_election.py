@@ -2,7 +2,7 @@
 
 import random
 
-from kvstore.node.recovery.directory import Bootstrap, DataDirectory, open_directory
+from kvstore.node.base.directory import Bootstrap, DataDirectory, open_directory
 from kvstore.raft.elections import FirstElection
 from kvstore.testing import SimDisk
 from kvstore.transport import messages as wire

@@ -8,7 +8,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from kvstore.config import ConfigError, load
-from kvstore.node.recovery.directory import bootstrap_of, cluster_id_of, open_directory
+from kvstore.node.base.directory import bootstrap_of, cluster_id_of, open_directory
 from kvstore.runtime import reachability
 from kvstore.storage.disk import OsDisk
 

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock
 
-from kvstore.node.alarms import Alarms
+from kvstore.node.base.alarms import Alarms
 from kvstore.runtime import monitoring
 from kvstore.runtime.monitoring import Monitor
 from tests.support.store.machines import new_machine

@@ -18,8 +18,8 @@ from kvstore.model.auth import AUTH_ENABLE, ROLE_ADD, ROLE_GRANT, USER_ADD, USER
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, AUTH_OLD, OpResult
 from kvstore.node import queries
-from kvstore.node.awaited_writes import submit_future
 from kvstore.node.store import NO_ENTRY, Entry
+from kvstore.node.writes.awaited_writes import submit_future
 from kvstore.service import Service, Store
 from kvstore.service.authorization import write_in_rounds
 from kvstore.service.guards import GuardedWatch

@@ -8,8 +8,8 @@ from kvstore.model import commands, steps, stream_actions
 from kvstore.model.features import EVICTION_BY_USE, FEATURE_LEVEL, OVERSIZED_KEY_EVICTION
 from kvstore.model.settings import EVICT_ANY, EVICT_VOLATILE
 from kvstore.model.streams import pack_fields
-from kvstore.node.alarms import Alarms
-from kvstore.node.database_alarms import update_database_alarms
+from kvstore.node.base.alarms import Alarms
+from kvstore.node.health.database_alarms import update_database_alarms
 from kvstore.state.eviction import policies
 from kvstore.state.machine import Machine
 from tests.support.store.machines import apply, load

@@ -1,0 +1,335 @@
+"""The leader's queue of operations.
+
+The queue holds operations of clients, which are combined into entries, and batches of hints.
+
+Everything that arrives in one loop iteration goes into one entry, in order of arrival (a few entries if it is large).
+While another entry is in flight, the queue waits a few iterations as long as each brings more: fewer, larger entries
+cost every member less. Each request gets its own results at the end of a step of the engine, so that its response
+leaves without another iteration. Expensive writes wait while the log holds too much work (`backlog`).
+"""
+
+import asyncio
+import math
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple
+
+import structlog
+
+from kvstore import limits, write_failures
+from kvstore.errors import KvError
+from kvstore.model import commands
+from kvstore.model.commands import (
+    PUT_AND_DELETE,
+    ClockReading,
+    HintedWrite,
+    Op,
+    Origin,
+    Revoke,
+)
+from kvstore.model.membership import Configuration, majority
+from kvstore.model.operations import frees_room, op_bytes
+from kvstore.model.primitives import Stamp
+from kvstore.model.results import OpResult
+from kvstore.node.admission.backlog import Backlog, is_expensive
+from kvstore.node.admission.quota import Quota
+from kvstore.node.store import Entry, Pending, Result
+from kvstore.raft.interfaces import Engine, ProposalCallback
+
+log = structlog.get_logger()
+
+DISK_FULL_DETAIL: Final = "a majority of the voters has no room on disk; deletes are still accepted"
+
+
+class NotProposed(Exception):
+    """Leadership was lost before the operations were appended, so they can be sent to the next leader."""
+
+
+class PartlyRefused(Exception):
+    """Some of these operations were refused for lack of space, so none was appended.
+
+    `errors` has one item per operation: its error, or None if it may be proposed again without the others.
+    """
+
+    def __init__(self, errors: Sequence[KvError | None]) -> None:
+        super().__init__(errors)
+        self.errors = errors
+
+
+class AwaitedProposal(Pending):
+    """A proposal that a coroutine of this node can await.
+
+    `future` yields the operations' results and the metadata of their log entry. It may instead raise an error such as
+    NotProposed.
+    """
+
+    __slots__ = ("future",)
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, ops: Sequence[Op], at: float = math.inf) -> None:
+        self.at = at
+        self.future: asyncio.Future[tuple[Sequence[Any], Entry]] = loop.create_future()
+        self.deadline_bucket = None
+        self.ended = False
+        self.ops = ops
+        self.count = len(ops)
+        self.size = sum(map(op_bytes, ops))
+
+    def on_result(self, results: Sequence[Result], first: int, entry: Entry) -> None:
+        if not self.future.done():
+            self.future.set_result((results[first : first + self.count], entry))
+
+    def set_exception(self, error: Exception) -> None:
+        self.ended = True
+        if not self.future.done():
+            self.future.set_exception(error)
+
+
+class _HintBatch(NamedTuple):
+    ops: Sequence[HintedWrite]
+    origin: Origin
+    future: "asyncio.Future[tuple[list[OpResult], int]]"
+
+
+class Proposals:
+    """The leader's queue of operations, which it combines into log entries.
+
+    `open` and `open_bytes` are the number and the size of the writes in progress. `Writes` increases them and enforces
+    their limits. This class decreases them when a request that has a `deadline_bucket` succeeds.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        engine: Engine,
+        next_stamp: Callable[[], Stamp],
+        wall_ms: Callable[[], int],
+        monotonic: Callable[[], float] = lambda: 0.0,
+        committed: Callable[[float], None] = lambda _seconds: None,
+        expiry_clock: Callable[[Sequence[Op]], ClockReading | None] = lambda _ops: None,
+        estimate_changes: Callable[[Op], int] = lambda _op: 1,
+    ) -> None:
+        """Create an empty queue.
+
+        `committed` is called for each entry with the seconds from creating it to applying it on this node.
+        `estimate_changes` returns how much an operation counts toward the limit ENTRY_OPS_MAX of one entry.
+        """
+        self.estimate_changes = estimate_changes
+        self._loop = loop
+        self._engine = engine
+        self._next_stamp = next_stamp
+        self._wall_ms = wall_ms
+        self._monotonic = monotonic
+        self._committed = committed
+        self._expiry_clock = expiry_clock
+        self._queue: dict[Pending, bool] = {}
+        """The requests in the order of arrival, and whether each may be held back."""
+        self._backlog = Backlog(loop)
+        self._released: list[Pending] = []
+        """The requests from the backlog that are still in the queue. Their work is not counted yet."""
+        self._batches: list[_HintBatch] = []
+        self._members: Configuration | None = None
+        self._required = 0
+        """The size of a majority of `_members`."""
+        self._entries_in_flight = 0
+        """The number of entries whose outcome is not known yet."""
+        self.open = 0
+        self.open_bytes = 0
+
+    def __len__(self) -> int:
+        return sum(pending.count for pending in (*self._queue, *self._backlog.waiting))
+
+    def has_unapplied_revocation(self, lease: int) -> bool:
+        """Whether this leader has appended the revocation of `lease`, and not applied it yet."""
+        return lease in self._backlog.unapplied_revocations
+
+    @property
+    def has_long_entry(self) -> bool:
+        """Whether an entry that this leader has appended, and not applied yet, may take a long turn."""
+        return self._backlog.unapplied_changes > limits.TURN_ITEMS_MAX
+
+    def enqueue(self, pending: Pending, *, may_wait: bool = True) -> None:
+        """Queue the operations of `pending`, to be appended together in one log entry.
+
+        A later failure is reported through `pending.set_exception`, as NotProposed, PartlyRefused or a KvError.
+        Without `may_wait`, they pass the backlog however expensive they are.
+        """
+        if not self._queue:
+            if self._entries_in_flight:
+                self._loop.call_soon(self._wake_engine_after_batching, 0, limits.GATHER_TURNS_MAX - 1)
+            else:
+                self._engine.notify_proposals()
+        self._queue[pending] = may_wait
+
+    def _wake_engine_after_batching(self, before: int, turns: int) -> None:
+        """Tell the Raft engine that operations are queued, unless it is worth waiting for more.
+
+        The call is repeated in the next loop iteration instead if an entry is in flight and the queue is still growing.
+        `before` is the queue's length at the previous call. `turns` is the number of repetitions left.
+        """
+        queued = len(self._queue)
+        if queued > before and turns and self._entries_in_flight:
+            self._loop.call_soon(self._wake_engine_after_batching, queued, turns - 1)
+        elif queued:
+            self._engine.notify_proposals()
+
+    def add(self, op: Op) -> "asyncio.Future[tuple[Sequence[Any], Entry]]":
+        """Queue an operation that the node itself issues. The future yields its results and the entry's metadata."""
+        waiting = AwaitedProposal(self._loop, (op,))
+        self.enqueue(waiting, may_wait=False)
+        return waiting.future
+
+    def add_hints(self, ops: Sequence[HintedWrite], origin: Origin) -> "asyncio.Future[tuple[list[OpResult], int]]":
+        """Queue a batch of hints. The future gives their results and the entry's index."""
+        future: asyncio.Future[tuple[list[OpResult], int]] = self._loop.create_future()
+        # Nothing is taken while the disks are full, and senders keep retrying: drop the batches that have timed out.
+        self._batches = [batch for batch in self._batches if not batch.future.done()]
+        self._batches.append(_HintBatch(ops, origin, future))
+        self._engine.notify_proposals()
+        return future
+
+    def withdraw(self, pending: Pending) -> bool:
+        """Removes a request that has timed out. True if it was still queued, so that it will never be appended."""
+        return self._queue.pop(pending, None) is not None or self._backlog.withdraw(pending)
+
+    def take(self, *, full: bool, quota: Quota | None = None) -> list[tuple[bytes, ProposalCallback]]:
+        """Remove operations from the queue and return them as log entries, up to the limit for one Raft step.
+
+        While the disks are `full`, only operations that free space are accepted. `quota` may refuse other operations,
+        but never writes at level ONE, which are already acknowledged.
+        """
+        backlog = self._backlog
+        if backlog.waiting and not self._released:
+            self._released = list(backlog.release())
+            self._queue.update(dict.fromkeys(self._released, False))
+        if full:
+            self._refuse_queued_ops(_disk_refusal)
+            self._refuse_hint_batches()
+        elif quota is not None and quota.is_any_limit_reached():
+            self._refuse_queued_ops(quota.refusal)
+        entries: list[tuple[bytes, ProposalCallback]] = []
+        if self._queue:
+            entries = self._entries_from_queue()
+        if self._released:
+            self._released = [pending for pending in self._released if pending in self._queue]
+        if self._batches:
+            batches, self._batches = self._batches, []
+            entries += [self._make_hints_entry(batch) for batch in batches if not batch.future.done()]
+        if self._queue or (backlog.waiting and backlog.has_room):
+            self._engine.notify_proposals()
+        return entries
+
+    def _entries_from_queue(self) -> list[tuple[bytes, ProposalCallback]]:
+        waiting, self._queue = self._queue, {}
+        entries: list[tuple[bytes, ProposalCallback]] = []
+        requests: list[Pending] = []
+        ops: list[Op] = []
+        size = taken = entry_changes = 0
+        backlog = self._backlog
+        for pending, may_wait in waiting.items():
+            if self._queue or (taken and taken + pending.size > limits.STEP_BYTES_MAX):
+                self._queue[pending] = may_wait
+                continue
+            if pending.count == 1 and type(pending.ops[0]) in PUT_AND_DELETE:
+                changes = 1
+            else:
+                changes = sum(map(self.estimate_changes, pending.ops))
+                if may_wait and is_expensive(changes, pending.count) and (backlog.waiting or not backlog.has_room):
+                    backlog.hold(pending, changes)
+                    continue
+            if requests and (
+                size + pending.size > limits.ENTRY_BYTES_MAX or entry_changes + changes > limits.ENTRY_OPS_MAX
+            ):
+                entries.append(self._make_entry(requests, ops, entry_changes))
+                requests, ops, size, entry_changes = [], [], 0, 0
+            requests.append(pending)
+            ops += pending.ops
+            size += pending.size
+            taken += pending.size
+            entry_changes += changes
+            backlog.unapplied_changes += changes
+        if requests:
+            entries.append(self._make_entry(requests, ops, entry_changes))
+        return entries
+
+    def _refuse_queued_ops(self, refusal: Callable[[Op], KvError | None]) -> None:
+        for pending in list(self._queue):
+            errors = [refusal(op) for op in pending.ops]
+            if refused := [error for error in errors if error is not None]:
+                del self._queue[pending]
+                pending.set_exception(refused[0] if len(refused) == len(errors) else PartlyRefused(errors))
+
+    def _refuse_hint_batches(self) -> None:
+        batches, self._batches = self._batches, []
+        for batch in batches:
+            if not batch.future.done():
+                batch.future.set_exception(write_failures.error(write_failures.STORAGE_FULL, DISK_FULL_DETAIL))
+
+    def _make_entry(self, requests: list[Pending], ops: list[Op], changes: int) -> tuple[bytes, ProposalCallback]:
+        began, backlog = self._monotonic(), self._backlog
+        if revoked := [op.lease for op in map(commands.plain, ops) if type(op) is Revoke]:
+            backlog.unapplied_revocations.update(revoked)
+        self._entries_in_flight += 1
+
+        def done(results: Any, index: int, error: KvError | None) -> None:
+            self._entries_in_flight -= 1
+            backlog.unapplied_changes -= changes
+            if revoked:
+                backlog.unapplied_revocations -= Counter(revoked)
+            if backlog.waiting:
+                self._engine.notify_proposals()
+            if error is not None:
+                for pending in requests:
+                    if not pending.ended:
+                        # Each caller adds its own level and leader to the error, so each gets one of its own.
+                        pending.set_exception(type(error)(error.detail, outcome=error.outcome))
+                return
+            self._committed(self._monotonic() - began)
+            engine = self._engine
+            if self._members is not engine.configuration:
+                self._members = engine.configuration
+                self._required = majority(len(self._members.voters))
+            entry = Entry(index, self._required, engine.count_voters_holding(index), engine.name)
+            first = 0
+            for pending in requests:
+                if not pending.ended:
+                    pending.ended = True
+                    if pending.deadline_bucket is not None:
+                        del pending.deadline_bucket[pending]
+                        self.open -= pending.count
+                        self.open_bytes -= pending.size
+                    try:
+                        pending.on_result(results, first, entry)
+                    except Exception:  # a fault in one response must not stop the node or delay the others
+                        log.exception("answer_failed")
+                first += pending.count
+
+        return commands.encode(ops, self._next_stamp(), self._expiry_clock(ops)), done
+
+    def _make_hints_entry(self, batch: _HintBatch) -> tuple[bytes, ProposalCallback]:
+        def done(results: Any, index: int, error: KvError | None) -> None:
+            if batch.future.done():
+                return
+            if error is not None:
+                batch.future.set_exception(error)
+            else:
+                batch.future.set_result((results, index))
+
+        origin = batch.origin._replace(wall_ms=self._wall_ms())
+        return commands.encode_hints(batch.ops, self._next_stamp(), origin), done
+
+    def leadership_lost(self) -> None:
+        """Fail all queued operations with NotProposed, so that their callers can send them to the next leader."""
+        queue, self._queue = [*self._backlog.withdraw_all(), *self._queue], {}
+        self._backlog = Backlog(self._loop)  # the outcome of the appended entries may stay open for long
+        self._released = []
+        batches, self._batches = self._batches, []
+        for pending in queue:
+            if not pending.ended:
+                pending.set_exception(NotProposed())
+        for batch in batches:
+            if not batch.future.done():
+                batch.future.set_exception(NotProposed())
+
+
+def _disk_refusal(op: Op) -> KvError | None:
+    return None if frees_room(op) else write_failures.error(write_failures.STORAGE_FULL, DISK_FULL_DETAIL)

@@ -1,0 +1,284 @@
+"""The storage quota: the bound on stored data, `data_bytes_max`, and those of single Redis databases.
+
+Bounds are enforced before the log: by the leader for writes at QUORUM and ALL, and by the receiving node for writes at
+ONE. Whatever is in the log is applied by every member, so members with different values of `data_bytes_max` never
+diverge. Writes that were admitted together can exceed a bound by what the queues hold.
+
+Q1. At a bound, writes that add data are refused. A database that evicts is at its bound only when it has nothing left
+    to evict.
+Q2. Locks and protected keys (`protection`) are still accepted, until they have used up a reserve above the bound.
+Q3. Consumers continue, with a reserve of their own. When it is used up, pops and new deliveries of events are refused.
+    Acknowledgements never are, nor are rereads and claims of pending events by an existing consumer.
+Q4. A library records a job after it has popped it, often on another connection. So while a database has hand-outs
+    (popped elements whose delivery is unconfirmed), it accepts changes of hashes, sets and sorted sets other than the
+    queues themselves. Refusing such a record can lose the job. So records may exceed the consumers' reserve by a half,
+    plus the size of the hand-outs. So may a new consumer that takes over pending events.
+Q5. While a member is low on memory (`low_memory`), the whole store counts as being at its bound.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from enum import Flag, auto
+from typing import Final, NamedTuple
+
+from kvstore import limits, write_failures
+from kvstore.errors import KvError
+from kvstore.model import commands, steps, stream_actions, transactions, txn_steps
+from kvstore.model.commands import KEEP_LEASE, AtomicBatch, Op, PlainOp
+from kvstore.model.operations import OPERATIONS, frees_room, op_bytes
+from kvstore.model.settings import database_bytes_max
+from kvstore.model.step_properties import STEPS, QuotaRole
+from kvstore.node.admission.protection import has_client_lease
+from kvstore.node.base.alarms import DATA_FULL, DATA_NEARLY_FULL, Alarm, Alarms
+from kvstore.state.databases import database_of
+from kvstore.state.eviction.protected_prefixes import protected_prefixes
+from kvstore.state.leases import LEASE_BYTES
+from kvstore.state.machine import MachineOwner
+from kvstore.state.records import KEY_OVERHEAD_BYTES
+from kvstore.state.stream_types import CONSUMER_BYTES, PENDING_EVENT_BYTES
+
+_WHOLE_STORE_SCOPE: Final = 0
+"""The scope of the bound on the whole store; other scopes are database numbers."""
+# Upper estimates of what a step adds beyond its own bytes: for a new collection, and for each of its elements.
+_COLLECTION_BYTES: Final = 1_300
+_ELEMENT_BYTES: Final = 120
+
+
+class _Exemption(Flag):
+    """The reasons for which a write may exceed a bound, in the order in which they are tried."""
+
+    NONE = 0
+    JOB_RECORD = auto()
+    DELIVERY = auto()
+    LOCK = auto()
+
+
+class _Addition(NamedTuple):
+    """A write that may add data under `name`: at most `overhead_bytes` more than its own size."""
+
+    name: bytes
+    exemptions: _Exemption = _Exemption.NONE
+    overhead_bytes: int = KEY_OVERHEAD_BYTES
+
+
+class _ReserveSpace:
+    """Tracks the extra space that locks and queue consumers may still use after a storage limit is reached.
+
+    The space used is the number of bytes admitted since the limit was reached, but at most the amount by which the data
+    has actually grown.
+    """
+
+    def __init__(self, size: int, bytes_max: int) -> None:
+        self._lock_bytes = self._consumer_bytes = 0  # admitted
+        self._lowest = size
+        self._growth = 0
+        self._new_record_bytes = 0  # admitted since `observe`
+        self._bytes_max = max(int(bytes_max * limits.RESERVE_SHARE), limits.RESERVE_BYTES_MIN)
+        self._record_bytes_max = 0
+
+    def observe(self, size: int, handout_bytes: int) -> None:
+        self._lowest = min(self._lowest, size)
+        self._growth, self._new_record_bytes = size - self._lowest, 0
+        self._record_bytes_max = int(self._bytes_max * limits.RESERVE_JOB_RECORDS_FACTOR) + handout_bytes
+
+    def admits(self, exemption: _Exemption, size: int) -> bool:
+        if exemption is _Exemption.LOCK:
+            # Growth that consumers may have caused does not count against locks.
+            growth = self._growth - min(self._consumer_bytes, self._record_bytes_max)
+            return min(self._lock_bytes, growth) < self._bytes_max
+        used = min(self._consumer_bytes, self._growth + self._new_record_bytes)
+        return used < self._bytes_max if exemption is _Exemption.DELIVERY else used + size <= self._record_bytes_max
+
+    def add(self, exemption: _Exemption, size: int) -> None:
+        if exemption is _Exemption.LOCK:
+            self._lock_bytes += size
+        else:
+            self._consumer_bytes += size
+        if exemption is _Exemption.JOB_RECORD:
+            self._new_record_bytes += size
+
+
+class Quota:
+    """Enforces the storage bounds on one node. The whole store is unbounded until `bytes_max` is set.
+
+    `low_on_memory` returns the name of a member that is, or None.
+    """
+
+    def __init__(
+        self, node: str, state: MachineOwner, alarms: Alarms, low_on_memory: Callable[[], str | None] = lambda: None
+    ) -> None:
+        self.bytes_max = limits.DATA_BYTES_MAX
+        self._node = node
+        self._state = state
+        self._alarms = alarms
+        self._low_on_memory = low_on_memory
+        self._reserves: dict[int, _ReserveSpace] = {}  # of the bounds that are reached
+        self._protected: tuple[bytes, ...] = ()
+
+    def level_one_put_refusal(self, key: bytes, pending_bytes: int) -> KvError | None:
+        """The error for a put of `key` at level ONE if a storage limit is reached, otherwise None.
+
+        `pending_bytes` is the size of this node's unapplied writes, which counts toward the limit of the whole store.
+        """
+        machine = self._state.machine
+        if machine.data_bytes + pending_bytes >= self.bytes_max or self._low_on_memory():
+            return self._limit_error(_WHOLE_STORE_SCOPE)
+        database = database_of(key)
+        return self._limit_error(database) if database and database in machine.full_databases() else None
+
+    def is_any_limit_reached(self) -> bool:
+        """Whether any storage limit is reached. Call it before `refusal`, and again after entries were applied."""
+        machine = self._state.machine
+        reached = machine.full_databases()
+        if (size := machine.data_bytes) >= self.bytes_max or self._low_on_memory():
+            reached[_WHOLE_STORE_SCOPE] = (size, min(size, self.bytes_max))
+        if reached or self._reserves:
+            self._reserves = {
+                scope: self._reserves.get(scope) or _ReserveSpace(*sizes) for scope, sizes in reached.items()
+            }
+            handouts = machine.collections.handout_bytes
+            for scope, reserve in self._reserves.items():
+                reserve.observe(reached[scope][0], sum(handouts) if scope == _WHOLE_STORE_SCOPE else handouts[scope])
+            self._protected = protected_prefixes(machine)
+        return bool(reached)
+
+    def refusal(self, op: Op) -> KvError | None:
+        """The error with which to refuse `op` because a storage limit is reached; None if `op` may proceed."""
+        op = commands.plain(op)
+        if OPERATIONS[type(op)].ignores_quota:
+            return None
+        additions = list(self._batch_additions(op) if isinstance(op, AtomicBatch) else self._additions(op))
+        databases = {database_of(addition.name) for addition in additions}
+        scopes = [scope for scope in self._reserves if scope == _WHOLE_STORE_SCOPE or scope in databases]
+        if not scopes or not additions:
+            return None
+        exemptions = ~_Exemption.NONE
+        for name, own, _ in additions:
+            exemptions &= own | _Exemption.LOCK if name.startswith(self._protected) else own
+        size = op_bytes(op) + sum(addition.overhead_bytes for addition in additions)
+        full, more = scopes, ""
+        for exemption in exemptions:
+            full = [scope for scope in scopes if not self._reserves[scope].admits(exemption, size)]
+            if not full:
+                for scope in scopes:
+                    self._reserves[scope].add(exemption, size)
+                return None
+            more = f", and the reserve for {'locks' if exemption is _Exemption.LOCK else 'consumers'} is used up"
+        return self._limit_error(full[0], more)
+
+    def _batch_additions(self, batch: AtomicBatch) -> Iterator[_Addition]:
+        pops = any(_role(step) is QuotaRole.POP for step in batch.steps)
+        for step in batch.steps:
+            if isinstance(step, steps.ChangeStream | steps.Consume):
+                yield from self._stream_additions(step.name, step.action)
+            elif _role(step) is QuotaRole.POP:
+                yield _Addition(_target(step), _Exemption.DELIVERY, _COLLECTION_BYTES)
+            elif _role(step) is not QuotaRole.EXEMPT and not STEPS[type(step)].frees_room(step):
+                exemptions = _Exemption.LOCK if _is_redis_lock(step, batch.guards) else _Exemption.NONE
+                if _role(step) is QuotaRole.BOOKKEEPING and (pops or self._may_record_job(_target(step))):
+                    exemptions |= _Exemption.DELIVERY if pops else _Exemption.JOB_RECORD
+                yield _Addition(_target(step), exemptions, self._overhead_bytes(step))
+
+    def _overhead_bytes(self, step: steps.Step) -> int:
+        is_new = self._state.machine.kind_of(_target(step)) is None
+        elements = len(getattr(step, "elements", ()))
+        return (_COLLECTION_BYTES if is_new else KEY_OVERHEAD_BYTES) + _ELEMENT_BYTES * elements
+
+    def _may_record_job(self, name: bytes) -> bool:
+        """Whether `name` is not a queue, while a pop in its database is still unconfirmed (Q4)."""
+        collections = self._state.machine.collections
+        return name not in collections.handed_out and collections.handout_bytes[database_of(name)] > 0
+
+    def _additions(self, op: PlainOp) -> Iterator[_Addition]:
+        """The writes of `op`, which is not an atomic batch, that may add data."""
+        for part in transactions.innermost_steps(op) if isinstance(op, commands.Txn | commands.LargeTxn) else (op,):
+            if isinstance(part, commands.PutLeased | txn_steps.Put):
+                kept = part.lease == KEEP_LEASE and has_client_lease(self._state.machine, part.key)
+                is_lock = (part.lease > 0 or kept) and len(part.value) <= limits.LOCK_VALUE_BYTES_MAX
+                yield _Addition(part.key, _Exemption.LOCK if is_lock else _Exemption.NONE)
+            elif isinstance(part, commands.Put | commands.PutTtl):
+                yield _Addition(part.key)
+            elif isinstance(part, commands.Grant | commands.GrantTo):
+                yield _Addition(b"", _Exemption.LOCK, LEASE_BYTES)
+            elif isinstance(part, commands.ChangeStream | commands.Consume | txn_steps.ChangeStream):
+                yield from self._stream_additions(part.stream, part.action)
+            else:
+                assert part is not op or frees_room(op), f"the quota does not know what {type(op).__name__} adds"
+
+    def _stream_additions(self, name: bytes, action: stream_actions.Action) -> Iterator[_Addition]:
+        stream = self._state.machine.streams.get(name)
+        if not isinstance(action, stream_actions.Request):
+            creates_stream = stream is None and isinstance(action, stream_actions.SetBounds)
+            if creates_stream or not stream_actions.frees_room(action):
+                yield _Addition(name)
+        elif events := _new_pending_events_max(action):
+            yield _Addition(name, _Exemption.DELIVERY, CONSUMER_BYTES + PENDING_EVENT_BYTES * events)
+        else:
+            group = None if stream is None else stream.groups.get(action.group)
+            if group is not None and action.consumer not in group.consumers:
+                yield _Addition(name, _Exemption.JOB_RECORD | _Exemption.DELIVERY, CONSUMER_BYTES)
+
+    def _limit_error(self, scope: int, more: str = "") -> KvError:
+        machine = self._state.machine
+        advice = "delete keys or raise the setting"
+        if scope != _WHOLE_STORE_SCOPE:
+            setting = database_bytes_max(scope)
+            reached = f"database {scope} has reached {setting!r} ({format_mib(machine.settings[setting])})"
+        elif member := self._low_on_memory():
+            reached = f"{member} is close to its memory limit"
+            advice = "delete keys or give it more memory"
+        else:
+            reached = f"stored data has reached 'data_bytes_max' of {self._node} ({format_mib(self.bytes_max)})"
+        if scope == _WHOLE_STORE_SCOPE:
+            advice += self._history_advice()
+        return write_failures.error(write_failures.DATA_FULL, f"{reached}{more}; {advice}")
+
+    def _history_advice(self) -> str:
+        """A clause for messages while the history counts: deleting keys then only moves their values there."""
+        machine = self._state.machine
+        if not machine.counted_history_bytes:
+            return ""
+        return f"; 'kv compact {machine.revision}' frees {format_mib(machine.counted_history_bytes)} of old values"
+
+    def update_alarms(self) -> None:
+        """Raise or clear the alarms DATA_NEARLY_FULL and DATA_FULL, according to the size of the stored data."""
+        size = self._state.machine.data_bytes
+        usage = f"stored data takes {format_mib(size)} of memory, and 'data_bytes_max' is {format_mib(self.bytes_max)}"
+        usage += self._history_advice()
+        full = size >= self.bytes_max
+        for code, active, detail in (
+            (DATA_NEARLY_FULL, not full and size >= limits.DATA_ALARM_SHARE * self.bytes_max, usage),
+            (DATA_FULL, full, f"{usage}; puts are refused"),
+        ):
+            if active:
+                self._alarms.set(Alarm(code, self._node, detail))
+            else:
+                self._alarms.clear(code, self._node)
+
+
+def _role(step: steps.Step) -> QuotaRole:
+    return STEPS[type(step)].quota_role
+
+
+def _target(step: steps.Step) -> bytes:
+    """The name that `step` writes to: its last one."""
+    return [*step.names].pop()
+
+
+def _new_pending_events_max(request: stream_actions.Request) -> int:
+    """By how many events `request` can lengthen its group's pending list."""
+    if isinstance(request, stream_actions.ReadNew):
+        return 0 if request.no_ack else request.count
+    return len(request.ids) if isinstance(request, stream_actions.Claim) and request.options.force else 0
+
+
+def _is_redis_lock(step: steps.Step, guards: Sequence[steps.Guard]) -> bool:
+    """Whether `step` takes or extends a Redis lock: a small conditional put with a time to live (Q2)."""
+    if isinstance(step, steps.Put | steps.Replace):
+        conditional = step.ttl_ms > 0 and any(guard.name == step.name for guard in guards)
+        return conditional and len(step.value) <= limits.REDIS_LOCK_VALUE_BYTES_MAX
+    return isinstance(step, steps.Expire)
+
+
+def format_mib(size: int) -> str:
+    """`size` bytes as text for a message."""
+    return f"{size / (1 << 20):,.1f} MiB"

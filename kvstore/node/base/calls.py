@@ -1,0 +1,263 @@
+"""Remote procedure calls between nodes: each `Call` is answered by a `Return` with the same id.
+
+The methods are declared in `peer_api`. Bodies are validated here, so callers and handlers see only typed values.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass
+from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
+
+import structlog
+from msgspec import Struct, ValidationError, convert
+
+from kvstore import limits
+from kvstore.errors import BadRequest, InternalError, KvError, Overloaded, from_problem
+from kvstore.node.base.request_timeouts import Expired, RequestTimeouts
+from kvstore.telemetry.slow_requests import SlowRequests
+from kvstore.transport.messages import Call, Return, TracedCall
+from kvstore.util.request_context import REQUEST, RequestContext, context_from_peer
+
+log = structlog.get_logger()
+
+
+_NEVER_FROM_TEXT: Final = (bytes,)  # by default, `convert` accepts a string as base64
+
+
+class Body(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """A request or a response. It is sent as the array of its fields, unless it overrides the conversions."""
+
+    def to_wire(self) -> Any:
+        """A value that msgspec encodes as the array to send."""
+        return self
+
+    @classmethod
+    def from_wire(cls, wire: Any, /) -> Self:
+        """Validate an array that a peer has sent. Raises ValidationError."""
+        return convert(wire, cls, builtin_types=_NEVER_FROM_TEXT)
+
+    @classmethod
+    def from_wire_or_none(cls, wire: Any) -> Self | None:
+        """Like `from_wire`, for a part of a body that is ignored if it is malformed."""
+        try:
+            return cls.from_wire(wire)
+        except ValidationError:
+            return None
+
+
+Request = TypeVar("Request", bound=Body)
+Response = TypeVar("Response", bound=Body)
+
+
+@dataclass(frozen=True)
+class Method(Generic[Request, Response]):
+    """A kind of call. With `read`, a malformed request is refused as a read is: with an error that has no outcome."""
+
+    name: str
+    request: type[Request]
+    response: type[Response]
+    read: bool = False
+
+
+class _Route(NamedTuple):
+    """The arguments of `Calls.serve`."""
+
+    method: Method[Any, Any]
+    handler: Callable[[str, Any], Awaitable[Body]]
+    served_max: int
+
+
+class NotSent(Exception):
+    """There is no connection to the peer: it has not seen the call."""
+
+
+class PeerGone(Exception):
+    """The connection ended before the response arrived: the peer may or may not have executed the call."""
+
+
+class LeaderChanged(PeerGone):
+    """Another node has become the leader. The response may arrive late or, if the peer has crashed, never."""
+
+
+class MalformedResponse(Exception):
+    """The peer has executed the call, but its response is in an unknown format."""
+
+
+CALL_ERRORS: Final = (NotSent, PeerGone, Expired, MalformedResponse, KvError)
+"""Every way in which a call fails. A KvError is the peer's."""
+
+
+class Calls:
+    """Sends remote procedure calls to peers, and serves theirs.
+
+    `send` transmits a message, and returns False if there is no connection. `first_id` is the first call id. It must
+    differ after each restart, because a response to a call of the previous process may still arrive.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        deadlines: RequestTimeouts,
+        send: Callable[[str, Call | Return], bool],
+        first_id: int,
+        traces: Callable[[str], bool] = lambda _peer: False,
+        slow: SlowRequests | None = None,
+    ) -> None:
+        """Create the service. `traces(peer)` returns whether that peer's version accepts a request context in calls."""
+        self._loop = loop
+        self._deadlines = deadlines
+        self._send = send
+        self._traces = traces
+        self._slow = slow or SlowRequests()
+        self._next_id = first_id
+        self._open: dict[int, tuple[str, asyncio.Future[list[Any]], bool]] = {}
+        self._routes: dict[str, _Route] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    @property
+    def incoming_call_count(self) -> int:
+        """The number of calls from peers that this node is handling now."""
+        return len(self._tasks)
+
+    def serve(
+        self,
+        method: Method[Request, Response],
+        handler: Callable[[str, Request], Awaitable[Response]],
+        *,
+        served_max: int = limits.CALLS_SERVED_MAX,
+    ) -> None:
+        """Register `handler(peer, request)` for incoming calls of `method`.
+
+        A new call of `method` is refused if this node is already handling `served_max` calls, counting all methods.
+        """
+        self._routes[method.name] = _Route(method, handler, served_max)
+
+    async def call(
+        self,
+        peer: str,
+        method: Method[Request, Response],
+        request: Request,
+        at: float,
+        *,
+        while_leading: bool = False,
+        context: RequestContext | None = None,
+    ) -> Response:
+        """Call `method` on `peer` and return its response. Raises one of CALL_ERRORS.
+
+        With `while_leading`, the call is meant for the leader, and raises LeaderChanged as soon as another node leads.
+        `context` identifies the client's request.
+        """
+        self._next_id = number = self._next_id + 1
+        if context is not None and self._traces(peer):
+            message: Call = TracedCall(number, method.name, request.to_wire(), *context)
+        else:
+            message = Call(number, method.name, request.to_wire())
+        future: asyncio.Future[list[Any]] = self._loop.create_future()
+        self._open[number] = (peer, future, while_leading)
+        try:
+            if not self._send(peer, message):
+                raise NotSent(peer)
+            return method.response.from_wire(await self._deadlines.wait(future, at))
+        except ValidationError as error:
+            raise MalformedResponse(f"the response of {peer} to {method.name!r} is malformed: {error}") from None
+        finally:
+            del self._open[number]
+
+    async def call_each(
+        self, peers: Iterable[str], method: Method[Request, Response], request: Request, at: float
+    ) -> dict[str, Response]:
+        """Call `method` on all `peers` at once, and return their responses. A peer whose call fails is left out."""
+        numbers = []
+        responses = {}
+        try:
+            for peer in peers:
+                self._next_id = number = self._next_id + 1
+                future: asyncio.Future[list[Any]] = self._loop.create_future()
+                self._open[number] = (peer, future, False)
+                numbers.append(number)
+                if not self._send(peer, Call(number, method.name, request.to_wire())) and not future.done():
+                    future.set_exception(NotSent(peer))
+            for number in numbers:
+                peer, future, _ = self._open[number]
+                try:
+                    responses[peer] = method.response.from_wire(await self._deadlines.wait(future, at))
+                except (*CALL_ERRORS, ValidationError):
+                    continue
+        finally:
+            for number in numbers:
+                _, future, _ = self._open.pop(number)
+                future.cancel()  # if this task is cancelled, asyncio would log the errors that were never awaited
+        return responses
+
+    def on_message(self, peer: str, message: Call | Return) -> None:
+        """Handles a call from a peer, or the response to one."""
+        if isinstance(message, Call):
+            route = self._routes.get(message.method)
+            served_max = limits.CALLS_SERVED_MAX if route is None else route.served_max
+            if len(self._tasks) >= served_max:
+                error = Overloaded("too many forwarded requests", retry_after_s=1.0)
+                self._send(peer, Return(message.id, None, error.to_problem()))
+                return
+            if isinstance(message, TracedCall):
+                task = self._loop.create_task(self._serve_traced_call(peer, message, route))
+            else:
+                task = self._loop.create_task(self._serve_call(peer, message, route))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+            return
+        try:
+            callee, future, _ = self._open[message.id]
+        except KeyError:
+            return  # the caller has given up
+        if callee != peer or future.done():
+            return  # from the wrong peer, or too late
+        if message.error is not None:
+            future.set_exception(from_problem(message.error))
+        else:
+            future.set_result(message.body or [])
+
+    async def _serve_traced_call(self, peer: str, message: TracedCall, route: _Route | None) -> None:
+        began = self._loop.time()
+        context = context_from_peer(message.request_id, message.traceparent)
+        await self._serve_call(peer, message, route, context)
+        if context is not None and (took_s := self._loop.time() - began) > self._slow.threshold_s:
+            self._slow.note("slow_call", took_s, method=message.method, of=peer, **context.log_fields())
+
+    async def _serve_call(
+        self, peer: str, message: Call, route: _Route | None, context: RequestContext | None = None
+    ) -> None:
+        REQUEST.set(context and (context.request_id, context.traceparent))  # each call has its own task
+        try:
+            if route is None:
+                raise InternalError(f"this node does not know the call {message.method!r}")
+            try:
+                request = route.method.request.from_wire(message.body)
+            except (ValidationError, RecursionError) as error:
+                detail = f"the call {message.method!r} is malformed: {str(error)[:200]}"
+                raise BadRequest(detail, read=route.method.read) from None
+            response = await route.handler(peer, request)
+        except KvError as error:
+            self._send(peer, Return(message.id, None, error.to_problem()))
+        except Exception as error:
+            fields = {} if context is None else context.log_fields()
+            log.exception("call_failed", method=message.method, peer=peer, **fields)
+            self._send(peer, Return(message.id, None, InternalError(f"{type(error).__name__}").to_problem()))
+        else:
+            self._send(peer, Return(message.id, response.to_wire(), None))
+
+    def peer_gone(self, peer: str) -> None:
+        """Fail the outstanding calls to `peer` with PeerGone, because a connection to or from it has ended."""
+        for callee, future, _ in list(self._open.values()):
+            if callee == peer and not future.done():
+                future.set_exception(PeerGone(peer))
+
+    def on_leader_changed(self, leader: str) -> None:
+        """Fail the calls that were meant for the leader (`while_leading`) and went to a node other than `leader`."""
+        for callee, future, while_leading in list(self._open.values()):
+            if while_leading and callee != leader and not future.done():
+                future.set_exception(LeaderChanged(callee))
+
+    def close(self) -> None:
+        """Cancels the calls that are being served."""
+        for task in self._tasks:
+            task.cancel()

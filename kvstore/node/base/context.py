@@ -1,0 +1,36 @@
+"""The context that all services of a node share."""
+
+import asyncio
+from typing import NamedTuple
+
+from kvstore.node.base.calls import Calls
+from kvstore.node.base.fence import Fence
+from kvstore.node.base.leader_tracker import LeaderTracker
+from kvstore.node.base.request_timeouts import RequestTimeouts
+from kvstore.raft.interfaces import Engine
+from kvstore.state.machine import MachineOwner
+
+
+class NodeContext(NamedTuple):
+    """What all services of a node share."""
+
+    loop: asyncio.AbstractEventLoop
+    deadlines: RequestTimeouts
+    engine: Engine
+    calls: Calls
+    leaders: LeaderTracker
+    fence: Fence
+    state: MachineOwner
+
+    def deadline_in(self, seconds: float) -> float:
+        """The loop time `seconds` from now."""
+        return self.loop.time() + seconds
+
+    def timeout_ms_until(self, at: float) -> int:
+        """The time until loop time `at`, as the timeout to send to a peer. It is at least 1, because 0 is refused."""
+        return max(int((at - self.loop.time()) * 1000), 1)
+
+    def is_older_peer(self, name: str, calls: int) -> bool:
+        """Whether `name` is connected, and the version of its calls is below `calls`."""
+        peer = self.engine.peer(name)
+        return peer is not None and peer.calls < calls

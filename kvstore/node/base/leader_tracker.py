@@ -1,0 +1,136 @@
+"""Waiting for a leader.
+
+A request that finds no leader waits for one as long as an election may take. It is refused at once if a majority
+cannot be reached: too few voters are connected, or too few have sent a message since the leader was lost.
+"""
+
+import asyncio
+import math
+from contextlib import suppress
+from typing import Final
+
+from kvstore import write_failures
+from kvstore.errors import KvError
+from kvstore.model.membership import majority
+from kvstore.node.base.fence import Fence
+from kvstore.node.base.request_timeouts import Expired, RequestTimeouts
+from kvstore.raft.interfaces import Engine
+
+_RETRY_PAUSE_S: Final = 0.05
+# Added to the interval of heartbeats. By default, the sum is half the time after which the Python client leaves a node.
+_INTERRUPTION_S_MIN: Final = 0.2
+
+
+class LeaderTracker:
+    """Tracks the current leader, and wakes the requests that wait for a change of leader.
+
+    It also records since when the cluster has been without a leader, and when this node was last out of contact.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        deadlines: RequestTimeouts,
+        engine: Engine,
+        fence: Fence,
+        patience_s: float,
+        heartbeat_s: float = 0.0,
+    ) -> None:
+        self._loop = loop
+        self._deadlines = deadlines
+        self._engine = engine
+        self._fence = fence
+        self._election_wait_s = patience_s
+        self.leader: str | None = None
+        """The leader that the engine last reported."""
+        self._leaderless_since: float | None = loop.time()
+        self._last_message: dict[str, float] = {}
+        self._silence_s_max = heartbeat_s + _INTERRUPTION_S_MIN
+        self._in_contact_until = -math.inf
+        self._contact_resumed_at = -math.inf
+        self._changed: dict[asyncio.Future[None], None] = {}  # in order of arrival
+
+    def on_message(self, peer: str) -> None:
+        """A message has arrived from `peer`."""
+        self._last_message[peer] = now = self._loop.time()
+        if now > self._in_contact_until:
+            self._contact_resumed_at = now
+        self._in_contact_until = now + self._silence_s_max
+
+    @property
+    def interrupted_at(self) -> float:
+        """The last loop time at which all peers had been silent for too long, as after a stall or a partition."""
+        now = self._loop.time()
+        return now if now > self._in_contact_until else self._contact_resumed_at
+
+    def on_change(self) -> None:
+        """Wake the waiters after a change of role, term or leader."""
+        self.leader = self._engine.leader
+        if self.leader is not None:
+            self._leaderless_since = None
+        elif self._leaderless_since is None:
+            self._leaderless_since = self._loop.time()
+        waiting, self._changed = self._changed, {}
+        for future in waiting:
+            if not future.done():
+                future.set_result(None)
+
+    def unreachable(self) -> list[str]:
+        """Voters that cannot be reached, as far as this node can tell now."""
+        missing = set(self._engine.unreachable())
+        since = self._leaderless_since
+        if since is not None and self._loop.time() - since > self._election_wait_s:
+            silent_since = self._loop.time() - self._election_wait_s
+            for name in self._engine.configuration.voters:
+                if name != self._engine.name and self._last_message.get(name, float("-inf")) < silent_since:
+                    missing.add(name)
+        return sorted(missing)
+
+    def _refusal(self, *, read: bool) -> KvError | None:
+        if (fenced := self._fence.refusal(read=read)) is not None:
+            return fenced
+        if self._engine.waits_for:
+            return None  # the others are silent because no election has begun, not because they are unreachable
+        voters = self._engine.configuration.voters
+        missing = self.unreachable()
+        needed = majority(len(voters))
+        if len(voters) - len(missing) >= needed:
+            return None
+        return write_failures.error(
+            write_failures.NO_QUORUM,
+            f"{len(missing)} of {len(voters)} voters cannot be reached ({', '.join(missing)}); {needed} are needed",
+            read=read,
+            required=needed,
+            missing=tuple(missing),
+        )
+
+    async def wait(self, at: float, *, read: bool) -> None:
+        """Return when a leader is known. Raises NoQuorum or NoLeader, at loop time `at` at the latest."""
+        at = min(at, self._loop.time() + self._election_wait_s)
+        while self._engine.leader is None:
+            refusal = self._refusal(read=read)
+            if refusal is not None:
+                raise refusal
+            await self.wait_change(at, read=read)
+
+    async def wait_change(self, at: float, *, read: bool) -> None:
+        """Return when role, term or leader changes; raises NoQuorum or NoLeader at loop time `at`."""
+        future: asyncio.Future[None] = self._loop.create_future()
+        self._changed[future] = None
+        try:
+            await self._deadlines.wait(future, at)
+        except Expired:
+            missing = self.unreachable()
+            why = "no leader was elected in time"
+            if waits_for := self._engine.waits_for:
+                why = f"the first election of a new cluster waits for {', '.join(waits_for)}"
+            raise self._refusal(read=read) or write_failures.error(
+                write_failures.NO_LEADER, why, read=read, missing=tuple(missing)
+            ) from None
+        finally:
+            self._changed.pop(future, None)
+
+    async def sleep_before_retry(self, at: float = math.inf) -> None:
+        """Sleep briefly before a retry. The sleep ends early if the leader changes, or at loop time `at`."""
+        with suppress(KvError):
+            await self.wait_change(min(at, self._loop.time() + _RETRY_PAUSE_S), read=True)

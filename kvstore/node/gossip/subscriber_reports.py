@@ -1,0 +1,224 @@
+"""Members report their numbers of Redis subscribers to each other (`kvstore.node.local.subscriber_counts`).
+
+RS1. A member reports the sums of its processes to each other member: first all of them, then the changes. One report to
+     a member is in flight at a time. After any failure, it starts over.
+RS2. A member with subscribers reports at least every SUBSCRIBERS_REPORT_S. Its table is dropped when its connection
+     ends, and after SUBSCRIBERS_SILENCE_S_MAX without a report.
+"""
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Coroutine, Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+import structlog
+
+from kvstore import limits
+from kvstore.model import features
+from kvstore.node import peer_api
+from kvstore.node.base.calls import CALL_ERRORS, MalformedResponse, NotSent
+from kvstore.node.base.context import NodeContext
+from kvstore.node.local.subscriber_counts import Row, Source, SubscriberCounts, Table
+from kvstore.node.peer_api import EMPTY, Empty, SubscribersReport, SubscribersResponse
+
+log = structlog.get_logger()
+
+_PATTERN_ITEMS: Final = 8  # the receiver compiles it
+_FLUSH_S_MAX: Final = 60.0
+_POLL_S: Final = 0.002
+
+
+class _Outbox:
+    """The names whose numbers must be reported to one member, oldest first."""
+
+    def __init__(self) -> None:
+        self.names: OrderedDict[tuple[bytes, bool], None] = OrderedDict()
+        self.taken_total = 0
+        self.is_new = True
+        self.sender: asyncio.Task[None] | None = None
+
+    def add(self, rows: Iterable[Row]) -> None:
+        self.names.update((row[:2], None) for row in rows)
+
+    def take(self) -> Iterator[tuple[bytes, bool]]:
+        """The names for one report."""
+        items = 0
+        while self.names and items < limits.SUBSCRIBERS_REPORT_ITEMS_MAX:
+            (name, is_pattern), _ = self.names.popitem(last=False)
+            self.taken_total += 1
+            items += _PATTERN_ITEMS if is_pattern else 1
+            yield name, is_pattern
+
+
+class SubscriberReports:
+    """Exchanges the numbers of subscribers with the other members. A cluster without subscribers sends nothing."""
+
+    def __init__(self, context: NodeContext, counts: SubscriberCounts) -> None:
+        self._context = context
+        self._loop = context.loop
+        self._counts = counts
+        self._changed: list[Row] = []
+        self._scheduled: dict[float, asyncio.TimerHandle] = {}
+        """The pending calls of `_queue_changes`, by their delay."""
+        self._outboxes: dict[str, _Outbox] = {}
+        self._reported_at: dict[str, float] = {}
+        """The members whose changes this node accepts, with the time of their last report."""
+        self._truncated: set[str] = set()
+        self._silent: set[str] = set()
+        """The members that `refresh` does not wait for, because they have not answered an earlier call."""
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._timer: asyncio.TimerHandle | None = None
+        counts.observers.append(self._on_update)
+        context.calls.serve(peer_api.REPORT_SUBSCRIBERS, self._on_report)
+        context.calls.serve(peer_api.FLUSH_SUBSCRIBERS, self._on_flush)
+
+    def close(self) -> None:
+        """Stop reporting."""
+        with suppress(ValueError):
+            self._counts.observers.remove(self._on_update)
+        if self._timer is not None:
+            self._timer.cancel()
+        self._cancel_scheduled()
+        for task in self._tasks:
+            task.cancel()
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+        task = self._loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    def _members(self) -> list[str]:
+        """The connected members whose version knows these calls."""
+        engine = self._context.engine
+        peers = (engine.peer(name) for name in engine.configuration.names if name != engine.name)
+        return sorted(peer.name for peer in peers if peer and peer.features >= features.SUBSCRIBER_COUNTS)
+
+    def _tick(self) -> None:
+        """Rule RS2."""
+        for member, at in list(self._reported_at.items()):
+            if member in self._counts.tables and self._loop.time() - at > limits.SUBSCRIBERS_SILENCE_S_MAX:
+                self.forget(member)
+        if self._own_tables():
+            for member in self._members():
+                self._report_soon(member)
+        self._timer = self._loop.call_later(limits.SUBSCRIBERS_REPORT_S, self._tick) if self._counts.tables else None
+
+    # -- sending
+
+    def _own_tables(self) -> list[Table]:
+        return [table for source, table in self._counts.tables.items() if isinstance(source, int)]
+
+    def _on_update(self, source: Source, rows: Sequence[Row] | None) -> None:
+        if rows and self._timer is None:
+            self._timer = self._loop.call_later(limits.SUBSCRIBERS_REPORT_S, self._tick)
+        if isinstance(source, str):
+            return
+        # A connection that closes ends thousands of subscriptions in one turn, so they are only noted here.
+        self._changed += self._counts.tables.get(source, Table()).rows() if rows is None else rows
+        # A channel without subscribers can wait for the next report: Celery opens and leaves one for each job.
+        delay_s = 0.0 if rows and any(count for _, _, count in rows) else limits.SUBSCRIBERS_REMOVAL_DELAY_S
+        if delay_s not in self._scheduled:
+            self._scheduled[delay_s] = self._loop.call_later(delay_s, self._queue_changes)
+
+    def _cancel_scheduled(self) -> None:
+        while self._scheduled:
+            self._scheduled.popitem()[1].cancel()
+
+    def _queue_changes(self) -> None:
+        self._cancel_scheduled()
+        changed, self._changed = self._changed, []
+        if changed:
+            # The report to a member that has disconnected fails, which removes its outbox.
+            for member in sorted({*self._members(), *self._outboxes}):
+                self._report_soon(member).add(changed)
+
+    def _report_soon(self, member: str) -> _Outbox:
+        outbox = self._outboxes.get(member)
+        if outbox is None:
+            outbox = self._outboxes[member] = _Outbox()
+            for table in self._own_tables():
+                outbox.add(table.rows())
+        if outbox.sender is None:
+            outbox.sender = self._start(self._send(member, outbox))
+        return outbox
+
+    async def _send(self, member: str, outbox: _Outbox) -> None:
+        try:
+            while await self._send_report(member, outbox):
+                if not outbox.names:
+                    outbox.sender = None
+                    return
+        except CALL_ERRORS:
+            del self._outboxes[member]  # the next tick starts over
+        else:
+            del self._outboxes[member]
+            self._report_soon(member)
+
+    async def _send_report(self, member: str, outbox: _Outbox) -> bool:
+        """Returns False if the member has dropped the earlier reports."""
+        if member not in self._members():
+            raise NotSent(member)
+        tables = self._own_tables()
+        rows = [(*name, sum(table.get(*name) for table in tables)) for name in outbox.take()]
+        is_first, outbox.is_new = outbox.is_new, False
+        at = self._loop.time() + limits.SUBSCRIBERS_SILENCE_S_MAX
+        report = SubscribersReport(is_first, rows)
+        try:
+            response = await self._context.calls.call(member, peer_api.REPORT_SUBSCRIBERS, report, at)
+        except MalformedResponse:
+            return False
+        return response.accepted
+
+    async def _on_flush(self, member: str, _request: Empty) -> Empty:
+        """Respond once every change so far has been sent. The connection keeps them ahead of the response."""
+        at = self._loop.time() + limits.SUBSCRIBERS_REFRESH_S_MAX
+        self._queue_changes()
+        outbox = self._outboxes.get(member)
+        if outbox is None and self._own_tables():
+            outbox = self._report_soon(member)
+        if outbox is not None:
+            target = outbox.taken_total + len(outbox.names)
+            while outbox.taken_total < target and self._loop.time() < at:
+                await asyncio.sleep(_POLL_S)
+        return EMPTY
+
+    # -- receiving
+
+    async def _on_report(self, member: str, report: SubscribersReport) -> SubscribersResponse:
+        rows = report.rows
+        if report.is_first:
+            self.forget(member)
+        elif member not in self._reported_at:
+            return SubscribersResponse(accepted=False)
+        self._reported_at[member] = self._loop.time()
+        table = self._counts.tables.get(member)
+        if table is not None and table.memory_bytes > limits.SUBSCRIBERS_TABLE_BYTES_MAX:
+            rows = [row for row in rows if table.get(*row[:2])]
+            if member not in self._truncated:
+                self._truncated.add(member)
+                log.warning("too_many_channels_to_count", member=member)
+        if rows:
+            self._counts.update(member, rows)
+        return SubscribersResponse(accepted=True)
+
+    def forget(self, member: str) -> None:
+        """Drop the table of `member`, until it starts over."""
+        self._reported_at.pop(member, None)
+        self._truncated.discard(member)
+        if member in self._counts.tables:
+            self._counts.update(member, None)
+
+    async def refresh(self) -> None:
+        """Wait until the tables have every earlier change at the members that respond."""
+        calls = {self._start(self._flush(member)): member for member in self._members() if member not in self._silent}
+        if calls:
+            _, late = await asyncio.wait(calls, timeout=limits.SUBSCRIBERS_REFRESH_S_MAX)
+            self._silent.update(calls[call] for call in late)
+
+    async def _flush(self, member: str) -> None:
+        # The call outlasts `refresh`: its response shows that a frozen member has woken.
+        with suppress(*CALL_ERRORS):
+            await self._context.calls.call(member, peer_api.FLUSH_SUBSCRIBERS, EMPTY, self._loop.time() + _FLUSH_S_MAX)
+        self._silent.discard(member)

@@ -1,0 +1,124 @@
+"""Key expiry on the leader: a timer for the nearest deadline proposes the log entries that delete expired keys.
+
+Which keys are due is decided when the entry is applied (`kvstore.state.expiry`), so a new leader has nothing to load.
+"""
+
+import asyncio
+from contextlib import suppress
+from itertools import islice, takewhile
+from typing import Any
+
+from kvstore import limits
+from kvstore.errors import KvError
+from kvstore.model import commands
+from kvstore.node.admission.proposals import NotProposed, Proposals
+from kvstore.node.base.context import NodeContext
+from kvstore.node.base.request_timeouts import Expired
+from kvstore.node.clocks.expiry_clock import ExpiryClock
+
+
+class KeyExpiry:
+    """Proposes the deletion of expired keys.
+
+    While the cluster is idle, it also proposes entries that record the expiry clock or continue an eviction.
+    """
+
+    def __init__(self, context: NodeContext, proposals: Proposals, clock: ExpiryClock) -> None:
+        self._context = context
+        self._proposals = proposals
+        self._clock = clock
+        self._state = context.state
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = 0.0
+        self._paused_until = 0.0
+        self._in_flight = 0
+        self._closed = False
+
+    @property
+    def overdue_s(self) -> float:
+        """How many seconds the earliest expiry time of any key lies in the past; 0 if no key is overdue."""
+        return max(self._clock.now_ms() - self._state.machine.deadlines.find_earliest(), 0) / 1000
+
+    def check(self) -> None:
+        """Set the expiry timer, or move it to an earlier time if necessary.
+
+        Call it after entries were applied or the leader has changed.
+        """
+        if (
+            self._in_flight >= limits.EXPIRY_ENTRIES_IN_FLIGHT_MAX
+            or self._closed
+            or (wait_ms := self._next_proposal_in_ms()) is None
+        ):
+            return
+        loop = self._context.loop
+        at = max(loop.time() + wait_ms / 1000, self._paused_until)
+        if self._timer is not None:
+            if self._timer_at <= at + limits.EXPIRY_PAUSE_S:
+                return
+            self._timer.cancel()
+        self._timer, self._timer_at = loop.call_later(at - loop.time(), self._on_timer), at
+
+    def _next_proposal_in_ms(self) -> int | None:
+        """The milliseconds until the next expiry entry may be due.
+
+        Returns None if this node is not the leader, or if there is nothing to expire or evict.
+        """
+        deadlines = self._state.machine.deadlines
+        if not self._context.engine.leads:
+            return None
+        if self._state.machine.eviction_pending:
+            return 0
+        if not len(deadlines):
+            return None
+        if self._clock.has_unrecorded_downtime:
+            return 0
+        log_at_ms = deadlines.clock_ms + int(limits.EXPIRY_CLOCK_LOG_S * 1000)
+        return max(min(deadlines.earliest_ms + 1, log_at_ms) - self._clock.now_ms(), 0)
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        if self._in_flight and not self._has_backlog():
+            return
+        self._state.machine.deadlines.find_earliest()
+        if self._next_proposal_in_ms() == 0:
+            self._in_flight += 1
+            proposal = self._proposals.add(commands.expire_keys(limits.KEYS_EXPIRED_AT_ONCE_MAX))
+            proposal.add_done_callback(self._on_proposal_done)
+            self._paused_until = self._context.deadline_in(
+                limits.EXPIRY_PAUSE_S
+            )  # or the next proposal would share its entry
+        self.check()
+
+    def _has_backlog(self) -> bool:
+        """Whether more keys have expired than the expiry entries already proposed will delete."""
+        now_ms, taken = self._clock.now_ms(), self._in_flight * limits.KEYS_EXPIRED_AT_ONCE_MAX
+        due = takewhile(lambda key: key[0] < now_ms, self._state.machine.deadlines.ascending())
+        return any(islice(due, taken, taken + 1))
+
+    def _on_proposal_done(self, proposal: "asyncio.Future[Any]") -> None:
+        self._in_flight -= 1
+        if proposal.cancelled() or proposal.exception() is not None:
+            pause_s = limits.EXPIRY_RETRY_S if self._context.engine.leads else 0.0
+        else:
+            machine = self._state.machine
+            is_behind = machine.deadlines.find_earliest() < machine.deadlines.clock_ms or machine.eviction_pending
+            pause_s = 0.0 if is_behind else limits.EXPIRY_PAUSE_S
+        self._paused_until = self._context.deadline_in(pause_s)
+        self.check()
+
+    async def persist_clock(self, timeout_s: float) -> None:
+        """Record the expiry clock in the log before a shutdown, so that it resumes from its current value.
+
+        Does nothing if there are no deadlines.
+        """
+        if self._next_proposal_in_ms() is not None:
+            with suppress(Expired, KvError, NotProposed):
+                await self._context.deadlines.wait(
+                    self._proposals.add(commands.expire_keys(0)), self._context.deadline_in(timeout_s)
+                )
+
+    def close(self) -> None:
+        """Cancel the timer."""
+        self._closed = True
+        if self._timer is not None:
+            self._timer.cancel()

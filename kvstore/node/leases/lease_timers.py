@@ -1,0 +1,192 @@
+"""The timers of all leases, on one leader in one term (LK2 and LK4 of `kvstore.node.leases.leases`).
+
+One timer of the event loop serves a heap. A renewal only updates a dict; the heap entry is checked at its old time.
+Times are in lease time: loop time without the stalls of this process.
+"""
+
+import asyncio
+import heapq
+import math
+from collections.abc import Callable, Container, Iterable, Mapping
+from typing import Final
+
+from kvstore import limits
+from kvstore.state.machine import MachineOwner
+from kvstore.util import slices
+
+# The heap is rebuilt when it holds this many more ended leases than live ones.
+STALE_HEAP_ENTRIES_MAX: Final = 1_000
+
+
+class LeaseTimers:
+    """Tracks when each lease expires.
+
+    `on_due` is called with a batch of expired leases, and is not called again until `resume` has been called.
+    `clock_ms` returns the current value of the expiry clock. Leases do not expire while they are in `renewing`, or
+    while their renewal may be unread at one of the `busy_followers` (`Engine.busy_peers`).
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        state: MachineOwner,
+        clock_ms: Callable[[], int],
+        on_due: Callable[[list[int]], None],
+        renewing: Container[int] = (),
+        busy_followers: Callable[[], Mapping[str, float]] = dict,
+    ) -> None:
+        self._renewing = renewing
+        self._busy_followers = busy_followers
+        self._unread_since = self._last_busy_at = -math.inf
+        self._loop = loop
+        self._state = state
+        self._clock_ms = clock_ms
+        self._on_due = on_due
+        self._expires_at: dict[int, float] = {}
+        self._heap: list[tuple[float, int]] = []
+        self._next_id = state.machine.leases.next_id
+        self._credits = state.machine.deadlines.credits
+        self._stalled_s = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+        self._armed_at = self._timer_at = 0.0
+        self._paused = False
+        self.without_checkpoint: list[int] = []
+        """Long leases that lacked a checkpoint when their timers started."""
+        self._loading = loop.create_task(self._start_timers_gradually(list(state.machine.leases)))
+
+    def __len__(self) -> int:
+        return len(self._heap)
+
+    def on_granted(self) -> None:
+        """Start the timers of leases that were granted since the last call."""
+        leases = self._state.machine.leases
+        self._start_timers(leases.granted_since(self._next_id))
+        self._next_id = leases.next_id
+        # Each put of a key with a long time to live leaves an ended lease in the heap.
+        if len(self._heap) > 2 * len(leases) + STALE_HEAP_ENTRIES_MAX and self._loading.done():
+            self._rebuild_heap()
+
+    def renew(self, lease: int, seconds: float) -> None:
+        """Set `lease` to expire in `seconds`."""
+        at = self._now() + seconds
+        if at < self._expires_at.get(lease, float("inf")):
+            heapq.heappush(self._heap, (at, lease))
+        self._expires_at[lease] = at
+        self._schedule_timer()
+
+    def remaining_s(self, lease: int) -> float:
+        """The remaining time of an existing lease."""
+        end = self._expires_at.get(lease)
+        return self._initial_s(lease) if end is None else max(end - self._now(), 0.0)
+
+    def resume(self) -> None:
+        """Allow the next call of `on_due`, now that the last batch has been handled."""
+        self._paused = False
+        self._schedule_timer()
+
+    def advance(self, seconds: float) -> None:
+        """Move the lease clock forward by `seconds`."""
+        self._stalled_s -= seconds
+        self._schedule_timer()
+
+    def close(self) -> None:
+        """Cancel the timer."""
+        self._loading.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _initial_s(self, lease: int) -> float:
+        """The number of seconds with which the timer of `lease` starts.
+
+        This is the remaining time according to the lease's replicated checkpoint, but at least the smaller of its TTL
+        and LONG_LEASE_MS (rule LK2).
+        """
+        machine = self._state.machine
+        least_ms = min(machine.leases.ttl_ms(lease) or 0, limits.LONG_LEASE_MS)
+        return max(machine.lease_remaining_ms(lease, self._clock_ms()) or 0, least_ms) / 1000
+
+    def _start_timers(self, leases: Iterable[int]) -> None:
+        machine, now = self._state.machine, self._now()
+        for lease in leases:
+            ttl_ms = machine.leases.ttl_ms(lease)
+            if ttl_ms is None:
+                self._expires_at.pop(lease, None)
+                continue
+            # One more millisecond, because a checkpoint is rounded down.
+            first = now + self._initial_s(lease) + 0.001
+            at = self._expires_at[lease] = min(self._expires_at.get(lease, first), first)
+            heapq.heappush(self._heap, (at, lease))
+            if ttl_ms > limits.LONG_LEASE_MS and machine.deadlines.leases.get(lease) is None:
+                self.without_checkpoint.append(lease)
+        self._schedule_timer()
+
+    async def _start_timers_gradually(self, leases: list[int]) -> None:
+        async for part in slices.split(leases):
+            self._start_timers(part)
+
+    def _rebuild_heap(self) -> None:
+        """Rebuild the timer heap incrementally, dropping ended leases and using the latest checkpoints."""
+        self._heap, self.without_checkpoint = [], []
+        self._loading = self._loop.create_task(self._start_timers_gradually(list(self._expires_at)))
+
+    def _now(self) -> float:
+        """The loop time, minus the time for which this process was stalled (rule LK4).
+
+        A timer that is very late indicates a stall. The stall is assumed to have begun halfway between the time at
+        which the timer was set and the time at which it was due.
+        """
+        now = self._loop.time()
+        if self._timer is not None and now - self._timer_at > limits.LEASE_STALL_S_MIN:
+            self._stalled_s += now - (self._armed_at + self._timer_at) / 2
+            self._armed_at = self._timer_at = now
+        return now - self._stalled_s
+
+    def _schedule_timer(self) -> None:
+        if not self._expires_at:
+            return
+        now, wait_s = self._now(), limits.LEASE_CHECK_S
+        if self._heap and not self._paused:
+            wait_s = min(max(self._heap[0][0] - now, 0.0), wait_s)
+        armed_at = self._loop.time()
+        if self._timer is not None:
+            if self._timer_at <= armed_at + wait_s + 0.001:
+                return
+            self._timer.cancel()
+        self._armed_at, self._timer_at = armed_at, armed_at + wait_s
+        self._timer = self._loop.call_later(wait_s, self._on_timer)
+
+    def _on_timer(self) -> None:
+        now = self._now()
+        self._timer = None
+        if self._credits != self._state.machine.deadlines.credits and self._loading.done():
+            self._credits = self._state.machine.deadlines.credits
+            self._rebuild_heap()
+        if not self._paused and (due := self._pop_expired_leases(now)):
+            self._paused = True
+            self._on_due(due)
+        self._schedule_timer()
+
+    def _renewals_read_until(self, now: float) -> float:
+        """The time up to which the followers have read their clients' renewals; infinite if none is in a long turn."""
+        if busy := self._busy_followers():
+            self._unread_since, self._last_busy_at = now - max(busy.values()), now
+        # After its turn, a follower gets at least one more interval to forward them.
+        return self._unread_since if now - self._last_busy_at < 2 * limits.LEASE_CHECK_S else math.inf
+
+    def _pop_expired_leases(self, now: float) -> list[int]:
+        leases, heap = self._state.machine.leases, self._heap
+        due: list[int] = []
+        keys, read_until = 0, self._renewals_read_until(now)
+        for _ in range(limits.LEASES_EXPIRED_AT_ONCE_MAX):
+            if not heap or heap[0][0] > now + 1e-6 or keys > limits.LEASE_KEYS_EXPIRED_AT_ONCE_MAX:
+                break
+            _, lease = heapq.heappop(heap)
+            end = self._expires_at.get(lease)
+            if end is not None and end > now + 1e-6 and lease in leases:
+                heapq.heappush(heap, (end, lease))
+            elif end is not None and (lease in self._renewing or read_until < end <= now + 1e-6):
+                heapq.heappush(heap, (now + limits.LEASE_CHECK_S, lease))
+            elif self._expires_at.pop(lease, None) is not None and lease in leases:
+                due.append(lease)
+                keys += leases.count(lease)
+        return due

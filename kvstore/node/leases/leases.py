@@ -1,0 +1,308 @@
+"""Leases: renewed by their clients, expired by the leader.
+
+A keepalive of a short lease needs no log entry, so only the leader knows when that was last renewed. A long lease
+(above `LONG_LEASE_MS`) has a checkpoint in the replicated state, which each keepalive moves. Therefore:
+
+LK1. A keepalive is acknowledged only after the leader has confirmed its leadership (rule R11), so any later leader
+     starts after it. For a long lease, the checkpoint must also be committed.
+LK2. A new leader, once it has applied an entry of its term, gives a short lease its whole time to live. A long lease
+     gets the time remaining at its checkpoint, but at least `LONG_LEASE_MS`: its holder could not renew it without a
+     leader.
+LK3. The command that expires a lease names the leader's term, and is ignored in an entry of another term. While it is
+     in flight, a keepalive waits for its outcome.
+LK4. A stall of the leader does not count against leases, because no client could renew them.
+LK5. Long leases from before feature level 8 get their checkpoints in bounded entries, and those of Redis keys become
+     deadlines.
+LK6. A keepalive does not wait for other writes to be applied, unless they could change its result. A lease does not
+     expire while its keepalive waits on the leader, or may wait on a follower that is in a long turn.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+import structlog
+
+from kvstore import limits
+from kvstore.errors import DeadlineExceeded, KvError, LeaseNotFound, NoLeader
+from kvstore.model import commands
+from kvstore.model.features import DEADLINES
+from kvstore.model.results import APPLIED, LeaseAnswer
+from kvstore.node import peer_api
+from kvstore.node.admission.proposals import NotProposed, Proposals
+from kvstore.node.base.calls import MalformedResponse, NotSent, PeerGone
+from kvstore.node.base.context import NodeContext
+from kvstore.node.base.request_timeouts import Expired
+from kvstore.node.clocks.expiry_clock import ExpiryClock
+from kvstore.node.leases.lease_timers import LeaseTimers
+from kvstore.node.peer_api import KeepAliveRequest, KeepAliveResponse
+from kvstore.node.reads.read_index import confirm_leadership
+from kvstore.raft.interfaces import Engine
+from kvstore.util import slices
+
+log = structlog.get_logger()
+
+
+# The cost of renewing a lease and later applying its checkpoint, in items of `kvstore.util.slices`.
+_LEASE_COST_ITEMS: Final = 4
+
+
+class LeaseKeeper:
+    """Renews leases and reports their remaining time; on the leader, it also expires them."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        proposals: Proposals,
+        clock: ExpiryClock,
+        catch_up: Callable[[float], Awaitable[None]],
+    ) -> None:
+        self._context = context
+        self._engine: Engine = context.engine
+        self._proposals = proposals
+        self._state = context.state
+        self._clock = clock
+        self._catch_up = catch_up
+        # Used on the leader only.
+        self._timers: LeaseTimers | None = None
+        self._leader_task: asyncio.Task[None] | None = None
+        self._expiring: dict[int, asyncio.Future[Any]] = {}
+        self._renewing: Counter[int] = Counter()
+        self.expired_total = 0
+        context.calls.serve(peer_api.KEEP_ALIVE, self._serve_keep_alive_call)
+
+    # -- clients
+
+    async def lease(self, lease: int, *, timeout_s: float) -> LeaseAnswer:
+        """A lease with its remaining time and its keys."""
+        at = self._context.deadline_in(timeout_s)
+        ((ttl_ms, left_ms),) = await self._query([lease], at, renew=False)
+        if not ttl_ms:
+            raise LeaseNotFound("there is no such lease", read=True)
+        await self._catch_up(at)
+        return LeaseAnswer(lease, ttl_ms, left_ms, tuple(self._state.machine.lease_keys(lease)))
+
+    async def remaining_ms(self, leases: Sequence[int], *, timeout_s: float) -> list[int]:
+        """The remaining time of each lease, 0 for one that does not exist."""
+        return [left_ms for _, left_ms in await self._query(leases, self._context.deadline_in(timeout_s), renew=False)]
+
+    async def keep_alive(self, leases: Sequence[int], *, timeout_s: float) -> list[int]:
+        """Renew each lease. Returns their TTLs in milliseconds, 0 for a lease that does not exist."""
+        return [ttl_ms for ttl_ms, _ in await self._query(leases, self._context.deadline_in(timeout_s), renew=True)]
+
+    async def _query(self, leases: Sequence[int], at: float, *, renew: bool) -> list[tuple[int, int]]:
+        """Get the (TTL, remaining time) of each lease in milliseconds from the leader, and with `renew` renew it.
+
+        The request is idempotent, so it is retried until loop time `at`.
+        """
+        while True:
+            leader = self._engine.leader
+            try:
+                if self._engine.leads:
+                    return await self._query_locally(leases, at, renew=renew)
+                if leader is not None and leader != self._engine.name:
+                    return await self._query_leader(leader, leases, at, renew=renew)
+            except (NoLeader, NotSent, PeerGone):
+                if self._context.loop.time() >= at:
+                    raise DeadlineExceeded("no leader answered in time") from None
+                if self._engine.leader == leader:
+                    with suppress(KvError):  # the pause ended without a leader change
+                        await self._context.leaders.wait_change(min(at, self._context.deadline_in(0.05)), read=False)
+                continue
+            await self._context.leaders.wait(at, read=False)
+
+    async def _query_leader(
+        self, leader: str, leases: Sequence[int], at: float, *, renew: bool
+    ) -> list[tuple[int, int]]:
+        request = KeepAliveRequest(list(leases), renew, self._context.timeout_ms_until(at))
+        try:
+            response = await self._context.calls.call(leader, peer_api.KEEP_ALIVE, request, at, while_leading=True)
+            if len(response.times_ms) != len(leases):
+                raise MalformedResponse
+        except Expired:
+            raise DeadlineExceeded(f"the leader {leader} did not answer in time") from None
+        except MalformedResponse:
+            raise DeadlineExceeded(f"the leader {leader} sent a response in an unknown format") from None
+        return response.times_ms
+
+    async def _serve_keep_alive_call(self, _peer: str, request: KeepAliveRequest) -> KeepAliveResponse:
+        at = self._context.deadline_in(request.timeout_ms / 1000)
+        return KeepAliveResponse(await self._query_locally(request.leases, at, renew=request.renew))
+
+    # -- the leader
+
+    async def _query_locally(self, leases: Sequence[int], at: float, *, renew: bool) -> list[tuple[int, int]]:
+        term, renewing = self._engine.status().term, leases if renew else ()
+        self._renewing.update(renewing)
+        try:
+            index = await confirm_leadership(self._context, at)
+            if self._state.machine.applied_index < index and self._may_be_outdated(leases):
+                await self._catch_up(at)
+            return await self._query_in_slices(leases, term, at, renew=renew)
+        finally:
+            for lease in renewing:
+                self._renewing[lease] -= 1
+                if not self._renewing[lease]:
+                    del self._renewing[lease]
+
+    def _may_be_outdated(self, leases: Sequence[int]) -> bool:
+        """Whether an entry that is not applied yet could grant or end one of `leases`, other than by its expiry."""
+        if self._timers is None:
+            return True  # entries of former leaders may be unapplied
+        granted, is_revoked = self._state.machine.leases, self._proposals.has_unapplied_revocation
+        return any(lease not in granted or is_revoked(lease) or granted.ends_with_last_key(lease) for lease in leases)
+
+    async def _query_in_slices(
+        self, leases: Sequence[int], term: int, at: float, *, renew: bool
+    ) -> list[tuple[int, int]]:
+        size = limits.SLICE_ITEMS_MAX
+        if len(leases) <= size:  # the renewal of a few locks waits for no other work
+            return await self._query_lease_batch(leases, term, at, renew=renew)
+
+        async def query(part: Sequence[int]) -> list[tuple[int, int]]:
+            await slices.take(_LEASE_COST_ITEMS * len(part))
+            return await self._query_lease_batch(part, term, at, renew=renew)
+
+        parts = await asyncio.gather(*(query(leases[first : first + size]) for first in range(0, len(leases), size)))
+        return [times for part in parts for times in part]
+
+    async def _query_lease_batch(
+        self, leases: Sequence[int], term: int, at: float, *, renew: bool
+    ) -> list[tuple[int, int]]:
+        while expiring := [self._expiring[lease] for lease in leases if lease in self._expiring]:
+            # Not `RequestTimeouts`, which would fail the future for the expiry and for other keepalives too.
+            ended, _ = await asyncio.wait(expiring[:1], timeout=at - self._context.loop.time())
+            if not ended:
+                raise DeadlineExceeded("the keepalive arrived while the lease was expiring; it may be gone")
+            await asyncio.sleep(0)  # the expiry's callback runs in the next iteration of the loop
+        timers = self._timers
+        if timers is None or self._engine.status().term != term or not self._engine.leads:
+            raise NoLeader("this node does not lead, or has only just been elected")
+        granted = self._state.machine.leases
+        ttls_ms = {lease: ttl_ms for lease in leases if (ttl_ms := granted.ttl_ms(lease))}
+        if renew:
+            await self._renew(timers, term, ttls_ms, at)
+        return [
+            (ttls_ms[lease], min(int(timers.remaining_s(lease) * 1000), ttls_ms[lease])) if lease in ttls_ms else (0, 0)
+            for lease in leases
+        ]
+
+    async def _renew(self, timers: LeaseTimers, term: int, ttls_ms: dict[int, int], at: float) -> None:
+        """Restart the timers of the leases in `ttls_ms`.
+
+        For long leases, also commit the new remaining time to the log, which must precede the response (rule LK1).
+        """
+        for lease, ttl_ms in ttls_ms.items():
+            timers.renew(lease, ttl_ms / 1000)
+        long = [(lease, ttl_ms) for lease, ttl_ms in ttls_ms.items() if ttl_ms > limits.LONG_LEASE_MS]
+        if not long or self._state.machine.feature_level < DEADLINES:
+            return
+        try:
+            results, _ = await self._context.deadlines.wait(self._proposals.add(commands.checkpoint(term, long)), at)
+        except Expired:
+            raise DeadlineExceeded("the keepalive was not committed in time") from None
+        except (KvError, NotProposed):
+            raise NoLeader("the keepalive was not committed") from None
+        if results[0].status != APPLIED or timers is not self._timers:
+            raise NoLeader("this node has stopped leading")
+        for lease, ttl_ms in long:  # the timers may have been reloaded from the former checkpoints meanwhile
+            timers.renew(lease, ttl_ms / 1000)
+
+    def leadership_changed(self) -> None:
+        """Stop the lease timers, and start new ones if this node is now the leader. Called from the Raft engine."""
+        self.close()
+        if self._engine.leads:
+            self._leader_task = self._context.loop.create_task(self._run_as_leader())
+
+    def on_applied(self) -> None:
+        """Start the timers of new leases."""
+        if self._timers is not None:
+            self._timers.on_granted()
+
+    def advance(self, seconds: float) -> None:
+        """Move the clock of all leases forward by `seconds`. For tests that move the node's clock."""
+        if self._timers is not None:
+            self._timers.advance(seconds)
+
+    @property
+    def overdue(self) -> bool:
+        """Whether an expired lease still exists. For tests only: it scans every lease."""
+        timers = self._timers
+        return timers is not None and not all(map(timers.remaining_s, self._state.machine.leases))
+
+    def close(self) -> None:
+        """Stop expiring leases."""
+        if self._timers is not None:
+            self._timers.close()
+        if self._leader_task is not None:
+            self._leader_task.cancel()
+        self._timers = self._leader_task = None
+
+    async def _run_as_leader(self) -> None:
+        """Start the lease timers, then keep writing missing checkpoints until this node loses leadership.
+
+        A checkpoint records the remaining time of a long lease in the log (rules LK2 and LK5).
+        """
+        term = self._engine.status().term
+        while self._timers is None:
+            with suppress(KvError):
+                await self._catch_up(self._context.deadline_in(limits.EXPIRY_RETRY_S))
+                await self._clock.settled()
+                self._timers = LeaseTimers(
+                    self._context.loop,
+                    self._state,
+                    self._clock.now_ms,
+                    self._expire,
+                    self._renewing,
+                    self._engine.busy_peers,
+                )
+            if not self._engine.leads:
+                return
+        timers = self._timers
+        while True:
+            with suppress(KvError, NotProposed):
+                await self._write_missing_checkpoints(timers, term)
+            await asyncio.sleep(limits.EXPIRY_RETRY_S)
+
+    async def _write_missing_checkpoints(self, timers: LeaseTimers, term: int) -> None:
+        machine = self._state.machine
+        while (waiting := timers.without_checkpoint) and machine.feature_level >= DEADLINES:
+            some = waiting[-limits.LEASES_CHECKPOINTED_AT_ONCE_MAX :]
+            del waiting[-len(some) :]
+            remaining = [
+                (lease, int(timers.remaining_s(lease) * 1000) + 1)
+                for lease in some
+                if lease in machine.leases and machine.deadlines.leases.get(lease) is None
+            ]
+            try:
+                await self._proposals.add(commands.checkpoint(term, remaining, convert=True))
+            except KvError:
+                waiting += some
+                raise
+
+    def _expire(self, leases: list[int]) -> None:
+        """Propose an operation that expires `leases`, and that takes effect only in the current term.
+
+        Keepalives of these leases wait for the outcome of that operation (rule LK3).
+        """
+        timers = self._timers
+        future = self._proposals.add(commands.expire(self._engine.status().term, leases))
+        for lease in leases:
+            self._expiring[lease] = future
+
+        def done(ended: "asyncio.Future[Any]") -> None:
+            for lease in leases:
+                if self._expiring.get(lease) is ended:
+                    del self._expiring[lease]
+            expired = not ended.cancelled() and ended.exception() is None and ended.result()[0][0].status == APPLIED
+            if expired:
+                self.expired_total += len(leases)
+                log.info("leases_expired", count=len(leases))
+            if timers is not None and timers is self._timers:
+                for lease in () if expired else leases:  # a lease that lives longer does no harm
+                    timers.renew(lease, limits.EXPIRY_RETRY_S)
+                timers.resume()
+
+        future.add_done_callback(done)

@@ -1,0 +1,149 @@
+"""Reads at level QUORUM are linearizable on any node, by ReadIndex (rule R11). Nothing is written to the log.
+
+On a follower, all waiting reads share one request to the leader. A read never joins a request that has been sent.
+"""
+
+import asyncio
+from functools import partial
+from typing import Final
+
+import structlog
+
+from kvstore.errors import (
+    DeadlineExceeded,
+    InternalError,
+    KvError,
+    NoLeader,
+)
+from kvstore.node.admission.revision_base import RevisionBase
+from kvstore.node.base.calls import NotSent, PeerGone
+from kvstore.node.base.context import NodeContext
+from kvstore.node.base.request_timeouts import Expired
+from kvstore.node.peer_api import EMPTY, READ_INDEX, Empty, LogIndex
+from kvstore.raft.interfaces import ReadCallback
+
+log = structlog.get_logger()
+
+
+RETRY_S: Final = 1.0
+NOT_CONFIRMED_DETAIL: Final = "no majority confirmed the leader in time"
+NODE_FAULT_DETAIL: Final = "the node has failed; see its log"
+
+
+class QuorumReads:
+    """Finds the index that a linearizable read must wait for."""
+
+    def __init__(self, context: NodeContext, revision_base: RevisionBase) -> None:
+        self._revision_base = revision_base
+        self._context = context
+        self._engine = context.engine
+        self._waiting: list[ReadCallback] = []
+        self._requesting: asyncio.Task[None] | None = None
+        self.requests_total = 0
+        self.forwarded_total = 0
+        context.calls.serve(READ_INDEX, self._serve_read_index_call)
+
+    def request(self, done: ReadCallback, count: int = 1) -> bool:
+        """Request a read index that covers every write acknowledged before this call.
+
+        `done` receives the index or an error. If no leader is known, this returns False and never calls `done`. `count`
+        is the number of reads that share the request, for metrics.
+        """
+        if self._engine.leads:
+            self._read_as_leader(done, count)
+        elif self._engine.leader not in (None, self._engine.name):
+            self._waiting.append(done)
+            self.forwarded_total += count
+            if self._requesting is None:
+                self._requesting = self._context.loop.create_task(self._request_from_leader())
+        else:
+            return False
+        return True
+
+    def _read_as_leader(self, done: ReadCallback, count: int = 1) -> None:
+        proposal = self._revision_base.proposal
+        if proposal is None:
+            self._engine.read_index(done, count)
+        else:  # the revision is still that of the backup, below those that clients have seen
+            proposal.add_done_callback(lambda _: self._read_as_leader(done, count))
+
+    def try_once(self) -> "asyncio.Future[int]":
+        """Request a read index now, without retries. Cancel the future if its result is not needed after all."""
+        future: asyncio.Future[int] = self._context.loop.create_future()
+        if not self.request(partial(_complete_future, future)):
+            future.set_exception(NoLeader("no leader is known", read=True))
+        return future
+
+    async def index(self, at: float) -> int:
+        """The read index, with retries until loop time `at`. Raises KvError."""
+        while True:
+            future: asyncio.Future[int] = self._context.loop.create_future()
+            if not self.request(partial(_complete_future, future)):
+                await self._context.leaders.wait(at, read=True)
+                continue
+            try:
+                index: int = await self._context.deadlines.wait(future, at)
+            except Expired:
+                raise DeadlineExceeded(NOT_CONFIRMED_DETAIL, read=True) from None
+            except (NoLeader, NotSent, PeerGone):
+                # A read changes nothing, so it is simply retried.
+                if self._context.loop.time() >= at:
+                    raise DeadlineExceeded("no leader confirmed the read in time", read=True) from None
+                if self._engine.leader is not None and not self._engine.leads:
+                    await self._context.leaders.sleep_before_retry(at)
+            else:
+                return index
+
+    async def _request_from_leader(self) -> None:
+        """Request one read index from the leader for all waiting reads, and repeat while more reads are waiting."""
+        try:
+            while self._waiting:
+                waiting, self._waiting = self._waiting, []
+                self.requests_total += 1
+                leader = self._engine.leader
+                index = 0
+                failure: KvError | None = None
+                try:
+                    if leader is None or leader == self._engine.name:
+                        raise NoLeader("the leader changed", read=True)
+                    at = self._context.deadline_in(RETRY_S)
+                    response = await self._context.calls.call(leader, READ_INDEX, EMPTY, at, while_leading=True)
+                    index = response.index
+                except Expired:
+                    failure = NoLeader(f"the leader {leader} did not answer", read=True)
+                except (KvError, NotSent, PeerGone) as error:
+                    failure = error if isinstance(error, NoLeader) else NoLeader(str(error), read=True)
+                except Exception:
+                    log.exception("read_index_failed")
+                    failure = InternalError(NODE_FAULT_DETAIL, read=True)
+                for done in waiting:
+                    done(index, failure)
+        finally:
+            self._requesting = None
+
+    async def _serve_read_index_call(self, _peer: str, _request: Empty) -> LogIndex:
+        if self._revision_base.proposal is not None:  # the follower retries
+            raise NoLeader("the restored cluster has not committed its first entry yet", read=True)
+        index = await confirm_leadership(self._context, self._context.deadline_in(RETRY_S))
+        self._engine.send_commit()
+        return LogIndex(index)
+
+
+async def confirm_leadership(context: NodeContext, at: float) -> int:
+    """The read index of this node as leader. Raises NoLeader unless a majority confirms it by loop time `at`."""
+    future: asyncio.Future[int] = context.loop.create_future()
+    context.engine.read_index(partial(_complete_future, future))
+    try:
+        index: int = await context.deadlines.wait(future, at)
+    except Expired:
+        raise NoLeader(NOT_CONFIRMED_DETAIL, read=True) from None
+    return index
+
+
+def _complete_future(future: "asyncio.Future[int]", index: int, error: BaseException | None) -> None:
+    if future.done():
+        return
+    if error is None:
+        future.set_result(index)
+    else:
+        future.set_exception(error)

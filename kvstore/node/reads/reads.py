@@ -1,0 +1,373 @@
+"""Reads at every level: wait until the applied state is as fresh as the level requires, then read it."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from functools import partial
+from typing import Any, TypeVar
+
+import structlog
+
+from kvstore import limits
+from kvstore.errors import (
+    BadRequest,
+    DeadlineExceeded,
+    InternalError,
+    KvError,
+    NoLeader,
+    NoQuorum,
+    Overloaded,
+)
+from kvstore.model.footprints import Footprint
+from kvstore.model.primitives import HybridClock, Level
+from kvstore.model.results import ReadAnswer, Record
+from kvstore.node.base.context import NodeContext
+from kvstore.node.base.request_timeouts import NOT_CAUGHT_UP_DETAIL, AppliedWaits
+from kvstore.node.hinted.barrier import HintBarrier
+from kvstore.node.hinted.voter_status import VoterStatus
+from kvstore.node.peer_api import SURVEY_KEYS_MAX
+from kvstore.node.queries import Query, State, execute
+from kvstore.node.reads.all_reads import ReplicaComparison
+from kvstore.node.reads.read_index import NODE_FAULT_DETAIL, NOT_CONFIRMED_DETAIL, QuorumReads
+from kvstore.node.store import Pending
+from kvstore.util.tuples import new_tuple
+
+log = structlog.get_logger()
+T = TypeVar("T")
+
+
+class AwaitedFreshness(Pending):
+    """A `Pending` with a future, so that a coroutine can wait for the state to be fresh enough."""
+
+    __slots__ = ("_footprint", "future")
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, footprint: Footprint = ()) -> None:
+        self.future: asyncio.Future[None] = loop.create_future()
+        self._footprint = footprint
+
+    def footprint(self) -> Footprint:
+        return self._footprint
+
+    def on_fresh(self) -> None:
+        if not self.future.done():
+            self.future.set_result(None)
+
+    def on_error(self, error: KvError) -> None:
+        if not self.future.done():
+            self.future.set_exception(error)
+
+
+class Reads:
+    """Serves this node's reads at every consistency level, and limits how many may wait at a time."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        barrier: HintBarrier,
+        status: VoterStatus,
+        read_index: QuorumReads,
+        all_reads: ReplicaComparison,
+        clock: HybridClock,
+        applied: AppliedWaits,
+        revisions: AppliedWaits,
+        clock_ms: Callable[[], int],
+    ) -> None:
+        self._clock_ms = clock_ms
+        self._context = context
+        self._state = context.state
+        self._barrier = barrier
+        self._overlay = barrier.overlay
+        self._status = status
+        self._read_index = read_index
+        self._all_reads = all_reads
+        self._clock = clock
+        self._applied = applied
+        self._revisions = revisions
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._arrived: list[Pending] = []  # the reads at QUORUM of this turn of the event loop
+        self._next_survey: list[Pending] = []  # reads at ALL, whose survey has not begun
+        self.open = 0
+        """How many reads wait."""
+
+    # -- reads without a task
+
+    def read(self, pending: Pending, key: bytes, level: Level, at: float) -> None:
+        """See `kvstore.node.store.DataStore`."""
+        pending.key = key
+        self.wait(pending, level, at)
+
+    def wait(self, pending: Pending, level: Level, at: float) -> None:
+        """Calls `pending.on_fresh` once the state is as fresh as `level` requires."""
+        pending.owner = self
+        pending.level = level
+        pending.at = at
+        pending.read_index = 0
+        pending.ended = True  # unless it joins the reads that wait for a read index
+
+        if level is Level.ONE or self._context.fence.reason is not None:
+            if (refusal := self._status.refusal(level, read=True)) is not None:
+                pending.on_error(refusal)  # the node is fenced or new, so its state may be wrong or incomplete
+                return
+            if level is Level.ONE and self._can_read_at_level_one:
+                pending.on_fresh()
+                return
+        if self.open >= limits.READS_PENDING_MAX:
+            # Without a bound, reads would fill the memory while no majority responds.
+            pending.on_error(self._overloaded_error(level))
+            return
+        self.open += 1
+        if level is not Level.QUORUM:
+            pending.deadline_bucket = None
+            if level is Level.ALL:
+                self._join_survey(pending)
+            else:
+                self._continue_in_task(pending)
+            return
+
+        pending.ended = False
+        pending.deadline_bucket = self._context.deadlines.add_waiter(pending, at)
+        # The read index is requested after the read has arrived. An earlier one could miss an acknowledged write.
+        if not self._arrived:
+            self._context.loop.call_soon(self._request_read_index)
+        self._arrived.append(pending)
+
+    def _request_read_index(self) -> None:
+        """Requests one read index for all reads that have arrived together."""
+        reads, self._arrived = self._arrived, []
+        if self._overlay.newest_position:
+            for pending in reads:
+                if pending.ended:
+                    continue
+                # A read index covers only the log. A client would miss its own write at level ONE that is still
+                # pending on this node (HB1).
+                if position := self._overlay.last_position(pending.footprint()):
+                    self._continue_in_task(pending, position)
+        if not self._read_index.request(partial(self._on_read_index, reads), len(reads)):
+            self._on_read_index(reads, 0, NoLeader("no leader is known", read=True))
+
+    def _on_read_index(self, reads: list[Pending], index: int, error: BaseException | None) -> None:
+        is_applied = index <= self._state.machine.applied_index
+        for pending in reads:
+            if pending.ended:
+                continue  # it has timed out, or a task has taken it over; it must not complete twice
+            if error is not None:
+                self._continue_in_task(pending)  # a read changes nothing, so it is retried until its deadline
+            elif is_applied:
+                self.reached(pending)
+            else:
+                # The state lacks committed writes, which their clients may have had acknowledged already.
+                pending.read_index = index
+                self._applied.add(index, pending)
+
+    def reached(self, pending: Pending) -> None:
+        """Complete the read `pending`, because this node has now applied every write that the read must see."""
+        pending.ended = True
+        self.open -= 1
+        if pending.deadline_bucket is not None:
+            pending.deadline_bucket.pop(pending, None)
+        try:
+            pending.on_fresh()
+        except Exception:  # a fault in one response must not stop the node
+            log.exception("answer_failed")
+
+    def on_failed(self, pending: Pending, _expired: Exception) -> None:
+        """Fails a read whose deadline has passed."""
+        pending.ended = True
+        self.open -= 1
+        if pending.read_index:
+            self._applied.forget()
+            self._fail(pending, DeadlineExceeded(NOT_CAUGHT_UP_DETAIL, read=True))
+        else:
+            self._fail(pending, DeadlineExceeded(NOT_CONFIRMED_DETAIL, read=True))
+
+    def _fail(self, pending: Pending, error: KvError) -> None:
+        try:
+            pending.on_error(error)
+        except Exception:
+            log.exception("answer_failed")
+
+    def _continue_in_task(self, pending: Pending, hint_position: int = 0) -> None:
+        """Continue a read in a task, because no leader is known or the read needs more than a read index.
+
+        `hint_position` is that of the last pending write at level ONE which it has to see.
+        """
+        if pending.deadline_bucket is not None:
+            pending.deadline_bucket.pop(pending, None)
+            pending.deadline_bucket = None
+        pending.ended = True  # only the task completes it now
+        self._start_task(self._complete_after(pending, partial(self._wait_for_state, pending, hint_position)))
+
+    async def _wait_for_state(self, pending: Pending, hint_position: int) -> None:
+        await self._wait_for_freshness(pending.level, pending.at)
+        await self._barrier.wait_for_position(hint_position, pending.at)
+
+    def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
+        task = self._context.loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _complete_after(self, pending: Pending, wait: Callable[[], Awaitable[None]]) -> None:
+        try:
+            await wait()
+        except Exception as error:
+            self.open -= 1
+            if not isinstance(error, KvError):
+                log.exception("read_failed")
+                error = InternalError(NODE_FAULT_DETAIL, read=True)
+            self._fail(pending, error)
+        else:
+            self.reached(pending)
+
+    # -- reads at ALL
+
+    def _join_survey(self, pending: Pending) -> None:
+        if 0 < len(self._next_survey) < SURVEY_KEYS_MAX:
+            self._next_survey.append(pending)
+        else:
+            self._next_survey = [pending]
+            self._start_task(self._survey(self._next_survey))
+
+    async def _survey(self, reads: list[Pending]) -> None:
+        self._next_survey = []  # a read that joined now could miss a write that is acknowledged during the survey
+        try:
+            keys = list(dict.fromkeys([each.key for each in reads]))
+            unconfirmed = await self._all_reads.survey(keys, min([each.at for each in reads]))
+        except Exception:
+            log.exception("read_failed")
+            unconfirmed = None
+        can_read = self._can_read_at_level_one and self._status.refusal(Level.ONE, read=True) is None
+        for pending in reads:
+            if can_read and unconfirmed is not None and pending.key not in unconfirmed:
+                self.reached(pending)
+            else:
+                wait = partial(self._verify_alone, pending, is_fresh=unconfirmed is not None)
+                self._start_task(self._complete_after(pending, wait))
+
+    async def _verify_alone(self, pending: Pending, *, is_fresh: bool) -> None:
+        if is_fresh:
+            await self._all_reads.compare_key(pending.key, pending.at)
+        else:
+            await self._all_reads.verify_key_on_all_voters(pending.key, pending.at)
+        await self.wait_until_fresh(Level.ONE, pending.at)
+
+    # -- reads for coroutines
+
+    async def wait_until_fresh(
+        self,
+        level: Level,
+        at: float,
+        min_revision: int | None = None,
+        staleness_s_max: float | None = None,
+        footprint: Footprint = (),
+    ) -> None:
+        """Returns once the state is as fresh as `level` requires, has reached `min_revision`, and has every write
+        that was acknowledged more than `staleness_s_max` before this call. For `footprint`, see `Query`.
+        """
+        if staleness_s_max is None or level is not Level.ONE:
+            waiting = AwaitedFreshness(self._context.loop, footprint)
+            self.wait(waiting, level, at)
+            await waiting.future
+        else:
+            if (refused := self._status.refusal(level, read=True)) is not None:
+                raise refused
+            await self._wait_within_read_limit(level, self._wait_for_freshness(level, at, staleness_s_max))
+        if min_revision is not None and min_revision > self._state.machine.revision:
+            # The client has seen that revision on another node. An older state would take it back in time.
+            reached = self._revisions.catch_up(self._context.deadlines, min_revision, self._state.machine.revision, at)
+            await self._wait_within_read_limit(level, reached)
+
+    async def catch_up(self, at: float) -> None:
+        """Returns once everything acknowledged before this call has been applied."""
+        index = await self._read_index.index(at)
+        await self._applied.catch_up(self._context.deadlines, index, self._state.machine.applied_index, at)
+
+    async def view(self, query: Query[T], *, level: Level = Level.QUORUM, timeout_s: float) -> T:
+        """See `kvstore.node.store.DataStore`."""
+        at = self._context.deadline_in(timeout_s)
+        if level is not Level.ALL:
+            await self.wait_until_fresh(level, at, query.min_revision, query.max_staleness_s, query.footprint)
+        elif query.key is None:
+            raise BadRequest(f"level all reads single keys only; read a {query.name} at level one or quorum", read=True)
+        else:
+            waiting = AwaitedFreshness(self._context.loop)
+            self.read(waiting, query.key, level, at)
+            await waiting.future
+            await self.wait_until_fresh(Level.ONE, at, query.min_revision)
+        return await execute(query, lambda: self._state_for_query(level), at)
+
+    def _state_for_query(self, level: Level) -> State:
+        # A pending write may yet be superseded or lost, so a linearizable read must not show it.
+        overlay = self._overlay if level is Level.ONE else None
+        return State(self._state.machine, overlay, self._context.engine.leader, self._clock.highest(), self._clock_ms())
+
+    # -- the applied state, without waiting
+
+    def read_now(self, key: bytes, level: Level) -> ReadAnswer:
+        """See `kvstore.node.store.NodeStore`."""
+        machine = self._state.machine
+        record = self.record_now(key, level) if level is Level.ONE else machine.get(key)
+        return new_tuple(
+            ReadAnswer,
+            (record, machine.revision, machine.applied_index, self._context.leaders.leader, self._clock.highest()),
+        )
+
+    def pending_keys(self, start: bytes, end: bytes | None) -> Iterable[bytes]:
+        """See `kvstore.node.store.NodeStore`."""
+        return self._overlay.keys(start, end)
+
+    def record_now(self, key: bytes, level: Level) -> Record | None:
+        """See `kvstore.node.store.NodeStore`."""
+        machine = self._state.machine
+        return self._overlay.record(machine, key) if level is Level.ONE else machine.get(key)
+
+    # -- waiting
+
+    @property
+    def _can_read_at_level_one(self) -> bool:
+        return self._status.serves_level_one and self._status.serves_from <= self._state.machine.applied_index
+
+    def _overloaded_error(self, level: Level) -> Overloaded:
+        return Overloaded(f"{self.open} reads are waiting already", read=True, level=level, retry_after_s=1.0)
+
+    async def _wait_within_read_limit(self, level: Level, wait: Coroutine[Any, Any, None]) -> None:
+        if self.open >= limits.READS_PENDING_MAX:
+            wait.close()
+            raise self._overloaded_error(level)
+        self.open += 1
+        try:
+            await wait
+        finally:
+            self.open -= 1
+
+    async def _wait_for_freshness(self, level: Level, at: float, staleness_s_max: float | None = None) -> None:
+        if level is Level.QUORUM:
+            await self.catch_up(at)
+            return
+        if not self._status.serves_level_one:
+            # Writes at level ALL do not wait for a learner or a removed member, so its own state could lack one.
+            await self.catch_up(at)
+            return
+        # After a restart or a promotion, the state may not have every write acknowledged at level ALL yet.
+        await self._applied.catch_up(
+            self._context.deadlines, self._status.serves_from, self._state.machine.applied_index, at
+        )
+        if staleness_s_max is not None and self._context.engine.staleness_s() > staleness_s_max:
+            await self._catch_up_from_stale_state(at)
+
+    async def _catch_up_from_stale_state(self, at: float) -> None:
+        """Like `catch_up`, but waits for a leader until `at`, and then fails with the staleness of this node.
+
+        Waiting for heartbeats would not do: they prove only a staleness of one to three of their intervals.
+        """
+        engine = self._context.engine
+        try:
+            while True:
+                try:
+                    return await self.catch_up(at)
+                except (NoLeader, NoQuorum):
+                    await self._context.leaders.wait_change(at, read=True)
+        except (NoLeader, NoQuorum, DeadlineExceeded):
+            staleness_s = engine.staleness_s()
+            known = "unknown" if staleness_s == float("inf") else f"{staleness_s * 1000:.0f} ms"
+            raise DeadlineExceeded(
+                f"the state of this node did not become fresh enough in time; its staleness is {known}", read=True
+            ) from None

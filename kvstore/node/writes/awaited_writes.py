@@ -1,0 +1,97 @@
+"""Writes for coroutines: futures and awaitable functions on top of the callback interface `Writer.submit`."""
+
+import asyncio
+import copy
+from collections.abc import Sequence
+from typing import Any
+
+from kvstore.errors import (
+    BadRequest,
+    KvError,
+)
+from kvstore.model.commands import AnyPut, Delete, Op
+from kvstore.model.operations import OPERATIONS
+from kvstore.model.primitives import Level
+from kvstore.model.results import (
+    TxnAnswer,
+    WriteAnswer,
+)
+from kvstore.model.transactions import unpack_results
+from kvstore.node.store import DataStore, Entry, Pending, Result, Writer, Written
+from kvstore.node.writes.refusals import refusal
+from kvstore.util.request_context import REQUEST, RequestContext, context_of
+from kvstore.util.tuples import new_tuple
+
+
+class _AwaitedWrite(Pending):
+    """Lets a coroutine await a write.
+
+    `future` yields a pair: each operation's result or error, and the metadata of the log entry.
+    """
+
+    __slots__ = ("_request", "future")
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.future: asyncio.Future[tuple[Sequence[Any], Entry]] = loop.create_future()
+        self._request = REQUEST.get()
+
+    def on_result(self, results: Sequence[Result], first: int, entry: Entry) -> None:
+        if not self.future.done():
+            self.future.set_result((results[first : first + self.count], entry))
+
+    def context(self) -> RequestContext | None:
+        return None if self._request is None else context_of(*self._request)
+
+
+def submit_future(
+    writer: Writer, ops: Sequence[Op], level: Level, at: float
+) -> "asyncio.Future[tuple[Sequence[Result], Entry]]":
+    """Submit `ops` with the deadline `at`, and return a future for their outcome.
+
+    The future yields a pair: each operation's result or error, and the metadata of the log entry.
+    """
+    waiting = _AwaitedWrite(asyncio.get_running_loop())
+    writer.submit(waiting, ops, level, at)
+    return waiting.future
+
+
+async def write_one(writer: Writer, op: Op, level: Level, timeout_s: float) -> Written:
+    """Submit one operation and wait for its result; implements `DataStore.write`. Raises KvError."""
+    if level is Level.ONE:
+        raise BadRequest(
+            f"a {OPERATIONS[type(op)].name} must be ordered by the log, so it cannot use level one; use quorum"
+        )
+    (result,), entry = await submit_future(writer, (op,), level, asyncio.get_running_loop().time() + timeout_s)
+    assert not isinstance(result, str)
+    if isinstance(result, KvError):
+        raise without_traceback(result)
+    if (refused := refusal(result, level, entry.leader, of=op)) is not None:
+        raise without_traceback(refused)
+    return new_tuple(Written, (result, entry.required, entry.acked))
+
+
+def write_answer(op: AnyPut | Delete, level: Level, result: Result, entry: Entry) -> WriteAnswer | KvError:
+    """The result of a put or a delete, as a client sees it."""
+    if isinstance(result, KvError):
+        return result
+    if isinstance(result, str):
+        return WriteAnswer(op.key, None, None, level, 1, 1, "pending", result)
+    return refusal(result, level, entry.leader, of=op) or WriteAnswer(
+        op.key, result.revision, result.version, level, entry.required, entry.acked, "committed", None
+    )
+
+
+async def transact(store: DataStore, op: Op, *, level: Level = Level.QUORUM, timeout_s: float) -> TxnAnswer:
+    """Writes a transaction (`kvstore.model.transactions`) and unpacks its result."""
+    result, required, acked = await store.write(op, level=level, timeout_s=timeout_s)
+    succeeded, answers = unpack_results(result.detail)
+    return TxnAnswer(succeeded, result.revision, level, required, acked, answers)
+
+
+def without_traceback(error: KvError) -> KvError:
+    """A copy of `error` without its traceback.
+
+    A traceback refers to stack frames, and a frame may refer back to the error. That reference cycle would keep the
+    written values in memory until the next full garbage collection.
+    """
+    return copy.copy(error.with_traceback(None))

@@ -1,0 +1,154 @@
+"""The leader proposes a group of writes, its own or a follower's, and waits until they have reached their level.
+
+Level ALL takes three steps: every voter hands off its earlier writes at level ONE (`drains`), the write is committed,
+and every voter applies it.
+"""
+
+import asyncio
+from collections.abc import Sequence
+
+from kvstore import write_failures
+from kvstore.errors import (
+    KvError,
+)
+from kvstore.model import commands
+from kvstore.model.commands import AtomicBatch, Op, Txn
+from kvstore.model.membership import majority
+from kvstore.model.primitives import Level
+from kvstore.model.results import APPLIED, OpResult
+from kvstore.node.admission.feature_level import FeatureLevel
+from kvstore.node.admission.proposals import AwaitedProposal, NotProposed, PartlyRefused, Proposals
+from kvstore.node.base.context import NodeContext
+from kvstore.node.base.request_timeouts import Expired
+from kvstore.node.hinted.drains import Drains
+from kvstore.node.peer_api import (
+    Attempt,
+)
+from kvstore.node.store import Pending, Written
+from kvstore.node.writes.awaited_writes import without_traceback
+from kvstore.util.tuples import new_tuple
+
+
+class LeaderWrites:
+    """Makes one attempt to commit writes while this node leads."""
+
+    def __init__(self, context: NodeContext, proposals: Proposals, drains: Drains, feature_level: FeatureLevel) -> None:
+        self._context = context
+        self._engine = context.engine
+        self._proposals = proposals
+        self._drains = drains
+        self._feature_level = feature_level
+
+    async def propose(self, ops: Sequence[Op], level: Level, at: float) -> list[Attempt]:
+        """The outcome of each of `ops` by loop time `at`. Raises KvError only before any of them is proposed."""
+        if level is Level.ALL:
+            # A voter's pending write at level ONE could otherwise hide this write from reads on that voter.
+            await self._drains.drain_all_voters(at, read=False)
+        attempts: list[Attempt] = [None] * len(ops)
+        if not self._feature_level.allows(ops):
+            # An older member would stop at an entry that it cannot apply. But the level may be about to rise.
+            await self._feature_level.wait_until_current(at)
+            attempts = [self._feature_level.refusal(op) for op in ops]
+        if not self._engine.leads:
+            # It was deposed during a wait. In a follower's queue, the writes would only wait for their deadline.
+            return [None] * len(ops)
+        while None in attempts:
+            places = [place for place, attempt in enumerate(attempts) if attempt is None]
+            try:
+                outcomes = await self._commit([ops[place] for place in places], level, at)
+            except NotProposed:
+                break  # they are in no log, so the caller may send them to the next leader
+            for place, outcome in zip(places, outcomes, strict=True):
+                attempts[place] = outcome
+        return attempts
+
+    async def _commit(self, ops: Sequence[Op], level: Level, at: float) -> Sequence[Attempt]:
+        """Propose `ops` in one log entry, and return their outcomes. Raises NotProposed."""
+        waiting = AwaitedProposal(self._context.loop, ops, at)
+        self._proposals.enqueue(waiting)
+        try:
+            results, entry = await self._context.deadlines.wait(waiting.future, at)
+        except PartlyRefused as partly:
+            return partly.errors  # those without an error are proposed again
+        except Expired:
+            return [self.expire(waiting)] * len(ops)
+        except KvError as error:
+            return [without_traceback(error)] * len(ops)
+        written = [new_tuple(Written, (result, entry.required, entry.acked)) for result in results]
+        if level is Level.ALL:
+            return await self._wait_for_all_voters(ops, written, entry.at_index, at)
+        return written
+
+    def expire(self, pending: Pending) -> KvError:
+        """Give up on an enqueued write whose deadline has passed, and return its error."""
+        withdrawn = self._proposals.withdraw(pending)
+        pending.ended = True
+        required = majority(len(self._engine.configuration.voters))
+        if withdrawn:
+            return write_failures.error(write_failures.NOT_TAKEN, required=required)
+        # It is in the log, and may still commit. A client that took it for refused would apply it twice by retrying.
+        return write_failures.error(write_failures.NOT_IN_TIME, required=required)
+
+    async def _wait_for_all_voters(
+        self, ops: Sequence[Op], attempts: Sequence[Written], index: int, at: float
+    ) -> list[Attempt]:
+        """Wait until every voter has applied the log entry `index`, as level ALL requires, and return the outcomes.
+
+        There is no wait if none of the writes changed anything. The writes stay committed even if the wait fails.
+        """
+        effective = [_took_effect(op, attempt.result) for op, attempt in zip(ops, attempts, strict=True)]
+        if not any(effective):
+            return list(attempts)
+        voters = len(self._engine.configuration.voters)
+        missed: KvError | None = None
+        try:
+            await self._wait_until_all_applied(index, at)
+        except KvError as error:
+            missed = without_traceback(error)
+        outcomes: list[Attempt] = []
+        for attempt, took_effect in zip(attempts, effective, strict=True):
+            if not took_effect:
+                # `missed` says "committed", which the client would take to mean that its condition had held.
+                outcomes.append(attempt)
+            elif missed is not None:
+                outcomes.append(missed)
+            else:
+                outcomes.append(new_tuple(Written, (attempt.result, voters, voters)))
+        return outcomes
+
+    async def _wait_until_all_applied(self, index: int, at: float) -> None:
+        """Wait until every voter has applied the entry `index`, and has durably recorded that it is committed."""
+        voters = self._engine.configuration.voters
+        future: asyncio.Future[KvError | None] = self._context.loop.create_future()
+
+        def done(error: KvError | None) -> None:
+            if not future.done():
+                future.set_result(error)
+
+        self._engine.when_all_have(index, done)
+        try:
+            error = await self._context.deadlines.wait(future, at)
+        except Expired:
+            error = write_failures.error(write_failures.LEVEL_NOT_MET)
+        if error is not None:
+            missing = self._engine.behind(index)
+            raise write_failures.error(
+                write_failures.LEVEL_NOT_MET,
+                f"the write is committed, but not known to be on {', '.join(missing)}",
+                required=len(voters),
+                acked=len(voters) - len(missing),
+                missing=tuple(missing),
+            )
+
+
+def _took_effect(op: Op, result: OpResult) -> bool:
+    """False for a refused write, a batch whose guard failed, and a failed transaction without an else branch."""
+    if result.status != APPLIED:
+        return False
+    op = commands.plain(op)
+    conditions_held = bool(result.version)
+    if type(op) is AtomicBatch:
+        return conditions_held
+    if type(op) is Txn:
+        return conditions_held or bool(op.otherwise)
+    return True

@@ -1,0 +1,440 @@
+"""Writes at level QUORUM and ALL.
+
+On the leader, a write at QUORUM goes straight into the queue (`proposals`), and writes that arrive together become
+one log entry. Every other write is handled by a task, together with similar ones that arrive with it
+(`execute_ops`). The leader proposes such a group (`leader_writes`), and a follower forwards it (`write_forwarding`).
+
+A write that is known not to have been proposed is retried until its deadline. One that may have been proposed,
+because the leader was lost or replaced, is proposed again only if it is idempotent; if that fails, its outcome is
+unknown.
+
+Level QUORUM first waits for this node's pending writes at level ONE to the same keys (`barrier`).
+"""
+
+import asyncio
+import copy
+from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, TypeVar
+
+import structlog
+
+from kvstore import limits, write_failures
+from kvstore.errors import (
+    KvError,
+    Overloaded,
+)
+from kvstore.model import commands
+from kvstore.model.commands import PUT_AND_DELETE, Checked, Op
+from kvstore.model.footprints import footprint_of
+from kvstore.model.membership import majority
+from kvstore.model.operations import op_bytes
+from kvstore.model.primitives import HybridClock, Level
+from kvstore.node import peer_api
+from kvstore.node.admission.backlog import is_expensive
+from kvstore.node.admission.feature_level import FeatureLevel
+from kvstore.node.admission.proposals import AwaitedProposal, NotProposed, PartlyRefused, Proposals
+from kvstore.node.base.calls import PeerGone
+from kvstore.node.base.context import NodeContext
+from kvstore.node.base.request_timeouts import Expired
+from kvstore.node.hinted.barrier import HintBarrier, write_refusal
+from kvstore.node.hinted.drains import Drains
+from kvstore.node.hinted.local_writes import LocalWrites
+from kvstore.node.peer_api import (
+    Attempt,
+    SingleWriteRequest,
+    SingleWriteResponse,
+    WriteResult,
+    WritesRequest,
+    WritesResponse,
+)
+from kvstore.node.store import NO_ENTRY, Entry, Pending, Result, Written
+from kvstore.node.writes.awaited_writes import without_traceback
+from kvstore.node.writes.leader_writes import LeaderWrites
+from kvstore.node.writes.write_forwarding import WriteForwarding, leader_lost_error
+from kvstore.util.request_context import RequestContext
+
+log = structlog.get_logger()
+T = TypeVar("T")
+
+
+# Requests whose deadlines are this close may be grouped, and a write may be proposed or forwarded this late.
+DEADLINE_TOLERANCE_S: Final = 0.05
+
+
+@dataclass(slots=True)
+class _Group:
+    """Deferred writes that are executed together."""
+
+    request: RequestContext | None
+    """The context of the first write."""
+    expensive: bool
+    costs: dict[Pending, tuple[int, int]]
+    """The writes in order of arrival, each with its estimated number of changes and its bytes, for `parts`."""
+
+
+class Writes:
+    """Proposes or forwards writes, and delivers their results. The number and size of waiting writes are bounded."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        proposals: Proposals,
+        drains: Drains,
+        clock: HybridClock,
+        feature_level: FeatureLevel,
+        local: LocalWrites,
+        barrier: HintBarrier,
+        admit: Callable[[Op], KvError | None] = lambda _op: None,
+    ) -> None:
+        """Create the service, and register the handlers for forwarded writes.
+
+        `admit` is called before an operation is proposed, and returns an error to refuse it, or else None. It is
+        skipped for requests that consist of plain puts and deletes.
+        """
+        self._local = local
+        self._barrier = barrier
+        self._overlay = barrier.overlay
+        self._admit = admit
+        self._context = context
+        self._engine = context.engine
+        self._proposals = proposals
+        self._clock = clock
+        self._feature_level = feature_level
+        self._leader_writes = LeaderWrites(context, proposals, drains, feature_level)
+        self._forwarding = WriteForwarding(context, clock, feature_level)
+        self._groups: dict[Hashable, _Group] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self.failed_bytes_total = 0
+        # Reserve a quarter of the call slots for peers' reads, drains and other calls.
+        served_max = limits.CALLS_SERVED_MAX * 3 // 4
+        context.calls.serve(peer_api.SINGLE_WRITE, self._serve_single_write_call, served_max=served_max)
+        context.calls.serve(peer_api.WRITES, self._serve_writes_call, served_max=served_max)
+
+    @property
+    def waiting_count_and_bytes(self) -> tuple[int, int]:
+        """The number and the bytes of the waiting writes, including those that followers have forwarded."""
+        return self._proposals.open, self._proposals.open_bytes
+
+    def submit(self, pending: Pending, ops: Sequence[Op], level: Level, at: float) -> None:
+        """See `kvstore.node.store.Writer`."""
+        if level is Level.ONE:
+            self._local.write_all(pending, ops, at)
+            return
+
+        size = 0
+        plain = True  # only puts and deletes without an idempotency token, which every feature level knows
+        for op in ops:
+            size += op_bytes(op)
+            if type(op) is Checked:
+                op = op.op  # once auth is enabled, every member knows OP_CHECKED
+            if type(op) not in PUT_AND_DELETE or op.token is not None:
+                plain = False
+        pending.owner = self
+        pending.ops = ops
+        pending.count = len(ops)
+        pending.size = size
+        pending.level = level
+        pending.at = at
+        pending.ended = False
+        pending.deadline_bucket = None
+
+        if not plain:
+            for refusal in map(self._admit, ops):
+                if refusal is not None:
+                    self._refuse(pending, refusal)
+                    return
+        if not self._try_admit(pending):
+            # Without a bound, writes would fill the memory while the cluster cannot commit.
+            self._refuse(pending, self._overloaded_error(pending))
+        elif level is Level.ALL:
+            self._defer(pending)  # it waits for every voter, before and after the commit
+        elif self._overlay.newest_position and (position := self._last_hint_position(ops)):
+            # A write at level ONE to one of its keys is pending. If this write overtook it, a condition or an increment
+            # would see the value from before a write that the same client has had acknowledged (HB1).
+            self._start_task(self._defer_after_hints(pending, position))
+        elif not self._engine.leads:
+            self._defer(pending)
+        elif plain or self._feature_level.allows(ops):
+            pending.deadline_bucket = self._context.deadlines.add_waiter(pending, at)
+            self._proposals.enqueue(pending)
+        else:
+            # An older member would stop at an entry that it cannot apply. The task waits for the feature level.
+            self._defer(pending)
+
+    def on_failed(self, pending: Pending, error: Exception) -> None:
+        """Handle a failed write, queued or appended: retry it if it was never proposed, else report the error."""
+        if pending.deadline_bucket is not None:
+            pending.deadline_bucket.pop(pending, None)
+        if isinstance(error, NotProposed | PartlyRefused):
+            # It is in no log, so a retry cannot apply it twice.
+            pending.ended = True  # only the task completes it now
+            pending.deadline_bucket = None
+            self._defer(pending)
+            return
+        if isinstance(error, Expired):
+            error = self._leader_writes.expire(pending)
+        assert isinstance(error, KvError)
+        self._release(pending)
+        self._refuse(pending, error)
+
+    def _refuse(self, pending: Pending, error: KvError) -> None:
+        pending.ended = True
+        pending.ops = ()  # the request may stay in a deadline bucket for a while; release its values
+        self._complete(pending, [error] * pending.count, NO_ENTRY)
+
+    def _complete(self, pending: Pending, results: Sequence[Result], entry: Entry) -> None:
+        """Pass `results` to `pending`.
+
+        Each error gets the request's level and the current leader. It is copied first, because many writes may share
+        one error object.
+        """
+        outcomes = [
+            self._with_level_and_leader(each, pending.level) if isinstance(each, KvError) else each for each in results
+        ]
+        if entry is NO_ENTRY:
+            self.failed_bytes_total += pending.size
+        try:
+            pending.on_result(outcomes, 0, entry)
+        except Exception:
+            log.exception("answer_failed")
+
+    def _with_level_and_leader(self, error: KvError, level: Level) -> KvError:
+        own = copy.copy(error)
+        own.level = own.level or level
+        own.leader = own.leader or self._engine.leader
+        return own
+
+    def _try_admit(self, pending: Pending) -> bool:
+        """Add `pending` to the count and size of the waiting writes. Returns False if that would exceed a limit."""
+        proposals = self._proposals
+        count = proposals.open + pending.count
+        if count > limits.PROPOSALS_PENDING_MAX:
+            return False
+        size = proposals.open_bytes + pending.size
+        if size > limits.PROPOSALS_PENDING_BYTES_MAX:
+            return False
+        proposals.open = count
+        proposals.open_bytes = size
+        return True
+
+    def _overloaded_error(self, pending: Pending) -> Overloaded:
+        if self._proposals.open + pending.count > limits.PROPOSALS_PENDING_MAX:
+            return Overloaded(f"{self._proposals.open} writes are waiting already")
+        return Overloaded(f"{self._proposals.open_bytes:,} bytes of writes are waiting already")
+
+    def _release(self, pending: Pending) -> None:
+        self._proposals.open -= pending.count
+        self._proposals.open_bytes -= pending.size
+
+    # -- writes that need a task
+
+    def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
+        task = self._context.loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    def _last_hint_position(self, ops: Sequence[Op]) -> int:
+        return self._overlay.last_position(footprint_of(ops, self._context.state.machine.lease_keys))
+
+    async def _defer_after_hints(self, pending: Pending, position: int) -> None:
+        try:
+            await self._barrier.wait_for_position(position, pending.at)
+        except KvError as error:
+            self._release(pending)
+            self._refuse(pending, write_refusal(error))
+        else:
+            self._defer(pending)
+
+    def _defer(self, pending: Pending) -> None:
+        """Schedule `pending` to be executed by a task.
+
+        Writes that arrive together share a task if they have the same level and nearly the same deadline.
+        """
+        request = pending.context()
+        is_traced = request is not None and request.traceparent
+        if pending.count == 1 and type(pending.ops[0]) in PUT_AND_DELETE:
+            changes, expensive = 1, False
+        else:
+            changes = sum(map(self._proposals.estimate_changes, pending.ops))
+            expensive = is_expensive(changes, pending.count)
+        group_key = (
+            pending.level,
+            int(pending.at / DEADLINE_TOLERANCE_S),
+            all(map(commands.is_repeatable, pending.ops)),  # one write without a token would prevent the group's retry
+            id(pending) if is_traced else 0,  # a call carries only one trace context
+            expensive,  # the leader may hold those back, with their whole group
+        )
+        if group_key not in self._groups:
+            if not self._groups:
+                self._context.loop.call_soon(self._start_deferred_writes)
+            self._groups[group_key] = _Group(request, expensive, {})
+        self._groups[group_key].costs[pending] = changes, pending.size
+
+    def _start_deferred_writes(self, count_before: int = 0, turn: int = 1) -> None:
+        count = sum([len(group.costs) for group in self._groups.values()])
+        is_alone = count == 1 and not self._tasks
+        if not is_alone and count > count_before and turn < limits.GATHER_TURNS_MAX:
+            # As in `Proposals`: a group costs more than a write, so wait as long as each turn brings more writes.
+            self._context.loop.call_soon(self._start_deferred_writes, count, turn + 1)
+            return
+        groups, self._groups = self._groups, {}
+        for group in groups.values():
+            request = group.request if len(group.costs) == 1 else None
+            for part in parts(group.costs, group.costs.__getitem__):
+                self._start_task(self._execute_deferred_writes(part, request, group.expensive))
+
+    async def _execute_deferred_writes(
+        self, group: list[Pending], request: RequestContext | None, expensive: bool
+    ) -> None:
+        ops = [op for pending in group for op in pending.ops]
+        at = max(pending.at for pending in group)
+        try:
+            attempts = await self.execute_ops(ops, group[0].level, at, request, expensive)
+        finally:
+            for pending in group:
+                self._release(pending)
+        written = [attempt for attempt in attempts if type(attempt) is Written]
+        copies = {(each.required, each.acked) for each in written}
+        if len(written) == len(attempts) and len(copies) == 1:
+            self._complete_together(group, written)
+            return
+        first = 0
+        for pending in group:
+            self._complete_deferred(pending, attempts[first : first + pending.count])
+            first += pending.count
+
+    def _complete_together(self, group: list[Pending], written: list[Written]) -> None:
+        """Complete writes that have the same number of copies with one `Entry`, so that their responses share work."""
+        results = [each.result for each in written]
+        entry = Entry(0, written[0].required, written[0].acked, self._engine.leader)
+        first = 0
+        for pending in group:
+            count = pending.count  # the callback may reuse `pending`
+            try:
+                pending.on_result(results, first, entry)
+            except Exception:
+                log.exception("answer_failed")
+            first += count
+
+    def _complete_deferred(self, pending: Pending, attempts: Sequence[Written | KvError]) -> None:
+        results: list[Result] = []
+        entry = NO_ENTRY
+        for attempt in attempts:
+            if isinstance(attempt, KvError):
+                results.append(attempt)
+                continue
+            results.append(attempt.result)
+            if entry is NO_ENTRY:
+                entry = Entry(0, attempt.required, attempt.acked, self._engine.leader)
+            else:
+                # The operations may be in several log entries. Claim no more copies than each of them has.
+                entry.acked = min(entry.acked, attempt.acked)
+        self._complete(pending, results, entry)
+
+    async def execute_ops(
+        self, ops: Sequence[Op], level: Level, at: float, request: RequestContext | None, expensive: bool
+    ) -> list[Written | KvError]:
+        """Execute `ops` by loop time `at`, and return the outcome of each.
+
+        `request` is the request context, if all operations come from one request. For `expensive`, see `backlog`.
+        """
+        attempts: list[Attempt] = [None] * len(ops)
+        lost_leader: str | None = None  # a lost leader that may have proposed the undecided operations
+        try:
+            while places := [place for place, attempt in enumerate(attempts) if attempt is None]:
+                if self._context.loop.time() > at + DEADLINE_TOLERANCE_S:
+                    # After a pause of this process, the client may have written newer values through another node.
+                    # Proposing this write now would overwrite them.
+                    required = majority(len(self._engine.configuration.voters))
+                    raise write_failures.error(write_failures.NOT_TAKEN, required=required)
+                leader = self._engine.leader
+                undecided = [ops[place] for place in places]
+                try:
+                    if self._engine.leads:
+                        outcomes = await self._leader_writes.propose(undecided, level, at)
+                    elif leader is not None and leader != self._engine.name:
+                        outcomes = await self._forwarding.forward(leader, undecided, level, at, request, expensive)
+                    else:
+                        await self._context.leaders.wait(at, read=False)
+                        continue
+                except PeerGone:
+                    # Only idempotent operations get here, so the next leader may be sent them again.
+                    lost_leader = leader
+                    outcomes = [None] * len(places)
+                for place, attempt in zip(places, outcomes, strict=True):
+                    attempts[place] = _final_error(attempt, lost_leader) if isinstance(attempt, KvError) else attempt
+                if None in outcomes and self._engine.leader == leader:
+                    # An immediate retry at the same leader would fail in the same way, in a busy loop.
+                    await self._context.leaders.wait_change(min(at, self._context.deadline_in(1.0)), read=False)
+        except KvError as error:
+            return _fail_undecided(attempts, _final_error(without_traceback(error), lost_leader))
+        except Exception:
+            log.exception("write_failed")
+            # The fault may have happened after the proposal, so this error leaves the outcome unknown.
+            return _fail_undecided(attempts, write_failures.error(write_failures.FAULT))
+        return [attempt for attempt in attempts if attempt is not None]
+
+    # -- writes that followers have forwarded
+
+    async def _serve_single_write_call(self, _peer: str, request: SingleWriteRequest) -> SingleWriteResponse:
+        (attempt,) = await self._propose_forwarded(request)
+        if attempt is None:
+            raise write_failures.error(
+                write_failures.NO_LEADER, "this node stopped leading before the write was appended"
+            )
+        if isinstance(attempt, KvError):
+            raise attempt
+        highest = self._clock.highest()
+        return SingleWriteResponse(WriteResult.of(attempt), highest.ms, highest.counter)
+
+    async def _serve_writes_call(self, peer: str, request: WritesRequest) -> WritesResponse:
+        attempts = await self._propose_forwarded(request)
+        self._engine.send_commit(peer)  # so that it can apply them before it responds to its clients
+        return WritesResponse.of(attempts, self._clock.highest())
+
+    async def _propose_forwarded(self, request: WritesRequest) -> list[Attempt]:
+        if not self._engine.leads:
+            # They are not forwarded again: two nodes that each take the other for the leader would do so forever.
+            raise write_failures.error(write_failures.NO_LEADER, "this node does not lead")
+        # Each node bounds the writes of its own clients; the leader bounds their sum.
+        waiting = AwaitedProposal(self._context.loop, request.ops)
+        if not self._try_admit(waiting):
+            raise self._overloaded_error(waiting)
+        try:
+            at = self._context.deadline_in(request.timeout_ms / 1000)
+            return await self._leader_writes.propose(request.ops, request.level, at)
+        finally:
+            self._release(waiting)
+
+
+def _final_error(error: KvError, lost_leader: str | None) -> KvError:
+    """The error for the client of a write whose last attempt has failed with `error`."""
+    if lost_leader is not None and error.outcome == "not_applied":
+        # That is true of the last attempt only. The lost leader may have proposed an earlier one, which may commit.
+        return leader_lost_error(lost_leader)
+    return error
+
+
+def _fail_undecided(attempts: Sequence[Attempt], error: KvError) -> list[Written | KvError]:
+    return [error if attempt is None else attempt for attempt in attempts]
+
+
+def parts(items: Iterable[T], measure: Callable[[T], tuple[int, int]]) -> Iterator[list[T]]:
+    """Split `items`, in order, into lists that each fit in a message small enough not to delay heartbeats.
+
+    `measure` returns an item's number of operations and its size in bytes.
+    """
+    part: list[T] = []
+    count = size = 0
+    for item in items:
+        item_count, item_size = measure(item)
+        count += item_count
+        size += item_size
+        is_too_large = size > limits.BATCH_PART_BYTES_MAX or count > limits.BATCH_PART_OPS_MAX
+        if is_too_large and part:  # an item that is too large by itself gets a part of its own
+            yield part
+            part, count, size = [], item_count, item_size
+        part.append(item)
+    if part:
+        yield part
