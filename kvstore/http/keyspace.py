@@ -143,9 +143,9 @@ async def get_keys(services: Services, request: Request, raw_key: str, query: st
     limit = limits.RANGE_LIMIT_DEFAULT if limit is None else limit
     first = _cursor_of(given, start, end).position
     read = keys.listing(start, end, first, limit, skip_protected=_SKIP_PROTECTED.of(given))
-    level, at = parse.READ_LEVEL.of(given), _deadline(given)
-    page, following, counts = await _view(services, read, 2 if _KEY.name in given else limit + 1, level, at)
-    bodies = [KeyInfoBody(**info_json(info)) for info in await _with_remaining_time(services, page, level, at)]
+    level, deadline = parse.READ_LEVEL.of(given), _deadline(given)
+    page, following, counts = await _view(services, read, 2 if _KEY.name in given else limit + 1, level, deadline)
+    bodies = [KeyInfoBody(**info_json(info)) for info in await _with_remaining_time(services, page, level, deadline)]
     return _answer(services, request, KeyListBody(*counts, bodies, _encoded(following and Cursor(following))), level)
 
 
@@ -170,9 +170,9 @@ async def get_dump(services: Services, request: Request, raw_key: str, query: st
     start, end = _range_of(given)
     limit = _DUMP_LIMIT.of(given) or limits.DUMP_ELEMENTS_MAX
     read = keys.dump(start, end, _cursor_of(given, start, end), limit, services.dump_copies)
-    level, at = parse.READ_LEVEL.of(given), _deadline(given)
-    parts, following = await _view(services, read, limit, level, at)
-    bodies = [KeyPartBody(**part_json(part)) for part in await _with_remaining_time(services, parts, level, at)]
+    level, deadline = parse.READ_LEVEL.of(given), _deadline(given)
+    parts, following = await _view(services, read, limit, level, deadline)
+    bodies = [KeyPartBody(**part_json(part)) for part in await _with_remaining_time(services, parts, level, deadline)]
     return _answer(services, request, DumpBody(bodies, _encoded(following)), level)
 
 
@@ -200,18 +200,18 @@ POST_RESTORE: Final = Operation(
 async def post_restore(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """Writes dumped keys. Part 0 replaces what a key holds; later parts append to it."""
     given = POST_RESTORE.query.parse(query)
-    level, at, idempotency_token = _WRITE_LEVEL.of(given), _deadline(given), idempotency_token_of(request)
+    level, deadline, idempotency_token = _WRITE_LEVEL.of(given), _deadline(given), idempotency_token_of(request)
     body, _ = await read_body_as(
-        services, request, RestoreBody, timeout_s=_left_s(at), bytes_max=limits.RESTORE_BODY_BYTES_MAX
+        services, request, RestoreBody, timeout_s=_left_s(deadline), bytes_max=limits.RESTORE_BODY_BYTES_MAX
     )
     await slices.take(limits.DUMP_ELEMENTS_MAX)
     parts = _checked_parts(body)
     of_parts = [restore.restore_steps(part) for part in parts]
     pins = restore.pin_steps(parts)
-    if pins and (await services.store.view(queries.settings(), timeout_s=_left_s(at)))[0] < EVICTION_BY_USE:
+    if pins and (await services.store.view(queries.settings(), timeout_s=_left_s(deadline)))[0] < EVICTION_BY_USE:
         pins = []
     op = commands.atomic_batch((), [step for each in (*of_parts, pins) for step in each], idempotency_token)
-    written = await services.store.write(op, level=level, timeout_s=_left_s(at))
+    written = await services.store.write(op, level=level, timeout_s=_left_s(deadline))
     results = iter(steps.unpack_results(written.result.detail))
     errors = [restore.first_error_message(each, [next(results) for _ in each]) for each in of_parts]
     answer = _answer(services, request, RestoredBody(errors), level)
@@ -259,13 +259,13 @@ async def delete_keys(services: Services, request: Request, raw_key: str, query:
     given = DELETE_KEYS.query.parse(query)
     if not given.keys() & {each.name for each in _RANGE}:
         raise BadRequest("no keys are named: give key, prefix, or start and end; an empty prefix means all keys")
-    level, at = _WRITE_LEVEL.of(given), _deadline(given)
+    level, deadline = _WRITE_LEVEL.of(given), _deadline(given)
     read = keys.next_to_delete(*_range_of(given))
-    names, left = await _view(services, read, limits.DELETE_PART_KEYS_MAX, Level.QUORUM, at)
+    names, left = await _view(services, read, limits.DELETE_PART_KEYS_MAX, Level.QUORUM, deadline)
     deleted = 0
     if names:
         op = commands.atomic_batch((), [steps.Delete((name,)) for name in names])
-        written = await services.store.write(op, level=level, timeout_s=_left_s(at))
+        written = await services.store.write(op, level=level, timeout_s=_left_s(deadline))
         deleted = sum(existed for _, existed in steps.unpack_results(written.result.detail))
     return _answer(services, request, KeysDeletedBody(deleted, left), level)
 
@@ -310,12 +310,12 @@ async def get_usage(services: Services, request: Request, raw_key: str, query: s
     prefix = database_prefix(database or 0) + (_USAGE_PREFIX.of(given) or b"")
     first = _cursor_of(given, prefix, prefix_end(prefix)).position
     read = keys.usage(prefix, database, first, 1 if depth is None else depth, _LARGEST.of(given) or 0)
-    level, at = parse.READ_LEVEL.of(given), _deadline(given)
-    usage = await _view(services, read, limits.USAGE_PAGE_KEYS_MAX, level, at)
+    level, deadline = parse.READ_LEVEL.of(given), _deadline(given)
+    usage = await _view(services, read, limits.USAGE_PAGE_KEYS_MAX, level, deadline)
     prefixes, largest, following = usage
     body = UsageBody(
         [_prefix_body(name, *totals) for name, totals in prefixes.items()],
-        [KeyInfoBody(**info_json(info)) for info in await _with_remaining_time(services, largest, level, at)],
+        [KeyInfoBody(**info_json(info)) for info in await _with_remaining_time(services, largest, level, deadline)],
         _encoded(following and Cursor(following)),
     )
     return _answer(services, request, body, level)
@@ -330,17 +330,17 @@ def _prefix_body(prefix: bytes, count: int, size: int) -> PrefixUsageBody:
     return body
 
 
-async def _view(services: Services, read: queries.Query[T], items: int, level: Level, at: float) -> T:
+async def _view(services: Services, read: queries.Query[T], items: int, level: Level, deadline: float) -> T:
     await slices.take(items)
-    return await services.store.view(read, level=level, timeout_s=_left_s(at))
+    return await services.store.view(read, level=level, timeout_s=_left_s(deadline))
 
 
-async def _with_remaining_time(services: Services, page: list[_Timed], level: Level, at: float) -> list[_Timed]:
+async def _with_remaining_time(services: Services, page: list[_Timed], level: Level, deadline: float) -> list[_Timed]:
     """Only the leader knows the remaining time of a lease. At level ONE an upper bound stands in for it."""
     leases = list({each.lease for each in page if each.lease})
     if not leases or level is Level.ONE:
         return page
-    left_ms = dict(zip(leases, await services.store.remaining_ms(leases, timeout_s=_left_s(at)), strict=True))
+    left_ms = dict(zip(leases, await services.store.remaining_ms(leases, timeout_s=_left_s(deadline)), strict=True))
     return [each._replace(ttl_ms=max(left_ms[each.lease], 1)) if each.lease else each for each in page]
 
 
@@ -380,8 +380,8 @@ def _deadline(given: Given) -> float:
     return asyncio.get_running_loop().time() + parse.timeout_s(given)
 
 
-def _left_s(at: float) -> float:
-    return max(at - asyncio.get_running_loop().time(), 0.001)
+def _left_s(deadline: float) -> float:
+    return max(deadline - asyncio.get_running_loop().time(), 0.001)
 
 
 def _answer(services: Services, request: Request, body: msgspec.Struct, level: Level) -> Answer:

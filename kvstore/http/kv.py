@@ -217,9 +217,9 @@ class PutCall(_Write):
         self._read_headers(deleting=False)
         return timeout_s
 
-    def execute(self, body: bytes, at: float) -> None:
+    def execute(self, body: bytes, deadline: float) -> None:
         op = commands.put(self.key, body, self.condition, self.idempotency_token, self.lease, self.ttl_ms)
-        self.services.store.submit(self, (op,), self.level, at)
+        self.services.store.submit(self, (op,), self.level, deadline)
 
 
 async def put(services: Services, request: Request, raw_key: str, query: str) -> Answer:
@@ -249,9 +249,9 @@ class DeleteCall(_Write):
         self._read_headers(deleting=True)
         return timeout_s
 
-    def execute(self, body: bytes, at: float) -> None:
+    def execute(self, body: bytes, deadline: float) -> None:
         self.services.store.submit(
-            self, (commands.delete(self.key, self.condition, self.idempotency_token),), self.level, at
+            self, (commands.delete(self.key, self.condition, self.idempotency_token),), self.level, deadline
         )
 
 
@@ -306,22 +306,22 @@ class GetCall(KeyCall):
         self.offer = OCTETS if accept is None else parse.preferred(accept, _READ_OFFERS)
         return timeout_s
 
-    def execute(self, body: bytes, at: float) -> None:
+    def execute(self, body: bytes, deadline: float) -> None:
         store = self.services.store
         if self.min_revision is None and self.max_staleness_s is None and self.revision is None:
-            store.read(self, self.key, self.level, at)
+            store.read(self, self.key, self.level, deadline)
         else:
-            task = asyncio.get_running_loop().create_task(self._read(at))
+            task = asyncio.get_running_loop().create_task(self._read(deadline))
             _TASKS.add(task)
             task.add_done_callback(_TASKS.discard)
 
-    async def _read(self, at: float) -> None:
+    async def _read(self, deadline: float) -> None:
         try:
             query = queries.get(
                 self.key, revision=self.revision, min_revision=self.min_revision, max_staleness_s=self.max_staleness_s
             )
             answer = await self.services.store.view(
-                query, level=self.level, timeout_s=at - asyncio.get_running_loop().time()
+                query, level=self.level, timeout_s=deadline - asyncio.get_running_loop().time()
             )
         except Exception as error:
             self.reply(self, error)

@@ -418,8 +418,8 @@ class KeyCall(Pending, _PlainRequestBase):
         """Parses key, query and headers, and returns the timeout in seconds. Raises KvError."""
         raise NotImplementedError
 
-    def execute(self, body: bytes, at: float) -> None:
-        """Submits the operation or read to the store, with the deadline `at` in loop time."""
+    def execute(self, body: bytes, deadline: float) -> None:
+        """Submits the operation or read to the store, with `deadline` in loop time."""
         raise NotImplementedError
 
     def context(self) -> RequestContext | None:

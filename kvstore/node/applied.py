@@ -61,8 +61,8 @@ class AppliedState:
 
     async def wait_for_auth_revision(self, auth_revision: int, *, timeout_s: float) -> None:
         """Wait until users and roles are applied up to `auth_revision`. Raises DeadlineExceeded."""
-        at = self._loop.time() + timeout_s
-        await self._auth_waits.catch_up(self.deadlines, auth_revision, self.auth.revision, at)
+        deadline = self._loop.time() + timeout_s
+        await self._auth_waits.catch_up(self.deadlines, auth_revision, self.auth.revision, deadline)
 
     def _set_machine(self, machine: Machine) -> None:
         self.machine = machine

@@ -267,7 +267,7 @@ class Node(AppliedState):
             context,
             self._hints,
             self.forwarder,
-            lambda at: self.reads.catch_up(at),  # created with the reads
+            lambda deadline: self.reads.catch_up(deadline),  # created with the reads
         )
         self.wait_for_stamps = self._barrier.wait_for_stamps
         self._writes = Writes(
@@ -449,10 +449,10 @@ class Node(AppliedState):
 
     async def _wait_for_hints(self, footprint: Footprint, timeout_s: float) -> float:
         """Wait for this node's pending writes within `footprint`, and return what is left of `timeout_s`."""
-        overlay, at = self._hints.overlay, self._context.deadline_in(timeout_s)
+        overlay, deadline = self._hints.overlay, self._context.deadline_in(timeout_s)
         if overlay.newest_position:
-            await self._barrier.wait_for_position(overlay.last_position(footprint), at)
-        return at - self._loop.time()
+            await self._barrier.wait_for_position(overlay.last_position(footprint), deadline)
+        return deadline - self._loop.time()
 
     async def write(self, op: Op, *, level: Level = Level.QUORUM, timeout_s: float) -> Written:
         """See NodeStore."""
@@ -503,8 +503,8 @@ class Node(AppliedState):
         self.fence.check(read=True, level=Level.QUORUM)
         target = WatchTarget(key, prefix, within)
         if start is None:
-            at = self._context.deadline_in(timeout_s)
-            await self.reads.wait_until_fresh(Level.QUORUM, at, footprint=[target.key_range])
+            deadline = self._context.deadline_in(timeout_s)
+            await self.reads.wait_until_fresh(Level.QUORUM, deadline, footprint=[target.key_range])
             start = self.machine.revision + 1
         return self.watches.open(target, start)
 
@@ -529,11 +529,11 @@ class Node(AppliedState):
         """See NodeStore."""
         term = self.engine.term
         await self.membership.transfer(name, timeout_s)
-        at = self._loop.time() + timeout_s
+        deadline = self._loop.time() + timeout_s
         # The former leader's response may reach this node before any message of the new term.
         while self.engine.term == term and self.engine.leader not in (None, name):
-            await self._leaders.wait_change(at, read=True)
-        await self._leaders.wait(at, read=True)
+            await self._leaders.wait_change(deadline, read=True)
+        await self._leaders.wait(deadline, read=True)
         return await self._overview.view()
 
     def ready(self) -> str | None:

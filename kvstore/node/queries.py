@@ -76,16 +76,16 @@ class Query(NamedTuple, Generic[T]):
     """For an expensive query: does one slice of the work in advance. Returns True once `run` will be cheap."""
 
 
-async def execute(query: Query[T], state: Callable[[], State], at: float) -> T:
+async def execute(query: Query[T], state: Callable[[], State], deadline: float) -> T:
     """Run `query` on the current state. An expensive query first waits until the event loop has time for it.
 
-    Raises DeadlineExceeded if its preparation does not finish by loop time `at`.
+    Raises DeadlineExceeded if its preparation does not finish by `deadline`.
     """
     if query.items is None:
         return query.run(state())
     await slices.take()
     while query.prepare is not None and not query.prepare(state().machine):
-        if asyncio.get_running_loop().time() >= at:
+        if asyncio.get_running_loop().time() >= deadline:
             raise DeadlineExceeded(f"the {query.name} could not be read in time", read=True)
         slices.spend(limits.SLICE_ITEMS_MAX)
         await slices.take()

@@ -75,9 +75,9 @@ class Pending:
     must not raise or block. Only the node sets the attributes, and only those that the request needs.
     """
 
-    __slots__ = ("at", "count", "deadline_bucket", "ended", "key", "level", "ops", "owner", "read_index", "size")
+    __slots__ = ("count", "deadline", "deadline_bucket", "ended", "key", "level", "ops", "owner", "read_index", "size")
 
-    at: float
+    deadline: float
     """The deadline, in event loop time."""
     deadline_bucket: dict[Any, None] | None
     """The bucket of `RequestTimeouts` that will time it out, or None. It leaves the bucket when it completes."""
@@ -158,10 +158,10 @@ class Watch(Protocol):
     def revision(self) -> int:
         """The revision up to which `changes` has returned every change."""
 
-    async def changes(self, at: float) -> list[Event] | WatchEnd:
+    async def changes(self, deadline: float) -> list[Event] | WatchEnd:
         """Wait for the next changes and return them, or a `WatchEnd` if the watch has ended.
 
-        The changes of one revision are never split across calls. The list is empty if there are none by loop time `at`.
+        The changes of one revision are never split across calls. The list is empty if there are none by `deadline`.
         """
 
     def wake(self) -> None:
@@ -193,8 +193,8 @@ class Backup(Protocol):
 class Writer(Protocol):
     """Accepts writes."""
 
-    def submit(self, pending: Pending, ops: Sequence[Op], level: Level, at: float) -> None:
-        """Execute `ops` by loop time `at`, and call `pending.on_result`.
+    def submit(self, pending: Pending, ops: Sequence[Op], level: Level, deadline: float) -> None:
+        """Execute `ops` by `deadline`, and call `pending.on_result`.
 
         Each operation succeeds or fails independently, and the applied ones keep their order. If there are several,
         together they must fit the `limits.BATCH_PART_*` limits.
@@ -216,8 +216,8 @@ class DataStore(Writer, Protocol):
     async def view(self, query: Query[T], *, level: Level = Level.QUORUM, timeout_s: float) -> T:
         """Runs `query` (`kvstore.node.queries`) once the state is as fresh as `level` requires."""
 
-    def read(self, pending: Pending, key: bytes, level: Level, at: float) -> None:
-        """Read one key without creating a task. Calls `pending.on_read` or `pending.on_error` by loop time `at`."""
+    def read(self, pending: Pending, key: bytes, level: Level, deadline: float) -> None:
+        """Read one key without creating a task. Calls `pending.on_read` or `pending.on_error` by `deadline`."""
 
     async def wait_for_events(
         self,
@@ -236,7 +236,7 @@ class DataStore(Writer, Protocol):
 
 
 class NodeStore(DataStore, Protocol):
-    """Everything that the service layer needs from a node. A parameter named `at` is a deadline in event loop time."""
+    """Everything that the service layer needs from a node. A `deadline` is in event loop time."""
 
     name: str
     budget: MemoryBudget
@@ -273,7 +273,7 @@ class NodeStore(DataStore, Protocol):
     async def wait_for_auth_revision(self, auth_revision: int, *, timeout_s: float) -> None:
         """Waits until this node has applied `auth_revision`. Raises DeadlineExceeded."""
 
-    def ensure_fresh(self, pending: Pending, level: Level, at: float) -> None:
+    def ensure_fresh(self, pending: Pending, level: Level, deadline: float) -> None:
         """Call `pending.on_fresh` once the state is as fresh as `level` requires, or `pending.on_error` on failure."""
 
     def record_now(self, key: bytes, level: Level) -> Record | None:

@@ -148,9 +148,9 @@ class AuthorizedWrite(Pending):
 
     __slots__ = ("_authorizer", "_request")
 
-    def start(self, authorizer: Authorizer, request: Pending, ops: Sequence[Op], level: Level, at: float) -> None:
+    def start(self, authorizer: Authorizer, request: Pending, ops: Sequence[Op], level: Level, deadline: float) -> None:
         """Like `submit`."""
-        request.ops, request.level, request.count, request.at = ops, level, len(ops), at
+        request.ops, request.level, request.count, request.deadline = ops, level, len(ops), deadline
         self._authorizer, self._request = authorizer, request
         if len(ops) > 1:
             self._start_rounds()
@@ -162,7 +162,7 @@ class AuthorizedWrite(Pending):
         except KvError as error:
             request.on_result([error], 0, NO_ENTRY)
         else:
-            authorizer.node.submit(self, (op,), level, at)
+            authorizer.node.submit(self, (op,), level, deadline)
 
     def on_result(self, results: Sequence[Result], first: int, entry: Entry) -> None:
         result = results[first]
@@ -183,7 +183,7 @@ class AuthorizedWrite(Pending):
         request = self._request
         REQUEST.set(request.context())
         try:
-            results, entry = await write_in_rounds(self._authorizer, request.ops, request.level, request.at)
+            results, entry = await write_in_rounds(self._authorizer, request.ops, request.level, request.deadline)
         except Exception:
             _log.exception("write_failed")
             results, entry = [write_failures.error(write_failures.FAULT) for _ in request.ops], NO_ENTRY
@@ -191,7 +191,7 @@ class AuthorizedWrite(Pending):
 
 
 async def write_in_rounds(
-    authorizer: Authorizer, ops: Sequence[Op], level: Level, at: float
+    authorizer: Authorizer, ops: Sequence[Op], level: Level, deadline: float
 ) -> tuple[list[Result], Entry]:
     """Authorizes and submits `ops`. One that was not applied gets another round, up to AUTH_ROUNDS_MAX, in two cases:
     users or roles changed between its check and its turn in the log; or a member is too old for idempotency keys and
@@ -210,7 +210,7 @@ async def write_in_rounds(
                 try:
                     op = authorizer.authorize(ops[position], scoped=position not in unscoped, caught_up=caught_up)
                 except NotCaughtUp:
-                    await node.view(queries.revision(), timeout_s=max(at - now(), 0.001))
+                    await node.view(queries.revision(), timeout_s=max(deadline - now(), 0.001))
                     caught_up = True
                     op = authorizer.authorize(ops[position], scoped=position not in unscoped, caught_up=True)
                 authorized[position] = op
@@ -218,7 +218,7 @@ async def write_in_rounds(
                 results[position] = error.with_traceback(None)  # this frame holds the values
         if not authorized:
             break
-        outcomes, last_entry = await submit_future(node, list(authorized.values()), level, at)
+        outcomes, last_entry = await submit_future(node, list(authorized.values()), level, deadline)
         entry = entry if last_entry is NO_ENTRY else last_entry
         again, auth_revision = [], 0
         for (position, op), result in zip(authorized.items(), outcomes, strict=True):
@@ -230,7 +230,7 @@ async def write_in_rounds(
                 again.append(position)
                 unscoped.add(position)
         try:
-            await node.wait_for_auth_revision(auth_revision, timeout_s=max(at - now(), 0.001))
+            await node.wait_for_auth_revision(auth_revision, timeout_s=max(deadline - now(), 0.001))
         except KvError:
             break  # the results of this round stand
     return [results[position] for position in range(len(ops))], entry

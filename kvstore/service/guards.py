@@ -35,13 +35,13 @@ class GuardedWatch:
         """All changes up to this revision have been returned."""
         return self._watch.revision
 
-    async def changes(self, at: float) -> list[Event] | WatchEnd:
+    async def changes(self, deadline: float) -> list[Event] | WatchEnd:
         """The next changes, or the end. Changes that the caller may no longer see are dropped, and the end names the
         first of their revisions: a client that resumes with a new token misses nothing.
         """
         delivered = self.revision
         if self.allowed():
-            changes = await self._watch.changes(at)
+            changes = await self._watch.changes(deadline)
             if self.allowed():
                 return changes
         self.close()

@@ -42,13 +42,13 @@ class OrderedStore(Store):
         """Wait for the writes of other nodes, and return what is left of `timeout_s`. Raises KvError."""
         if level is not Level.QUORUM or not self._awaited:
             return timeout_s
-        at = self._loop.time() + timeout_s
+        deadline = self._loop.time() + timeout_s
         await self._node.wait_for_stamps(self._awaited, timeout_s=timeout_s)
         self._awaited = []
-        return at - self._loop.time()
+        return deadline - self._loop.time()
 
     def _after_wait(
-        self, level: Level, at: float, proceed: Callable[[], None], fail: Callable[[KvError], None]
+        self, level: Level, deadline: float, proceed: Callable[[], None], fail: Callable[[KvError], None]
     ) -> None:
         """`_wait` with callbacks."""
         if level is not Level.QUORUM or not self._awaited:
@@ -57,7 +57,7 @@ class OrderedStore(Store):
 
         async def wait() -> None:
             try:
-                await self._wait(level, at - self._loop.time())
+                await self._wait(level, deadline - self._loop.time())
             except KvError as error:
                 fail(error)
             else:
@@ -67,15 +67,15 @@ class OrderedStore(Store):
         _TASKS.add(task)
         task.add_done_callback(_TASKS.discard)
 
-    def submit(self, pending: Pending, ops: Sequence[Op], level: Level, at: float) -> None:
+    def submit(self, pending: Pending, ops: Sequence[Op], level: Level, deadline: float) -> None:
         def refuse(error: KvError) -> None:
             pending.count = len(ops)
             pending.on_result([write_refusal(error)] * len(ops), 0, NO_ENTRY)
 
-        self._after_wait(level, at, partial(super().submit, pending, ops, level, at), refuse)
+        self._after_wait(level, deadline, partial(super().submit, pending, ops, level, deadline), refuse)
 
-    def read(self, pending: Pending, key: bytes, level: Level, at: float) -> None:
-        self._after_wait(level, at, partial(super().read, pending, key, level, at), pending.on_error)
+    def read(self, pending: Pending, key: bytes, level: Level, deadline: float) -> None:
+        self._after_wait(level, deadline, partial(super().read, pending, key, level, deadline), pending.on_error)
 
     async def view(self, query: Query[T], *, level: Level = Level.QUORUM, timeout_s: float) -> T:
         if query.footprint:

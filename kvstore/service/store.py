@@ -43,12 +43,12 @@ class Store:
 
     # -- writes
 
-    def submit(self, pending: Pending, ops: Sequence[Op], level: Level, at: float) -> None:
+    def submit(self, pending: Pending, ops: Sequence[Op], level: Level, deadline: float) -> None:
         """Executes the operations that the caller may send; the result of each other one is its refusal."""
         if self._authenticator.enabled:
-            AuthorizedWrite().start(self._authorizer, pending, ops, level, at)
+            AuthorizedWrite().start(self._authorizer, pending, ops, level, deadline)
         else:
-            self._node.submit(pending, ops, level, at)
+            self._node.submit(pending, ops, level, deadline)
 
     async def write(self, op: Op, *, level: Level = Level.QUORUM, timeout_s: float) -> Written:
         """Executes one operation at level QUORUM or ALL."""
@@ -59,10 +59,10 @@ class Store:
         node, now = self._node, asyncio.get_running_loop().time
         if (reason := node.ready()) is not None and node.may_be_outdated():
             raise Unavailable(reason)  # the leader would commit it, but this node could not apply it
-        at = now() + timeout_s
+        deadline = now() + timeout_s
         written = await self.write(op, timeout_s=timeout_s)
         try:
-            await node.view(queries.revision(), timeout_s=max(at - now(), 0.001))
+            await node.view(queries.revision(), timeout_s=max(deadline - now(), 0.001))
         except KvError as error:
             # The error of a read would invite a retry, which fails for a change such as adding a user.
             detail = f"the change is committed, but {node.name} may not have applied it yet"
@@ -84,7 +84,7 @@ class Store:
         """Runs a query."""
         return await self._read(query.need, partial(self._node.view, query, level=level, timeout_s=timeout_s))
 
-    def read(self, pending: Pending, key: bytes, level: Level, at: float) -> None:
+    def read(self, pending: Pending, key: bytes, level: Level, deadline: float) -> None:
         """`view` of one key without a task. Without a caller, the result is not checked again: the protocol must
         withhold it if auth has been enabled by then.
         """
@@ -95,7 +95,7 @@ class Store:
             except KvError as error:
                 pending.on_error(error)
                 return
-        self._node.read(pending, key, level, at)
+        self._node.read(pending, key, level, deadline)
 
     async def _read(self, need: Need, read: Callable[[], Awaitable[T]], close: Callable[[T], None] | None = None) -> T:
         """Checks `need` before `read`, and after it if users or roles have changed. `close` releases a result that is

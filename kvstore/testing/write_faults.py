@@ -92,7 +92,7 @@ class _FaultyNode:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._node, name)
 
-    def submit(self, pending: Pending, ops: Sequence[Op], level: Level, at: float) -> None:
+    def submit(self, pending: Pending, ops: Sequence[Op], level: Level, deadline: float) -> None:
         taken = _taken_by_request.get()
         if taken is not None and not taken and self._faults:
             taken.append(self._faults.popleft())
@@ -100,4 +100,4 @@ class _FaultyNode:
             pending.count = len(ops)
             pending.on_result([copy.copy(taken[0].error)] * len(ops), 0, NO_ENTRY)
         else:
-            self._node.submit(pending, ops, level, at)
+            self._node.submit(pending, ops, level, deadline)

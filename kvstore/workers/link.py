@@ -46,9 +46,9 @@ class _Request:
 
     __slots__ = ("bucket", "link", "number", "read", "respond")
 
-    def __init__(self, link: "Link", number: int, respond: Respond, read: bool, at: float) -> None:
+    def __init__(self, link: "Link", number: int, respond: Respond, read: bool, deadline: float) -> None:
         self.link, self.number, self.respond, self.read = link, number, respond, read
-        self.bucket = link.deadlines.add_waiter(self, at)
+        self.bucket = link.deadlines.add_waiter(self, deadline)
 
     def done(self) -> bool:
         return self.number not in self.link.requests
@@ -133,8 +133,8 @@ class Link(asyncio.Protocol):
         """For `before_flush`: sends a notification ahead of everything that is queued."""
         self._queued.insert(0, self.pack(name, *arguments))
 
-    def request(self, name: str, arguments: Sequence[Any], respond: Respond, *, at: float, read: bool) -> None:
-        """Sends a request. `respond` is called once, by loop time `at`. `read`: the request changes nothing."""
+    def request(self, name: str, arguments: Sequence[Any], respond: Respond, *, deadline: float, read: bool) -> None:
+        """Sends a request. `respond` is called once, by `deadline`. `read`: the request changes nothing."""
         if self.closed.done():
             respond(NoLeader("the node's main process has ended; try another node", read=read))
             return
@@ -144,7 +144,7 @@ class Link(asyncio.Protocol):
             return
         number = self._last_number = self._last_number + 1
         self.send(self._packer.pack((name, number, arguments)))
-        self.requests[number] = _Request(self, number, respond, read, at)
+        self.requests[number] = _Request(self, number, respond, read, deadline)
 
     async def call(self, name: str, *arguments: Any, timeout_s: float, read: bool = True) -> Any:
         """The result of a request that the other end executes within `timeout_s`. Raises KvError."""
@@ -154,7 +154,9 @@ class Link(asyncio.Protocol):
             if not future.done():
                 future.set_result(outcome)
 
-        self.request(name, arguments, respond, at=self._loop.time() + timeout_s + limits.WORKER_GRACE_S, read=read)
+        self.request(
+            name, arguments, respond, deadline=self._loop.time() + timeout_s + limits.WORKER_GRACE_S, read=read
+        )
         if isinstance(outcome := await future, KvError):
             raise outcome
         return outcome

@@ -207,21 +207,21 @@ class Replica(AppliedState):
 
     # -- writes
 
-    def submit(self, pending: Pending, ops: Sequence[Op], level: Level, at: float) -> None:
+    def submit(self, pending: Pending, ops: Sequence[Op], level: Level, deadline: float) -> None:
         """See `kvstore.node.store.Writer`."""
         size, plain, idempotent = 0, True, True
         for op in ops:
             size += op_bytes(op)
             plain = plain and type(commands.plain(op)) in PUT_AND_DELETE
             idempotent = idempotent and commands.is_repeatable(op)
-        pending.ops, pending.level, pending.at, pending.count, pending.size = ops, level, at, len(ops), size
+        pending.ops, pending.level, pending.deadline, pending.count, pending.size = ops, level, deadline, len(ops), size
         # The node refuses a group as a whole for one operation that is not a plain put or delete, retries it after a
         # change of leader only if all are idempotent, and forwards it with one trace context.
         context = pending.context()
         alone = id(pending) if not plain or (context is not None and context.traceparent) else 0
         if self._overlay.newest_position and self._overlaps_hints(level, footprint_of(ops, self.machine.lease_keys)):
             alone = id(pending)  # its wait must not delay the writes of other keys
-        group = level, int(at / DEADLINE_TOLERANCE_S), self._auth_revision, idempotent, alone
+        group = level, int(deadline / DEADLINE_TOLERANCE_S), self._auth_revision, idempotent, alone
         self._writes.setdefault(group, []).append(pending)
         self.link.flush_soon()
 
@@ -244,9 +244,11 @@ class Replica(AppliedState):
     def _send_writes(self, group: list[Pending], level: Level, auth_revision: int) -> None:
         wire = [commands.to_wire(op) for pending in group for op in pending.ops]
         ops = msgspec.to_builtins(wire, builtin_types=(bytes,))
-        at, context = group[-1].at, group[0].context() if len(group) == 1 else None
-        arguments = ops, level, at - self._loop.time(), auth_revision, context
-        self.link.request("write", arguments, partial(self._written, group), at=at + limits.WORKER_GRACE_S, read=False)
+        deadline, context = group[-1].deadline, group[0].context() if len(group) == 1 else None
+        arguments = ops, level, deadline - self._loop.time(), auth_revision, context
+        self.link.request(
+            "write", arguments, partial(self._written, group), deadline=deadline + limits.WORKER_GRACE_S, read=False
+        )
 
     def _written(self, group: list[Pending], outcome: Any) -> None:
         results: list[Result]
@@ -268,32 +270,32 @@ class Replica(AppliedState):
 
     # -- reads
 
-    def read(self, pending: Pending, key: bytes, level: Level, at: float) -> None:
+    def read(self, pending: Pending, key: bytes, level: Level, deadline: float) -> None:
         """See NodeStore."""
         pending.key = key
-        self.ensure_fresh(pending, level, at)
+        self.ensure_fresh(pending, level, deadline)
 
-    def ensure_fresh(self, pending: Pending, level: Level, at: float) -> None:
+    def ensure_fresh(self, pending: Pending, level: Level, deadline: float) -> None:
         """See NodeStore, and rule WK2."""
-        pending.owner, pending.level, pending.at = self, level, at
+        pending.owner, pending.level, pending.deadline = self, level, deadline
         if level is Level.ALL:
-            arguments = "get", (pending.key,), level, at - self._loop.time()
+            arguments = "get", (pending.key,), level, deadline - self._loop.time()
             done = partial(self._freshened, [pending])
-            self.link.request("wait_until_fresh", arguments, done, at=at + limits.WORKER_GRACE_S, read=True)
-        elif (group := self._reads.get(like := (level, int(at / DEADLINE_TOLERANCE_S)))) is not None:
+            self.link.request("wait_until_fresh", arguments, done, deadline=deadline + limits.WORKER_GRACE_S, read=True)
+        elif (group := self._reads.get(like := (level, int(deadline / DEADLINE_TOLERANCE_S)))) is not None:
             group.append(pending)
         else:
             self._reads[like] = [pending]
             self.link.flush_soon()
 
     def _send_reads(self, group: list[Pending], level: Level) -> None:
-        self._request_freshness(level, group[-1].at, (), partial(self._on_group_fresh, group))
+        self._request_freshness(level, group[-1].deadline, (), partial(self._on_group_fresh, group))
 
     def _request_freshness(
-        self, level: Level, at: float, footprint: Footprint, done: Callable[[KvError | None], None]
+        self, level: Level, deadline: float, footprint: Footprint, done: Callable[[KvError | None], None]
     ) -> None:
-        arguments = level, at - self._loop.time(), tuple(footprint)
-        self.link.request("ensure_fresh", arguments, done, at=at + limits.WORKER_GRACE_S, read=True)
+        arguments = level, deadline - self._loop.time(), tuple(footprint)
+        self.link.request("ensure_fresh", arguments, done, deadline=deadline + limits.WORKER_GRACE_S, read=True)
 
     def _on_group_fresh(self, group: list[Pending], error: KvError | None) -> None:
         """Only now is the overlay known to be current (rule WK1). A read that overlaps it waits once more, alone."""
@@ -302,7 +304,7 @@ class Replica(AppliedState):
             return
         for read in group:
             if self._overlaps_hints(read.level, read.footprint()):
-                self._request_freshness(read.level, read.at, read.footprint(), partial(self._freshened, [read]))
+                self._request_freshness(read.level, read.deadline, read.footprint(), partial(self._freshened, [read]))
             else:
                 self._freshened([read], None)
 
@@ -323,14 +325,14 @@ class Replica(AppliedState):
 
     async def view(self, query: Query[T], *, level: Level = Level.QUORUM, timeout_s: float) -> T:
         """See NodeStore."""
-        at = self._loop.time() + timeout_s
+        deadline = self._loop.time() + timeout_s
         reached = query.min_revision is None or query.min_revision <= self.machine.revision
         if level is not Level.ALL and reached and query.max_staleness_s is None:
             await self._fresh(level, query.footprint, timeout_s)
         else:
             conditions = query.key, query.min_revision, query.max_staleness_s, tuple(query.footprint)
             await self.link.call("wait_until_fresh", query.name, conditions, level, timeout_s, timeout_s=timeout_s)
-        return await execute(query, lambda: self._state(level), at)
+        return await execute(query, lambda: self._state(level), deadline)
 
     def _state(self, level: Level) -> State:
         overlay = self._overlay if level is Level.ONE else None

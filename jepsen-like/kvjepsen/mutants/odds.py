@@ -53,7 +53,7 @@ def level_one_needs_a_leader() -> Iterator[None]:
     """A write at ONE waits for a leader, and is refused if there is none."""
     original = LocalWrites.write_all
 
-    def write_all(self: LocalWrites, pending: Pending, ops: Sequence[Op], at: float) -> None:
+    def write_all(self: LocalWrites, pending: Pending, ops: Sequence[Op], deadline: float) -> None:
         context = self._status._context
 
         async def write_with_leader() -> None:
@@ -62,7 +62,7 @@ def level_one_needs_a_leader() -> Iterator[None]:
             except KvError as error:
                 pending.on_result([error] * len(ops), 0, NO_ENTRY)
             else:
-                original(self, pending, ops, at)
+                original(self, pending, ops, deadline)
 
         waiting.add(context.loop.create_task(write_with_leader()))
 

@@ -53,7 +53,7 @@ class Backlog:
 
     def hold(self, pending: Pending, changes: int) -> None:
         """Hold a write back until `release` yields it, or it is refused."""
-        wait_s = _WAIT_SHARE_MAX * (pending.at - self._loop.time())
+        wait_s = _WAIT_SHARE_MAX * (pending.deadline - self._loop.time())
         self.waiting[pending] = self._loop.call_later(wait_s, self._refuse, pending)
         heapq.heappush(self._heap, (self._virtual_time + changes, next(self._arrivals), changes, pending))
 

@@ -107,15 +107,15 @@ class FeatureLevel:
         current = self._state.machine.feature_level
         return current >= LEVEL or all(required_level(op) <= current for op in ops)
 
-    async def wait_until_current(self, at: float) -> None:
+    async def wait_until_current(self, deadline: float) -> None:
         """Wait until this leader has applied the highest level that the cluster can have now, or has stopped leading.
 
         A new leader may have a higher level in the entries that it has not applied yet. Raises KvError at loop time
-        `at`.
+        `deadline`.
         """
         self.raise_if_announced()
         while self._engine.leads and (self.is_rising or self._state.machine.applied_term != self._engine.status().term):
-            if self._context.loop.time() >= at:
+            if self._context.loop.time() >= deadline:
                 required = majority(len(self._engine.configuration.voters))
                 raise write_failures.error(write_failures.NOT_TAKEN, required=required)
             await asyncio.sleep(_POLL_S)

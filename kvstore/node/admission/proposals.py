@@ -65,8 +65,8 @@ class AwaitedProposal(Pending):
 
     __slots__ = ("future",)
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, ops: Sequence[Op], at: float = math.inf) -> None:
-        self.at = at
+    def __init__(self, loop: asyncio.AbstractEventLoop, ops: Sequence[Op], deadline: float = math.inf) -> None:
+        self.deadline = deadline
         self.future: asyncio.Future[tuple[Sequence[Any], Entry]] = loop.create_future()
         self.deadline_bucket = None
         self.ended = False

@@ -137,7 +137,7 @@ class Calls:
         peer: str,
         method: Method[Request, Response],
         request: Request,
-        at: float,
+        deadline: float,
         *,
         while_leading: bool = False,
         context: RequestContext | None = None,
@@ -157,14 +157,14 @@ class Calls:
         try:
             if not self._send(peer, message):
                 raise NotSent(peer)
-            return method.response.from_wire(await self._deadlines.wait(future, at))
+            return method.response.from_wire(await self._deadlines.wait(future, deadline))
         except ValidationError as error:
             raise MalformedResponse(f"the response of {peer} to {method.name!r} is malformed: {error}") from None
         finally:
             del self._open[number]
 
     async def call_each(
-        self, peers: Iterable[str], method: Method[Request, Response], request: Request, at: float
+        self, peers: Iterable[str], method: Method[Request, Response], request: Request, deadline: float
     ) -> dict[str, Response]:
         """Call `method` on all `peers` at once, and return their responses. A peer whose call fails is left out."""
         numbers = []
@@ -180,7 +180,7 @@ class Calls:
             for number in numbers:
                 peer, future, _ = self._open[number]
                 try:
-                    responses[peer] = method.response.from_wire(await self._deadlines.wait(future, at))
+                    responses[peer] = method.response.from_wire(await self._deadlines.wait(future, deadline))
                 except (*CALL_ERRORS, ValidationError):
                     continue
         finally:

@@ -26,9 +26,9 @@ class NodeContext(NamedTuple):
         """The loop time `seconds` from now."""
         return self.loop.time() + seconds
 
-    def timeout_ms_until(self, at: float) -> int:
-        """The time until loop time `at`, as the timeout to send to a peer. It is at least 1, because 0 is refused."""
-        return max(int((at - self.loop.time()) * 1000), 1)
+    def timeout_ms_until(self, deadline: float) -> int:
+        """The time until `deadline`, as the timeout to send to a peer. It is at least 1, because 0 is refused."""
+        return max(int((deadline - self.loop.time()) * 1000), 1)
 
     def is_older_peer(self, name: str, calls: int) -> bool:
         """Whether `name` is connected, and the version of its calls is below `calls`."""

@@ -104,21 +104,21 @@ class LeaderTracker:
             missing=tuple(missing),
         )
 
-    async def wait(self, at: float, *, read: bool) -> None:
-        """Return when a leader is known. Raises NoQuorum or NoLeader, at loop time `at` at the latest."""
-        at = min(at, self._loop.time() + self._election_wait_s)
+    async def wait(self, deadline: float, *, read: bool) -> None:
+        """Return when a leader is known. Raises NoQuorum or NoLeader, at `deadline` at the latest."""
+        deadline = min(deadline, self._loop.time() + self._election_wait_s)
         while self._engine.leader is None:
             refusal = self._refusal(read=read)
             if refusal is not None:
                 raise refusal
-            await self.wait_change(at, read=read)
+            await self.wait_change(deadline, read=read)
 
-    async def wait_change(self, at: float, *, read: bool) -> None:
-        """Return when role, term or leader changes; raises NoQuorum or NoLeader at loop time `at`."""
+    async def wait_change(self, deadline: float, *, read: bool) -> None:
+        """Return when role, term or leader changes; raises NoQuorum or NoLeader at `deadline`."""
         future: asyncio.Future[None] = self._loop.create_future()
         self._changed[future] = None
         try:
-            await self._deadlines.wait(future, at)
+            await self._deadlines.wait(future, deadline)
         except Expired:
             missing = self.unreachable()
             why = "no leader was elected in time"
@@ -130,7 +130,7 @@ class LeaderTracker:
         finally:
             self._changed.pop(future, None)
 
-    async def sleep_before_retry(self, at: float = math.inf) -> None:
-        """Sleep briefly before a retry. The sleep ends early if the leader changes, or at loop time `at`."""
+    async def sleep_before_retry(self, deadline: float = math.inf) -> None:
+        """Sleep briefly before a retry. The sleep ends early if the leader changes, or at `deadline`."""
         with suppress(KvError):
-            await self.wait_change(min(at, self._loop.time() + _RETRY_PAUSE_S), read=True)
+            await self.wait_change(min(deadline, self._loop.time() + _RETRY_PAUSE_S), read=True)

@@ -30,12 +30,12 @@ class RequestTimeouts:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
 
-    def add_waiter(self, waiting: Any, at: float) -> dict[Any, None]:
-        """Register a deadline: `waiting` fails with Expired at loop time `at`.
+    def add_waiter(self, waiting: Any, deadline: float) -> dict[Any, None]:
+        """Register a deadline: `waiting` fails with Expired at `deadline`.
 
         Returns the time bucket that holds it. The caller cancels the deadline by removing `waiting` from that bucket.
         """
-        number = int(at / self._bucket_s) + 1
+        number = int(deadline / self._bucket_s) + 1
         bucket = self._buckets.get(number)
         if bucket is None:
             bucket = self._buckets[number] = {}
@@ -59,9 +59,9 @@ class RequestTimeouts:
         self._timer_at = min(due, now + _SWEEP_INTERVAL_S_MAX)
         self._timer = self.loop.call_later(self._timer_at - now + _TIMER_RESOLUTION_S, self._sweep)
 
-    async def wait(self, future: "asyncio.Future[Any]", at: float) -> Any:
-        """Await `future` and return its result. Raises Expired if it is not done by loop time `at`."""
-        bucket = self.add_waiter(future, at)
+    async def wait(self, future: "asyncio.Future[Any]", deadline: float) -> Any:
+        """Await `future` and return its result. Raises Expired if it is not done by `deadline`."""
+        bucket = self.add_waiter(future, deadline)
         try:
             return await future
         except Exception as error:
@@ -106,21 +106,21 @@ class AppliedWaits:
         self._count += 1
         heapq.heappush(self.waiting, (position, self._count, future))
 
-    async def wait(self, deadlines: RequestTimeouts, position: int, at: float) -> None:
-        """Wait until the applied index or revision reaches `position`. Raises Expired at loop time `at`."""
+    async def wait(self, deadlines: RequestTimeouts, position: int, deadline: float) -> None:
+        """Wait until the applied index or revision reaches `position`. Raises Expired at `deadline`."""
         future: asyncio.Future[None] = deadlines.loop.create_future()
         self.add(position, future)
         try:
-            await deadlines.wait(future, at)
+            await deadlines.wait(future, deadline)
         except Expired:
             self.forget()
             raise
 
-    async def catch_up(self, deadlines: RequestTimeouts, wanted: int, present: int, at: float) -> None:
+    async def catch_up(self, deadlines: RequestTimeouts, wanted: int, present: int, deadline: float) -> None:
         """Wait until the applied index or revision has advanced from `present` to `wanted`. Raises DeadlineExceeded."""
         if wanted > present:
             try:
-                await self.wait(deadlines, wanted, at)
+                await self.wait(deadlines, wanted, deadline)
             except Expired:
                 raise DeadlineExceeded(NOT_CAUGHT_UP_DETAIL, read=True) from None
 

@@ -97,8 +97,8 @@ class SubscriberReports:
 
     def _tick(self) -> None:
         """Rule RS2."""
-        for member, at in list(self._reported_at.items()):
-            if member in self._counts.tables and self._loop.time() - at > limits.SUBSCRIBERS_SILENCE_S_MAX:
+        for member, reported_at in list(self._reported_at.items()):
+            if member in self._counts.tables and self._loop.time() - reported_at > limits.SUBSCRIBERS_SILENCE_S_MAX:
                 self.forget(member)
         if self._own_tables():
             for member in self._members():
@@ -163,24 +163,24 @@ class SubscriberReports:
         tables = self._own_tables()
         rows = [(*name, sum(table.get(*name) for table in tables)) for name in outbox.take()]
         is_first, outbox.is_new = outbox.is_new, False
-        at = self._loop.time() + limits.SUBSCRIBERS_SILENCE_S_MAX
+        deadline = self._loop.time() + limits.SUBSCRIBERS_SILENCE_S_MAX
         report = SubscribersReport(is_first, rows)
         try:
-            response = await self._context.calls.call(member, peer_api.REPORT_SUBSCRIBERS, report, at)
+            response = await self._context.calls.call(member, peer_api.REPORT_SUBSCRIBERS, report, deadline)
         except MalformedResponse:
             return False
         return response.accepted
 
     async def _on_flush(self, member: str, _request: Empty) -> Empty:
         """Respond once every change so far has been sent. The connection keeps them ahead of the response."""
-        at = self._loop.time() + limits.SUBSCRIBERS_REFRESH_S_MAX
+        deadline = self._loop.time() + limits.SUBSCRIBERS_REFRESH_S_MAX
         self._queue_changes()
         outbox = self._outboxes.get(member)
         if outbox is None and self._own_tables():
             outbox = self._report_soon(member)
         if outbox is not None:
             target = outbox.taken_total + len(outbox.names)
-            while outbox.taken_total < target and self._loop.time() < at:
+            while outbox.taken_total < target and self._loop.time() < deadline:
                 await asyncio.sleep(_POLL_S)
         return EMPTY
 

@@ -52,9 +52,9 @@ class LowMemory:
         context = self._context
         peer = context.engine.peer(name)
         if peer is not None and peer.features >= LOW_MEMORY_REPORTS:
-            at = context.deadline_in(limits.MEMORY_CHECK_S)
+            deadline = context.deadline_in(limits.MEMORY_CHECK_S)
             with suppress(*CALL_ERRORS):
-                await context.calls.call(name, peer_api.LOW_MEMORY, MemoryReport(self._is_low), at)
+                await context.calls.call(name, peer_api.LOW_MEMORY, MemoryReport(self._is_low), deadline)
 
     async def _on_report(self, peer: str, report: MemoryReport) -> Empty:
         if report.is_low:

@@ -55,7 +55,7 @@ def write_refusal(error: KvError) -> KvError:
 
 
 class HintBarrier:
-    """Waits for hints. The waits raise the errors of a read at QUORUM, by loop time `at`.
+    """Waits for hints. The waits raise the errors of a read at QUORUM, by `deadline`.
 
     `catch_up` waits until this node has applied everything that was committed before the call.
     """
@@ -81,21 +81,21 @@ class HintBarrier:
 
     # -- this node's hints
 
-    async def wait_for_position(self, position: int, at: float) -> None:
+    async def wait_for_position(self, position: int, deadline: float) -> None:
         """Wait until this node's hints up to `position` in the hint log are applied; see `Overlay.last_position`."""
         while position := self._hints.awaited_position(position):
             if self._forwarder.leader_is_full:
                 return  # the request may be the delete without which the hints never fit (HB4)
-            if not await self._reaches(self._forwarder.wait_until_drained, position, CHECK_INTERVAL_S, at):
-                await self._context.leaders.wait(at, read=True)  # without a majority, fail before the deadline
+            if not await self._reaches(self._forwarder.wait_until_drained, position, CHECK_INTERVAL_S, deadline):
+                await self._context.leaders.wait(deadline, read=True)  # without a majority, fail before the deadline
 
     async def _reaches(
-        self, wait: Callable[[int, float], Awaitable[None]], target: int, within_s: float, at: float
+        self, wait: Callable[[int, float], Awaitable[None]], target: int, within_s: float, deadline: float
     ) -> bool:
-        if self._context.loop.time() >= at:
+        if self._context.loop.time() >= deadline:
             raise DeadlineExceeded(_LATE_DETAIL, read=True)
         try:
-            await wait(target, min(at, self._context.deadline_in(within_s)))
+            await wait(target, min(deadline, self._context.deadline_in(within_s)))
         except Expired:
             return False
         return True
@@ -109,26 +109,26 @@ class HintBarrier:
     async def wait_for_stamp(self, stamp: Stamp, timeout_s: float) -> None:
         """Wait until the hint that `stamp` names is applied here, or abandoned (HB3)."""
         engine = self._context.engine
-        at = self._context.deadline_in(timeout_s)
+        deadline = self._context.deadline_in(timeout_s)
         # A request with a short timeout gives up sooner, so that it has time left to execute.
         interval_s = min(CHECK_INTERVAL_S, timeout_s / 8)
         confirmation_s = min(CONFIRMATION_S_MAX, timeout_s / 2)
         if stamp.node not in engine.configuration.names:
-            await self._catch_up(at)  # it may have joined just now
+            await self._catch_up(deadline)  # it may have joined just now
         while self._is_awaited(stamp):
             wait = partial(self.waiting[stamp.node].wait, self._context.deadlines)
-            if await self._reaches(wait, stamp.sequence, interval_s, at):
+            if await self._reaches(wait, stamp.sequence, interval_s, deadline):
                 return
             # The holder is at fault only if the cluster has worked, under one leader, before and after the call.
-            await self._catch_up(at)
+            await self._catch_up(deadline)
             term = engine.status().term
             confirm_by = self._context.deadline_in(confirmation_s)
-            if await self._holder_confirms(stamp, min(at, confirm_by), at):
+            if await self._holder_confirms(stamp, min(deadline, confirm_by), deadline):
                 confirmation_s = CONFIRMATION_S_MAX  # it is reachable, so one slow response must not end the wait
                 continue
-            if self._context.loop.time() >= at and confirm_by > at:
+            if self._context.loop.time() >= deadline and confirm_by > deadline:
                 continue  # the request's deadline has cut the call short, which says nothing about the holder
-            await self._catch_up(at)
+            await self._catch_up(deadline)
             if engine.status().term == term:
                 # Otherwise one failed node would block this client on a cluster that has a majority (HB3).
                 self._abandon(stamp)
@@ -148,7 +148,7 @@ class HintBarrier:
         if len(self._abandoned) > _ABANDONED_STAMPS_MAX:
             del self._abandoned[next(iter(self._abandoned))]
 
-    async def _holder_confirms(self, stamp: Stamp, confirm_by: float, at: float) -> bool:
+    async def _holder_confirms(self, stamp: Stamp, confirm_by: float, deadline: float) -> bool:
         began = self._context.loop.time()
         progress = self._context.state.machine.hint_progress(stamp.node)
         try:
@@ -161,7 +161,7 @@ class HintBarrier:
             if self._unconfirmed_s(stamp.node, progress) > UNCONFIRMED_S_MAX:
                 return False
             # The first half of the call does not count: the last messages of a failed node may have been in flight.
-            return await self._has_contacted_leader(stamp.node, (began + confirm_by) / 2, at)
+            return await self._has_contacted_leader(stamp.node, (began + confirm_by) / 2, deadline)
         except (KvError, MalformedResponse):
             return False
         self._unconfirmed.pop(stamp.node, None)
@@ -176,7 +176,7 @@ class HintBarrier:
         self._unconfirmed[name] = progress, since
         return now - since
 
-    async def _has_contacted_leader(self, name: str, since: float, at: float) -> bool:
+    async def _has_contacted_leader(self, name: str, since: float, deadline: float) -> bool:
         """Whether the leader has had a message from `name` after loop time `since`."""
         engine = self._context.engine
         within_s = max(0.0, self._context.loop.time() - since)
@@ -184,7 +184,9 @@ class HintBarrier:
             return engine.has_contact_within(name, within_s)
         request = ContactRequest(name, int(within_s * 1000))
         try:
-            response = await self._context.calls.call(engine.leader, peer_api.CONTACT, request, at, while_leading=True)
+            response = await self._context.calls.call(
+                engine.leader, peer_api.CONTACT, request, deadline, while_leading=True
+            )
         except CALL_ERRORS:
             return False  # also from a leader of 0.13 or earlier, which does not know the call
         return response.in_contact
@@ -195,13 +197,13 @@ class HintBarrier:
             return ContactResponse(engine.leads)
         return ContactResponse(engine.has_contact_within(request.name, request.within_ms / 1000))
 
-    async def _query_holder(self, name: str, at: float) -> LastHint:
-        """Call `name` until `at`, because after a partition its connections return one by one. Raises Expired."""
-        while self._context.loop.time() < at:
+    async def _query_holder(self, name: str, deadline: float) -> LastHint:
+        """Call `name` until `deadline`, because after a partition its connections return one by one. Raises Expired."""
+        while self._context.loop.time() < deadline:
             try:
-                return await self._context.calls.call(name, peer_api.LAST_HINT, EMPTY, at)
+                return await self._context.calls.call(name, peer_api.LAST_HINT, EMPTY, deadline)
             except (NotSent, PeerGone, NoLeader, NoQuorum):
-                await self._context.leaders.sleep_before_retry(at)
+                await self._context.leaders.sleep_before_retry(deadline)
         raise Expired
 
     async def _serve_last_hint_call(self, _peer: str, _request: Empty) -> LastHint:

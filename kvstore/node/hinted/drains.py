@@ -38,7 +38,7 @@ class Drains:
         self._outstanding: set[str] = set()
         context.calls.serve(peer_api.DRAIN, self._serve_drain_call)
 
-    async def drain_all_voters(self, at: float, *, read: bool) -> tuple[str, ...]:
+    async def drain_all_voters(self, deadline: float, *, read: bool) -> tuple[str, ...]:
         """Wait until every voter has applied its pending writes at level ONE, and return the voters' names.
 
         Raises MembersUnreachable, which names the voters that did not respond.
@@ -53,16 +53,16 @@ class Drains:
             if self._round is None:
                 self._round = self._context.loop.create_task(self._run_drain_rounds())
             try:
-                missing: tuple[str, ...] = await self._context.deadlines.wait(future, at)
+                missing: tuple[str, ...] = await self._context.deadlines.wait(future, deadline)
             except Expired:
                 raise self._unreachable_error("no response from", tuple(sorted(self._outstanding)), read) from None
             if missing:
-                if self._context.loop.time() + DRAIN_ROUND_S_MAX > at:  # there is no time for another round
+                if self._context.loop.time() + DRAIN_ROUND_S_MAX > deadline:  # there is no time for another round
                     raise self._unreachable_error("unreachable, or busy with writes at level one", missing, read)
             elif voters == self._context.engine.configuration.voters:
                 # A voter that was promoted during the round has not been drained, and would need another one.
                 return voters
-            await self._context.leaders.sleep_before_retry(at)  # a voter may refuse immediately each time
+            await self._context.leaders.sleep_before_retry(deadline)  # a voter may refuse immediately each time
 
     def _unreachable_error(self, how: str, missing: tuple[str, ...], read: bool) -> KvError:
         voters = len(self._context.engine.configuration.voters)
@@ -74,10 +74,10 @@ class Drains:
             while self._waiting:
                 # Later requests wait for the next round: this one may miss writes acknowledged just before them.
                 waiters, self._waiting = self._waiting, []
-                at = self._context.deadline_in(DRAIN_ROUND_S_MAX)
+                deadline = self._context.deadline_in(DRAIN_ROUND_S_MAX)
                 voters = self._context.engine.configuration.voters
                 self._outstanding = set(voters)
-                answers = await asyncio.gather(*(self._drain_member(name, at) for name in voters))
+                answers = await asyncio.gather(*(self._drain_member(name, deadline) for name in voters))
                 missing = tuple(name for name, drained in zip(voters, answers, strict=True) if not drained)
                 for future in waiters:
                     if not future.done():
@@ -85,22 +85,22 @@ class Drains:
         finally:
             self._round = None
 
-    async def _drain_member(self, name: str, at: float) -> bool:
+    async def _drain_member(self, name: str, deadline: float) -> bool:
         try:
             if name == self._context.engine.name:
-                await self.drain_local(at)
+                await self.drain_local(deadline)
             else:
-                await self._context.calls.call(name, peer_api.DRAIN, EMPTY, at)
+                await self._context.calls.call(name, peer_api.DRAIN, EMPTY, deadline)
         except CALL_ERRORS:
             return False
         self._outstanding.discard(name)
         return True
 
-    async def drain_local(self, at: float) -> None:
+    async def drain_local(self, deadline: float) -> None:
         """Wait until the writes at level ONE that are now pending on this node are applied here. Raises Expired."""
         position = self._hints.last_position
         while position := self._hints.awaited_position(position):
-            await self._forwarder.wait_until_drained(position, at)
+            await self._forwarder.wait_until_drained(position, deadline)
 
     async def _serve_drain_call(self, _peer: str, _request: Empty) -> Empty:
         await self.drain_for_peer()

@@ -84,10 +84,10 @@ class Forwarder:
             self._duplicates.on_handoff_started()
             self._task = self._context.loop.create_task(self._run())
 
-    async def wait_until_drained(self, position: int, at: float) -> None:
+    async def wait_until_drained(self, position: int, deadline: float) -> None:
         """Wait until this node has applied its hints up to `position`, which is pending. Raises Expired."""
         self._gathered.set()
-        await self._drained.wait(self._context.deadlines, position, at)
+        await self._drained.wait(self._context.deadlines, position, deadline)
 
     async def _run(self) -> None:
         try:
@@ -107,14 +107,14 @@ class Forwarder:
         finally:
             self._task = None
 
-    async def _gather_until(self, at: float) -> None:
+    async def _gather_until(self, deadline: float) -> None:
         """Let more hints arrive for the next batch, if that is worth a delay."""
         if not 0 < self._hints.size_bytes < _GATHERED_BYTES_MAX:
             return  # the writes have paused, or the batch is large enough
-        if self._drained.waiting or self._context.loop.time() >= at:
+        if self._drained.waiting or self._context.loop.time() >= deadline:
             return
         self._gathered.clear()
-        timer = self._context.loop.call_at(at, self._gathered.set)
+        timer = self._context.loop.call_at(deadline, self._gathered.set)
         try:
             await self._gathered.wait()
         finally:
@@ -169,18 +169,18 @@ class Forwarder:
         # The first batch of an epoch names the one that it succeeds.
         previous = current if current != epoch else 0
         leader = self._context.engine.leader
-        at = self._context.deadline_in(RESPONSE_S_MAX)
+        deadline = self._context.deadline_in(RESPONSE_S_MAX)
         if self._context.engine.leads:
-            return await self._propose(ops, Origin(self._context.engine.name, epoch, previous, sequence), at)
+            return await self._propose(ops, Origin(self._context.engine.name, epoch, previous, sequence), deadline)
         if leader is None or leader == self._context.engine.name:
             raise NoLeader("no leader is known")
         request = HintsRequest(epoch, previous, sequence, ops)
-        response = await self._context.calls.call(leader, peer_api.HINTS, request, at, while_leading=True)
+        response = await self._context.calls.call(leader, peer_api.HINTS, request, deadline, while_leading=True)
         return response.index
 
-    async def _propose(self, ops: Sequence[HintedWrite], origin: Origin, at: float) -> int:
+    async def _propose(self, ops: Sequence[HintedWrite], origin: Origin, deadline: float) -> int:
         index: int
-        _, index = await self._context.deadlines.wait(self._proposals.add_hints(ops, origin), at)
+        _, index = await self._context.deadlines.wait(self._proposals.add_hints(ops, origin), deadline)
         return index
 
     async def _serve_hints_call(self, peer: str, request: HintsRequest) -> LogIndex:

@@ -75,10 +75,10 @@ class LocalWrites:
         self._state = state
         self._deadlines = deadlines
 
-    def write_all(self, pending: Pending, ops: Sequence[Op], at: float) -> None:
+    def write_all(self, pending: Pending, ops: Sequence[Op], deadline: float) -> None:
         """Accept `ops` together, so that they share a sync of the hint log.
 
-        `pending` receives their receipts or errors, at loop time `at` at the latest.
+        `pending` receives their receipts or errors, at `deadline` at the latest.
         """
         pending.level = Level.ONE
         pending.count = len(ops)
@@ -99,7 +99,7 @@ class LocalWrites:
             results.append(receipt_id(self._name, hint))
         if unsynced:
             wait = _SyncWait(pending, results, unsynced)
-            wait.deadline_bucket = self._deadlines.add_waiter(wait, at)
+            wait.deadline_bucket = self._deadlines.add_waiter(wait, deadline)
             self._hints.sync_waiters.add(position, wait.on_synced)
         else:
             pending.on_result(results, 0, entry)

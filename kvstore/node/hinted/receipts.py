@@ -85,7 +85,7 @@ class Receipts:
         self._catch_up = catch_up
         context.calls.serve(peer_api.RECEIPT, self._serve_receipt_call)
 
-    async def get(self, text: str, at: float) -> Receipt:
+    async def get(self, text: str, deadline: float) -> Receipt:
         """The receipt with this id.
 
         Raises BadRequest for an invalid id, and MembersUnreachable if only the node that accepted the write knows its
@@ -97,19 +97,19 @@ class Receipts:
             return settled
         engine = self._context.engine
         if wanted.node == engine.name:
-            return await self._receipt_at_origin(wanted, at)
+            return await self._receipt_at_origin(wanted, deadline)
         if wanted.node not in engine.configuration.names:
             # It may have joined just now, and its pending write would be reported as lost.
-            await self._catch_up(at)
+            await self._catch_up(deadline)
             if wanted.node not in engine.configuration.names:
                 return self._from_applied_state(wanted) or self._receipt_without_result(wanted)
-        return await self._query_origin(wanted, at)
+        return await self._query_origin(wanted, deadline)
 
-    async def _query_origin(self, wanted: ReceiptId, at: float) -> Receipt:
-        request = ReceiptRequest(str(wanted), self._context.timeout_ms_until(at))
+    async def _query_origin(self, wanted: ReceiptId, deadline: float) -> Receipt:
+        request = ReceiptRequest(str(wanted), self._context.timeout_ms_until(deadline))
         try:
             response = await self._context.calls.call(
-                wanted.node, peer_api.RECEIPT, request, at, context=current_context()
+                wanted.node, peer_api.RECEIPT, request, deadline, context=current_context()
             )
         except MalformedResponse:
             raise InternalError(f"{wanted.node} sent a response in an unknown format", read=True) from None
@@ -137,7 +137,7 @@ class Receipts:
         pending = self._hints.is_pending(*self._current_id(wanted))
         return Receipt(str(wanted), Level.ONE, "pending", None, None) if pending else None
 
-    async def _receipt_at_origin(self, wanted: ReceiptId, at: float) -> Receipt:
+    async def _receipt_at_origin(self, wanted: ReceiptId, deadline: float) -> Receipt:
         """Look up a write that this node itself accepted.
 
         The node catches up with the cluster before it reports the write as unknown. After a restart, its state may lack
@@ -145,7 +145,7 @@ class Receipts:
         """
         receipt = self._from_applied_state(wanted) or self._from_hint_log(wanted)
         if receipt is None:
-            await self._catch_up(at)
+            await self._catch_up(deadline)
             receipt = self._from_applied_state(wanted) or self._from_hint_log(wanted)
         if receipt is not None:
             return receipt

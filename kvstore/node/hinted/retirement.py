@@ -57,25 +57,25 @@ class Retirement:
             hints.retire(False)
         return hints.retired
 
-    async def retire(self, name: str, at: float) -> int | None:
+    async def retire(self, name: str, deadline: float) -> int | None:
         """Make the member `name` stop serving level ONE.
 
         Returns the number of its writes that are still unreplicated, or None if it is unreachable.
         """
         try:
             if name == self._context.engine.name:
-                return await self._retire_this_node(at)
-            response = await self._context.calls.call(name, peer_api.RETIRE, RetireRequest(), at)
+                return await self._retire_this_node(deadline)
+            response = await self._context.calls.call(name, peer_api.RETIRE, RetireRequest(), deadline)
         except CALL_ERRORS:
             return None
         return response.hints_pending
 
-    async def _retire_this_node(self, at: float) -> int:
+    async def _retire_this_node(self, deadline: float) -> int:
         self._until = self._context.deadline_in(RETIREMENT_TIMEOUT_S)
         durable: asyncio.Future[None] = self._context.loop.create_future()
         self._hints.retire(True, lambda: None if durable.done() else durable.set_result(None))
         # A restart that forgot the flag would accept writes again, after the leader has counted them.
-        await self._context.deadlines.wait(durable, at)
+        await self._context.deadlines.wait(durable, deadline)
         try:
             await self._drains.drain_local(self._context.deadline_in(DRAIN_S_MAX))
         except Expired:

@@ -51,12 +51,12 @@ class KeyExpiry:
         ):
             return
         loop = self._context.loop
-        at = max(loop.time() + wait_ms / 1000, self._paused_until)
+        deadline = max(loop.time() + wait_ms / 1000, self._paused_until)
         if self._timer is not None:
-            if self._timer_at <= at + limits.EXPIRY_PAUSE_S:
+            if self._timer_at <= deadline + limits.EXPIRY_PAUSE_S:
                 return
             self._timer.cancel()
-        self._timer, self._timer_at = loop.call_later(at - loop.time(), self._on_timer), at
+        self._timer, self._timer_at = loop.call_later(deadline - loop.time(), self._on_timer), deadline
 
     def _next_proposal_in_ms(self) -> int | None:
         """The milliseconds until the next expiry entry may be due.

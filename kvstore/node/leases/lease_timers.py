@@ -68,10 +68,10 @@ class LeaseTimers:
 
     def renew(self, lease: int, seconds: float) -> None:
         """Set `lease` to expire in `seconds`."""
-        at = self._now() + seconds
-        if at < self._expires_at.get(lease, float("inf")):
-            heapq.heappush(self._heap, (at, lease))
-        self._expires_at[lease] = at
+        deadline = self._now() + seconds
+        if deadline < self._expires_at.get(lease, float("inf")):
+            heapq.heappush(self._heap, (deadline, lease))
+        self._expires_at[lease] = deadline
         self._schedule_timer()
 
     def remaining_s(self, lease: int) -> float:
@@ -114,8 +114,8 @@ class LeaseTimers:
                 continue
             # One more millisecond, because a checkpoint is rounded down.
             first = now + self._initial_s(lease) + 0.001
-            at = self._expires_at[lease] = min(self._expires_at.get(lease, first), first)
-            heapq.heappush(self._heap, (at, lease))
+            deadline = self._expires_at[lease] = min(self._expires_at.get(lease, first), first)
+            heapq.heappush(self._heap, (deadline, lease))
             if ttl_ms > limits.LONG_LEASE_MS and machine.deadlines.leases.get(lease) is None:
                 self.without_checkpoint.append(lease)
         self._schedule_timer()

@@ -77,11 +77,11 @@ class LeaseKeeper:
 
     async def lease(self, lease: int, *, timeout_s: float) -> LeaseAnswer:
         """A lease with its remaining time and its keys."""
-        at = self._context.deadline_in(timeout_s)
-        ((ttl_ms, left_ms),) = await self._query([lease], at, renew=False)
+        deadline = self._context.deadline_in(timeout_s)
+        ((ttl_ms, left_ms),) = await self._query([lease], deadline, renew=False)
         if not ttl_ms:
             raise LeaseNotFound("there is no such lease", read=True)
-        await self._catch_up(at)
+        await self._catch_up(deadline)
         return LeaseAnswer(lease, ttl_ms, left_ms, tuple(self._state.machine.lease_keys(lease)))
 
     async def remaining_ms(self, leases: Sequence[int], *, timeout_s: float) -> list[int]:
@@ -92,33 +92,37 @@ class LeaseKeeper:
         """Renew each lease. Returns their TTLs in milliseconds, 0 for a lease that does not exist."""
         return [ttl_ms for ttl_ms, _ in await self._query(leases, self._context.deadline_in(timeout_s), renew=True)]
 
-    async def _query(self, leases: Sequence[int], at: float, *, renew: bool) -> list[tuple[int, int]]:
+    async def _query(self, leases: Sequence[int], deadline: float, *, renew: bool) -> list[tuple[int, int]]:
         """Get the (TTL, remaining time) of each lease in milliseconds from the leader, and with `renew` renew it.
 
-        The request is idempotent, so it is retried until loop time `at`.
+        The request is idempotent, so it is retried until `deadline`.
         """
         while True:
             leader = self._engine.leader
             try:
                 if self._engine.leads:
-                    return await self._query_locally(leases, at, renew=renew)
+                    return await self._query_locally(leases, deadline, renew=renew)
                 if leader is not None and leader != self._engine.name:
-                    return await self._query_leader(leader, leases, at, renew=renew)
+                    return await self._query_leader(leader, leases, deadline, renew=renew)
             except (NoLeader, NotSent, PeerGone):
-                if self._context.loop.time() >= at:
+                if self._context.loop.time() >= deadline:
                     raise DeadlineExceeded("no leader answered in time") from None
                 if self._engine.leader == leader:
                     with suppress(KvError):  # the pause ended without a leader change
-                        await self._context.leaders.wait_change(min(at, self._context.deadline_in(0.05)), read=False)
+                        await self._context.leaders.wait_change(
+                            min(deadline, self._context.deadline_in(0.05)), read=False
+                        )
                 continue
-            await self._context.leaders.wait(at, read=False)
+            await self._context.leaders.wait(deadline, read=False)
 
     async def _query_leader(
-        self, leader: str, leases: Sequence[int], at: float, *, renew: bool
+        self, leader: str, leases: Sequence[int], deadline: float, *, renew: bool
     ) -> list[tuple[int, int]]:
-        request = KeepAliveRequest(list(leases), renew, self._context.timeout_ms_until(at))
+        request = KeepAliveRequest(list(leases), renew, self._context.timeout_ms_until(deadline))
         try:
-            response = await self._context.calls.call(leader, peer_api.KEEP_ALIVE, request, at, while_leading=True)
+            response = await self._context.calls.call(
+                leader, peer_api.KEEP_ALIVE, request, deadline, while_leading=True
+            )
             if len(response.times_ms) != len(leases):
                 raise MalformedResponse
         except Expired:
@@ -128,19 +132,19 @@ class LeaseKeeper:
         return response.times_ms
 
     async def _serve_keep_alive_call(self, _peer: str, request: KeepAliveRequest) -> KeepAliveResponse:
-        at = self._context.deadline_in(request.timeout_ms / 1000)
-        return KeepAliveResponse(await self._query_locally(request.leases, at, renew=request.renew))
+        deadline = self._context.deadline_in(request.timeout_ms / 1000)
+        return KeepAliveResponse(await self._query_locally(request.leases, deadline, renew=request.renew))
 
     # -- the leader
 
-    async def _query_locally(self, leases: Sequence[int], at: float, *, renew: bool) -> list[tuple[int, int]]:
+    async def _query_locally(self, leases: Sequence[int], deadline: float, *, renew: bool) -> list[tuple[int, int]]:
         term, renewing = self._engine.status().term, leases if renew else ()
         self._renewing.update(renewing)
         try:
-            index = await confirm_leadership(self._context, at)
+            index = await confirm_leadership(self._context, deadline)
             if self._state.machine.applied_index < index and self._may_be_outdated(leases):
-                await self._catch_up(at)
-            return await self._query_in_slices(leases, term, at, renew=renew)
+                await self._catch_up(deadline)
+            return await self._query_in_slices(leases, term, deadline, renew=renew)
         finally:
             for lease in renewing:
                 self._renewing[lease] -= 1
@@ -155,25 +159,25 @@ class LeaseKeeper:
         return any(lease not in granted or is_revoked(lease) or granted.ends_with_last_key(lease) for lease in leases)
 
     async def _query_in_slices(
-        self, leases: Sequence[int], term: int, at: float, *, renew: bool
+        self, leases: Sequence[int], term: int, deadline: float, *, renew: bool
     ) -> list[tuple[int, int]]:
         size = limits.SLICE_ITEMS_MAX
         if len(leases) <= size:  # the renewal of a few locks waits for no other work
-            return await self._query_lease_batch(leases, term, at, renew=renew)
+            return await self._query_lease_batch(leases, term, deadline, renew=renew)
 
         async def query(part: Sequence[int]) -> list[tuple[int, int]]:
             await slices.take(_LEASE_COST_ITEMS * len(part))
-            return await self._query_lease_batch(part, term, at, renew=renew)
+            return await self._query_lease_batch(part, term, deadline, renew=renew)
 
         parts = await asyncio.gather(*(query(leases[first : first + size]) for first in range(0, len(leases), size)))
         return [times for part in parts for times in part]
 
     async def _query_lease_batch(
-        self, leases: Sequence[int], term: int, at: float, *, renew: bool
+        self, leases: Sequence[int], term: int, deadline: float, *, renew: bool
     ) -> list[tuple[int, int]]:
         while expiring := [self._expiring[lease] for lease in leases if lease in self._expiring]:
             # Not `RequestTimeouts`, which would fail the future for the expiry and for other keepalives too.
-            ended, _ = await asyncio.wait(expiring[:1], timeout=at - self._context.loop.time())
+            ended, _ = await asyncio.wait(expiring[:1], timeout=deadline - self._context.loop.time())
             if not ended:
                 raise DeadlineExceeded("the keepalive arrived while the lease was expiring; it may be gone")
             await asyncio.sleep(0)  # the expiry's callback runs in the next iteration of the loop
@@ -183,13 +187,13 @@ class LeaseKeeper:
         granted = self._state.machine.leases
         ttls_ms = {lease: ttl_ms for lease in leases if (ttl_ms := granted.ttl_ms(lease))}
         if renew:
-            await self._renew(timers, term, ttls_ms, at)
+            await self._renew(timers, term, ttls_ms, deadline)
         return [
             (ttls_ms[lease], min(int(timers.remaining_s(lease) * 1000), ttls_ms[lease])) if lease in ttls_ms else (0, 0)
             for lease in leases
         ]
 
-    async def _renew(self, timers: LeaseTimers, term: int, ttls_ms: dict[int, int], at: float) -> None:
+    async def _renew(self, timers: LeaseTimers, term: int, ttls_ms: dict[int, int], deadline: float) -> None:
         """Restart the timers of the leases in `ttls_ms`.
 
         For long leases, also commit the new remaining time to the log, which must precede the response (rule LK1).
@@ -200,7 +204,9 @@ class LeaseKeeper:
         if not long or self._state.machine.feature_level < DEADLINES:
             return
         try:
-            results, _ = await self._context.deadlines.wait(self._proposals.add(commands.checkpoint(term, long)), at)
+            results, _ = await self._context.deadlines.wait(
+                self._proposals.add(commands.checkpoint(term, long)), deadline
+            )
         except Expired:
             raise DeadlineExceeded("the keepalive was not committed in time") from None
         except (KvError, NotProposed):

@@ -182,16 +182,16 @@ class Watch:
         self._progress_at: int | None = None
         """The revision for which a progress notification was requested."""
 
-    async def changes(self, at: float) -> list[Event] | WatchEnd:
+    async def changes(self, deadline: float) -> list[Event] | WatchEnd:
         """Wait for the next changes and return them, or a `WatchEnd` if the watch has ended.
 
-        The changes of one revision are never split across calls. An empty list is returned at loop time `at`, or after
+        The changes of one revision are never split across calls. An empty list is returned at `deadline`, or after
         a call of `wake`. It means that all changes up to `self.revision` have been delivered.
         """
         if not self._queue and self.ended is None:
             self._resume()
             if not self.progress_due:
-                await self._wait(at)
+                await self._wait(deadline)
         if self._queue:
             events = self._take_queue()
             self.revision = events[-1].revision
@@ -242,9 +242,9 @@ class Watch:
         self._watches.unregister(self)
         self.position, self.overflowed = position, True
 
-    async def _wait(self, at: float) -> None:
+    async def _wait(self, deadline: float) -> None:
         reader = self._reader = _WaitingReader(self._deadlines.loop.create_future())
-        bucket = self._deadlines.add_waiter(reader, at)
+        bucket = self._deadlines.add_waiter(reader, deadline)
         try:
             await reader.future
         finally:

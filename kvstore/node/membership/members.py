@@ -81,28 +81,28 @@ class Membership:
         await self._run_on_leader(ChangeRequest(TRANSFER, name or "", ""), timeout_s)
 
     async def _run_on_leader(self, request: ChangeRequest, timeout_s: float) -> int | None:
-        at = self._context.deadline_in(timeout_s)
+        deadline = self._context.deadline_in(timeout_s)
         while True:
             leader = self._engine.leader
             try:
                 if self._engine.leads:
-                    done, lost = await self._execute(request, at)
+                    done, lost = await self._execute(request, deadline)
                     if done:
                         return lost
                 elif leader is not None:
                     response = await self._context.calls.call(
-                        leader, peer_api.CHANGE_MEMBERS, request, at, context=current_context()
+                        leader, peer_api.CHANGE_MEMBERS, request, deadline, context=current_context()
                     )
                     return response.lost_writes
             except MalformedResponse:
                 return None  # the change is done, or the leader would have sent an error
             except (NotSent, NoLeader):
                 if self._engine.leader == leader:
-                    await self._context.leaders.wait_change(at, read=False)
+                    await self._context.leaders.wait_change(deadline, read=False)
                 continue
             except (Expired, PeerGone):
                 raise DeadlineExceeded("the leader did not report the outcome of the change in time") from None
-            await self._context.leaders.wait(at, read=False)
+            await self._context.leaders.wait(deadline, read=False)
 
     async def _serve_change_call(self, _peer: str, request: ChangeRequest) -> ChangeResponse:
         done, lost = False, None
@@ -115,7 +115,7 @@ class Membership:
             raise NoLeader("this node does not lead")
         return ChangeResponse(lost)
 
-    async def _execute(self, request: ChangeRequest, at: float) -> tuple[bool, int | None]:
+    async def _execute(self, request: ChangeRequest, deadline: float) -> tuple[bool, int | None]:
         """Execute a membership request on the leader, and return (done, number of lost writes).
 
         `done` is False if this node has transferred leadership instead. The next leader must then execute the request.
@@ -123,42 +123,42 @@ class Membership:
         name, detail = request.name, request.detail
         is_new_member = request.verb == ADD and name not in self._engine.configuration.names
         if not is_new_member:  # the commit of an addition is confirmation enough
-            await self._confirm_leadership(at)
+            await self._confirm_leadership(deadline)
         if request.verb == TRANSFER:
-            await self._transfer(name or None, at)
+            await self._transfer(name or None, deadline)
             return True, 0
         if request.verb == ADD:
-            await self._commit_change(lambda current: _with_learner(current, name, detail), at)
+            await self._commit_change(lambda current: _with_learner(current, name, detail), deadline)
             return True, 0
-        failed = await self._check_remaining_voters(name, {}, at, test_disks=True)
+        failed = await self._check_remaining_voters(name, {}, deadline, test_disks=True)
         if name == self._engine.name:
-            await self._hand_over(self._voters_without(name), failed, at)
+            await self._hand_over(self._voters_without(name), failed, deadline)
             return False, None
-        lost = await self._unreplicated_writes(name, at, force=detail == FORCE)
+        lost = await self._unreplicated_writes(name, deadline, force=detail == FORCE)
         # The removal must be committed before the retirement ends.
-        at = min(at, self._context.deadline_in(RETIREMENT_TIMEOUT_S / 2))
+        deadline = min(deadline, self._context.deadline_in(RETIREMENT_TIMEOUT_S / 2))
         # A voter may have failed during the retirement. Slow disks leave no time for a second test.
-        failed = await self._check_remaining_voters(name, failed, at, test_disks=False)
-        await self._commit_change(lambda current: self._members_without(current, name, failed), at)
+        failed = await self._check_remaining_voters(name, failed, deadline, test_disks=False)
+        await self._commit_change(lambda current: self._members_without(current, name, failed), deadline)
         return True, lost
 
-    async def _confirm_leadership(self, at: float) -> None:
+    async def _confirm_leadership(self, deadline: float) -> None:
         """Raise NoLeader unless a majority confirms this leader. A deposed one would judge by outdated members."""
         future: asyncio.Future[KvError | None] = self._context.loop.create_future()
         self._engine.read_index(lambda _index, error: None if future.done() else future.set_result(error))
         with suppress(Expired):
-            if await self._context.deadlines.wait(future, at) is None:
+            if await self._context.deadlines.wait(future, deadline) is None:
                 return
         raise NoLeader("no majority has confirmed that this node leads")
 
-    async def _unreplicated_writes(self, name: str, at: float, *, force: bool) -> int | None:
+    async def _unreplicated_writes(self, name: str, deadline: float, *, force: bool) -> int | None:
         """Make the member `name` stop accepting writes at level ONE, and return how many of them are unreplicated.
 
         Those writes are lost if the member is removed. None means that the number is unknown. Without `force`, raises
         MembershipRefused unless the number is 0.
         """
         member = self._engine.configuration.member(name)
-        within_s = min(RETIRE_S_MAX, RETIRE_TIMEOUT_FRACTION_MAX * (at - self._context.loop.time()))
+        within_s = min(RETIRE_S_MAX, RETIRE_TIMEOUT_FRACTION_MAX * (deadline - self._context.loop.time()))
         left = await self._retirement.retire(name, self._context.deadline_in(within_s))
         if left is None and (member is None or not member.voter):
             return 0  # a learner acknowledges nothing; one whose promotion was rolled back would have responded
@@ -181,7 +181,7 @@ class Membership:
         return membership.without_member(current, name)
 
     async def _check_remaining_voters(
-        self, name: str, failed: dict[str, str], at: float, *, test_disks: bool
+        self, name: str, failed: dict[str, str], deadline: float, *, test_disks: bool
     ) -> dict[str, str]:
         """Raise MembershipRefused unless a healthy majority remains without `name`.
 
@@ -191,7 +191,7 @@ class Membership:
         if name not in self._engine.configuration.voters:
             return {}  # the removal of a learner changes no majority
         candidates = [voter for voter in left if voter not in failed]
-        failed = failed | await self._preflight.check(candidates, majority(len(left)), at, test_disks=test_disks)
+        failed = failed | await self._preflight.check(candidates, majority(len(left)), deadline, test_disks=test_disks)
         self._require_majority_without(name, failed)
         return failed
 
@@ -210,7 +210,7 @@ class Membership:
             raise MembershipRefused(f"{name} is the only voter")
         return left
 
-    async def _commit_change(self, wanted: Callable[[Configuration], tuple[Member, ...]], at: float) -> None:
+    async def _commit_change(self, wanted: Callable[[Configuration], tuple[Member, ...]], deadline: float) -> None:
         """Propose a membership change as soon as Raft allows one, and wait until it is committed.
 
         `wanted` computes the new members from the current configuration. It is called again before each attempt,
@@ -226,32 +226,32 @@ class Membership:
                     future.set_exception(error)
 
         while (objection := self._engine.change(wanted(self._engine.configuration), done)) is not None:
-            if not objection.temporary or not await self._wait_for_next_entry(at):
+            if not objection.temporary or not await self._wait_for_next_entry(deadline):
                 raise MembershipRefused(objection.text)
             if not self._engine.leads:
                 raise NoLeader("this node stopped leading before the change had begun")
-        await self._context.deadlines.wait(future, at)
+        await self._context.deadlines.wait(future, deadline)
 
-    async def _wait_for_next_entry(self, at: float) -> bool:
+    async def _wait_for_next_entry(self, deadline: float) -> bool:
         """Wait until this node has applied one more entry, which may unblock a membership change.
 
-        Returns False if that does not happen by loop time `at`.
+        Returns False if that does not happen by `deadline`.
         """
         try:
-            await self._applied.wait(self._context.deadlines, self._engine.applied_index + 1, at)
+            await self._applied.wait(self._context.deadlines, self._engine.applied_index + 1, deadline)
         except Expired:
             return False
         return True
 
-    async def _transfer(self, name: str | None, at: float) -> None:
+    async def _transfer(self, name: str | None, deadline: float) -> None:
         if name == self._engine.name:
             return
         if name is not None and name not in self._engine.configuration.voters:
             raise MembershipRefused(f"{name} is not a voter")
         candidates = [name] if name else self._voters_without(self._engine.name)
-        await self._hand_over(candidates, await self._preflight.check(candidates, 1, at), at)
+        await self._hand_over(candidates, await self._preflight.check(candidates, 1, deadline), deadline)
 
-    async def _hand_over(self, candidates: list[str], failed: Mapping[str, str], at: float) -> None:
+    async def _hand_over(self, candidates: list[str], failed: Mapping[str, str], deadline: float) -> None:
         """Transfer leadership to the best of the `candidates` that have not `failed` their check."""
         target = max((name for name in candidates if name not in failed), key=self._successor_rank, default=None)
         if target is None:
@@ -266,7 +266,7 @@ class Membership:
                     future.set_exception(MembershipRefused(error.detail))
 
         self._engine.transfer(target, done)
-        await self._context.deadlines.wait(future, at)
+        await self._context.deadlines.wait(future, deadline)
 
     def _successor_rank(self, name: str) -> tuple[int, int, str]:
         peer = self._engine.peer(name)

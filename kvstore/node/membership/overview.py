@@ -128,9 +128,9 @@ class Overview:
             poll.health[name] = self._local_health()
             return self._local_status()
         try:
-            at = self._context.deadline_in(timeout_s)
+            deadline = self._context.deadline_in(timeout_s)
             response = await self._context.calls.call(
-                name, peer_api.STATUS, StatusRequest(backlogs=True, health=True), at
+                name, peer_api.STATUS, StatusRequest(backlogs=True, health=True), deadline
             )
         except Expired:
             if self._engine.has_contact_within(name, STATUS_TIMEOUT_S):
@@ -160,9 +160,9 @@ class Overview:
         """
         if name == self._engine.name:
             return await self._writable_members()
-        at = self._context.deadline_in(3 * STATUS_TIMEOUT_S + delay_s)
+        deadline = self._context.deadline_in(3 * STATUS_TIMEOUT_S + delay_s)
         try:
-            response = await self._context.calls.call(name, peer_api.STATUS, StatusRequest(writable=True), at)
+            response = await self._context.calls.call(name, peer_api.STATUS, StatusRequest(writable=True), deadline)
         except CALL_ERRORS as error:
             raise Unavailable(f"{name} has not reported which members it reaches", read=True) from error
         return response.writable
@@ -177,7 +177,7 @@ class Overview:
         digests = [dict(response.digests) for response in answers if response is not None]
         common = set.intersection(*(set(shown) for shown in digests)) if digests else set()
         self._compare_digests([member.name for member in members], answers)
-        at = max(common, default=None)
+        digest_index = max(common, default=None)
         return ClusterView(
             self._cluster_id,
             self._engine.name,
@@ -186,7 +186,7 @@ class Overview:
             status.commit_index,
             self._state.machine.revision,
             [
-                self._member_view(member, response, status.match.get(member.name), at, poll)
+                self._member_view(member, response, status.match.get(member.name), digest_index, poll)
                 for member, response in zip(members, answers, strict=True)
             ],
             self._all_alarms(answers),
@@ -223,7 +223,12 @@ class Overview:
         return [alarm._asdict() for _, alarm in sorted(alarms.items())]
 
     def _member_view(
-        self, member: Member, response: MemberStatus | None, match: int | None, at: int | None, poll: _StatusPoll
+        self,
+        member: Member,
+        response: MemberStatus | None,
+        match: int | None,
+        digest_index: int | None,
+        poll: _StatusPoll,
     ) -> MemberView:
         name = member.name
         peer = self._engine.peer(name)
@@ -251,7 +256,11 @@ class Overview:
         )
         if response is None:
             return view._replace(reachable=name in poll.busy_members, refusal=self._engine.refusal(name))
-        digest = None if at is None else {"index": at, "value": f"{dict(response.digests)[at]:016x}"}
+        digest = (
+            None
+            if digest_index is None
+            else {"index": digest_index, "value": f"{dict(response.digests)[digest_index]:016x}"}
+        )
         if name == self._engine.name:
             match = response.last_index
         if (health := poll.health.get(name)) is not None:

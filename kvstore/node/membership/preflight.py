@@ -31,22 +31,24 @@ class Preflight:
         self._engine = context.engine
         self._query_health = query_health
 
-    async def check(self, names: Sequence[str], needed: int, at: float, *, test_disks: bool = True) -> dict[str, str]:
+    async def check(
+        self, names: Sequence[str], needed: int, deadline: float, *, test_disks: bool = True
+    ) -> dict[str, str]:
         """Wait until `needed` of these members have passed, and return the reason for each one that has not.
 
-        Gives up in time for a request that ends at loop time `at`. Raises NoLeader if this node no longer leads.
+        Gives up in time for a request that ends at `deadline`. Raises NoLeader if this node no longer leads.
         """
         now_s = self._loop.time()
-        at = now_s + min(limits.SYNC_OVERDUE_S, _TIMEOUT_FRACTION_MAX * (at - now_s))
+        deadline = now_s + min(limits.SYNC_OVERDUE_S, _TIMEOUT_FRACTION_MAX * (deadline - now_s))
         tolerated = len(names) - needed
         unhealthy = dict.fromkeys(names, UNREACHABLE)
         queries = [self._loop.create_task(self._query_until_healthy(name, unhealthy)) for name in names]
         try:
-            failed = await self._wait(unhealthy.copy, tolerated, at)
+            failed = await self._wait(unhealthy.copy, tolerated, deadline)
             if len(failed) > tolerated or not test_disks:
                 return failed
             index = self._engine.probe()
-            return await self._wait(lambda: self._lacking(names, index) | unhealthy, tolerated, at)
+            return await self._wait(lambda: self._lacking(names, index) | unhealthy, tolerated, deadline)
         finally:
             for query in queries:
                 query.cancel()
@@ -60,14 +62,14 @@ class Preflight:
     def _lacking(self, names: Sequence[str], index: int) -> dict[str, str]:
         return {name: _NOT_STORED for name in names if not self._engine.has_stored(name, index)}
 
-    async def _wait(self, failures: Callable[[], dict[str, str]], tolerated: int, at: float) -> dict[str, str]:
+    async def _wait(self, failures: Callable[[], dict[str, str]], tolerated: int, deadline: float) -> dict[str, str]:
         """The result of `failures`, once it has at most `tolerated` members or further waiting is useless."""
         while True:
             await asyncio.sleep(_CHECK_EVERY_S)
             if not self._engine.leads:
                 raise NoLeader("this node stopped leading before the change had begun")
             failed, now_s = failures(), self._loop.time()
-            if now_s >= at or failed.keys() <= set(self._engine.unreachable()):
+            if now_s >= deadline or failed.keys() <= set(self._engine.unreachable()):
                 return failed
             if len(failed) <= tolerated:
-                at = min(at, now_s + _GRACE_S)
+                deadline = min(deadline, now_s + _GRACE_S)

@@ -36,9 +36,9 @@ class RemovalCheck:
                 fence.set_removed(not verdict.is_member)
 
     async def _ask_peer(self, peer: str) -> MembershipVerdict | None:
-        at = self._context.deadline_in(_RESPONSE_S_MAX)
+        deadline = self._context.deadline_in(_RESPONSE_S_MAX)
         try:
-            response = await self._context.calls.call(peer, peer_api.CHECK_MEMBERSHIP, EMPTY, at)
+            response = await self._context.calls.call(peer, peer_api.CHECK_MEMBERSHIP, EMPTY, deadline)
         except CALL_ERRORS:  # releases before 0.7.0 do not know the call
             return None
         return response.verdict

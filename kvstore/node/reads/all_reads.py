@@ -65,26 +65,26 @@ class ReplicaComparison:
         context.calls.serve(peer_api.INSPECT, self._serve_inspect_call)
         context.calls.serve(peer_api.SURVEY, self._serve_survey_call)
 
-    async def survey(self, keys: list[bytes], at: float) -> set[bytes] | None:
+    async def survey(self, keys: list[bytes], deadline: float) -> set[bytes] | None:
         """Return those of `keys` that still need `compare_key`. The others may be read now.
 
-        Returns None if the survey fails, well before loop time `at`. All keys then need `verify_key_on_all_voters`.
+        Returns None if the survey fails, well before `deadline`. All keys then need `verify_key_on_all_voters`.
         """
         context, engine = self._context, self._context.engine
         voters = engine.configuration.voters
         others = [name for name in voters if name != engine.name]
         if engine.unreachable() or any(context.is_older_peer(name, SURVEY_CALLS) for name in others):
             return None
-        at = context.deadline_in(min((at - context.loop.time()) / 2, DRAIN_ROUND_S_MAX))
+        deadline = context.deadline_in(min((deadline - context.loop.time()) / 2, DRAIN_ROUND_S_MAX))
         read_index = self._reads.try_once()
         try:
-            await self._drains.drain_local(at)
-            responses = await context.calls.call_each(others, peer_api.SURVEY, SurveyRequest(keys), at)
+            await self._drains.drain_local(deadline)
+            responses = await context.calls.call_each(others, peer_api.SURVEY, SurveyRequest(keys), deadline)
             reports = [report for report in responses.values() if len(report.contents) == len(keys)]
             if len(reports) < len(others):
                 return None
-            index = _covering_index(await context.deadlines.wait(read_index, at), reports)
-            await self._wait_applied(index, at)
+            index = _covering_index(await context.deadlines.wait(read_index, deadline), reports)
+            await self._wait_applied(index, deadline)
         except CALL_ERRORS:
             return None
         finally:
@@ -112,30 +112,30 @@ class ReplicaComparison:
         machine = self._state.machine
         return SurveyResponse(machine.applied_index, [*map(machine.inspect, request.keys)])
 
-    async def _wait_until_log_is_confirmed(self, at: float) -> None:
+    async def _wait_until_log_is_confirmed(self, deadline: float) -> None:
         """This node's state counts only once a leader has confirmed its log (R12)."""
         self._context.fence.check(read=True)
-        await self._context.leaders.wait(at, read=True)
+        await self._context.leaders.wait(deadline, read=True)
 
-    async def verify_key_on_all_voters(self, key: bytes, at: float) -> None:
+    async def verify_key_on_all_voters(self, key: bytes, deadline: float) -> None:
         """Wait until every voter is up to date, and verify that they all hold the same value of `key`.
 
         This node may then answer a read at level ALL. Raises MembersUnreachable if a voter does not respond by loop
-        time `at`, and Divergence if the replicas differ.
+        time `deadline`, and Divergence if the replicas differ.
         """
         while True:
-            voters = await self._drains.drain_all_voters(at, read=True)
-            await self._wait_applied(await self._reads.index(at), at)
+            voters = await self._drains.drain_all_voters(deadline, read=True)
+            await self._wait_applied(await self._reads.index(deadline), deadline)
             if voters == self._context.engine.configuration.voters:
                 break  # otherwise there is a new voter, which was not drained
-        await self.compare_key(key, at)
+        await self.compare_key(key, deadline)
 
-    async def compare_key(self, key: bytes, at: float) -> None:
+    async def compare_key(self, key: bytes, deadline: float) -> None:
         """Step 3 alone. It raises the errors of `verify_key_on_all_voters`."""
         voters = self._context.engine.configuration.voters
         index = self._context.engine.applied_index
         self._context.engine.send_commit()  # the voters wait for it
-        answers = await asyncio.gather(*(self._request_key_report(name, key, index, at) for name in voters))
+        answers = await asyncio.gather(*(self._request_key_report(name, key, index, deadline) for name in voters))
         reports = {name: report for name, report in zip(voters, answers, strict=True) if report is not None}
         missing = tuple(name for name in voters if name not in reports)
         if missing:
@@ -166,11 +166,11 @@ class ReplicaComparison:
             self._alarms.set(Alarm(DIVERGENCE, minority[0], detail))
             raise Divergence(detail, read=True)
 
-    async def _request_key_report(self, name: str, key: bytes, index: int, at: float) -> KeyReport | None:
+    async def _request_key_report(self, name: str, key: bytes, index: int, deadline: float) -> KeyReport | None:
         if name == self._context.engine.name:
             return self._local_report(key)
         try:
-            return await self._context.calls.call(name, peer_api.INSPECT, InspectRequest(key, index), at)
+            return await self._context.calls.call(name, peer_api.INSPECT, InspectRequest(key, index), deadline)
         except CALL_ERRORS:
             return None
 
@@ -179,16 +179,16 @@ class ReplicaComparison:
         revision, digest = machine.inspect(key)
         return KeyReport(machine.applied_index, revision, f"{digest:016x}")
 
-    async def _wait_applied(self, index: int, at: float) -> None:
+    async def _wait_applied(self, index: int, deadline: float) -> None:
         if index <= self._context.engine.applied_index:
             return
         try:
-            await self._applied.wait(self._context.deadlines, index, at)
+            await self._applied.wait(self._context.deadlines, index, deadline)
         except Expired:
             raise MembersUnreachable(NOT_CAUGHT_UP_DETAIL, read=True, missing=(self._context.engine.name,)) from None
 
     async def _serve_inspect_call(self, _peer: str, request: InspectRequest) -> KeyReport:
-        at = self._context.deadline_in(INSPECT_CALL_TIMEOUT_S)
-        await self._wait_until_log_is_confirmed(at)
-        await self._wait_applied(request.index, at)
+        deadline = self._context.deadline_in(INSPECT_CALL_TIMEOUT_S)
+        await self._wait_until_log_is_confirmed(deadline)
+        await self._wait_applied(request.index, deadline)
         return self._local_report(request.key)

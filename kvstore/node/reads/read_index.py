@@ -74,23 +74,23 @@ class QuorumReads:
             future.set_exception(NoLeader("no leader is known", read=True))
         return future
 
-    async def index(self, at: float) -> int:
-        """The read index, with retries until loop time `at`. Raises KvError."""
+    async def index(self, deadline: float) -> int:
+        """The read index, with retries until `deadline`. Raises KvError."""
         while True:
             future: asyncio.Future[int] = self._context.loop.create_future()
             if not self.request(partial(_complete_future, future)):
-                await self._context.leaders.wait(at, read=True)
+                await self._context.leaders.wait(deadline, read=True)
                 continue
             try:
-                index: int = await self._context.deadlines.wait(future, at)
+                index: int = await self._context.deadlines.wait(future, deadline)
             except Expired:
                 raise DeadlineExceeded(NOT_CONFIRMED_DETAIL, read=True) from None
             except (NoLeader, NotSent, PeerGone):
                 # A read changes nothing, so it is simply retried.
-                if self._context.loop.time() >= at:
+                if self._context.loop.time() >= deadline:
                     raise DeadlineExceeded("no leader confirmed the read in time", read=True) from None
                 if self._engine.leader is not None and not self._engine.leads:
-                    await self._context.leaders.sleep_before_retry(at)
+                    await self._context.leaders.sleep_before_retry(deadline)
             else:
                 return index
 
@@ -106,8 +106,8 @@ class QuorumReads:
                 try:
                     if leader is None or leader == self._engine.name:
                         raise NoLeader("the leader changed", read=True)
-                    at = self._context.deadline_in(RETRY_S)
-                    response = await self._context.calls.call(leader, READ_INDEX, EMPTY, at, while_leading=True)
+                    deadline = self._context.deadline_in(RETRY_S)
+                    response = await self._context.calls.call(leader, READ_INDEX, EMPTY, deadline, while_leading=True)
                     index = response.index
                 except Expired:
                     failure = NoLeader(f"the leader {leader} did not answer", read=True)
@@ -129,12 +129,12 @@ class QuorumReads:
         return LogIndex(index)
 
 
-async def confirm_leadership(context: NodeContext, at: float) -> int:
-    """The read index of this node as leader. Raises NoLeader unless a majority confirms it by loop time `at`."""
+async def confirm_leadership(context: NodeContext, deadline: float) -> int:
+    """The read index of this node as leader. Raises NoLeader unless a majority confirms it by `deadline`."""
     future: asyncio.Future[int] = context.loop.create_future()
     context.engine.read_index(partial(_complete_future, future))
     try:
-        index: int = await context.deadlines.wait(future, at)
+        index: int = await context.deadlines.wait(future, deadline)
     except Expired:
         raise NoLeader(NOT_CONFIRMED_DETAIL, read=True) from None
     return index

@@ -90,16 +90,16 @@ class Reads:
 
     # -- reads without a task
 
-    def read(self, pending: Pending, key: bytes, level: Level, at: float) -> None:
+    def read(self, pending: Pending, key: bytes, level: Level, deadline: float) -> None:
         """See `kvstore.node.store.DataStore`."""
         pending.key = key
-        self.wait(pending, level, at)
+        self.wait(pending, level, deadline)
 
-    def wait(self, pending: Pending, level: Level, at: float) -> None:
+    def wait(self, pending: Pending, level: Level, deadline: float) -> None:
         """Calls `pending.on_fresh` once the state is as fresh as `level` requires."""
         pending.owner = self
         pending.level = level
-        pending.at = at
+        pending.deadline = deadline
         pending.read_index = 0
         pending.ended = True  # unless it joins the reads that wait for a read index
 
@@ -124,7 +124,7 @@ class Reads:
             return
 
         pending.ended = False
-        pending.deadline_bucket = self._context.deadlines.add_waiter(pending, at)
+        pending.deadline_bucket = self._context.deadlines.add_waiter(pending, deadline)
         # The read index is requested after the read has arrived. An earlier one could miss an acknowledged write.
         if not self._arrived:
             self._context.loop.call_soon(self._request_read_index)
@@ -197,8 +197,8 @@ class Reads:
         self._start_task(self._complete_after(pending, partial(self._wait_for_state, pending, hint_position)))
 
     async def _wait_for_state(self, pending: Pending, hint_position: int) -> None:
-        await self._wait_for_freshness(pending.level, pending.at)
-        await self._barrier.wait_for_position(hint_position, pending.at)
+        await self._wait_for_freshness(pending.level, pending.deadline)
+        await self._barrier.wait_for_position(hint_position, pending.deadline)
 
     def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
         task = self._context.loop.create_task(work)
@@ -230,7 +230,7 @@ class Reads:
         self._next_survey = []  # a read that joined now could miss a write that is acknowledged during the survey
         try:
             keys = list(dict.fromkeys([each.key for each in reads]))
-            unconfirmed = await self._all_reads.survey(keys, min([each.at for each in reads]))
+            unconfirmed = await self._all_reads.survey(keys, min([each.deadline for each in reads]))
         except Exception:
             log.exception("read_failed")
             unconfirmed = None
@@ -244,17 +244,17 @@ class Reads:
 
     async def _verify_alone(self, pending: Pending, *, is_fresh: bool) -> None:
         if is_fresh:
-            await self._all_reads.compare_key(pending.key, pending.at)
+            await self._all_reads.compare_key(pending.key, pending.deadline)
         else:
-            await self._all_reads.verify_key_on_all_voters(pending.key, pending.at)
-        await self.wait_until_fresh(Level.ONE, pending.at)
+            await self._all_reads.verify_key_on_all_voters(pending.key, pending.deadline)
+        await self.wait_until_fresh(Level.ONE, pending.deadline)
 
     # -- reads for coroutines
 
     async def wait_until_fresh(
         self,
         level: Level,
-        at: float,
+        deadline: float,
         min_revision: int | None = None,
         staleness_s_max: float | None = None,
         footprint: Footprint = (),
@@ -264,35 +264,37 @@ class Reads:
         """
         if staleness_s_max is None or level is not Level.ONE:
             waiting = AwaitedFreshness(self._context.loop, footprint)
-            self.wait(waiting, level, at)
+            self.wait(waiting, level, deadline)
             await waiting.future
         else:
             if (refused := self._status.refusal(level, read=True)) is not None:
                 raise refused
-            await self._wait_within_read_limit(level, self._wait_for_freshness(level, at, staleness_s_max))
+            await self._wait_within_read_limit(level, self._wait_for_freshness(level, deadline, staleness_s_max))
         if min_revision is not None and min_revision > self._state.machine.revision:
             # The client has seen that revision on another node. An older state would take it back in time.
-            reached = self._revisions.catch_up(self._context.deadlines, min_revision, self._state.machine.revision, at)
+            reached = self._revisions.catch_up(
+                self._context.deadlines, min_revision, self._state.machine.revision, deadline
+            )
             await self._wait_within_read_limit(level, reached)
 
-    async def catch_up(self, at: float) -> None:
+    async def catch_up(self, deadline: float) -> None:
         """Returns once everything acknowledged before this call has been applied."""
-        index = await self._read_index.index(at)
-        await self._applied.catch_up(self._context.deadlines, index, self._state.machine.applied_index, at)
+        index = await self._read_index.index(deadline)
+        await self._applied.catch_up(self._context.deadlines, index, self._state.machine.applied_index, deadline)
 
     async def view(self, query: Query[T], *, level: Level = Level.QUORUM, timeout_s: float) -> T:
         """See `kvstore.node.store.DataStore`."""
-        at = self._context.deadline_in(timeout_s)
+        deadline = self._context.deadline_in(timeout_s)
         if level is not Level.ALL:
-            await self.wait_until_fresh(level, at, query.min_revision, query.max_staleness_s, query.footprint)
+            await self.wait_until_fresh(level, deadline, query.min_revision, query.max_staleness_s, query.footprint)
         elif query.key is None:
             raise BadRequest(f"level all reads single keys only; read a {query.name} at level one or quorum", read=True)
         else:
             waiting = AwaitedFreshness(self._context.loop)
-            self.read(waiting, query.key, level, at)
+            self.read(waiting, query.key, level, deadline)
             await waiting.future
-            await self.wait_until_fresh(Level.ONE, at, query.min_revision)
-        return await execute(query, lambda: self._state_for_query(level), at)
+            await self.wait_until_fresh(Level.ONE, deadline, query.min_revision)
+        return await execute(query, lambda: self._state_for_query(level), deadline)
 
     def _state_for_query(self, level: Level) -> State:
         # A pending write may yet be superseded or lost, so a linearizable read must not show it.
@@ -338,23 +340,23 @@ class Reads:
         finally:
             self.open -= 1
 
-    async def _wait_for_freshness(self, level: Level, at: float, staleness_s_max: float | None = None) -> None:
+    async def _wait_for_freshness(self, level: Level, deadline: float, staleness_s_max: float | None = None) -> None:
         if level is Level.QUORUM:
-            await self.catch_up(at)
+            await self.catch_up(deadline)
             return
         if not self._status.serves_level_one:
             # Writes at level ALL do not wait for a learner or a removed member, so its own state could lack one.
-            await self.catch_up(at)
+            await self.catch_up(deadline)
             return
         # After a restart or a promotion, the state may not have every write acknowledged at level ALL yet.
         await self._applied.catch_up(
-            self._context.deadlines, self._status.serves_from, self._state.machine.applied_index, at
+            self._context.deadlines, self._status.serves_from, self._state.machine.applied_index, deadline
         )
         if staleness_s_max is not None and self._context.engine.staleness_s() > staleness_s_max:
-            await self._catch_up_from_stale_state(at)
+            await self._catch_up_from_stale_state(deadline)
 
-    async def _catch_up_from_stale_state(self, at: float) -> None:
-        """Like `catch_up`, but waits for a leader until `at`, and then fails with the staleness of this node.
+    async def _catch_up_from_stale_state(self, deadline: float) -> None:
+        """Like `catch_up`, but waits for a leader until `deadline`, and then fails with the staleness of this node.
 
         Waiting for heartbeats would not do: they prove only a staleness of one to three of their intervals.
         """
@@ -362,9 +364,9 @@ class Reads:
         try:
             while True:
                 try:
-                    return await self.catch_up(at)
+                    return await self.catch_up(deadline)
                 except (NoLeader, NoQuorum):
-                    await self._context.leaders.wait_change(at, read=True)
+                    await self._context.leaders.wait_change(deadline, read=True)
         except (NoLeader, NoQuorum, DeadlineExceeded):
             staleness_s = engine.staleness_s()
             known = "unknown" if staleness_s == float("inf") else f"{staleness_s * 1000:.0f} ms"

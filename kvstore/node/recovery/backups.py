@@ -80,13 +80,13 @@ class Backups:
             raise
         return Backup(info, file, self._offload, self._release)
 
-    async def _open_snapshot(self, level: Level, at: float) -> tuple[SnapshotInfo, File]:
+    async def _open_snapshot(self, level: Level, deadline: float) -> tuple[SnapshotInfo, File]:
         try:
             # A member that has received nothing yet would save an empty store.
             if level is not Level.ONE or self._state.machine.applied_index <= 1:
-                await self._catch_up(at)
+                await self._catch_up(deadline)
             await self._repair.verify_if_current()
-            return await self._compaction.open_current_snapshot(self._state, at)
+            return await self._compaction.open_current_snapshot(self._state, deadline)
         except Expired:
             raise DeadlineExceeded("the backup's snapshot was not written in time; retry shortly", read=True) from None
         except OSError as error:

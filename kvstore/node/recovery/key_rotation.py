@@ -115,8 +115,8 @@ class KeyRotation:
             old_key_index and (newest is None or newest.index < old_key_index)
         )
         if needs_snapshot and machine.applied_index >= old_key_index:
-            at = self._loop.time() + limits.TIMEOUT_MS_MAX / 1000
-            newest, file = await self._compaction.open_current_snapshot(self._state, at)
+            deadline = self._loop.time() + limits.TIMEOUT_MS_MAX / 1000
+            newest, file = await self._compaction.open_current_snapshot(self._state, deadline)
             file.close()
         if old_key_index and newest is not None and self._loop.time() >= self._since_s + self._settle_s:
             self._journal.compact(min(old_key_index, newest.index, machine.applied_index), 0)

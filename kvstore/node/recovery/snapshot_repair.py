@@ -71,9 +71,9 @@ class SnapshotRepair:
         self._alarms.clear(SNAPSHOT_DAMAGED, self._name)
 
     async def _try_to_replace(self) -> bool:
-        at = self._context.deadline_in(limits.TIMEOUT_MS_MAX / 1000)
+        deadline = self._context.deadline_in(limits.TIMEOUT_MS_MAX / 1000)
         with suppress(KvError, OSError, Expired):  # `Compaction` logs and counts a failed snapshot
-            _, file = await self._compaction.open_current_snapshot(self._context.state, at)
+            _, file = await self._compaction.open_current_snapshot(self._context.state, deadline)
             file.close()
         return not self._snapshots.is_damaged
 

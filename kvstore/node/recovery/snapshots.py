@@ -98,11 +98,11 @@ class Compaction:
         if self._shrinkage.has_shrunk(machine.size_bytes) and self._task is None:
             self._start_snapshot_task(machine)
 
-    async def open_current_snapshot(self, state: MachineOwner, at: float) -> tuple[SnapshotInfo, File]:
+    async def open_current_snapshot(self, state: MachineOwner, deadline: float) -> tuple[SnapshotInfo, File]:
         """Return a snapshot of the current applied state and its open file, which the caller must close.
 
         The newest snapshot is reused if it is up to date and uses the active encryption key. Raises StorageFull,
-        InternalError and OSError. Raises Expired at loop time `at`, in which case the snapshot continues in the
+        InternalError and OSError. Raises Expired at `deadline`, in which case the snapshot continues in the
         background.
         """
         wanted = state.machine.applied_index
@@ -115,7 +115,7 @@ class Compaction:
                 self._start_snapshot_task(state.machine)
             ended: asyncio.Future[None] = self._loop.create_future()
             self._waiting.append(ended)
-            await self._deadlines.wait(ended, at)
+            await self._deadlines.wait(ended, deadline)
 
     def _start_snapshot_task(self, machine: Machine) -> asyncio.Task[None]:
         self._abandoned = False

@@ -44,14 +44,14 @@ class _AwaitedWrite(Pending):
 
 
 def submit_future(
-    writer: Writer, ops: Sequence[Op], level: Level, at: float
+    writer: Writer, ops: Sequence[Op], level: Level, deadline: float
 ) -> "asyncio.Future[tuple[Sequence[Result], Entry]]":
-    """Submit `ops` with the deadline `at`, and return a future for their outcome.
+    """Submit `ops` with their `deadline`, and return a future for their outcome.
 
     The future yields a pair: each operation's result or error, and the metadata of the log entry.
     """
     waiting = _AwaitedWrite(asyncio.get_running_loop())
-    writer.submit(waiting, ops, level, at)
+    writer.submit(waiting, ops, level, deadline)
     return waiting.future
 
 

@@ -27,15 +27,15 @@ class InFlightLimit:
         """The bytes in flight."""
         return self._used
 
-    async def acquire(self, size: int, at: float) -> None:
-        """Wait until `size` bytes fit, and reserve them until `release`. Raises Expired at loop time `at`."""
+    async def acquire(self, size: int, deadline: float) -> None:
+        """Wait until `size` bytes fit, and reserve them until `release`. Raises Expired at `deadline`."""
         if not self._waiting and self._fits(size):
             self._used += size
             return
         turn: asyncio.Future[None] = self._context.loop.create_future()
         self._waiting.append((size, turn))
         try:
-            await self._context.deadlines.wait(turn, at)
+            await self._context.deadlines.wait(turn, deadline)
         except BaseException:
             if turn.done() and not turn.cancelled() and turn.exception() is None:
                 self.release(size)

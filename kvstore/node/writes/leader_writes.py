@@ -39,15 +39,15 @@ class LeaderWrites:
         self._drains = drains
         self._feature_level = feature_level
 
-    async def propose(self, ops: Sequence[Op], level: Level, at: float) -> list[Attempt]:
-        """The outcome of each of `ops` by loop time `at`. Raises KvError only before any of them is proposed."""
+    async def propose(self, ops: Sequence[Op], level: Level, deadline: float) -> list[Attempt]:
+        """The outcome of each of `ops` by `deadline`. Raises KvError only before any of them is proposed."""
         if level is Level.ALL:
             # A voter's pending write at level ONE could otherwise hide this write from reads on that voter.
-            await self._drains.drain_all_voters(at, read=False)
+            await self._drains.drain_all_voters(deadline, read=False)
         attempts: list[Attempt] = [None] * len(ops)
         if not self._feature_level.allows(ops):
             # An older member would stop at an entry that it cannot apply. But the level may be about to rise.
-            await self._feature_level.wait_until_current(at)
+            await self._feature_level.wait_until_current(deadline)
             attempts = [self._feature_level.refusal(op) for op in ops]
         if not self._engine.leads:
             # It was deposed during a wait. In a follower's queue, the writes would only wait for their deadline.
@@ -55,19 +55,19 @@ class LeaderWrites:
         while None in attempts:
             places = [place for place, attempt in enumerate(attempts) if attempt is None]
             try:
-                outcomes = await self._commit([ops[place] for place in places], level, at)
+                outcomes = await self._commit([ops[place] for place in places], level, deadline)
             except NotProposed:
                 break  # they are in no log, so the caller may send them to the next leader
             for place, outcome in zip(places, outcomes, strict=True):
                 attempts[place] = outcome
         return attempts
 
-    async def _commit(self, ops: Sequence[Op], level: Level, at: float) -> Sequence[Attempt]:
+    async def _commit(self, ops: Sequence[Op], level: Level, deadline: float) -> Sequence[Attempt]:
         """Propose `ops` in one log entry, and return their outcomes. Raises NotProposed."""
-        waiting = AwaitedProposal(self._context.loop, ops, at)
+        waiting = AwaitedProposal(self._context.loop, ops, deadline)
         self._proposals.enqueue(waiting)
         try:
-            results, entry = await self._context.deadlines.wait(waiting.future, at)
+            results, entry = await self._context.deadlines.wait(waiting.future, deadline)
         except PartlyRefused as partly:
             return partly.errors  # those without an error are proposed again
         except Expired:
@@ -76,7 +76,7 @@ class LeaderWrites:
             return [without_traceback(error)] * len(ops)
         written = [new_tuple(Written, (result, entry.required, entry.acked)) for result in results]
         if level is Level.ALL:
-            return await self._wait_for_all_voters(ops, written, entry.at_index, at)
+            return await self._wait_for_all_voters(ops, written, entry.at_index, deadline)
         return written
 
     def expire(self, pending: Pending) -> KvError:
@@ -90,7 +90,7 @@ class LeaderWrites:
         return write_failures.error(write_failures.NOT_IN_TIME, required=required)
 
     async def _wait_for_all_voters(
-        self, ops: Sequence[Op], attempts: Sequence[Written], index: int, at: float
+        self, ops: Sequence[Op], attempts: Sequence[Written], index: int, deadline: float
     ) -> list[Attempt]:
         """Wait until every voter has applied the log entry `index`, as level ALL requires, and return the outcomes.
 
@@ -102,7 +102,7 @@ class LeaderWrites:
         voters = len(self._engine.configuration.voters)
         missed: KvError | None = None
         try:
-            await self._wait_until_all_applied(index, at)
+            await self._wait_until_all_applied(index, deadline)
         except KvError as error:
             missed = without_traceback(error)
         outcomes: list[Attempt] = []
@@ -116,7 +116,7 @@ class LeaderWrites:
                 outcomes.append(new_tuple(Written, (attempt.result, voters, voters)))
         return outcomes
 
-    async def _wait_until_all_applied(self, index: int, at: float) -> None:
+    async def _wait_until_all_applied(self, index: int, deadline: float) -> None:
         """Wait until every voter has applied the entry `index`, and has durably recorded that it is committed."""
         voters = self._engine.configuration.voters
         future: asyncio.Future[KvError | None] = self._context.loop.create_future()
@@ -127,7 +127,7 @@ class LeaderWrites:
 
         self._engine.when_all_have(index, done)
         try:
-            error = await self._context.deadlines.wait(future, at)
+            error = await self._context.deadlines.wait(future, deadline)
         except Expired:
             error = write_failures.error(write_failures.LEVEL_NOT_MET)
         if error is not None:

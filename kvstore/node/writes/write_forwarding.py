@@ -43,9 +43,15 @@ class WriteForwarding:
         self._limits_if_expensive = [InFlightLimit(context, limits.FORWARDED_BYTES_MAX * 3 // 4), total]
 
     async def forward(
-        self, leader: str, ops: Sequence[Op], level: Level, at: float, request: RequestContext | None, expensive: bool
+        self,
+        leader: str,
+        ops: Sequence[Op],
+        level: Level,
+        deadline: float,
+        request: RequestContext | None,
+        expensive: bool,
     ) -> list[Attempt]:
-        """The outcome of each of `ops` by loop time `at`.
+        """The outcome of each of `ops` by `deadline`.
 
         Raises KvError only before they are sent, and PeerGone if the leader is lost and all of them are idempotent.
         """
@@ -64,23 +70,23 @@ class WriteForwarding:
         with ExitStack() as acquired:
             for limit in in_flight_limits:
                 try:
-                    await limit.acquire(size, at)
+                    await limit.acquire(size, deadline)
                 except Expired:
                     detail = "earlier writes to the leader were still in flight at the deadline of this one"
                     raise Overloaded(detail) from None
                 acquired.callback(limit.release, size)
-            outcomes = iter(await self._call_leader(leader, known, level, at, request))
+            outcomes = iter(await self._call_leader(leader, known, level, deadline, request))
         return [next(outcomes) if refusal is None else refusal for refusal in refusals]
 
     async def _call_leader(
-        self, leader: str, ops: list[Op], level: Level, at: float, request: RequestContext | None
+        self, leader: str, ops: list[Op], level: Level, deadline: float, request: RequestContext | None
     ) -> list[Attempt]:
-        writes = WritesRequest(ops, level, self._context.timeout_ms_until(at))
+        writes = WritesRequest(ops, level, self._context.timeout_ms_until(deadline))
         idempotent = all(map(commands.is_repeatable, ops))
         try:
             # Writes that cannot be retried keep waiting for a deposed leader: only it can report their outcome.
             response = await self._context.calls.call(
-                leader, peer_api.WRITES, writes, at, while_leading=idempotent, context=request
+                leader, peer_api.WRITES, writes, deadline, while_leading=idempotent, context=request
             )
         except (NotSent, NoLeader):
             return [None] * len(ops)  # it has not received them, or had just stepped down, so a retry is safe

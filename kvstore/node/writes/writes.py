@@ -116,10 +116,10 @@ class Writes:
         """The number and the bytes of the waiting writes, including those that followers have forwarded."""
         return self._proposals.open, self._proposals.open_bytes
 
-    def submit(self, pending: Pending, ops: Sequence[Op], level: Level, at: float) -> None:
+    def submit(self, pending: Pending, ops: Sequence[Op], level: Level, deadline: float) -> None:
         """See `kvstore.node.store.Writer`."""
         if level is Level.ONE:
-            self._local.write_all(pending, ops, at)
+            self._local.write_all(pending, ops, deadline)
             return
 
         size = 0
@@ -135,7 +135,7 @@ class Writes:
         pending.count = len(ops)
         pending.size = size
         pending.level = level
-        pending.at = at
+        pending.deadline = deadline
         pending.ended = False
         pending.deadline_bucket = None
 
@@ -156,7 +156,7 @@ class Writes:
         elif not self._engine.leads:
             self._defer(pending)
         elif plain or self._feature_level.allows(ops):
-            pending.deadline_bucket = self._context.deadlines.add_waiter(pending, at)
+            pending.deadline_bucket = self._context.deadlines.add_waiter(pending, deadline)
             self._proposals.enqueue(pending)
         else:
             # An older member would stop at an entry that it cannot apply. The task waits for the feature level.
@@ -239,7 +239,7 @@ class Writes:
 
     async def _defer_after_hints(self, pending: Pending, position: int) -> None:
         try:
-            await self._barrier.wait_for_position(position, pending.at)
+            await self._barrier.wait_for_position(position, pending.deadline)
         except KvError as error:
             self._release(pending)
             self._refuse(pending, write_refusal(error))
@@ -260,7 +260,7 @@ class Writes:
             expensive = is_expensive(changes, pending.count)
         group_key = (
             pending.level,
-            int(pending.at / DEADLINE_TOLERANCE_S),
+            int(pending.deadline / DEADLINE_TOLERANCE_S),
             all(map(commands.is_repeatable, pending.ops)),  # one write without a token would prevent the group's retry
             id(pending) if is_traced else 0,  # a call carries only one trace context
             expensive,  # the leader may hold those back, with their whole group
@@ -288,9 +288,9 @@ class Writes:
         self, group: list[Pending], request: RequestContext | None, expensive: bool
     ) -> None:
         ops = [op for pending in group for op in pending.ops]
-        at = max(pending.at for pending in group)
+        deadline = max(pending.deadline for pending in group)
         try:
-            attempts = await self.execute_ops(ops, group[0].level, at, request, expensive)
+            attempts = await self.execute_ops(ops, group[0].level, deadline, request, expensive)
         finally:
             for pending in group:
                 self._release(pending)
@@ -333,9 +333,9 @@ class Writes:
         self._complete(pending, results, entry)
 
     async def execute_ops(
-        self, ops: Sequence[Op], level: Level, at: float, request: RequestContext | None, expensive: bool
+        self, ops: Sequence[Op], level: Level, deadline: float, request: RequestContext | None, expensive: bool
     ) -> list[Written | KvError]:
-        """Execute `ops` by loop time `at`, and return the outcome of each.
+        """Execute `ops` by `deadline`, and return the outcome of each.
 
         `request` is the request context, if all operations come from one request. For `expensive`, see `backlog`.
         """
@@ -343,7 +343,7 @@ class Writes:
         lost_leader: str | None = None  # a lost leader that may have proposed the undecided operations
         try:
             while places := [place for place, attempt in enumerate(attempts) if attempt is None]:
-                if self._context.loop.time() > at + DEADLINE_TOLERANCE_S:
+                if self._context.loop.time() > deadline + DEADLINE_TOLERANCE_S:
                     # After a pause of this process, the client may have written newer values through another node.
                     # Proposing this write now would overwrite them.
                     required = majority(len(self._engine.configuration.voters))
@@ -352,11 +352,13 @@ class Writes:
                 undecided = [ops[place] for place in places]
                 try:
                     if self._engine.leads:
-                        outcomes = await self._leader_writes.propose(undecided, level, at)
+                        outcomes = await self._leader_writes.propose(undecided, level, deadline)
                     elif leader is not None and leader != self._engine.name:
-                        outcomes = await self._forwarding.forward(leader, undecided, level, at, request, expensive)
+                        outcomes = await self._forwarding.forward(
+                            leader, undecided, level, deadline, request, expensive
+                        )
                     else:
-                        await self._context.leaders.wait(at, read=False)
+                        await self._context.leaders.wait(deadline, read=False)
                         continue
                 except PeerGone:
                     # Only idempotent operations get here, so the next leader may be sent them again.
@@ -366,7 +368,7 @@ class Writes:
                     attempts[place] = _final_error(attempt, lost_leader) if isinstance(attempt, KvError) else attempt
                 if None in outcomes and self._engine.leader == leader:
                     # An immediate retry at the same leader would fail in the same way, in a busy loop.
-                    await self._context.leaders.wait_change(min(at, self._context.deadline_in(1.0)), read=False)
+                    await self._context.leaders.wait_change(min(deadline, self._context.deadline_in(1.0)), read=False)
         except KvError as error:
             return _fail_undecided(attempts, _final_error(without_traceback(error), lost_leader))
         except Exception:
@@ -402,8 +404,8 @@ class Writes:
         if not self._try_admit(waiting):
             raise self._overloaded_error(waiting)
         try:
-            at = self._context.deadline_in(request.timeout_ms / 1000)
-            return await self._leader_writes.propose(request.ops, request.level, at)
+            deadline = self._context.deadline_in(request.timeout_ms / 1000)
+            return await self._leader_writes.propose(request.ops, request.level, deadline)
         finally:
             self._release(waiting)
 

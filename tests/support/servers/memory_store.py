@@ -72,9 +72,9 @@ class MemoryBackup:
         self.open = False
 
 
-def _timeout_until(at: float) -> float:
+def _timeout_until(deadline: float) -> float:
     """Rounded, because uvloop's clock may not have advanced, and `now + timeout - now` can exceed the timeout."""
-    return round(at - asyncio.get_running_loop().time(), 6)
+    return round(deadline - asyncio.get_running_loop().time(), 6)
 
 
 class _CurrentLoop:
@@ -175,9 +175,9 @@ class MemoryStore(AppliedState):
 
     # -- NodeStore
 
-    def submit(self, pending: Pending, ops: Sequence[Op], level: Level, at: float) -> None:
+    def submit(self, pending: Pending, ops: Sequence[Op], level: Level, deadline: float) -> None:
         pending.ops, pending.level, pending.count = ops, level, len(ops)
-        timeout_s = _timeout_until(at)
+        timeout_s = _timeout_until(deadline)
 
         async def run() -> None:
             results = [await self._execute(op, level, timeout_s) for op in ops]
@@ -212,14 +212,14 @@ class MemoryStore(AppliedState):
         await self._record_call(query.name, query.key, level, query.min_revision, query.max_staleness_s, timeout_s)
         return await queries.execute(query, lambda: self._state(level), asyncio.get_running_loop().time() + timeout_s)
 
-    def read(self, pending: Pending, key: bytes, level: Level, at: float) -> None:
+    def read(self, pending: Pending, key: bytes, level: Level, deadline: float) -> None:
         pending.owner, pending.key, pending.level = self, key, level
-        self._start(self._when_fresh(pending, "get", key, level, None, None, _timeout_until(at)))
+        self._start(self._when_fresh(pending, "get", key, level, None, None, _timeout_until(deadline)))
 
     async def wait_for_stamps(self, stamps: Sequence[Stamp], *, timeout_s: float) -> None:
         """There is no other node to wait for."""
 
-    def ensure_fresh(self, pending: Pending, level: Level, at: float) -> None:
+    def ensure_fresh(self, pending: Pending, level: Level, deadline: float) -> None:
         self._start(self._when_fresh(pending, "ensure_fresh", level))
 
     async def _when_fresh(self, pending: Pending, *call: object) -> None:

@@ -27,13 +27,13 @@ class FakeNode:
         self.requests: list[Any] = []
         self.fails: Exception | None = None
 
-    def ensure_fresh(self, pending: Pending, level: Level, at: float) -> None:
+    def ensure_fresh(self, pending: Pending, level: Level, deadline: float) -> None:
         self.requests.append(level)
         if self.fails is not None:
             raise self.fails
         pending.on_fresh()
 
-    def submit(self, pending: Pending, ops: Sequence[Op], level: Level, at: float) -> None:
+    def submit(self, pending: Pending, ops: Sequence[Op], level: Level, deadline: float) -> None:
         self.requests.append((level, list(ops)))
         if self.fails is not None:
             raise self.fails
