@@ -1,5 +1,7 @@
 """The bounds that a node or the client enforces, each with its unit last in the name.
 
+These are public, or shared by several modules. Any other constant is at the head of the module that uses it.
+
 The platform, the command line and the harness have `limits` modules of their own. The bounds that `kvstore.model` and
 `kvstore.state` read decide which log entries and snapshots are valid: a change to one of those is a change of format.
 """
@@ -28,15 +30,12 @@ CURSOR_CHARS_MAX: Final = 8_192
 PAST_KEYS_MAX: Final = 500_000
 
 # Keys of all types. A page of a dump, which is also what one request restores: the results of its steps must fit into
-# a session's kept answer. The copies of large keys that are being dumped.
+# a session's kept answer.
 DUMP_ELEMENTS_MAX: Final = 1_000
 DUMP_BYTES_MAX: Final = 1 << 20
-DUMP_COPIES_MAX: Final = 16
-DUMP_COPY_KEPT_S: Final = 60.0
 RESTORE_BODY_BYTES_MAX: Final = 8 << 20
 # One request of a delete in parts, and of a usage report.
 DELETE_PART_KEYS_MAX: Final = 500
-DELETE_PART_BYTES_MAX: Final = 16 << 20
 USAGE_PAGE_KEYS_MAX: Final = 1_000
 USAGE_DEPTH_MAX: Final = 16
 USAGE_LARGEST_MAX: Final = 1_000
@@ -74,8 +73,6 @@ HANDOUT_WRITE_S_MAX: Final = 2.0
 ATOMIC_BATCH_RETRY_S: Final = 0.1
 ATOMIC_BATCH_SESSION_WRITES_MAX: Final = 1_000
 KEY_TTL_MS_MAX: Final = 100 * 366 * 86_400_000
-# Blocked clients of one queue whose pops are in flight together.
-QUEUE_WOKEN_MAX: Final = 128
 
 # Leases.
 LEASE_TTL_MS_MIN: Final = 1_000
@@ -87,20 +84,13 @@ LEASES_EXPIRED_AT_ONCE_MAX: Final = 1_024
 LEASE_KEYS_EXPIRED_AT_ONCE_MAX: Final = 1_024
 # A lease whose time to live is above this has a checkpoint. Part of the log's format.
 LONG_LEASE_MS: Final = 60_000
-LEASES_CHECKPOINTED_AT_ONCE_MAX: Final = 500
-# While leases exist the leader looks at the time so often. A look that is later than LEASE_STALL_S_MIN is a stall.
-LEASE_CHECK_S: Final = 0.2
+# A leader whose check of the leases is this late has stalled.
 LEASE_STALL_S_MIN: Final = 0.2
 
-# Deadlines of keys: the keys of one expiry entry, and the pause after one that has left no due key.
+# Deadlines of keys: the keys of one expiry entry.
 KEYS_EXPIRED_AT_ONCE_MAX: Final = 1_000
-EXPIRY_PAUSE_S: Final = 0.01
-# With one, the leader and its followers would apply by turns instead of together.
-EXPIRY_ENTRIES_IN_FLIGHT_MAX: Final = 2
 # After a restart of the whole cluster, the downtime counts against deadlines so much later. Part of the log's format.
 DOWNTIME_CREDIT_DELAY_MS: Final = 600_000
-# While deadlines exist, the expiry clock is logged at least so often.
-EXPIRY_CLOCK_LOG_S: Final = 10.0
 # The pause before a refused expiry is tried again.
 EXPIRY_RETRY_S: Final = 1.0
 
@@ -109,7 +99,6 @@ EXPIRY_RETRY_S: Final = 1.0
 ETCD_BODY_BYTES_MAX: Final = 4 << 20
 ETCD_RANGE_BYTES_MAX: Final = 256 << 20
 ETCD_RANGE_PAGE_KEYS_MAX: Final = 500
-ETCD_RANGE_PAGE_BYTES_MAX: Final = 1 << 20
 ETCD_WATCH_RESPONSES_MAX: Final = 16
 ETCD_WATCH_RESPONSE_BYTES: Final = 1 << 20
 ETCD_WITHOUT_LEADER_S_MAX: Final = 3.0
@@ -127,35 +116,17 @@ TURN_ITEMS_MAX: Final = 2_048
 SLICE_ITEMS_MAX: Final = 512
 SLICE_SMALL_ITEMS_MAX: Final = 64
 SLICE_ITEM_BYTES: Final = 1_024
-# Busy reports: how long after a peer's last Raft message they count, and how often they are sent.
+# Busy reports: how long after a peer's last Raft message they count.
 BUSY_TURN_S_MAX: Final = 30.0
-BUSY_REPORTS_PER_TIMEOUT_MIN: Final = 5
-BUSY_REPORT_INTERVAL_S_MAX: Final = 0.06
-BUSY_TICKS_PER_INTERVAL: Final = 1.5  # above 1, so that a timer that is a little late causes no report
-BUSY_REPORTER_RESTART_S: Final = 1.0
 BUSY_REPORTER_MESSAGE_BYTES_MAX: Final = 65_536
-# The cycle collector's scans of new objects.
-GC_INTERVAL_S: Final = 0.2
-GC_NEW_OBJECTS_MIN: Final = 2_000  # fewer are not scanned yet
-GC_NEW_OBJECTS_MAX: Final = 20_000  # so many are scanned at once, by Python's own schedule
-GC_NEW_ELEMENTS_MAX: Final = 400_000  # in new lists; more are frozen without a scan
-# The growth of a process, beyond that of its data, that causes a scan of all objects.
-GC_GROWTH_MEMORY_SHARE: Final = 0.125
-GC_GROWTH_BYTES_MAX: Final = 512 << 20
-GC_GARBAGE_BLOCKS_MIN: Final = 100_000  # a scan that frees so many allocations is repeated without further growth
-# For how long the largest lag of the event loop is kept.
-LOOP_LAG_RECENT_S: Final = 300.0
 # A long response is copied to a socket in chunks of this size, each once the client has made room.
 SEND_CHUNK_BYTES: Final = 32 << 10
 
-# Watches. One whose queue is full continues from the history, which is scanned a slice at a time. The backlog holds
-# applied changes until they are dispatched.
+# Watches. One whose queue is full continues from the history, which is scanned a slice at a time.
 WATCHES_MAX: Final = 8_192
 WATCH_QUEUE_CHANGES_MAX: Final = 1_024
 WATCH_QUEUE_BYTES_MAX: Final = 4 << 20
-WATCH_BUFFER_SHARE: Final = 0.25  # of `buffer_bytes_max`: while more is in use, queues stay small
 WATCH_SLICE_CHANGES_MAX: Final = 1_024
-WATCH_BACKLOG_CHANGES_MAX: Final = 16_384
 WATCH_PROGRESS_S: Final = 5.0
 
 # Requests.
@@ -178,12 +149,8 @@ REDIS_CONNECTIONS_MAX: Final = 4_096
 # Per address and listener: three quarters of all connections, unless a setting says less.
 HTTP_CONNECTIONS_PER_ADDRESS_MAX: Final = HTTP_CONNECTIONS_MAX * 3 // 4
 REDIS_CONNECTIONS_PER_ADDRESS_MAX: Final = REDIS_CONNECTIONS_MAX * 3 // 4
-# Open files: what a node asks for (HTTP_CONNECTIONS_MAX more with the etcd protocol); what client connections leave for
-# journal, snapshots and peers, and for refusing further clients; and the limit below which both shrink in proportion.
+# Open files: what a node asks for (HTTP_CONNECTIONS_MAX more with the etcd protocol).
 OPEN_FILES_WANTED: Final = HTTP_CONNECTIONS_MAX + REDIS_CONNECTIONS_MAX + 1_024
-OPEN_FILES_RESERVED: Final = 128
-OPEN_FILES_FOR_REFUSALS: Final = 64
-OPEN_FILES_FULL_RESERVE_MIN: Final = 512
 HTTP_REFUSALS_MAX: Final = 256
 HTTP_REFUSAL_S_MAX: Final = 1.0
 HTTP_READ_BUFFER_BYTES: Final = 32 << 10
@@ -222,11 +189,6 @@ REDIS_RUN_COMMANDS_MAX: Final = 128
 REDIS_RUN_BYTES_MAX: Final = 512 << 10
 REDIS_COMBINED_CALLS_MAX: Final = 128
 REDIS_ATTEMPTS_MAX: Final = 1_024
-# A command claims its keys after so many lost conflicts, or after so long. A claim that is not renewed ends.
-REDIS_CLAIM_AFTER_ATTEMPTS: Final = 3
-REDIS_CLAIM_AFTER_S: Final = 0.1
-REDIS_CLAIM_S: Final = 1.0
-REDIS_CLAIMED_KEYS_MAX: Final = 128
 REDIS_ROUNDS_MAX: Final = 3
 REDIS_ROUND_PAUSE_S_MAX: Final = 0.05
 REDIS_COMMAND_S_MAX: Final = 5.0
@@ -236,19 +198,11 @@ REDIS_REPLY_BYTES_MAX: Final = 16 << 20
 REDIS_PENDING_BYTES_MAX: Final = 4 * REDIS_COMMAND_BYTES_MAX
 REDIS_WRITE_BUFFER_BYTES_MAX: Final = 64 << 10
 REDIS_WRITE_S_MAX: Final = 30.0
-# A connection ends once the client's machine has been silent for so long, although it was probed.
-REDIS_KEEPALIVE_S: Final = 120
-# How often a connection that is not read is checked for its end.
-REDIS_CLOSE_CHECK_S: Final = 1.0
 REDIS_SHUTDOWN_S_MAX: Final = 5.0
 REDIS_DRAIN_S_MAX: Final = 0.5
-# Sentinel: how often a node checks the leader, and how long discovery waits for an election (1 s).
+# Sentinel: how often a node checks the leader.
 SENTINEL_CHECK_S: Final = 0.25
 SENTINEL_CUT_OFF_CHECKS: Final = 8  # a released name; UNAVAILABLE_AFTER_S has replaced it
-SENTINEL_ELECTION_POLL_S: Final = 0.025
-SENTINEL_ELECTION_POLLS_MAX: Final = 40
-# A gap between two checks from which on the process counts as paused, and its clients may have failed over.
-SENTINEL_PAUSE_S_MIN: Final = 1.0
 # Commands between MULTI and EXEC, and keys that are watched for it.
 REDIS_QUEUED_COMMANDS_MAX: Final = 10_000
 REDIS_WATCHED_KEYS_MAX: Final = 10_000
@@ -257,17 +211,7 @@ REDIS_SUBSCRIPTIONS_MAX: Final = 128
 REDIS_CHANNELS_MAX: Final = 10_000
 REDIS_CHANNEL_PATTERN_BYTES_MAX: Final = 256
 REDIS_SUBSCRIBER_BYTES_MAX: Final = 8 << 20
-# Members report their numbers of subscribers to each other (`kvstore.node.local.subscriber_counts`).
-SUBSCRIBERS_REPORT_S: Final = 1.0
-SUBSCRIBERS_REPORT_ITEMS_MAX: Final = 256
-SUBSCRIBERS_REMOVAL_DELAY_S: Final = 0.02
-SUBSCRIBERS_SILENCE_S_MAX: Final = 3.0
-SUBSCRIBERS_REFRESH_S_MAX: Final = 0.5  # how long PUBSUB waits for another member
-SUBSCRIBERS_TABLE_BYTES_MAX: Final = 32 << 20  # of one other member; its further channels are not counted
 REDIS_DATABASES: Final = 16
-# Reads of cached keys are collected for this long, and so many are reported at once (`kvstore.redis.cache_reads`).
-REDIS_TOUCH_DELAY_S: Final = 0.01
-REDIS_TOUCHED_KEYS_MAX: Final = 500
 # `kv jobs`: the queues that it lists, and the keys or fields that it examines to find or count those of one library.
 JOB_QUEUES_LISTED_MAX: Final = 10_000
 JOB_KEYS_EXAMINED_MAX: Final = 10_000
@@ -276,8 +220,6 @@ JOB_KEYS_EXAMINED_MAX: Final = 10_000
 HUEY_BATCH_JOBS_MAX: Final = 15
 HUEY_DUE_BYTES_MAX: Final = 512 << 10
 REDIS_FLUSHED_KEYS_MAX: Final = 500
-# Of the operands of a union, intersection or difference, so many members are combined together.
-REDIS_SET_SHARD_MEMBERS_MAX: Final = 150_000
 REDIS_NUMBER_BYTES_MAX: Final = 400
 REDIS_SCRIPTS_CACHED_MAX: Final = 1_024
 REDIS_SCRIPT_BYTES_MAX: Final = 128 << 10
@@ -286,8 +228,6 @@ LUA_CPU_S_MAX: Final = 1.0
 LUA_SCRIPT_S_MAX: Final = 10.0
 LUA_MEMORY_BYTES_MAX: Final = 64 << 20
 LUA_START_S_MAX: Final = 60.0
-# A hash or set that is sent to a script as a whole, in place of many calls.
-LUA_LOOKUP_BYTES_MAX: Final = 16 << 20
 # A pop whose reply was acknowledged is final after so long; how long a reset can follow the end of a connection.
 REDIS_RECEIVED_AFTER_S: Final = 5.0
 REDIS_RESET_WAIT_S: Final = 0.2
@@ -295,8 +235,6 @@ REDIS_SCAN_COUNT_DEFAULT: Final = 10
 REDIS_SCAN_COUNT_MAX: Final = RANGE_LIMIT_MAX
 REDIS_SCAN_CURSORS_MAX: Final = 4_096
 REDIS_KEYS_MAX: Final = 100_000
-REDIS_KEYS_PAGE_KEYS_MAX: Final = 2_000
-REDIS_KEYS_EXTRA_PER_KEY_S: Final = 20e-6  # KEYS may take so much longer for each key that it has examined
 REDIS_PATTERN_BYTES_MAX: Final = KEY_BYTES_MAX
 REDIS_CLIENT_NAME_BYTES_MAX: Final = 256
 REDIS_CLIENTS_LISTED_MAX: Final = REDIS_CONNECTIONS_MAX  # a released name; CLIENT LIST has every connection
@@ -330,7 +268,6 @@ HTTP2_PING_AFTER_S: Final = 60.0
 HTTP2_PING_ANSWER_S_MAX: Final = 20.0
 HTTP2_IDLE_S_MAX: Final = 1_800.0
 GRPC_MESSAGE_BYTES_MAX: Final = TXN_BODY_BYTES_MAX
-GRPC_MESSAGES_AT_ONCE_MAX: Final = 32  # of one stream in one turn of the loop; thousands fit into its window
 
 # A batch: in one request, its values in one answer, what one node sends to the leader at a time, and its reads at ALL.
 BATCH_OPS_MAX: Final = 10_000
@@ -373,9 +310,8 @@ AUDIT_WAITING_MAX: Final = 8_192
 AUDIT_FILE_BYTES_MAX: Final = 64 << 20
 AUDIT_FILES_MAX: Final = 8
 AUDIT_KEY_BYTES_MAX: Final = 256
-# The keys that an entry lists, and those of a script that are remembered so that each is counted once.
+# The keys that an entry lists.
 AUDIT_KEYS_MAX: Final = 16
-AUDIT_SCRIPT_KEYS_MAX: Final = 10_000
 
 # One entry of the log, and the operations that wait to be put into one.
 ENTRY_BYTES_MAX: Final = 4 << 20
@@ -410,12 +346,8 @@ HANDSHAKE_S_MAX: Final = 5.0
 HANDSHAKE_BYTES_MAX: Final = 65_536
 HANDSHAKE_TEXT_CHARS_MAX: Final = 512
 HANDSHAKES_PENDING_MAX: Final = 64
-# An attempt to connect waits so long for the lookup of a name, or less if it has the result of an earlier one. Then
-# each address has its time, and the next one is tried after a delay.
-PEER_LOOKUP_S_MAX: Final = 1.0
-PEER_REFRESH_S_MAX: Final = 0.1
+# How long an attempt to connect to one address may take.
 PEER_DIAL_S_MAX: Final = 1.0
-PEER_NEXT_ADDRESS_S: Final = 0.25
 PEER_REDIAL_S_MIN: Final = 0.02
 PEER_REDIAL_S_MAX: Final = 0.5
 PEER_SILENCE_S_MAX: Final = 5
@@ -428,7 +360,6 @@ CALLS_SERVED_MAX: Final = 8_192
 TLS_HANDSHAKE_S_MAX: Final = 5.0
 TLS_HANDSHAKE_BYTES_MAX: Final = 256 << 10
 TLS_HANDSHAKES_PENDING_MAX: Final = 256
-TLS_HELLOS_TURN_S_MAX: Final = 0.03  # of processor time, at one listener in one turn of the event loop
 TLS_REFUSAL_S_MAX: Final = 1.0
 TLS_CLOSE_S_MAX: Final = 1.0
 TLS_RECORD_BYTES: Final = 16 << 10
@@ -504,30 +435,10 @@ SEGMENT_BYTES_MAX: Final = 1 << 30
 SEGMENT_HEADER_BYTES: Final = 8 << 10
 JOURNAL_KEPT_BYTES: Final = 64 << 10
 JOURNAL_FREED_ENTRIES_MAX: Final = 1_024
-# As shares of a segment: the committed log that stays in memory, and the blocks in which the rest is read from disk.
-LOG_TAIL_SEGMENT_SHARE: Final = 1 / 4
-LOG_BLOCK_SEGMENT_SHARE: Final = 1 / 64
-LOG_CACHED_BLOCKS_MAX: Final = 2
 LOG_UNSYNCED_BYTES_MAX: Final = 32 << 20  # that wait in the memory of a member whose disk is slower than the majority
-# The log between two snapshots grows to these shares of the last snapshot or of the state, whichever is more. The disk
-# must hold so many intervals: the log, its growth during the next snapshot, the growth of that snapshot, and a margin.
-LOG_SNAPSHOT_SHARE: Final = 1 / 3
-LOG_STATE_SHARE: Final = 1 / 16
-DISK_SNAPSHOT_INTERVALS: Final = 4
-# The pace of a snapshot under load, and its work in one turn of the event loop.
-SNAPSHOT_BYTES_PER_LOG_BYTE: Final = 3
+# The work of a snapshot in one turn of the event loop, and how far it may fall behind the log.
 SNAPSHOT_BATCH_FRAMES_MAX: Final = 32
-SNAPSHOT_BATCH_BYTES_MAX: Final = 16 << 20
 SNAPSHOT_LAG_SEGMENTS_MAX: Final = 1  # of log; beyond that, writes are delayed
-SNAPSHOT_WRITE_DELAY_S_MAX: Final = 0.1
-# A stopping node takes a snapshot if the log exceeds this share of the interval, within these bounds.
-FINAL_SNAPSHOT_INTERVAL_SHARE_MIN: Final = 1 / 32
-FINAL_SNAPSHOT_STATE_BYTES_MAX: Final = 1 << 30
-FINAL_SNAPSHOT_S_MAX: Final = 5.0
-RECORD_CHECK_KEYS_MAX: Final = 500  # whose hashes are verified in one slice, after a start
-RECORD_CHECK_BYTES_MAX: Final = 1 << 20
-RECORD_CHECK_PAUSE_S: Final = 0.005
-SNAPSHOT_UNSYNCED_BYTES_MAX: Final = 4 << 20  # of a snapshot that is being written
 SNAPSHOT_CHUNK_BYTES: Final = 256 << 10
 SNAPSHOT_CHUNKS_AHEAD_MAX: Final = 4
 BACKUPS_MAX: Final = 4
@@ -537,19 +448,8 @@ BACKUP_STALLED_S_MAX: Final = 300.0
 BACKUP_RETRY_S_MAX: Final = 60.0
 BACKUP_CLOSE_S_MAX: Final = 1.0
 SNAPSHOT_RETRY_S_MIN: Final = 1.0
-# The log that a leader keeps for a follower that catches up: the size of the snapshot, and `snapshot_log_bytes` so many
-# times. And how long that follower may be silent while it loads the snapshot.
-CATCH_UP_LOG_SNAPSHOT_INTERVALS: Final = 4
-SNAPSHOT_LOAD_S_MAX: Final = 300.0
-# A sync that has lasted this long is overdue. A disk that is nearly so does not count as the healthier one.
+# A sync that has lasted this long is overdue.
 SYNC_OVERDUE_S: Final = 3.0
-SYNC_NEARLY_OVERDUE_S: Final = 2.5
-# How much longer than an election timeout a candidate with a slow disk waits for votes.
-SLOW_VOTES_S_MAX: Final = 10.0
-# The messages that a node keeps until its term is durable. Raft tolerates the loss of further ones.
-HELD_MESSAGES_MAX: Final = 10_000
-# With more uncommitted bytes than this, a leader blames late replies on its load, and does not step down for them.
-LIGHT_LOAD_BYTES_MAX: Final = 64 << 10
 # Health: how often a node checks its progress. It is unavailable after so many seconds without any, or so many election
 # timeouts if that is longer. Then it ends the requests that wait for changes, at this interval.
 HEALTH_CHECK_S: Final = 0.25
@@ -557,20 +457,6 @@ UNAVAILABLE_AFTER_S: Final = 3.0
 UNAVAILABLE_AFTER_ELECTIONS: Final = 3
 UNAVAILABLE_NOTICE_S: Final = 1.0
 QUEUE_CHECK_S: Final = UNAVAILABLE_NOTICE_S  # its name in earlier releases
-# systemd waits for a starting node this long while it has no leader, and this long in all.
-START_LEADERLESS_S_MAX: Final = 5.0
-START_CATCH_UP_S_MAX: Final = 300.0
-# Thrifty replication: the largest entry that is deferred for a follower, and for how long. None are deferred
-# for a while after a request from that follower's clients.
-THRIFTY_ENTRY_BYTES_MAX: Final = 32 << 10
-THRIFTY_DELAY_S_MAX: Final = 0.025
-FOLLOWER_HAS_CLIENTS_S: Final = 0.2
-# How long a ReadIndex round waits for the majority that it was sent to, before it goes to all voters.
-READ_ROUND_REPEAT_S: Final = 0.005
-# The syncs by which `kv doctor` judges a disk.
-LATEST_SYNCS_MAX: Final = 100
-LATEST_SYNCS_S_MAX: Final = 300.0
-SNAPSHOT_LOAD_SLICE_BYTES: Final = 32 << 10  # of frames, in one turn of the event loop
 SNAPSHOT_FRAME_RECORDS: Final = 500
 SNAPSHOT_FRAME_BYTES_MAX: Final = 4 << 20
 APPLY_SLICE_ENTRIES_MAX: Final = 512
@@ -579,44 +465,18 @@ APPLY_SLICE_S_MAX: Final = 0.01
 # dropping for it.
 DISK_RECOVERY_CHECK_S: Final = 1.0
 DISK_RECOVERY_HISTORY_BYTES_MIN: Final = 1 << 20
-# Disk space and memory are returned once the state has shrunk by this share of its peak, and at least by a part of
-# `snapshot_log_bytes` (disk) or by so many bytes (memory). The pause between two steps of dropping the log.
-RECLAIM_SHARE_MIN: Final = 0.2
-RECLAIM_SNAPSHOT_INTERVAL_SHARE_MIN: Final = 0.25
-RECLAIM_MEMORY_BYTES_MIN: Final = 8 << 20
-RECLAIM_PAUSE_S: Final = 0.005
-# Returning memory stalls a process for about 0.1 s for each GiB. So it is done in steps while data is being deleted,
-# and not for more than the maximum at once.
-RECLAIM_MEMORY_CHECK_S: Final = 0.5
-RECLAIM_MEMORY_STEP_BYTES: Final = 128 << 20
-RECLAIM_MEMORY_BYTES_MAX: Final = 1 << 30
-# A larger file that was removed is closed in a thread.
-CLOSE_IN_PLACE_BYTES_MAX: Final = SEGMENT_BYTES
 
 # Stored data (`data_bytes_max`). By default it gets a quarter of the memory: a node holds two copies while it installs
 # a snapshot, and the log, history and queues besides. A store that starts larger may grow by a quarter.
 DATA_BYTES_MAX: Final = 1 << 50
 DATA_MEMORY_SHARE: Final = 0.25
 DATA_INITIAL_GROWTH: Final = 1.25
-# Above a bound on stored data, locks and consumers each have a reserve of this share of it.
-RESERVE_SHARE: Final = 0.03
-RESERVE_BYTES_MIN: Final = 4 << 20
-RESERVE_JOB_RECORDS_FACTOR: Final = 1.5  # records of jobs that were popped already may exceed it
-# The largest value that counts as a lock there: of a leased key, and of a Redis key.
+# The largest value that counts as a lock while the store is full: of a leased key, and of a Redis key.
 LOCK_VALUE_BYTES_MAX: Final = 4_096
 REDIS_LOCK_VALUE_BYTES_MAX: Final = 128
 DATA_ALARM_SHARE: Final = 0.8
-# The memory guard (`kvstore.runtime.memory_guard`). The margin is a share of the limit, and a step one of the margin.
-MEMORY_MARGIN_SHARE: Final = 0.15
-MEMORY_MARGIN_BYTES_MAX: Final = 512 << 20
-MEMORY_MARGIN_STEP_SHARE: Final = 0.25
-MEMORY_OWN_SHARE_MIN: Final = 0.15
+# How often the memory guard runs.
 MEMORY_CHECK_S: Final = 0.1
-MEMORY_SMALL_NODE_CHECK_S: Final = 0.5  # while no limit applies to the node (MG2)
-MEMORY_LIMITS_REREAD_S: Final = 5.0
-# While memory is low: how often free pages are returned, and for how long a report to the other members holds.
-LOW_MEMORY_TRIM_S: Final = 2.0
-LOW_MEMORY_REPORT_S: Final = 5.0
 
 # Encryption of what is on the disk.
 ENCRYPTION_KEYS_MAX: Final = 32
@@ -631,11 +491,6 @@ ENCRYPTED_CHUNK_BYTES: Final = 64 << 10
 ENDPOINTS_MAX: Final = 64
 CLIENT_CONNECTIONS_MAX: Final = 256
 CLIENT_STREAMS_MAX: Final = 8_192
-CLIENT_LEASE_CONNECTIONS_MAX: Final = 64
-CLIENT_DIALS_MAX: Final = 8  # connection attempts in flight, for each endpoint
-CLIENT_LOCKS_JOINING_MAX: Final = 32
-# Keepalives that become due within this time share one request.
-CLIENT_KEEPALIVE_GATHER_S: Final = 0.02
 # How long a node may be silent before it is probed, and then before it counts as frozen.
 CLIENT_PROBE_S_MIN: Final = 0.25
 # What is held of one revision until its last change has arrived; and how long a watch may be silent: progress comes
@@ -687,19 +542,12 @@ LEADER_PRIORITY_DEFAULT: Final = 50
 LEADER_PRIORITY_MAX: Final = 100
 # The highest feature level that a handshake can carry.
 FEATURE_LEVEL_MAX: Final = 0xFFFF
-# A voter with a higher priority gets the leadership once it has been healthy for so long; the longest pause between two
-# such handovers.
-PRIORITY_SETTLE_S: Final = 5.0
-PRIORITY_PAUSE_S_MAX: Final = 300.0
 SNAPSHOT_LOG_BYTES_MIN: Final = 4_096
 LOG_BYTES_MAX: Final = 1 << 40
 BACKUP_EVERY_S_MIN: Final = 1
 BACKUP_EVERY_S_MAX: Final = 366 * 86_400
 BACKUP_KEEP_MAX: Final = 100_000
 FENCE_TOKENS_MAX: Final = 32
-# How often a restored cluster dials its former members, and how long after the last contact their alarm ends.
-FENCE_CHECK_S: Final = 1.0
-FORMER_MEMBER_SILENCE_S: Final = 5.0
 
 # The metrics of one node, as the client reads them.
 METRICS_BYTES_MAX: Final = 4 << 20

@@ -12,10 +12,11 @@ A TLS handshake costs as much as dozens of requests. A thousand at once take so 
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
-from kvstore import limits
 from kvstore.client.transport import NotSent, QueueTimedOut
+
+CLIENT_DIALS_MAX: Final = 8  # connection attempts in flight, for each endpoint
 
 C = TypeVar("C")
 
@@ -33,7 +34,7 @@ class DialQueue(Generic[C]):
 
         `release` takes a connection that arrives just as the caller gives up. Raises NotSent, at `ends` at the latest.
         """
-        if self._dials < limits.CLIENT_DIALS_MAX:
+        if self._dials < CLIENT_DIALS_MAX:
             self._dials += 1
             return None
         waiters = self._lasting if lasting else self._short

@@ -48,6 +48,8 @@ from kvstore.tls.certificates import ClientContext, Tls
 from kvstore.tls.expiry import explain_server
 from kvstore.tls.reasons import EXPIRED, NOT_TLS, NOT_YET_VALID, REJECTED, describe_error, is_rejection, reason_of
 
+CLIENT_LEASE_CONNECTIONS_MAX: Final = 64
+
 _log: Final = logging.getLogger("kvstore.client")
 _FORGOTTEN: Final = (
     "a client of kvstore was not closed: write 'with Client(...) as client:' or 'async with AsyncClient(...) as "
@@ -75,7 +77,7 @@ class HttpTransport:
         self._dial_queues: defaultdict[str, DialQueue[_Connection]] = defaultdict(DialQueue)  # by endpoint
         self._free = asyncio.Semaphore(limits.CLIENT_CONNECTIONS_MAX)
         self._free_streams = asyncio.Semaphore(limits.CLIENT_STREAMS_MAX)
-        self._free_urgent = asyncio.Semaphore(limits.CLIENT_LEASE_CONNECTIONS_MAX)
+        self._free_urgent = asyncio.Semaphore(CLIENT_LEASE_CONNECTIONS_MAX)
         # All connections read into it, and parse it at once. Otherwise asyncio allocates 256 KiB for each read.
         self._buffer = memoryview(bytearray(_READ_BYTES))
         self._open: set[_Connection] = set()

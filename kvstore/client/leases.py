@@ -31,6 +31,9 @@ from kvstore.client.spans import UNTRACED
 from kvstore.client.tasks import Cleanups
 from kvstore.errors import Forbidden, KvError, LeaseLost, LeaseNotFound, LocalError
 
+# Keepalives that become due within this time share one request.
+CLIENT_KEEPALIVE_GATHER_S: Final = 0.02
+
 _log: Final = logging.getLogger("kvstore.client")
 # The event loop's clock stands still while the machine is suspended; after resuming, a sleep is at most this late.
 _STEP_S: Final = 1.0
@@ -75,7 +78,7 @@ class KeepAliveBatch:
                 self._task.cancel()
 
     async def _send(self, client: _Leases) -> set[int]:
-        await asyncio.sleep(limits.CLIENT_KEEPALIVE_GATHER_S)
+        await asyncio.sleep(CLIENT_KEEPALIVE_GATHER_S)
         self.open = False
         return set((await client.keep_alive(self._ids, timeout_s=self._timeout_s)).gone)
 

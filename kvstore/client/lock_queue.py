@@ -19,6 +19,8 @@ from kvstore.client.watch import AsyncWatch
 from kvstore.errors import Compacted, ConnectionLost, LeaseLost
 from kvstore.model.results import Record
 
+CLIENT_LOCKS_JOINING_MAX: Final = 32
+
 _LEASE_ID: Final = re.compile(rb"[0-9a-f]{16}")
 _DONE: Final = b".done/"
 _FIRST_PAGE_KEYS: Final = 4
@@ -79,7 +81,7 @@ class LocalContenders:
     """The contenders of one client, for all of its locks."""
 
     def __init__(self) -> None:
-        self._joining = asyncio.Semaphore(limits.CLIENT_LOCKS_JOINING_MAX)
+        self._joining = asyncio.Semaphore(CLIENT_LOCKS_JOINING_MAX)
         self._waiting: dict[bytes, asyncio.Event] = {}
 
     @asynccontextmanager

@@ -23,6 +23,8 @@ from kvstore.net.http2.stream import Stream, StreamGone
 from kvstore.util import slices
 from kvstore.util.request_context import REQUEST
 
+GRPC_MESSAGES_AT_ONCE_MAX: Final = 32  # of one stream in one turn of the loop; thousands fit into its window
+
 _METHODS: Final = {path.encode(): method for path, method in METHODS.items()}
 _CONTENT_TYPE: Final = re.compile(rb"application/grpc(?:[+;].*)?")
 _HEAD: Final = ((b":status", b"200"), (b"content-type", b"application/grpc"))
@@ -258,7 +260,7 @@ async def _messages(stream: Stream, method: Method) -> AsyncGenerator[Message, N
         while (message := await _read_message(stream)) is not None:
             yield _parse_request(method, message)
             count += 1
-            if not count % limits.GRPC_MESSAGES_AT_ONCE_MAX:
+            if not count % GRPC_MESSAGES_AT_ONCE_MAX:
                 await asyncio.sleep(0)  # not `slices.take`: the renewal of a lease must not queue behind other work
 
 

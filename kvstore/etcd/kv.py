@@ -43,6 +43,9 @@ from kvstore.service import Store
 from kvstore.state.records import PACKED_VALUE_BYTES_MAX
 from kvstore.util import slices
 
+# How much of a range is read before other requests have their turn.
+ETCD_RANGE_PAGE_BYTES_MAX: Final = 1 << 20
+
 _MESSAGE_BYTES: Final = 1_024
 """The approximate memory overhead of a protobuf message."""
 
@@ -187,7 +190,7 @@ async def _pages(
             reverse=ranges.descending(request),
             revision=revision,
             count=count,
-            bytes_max=limits.ETCD_RANGE_PAGE_BYTES_MAX,
+            bytes_max=ETCD_RANGE_PAGE_BYTES_MAX,
         )
         page = await store.view(query, level=level, timeout_s=timeout_s)
         read += len(page.records)

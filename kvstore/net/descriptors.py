@@ -10,8 +10,14 @@ import asyncio
 import resource
 import socket
 import sys
+from typing import Final
 
-from kvstore import limits
+# The descriptors that client connections leave for the journal, snapshots and peers.
+OPEN_FILES_RESERVED: Final = 128
+# Those that they leave for refusing further clients.
+OPEN_FILES_FOR_REFUSALS: Final = 64
+# Below this limit on open files, both reserves shrink in proportion.
+OPEN_FILES_FULL_RESERVE_MIN: Final = 512
 
 
 def current_limit() -> int:
@@ -22,9 +28,7 @@ def current_limit() -> int:
 
 def may_serve(transport: asyncio.BaseTransport) -> bool:
     """Whether a client connection is within the budget."""
-    return _has_spare_descriptors(
-        transport.get_extra_info("socket"), limits.OPEN_FILES_RESERVED + limits.OPEN_FILES_FOR_REFUSALS
-    )
+    return _has_spare_descriptors(transport.get_extra_info("socket"), OPEN_FILES_RESERVED + OPEN_FILES_FOR_REFUSALS)
 
 
 def may_hold(transport: asyncio.BaseTransport) -> bool:
@@ -34,7 +38,7 @@ def may_hold(transport: asyncio.BaseTransport) -> bool:
 
 def may_accept(client: socket.socket | None) -> bool:
     """`may_hold` for a socket that has no transport yet."""
-    return _has_spare_descriptors(client, limits.OPEN_FILES_RESERVED)
+    return _has_spare_descriptors(client, OPEN_FILES_RESERVED)
 
 
 def _has_spare_descriptors(sock: socket.socket | None, descriptors: int) -> bool:
@@ -42,4 +46,4 @@ def _has_spare_descriptors(sock: socket.socket | None, descriptors: int) -> bool
     if sock is None:
         return True
     limit = current_limit()
-    return int(sock.fileno()) < limit - min(descriptors, descriptors * limit // limits.OPEN_FILES_FULL_RESERVE_MIN)
+    return int(sock.fileno()) < limit - min(descriptors, descriptors * limit // OPEN_FILES_FULL_RESERVE_MIN)

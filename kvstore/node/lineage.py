@@ -28,6 +28,10 @@ from kvstore.node.node import Node
 from kvstore.storage.disk import Disk
 from kvstore.transport.framing import Lineage
 
+# How often a restored cluster dials its former members, and how long after the last contact their alarm ends.
+FENCE_CHECK_S: Final = 1.0
+FORMER_MEMBER_SILENCE_S: Final = 5.0
+
 log = structlog.get_logger()
 
 _FENCED_PREFIX: Final = "fenced-by-"
@@ -99,7 +103,7 @@ class LineageGuard:
             for name, address in self._former_peers:
                 tasks.create_task(self._keep_probing(probe, name, address))
             while True:
-                await asyncio.sleep(limits.FENCE_CHECK_S)
+                await asyncio.sleep(FENCE_CHECK_S)
                 self._clear_old_alarms()
                 if self._fenced_by:
                     self._update_fence()
@@ -118,7 +122,7 @@ class LineageGuard:
             is_reused = any(member.peer == str(address) for member in self._node.engine.configuration.members)
             if self._serves_after_restore() and not is_reused:
                 await probe(name, address)
-            await asyncio.sleep(limits.FENCE_CHECK_S)
+            await asyncio.sleep(FENCE_CHECK_S)
 
     def _raise_alarm(self, name: str, *, fenced: bool) -> None:
         if name in self._last_contact_s or len(self._last_contact_s) < limits.MEMBERS_MAX:
@@ -128,7 +132,7 @@ class LineageGuard:
             self._node.alarms.set(Alarm(FORMER_MEMBER, name, detail))
 
     def _clear_old_alarms(self) -> None:
-        since_s = self._loop.time() - limits.FORMER_MEMBER_SILENCE_S
+        since_s = self._loop.time() - FORMER_MEMBER_SILENCE_S
         self._last_contact_s = {name: at_s for name, at_s in self._last_contact_s.items() if at_s > since_s}
         self._node.alarms.clear_except(FORMER_MEMBER, self._last_contact_s)
 

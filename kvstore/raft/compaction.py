@@ -1,14 +1,18 @@
 """Shortening the log: after a snapshot of this node, and when a snapshot from the leader replaces it."""
 
 from collections.abc import Callable
+from typing import Final
 
-from kvstore import limits, write_failures
+from kvstore import write_failures
 from kvstore.raft.context import Context
 from kvstore.raft.interfaces import Host
 from kvstore.raft.leader import Leadership
 from kvstore.raft.membership import ActiveConfiguration
 from kvstore.raft.proposals import PendingProposals
 from kvstore.storage.snapshots import SnapshotInfo
+
+# For a follower that catches up, a leader keeps a log of the snapshot's size plus this many `snapshot_log_bytes`.
+CATCH_UP_LOG_SNAPSHOT_INTERVALS: Final = 4
 
 
 class LogCompaction:
@@ -45,7 +49,7 @@ class LogCompaction:
         # A received snapshot may have taken the place of this one meanwhile, and not be applied yet.
         covered = min(info.index, context.core.applied_index)
         if lead is not None and not context.full:
-            bytes_max = info.size + limits.CATCH_UP_LOG_SNAPSHOT_INTERVALS * context.settings.snapshot_log_bytes
+            bytes_max = info.size + CATCH_UP_LOG_SNAPSHOT_INTERVALS * context.settings.snapshot_log_bytes
             if (needed := lead.oldest_index_followers_need(bytes_max)) is not None:
                 keep_bytes = max(keep_bytes, journal.bytes_since(needed) - journal.bytes_since(covered))
         journal.compact(covered, keep_bytes)

@@ -1,6 +1,6 @@
 """The settings and state shared by the components of a Raft node."""
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -13,6 +13,9 @@ from kvstore.storage.sync_latency import SyncLatency
 from kvstore.telemetry.protocol_trace import Trace, untraced
 from kvstore.transport.interfaces import Transport
 from kvstore.transport.messages import AppendReply, Message, SnapshotReply
+
+# The messages that a node keeps until its term is durable. Raft tolerates the loss of further ones.
+HELD_MESSAGES_MAX: Final = 10_000
 
 
 class RaftSettings(NamedTuple):
@@ -110,7 +113,7 @@ class Context:
         journal = self.journal
         if not journal.is_term_durable:
             # After a crash this node could vote again in the same term, or follow a deposed leader.
-            del self.held[limits.HELD_MESSAGES_MAX :]  # on a hung disk, every heartbeat adds a reply
+            del self.held[HELD_MESSAGES_MAX:]  # on a hung disk, every heartbeat adds a reply
             return
         waiting, self.held = self.held, []
         for held in waiting:

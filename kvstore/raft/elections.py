@@ -18,13 +18,17 @@ their disks, they look like a new cluster. And an unreachable member may or may 
 operator asserts that the unreachable members have no log. A member that has reported a log still blocks the election.
 """
 
-from kvstore import limits
+from typing import Final
+
 from kvstore.raft import rules
 from kvstore.raft.context import Context
 from kvstore.raft.core import CANDIDATE, LEADER
 from kvstore.storage.entry import EntryId
 from kvstore.transport.interfaces import Peer
 from kvstore.transport.messages import VoteReply, VoteRequest
+
+# How much longer than an election timeout a candidate with a slow disk waits for votes.
+SLOW_VOTES_S_MAX: Final = 10.0
 
 
 class FirstElection:
@@ -171,7 +175,7 @@ class Elections:
         if not context.journal.is_term_durable:
             return True
         # The voters' disks may be as slow as the candidate's, and a vote may have to wait for a running sync.
-        wait_s = min(2 * context.syncs.last_s, limits.SLOW_VOTES_S_MAX)
+        wait_s = min(2 * context.syncs.last_s, SLOW_VOTES_S_MAX)
         return context.core.role == CANDIDATE and context.now_s < context.syncs.last_ended_s + wait_s
 
     def _defers_to_priority(self, former_leader: str | None) -> bool:

@@ -6,6 +6,7 @@ limits, handles the replies, and reports when a write at consistency level ALL h
 
 from collections.abc import Iterable
 from operator import attrgetter
+from typing import Final
 
 import structlog
 
@@ -31,6 +32,15 @@ from kvstore.transport.messages import (
     SnapshotChunk,
     SnapshotReply,
 )
+
+# How long a follower may be silent while it loads a snapshot.
+SNAPSHOT_LOAD_S_MAX: Final = 300.0
+# With more uncommitted bytes than this, a leader blames late replies on its load, and does not step down for them.
+LIGHT_LOAD_BYTES_MAX: Final = 64 << 10
+# No entries are deferred for a follower for this time after a request from its clients.
+FOLLOWER_HAS_CLIENTS_S: Final = 0.2
+# How long a ReadIndex round waits for the majority that it was sent to, before it goes to all voters.
+READ_ROUND_REPEAT_S: Final = 0.005
 
 _logger = structlog.get_logger()
 
@@ -207,7 +217,7 @@ class Leadership:
         confirmed_s = self._majority_contact_time_s(map(_get_confirmed_s, self._voters))
         if max(confirmed_s, self._keepalive_received_s, *(each.busy_s for each in self._voters)) >= since_s:
             return False
-        return context.journal.bytes_since(context.core.commit_index) <= limits.LIGHT_LOAD_BYTES_MAX
+        return context.journal.bytes_since(context.core.commit_index) <= LIGHT_LOAD_BYTES_MAX
 
     def confirmed_s(self) -> float:
         """A lower bound on the monotonic time at which a majority last confirmed this node as leader.
@@ -283,7 +293,7 @@ class Leadership:
             if progress.snapshot is None:
                 index, patience_s = progress.match, context.settings.election_s_min
             else:
-                index, patience_s = progress.snapshot.info.index, limits.SNAPSHOT_LOAD_S_MAX
+                index, patience_s = progress.snapshot.info.index, SNAPSHOT_LOAD_S_MAX
             is_alive = context.transport.peer(peer) is not None and self.silence_s(peer) <= patience_s
             if not is_alive or not progress.room:
                 continue  # waiting for it would fill this node's disk
@@ -426,7 +436,7 @@ class Leadership:
         for name, progress in self._followers:
             if peer in (name, None):
                 deferred = deferred or self.thrifty.defers_commit(progress)
-                progress.has_clients_until_s = self._context.now_s + limits.FOLLOWER_HAS_CLIENTS_S
+                progress.has_clients_until_s = self._context.now_s + FOLLOWER_HAS_CLIENTS_S
         if peer is not None and not deferred:
             self._send_commit_notice(peer)
         elif deferred or self._context.core.commit_index > self._sent_commit:
@@ -670,7 +680,7 @@ class Leadership:
         if to_all := now_s >= self._round_to_all_at:
             self._round_to_all_at = now_s + self._context.settings.heartbeat_s
         else:
-            self._repeat_round_at = now_s + limits.READ_ROUND_REPEAT_S
+            self._repeat_round_at = now_s + READ_ROUND_REPEAT_S
         for peer in self.peers:
             if to_all or peer in responders:
                 self._context.send(peer, ReadRound(self.term, number))

@@ -13,9 +13,12 @@ is the same.
 from collections.abc import Iterable
 from typing import Final
 
-from kvstore import limits
 from kvstore.raft.context import Context
 from kvstore.raft.progress import Progress
+
+# The largest entry that is deferred for a follower, and for how long.
+THRIFTY_ENTRY_BYTES_MAX: Final = 32 << 10
+THRIFTY_DELAY_S_MAX: Final = 0.025
 
 _NEVER: Final = float("inf")
 
@@ -38,8 +41,8 @@ class ThriftyReplication:
     def on_append(self, gap_s: float) -> None:
         """Add the log's new last entry to the batch, or end the batch. `gap_s` is the time since the previous entry."""
         context = self._context
-        self.batch_at = self._batch_s + limits.THRIFTY_DELAY_S_MAX
-        is_large = len(context.journal.entries[-1].command) > limits.THRIFTY_ENTRY_BYTES_MAX
+        self.batch_at = self._batch_s + THRIFTY_DELAY_S_MAX
+        is_large = len(context.journal.entries[-1].command) > THRIFTY_ENTRY_BYTES_MAX
         is_last_before_deadline = context.now_s + gap_s >= self.batch_at
         if is_large or is_last_before_deadline:
             self.end_batch()

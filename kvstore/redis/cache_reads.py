@@ -7,6 +7,7 @@ over once, and a cache without writes soon costs none. Reads never wait for a re
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from typing import Final
 
 from kvstore import limits
 from kvstore.errors import KvError
@@ -15,6 +16,10 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import Record
 from kvstore.node.store import NodeStore
 from kvstore.state.databases import database_of
+
+# Reads are collected for this time, and then reported in batches of this size.
+REDIS_TOUCH_DELAY_S: Final = 0.01
+REDIS_TOUCHED_KEYS_MAX: Final = 500
 
 
 class CacheReads:
@@ -37,7 +42,7 @@ class CacheReads:
 
     def _read(self, key: bytes, level: Level) -> Record | None:
         cache = self._store.machine.caches.get(database_of(key))
-        if cache is not None and cache.is_cold(key) and len(self._keys) < limits.REDIS_TOUCHED_KEYS_MAX:
+        if cache is not None and cache.is_cold(key) and len(self._keys) < REDIS_TOUCHED_KEYS_MAX:
             self._keys[key] = None
             if self._reporting is None:
                 self._reporting = self._loop.create_task(self._report())
@@ -46,7 +51,7 @@ class CacheReads:
     async def _report(self) -> None:
         try:
             while self._keys:
-                await asyncio.sleep(limits.REDIS_TOUCH_DELAY_S)
+                await asyncio.sleep(REDIS_TOUCH_DELAY_S)
                 keys, self._keys, auth = tuple(self._keys), {}, self._store.auth
                 batch = commands.atomic_batch((), [steps.Touch(keys)])
                 op = commands.checked(batch, auth.revision if auth.enabled else 0)

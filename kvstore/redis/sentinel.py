@@ -21,6 +21,12 @@ from kvstore.config import Address, parse_address
 from kvstore.model.membership import Configuration, Member
 from kvstore.transport.interfaces import Peer
 
+# Discovery waits for an election for up to 1 s.
+SENTINEL_ELECTION_POLL_S: Final = 0.025
+SENTINEL_ELECTION_POLLS_MAX: Final = 40
+# A gap between two checks from which on the process counts as paused, and its clients may have failed over.
+SENTINEL_PAUSE_S_MIN: Final = 1.0
+
 ODOWN: Final = b"+odown"
 NEW_EPOCH: Final = b"+new-epoch"
 SWITCH_MASTER: Final = b"+switch-master"
@@ -144,10 +150,10 @@ class Sentinel:
 
     async def elected_master(self) -> Instance | None:
         """`master`, after waiting briefly for an election: a client that finds no master backs off for much longer."""
-        for _ in range(limits.SENTINEL_ELECTION_POLLS_MAX):
+        for _ in range(SENTINEL_ELECTION_POLLS_MAX):
             if self.master() is not None or self._ready() is not None:
                 break
-            await asyncio.sleep(limits.SENTINEL_ELECTION_POLL_S)
+            await asyncio.sleep(SENTINEL_ELECTION_POLL_S)
         return self.master()
 
     def may_have_failed_over(self, now_s: float) -> bool:
@@ -159,7 +165,7 @@ class Sentinel:
         """Until `close`, report each event, and each time that this node stops serving."""
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(limits.SENTINEL_CHECK_S, self.monitor, on_event, on_cut_off)
-        due_s, self._check_due_s = self._check_due_s, loop.time() + limits.SENTINEL_PAUSE_S_MIN
+        due_s, self._check_due_s = self._check_due_s, loop.time() + SENTINEL_PAUSE_S_MIN
         if loop.time() > due_s:
             self._paused_until_s = self._check_due_s  # input from the pause is read over several turns
         was_ready, self._was_ready = self._was_ready, self._ready() is None

@@ -27,6 +27,9 @@ from kvstore.telemetry.slow_requests import SlowRequests
 from kvstore.tls.reloader import CertificateReloader
 from kvstore.util.tcp_keepalive import enable_keepalive
 
+# A connection ends once the client's machine has been silent for so long, although it was probed.
+REDIS_KEEPALIVE_S: Final = 120
+
 # In this last part of `shutdown_s` no command begins, so that the replies to those that were executed can leave.
 _LAST_REPLIES_SHARE: Final = 0.25
 
@@ -162,7 +165,7 @@ class _Admitted(Connection):
         self._connections[self] = None
         if (sock := transport.get_extra_info("socket")) is not None:
             # A peer that has vanished without closing must not keep its place for ever.
-            enable_keepalive(sock, limits.REDIS_KEEPALIVE_S)
+            enable_keepalive(sock, REDIS_KEEPALIVE_S)
 
     def _release(self, connection: Connection) -> None:
         self._connections.pop(connection, None)

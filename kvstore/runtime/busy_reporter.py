@@ -15,6 +15,7 @@ import socket
 import subprocess
 import sys
 from pathlib import Path
+from typing import Final
 
 import structlog
 
@@ -26,12 +27,18 @@ from kvstore.tls.certificates import ServerFiles
 from kvstore.transport import framing
 from kvstore.transport.peers import PeerTransport
 
+# How often reports are sent.
+BUSY_REPORTS_PER_TIMEOUT_MIN: Final = 5
+BUSY_REPORT_INTERVAL_S_MAX: Final = 0.06
+BUSY_TICKS_PER_INTERVAL: Final = 1.5  # above 1, so that a timer that is a little late causes no report
+BUSY_REPORTER_RESTART_S: Final = 1.0
+
 log = structlog.get_logger()
 
 
 def report_interval_s(election_s_min: float) -> float:
     """The time between two reports. The first one of a long turn can take twice as long."""
-    return min(election_s_min / limits.BUSY_REPORTS_PER_TIMEOUT_MIN, limits.BUSY_REPORT_INTERVAL_S_MAX)
+    return min(election_s_min / BUSY_REPORTS_PER_TIMEOUT_MIN, BUSY_REPORT_INTERVAL_S_MAX)
 
 
 class BusyReporter:
@@ -48,7 +55,7 @@ class BusyReporter:
         self._transport = transport
         self._tls = None if tls is None else (tls.ca, tls.cert, tls.key, tls.version_min)
         self._interval_s = report_interval_s(election_s_min)
-        self.tick_interval_s = self._interval_s / limits.BUSY_TICKS_PER_INTERVAL
+        self.tick_interval_s = self._interval_s / BUSY_TICKS_PER_INTERVAL
         self._child: subprocess.Popen[bytes] | None = None
         self._channel: socket.socket | None = None  # None unless the child is running
         self._start_at_s = 0.0
@@ -88,7 +95,7 @@ class BusyReporter:
         self._notify_child()
 
     def _start_child(self) -> None:
-        self._start_at_s = self._loop.time() + limits.BUSY_REPORTER_RESTART_S
+        self._start_at_s = self._loop.time() + BUSY_REPORTER_RESTART_S
         # Without site-packages (-S) it starts sooner and is smaller. The event loop's own way to start a process would
         # copy this one's page tables, which takes long with much data.
         command = [sys.executable, "-S", "-P", "-m", busy_reporter_child.__name__, str(os.getpid())]

@@ -15,11 +15,22 @@ import sys
 import time
 from collections.abc import Callable
 from itertools import chain, starmap
+from typing import Final
 
 import structlog
 
 from kvstore import limits
 from kvstore.util import slices
+
+# The cycle collector's scans of new objects.
+GC_INTERVAL_S: Final = 0.2
+GC_NEW_OBJECTS_MIN: Final = 2_000  # fewer are not scanned yet
+GC_NEW_OBJECTS_MAX: Final = 20_000  # so many are scanned at once, by Python's own schedule
+GC_NEW_ELEMENTS_MAX: Final = 400_000  # in new lists; more are frozen without a scan
+# The growth of a process, beyond that of its data, that causes a scan of all objects.
+GC_GROWTH_MEMORY_SHARE: Final = 0.125
+GC_GROWTH_BYTES_MAX: Final = 512 << 20
+GC_GARBAGE_BLOCKS_MIN: Final = 100_000  # a scan that frees so many allocations is repeated without further growth
 
 log = structlog.get_logger()
 
@@ -31,7 +42,7 @@ def peak_resident_bytes() -> int:
 
 def raise_threshold() -> None:
     """Make Python's own schedule scan less often: reference counting frees requests, and the rest is rarely garbage."""
-    gc.set_threshold(limits.GC_NEW_OBJECTS_MAX, *gc.get_threshold()[1:])
+    gc.set_threshold(GC_NEW_OBJECTS_MAX, *gc.get_threshold()[1:])
 
 
 def _new_objects() -> int:
@@ -49,9 +60,9 @@ def _new_list_elements() -> int:
 
 def collect_new_objects() -> None:
     """Scan and freeze the objects that are not frozen yet."""
-    if _new_list_elements() > limits.GC_NEW_ELEMENTS_MAX:  # the copies for large replies: too slow to scan
+    if _new_list_elements() > GC_NEW_ELEMENTS_MAX:  # the copies for large replies: too slow to scan
         gc.freeze()
-    elif _new_objects() >= limits.GC_NEW_OBJECTS_MIN:
+    elif _new_objects() >= GC_NEW_OBJECTS_MIN:
         gc.collect()
         gc.freeze()
 
@@ -62,7 +73,7 @@ class GarbageCollector:
     """
 
     def __init__(self, memory_bytes: int, data_bytes: Callable[[], int], failed_bytes: Callable[[], int]) -> None:
-        self._growth_bytes_max = min(int(memory_bytes * limits.GC_GROWTH_MEMORY_SHARE), limits.GC_GROWTH_BYTES_MAX)
+        self._growth_bytes_max = min(int(memory_bytes * GC_GROWTH_MEMORY_SHARE), GC_GROWTH_BYTES_MAX)
         self._data_bytes = data_bytes
         self._failed_bytes = failed_bytes
         self._peak_data_bytes = 0
@@ -74,7 +85,7 @@ class GarbageCollector:
         """Collect until cancelled."""
         gc.freeze()  # everything that is loaded by now stays
         while True:
-            await asyncio.sleep(limits.GC_INTERVAL_S)
+            await asyncio.sleep(GC_INTERVAL_S)
             await slices.take(limits.TURN_ITEMS_MAX)  # a turn without other long work
             if self.is_full_collection_due():
                 self.collect_all()
@@ -101,7 +112,7 @@ class GarbageCollector:
         after = sys.getallocatedblocks()
         log.info("full_collection", ms=round(1000 * (time.monotonic() - began_s)), blocks=after, freed=before - after)
         self._freed_blocks_max = max(self._freed_blocks_max, before - after)
-        if self._freed_blocks_max >= limits.GC_GARBAGE_BLOCKS_MIN:
+        if self._freed_blocks_max >= GC_GARBAGE_BLOCKS_MIN:
             self._due_at_blocks = after + max(self._freed_blocks_max, after // 2)
 
     def _overhead_bytes(self) -> int:

@@ -3,9 +3,12 @@
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from typing import Final
 
-from kvstore import limits
 from kvstore.telemetry.metrics import Metrics
+
+# For how long the largest lag of the event loop is kept.
+LOOP_LAG_RECENT_S: Final = 300.0
 
 _BUCKETS = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
 
@@ -42,7 +45,7 @@ class LoopLag:
         while peaks and peaks[-1][1] <= lag:
             peaks.pop()
         peaks.append((now, lag))
-        while peaks[0][0] < now - limits.LOOP_LAG_RECENT_S:
+        while peaks[0][0] < now - LOOP_LAG_RECENT_S:
             peaks.popleft()
         self.start()
         self._on_sample()

@@ -20,6 +20,14 @@ from kvstore.node.node import Node
 from kvstore.storage.disk import Disk, read_file, write_file_atomically
 from kvstore.util.shrinkage import ShrinkDetector
 
+# Memory is returned only once the state has shrunk by this much.
+RECLAIM_MEMORY_BYTES_MIN: Final = 8 << 20
+# Returning memory stalls a process for about 0.1 s for each GiB. So it is done in steps while data is being deleted,
+# and not for more than the maximum at once.
+RECLAIM_MEMORY_CHECK_S: Final = 0.5
+RECLAIM_MEMORY_STEP_BYTES: Final = 128 << 20
+RECLAIM_MEMORY_BYTES_MAX: Final = 1 << 30
+
 log = structlog.get_logger("kvstore.server")
 
 INITIAL_SIZE_FILE: Final = "initial_data_bytes"
@@ -144,11 +152,11 @@ async def trim_heap() -> None:
 
 async def return_free_memory(used_bytes: Callable[[], int]) -> None:
     """Calls `trim_heap` whenever `used_bytes` has shrunk."""
-    shrinkage = ShrinkDetector(limits.RECLAIM_MEMORY_BYTES_MIN, used_bytes())
+    shrinkage = ShrinkDetector(RECLAIM_MEMORY_BYTES_MIN, used_bytes())
     while True:
-        await asyncio.sleep(limits.RECLAIM_MEMORY_CHECK_S)
-        due = shrinkage.has_shrunk(used_bytes()) or shrinkage.freed_bytes >= limits.RECLAIM_MEMORY_STEP_BYTES
-        if due and shrinkage.freed_bytes <= limits.RECLAIM_MEMORY_BYTES_MAX:
+        await asyncio.sleep(RECLAIM_MEMORY_CHECK_S)
+        due = shrinkage.has_shrunk(used_bytes()) or shrinkage.freed_bytes >= RECLAIM_MEMORY_STEP_BYTES
+        if due and shrinkage.freed_bytes <= RECLAIM_MEMORY_BYTES_MAX:
             shrinkage.reset(used_bytes())
             await trim_heap()
 

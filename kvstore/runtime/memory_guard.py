@@ -12,13 +12,23 @@ import asyncio
 import math
 import os
 from collections.abc import Callable, Iterable
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvstore import limits
 from kvstore.node.admission.quota import format_mib
 from kvstore.node.node import Node
 from kvstore.runtime import memory
 from kvstore.runtime.memory import MemoryLimit
+
+# The margin is a share of the limit, and a step is a share of the margin.
+MEMORY_MARGIN_SHARE: Final = 0.15
+MEMORY_MARGIN_BYTES_MAX: Final = 512 << 20
+MEMORY_MARGIN_STEP_SHARE: Final = 0.25
+MEMORY_OWN_SHARE_MIN: Final = 0.15
+MEMORY_SMALL_NODE_CHECK_S: Final = 0.5  # while no limit applies to the node (MG2)
+MEMORY_LIMITS_REREAD_S: Final = 5.0
+# How often free pages are returned while memory is low.
+LOW_MEMORY_TRIM_S: Final = 2.0
 
 
 class _Shortage(NamedTuple):
@@ -29,12 +39,12 @@ class _Shortage(NamedTuple):
 
 
 def _margin_bytes(limit: MemoryLimit) -> int:
-    return min(int(limit.total_bytes * limits.MEMORY_MARGIN_SHARE), limits.MEMORY_MARGIN_BYTES_MAX)
+    return min(int(limit.total_bytes * MEMORY_MARGIN_SHARE), MEMORY_MARGIN_BYTES_MAX)
 
 
 def tightest_limit(candidates: Iterable[MemoryLimit], resident_bytes: int) -> MemoryLimit | None:
     """The limit that is nearest to its margin, among those that apply to a node of `resident_bytes` (MG2)."""
-    relevant = (each for each in candidates if resident_bytes >= each.total_bytes * limits.MEMORY_OWN_SHARE_MIN)
+    relevant = (each for each in candidates if resident_bytes >= each.total_bytes * MEMORY_OWN_SHARE_MIN)
     return min(relevant, key=lambda limit: limit.available_bytes - _margin_bytes(limit), default=None)
 
 
@@ -49,7 +59,7 @@ class ShortageDetector:
         if limit is None or limit.available_bytes >= _margin_bytes(limit):
             self._shortage = None
             return False
-        step_bytes = _margin_bytes(limit) * limits.MEMORY_MARGIN_STEP_SHARE
+        step_bytes = _margin_bytes(limit) * MEMORY_MARGIN_STEP_SHARE
         if self._shortage is None or limit.available_bytes < self._shortage.available_bytes - step_bytes:
             self._shortage = _Shortage(limit.available_bytes, data_bytes)
         return limit.available_bytes < step_bytes or data_bytes > self._shortage.data_bytes - step_bytes
@@ -80,18 +90,18 @@ class MemoryGuard:
         detector, now = ShortageDetector(), asyncio.get_running_loop().time
         lowest_bytes, read_at, trim_at, is_small = 0, -math.inf, -math.inf, False
         while True:
-            await asyncio.sleep(limits.MEMORY_SMALL_NODE_CHECK_S if is_small else limits.MEMORY_CHECK_S)
+            await asyncio.sleep(MEMORY_SMALL_NODE_CHECK_S if is_small else limits.MEMORY_CHECK_S)
             resident, limit = self.resident_bytes(), None
             # A small node reads the system's figures rarely, only to notice that a limit was lowered.
-            if resident >= lowest_bytes * limits.MEMORY_OWN_SHARE_MIN or now() >= read_at:
-                found, read_at = self.current_limits(), now() + limits.MEMORY_LIMITS_REREAD_S
+            if resident >= lowest_bytes * MEMORY_OWN_SHARE_MIN or now() >= read_at:
+                found, read_at = self.current_limits(), now() + MEMORY_LIMITS_REREAD_S
                 lowest_bytes, limit = min(each.total_bytes for each in found), tightest_limit(found, resident)
             is_small = limit is None
             is_low = detector.is_low(limit, self._node.machine.data_bytes)
             await self._node.low_memory.report(_describe(limit, resident) if is_low and limit else None)
             if is_low and now() >= trim_at:  # freed buffers may be all that is missing
                 await memory.trim_heap()
-                trim_at = now() + limits.LOW_MEMORY_TRIM_S
+                trim_at = now() + LOW_MEMORY_TRIM_S
 
 
 def _describe(limit: MemoryLimit, resident_bytes: int) -> str:

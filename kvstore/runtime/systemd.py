@@ -9,10 +9,15 @@ import os
 import socket
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 import structlog
 
 from kvstore import limits
+
+# systemd waits for a starting node this long while it has no leader, and this long in all.
+START_LEADERLESS_S_MAX: Final = 5.0
+START_CATCH_UP_S_MAX: Final = 300.0
 
 log = structlog.get_logger()
 
@@ -30,13 +35,13 @@ async def report_start(
 ) -> None:
     """Send READY=1 when the start is over. Until the node can serve, `systemctl status` shows the reason."""
     now_s = asyncio.get_running_loop().time
-    leaderless_s_max = max(limits.START_LEADERLESS_S_MAX, limits.UNAVAILABLE_AFTER_ELECTIONS * election_s)
+    leaderless_s_max = max(START_LEADERLESS_S_MAX, limits.UNAVAILABLE_AFTER_ELECTIONS * election_s)
     began_s = leader_seen_s = now_s()
     sent = ""
     while (reason := not_ready()) is not None:
         if has_leader():
             leader_seen_s = now_s()
-        is_over = now_s() - leader_seen_s >= leaderless_s_max or now_s() - began_s >= limits.START_CATCH_UP_S_MAX
+        is_over = now_s() - leader_seen_s >= leaderless_s_max or now_s() - began_s >= START_CATCH_UP_S_MAX
         message = f"STATUS=not ready: {reason}" + ("\nREADY=1" if is_over else "")
         if message != sent:
             send(sent := message)

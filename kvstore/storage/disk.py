@@ -12,10 +12,13 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Protocol
+from typing import Final, Protocol
 
 from kvstore import limits
 from kvstore.util import file_calls
+
+# A larger file that was removed is closed in a thread.
+CLOSE_IN_PLACE_BYTES_MAX: Final = limits.SEGMENT_BYTES
 
 
 class File(Protocol):
@@ -133,7 +136,7 @@ class OsFile:
         """
         with suppress(OSError):
             status = os.fstat(self._fd)
-            if status.st_nlink == 0 and status.st_size > limits.CLOSE_IN_PLACE_BYTES_MAX:
+            if status.st_nlink == 0 and status.st_size > CLOSE_IN_PLACE_BYTES_MAX:
                 threading.Thread(target=os.close, args=(self._fd,), name="close", daemon=True).start()
                 return
         os.close(self._fd)

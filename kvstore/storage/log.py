@@ -14,13 +14,17 @@ from itertools import accumulate, islice
 from operator import attrgetter
 from typing import Final, overload
 
-from kvstore import limits
 from kvstore.encryption.cipher import Cipher
 from kvstore.errors import CorruptData
 from kvstore.storage import journal_format as form
 from kvstore.storage.disk import Disk
 from kvstore.storage.entry import CONFIGURATION, NOOP, EntryId, LogEntry
 from kvstore.storage.journal_format import ENTRY_OVERHEAD_BYTES
+
+# As shares of a segment: the committed log that stays in memory, and the blocks in which the rest is read from disk.
+LOG_TAIL_SEGMENT_SHARE: Final = 1 / 4
+LOG_BLOCK_SEGMENT_SHARE: Final = 1 / 64
+LOG_CACHED_BLOCKS_MAX: Final = 2
 
 _get_index: Final = attrgetter("index")
 _get_base_index: Final = attrgetter("base_index")
@@ -54,8 +58,8 @@ class Log(Sequence[LogEntry]):
         self.first_index = tail[0].index
         self.last_index = tail[-1].index
         self._evicts = evicts
-        self._tail_bytes_min = int(segment_bytes * limits.LOG_TAIL_SEGMENT_SHARE)
-        self._block_bytes_min = int(segment_bytes * limits.LOG_BLOCK_SEGMENT_SHARE)
+        self._tail_bytes_min = int(segment_bytes * LOG_TAIL_SEGMENT_SHARE)
+        self._block_bytes_min = int(segment_bytes * LOG_BLOCK_SEGMENT_SHARE)
         # The cumulative log size at each entry, so that the size of any range is one subtraction.
         self._sizes = array("Q", [0])
         self._blocks: list[_Block] = []
@@ -150,7 +154,7 @@ class Log(Sequence[LogEntry]):
         block, cached = self._blocks[following - 1], self._cached_blocks
         entries = cached.pop(block.base_index, None) or self._read_block(block, self._blocks[following].base_index)
         cached[block.base_index] = entries
-        if len(cached) > limits.LOG_CACHED_BLOCKS_MAX:
+        if len(cached) > LOG_CACHED_BLOCKS_MAX:
             del cached[next(iter(cached))]
         return entries
 

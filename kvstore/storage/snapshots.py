@@ -37,6 +37,8 @@ from kvstore.storage.entry import EntryId
 from kvstore.storage.journal_format import CORRUPTION_ADVICE
 from kvstore.storage.segments import DISK_FULL_ERRNOS
 
+SNAPSHOT_UNSYNCED_BYTES_MAX: Final = 4 << 20  # of a snapshot that is being written
+
 MAGIC: Final = b"kvsnap\r\n"
 FORMAT_VERSION: Final = 1
 _NEWER_VERSION_ADVICE: Final = "Start the version of kvstore that wrote it, or a later one."
@@ -385,7 +387,7 @@ class SnapshotWriter(_TemporarySnapshot):
     def _write(self, data: bytes) -> None:
         try:
             self._require_open_file().pwrite(data, self._offset)
-            if self._offset - self._synced_bytes >= limits.SNAPSHOT_UNSYNCED_BYTES_MAX:
+            if self._offset - self._synced_bytes >= SNAPSHOT_UNSYNCED_BYTES_MAX:
                 self._store.sync_partial(self._path)
                 self._synced_bytes = self._offset
         except OSError as error:

@@ -5,6 +5,10 @@ from typing import Final
 
 from kvstore import limits
 
+# The syncs by which `kv doctor` judges a disk.
+LATEST_SYNCS_MAX: Final = 100
+LATEST_SYNCS_S_MAX: Final = 300.0
+
 # After an overdue sync, the next one is presumed overdue too if it begins within this time. Otherwise a disk whose
 # syncs all take 5 s would count as healthy during the first seconds of each.
 _PROBATION_S: Final = 1.0
@@ -19,7 +23,7 @@ class SyncLatency:
         self.last_ended_s = float("-inf")
         self._excused_until_s = float("-inf")
         self._began_s: float | None = None  # of the running sync
-        self._latest: deque[tuple[float, float]] = deque(maxlen=limits.LATEST_SYNCS_MAX)  # start and end of each
+        self._latest: deque[tuple[float, float]] = deque(maxlen=LATEST_SYNCS_MAX)  # start and end of each
 
     def begin(self, now_s: float) -> None:
         """Record the start of a sync."""
@@ -51,6 +55,6 @@ class SyncLatency:
 
     def longest_recent_sync_s(self, now_s: float) -> float:
         """The duration of the longest recent sync, including a running one; 0 if there was none."""
-        since_s = now_s - limits.LATEST_SYNCS_S_MAX
+        since_s = now_s - LATEST_SYNCS_S_MAX
         completed_s = (end - start for start, end in self._latest if end >= since_s)
         return max([self.running_s(now_s), *completed_s])

@@ -10,12 +10,15 @@ import asyncio
 import ssl
 from collections.abc import Callable
 from time import thread_time
+from typing import Final
 
 from kvstore import limits
 from kvstore.errors import LocalError
 from kvstore.tls.counts import ListenerName, TlsCounts
 from kvstore.tls.reasons import CROWDED
 from kvstore.tls.stream import TlsStream
+
+TLS_HELLOS_TURN_S_MAX: Final = 0.03  # of processor time, at one listener in one turn of the event loop
 
 
 class HandshakeFailed(LocalError):
@@ -84,7 +87,7 @@ class TlsListener:
     def _answer_hellos(self) -> None:
         self._turn_scheduled = False
         # Bounded in time and not in number, because a signature takes ten times as long with some keys as with others.
-        until = thread_time() + limits.TLS_HELLOS_TURN_S_MAX
+        until = thread_time() + TLS_HELLOS_TURN_S_MAX
         while self._queued and thread_time() < until:
             stream = next(iter(self._queued))
             self._pending[stream] = self._pending.pop(stream)  # its wait does not make it the oldest

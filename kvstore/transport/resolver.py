@@ -10,11 +10,18 @@ import socket
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from aiohappyeyeballs import AddrInfoType, start_connection
 
 from kvstore import limits
+
+# How long an attempt to connect waits for the lookup of a name.
+PEER_LOOKUP_S_MAX: Final = 1.0
+# The same, if it has the result of an earlier lookup.
+PEER_REFRESH_S_MAX: Final = 0.1
+# The delay before the host's next address is tried as well.
+PEER_NEXT_ADDRESS_S: Final = 0.25
 
 ProtocolFactory = Callable[[], asyncio.Protocol]
 
@@ -93,15 +100,15 @@ class NameConnector:
                 target=self._look_up, args=(asyncio.get_running_loop(),), name=f"lookup {self._host}", daemon=True
             ).start()
         with suppress(TimeoutError):
-            async with asyncio.timeout(limits.PEER_REFRESH_S_MAX if self._addresses else limits.PEER_LOOKUP_S_MAX):
+            async with asyncio.timeout(PEER_REFRESH_S_MAX if self._addresses else PEER_LOOKUP_S_MAX):
                 await self._lookup.wait()
         if not self._addresses:
             raise OSError(f"cannot look up {self._host}: {self._problem}")
-        return limits.PEER_DIAL_S_MAX + limits.PEER_NEXT_ADDRESS_S * (len(self._addresses) - 1)
+        return limits.PEER_DIAL_S_MAX + PEER_NEXT_ADDRESS_S * (len(self._addresses) - 1)
 
     async def connect(self, factory: ProtocolFactory) -> None:
         """See Connector. The first address that accepts is used, with IPv6 and IPv4 tried in turn (RFC 8305)."""
-        sock = await start_connection(self._addresses, happy_eyeballs_delay=limits.PEER_NEXT_ADDRESS_S)
+        sock = await start_connection(self._addresses, happy_eyeballs_delay=PEER_NEXT_ADDRESS_S)
         transport, placeholder = await asyncio.get_running_loop().create_connection(_Placeholder, sock=sock)
         placeholder.hand_over(transport, factory)
 

@@ -2,7 +2,8 @@
 
 from typing import Any, Final
 
-from kvstore import limits
+# Disk space and memory are returned once the state has shrunk by this share of its peak.
+RECLAIM_SHARE_MIN: Final = 0.2
 
 # A dict or set that has just grown takes at most this much for each item.
 _TABLE_ITEM_BYTES_MAX: Final = 128
@@ -42,4 +43,4 @@ class ShrinkDetector:
         """Records a periodic sample. True until `reset` once space is worth returning."""
         falling = self._last - size >= self._bytes_min // 8 + 1
         self._peak, self._last = max(self._peak, size), size
-        return not falling and self.freed_bytes >= max(self._bytes_min, self._peak * limits.RECLAIM_SHARE_MIN)
+        return not falling and self.freed_bytes >= max(self._bytes_min, self._peak * RECLAIM_SHARE_MIN)

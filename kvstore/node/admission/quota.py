@@ -36,6 +36,11 @@ from kvstore.state.machine import MachineOwner
 from kvstore.state.records import KEY_OVERHEAD_BYTES
 from kvstore.state.stream_types import CONSUMER_BYTES, PENDING_EVENT_BYTES
 
+# Above a bound on stored data, locks and consumers each have a reserve of this share of it.
+RESERVE_SHARE: Final = 0.03
+RESERVE_BYTES_MIN: Final = 4 << 20
+RESERVE_JOB_RECORDS_FACTOR: Final = 1.5  # records of jobs that were popped already may exceed it
+
 _WHOLE_STORE_SCOPE: Final = 0
 """The scope of the bound on the whole store; other scopes are database numbers."""
 # Upper estimates of what a step adds beyond its own bytes: for a new collection, and for each of its elements.
@@ -72,13 +77,13 @@ class _ReserveSpace:
         self._lowest = size
         self._growth = 0
         self._new_record_bytes = 0  # admitted since `observe`
-        self._bytes_max = max(int(bytes_max * limits.RESERVE_SHARE), limits.RESERVE_BYTES_MIN)
+        self._bytes_max = max(int(bytes_max * RESERVE_SHARE), RESERVE_BYTES_MIN)
         self._record_bytes_max = 0
 
     def observe(self, size: int, handout_bytes: int) -> None:
         self._lowest = min(self._lowest, size)
         self._growth, self._new_record_bytes = size - self._lowest, 0
-        self._record_bytes_max = int(self._bytes_max * limits.RESERVE_JOB_RECORDS_FACTOR) + handout_bytes
+        self._record_bytes_max = int(self._bytes_max * RESERVE_JOB_RECORDS_FACTOR) + handout_bytes
 
     def admits(self, exemption: _Exemption, size: int) -> bool:
         if exemption is _Exemption.LOCK:

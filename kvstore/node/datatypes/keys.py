@@ -22,6 +22,12 @@ from kvstore.state.inventory import Counts, Position
 from kvstore.state.machine import Machine
 from kvstore.state.past import Overrides
 
+# The copies of large keys that are being dumped: how many are kept, and for how long.
+DUMP_COPIES_MAX: Final = 16
+DUMP_COPY_KEPT_S: Final = 60.0
+# What one request of a delete in parts may remove.
+DELETE_PART_BYTES_MAX: Final = 16 << 20
+
 _CopyId = tuple[Position, int]
 
 # The cost of describing one key, in items of `kvstore.util.slices`.
@@ -54,9 +60,9 @@ class DumpCopyCache(MutableMapping[_CopyId, Copy]):
 
     def __setitem__(self, name: _CopyId, copy: Copy) -> None:
         self.pop(name, None)
-        if len(self) >= limits.DUMP_COPIES_MAX:
+        if len(self) >= DUMP_COPIES_MAX:
             del self[next(iter(self))]
-        self._copies[name] = copy, asyncio.get_running_loop().call_later(limits.DUMP_COPY_KEPT_S, self.pop, name)
+        self._copies[name] = copy, asyncio.get_running_loop().call_later(DUMP_COPY_KEPT_S, self.pop, name)
 
     def __delitem__(self, name: _CopyId) -> None:
         self._copies.pop(name)[1].cancel()
@@ -176,7 +182,7 @@ def next_to_delete(start: bytes, end: bytes | None) -> Query[tuple[list[bytes], 
 
     def run(state: State) -> tuple[list[bytes], int]:
         names: list[bytes] = []
-        room = limits.DELETE_PART_BYTES_MAX
+        room = DELETE_PART_BYTES_MAX
         for info in inventory.page(state.machine, Position(start), end, limits.DELETE_PART_KEYS_MAX)[0]:
             room -= info.memory_bytes
             if names and room < 0:

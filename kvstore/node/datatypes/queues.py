@@ -20,6 +20,9 @@ from kvstore.node.datatypes.blocking import Interruptible, uninterrupted
 from kvstore.node.store import NodeStore
 from kvstore.util import slices
 
+# Blocked clients of one queue whose pops are in flight together.
+QUEUE_WOKEN_MAX: Final = 128
+
 T = TypeVar("T")
 
 _POP_COST_ITEMS: Final = 32
@@ -100,7 +103,7 @@ class Waiters:
             collection = self._store.machine.collections.get(name) if queue else None
             if not queue or collection is None:
                 continue
-            elements = min(len(collection), limits.QUEUE_WOKEN_MAX)
+            elements = min(len(collection), QUEUE_WOKEN_MAX)
             for waiter in queue:
                 if waiter.kind != collection.kind:
                     continue

@@ -14,13 +14,19 @@ from typing import Any, Final
 
 import structlog
 
-from kvstore import limits
 from kvstore.model import features
 from kvstore.node import peer_api
 from kvstore.node.base.calls import CALL_ERRORS, MalformedResponse, NotSent
 from kvstore.node.base.context import NodeContext
 from kvstore.node.local.subscriber_counts import Row, Source, SubscriberCounts, Table
 from kvstore.node.peer_api import EMPTY, Empty, SubscribersReport, SubscribersResponse
+
+SUBSCRIBERS_REPORT_S: Final = 1.0
+SUBSCRIBERS_REPORT_ITEMS_MAX: Final = 256
+SUBSCRIBERS_REMOVAL_DELAY_S: Final = 0.02
+SUBSCRIBERS_SILENCE_S_MAX: Final = 3.0
+SUBSCRIBERS_REFRESH_S_MAX: Final = 0.5  # how long PUBSUB waits for another member
+SUBSCRIBERS_TABLE_BYTES_MAX: Final = 32 << 20  # of one other member; its further channels are not counted
 
 log = structlog.get_logger()
 
@@ -44,7 +50,7 @@ class _Outbox:
     def take(self) -> Iterator[tuple[bytes, bool]]:
         """The names for one report."""
         items = 0
-        while self.names and items < limits.SUBSCRIBERS_REPORT_ITEMS_MAX:
+        while self.names and items < SUBSCRIBERS_REPORT_ITEMS_MAX:
             (name, is_pattern), _ = self.names.popitem(last=False)
             self.taken_total += 1
             items += _PATTERN_ITEMS if is_pattern else 1
@@ -98,12 +104,12 @@ class SubscriberReports:
     def _tick(self) -> None:
         """Rule RS2."""
         for member, reported_at in list(self._reported_at.items()):
-            if member in self._counts.tables and self._loop.time() - reported_at > limits.SUBSCRIBERS_SILENCE_S_MAX:
+            if member in self._counts.tables and self._loop.time() - reported_at > SUBSCRIBERS_SILENCE_S_MAX:
                 self.forget(member)
         if self._own_tables():
             for member in self._members():
                 self._report_soon(member)
-        self._timer = self._loop.call_later(limits.SUBSCRIBERS_REPORT_S, self._tick) if self._counts.tables else None
+        self._timer = self._loop.call_later(SUBSCRIBERS_REPORT_S, self._tick) if self._counts.tables else None
 
     # -- sending
 
@@ -112,13 +118,13 @@ class SubscriberReports:
 
     def _on_update(self, source: Source, rows: Sequence[Row] | None) -> None:
         if rows and self._timer is None:
-            self._timer = self._loop.call_later(limits.SUBSCRIBERS_REPORT_S, self._tick)
+            self._timer = self._loop.call_later(SUBSCRIBERS_REPORT_S, self._tick)
         if isinstance(source, str):
             return
         # A connection that closes ends thousands of subscriptions in one turn, so they are only noted here.
         self._changed += self._counts.tables.get(source, Table()).rows() if rows is None else rows
         # A channel without subscribers can wait for the next report: Celery opens and leaves one for each job.
-        delay_s = 0.0 if rows and any(count for _, _, count in rows) else limits.SUBSCRIBERS_REMOVAL_DELAY_S
+        delay_s = 0.0 if rows and any(count for _, _, count in rows) else SUBSCRIBERS_REMOVAL_DELAY_S
         if delay_s not in self._scheduled:
             self._scheduled[delay_s] = self._loop.call_later(delay_s, self._queue_changes)
 
@@ -163,7 +169,7 @@ class SubscriberReports:
         tables = self._own_tables()
         rows = [(*name, sum(table.get(*name) for table in tables)) for name in outbox.take()]
         is_first, outbox.is_new = outbox.is_new, False
-        deadline = self._loop.time() + limits.SUBSCRIBERS_SILENCE_S_MAX
+        deadline = self._loop.time() + SUBSCRIBERS_SILENCE_S_MAX
         report = SubscribersReport(is_first, rows)
         try:
             response = await self._context.calls.call(member, peer_api.REPORT_SUBSCRIBERS, report, deadline)
@@ -173,7 +179,7 @@ class SubscriberReports:
 
     async def _on_flush(self, member: str, _request: Empty) -> Empty:
         """Respond once every change so far has been sent. The connection keeps them ahead of the response."""
-        deadline = self._loop.time() + limits.SUBSCRIBERS_REFRESH_S_MAX
+        deadline = self._loop.time() + SUBSCRIBERS_REFRESH_S_MAX
         self._queue_changes()
         outbox = self._outboxes.get(member)
         if outbox is None and self._own_tables():
@@ -194,7 +200,7 @@ class SubscriberReports:
             return SubscribersResponse(accepted=False)
         self._reported_at[member] = self._loop.time()
         table = self._counts.tables.get(member)
-        if table is not None and table.memory_bytes > limits.SUBSCRIBERS_TABLE_BYTES_MAX:
+        if table is not None and table.memory_bytes > SUBSCRIBERS_TABLE_BYTES_MAX:
             rows = [row for row in rows if table.get(*row[:2])]
             if member not in self._truncated:
                 self._truncated.add(member)
@@ -214,7 +220,7 @@ class SubscriberReports:
         """Wait until the tables have every earlier change at the members that respond."""
         calls = {self._start(self._flush(member)): member for member in self._members() if member not in self._silent}
         if calls:
-            _, late = await asyncio.wait(calls, timeout=limits.SUBSCRIBERS_REFRESH_S_MAX)
+            _, late = await asyncio.wait(calls, timeout=SUBSCRIBERS_REFRESH_S_MAX)
             self._silent.update(calls[call] for call in late)
 
     async def _flush(self, member: str) -> None:

@@ -7,6 +7,7 @@ stopped blocks nothing. Reports of learners are ignored: adding a host that is t
 
 import asyncio
 from contextlib import suppress
+from typing import Final
 
 from kvstore import limits
 from kvstore.model.features import LOW_MEMORY_REPORTS
@@ -15,6 +16,9 @@ from kvstore.node.base.alarms import MEMORY_LOW, Alarm, Alarms
 from kvstore.node.base.calls import CALL_ERRORS
 from kvstore.node.base.context import NodeContext
 from kvstore.node.peer_api import EMPTY, Empty, MemoryReport
+
+# How long a report of low memory stays valid at the other members.
+LOW_MEMORY_REPORT_S: Final = 5.0
 
 
 class LowMemory:
@@ -58,7 +62,7 @@ class LowMemory:
 
     async def _on_report(self, peer: str, report: MemoryReport) -> Empty:
         if report.is_low:
-            self._reports[peer] = self._context.deadline_in(limits.LOW_MEMORY_REPORT_S)
+            self._reports[peer] = self._context.deadline_in(LOW_MEMORY_REPORT_S)
         else:
             self._reports.pop(peer, None)
         return EMPTY

@@ -17,6 +17,9 @@ from kvstore.node.membership.overview import Overview
 from kvstore.raft.rules import is_majority
 from kvstore.storage.sync_latency import SyncLatency
 
+# A disk whose sync has lasted this long does not count as the healthier one.
+SYNC_NEARLY_OVERDUE_S: Final = 2.5
+
 _QUERY_PAUSE_S: Final = 0.5
 _STALL_S_MIN: Final = 1.0  # between two checks
 
@@ -47,7 +50,7 @@ class OverdueSyncs:
 
         Disks that stall together, as on shared storage, become overdue moments apart. None of them is healthier.
         """
-        return any(syncs.is_overdue(self._monotonic(), limits.SYNC_NEARLY_OVERDUE_S) for syncs in self._logs)
+        return any(syncs.is_overdue(self._monotonic(), SYNC_NEARLY_OVERDUE_S) for syncs in self._logs)
 
     def check(self) -> None:
         """Raise or clear the alarm. Call it periodically."""

@@ -6,7 +6,7 @@ Which keys are due is decided when the entry is applied (`kvstore.state.expiry`)
 import asyncio
 from contextlib import suppress
 from itertools import islice, takewhile
-from typing import Any
+from typing import Any, Final
 
 from kvstore import limits
 from kvstore.errors import KvError
@@ -15,6 +15,13 @@ from kvstore.node.admission.proposals import NotProposed, Proposals
 from kvstore.node.base.context import NodeContext
 from kvstore.node.base.request_timeouts import Expired
 from kvstore.node.clocks.expiry_clock import ExpiryClock
+
+# The pause after an expiry entry that has left no due key.
+EXPIRY_PAUSE_S: Final = 0.01
+# With one, the leader and its followers would apply by turns instead of together.
+EXPIRY_ENTRIES_IN_FLIGHT_MAX: Final = 2
+# While deadlines exist, the expiry clock is logged at least so often.
+EXPIRY_CLOCK_LOG_S: Final = 10.0
 
 
 class KeyExpiry:
@@ -45,7 +52,7 @@ class KeyExpiry:
         Call it after entries were applied or the leader has changed.
         """
         if (
-            self._in_flight >= limits.EXPIRY_ENTRIES_IN_FLIGHT_MAX
+            self._in_flight >= EXPIRY_ENTRIES_IN_FLIGHT_MAX
             or self._closed
             or (wait_ms := self._next_proposal_in_ms()) is None
         ):
@@ -53,7 +60,7 @@ class KeyExpiry:
         loop = self._context.loop
         deadline = max(loop.time() + wait_ms / 1000, self._paused_until)
         if self._timer is not None:
-            if self._timer_at <= deadline + limits.EXPIRY_PAUSE_S:
+            if self._timer_at <= deadline + EXPIRY_PAUSE_S:
                 return
             self._timer.cancel()
         self._timer, self._timer_at = loop.call_later(deadline - loop.time(), self._on_timer), deadline
@@ -72,7 +79,7 @@ class KeyExpiry:
             return None
         if self._clock.has_unrecorded_downtime:
             return 0
-        log_at_ms = deadlines.clock_ms + int(limits.EXPIRY_CLOCK_LOG_S * 1000)
+        log_at_ms = deadlines.clock_ms + int(EXPIRY_CLOCK_LOG_S * 1000)
         return max(min(deadlines.earliest_ms + 1, log_at_ms) - self._clock.now_ms(), 0)
 
     def _on_timer(self) -> None:
@@ -84,9 +91,7 @@ class KeyExpiry:
             self._in_flight += 1
             proposal = self._proposals.add(commands.expire_keys(limits.KEYS_EXPIRED_AT_ONCE_MAX))
             proposal.add_done_callback(self._on_proposal_done)
-            self._paused_until = self._context.deadline_in(
-                limits.EXPIRY_PAUSE_S
-            )  # or the next proposal would share its entry
+            self._paused_until = self._context.deadline_in(EXPIRY_PAUSE_S)  # or the next proposal would share its entry
         self.check()
 
     def _has_backlog(self) -> bool:
@@ -102,7 +107,7 @@ class KeyExpiry:
         else:
             machine = self._state.machine
             is_behind = machine.deadlines.find_earliest() < machine.deadlines.clock_ms or machine.eviction_pending
-            pause_s = 0.0 if is_behind else limits.EXPIRY_PAUSE_S
+            pause_s = 0.0 if is_behind else EXPIRY_PAUSE_S
         self._paused_until = self._context.deadline_in(pause_s)
         self.check()
 

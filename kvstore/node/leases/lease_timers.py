@@ -14,6 +14,9 @@ from kvstore import limits
 from kvstore.state.machine import MachineOwner
 from kvstore.util import slices
 
+# How often the leader checks the time while leases exist. A check that is LEASE_STALL_S_MIN late reveals a stall.
+LEASE_CHECK_S: Final = 0.2
+
 # The heap is rebuilt when it holds this many more ended leases than live ones.
 STALE_HEAP_ENTRIES_MAX: Final = 1_000
 
@@ -144,7 +147,7 @@ class LeaseTimers:
     def _schedule_timer(self) -> None:
         if not self._expires_at:
             return
-        now, wait_s = self._now(), limits.LEASE_CHECK_S
+        now, wait_s = self._now(), LEASE_CHECK_S
         if self._heap and not self._paused:
             wait_s = min(max(self._heap[0][0] - now, 0.0), wait_s)
         armed_at = self._loop.time()
@@ -171,7 +174,7 @@ class LeaseTimers:
         if busy := self._busy_followers():
             self._unread_since, self._last_busy_at = now - max(busy.values()), now
         # After its turn, a follower gets at least one more interval to forward them.
-        return self._unread_since if now - self._last_busy_at < 2 * limits.LEASE_CHECK_S else math.inf
+        return self._unread_since if now - self._last_busy_at < 2 * LEASE_CHECK_S else math.inf
 
     def _pop_expired_leases(self, now: float) -> list[int]:
         leases, heap = self._state.machine.leases, self._heap
@@ -185,7 +188,7 @@ class LeaseTimers:
             if end is not None and end > now + 1e-6 and lease in leases:
                 heapq.heappush(heap, (end, lease))
             elif end is not None and (lease in self._renewing or read_until < end <= now + 1e-6):
-                heapq.heappush(heap, (now + limits.LEASE_CHECK_S, lease))
+                heapq.heappush(heap, (now + LEASE_CHECK_S, lease))
             elif self._expires_at.pop(lease, None) is not None and lease in leases:
                 due.append(lease)
                 keys += leases.count(lease)

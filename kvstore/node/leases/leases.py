@@ -42,6 +42,8 @@ from kvstore.node.reads.read_index import confirm_leadership
 from kvstore.raft.interfaces import Engine
 from kvstore.util import slices
 
+LEASES_CHECKPOINTED_AT_ONCE_MAX: Final = 500
+
 log = structlog.get_logger()
 
 
@@ -275,7 +277,7 @@ class LeaseKeeper:
     async def _write_missing_checkpoints(self, timers: LeaseTimers, term: int) -> None:
         machine = self._state.machine
         while (waiting := timers.without_checkpoint) and machine.feature_level >= DEADLINES:
-            some = waiting[-limits.LEASES_CHECKPOINTED_AT_ONCE_MAX :]
+            some = waiting[-LEASES_CHECKPOINTED_AT_ONCE_MAX:]
             del waiting[-len(some) :]
             remaining = [
                 (lease, int(timers.remaining_s(lease) * 1000) + 1)

@@ -35,6 +35,10 @@ from kvstore.state.records import record_of
 from kvstore.util import slices
 from kvstore.util.memory_budget import Account, MemoryBudget
 
+WATCH_BUFFER_SHARE: Final = 0.25  # of `buffer_bytes_max`: while more is in use, queues stay small
+# The backlog holds applied changes until they are dispatched.
+WATCH_BACKLOG_CHANGES_MAX: Final = 16_384
+
 # Costs in items of `kvstore.util.slices`: running a reader up to its next wait, offering it changes, making an event,
 # and encoding one.
 _READER_COST_ITEMS: Final = 16
@@ -484,7 +488,7 @@ class Watches:
 
     def queue_bytes_max(self) -> int:
         """The current byte limit of a watch's queue: small while the memory budget is tight (W6)."""
-        tight = self.budget.used > self.budget.bytes_max * limits.WATCH_BUFFER_SHARE
+        tight = self.budget.used > self.budget.bytes_max * WATCH_BUFFER_SHARE
         return limits.BUFFER_SMALL_BYTES if tight else limits.WATCH_QUEUE_BYTES_MAX
 
     def register(self, watch: Watch) -> None:
@@ -551,7 +555,7 @@ class Watches:
 
         If the backlog is full, the rest is copied by a later call, unless the history has been compacted by then.
         """
-        machine, room = self.state.machine, limits.WATCH_BACKLOG_CHANGES_MAX - len(self._backlog)
+        machine, room = self.state.machine, WATCH_BACKLOG_CHANGES_MAX - len(self._backlog)
         if room > 0 and self._captured >= machine.compacted:
             changes = machine.changes(self._captured, room)
             self._backlog += changes
@@ -592,9 +596,7 @@ class Watches:
             await self._end_compacted_watches([watch for watch in ahead if watch.position < machine.compacted])
             return
         # Each step has a fixed cost per watch, so with more watches a step reads more changes.
-        step = min(
-            limits.WATCH_SLICE_CHANGES_MAX + _SCANNED_CHANGES_PER_WATCH * len(ahead), limits.WATCH_BACKLOG_CHANGES_MAX
-        )
+        step = min(limits.WATCH_SLICE_CHANGES_MAX + _SCANNED_CHANGES_PER_WATCH * len(ahead), WATCH_BACKLOG_CHANGES_MAX)
         changes = machine.changes(begin, step)
         end = self._scanned = changes[-1][0] if len(changes) >= step else machine.revision
         self._scanning = {watch: None for watch in ahead if watch.position <= end}

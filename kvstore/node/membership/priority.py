@@ -9,11 +9,15 @@ from typing import Final
 
 import structlog
 
-from kvstore import limits
 from kvstore.node.base.alarms import Alarms
 from kvstore.node.membership.peer_poll import PeerPoll
 from kvstore.raft.leader import Leadership
 from kvstore.raft.node import RaftNode
+
+# A voter with a higher priority gets the leadership once it has been healthy for so long; the longest pause between two
+# such handovers.
+PRIORITY_SETTLE_S: Final = 5.0
+PRIORITY_PAUSE_S_MAX: Final = 300.0
 
 log = structlog.get_logger()
 
@@ -50,9 +54,7 @@ class PriorityHandover:
         now_s, lead = self._loop.time(), self._engine.leadership
         candidates = {} if lead is None else self._candidates(lead)
         self._healthy_since_s = {name: self._healthy_since_s.get(name, now_s) for name in candidates}
-        settled = [
-            name for name, since_s in self._healthy_since_s.items() if now_s - since_s >= limits.PRIORITY_SETTLE_S
-        ]
+        settled = [name for name, since_s in self._healthy_since_s.items() if now_s - since_s >= PRIORITY_SETTLE_S]
         if settled and now_s >= self._attempted_s + self._pause_s:
             self._hand_over(max(settled, key=candidates.__getitem__), now_s)
 
@@ -76,8 +78,8 @@ class PriorityHandover:
 
         The delay grows exponentially, because each attempt pauses writes and may fail.
         """
-        repeated = now_s - self._attempted_s < 2 * limits.PRIORITY_PAUSE_S_MAX
-        self._pause_s = min(2 * self._pause_s, limits.PRIORITY_PAUSE_S_MAX) if repeated else limits.PRIORITY_SETTLE_S
+        repeated = now_s - self._attempted_s < 2 * PRIORITY_PAUSE_S_MAX
+        self._pause_s = min(2 * self._pause_s, PRIORITY_PAUSE_S_MAX) if repeated else PRIORITY_SETTLE_S
         self._attempted_s = now_s
         log.info("priority_handover", to=target)
         self._engine.transfer(target, lambda _error: None)

@@ -9,6 +9,7 @@ needed them when the snapshot was taken.
 
 import asyncio
 from contextlib import suppress
+from typing import Final
 
 import structlog
 
@@ -21,6 +22,9 @@ from kvstore.node.recovery.snapshots import Compaction
 from kvstore.raft.node import RaftNode
 from kvstore.state.machine import MachineOwner
 from kvstore.storage.snapshots import SnapshotStore
+
+# The pause between two steps of dropping the log.
+RECLAIM_PAUSE_S: Final = 0.005
 
 log = structlog.get_logger()
 
@@ -81,7 +85,7 @@ class DiskRecovery:
 
     async def _drop_old_log_segments(self) -> None:
         while (newest := self._snapshots.latest()) is not None and self._engine.compact(newest):
-            await asyncio.sleep(limits.RECLAIM_PAUSE_S)
+            await asyncio.sleep(RECLAIM_PAUSE_S)
 
     async def _take_snapshot(self) -> None:
         try:

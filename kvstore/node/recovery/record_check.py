@@ -5,11 +5,15 @@ memory before the snapshot was written. Computing all hashes takes several times
 """
 
 import asyncio
+from typing import Final
 
-from kvstore import limits
 from kvstore.errors import CorruptData
 from kvstore.state.machine import MachineOwner
 from kvstore.storage.journal_format import CORRUPTION_ADVICE
+
+RECORD_CHECK_KEYS_MAX: Final = 500  # whose hashes are verified in one slice, after a start
+RECORD_CHECK_BYTES_MAX: Final = 1 << 20
+RECORD_CHECK_PAUSE_S: Final = 0.005
 
 
 async def verify_records(state: MachineOwner, snapshot_path: str) -> None:
@@ -17,7 +21,7 @@ async def verify_records(state: MachineOwner, snapshot_path: str) -> None:
     after = None
     while True:
         page, _, after = state.machine.range(
-            b"", None, after=after, limit=limits.RECORD_CHECK_KEYS_MAX, bytes_max=limits.RECORD_CHECK_BYTES_MAX
+            b"", None, after=after, limit=RECORD_CHECK_KEYS_MAX, bytes_max=RECORD_CHECK_BYTES_MAX
         )
         for key, record in page:
             if not state.machine.matches_hash(key):
@@ -25,4 +29,4 @@ async def verify_records(state: MachineOwner, snapshot_path: str) -> None:
                 raise CorruptData(snapshot_path, 0, problem, CORRUPTION_ADVICE)
         if after is None:
             return
-        await asyncio.sleep(limits.RECORD_CHECK_PAUSE_S)
+        await asyncio.sleep(RECORD_CHECK_PAUSE_S)

@@ -4,10 +4,17 @@ A snapshot rewrites the whole state. So the interval grows with the state, which
 proportion to the writes. It grows only into disk space that the next snapshot does not need.
 """
 
+from typing import Final
+
 import structlog
 
-from kvstore import limits
 from kvstore.storage.snapshots import SnapshotStore
+
+# The log between two snapshots grows to these shares of the last snapshot or of the state, whichever is more. The disk
+# must hold so many intervals: the log, its growth during the next snapshot, the growth of that snapshot, and a margin.
+LOG_SNAPSHOT_SHARE: Final = 1 / 3
+LOG_STATE_SHARE: Final = 1 / 16
+DISK_SNAPSHOT_INTERVALS: Final = 4
 
 log = structlog.get_logger()
 
@@ -31,7 +38,7 @@ class SnapshotInterval:
         newest = self._snapshots.latest()
         snapshot_bytes = 0 if newest is None else newest.size
         # A state that compresses well has a small snapshot, but takes as long to serialize.
-        wanted = int(max(snapshot_bytes * limits.LOG_SNAPSHOT_SHARE, state_bytes * limits.LOG_STATE_SHARE))
+        wanted = int(max(snapshot_bytes * LOG_SNAPSHOT_SHARE, state_bytes * LOG_STATE_SHARE))
         if not self._grows or wanted <= self.bytes_min:
             self.bytes, self.free_bytes_wanted = self.bytes_min, snapshot_bytes
             return
@@ -39,9 +46,9 @@ class SnapshotInterval:
             free_bytes = self._snapshots.free_bytes()
         except OSError:  # the next snapshot reports it
             free_bytes = 0
-        fitting = (free_bytes + log_bytes - snapshot_bytes) // limits.DISK_SNAPSHOT_INTERVALS
+        fitting = (free_bytes + log_bytes - snapshot_bytes) // DISK_SNAPSHOT_INTERVALS
         self.bytes = max(self.bytes_min, min(wanted, fitting))
-        self.free_bytes_wanted = snapshot_bytes + max(0, limits.DISK_SNAPSHOT_INTERVALS * wanted - log_bytes)
+        self.free_bytes_wanted = snapshot_bytes + max(0, DISK_SNAPSHOT_INTERVALS * wanted - log_bytes)
         if fitting < wanted and not self._is_shortened:
             log.warning(
                 "snapshot_interval_shortened",

@@ -2,9 +2,11 @@
 
 import asyncio
 from collections.abc import Callable, Generator
+from typing import Final
 
-from kvstore import limits
 from kvstore.state.machine import Machine
+
+SNAPSHOT_LOAD_SLICE_BYTES: Final = 32 << 10  # of frames, in one turn of the event loop
 
 
 class IncrementalSnapshotLoad:
@@ -26,7 +28,7 @@ class IncrementalSnapshotLoad:
         self._load_slice()
 
     def _load_slice(self) -> None:
-        room = limits.SNAPSHOT_LOAD_SLICE_BYTES
+        room = SNAPSHOT_LOAD_SLICE_BYTES
         try:
             for frame in self._frames:
                 self._loader.add(frame)

@@ -8,9 +8,15 @@ leader delays its next log entries.
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import Final
 
 from kvstore import limits
 from kvstore.storage.journal import Journal
+
+# The pace of a snapshot under load, and its work in one turn of the event loop.
+SNAPSHOT_BYTES_PER_LOG_BYTE: Final = 3
+SNAPSHOT_BATCH_BYTES_MAX: Final = 16 << 20
+SNAPSHOT_WRITE_DELAY_S_MAX: Final = 0.1
 
 
 class SnapshotPacing:
@@ -40,9 +46,9 @@ class SnapshotPacing:
 
     def next_batch(self, frames: Iterator[bytes]) -> list[bytes]:
         """Take the frames for this turn of the event loop: one, or more if the snapshot is behind. Empty at the end."""
-        until_bytes = self._serialized_bytes + limits.SNAPSHOT_BATCH_BYTES_MAX
+        until_bytes = self._serialized_bytes + SNAPSHOT_BATCH_BYTES_MAX
         if not self.full_speed:
-            until_bytes = min(until_bytes, limits.SNAPSHOT_BYTES_PER_LOG_BYTE * self._new_log_bytes())
+            until_bytes = min(until_bytes, SNAPSHOT_BYTES_PER_LOG_BYTE * self._new_log_bytes())
         batch = []
         for frame in frames:
             batch.append(frame)
@@ -60,7 +66,7 @@ class SnapshotPacing:
             return False
         if self._timer is None:
             # The delay is bounded, because locks and leases wait too, and the snapshot may hang.
-            self._timer = self._loop.call_later(limits.SNAPSHOT_WRITE_DELAY_S_MAX, self._on_delay_expired)
+            self._timer = self._loop.call_later(SNAPSHOT_WRITE_DELAY_S_MAX, self._on_delay_expired)
             self.delays_total += 1
         return True
 
@@ -68,7 +74,7 @@ class SnapshotPacing:
         return self._journal.bytes_since(self._start_index)
 
     def _is_far_behind(self) -> bool:
-        paced_bytes = self._serialized_bytes // limits.SNAPSHOT_BYTES_PER_LOG_BYTE
+        paced_bytes = self._serialized_bytes // SNAPSHOT_BYTES_PER_LOG_BYTE
         return self._new_log_bytes() > paced_bytes + limits.SNAPSHOT_LAG_SEGMENTS_MAX * self._journal.segment_bytes
 
     def _on_delay_expired(self) -> None:

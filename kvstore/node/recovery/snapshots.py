@@ -9,11 +9,10 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import structlog
 
-from kvstore import limits
 from kvstore.errors import InternalError, StorageFull
 from kvstore.model.membership import Configuration
 from kvstore.node.base.request_timeouts import RequestTimeouts
@@ -25,6 +24,13 @@ from kvstore.storage.disk import File
 from kvstore.storage.journal import Journal
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, SnapshotWriter
 from kvstore.util.shrinkage import ShrinkDetector
+
+# A stopping node takes a snapshot if the log exceeds this share of the interval, within these bounds.
+FINAL_SNAPSHOT_INTERVAL_SHARE_MIN: Final = 1 / 32
+FINAL_SNAPSHOT_STATE_BYTES_MAX: Final = 1 << 30
+FINAL_SNAPSHOT_S_MAX: Final = 5.0
+# Disk space is returned only once the state has shrunk by this share of `snapshot_log_bytes`.
+RECLAIM_SNAPSHOT_INTERVAL_SHARE_MIN: Final = 0.25
 
 log = structlog.get_logger()
 
@@ -62,7 +68,7 @@ class Compaction:
         self.interval = SnapshotInterval(snapshots, log_bytes, grows=settings.snapshot_log_grows)
         self.interval.update(state_bytes, self.log_bytes_since_snapshot)
         self.pacing = SnapshotPacing(loop, journal, resume_writes)
-        self._shrinkage = ShrinkDetector(int(log_bytes * limits.RECLAIM_SNAPSHOT_INTERVAL_SHARE_MIN), state_bytes)
+        self._shrinkage = ShrinkDetector(int(log_bytes * RECLAIM_SNAPSHOT_INTERVAL_SHARE_MIN), state_bytes)
         self._offload = offload
         self._configuration_at = configuration_at
         self._done = done
@@ -182,11 +188,11 @@ class Compaction:
 
         It is left out if the log is short, or if it would delay the stop for too long.
         """
-        if machine.size_bytes > limits.FINAL_SNAPSHOT_STATE_BYTES_MAX:
+        if machine.size_bytes > FINAL_SNAPSHOT_STATE_BYTES_MAX:
             return
         self.pacing.full_speed = True
-        until = self._loop.time() + limits.FINAL_SNAPSHOT_S_MAX
-        while self._log_bytes_to_cover(machine) > self.interval.bytes * limits.FINAL_SNAPSHOT_INTERVAL_SHARE_MIN:
+        until = self._loop.time() + FINAL_SNAPSHOT_S_MAX
+        while self._log_bytes_to_cover(machine) > self.interval.bytes * FINAL_SNAPSHOT_INTERVAL_SHARE_MIN:
             task = self._task or self._start_snapshot_task(machine)
             await asyncio.wait([task], timeout=until - self._loop.time())
             if not task.done():

@@ -27,6 +27,9 @@ from kvstore.state.databases import database_of
 from kvstore.state.machine import Machine
 from kvstore.util import slices
 
+REDIS_KEYS_PAGE_KEYS_MAX: Final = 2_000
+REDIS_KEYS_EXTRA_PER_KEY_S: Final = 20e-6  # KEYS may take so much longer for each key that it has examined
+
 T = TypeVar("T")
 
 _QUEUED_FLUSH_KEYS_MAX: Final = limits.REDIS_QUEUED_COMMANDS_MAX
@@ -155,14 +158,14 @@ async def keys(client: Client, arguments: list[bytes]) -> Reply:
     after: bytes | None = None
     revision: int | None = None
     while True:
-        page = await _page(client, prefix, after, limits.REDIS_KEYS_PAGE_KEYS_MAX, revision)
+        page = await _page(client, prefix, after, REDIS_KEYS_PAGE_KEYS_MAX, revision)
         matching += await _matching(client, glob, page.names, deadline)
         if len(matching) > limits.REDIS_KEYS_MAX:
             raise too_large(f"more than {limits.REDIS_KEYS_MAX:,} keys match; use SCAN")
         if page.last is None:
             return matching
         after = page.last
-        deadline += limits.REDIS_KEYS_EXTRA_PER_KEY_S * len(page.names)  # only an expensive pattern times out
+        deadline += REDIS_KEYS_EXTRA_PER_KEY_S * len(page.names)  # only an expensive pattern times out
         if client.session.read_level is not Level.ONE:  # pending writes belong to no revision
             revision = page.revision
 

@@ -24,6 +24,9 @@ from kvstore.state.collection_types import Hash, Set
 from kvstore.util import slices
 from kvstore.util.install_hints import install_command
 
+# A hash or set that is sent to a script as a whole, in place of many calls.
+LUA_LOOKUP_BYTES_MAX: Final = 16 << 20
+
 Script = Idiom | bytes
 
 _FIRST_KEY_POSITION: Final = 3
@@ -242,14 +245,14 @@ class _ScriptCommands:
 
 def _value_table(source: Hash) -> lua.Lookup | None:
     """The replies of HGET, and that for an absent field. None if they are too large."""
-    if source.size > limits.LUA_LOOKUP_BYTES_MAX:
+    if source.size > LUA_LOOKUP_BYTES_MAX:
         return None
     return dict(source.fields), None
 
 
 def _membership_table(source: Hash) -> lua.Lookup | None:
     """The same for HEXISTS and SISMEMBER."""
-    if sum(map(len, source.fields)) > limits.LUA_LOOKUP_BYTES_MAX:
+    if sum(map(len, source.fields)) > LUA_LOOKUP_BYTES_MAX:
         return None
     return dict.fromkeys(source.fields, 1), 0
 

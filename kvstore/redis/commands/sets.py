@@ -32,6 +32,9 @@ from kvstore.state.collection_types import Set
 from kvstore.state.scan_index import CRC_END, UNINDEXED_MEMBERS_MAX
 from kvstore.util import slices
 
+# Of the operands of a union, intersection or difference, so many members are combined together.
+REDIS_SET_SHARD_MEMBERS_MAX: Final = 150_000
+
 T = TypeVar("T")
 
 _Steps = Generator[None, None, T]
@@ -172,7 +175,7 @@ def _difference(sets: Sequence[Collection[bytes]]) -> _Steps[dict[bytes, None]]:
 
 def _in_shards(combine: _Combine, sets: list[list[bytes]]) -> _Steps[list[bytes]]:
     """`combine`, for one share of the members at a time: growing or freeing a large dict cannot be interrupted."""
-    count = sum(map(len, sets)) // limits.REDIS_SET_SHARD_MEMBERS_MAX + 1
+    count = sum(map(len, sets)) // REDIS_SET_SHARD_MEMBERS_MAX + 1
     if count == 1:
         return list((yield from combine(sets)))
     sharded = []

@@ -24,6 +24,9 @@ from kvstore.redis.wire.requests import Item, ProtocolError, Requests, memory_of
 from kvstore.util import slices
 from kvstore.util.memory_budget import MemoryBudget
 
+# How often a connection that is not read is checked for its end.
+REDIS_CLOSE_CHECK_S: Final = 1.0
+
 # Input up to this size is parsed at once, and is not worth the bookkeeping of the memory budget.
 _SMALL_BYTES: Final = 1 << 10
 _PIECE_BYTES: Final = 64 << 10
@@ -258,7 +261,7 @@ class Input:
 
     def _check_for_close_later(self) -> None:
         if self._close_check is None:
-            self._close_check = asyncio.get_running_loop().call_later(limits.REDIS_CLOSE_CHECK_S, self._check_for_close)
+            self._close_check = asyncio.get_running_loop().call_later(REDIS_CLOSE_CHECK_S, self._check_for_close)
 
     def _check_for_close(self) -> None:
         self._close_check = None

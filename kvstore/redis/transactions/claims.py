@@ -17,11 +17,14 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from kvstore import limits
 from kvstore.errors import KvError
 from kvstore.model.steps import Publish
 from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
 from kvstore.node.store import NodeStore
+
+# A claim ends after this time, unless it is renewed.
+REDIS_CLAIM_S: Final = 1.0
+REDIS_CLAIMED_KEYS_MAX: Final = 128
 
 CHANNEL: Final = b"__keyspace@claims"
 """Clients cannot publish to it. A message is (id, keys); without keys it releases the claim."""
@@ -60,7 +63,7 @@ class Claims:
         if entry is not None:
             entry.timer.cancel()
         if keys:
-            timer = self._loop.call_later(limits.REDIS_CLAIM_S, self._record, claim)
+            timer = self._loop.call_later(REDIS_CLAIM_S, self._record, claim)
             self._entries[claim] = _Entry(keys, self._loop.create_future() if entry is None else entry.ended, timer)
         elif entry is not None:
             self._entries.pop(claim).ended.set_result(None)
@@ -87,7 +90,7 @@ class Claims:
     async def add(self, own: int, keys: Iterable[bytes]) -> None:
         """Add keys to a claim. If publishing fails, the next renewal makes up for it."""
         claimed = self._own[own][0]
-        wanted = list(dict.fromkeys((*claimed, *keys)))[: limits.REDIS_CLAIMED_KEYS_MAX]
+        wanted = list(dict.fromkeys((*claimed, *keys)))[:REDIS_CLAIMED_KEYS_MAX]
         if wanted != claimed:
             claimed[:] = wanted
             await self._publish(own, claimed)
@@ -100,7 +103,7 @@ class Claims:
         keys, released = self._own[own]
         while not released.is_set():
             try:
-                await asyncio.wait_for(released.wait(), limits.REDIS_CLAIM_S / 3)
+                await asyncio.wait_for(released.wait(), REDIS_CLAIM_S / 3)
             except TimeoutError:
                 await self._publish(own, keys)
         del self._own[own]
@@ -110,5 +113,5 @@ class Claims:
         step = Publish((CHANNEL,), msgspec.msgpack.encode((claim, keys)))
         with suppress(KvError):
             await self._atomic_batches.write(
-                (), [step], auth_revision=self._atomic_batches.auth_revision, timeout_s=limits.REDIS_CLAIM_S
+                (), [step], auth_revision=self._atomic_batches.auth_revision, timeout_s=REDIS_CLAIM_S
             )

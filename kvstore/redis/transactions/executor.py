@@ -54,6 +54,10 @@ from kvstore.redis.wire.error_replies import CommandError, TooMuchWork, error_re
 from kvstore.redis.wire.replies import Reply
 from kvstore.util import slices
 
+# A command claims its keys after this many lost conflicts, or after this time.
+REDIS_CLAIM_AFTER_ATTEMPTS: Final = 3
+REDIS_CLAIM_AFTER_S: Final = 0.1
+
 T = TypeVar("T")
 _log = structlog.get_logger("kvstore.redis")
 
@@ -291,10 +295,7 @@ class Executor:
                     return await self._attempt(attempts, claim, until)
                 except Outdated as outdated:
                     guards = outdated.guards
-                starves = (
-                    lost >= limits.REDIS_CLAIM_AFTER_ATTEMPTS
-                    or self._loop.time() - began_s > limits.REDIS_CLAIM_AFTER_S
-                )
+                starves = lost >= REDIS_CLAIM_AFTER_ATTEMPTS or self._loop.time() - began_s > REDIS_CLAIM_AFTER_S
                 has_claims = self._store.machine.feature_level >= COUNTERS
                 if starves and guards and not watched and level is not Level.ONE and has_claims:
                     if claim is None:

@@ -1,8 +1,12 @@
 """The keys that a script has used, for the audit log. A script can build names that it does not declare."""
 
 from collections.abc import Iterable, Sequence
+from typing import Final
 
 from kvstore import limits
+
+# How many keys of a script are remembered, so that each is counted once.
+AUDIT_SCRIPT_KEYS_MAX: Final = 10_000
 
 
 class ScriptKeys:
@@ -24,7 +28,7 @@ class ScriptKeys:
         """Record the keys of one command."""
         kept = self._written if writes else self._read
         for key in keys:
-            if len(kept) < limits.AUDIT_SCRIPT_KEYS_MAX:
+            if len(kept) < AUDIT_SCRIPT_KEYS_MAX:
                 kept[key] = None
             elif key not in kept:
                 self._omitted += 1

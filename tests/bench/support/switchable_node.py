@@ -15,7 +15,6 @@ from unittest.mock import patch
 from uvloop.loop import SSLProtocol
 
 from kvcluster.supervisor import PROGRAM as KV
-from kvstore import limits
 from kvstore.http import connection
 from kvstore.net.http2.server import Http2Server
 from kvstore.raft.step import Stepper
@@ -47,7 +46,7 @@ PATCHES = {
     "key-calls": patch.object(Http2Server, "take", _serve_with_tasks),
     "tls-stream": patch.object(TlsListener, "__call__", _accept_with_uvloop_tls),
     "lean-steps": patch.object(Stepper, "_allows_lean_step", lambda *_: False),
-    "thrifty": patch.object(limits, "THRIFTY_ENTRY_BYTES_MAX", -1),
+    "thrifty": patch("kvstore.raft.thrifty.THRIFTY_ENTRY_BYTES_MAX", -1),
 }
 
 

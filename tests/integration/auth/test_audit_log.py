@@ -248,7 +248,7 @@ async def test_refusal_that_a_script_catches_is_logged(node: AuditFixture) -> No
 
 @needs_lua
 async def test_jobs_of_an_emptied_rq_queue_are_logged(node: AuditFixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "AUDIT_SCRIPT_KEYS_MAX", 20)
+    monkeypatch.setattr("kvstore.redis.transactions.script_keys.AUDIT_SCRIPT_KEYS_MAX", 20)
     monkeypatch.setattr(limits, "REDIS_FLUSHED_KEYS_MAX", 8)
     script = """local prefix = "job:" local q = KEYS[1] local count = 0 while true do
         local job_id = redis.call("lpop", q) if job_id == false then break end

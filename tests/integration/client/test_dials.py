@@ -5,9 +5,8 @@ from contextlib import suppress
 
 import pytest
 
-from kvstore import limits
 from kvstore.client import http_transport
-from kvstore.client.dials import DialQueue
+from kvstore.client.dials import CLIENT_DIALS_MAX, DialQueue
 from kvstore.client.history import History
 from kvstore.client.transport import NotSent, QueueTimedOut, Request
 from tests.support.fakes.http2_client import run_until_idle
@@ -57,17 +56,17 @@ async def held(monkeypatch):
 
 async def test_burst_of_requests_shares_the_first_connection(held):
     calls = await held.start(GET, 100)
-    assert len(held.dials) == limits.CLIENT_DIALS_MAX
+    assert len(held.dials) == CLIENT_DIALS_MAX
     held.dials[0].set_result(None)
-    await asyncio.gather(*calls[limits.CLIENT_DIALS_MAX + 1 :])
-    assert len(held.dials) == limits.CLIENT_DIALS_MAX + 1
+    await asyncio.gather(*calls[CLIENT_DIALS_MAX + 1 :])
+    assert len(held.dials) == CLIENT_DIALS_MAX + 1
 
 
 @pytest.mark.parametrize("lasting", [WATCH, GET._replace(waits_s=1.0)], ids=["watch", "long poll"])
 async def test_request_and_then_the_newest_stream_are_served_first(held, lasting):
     streams = await held.start(lasting, 50)
     (request,) = await held.start(GET)
-    assert len(held.dials) == limits.CLIENT_DIALS_MAX
+    assert len(held.dials) == CLIENT_DIALS_MAX
     streams[0].cancel()
     await run_until_idle()
     for call in (request, streams[-1]):
@@ -78,7 +77,7 @@ async def test_request_and_then_the_newest_stream_are_served_first(held, lasting
 async def test_keepalive_does_not_queue_behind_a_thousand_watches(held):
     await held.start(WATCH, 1_000)
     (keepalive,) = await held.start(GET._replace(urgent=True))
-    assert len(held.dials) == limits.CLIENT_DIALS_MAX + 1
+    assert len(held.dials) == CLIENT_DIALS_MAX + 1
     held.dials[-1].set_result(None)
     assert (await keepalive).status == 200
 
@@ -88,7 +87,7 @@ async def test_keepalive_does_not_queue_behind_a_thousand_watches(held):
     [(ConnectionRefusedError(), 0.1, True), (TimeoutError(), LONG_S, True), (TimeoutError(), 0.1, False)],
 )
 async def test_only_a_dead_endpoint_fails_all_waiters(held, cause, timeout_s, is_dead):
-    await held.start(GET, limits.CLIENT_DIALS_MAX, timeout_s)
+    await held.start(GET, CLIENT_DIALS_MAX, timeout_s)
     waiters = await held.start(GET, 10) + await held.start(WATCH, 10)
     failure = NotSent("no connection")
     failure.__cause__ = cause
@@ -98,14 +97,14 @@ async def test_only_a_dead_endpoint_fails_all_waiters(held, cause, timeout_s, is
 
 
 async def test_closing_fails_the_waiters(held):
-    *_, waiter = await held.start(WATCH, limits.CLIENT_DIALS_MAX + 1)
+    *_, waiter = await held.start(WATCH, CLIENT_DIALS_MAX + 1)
     await held.transport.close()
     with pytest.raises(NotSent, match="closed"):
         await waiter
 
 
 async def test_timeout_in_the_queue_does_not_end_the_retries(held):
-    await held.start(WATCH, limits.CLIENT_DIALS_MAX)
+    await held.start(WATCH, CLIENT_DIALS_MAX)
     (waiter,) = await held.start(WATCH, timeout_s=0.001)
     with pytest.raises(QueueTimedOut) as raised:
         await waiter
@@ -116,7 +115,7 @@ async def test_timeout_in_the_queue_does_not_end_the_retries(held):
 @pytest.mark.parametrize("cancelled_first", [False, True])
 @pytest.mark.parametrize("connection", [None, "a connection"])
 async def test_cancelled_waiter_passes_on_its_turn_or_connection(monkeypatch, connection, cancelled_first):
-    monkeypatch.setattr(limits, "CLIENT_DIALS_MAX", 1)
+    monkeypatch.setattr("kvstore.client.dials.CLIENT_DIALS_MAX", 1)
     queue, ends = DialQueue(), asyncio.get_running_loop().time() + LONG_S
     _, cancelled, last = [asyncio.create_task(queue.wait(ends, queue.offer, lasting=False)) for _ in range(3)]
     await run_until_idle()

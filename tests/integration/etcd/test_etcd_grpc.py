@@ -10,6 +10,7 @@ import pytest
 
 from kvstore import limits
 from kvstore.errors import DeadlineExceeded, NoLeader
+from kvstore.etcd.grpc import GRPC_MESSAGES_AT_ONCE_MAX
 from kvstore.etcd.history import raise_history_bounds
 from kvstore.etcd.key_calls import KeyCalls
 from kvstore.etcd.proto import health_pb2, lock_pb2, rpc_pb2
@@ -277,9 +278,12 @@ async def test_response_built_in_parts_equals_one_built_whole(
     assert etcd.server.budget.used == 0
 
 
-@pytest.mark.parametrize(("limit", "size"), [("ETCD_RANGE_PAGE_KEYS_MAX", 2), ("ETCD_RANGE_PAGE_BYTES_MAX", 250)])
+@pytest.mark.parametrize(
+    ("limit", "size"),
+    [("kvstore.limits.ETCD_RANGE_PAGE_KEYS_MAX", 2), ("kvstore.etcd.kv.ETCD_RANGE_PAGE_BYTES_MAX", 250)],
+)
 async def test_range_keeps_its_bounds_on_every_page(stub: Stub, monkeypatch: pytest.MonkeyPatch, limit, size) -> None:
-    monkeypatch.setattr(limits, limit, size)
+    monkeypatch.setattr(limit, size)
     keys = [b"k%d" % number for number in range(7)]
     for key in (b"a", *keys, b"z"):
         await stub.put(key, bytes(100))
@@ -579,6 +583,6 @@ async def test_message_flood_on_one_stream_does_not_starve_others(etcd: EtcdFixt
     client.send(client.headers(1, pseudo_headers=headers.items()), data(1, bytes(15_000)))
     await run_until_idle()
     left = len(client.connection._streams[1].body)
-    assert 15_000 - 5 * IDLE_ITERATIONS * limits.GRPC_MESSAGES_AT_ONCE_MAX <= left < 15_000
+    assert 15_000 - 5 * IDLE_ITERATIONS * GRPC_MESSAGES_AT_ONCE_MAX <= left < 15_000
     client.transport.close()
     await run_until_idle()

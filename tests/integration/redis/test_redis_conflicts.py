@@ -74,7 +74,7 @@ async def test_repeatedly_conflicting_command_claims_its_key_and_others_resume_a
 
 
 async def test_dead_nodes_claim_on_a_key_expires(server, redis, monkeypatch):
-    monkeypatch.setattr(limits, "REDIS_CLAIM_S", 0.05)
+    monkeypatch.setattr("kvstore.redis.transactions.claims.REDIS_CLAIM_S", 0.05)
     claims = server.server._services.executor._claims
     await claims._publish(1, [b"n"])
     assert (await redis("INCR n"), len(claims)) == (1, 0)

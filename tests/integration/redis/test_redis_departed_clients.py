@@ -68,7 +68,9 @@ async def test_a_blocking_command_ends_with_its_connection(server, redis, comman
 @pytest.mark.parametrize("noticed", ["by the timer", "on waking"])
 async def test_a_close_is_noticed_behind_a_full_pipeline(server, redis, command, noticed, monkeypatch):
     monkeypatch.setattr(server.store.budget, "can_spare", lambda _size: False)  # so that reading pauses
-    monkeypatch.setattr(limits, "REDIS_CLOSE_CHECK_S", 0.01 if noticed == "by the timer" else 600)
+    monkeypatch.setattr(
+        "kvstore.redis.connections.input.REDIS_CLOSE_CHECK_S", 0.01 if noticed == "by the timer" else 600
+    )
     monkeypatch.setattr(limits, "REDIS_PIPELINE_COMMANDS_MAX", 1)
     await redis("XGROUP CREATE s g $ MKSTREAM")
     client = await server.blocked(command)
@@ -150,7 +152,7 @@ async def test_a_refusal_for_one_stream_does_not_hide_the_events_of_another(serv
 
 @needs_linux
 async def test_the_connection_of_a_vanished_client_ends(server, monkeypatch):
-    monkeypatch.setattr(limits, "REDIS_KEEPALIVE_S", 1)
+    monkeypatch.setattr("kvstore.redis.server.REDIS_KEEPALIVE_S", 1)
     drop_incoming_packets((await server.blocked("BLPOP q 0")).writer)
     await eventually(lambda: not server.server.sessions() and not server.blocked_clients)
 

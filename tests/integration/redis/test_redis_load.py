@@ -31,7 +31,7 @@ def small_slices(monkeypatch):
     monkeypatch.setattr(limits, "SLICE_ITEMS_MAX", 16)
     monkeypatch.setattr(limits, "TURN_ITEMS_MAX", 64)
     monkeypatch.setattr(limits, "SLICE_SMALL_ITEMS_MAX", 8)
-    monkeypatch.setattr(limits, "REDIS_KEYS_PAGE_KEYS_MAX", 16)
+    monkeypatch.setattr("kvstore.redis.commands.databases.REDIS_KEYS_PAGE_KEYS_MAX", 16)
 
 
 async def fill(redis):
@@ -179,7 +179,7 @@ async def test_stored_union_is_computed_in_slices_and_recomputed_if_a_set_change
 async def test_large_sets_are_combined_in_shards(redis, small_slices, monkeypatch, command):
     await redis.transaction(f"SADD set {' '.join(ELEMENTS)}", f"SADD even {' '.join(ELEMENTS[::2])}")
     expected = await redis(command)
-    monkeypatch.setattr(limits, "REDIS_SET_SHARD_MEMBERS_MAX", 100)
+    monkeypatch.setattr("kvstore.redis.commands.sets.REDIS_SET_SHARD_MEMBERS_MAX", 100)
     with mock.patch.object(sets, "_parts", side_effect=sets._parts) as parts:
         assert sorted(await redis(command)) == sorted(expected)
     assert parts.call_count > ELEMENT_COUNT // 100
@@ -209,7 +209,7 @@ async def test_scan_cursors_survive_conversion_to_floating_point(redis):
 
 
 async def test_blocked_workers_pop_in_small_groups_and_all_get_jobs(server, redis, monkeypatch):
-    monkeypatch.setattr(limits, "QUEUE_WOKEN_MAX", 4)
+    monkeypatch.setattr("kvstore.node.datatypes.queues.QUEUE_WOKEN_MAX", 4)
     workers = [await server.blocked("BLPOP jobs 0") for _ in range(30)]
     write, in_flight = server.store.write, []
 

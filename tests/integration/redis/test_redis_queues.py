@@ -40,7 +40,7 @@ async def test_long_pipeline_is_read_although_its_client_reads_no_reply(server):
 
 async def test_each_command_of_a_pipeline_beyond_the_budget_gets_an_error(server, monkeypatch):
     monkeypatch.setattr(limits, "BUFFER_STALLED_S", 0.3)
-    monkeypatch.setattr(limits, "REDIS_CLOSE_CHECK_S", 0.1)
+    monkeypatch.setattr("kvstore.redis.connections.input.REDIS_CLOSE_CHECK_S", 0.1)
     server.store.budget.bytes_max = 8 << 20
     client, replies = await send_before_reading(server, 5_000)
     executed = replies.count(ECHOED)

@@ -38,7 +38,7 @@ def view():
 @pytest.fixture
 async def server(view, monkeypatch):
     monkeypatch.setattr(limits, "SENTINEL_CHECK_S", 0.005)
-    monkeypatch.setattr(limits, "SENTINEL_ELECTION_POLL_S", 0.001)
+    monkeypatch.setattr("kvstore.redis.sentinel.SENTINEL_ELECTION_POLL_S", 0.001)
     async with TextRedisFixture(
         LEVEL, consensus=view, master_names=("mymaster", "Cache"), listen_sentinel=("127.0.0.1", 0)
     ) as server:
@@ -102,7 +102,7 @@ async def test_redis_py_discovers_a_master_only_while_the_leader_is_connected(se
 
 
 async def test_discovery_waits_for_an_election(view, client, monkeypatch):
-    monkeypatch.setattr(limits, "SENTINEL_ELECTION_POLLS_MAX", 100_000)
+    monkeypatch.setattr("kvstore.redis.sentinel.SENTINEL_ELECTION_POLLS_MAX", 100_000)
     view.leader = None
     client.write("SENTINEL get-master-addr-by-name mymaster")
     await asyncio.sleep(0.02)

@@ -266,9 +266,10 @@ async def test_others_are_served_while_many_keys_are_matched(
 async def test_keys_has_more_time_in_a_larger_store_and_reads_no_values(node, monkeypatch) -> None:
     for name in (*(b"a%d" % number for number in range(20)), b"bx1", b"bx2", b"b" * 300 + b"x"):
         node.store.apply(commands.put(name, b""))
-    for name, value in {"SLICE_ITEMS_MAX": 1, "REDIS_COMMAND_S_MAX": 0.0, "REDIS_KEYS_PAGE_KEYS_MAX": 10}.items():
-        monkeypatch.setattr(limits, name, value)
-    monkeypatch.setattr(limits, "REDIS_KEYS_EXTRA_PER_KEY_S", 10.0)
+    monkeypatch.setattr(limits, "SLICE_ITEMS_MAX", 1)
+    monkeypatch.setattr(limits, "REDIS_COMMAND_S_MAX", 0.0)
+    monkeypatch.setattr("kvstore.redis.commands.databases.REDIS_KEYS_PAGE_KEYS_MAX", 10)
+    monkeypatch.setattr("kvstore.redis.commands.databases.REDIS_KEYS_EXTRA_PER_KEY_S", 10.0)
     monkeypatch.setattr("kvstore.state.machine.record_of", None)
     assert await (await node.connect()).call("KEYS", "*x*") == [b"b" * 300 + b"x", b"bx1", b"bx2"]
 

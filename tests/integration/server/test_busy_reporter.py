@@ -47,7 +47,7 @@ def start_reporter(node):
 
 
 async def test_report_arrives_while_the_event_loop_computes_also_from_a_second_child(monkeypatch):
-    monkeypatch.setattr(limits, "BUSY_REPORTER_RESTART_S", 0.0)
+    monkeypatch.setattr("kvstore.runtime.busy_reporter.BUSY_REPORTER_RESTART_S", 0.0)
     async with connected_pair() as (a, b):
         with start_reporter(a) as reporter:
             for failures in (1, 2):

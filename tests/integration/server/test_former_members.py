@@ -51,7 +51,7 @@ class Site:
 
 @pytest.fixture
 def site(tmp_path, monkeypatch):
-    monkeypatch.setattr("kvstore.limits.FENCE_CHECK_S", 0.1)
+    monkeypatch.setattr("kvstore.node.lineage.FENCE_CHECK_S", 0.1)
     return Site(tmp_path)
 
 
@@ -96,7 +96,7 @@ async def test_former_members_stay_fenced_until_the_fence_is_lifted(site, monkey
             await eventually(lambda: "not fenced" in alarms(successor, "former_member").get("a1", ""))
             assert (await client.get("k", level="one")).value == b"kept"
             await asyncio.gather(*(each.close() for each in former))
-            monkeypatch.setattr("kvstore.limits.FORMER_MEMBER_SILENCE_S", 0.1)
+            monkeypatch.setattr("kvstore.node.lineage.FORMER_MEMBER_SILENCE_S", 0.1)
             await eventually(lambda: not alarms(successor, "former_member"))
 
 

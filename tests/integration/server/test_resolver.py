@@ -42,7 +42,7 @@ class FakeResolver:
 @pytest.fixture
 def dns(monkeypatch):
     monkeypatch.setattr(socket, "getaddrinfo", server := FakeResolver())
-    monkeypatch.setattr(limits, "PEER_LOOKUP_S_MAX", 0.01)
+    monkeypatch.setattr("kvstore.transport.resolver.PEER_LOOKUP_S_MAX", 0.01)
     monkeypatch.setattr(limits, "PEER_REDIAL_S_MAX", 0.02)
     yield server
     server.released.set()
@@ -112,7 +112,7 @@ async def test_the_next_address_is_tried_while_the_first_drops_packets(dns, pair
 
 async def test_addresses_survive_dns_failures_but_not_removal_of_the_name(dns, monkeypatch):
     for name in ("PEER_LOOKUP_S_MAX", "PEER_REFRESH_S_MAX"):
-        monkeypatch.setattr(limits, name, 60.0)
+        monkeypatch.setattr(f"kvstore.transport.resolver.{name}", 60.0)
     connector = NameConnector("b.test", 1)
     await connector.resolve()
     dns.error = socket.EAI_AGAIN

@@ -18,7 +18,7 @@ CLIENTS = 20
 @pytest.mark.parametrize(("port", "at_once"), [("http", 4), ("peer", CLIENTS)])
 async def test_simultaneous_hellos_of_clients_are_answered_in_turns(tmp_path, monkeypatch, port, at_once):
     monkeypatch.setattr(limits, "TLS_HANDSHAKES_PENDING_MAX", at_once + 1)  # waiting for a turn does not count
-    monkeypatch.setattr(limits, "TLS_HELLOS_TURN_S_MAX", at_once)  # on a clock that counts the answers
+    monkeypatch.setattr("kvstore.tls.listener.TLS_HELLOS_TURN_S_MAX", at_once)  # on a clock that counts the answers
     monkeypatch.setattr("kvstore.tls.listener.thread_time", lambda: sum(each.write.called for each in sockets))
     pki, sent = Pki(tmp_path), ssl.MemoryBIO()
     with pytest.raises(ssl.SSLWantReadError):

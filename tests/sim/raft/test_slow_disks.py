@@ -109,7 +109,7 @@ def test_follower_with_a_hung_disk_is_not_blocked_by_a_snapshot(cluster):
 
 
 def test_replies_that_wait_for_a_hung_disk_are_bounded(cluster, monkeypatch):
-    monkeypatch.setattr(limits, "HELD_MESSAGES_MAX", 10)
+    monkeypatch.setattr("kvstore.raft.context.HELD_MESSAGES_MAX", 10)
     former = cluster.leader()
     cluster.hang_disk(former, 7.0)
     write(cluster, former, b"k", b"v")

@@ -180,7 +180,7 @@ def test_returning_member_needs_one_snapshot_under_steady_writes(cluster):
 
 @pytest.mark.usefixtures("small_chunks")
 def test_member_that_cannot_catch_up_is_reported_with_its_snapshot_count(cluster, monkeypatch):
-    monkeypatch.setattr(limits, "CATCH_UP_LOG_SNAPSHOT_INTERVALS", -100)  # no log is kept
+    monkeypatch.setattr("kvstore.raft.compaction.CATCH_UP_LOG_SNAPSHOT_INTERVALS", -100)  # no log is kept
     leader, member = rejoin_lagging_member(cluster)
     write_steadily(cluster, leader, 6.0)
     assert running(cluster, leader).engine.backlogs()[member].snapshots_installed >= 1

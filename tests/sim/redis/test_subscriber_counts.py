@@ -4,16 +4,21 @@ import random
 
 import pytest
 
-from kvstore import limits
 from kvstore.model import features
 from kvstore.node.base.calls import Calls
+from kvstore.node.gossip.subscriber_reports import (
+    SUBSCRIBERS_REFRESH_S_MAX,
+    SUBSCRIBERS_REPORT_ITEMS_MAX,
+    SUBSCRIBERS_REPORT_S,
+    SUBSCRIBERS_SILENCE_S_MAX,
+)
 from kvstore.node.local.subscriber_counts import THIS_PROCESS
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.workers import SimClusterWithWorkers
 from tests.support.store.sim_levels import NODES, heal, isolate
 
 PROCESSES = [(name, in_worker) for name in NODES for in_worker in (False, True)]
-DROPPED_WITHIN_S = limits.SUBSCRIBERS_SILENCE_S_MAX + limits.SUBSCRIBERS_REPORT_S + 0.1
+DROPPED_WITHIN_S = SUBSCRIBERS_SILENCE_S_MAX + SUBSCRIBERS_REPORT_S + 0.1
 
 
 @pytest.fixture
@@ -99,14 +104,14 @@ def test_frozen_member_delays_only_the_first_refresh(cluster):
     cluster.run_for(DROPPED_WITHIN_S)
     started_s = cluster.time.now
     counted(cluster, "n1", refresh=True)
-    assert cluster.time.now - started_s < limits.SUBSCRIBERS_REFRESH_S_MAX
+    assert cluster.time.now - started_s < SUBSCRIBERS_REFRESH_S_MAX
 
 
 def test_table_of_another_member_is_bounded(cluster, monkeypatch):
-    monkeypatch.setattr(limits, "SUBSCRIBERS_TABLE_BYTES_MAX", 1_000)
+    monkeypatch.setattr("kvstore.node.gossip.subscriber_reports.SUBSCRIBERS_TABLE_BYTES_MAX", 1_000)
     channels = [b"%d" % number for number in range(1_000)]
     subscribe(cluster, "n1", False, 1, channels)
-    assert counted(cluster, "n2", refresh=True) == limits.SUBSCRIBERS_REPORT_ITEMS_MAX
+    assert counted(cluster, "n2", refresh=True) == SUBSCRIBERS_REPORT_ITEMS_MAX
     subscribe(cluster, "n1", False, 0, channels)
     assert counted(cluster, "n2", refresh=True) == 0
 

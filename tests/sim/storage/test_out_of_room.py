@@ -5,9 +5,9 @@ from contextlib import closing
 
 import pytest
 
-from kvstore import limits
 from kvstore.errors import KvError, StorageFull
 from kvstore.model import commands, transactions, txn_steps
+from kvstore.node.health.low_memory import LOW_MEMORY_REPORT_S
 from kvstore.node.writes import awaited_writes
 from kvstore.raft.context import RaftSettings
 from kvstore.service.batch import BatchItem
@@ -133,7 +133,7 @@ def test_follower_that_is_low_on_memory_stops_all_growth_but_no_delete_or_lock(c
         cluster.run(cluster.call(low, lambda node: node.low_memory.report(None)))
         assert alarms(cluster, other) == set()
     else:
-        cluster.run_for(limits.LOW_MEMORY_REPORT_S)
+        cluster.run_for(LOW_MEMORY_REPORT_S)
     write(cluster, other, b"new", VALUE)
 
 

@@ -5,6 +5,7 @@ import pytest
 from kvstore import limits
 from kvstore.model import commands, steps
 from kvstore.model.features import DEADLINES, LEVEL
+from kvstore.node.leases.expiry import EXPIRY_CLOCK_LOG_S
 from kvstore.testing import SimCluster
 from tests.support.store.sim_deadlines import call, lease_remaining_s, remaining_s, set_keys
 from tests.support.store.sim_levels import (
@@ -94,7 +95,7 @@ def test_downtime_is_later_deducted_from_old_ttls_but_not_from_new_ones(cluster)
     assert remaining_s(cluster, b"old") > 3_590
     new_due = set_keys(cluster, 60_000, b"new")
     replace_leader(cluster)
-    cluster.run_for(limits.EXPIRY_CLOCK_LOG_S + 1)
+    cluster.run_for(EXPIRY_CLOCK_LOG_S + 1)
     for left_s in (remaining_s(cluster, b"old"), lease_remaining_s(cluster, lease)):
         assert 0 < left_s - (old_due - cluster.time.now) < 3
     assert remaining_s(cluster, b"new") == pytest.approx(new_due - cluster.time.now, abs=0.1)
@@ -105,7 +106,7 @@ def test_wall_clocks_that_are_wrong_at_a_restart_can_be_corrected(cluster):
     restart_all(cluster, wall_ms=6 * HOUR_MS)
     for name in NODES:
         cluster.jump_clock(name, -6 * HOUR_MS)
-    cluster.run_for(limits.EXPIRY_CLOCK_LOG_S + 1)
+    cluster.run_for(EXPIRY_CLOCK_LOG_S + 1)
     assert not running(cluster, cluster.leader()).machine.deadlines.downtime_pending
     assert 0 <= remaining_s(cluster, b"k") - (due - cluster.time.now) < 3
 
@@ -115,14 +116,14 @@ def test_slow_wall_clocks_shorten_ttls_only_if_a_restart_corrects_them(cluster, 
     def set_clocks(by_ms):
         for name in NODES:
             cluster.jump_clock(name, by_ms)
-        cluster.run_for(limits.EXPIRY_CLOCK_LOG_S + 5)
+        cluster.run_for(EXPIRY_CLOCK_LOG_S + 5)
 
     set_clocks(-HOUR_MS // 2)
     due = set_keys(cluster, HOUR_MS, b"k")
     if corrected_while_running:
         set_clocks(HOUR_MS // 2)
     restart_all(cluster, wall_ms=0 if corrected_while_running else HOUR_MS // 2)
-    cluster.run_for(limits.EXPIRY_CLOCK_LOG_S + 1)
+    cluster.run_for(EXPIRY_CLOCK_LOG_S + 1)
     assert remaining_s(cluster, b"k") == pytest.approx(due - cluster.time.now - early_s, abs=3)
 
 
@@ -169,7 +170,7 @@ def test_keys_due_together_expire_in_bounded_entries(cluster, monkeypatch):
     index = node.machine.applied_index
     cluster.run_for(1.5)
     assert (len(node.machine), node.machine.deadlines.expired_total, node.expiry.overdue_s) == (0, 100, 0)
-    cluster.run_for(limits.EXPIRY_CLOCK_LOG_S + 1)
+    cluster.run_for(EXPIRY_CLOCK_LOG_S + 1)
     assert node.machine.applied_index == index + 10
 
 
@@ -208,7 +209,7 @@ def test_long_lease_survives_an_outage_that_blocks_renewal(cluster):
 
 
 def test_ttl_leases_become_deadlines_once_every_member_supports_deadlines(request, monkeypatch):
-    monkeypatch.setattr(limits, "LEASES_CHECKPOINTED_AT_ONCE_MAX", 7)
+    monkeypatch.setattr("kvstore.node.leases.leases.LEASES_CHECKPOINTED_AT_ONCE_MAX", 7)
     cluster = SimCluster(NODES)
     request.addfinalizer(cluster.close)
     cluster.priorities["n1"], cluster.feature_levels_max["n2"] = 100, DEADLINES - 1

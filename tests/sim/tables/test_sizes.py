@@ -28,7 +28,7 @@ COUNTS = [
 ]
 BYTES = [
     "kvstore.limits.BATCH_PART_BYTES_MAX",
-    "kvstore.limits.DELETE_PART_BYTES_MAX",
+    "kvstore.DELETE_PART_BYTES_MAX",
     "kvstore.limits.DUMP_BYTES_MAX",
     "kvstore.limits.HINTS_BATCH_BYTES_MAX",
     "kvstore.limits.RANGE_PAGE_BYTES_MAX",

@@ -5,8 +5,7 @@ import math
 
 import pytest
 
-from kvstore import limits
-from kvstore.client.leases import AsyncLease, KeepAliveBatch
+from kvstore.client.leases import CLIENT_KEEPALIVE_GATHER_S, AsyncLease, KeepAliveBatch
 from kvstore.client.results import KeptAlive
 from kvstore.client.retry import Pacing
 from kvstore.testing.loop import SimLoop, VirtualTime
@@ -83,7 +82,7 @@ def test_keepalives_that_are_due_at_nearly_the_same_time_share_a_request():
     async def renew_two():
         batch = KeepAliveBatch(cluster)
         first = asyncio.create_task(batch.is_gone(1, 60.0))
-        await asyncio.sleep(limits.CLIENT_KEEPALIVE_GATHER_S / 2)
+        await asyncio.sleep(CLIENT_KEEPALIVE_GATHER_S / 2)
         assert (batch.open, cluster.sent_at) == (True, [])
         assert [await batch.is_gone(2, 60.0), await first] == [False, False]
         assert (batch.open, len(cluster.sent_at)) == (False, 1)

@@ -17,6 +17,7 @@ from tests.support.store.machines import apply, new_machine
 
 QUEUE, CACHE_KEY = b"__db1__:queue", b"__db2__:cached"
 POP = steps.Pop((QUEUE,), steps.LIST, 0, 1, 10_000)
+RESERVE_BYTES = 10_000
 
 
 def batch_op(*to_apply, guards=()):
@@ -53,7 +54,7 @@ class FullStore:
 
 @pytest.fixture
 def store(monkeypatch):
-    monkeypatch.setattr(limits, "RESERVE_BYTES_MIN", 10_000)
+    monkeypatch.setattr("kvstore.node.admission.quota.RESERVE_BYTES_MIN", RESERVE_BYTES)
     return FullStore()
 
 
@@ -181,7 +182,7 @@ def busy_store(store):
 def test_every_exemption_has_a_bound(busy_store, make_op):
     before = busy_store.machine.data_bytes
     assert admitted(busy_store, make_op) > 0
-    assert busy_store.machine.data_bytes - before < 1.6 * limits.RESERVE_BYTES_MIN
+    assert busy_store.machine.data_bytes - before < 1.6 * RESERVE_BYTES
 
 
 def test_setting_bounds_creates_no_stream_in_a_full_store(busy_store):

@@ -149,8 +149,9 @@ async def test_unread_queues_stay_within_the_memory_budget_and_eviction_loses_no
 async def test_every_change_arrives_once_and_before_later_progress_reports(seed, monkeypatch):
     """With tiny limits, watches pause, catch up from the history and rejoin at every possible point of the dispatch."""
     rng, store = random.Random(seed), WatchedStore()
-    for name in ("TURN_ITEMS", "SLICE_ITEMS", "WATCH_QUEUE_CHANGES", "WATCH_SLICE_CHANGES", "WATCH_BACKLOG_CHANGES"):
+    for name in ("TURN_ITEMS", "SLICE_ITEMS", "WATCH_QUEUE_CHANGES", "WATCH_SLICE_CHANGES"):
         monkeypatch.setattr(limits, f"{name}_MAX", rng.choice((1, 3, 20, 200)))
+    monkeypatch.setattr("kvstore.node.local.watches.WATCH_BACKLOG_CHANGES_MAX", rng.choice((1, 3, 20, 200)))
     keys = [b"a", b"a1", b"a2", b"a3", b"b"]
     targets = {
         WatchTarget(b"a", False): keys[:1],

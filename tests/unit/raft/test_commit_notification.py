@@ -1,8 +1,8 @@
 """When followers learn of a commit: with the next entries, after a delay, or at once."""
 
-from kvstore import limits
 from kvstore.raft.context import RaftSettings
 from kvstore.raft.leader import COMMIT_DELAY_S_MAX
+from kvstore.raft.thrifty import THRIFTY_ENTRY_BYTES_MAX
 from kvstore.transport.messages import NO_MESSAGE, Append
 from tests.support.store.lab import Lab, LabNode
 
@@ -40,7 +40,7 @@ def test_commit_is_piggybacked_on_the_next_write_that_is_not_deferred(lab: Lab) 
     lab.settle()
     follower = commit_on_leader_only(lab, leader)
     assert not notified_within(lab, leader, follower, 0.6 * COMMIT_DELAY_S_MAX)
-    leader.propose(b"y" * limits.THRIFTY_ENTRY_BYTES_MAX)
+    leader.propose(b"y" * THRIFTY_ENTRY_BYTES_MAX)
     assert notified_within(lab, leader, follower, 0.0)
 
 

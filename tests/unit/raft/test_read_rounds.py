@@ -2,8 +2,8 @@
 
 import pytest
 
-from kvstore import limits
 from kvstore.raft.context import RaftSettings
+from kvstore.raft.leader import READ_ROUND_REPEAT_S
 from kvstore.transport.messages import ReadRound
 from tests.support.store.lab import Lab
 
@@ -53,7 +53,7 @@ def test_a_stalled_follower_delays_one_round_and_is_replaced(lab):
     outcome = start_read(leader)
     lab.settle(first)
     assert outcome == []
-    lab.advance(limits.READ_ROUND_REPEAT_S + 0.002, first, step=0.001)
+    lab.advance(READ_ROUND_REPEAT_S + 0.002, first, step=0.001)
     assert outcome == [None]
     start_read(leader)
     assert recipients(lab, leader) == {second}

@@ -2,12 +2,12 @@
 
 import pytest
 
-from kvstore import limits
+from kvstore.raft.thrifty import THRIFTY_DELAY_S_MAX, THRIFTY_ENTRY_BYTES_MAX
 from kvstore.transport.messages import Append, VoteRequest
 from tests.support.store.lab import Lab
 
-GAP_S = limits.THRIFTY_DELAY_S_MAX / 20
-PAST_DEADLINE_S = 1.2 * limits.THRIFTY_DELAY_S_MAX
+GAP_S = THRIFTY_DELAY_S_MAX / 20
+PAST_DEADLINE_S = 1.2 * THRIFTY_DELAY_S_MAX
 
 
 @pytest.fixture
@@ -122,7 +122,7 @@ def test_concurrent_writes_and_reads_need_only_the_majority(lab):
 
 def test_a_write_after_a_pause_goes_to_all_followers(lab):
     leader, _, batched = start_writing(lab)
-    pass_time(lab, limits.THRIFTY_DELAY_S_MAX * 0.6)
+    pass_time(lab, THRIFTY_DELAY_S_MAX * 0.6)
     leader.propose(b"x")
     assert entries_in_flight(lab, leader, batched) == 1
 
@@ -169,5 +169,5 @@ def test_entry_commits_while_the_sync_of_the_leader_hangs(lab):
 
 def test_large_entry_goes_to_every_follower_at_once(lab):
     leader, _, batched = start_writing(lab)
-    leader.propose(b"x" * limits.THRIFTY_ENTRY_BYTES_MAX)
+    leader.propose(b"x" * THRIFTY_ENTRY_BYTES_MAX)
     assert entries_in_flight(lab, leader, batched) > 0

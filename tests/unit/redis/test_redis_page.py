@@ -7,6 +7,7 @@ from kvstore.errors import KvError, Unavailable, _leaves
 from kvstore.redis import page
 from kvstore.redis.commands import COMMANDS, find
 from kvstore.redis.commands.unsupported import UNSUPPORTED
+from kvstore.redis.transactions.executor import REDIS_CLAIM_AFTER_ATTEMPTS, REDIS_CLAIM_AFTER_S
 from kvstore.redis.wire import error_replies
 from tests.support.commands import ROOT
 
@@ -78,7 +79,7 @@ def test_documented_limits_match_the_code() -> None:
         f"has {limits.REDIS_SUBSCRIPTIONS_MAX} subscriptions at most",
         f"has {limits.REDIS_QUEUED_COMMANDS_MAX:,} commands at most",
         f"The longest is {limits.KEY_TTL_MS_MAX // 86_400_000:,} days",
-        f"After {limits.REDIS_CLAIM_AFTER_ATTEMPTS} attempts or {limits.REDIS_CLAIM_AFTER_S:g} s",
+        f"After {REDIS_CLAIM_AFTER_ATTEMPTS} attempts or {REDIS_CLAIM_AFTER_S:g} s",
         f"After {limits.REDIS_COMMAND_S_MAX:g} s more",
     ):
         assert text in page, text

@@ -4,7 +4,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore import limits
 from kvstore.runtime import garbage
 
 MIB = 1 << 20
@@ -20,7 +19,7 @@ class FakeProcess:
         monkeypatch.setattr(garbage.sys, "getallocatedblocks", lambda: 500_000 + self.garbage_blocks)
         monkeypatch.setattr(garbage, "peak_resident_bytes", lambda: self.resident)
         monkeypatch.setattr(garbage, "_new_objects", lambda: self.young)
-        monkeypatch.setattr(limits, "GC_NEW_OBJECTS_MIN", 1)
+        monkeypatch.setattr("kvstore.runtime.garbage.GC_NEW_OBJECTS_MIN", 1)
         fake_gc = SimpleNamespace(collect=self.scan, freeze=self.freeze, unfreeze=self.thaw, get_objects=list)
         monkeypatch.setattr(garbage, "gc", fake_gc)
         self.collector = garbage.GarbageCollector(2_048 * MIB, lambda: self.data, lambda: self.failed)
@@ -55,7 +54,7 @@ def process(monkeypatch):
 
 @pytest.mark.parametrize(("length", "scanned"), [(50, 2), (51, 0)])
 def test_long_new_lists_are_not_scanned(process, monkeypatch, length, scanned):
-    monkeypatch.setattr(limits, "GC_NEW_ELEMENTS_MAX", 100)
+    monkeypatch.setattr("kvstore.runtime.garbage.GC_NEW_ELEMENTS_MAX", 100)
     process.young = 2
     monkeypatch.setattr(garbage.gc, "get_objects", lambda: [[b""] * length, [b""] * length])
     assert process.grow(0) == scanned
@@ -67,7 +66,7 @@ def test_growing_and_shrinking_data_is_scanned_once(process):
 
 
 def test_collection_waits_for_a_minimum_number_of_new_objects(process, monkeypatch):
-    monkeypatch.setattr(limits, "GC_NEW_OBJECTS_MIN", 250)
+    monkeypatch.setattr("kvstore.runtime.garbage.GC_NEW_OBJECTS_MIN", 250)
     assert [process.grow(100) for _ in range(3)] == [0, 0, 300]
 
 

@@ -2,8 +2,7 @@
 
 import pytest
 
-from kvstore import limits
-from kvstore.runtime.loop_lag import LoopLag
+from kvstore.runtime.loop_lag import LOOP_LAG_RECENT_S, LoopLag
 from kvstore.telemetry.metrics import Metrics
 from kvstore.testing.loop import SimLoop, VirtualTime
 
@@ -21,9 +20,9 @@ def test_long_loop_iteration_is_counted_and_stays_the_maximum_for_five_minutes()
 
     loop.call_later(1.0, loop.block, 0.4)
     loop.call_later(100.0, loop.block, 0.2)
-    run_until(limits.LOOP_LAG_RECENT_S)
+    run_until(LOOP_LAG_RECENT_S)
     assert value("kv_event_loop_lag_recent_max_seconds") == pytest.approx(0.4, abs=1.01 * INTERVAL_S)
-    run_until(limits.LOOP_LAG_RECENT_S + 10)
+    run_until(LOOP_LAG_RECENT_S + 10)
     assert value("kv_event_loop_lag_recent_max_seconds") == pytest.approx(0.2, abs=1.01 * INTERVAL_S)
     samples = value("kv_event_loop_lag_seconds_count")
     assert len(ticks) == samples

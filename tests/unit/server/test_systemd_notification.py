@@ -2,8 +2,7 @@
 
 import pytest
 
-from kvstore import limits
-from kvstore.runtime.systemd import report_start
+from kvstore.runtime.systemd import START_CATCH_UP_S_MAX, START_LEADERLESS_S_MAX, report_start
 from kvstore.testing.loop import SimLoop, VirtualTime
 
 
@@ -11,9 +10,9 @@ from kvstore.testing.loop import SimLoop, VirtualTime
     ("leader_s", "ready_s", "election_s", "started_s"),
     [
         (1, 40, 0.5, 40),
-        (100, 101, 0.5, limits.START_LEADERLESS_S_MAX),
+        (100, 101, 0.5, START_LEADERLESS_S_MAX),
         (8, 9, 4, 9),
-        (1, 400, 0.5, limits.START_CATCH_UP_S_MAX),
+        (1, 400, 0.5, START_CATCH_UP_S_MAX),
     ],
     ids=["catches up", "first of its cluster", "slow elections", "cannot catch up"],
 )

@@ -297,7 +297,7 @@ def test_readers_do_not_wait_for_the_removal_of_a_snapshot(tmp_path: Path, monke
 def test_a_large_snapshot_that_was_replaced_while_open_is_closed_in_a_thread(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, replaced: bool
 ) -> None:
-    monkeypatch.setattr(limits, "CLOSE_IN_PLACE_BYTES_MAX", 1_000)
+    monkeypatch.setattr("kvstore.storage.disk.CLOSE_IN_PLACE_BYTES_MAX", 1_000)
     store = SnapshotStore(OsDisk(), str(tmp_path))
     save(store, 10, FRAMES)
     _, file = store.open_latest()
@@ -316,7 +316,7 @@ def test_a_large_snapshot_that_was_replaced_while_open_is_closed_in_a_thread(
 
 
 def test_large_snapshot_is_synced_while_it_is_written(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "SNAPSHOT_UNSYNCED_BYTES_MAX", 4_000)
+    monkeypatch.setattr("kvstore.storage.snapshots.SNAPSHOT_UNSYNCED_BYTES_MAX", 4_000)
     disk = node_disk()
     store = SnapshotStore(disk, DIRECTORY)
     writer = store.writer(10, 2, MEMBERS)

@@ -1,7 +1,6 @@
 """When a sync is overdue, and the longest recent sync, which `kv doctor` uses to detect a slow disk."""
 
-from kvstore import limits
-from kvstore.storage.sync_latency import SyncLatency
+from kvstore.storage.sync_latency import LATEST_SYNCS_MAX, LATEST_SYNCS_S_MAX, SyncLatency
 
 
 def complete_syncs(syncs, count, seconds, now_s=10.0):
@@ -14,8 +13,8 @@ def test_recent_slow_syncs_count_despite_many_fast_ones():
     complete_syncs(syncs, 5_000, 0.0)
     complete_syncs(syncs, 2, 1.0)
     assert syncs.longest_recent_sync_s(10.0) == 1.0
-    assert syncs.longest_recent_sync_s(11.0 + limits.LATEST_SYNCS_S_MAX) == 0.0
-    complete_syncs(syncs, limits.LATEST_SYNCS_MAX, 0.0)
+    assert syncs.longest_recent_sync_s(11.0 + LATEST_SYNCS_S_MAX) == 0.0
+    complete_syncs(syncs, LATEST_SYNCS_MAX, 0.0)
     assert syncs.longest_recent_sync_s(10.0) == 0.0
 
 
