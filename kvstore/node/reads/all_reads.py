@@ -120,8 +120,8 @@ class ReplicaComparison:
     async def verify_key_on_all_voters(self, key: bytes, deadline: float) -> None:
         """Wait until every voter is up to date, and verify that they all hold the same value of `key`.
 
-        This node may then answer a read at level ALL. Raises MembersUnreachable if a voter does not respond by loop
-        time `deadline`, and Divergence if the replicas differ.
+        This node may then answer a read at level ALL. Raises MembersUnreachable if a voter does not respond by
+        `deadline`, and Divergence if the replicas differ.
         """
         while True:
             voters = await self._drains.drain_all_voters(deadline, read=True)
