@@ -89,7 +89,7 @@ class TransactionCalls(Calls):
         parameters = query([*limited, ("dry_run", "true" if dry_run else None), ("level", level)])
         request = Request("DELETE", "/v1/kv", parameters, JSON, None, write=not dry_run)
         if dry_run:
-            return parse_range_deleted((await self._send(request, timeout_s)).body)
+            return parse_range_deleted((await self._send(request, timeout_s)).body, read=True)
         return parse_range_deleted((await self._write(request, level, idempotency_key, timeout_s)).body)
 
     async def revision_at(self, at: datetime, *, timeout_s: Duration | None = None) -> int:

@@ -138,13 +138,13 @@ def parse_session(body: bytes) -> int:
         raise foreign(f"not a session ({error!r})", read=False) from error
 
 
-def parse_range_deleted(body: bytes) -> RangeDeleted:
-    """The response to the range DELETE."""
-    document = decode_json(body, read=False)
+def parse_range_deleted(body: bytes, *, read: bool = False) -> RangeDeleted:
+    """The response to the range DELETE. A dry run is a `read`."""
+    document = decode_json(body, read=read)
     return _read(
         lambda: RangeDeleted(int(document["deleted"]), int(document["revision"]), bool(document["dry_run"])),
         "range delete",
-        read=False,
+        read=read,
     )
 
 

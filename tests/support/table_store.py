@@ -76,7 +76,7 @@ class TableStore:
         self.followers = [name for name in names if name != self.leader]
         self._endpoint = f"http://{self.leader}:80"
         self._pacing = Pacing(cluster.loop.time, uniform=random.Random(0).uniform)
-        self._variables = {FOLLOWER: min(self.followers, default=None)}
+        self._variables = {FOLLOWER: min(self.followers, default="absent")}
 
     def __enter__(self):
         return self
@@ -105,11 +105,15 @@ class TableStore:
         await kv.grant_permission("r", ["read"], start="b", end="c")
         self._variables[NOW] = datetime.fromtimestamp(self.cluster.node(self.leader).clock.wall_ms() / 1000, UTC)
 
+    def client(self, **options):
+        """A new client on virtual time."""
+        return AsyncClient(self._endpoint, pacing=self._pacing, **options)
+
     def run_with_client(self, work, **options):
         """The result of `await work(client)`, with a new client that has these options."""
 
         async def run():
-            async with AsyncClient(self._endpoint, pacing=self._pacing, **options) as client:
+            async with self.client(**options) as client:
                 return await work(client)
 
         return self.cluster.run(run())

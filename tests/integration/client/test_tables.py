@@ -153,3 +153,12 @@ async def test_scan_and_cache_skip_locks_but_not_rows_with_similar_names(client,
     async with client.lock(table.key("db")), client.lock("resources"), table.cache() as cache:
         assert [entry.key async for entry in table.scan()] == names
         assert (list(cache), cache.unreadable) == (names, set())
+
+
+async def test_each_way_to_write_a_row_attaches_its_lease(client: AsyncClient, table: Table[Resource]) -> None:
+    lease = await client.grant(600)
+    await table.insert("a", Resource("a"), lease=lease)
+    await table.put("b", Resource("b"), lease=lease)
+    await client.txn(then=table.step("c", Resource("c"), lease=lease))
+    await table.update("a", lambda _: Resource("changed"))
+    assert [entry.lease async for entry in table.scan()] == [lease] * 3

@@ -23,8 +23,8 @@ def restore_older_disk(cluster, name):
     cluster.run_for(0.1)
 
 
-@pytest.mark.parametrize("level", [ALL, QUORUM])
-def test_read_that_began_before_the_move_sees_the_writes(cluster, monkeypatch, level):
+@pytest.mark.parametrize(("level", "at_leader"), [(ALL, True), (ALL, False), (QUORUM, False)])
+def test_read_that_began_before_the_move_sees_the_writes(cluster, monkeypatch, level, at_leader):
     monkeypatch.setattr("kvstore.limits.HINTS_BATCH_BYTES_MAX", 1)  # so that the handoff takes many round trips
     leader, restored, _ = leader_and_followers(cluster)
     restore_older_disk(cluster, restored)
@@ -32,7 +32,7 @@ def test_read_that_began_before_the_move_sees_the_writes(cluster, monkeypatch, l
         write_one(cluster, restored, b"k", b"%d" % number)
     cluster.sync_s[restored] = 0.02
     cluster.network.heal_all()
-    reader = leader if level is ALL else restored  # at QUORUM a node waits only for its own writes
+    reader = leader if at_leader else restored  # at QUORUM a node waits only for its own writes
     reads = []
     for _ in range(100):
         reads.append(cluster.call(reader, lambda node: node.get(b"k", level=level, timeout_s=5)))

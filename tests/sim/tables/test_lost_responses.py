@@ -12,7 +12,8 @@ import pytest
 from kvcli.catalog import CHANGES
 from kvcli.exit_codes import Exit
 from kvstore.client import Delete, Get, KeyPart, Put, txn
-from kvstore.errors import ConnectionLost, DeadlineExceeded, KvError
+from kvstore.client.transport import Reply
+from kvstore.errors import ConnectionLost, DeadlineExceeded, InternalError, KvError
 from tests.support.table_store import (
     FOLLOWER,
     LEASE,
@@ -289,6 +290,43 @@ def test_read_ends_by_its_deadline_and_has_no_outcome(frozen_store, row):
     assert (type(error), error.outcome) == (DeadlineExceeded, None)
     allowed_s = 30 if name_of(row) == "backup" else TIMEOUT_S  # a node may have to write a snapshot first
     assert frozen_store.cluster.time.now - started == pytest.approx(allowed_s, abs=0.25)
+
+
+class ForeignServer:
+    """A transport that gives every request the status 200 and `body`, as a misconfigured proxy might."""
+
+    def __init__(self, body):
+        self._body = body
+
+    async def send(self, _endpoint, _request, **_timeouts):
+        return Reply(200, {}, self._body)
+
+    async def close(self):
+        pass
+
+
+# These stream their response, return it as it is, ignore it, or fail at a read before they write.
+NOT_PARSED = {
+    "watch",
+    "backup",
+    "get_value",
+    "get_text",
+    "get_json",
+    "metrics",
+    "add_group",
+    "move_group",
+    "bound_stream",
+    "increment",
+}
+
+
+@pytest.mark.parametrize("body", [b"<html>", b"[]"])
+def test_unreadable_response_leaves_the_outcome_of_a_write_unknown(frozen_store, body):
+    for rows, outcome in ((WRITES, "unknown"), (READS, None)):
+        for row in rows:
+            if name_of(row) not in NOT_PARSED:
+                error = frozen_store.run(row, transport=ForeignServer(body), sessions=False)
+                assert (type(error), error.outcome) == (InternalError, outcome), row
 
 
 def test_every_method_and_every_command_that_writes_has_a_row():

@@ -12,6 +12,7 @@ import pytest
 
 from kvstore.client import Delete, Get, KeyPart, LockTimeout, Put
 from kvstore.model.dumps import StreamEvent, split
+from tests.support.store.sim_levels import QUORUM
 from tests.support.table_store import TableStore, names_in
 
 COUNTS = [
@@ -28,7 +29,7 @@ COUNTS = [
 ]
 BYTES = [
     "kvstore.limits.BATCH_PART_BYTES_MAX",
-    "kvstore.DELETE_PART_BYTES_MAX",
+    "kvstore.node.datatypes.keys.DELETE_PART_BYTES_MAX",
     "kvstore.limits.DUMP_BYTES_MAX",
     "kvstore.limits.HINTS_BATCH_BYTES_MAX",
     "kvstore.limits.RANGE_PAGE_BYTES_MAX",
@@ -201,3 +202,16 @@ def test_follower_of_a_stream_gets_each_event_of_several_pages_once(store):
     ids = [f"1-{number}" for number in range(250)]  # a page has 100
     store.run(call.restore([KeyPart(b"s", "stream", [StreamEvent(each, ((b"f", b"v"),)) for each in ids])]))
     assert names_in(store.run("kv events follow s --after 1-0 --limit 248")) == ids[1:-1]
+
+
+def test_concurrent_writes_are_split_into_log_entries_of_bounded_size(store, monkeypatch):
+    async def put_together(node):
+        await asyncio.gather(*(node.put(b"%d" % key, bytes(1_000), level=QUORUM, timeout_s=5) for key in range(8)))
+
+    machine = store.cluster.node(store.leader).machine
+    for limit in ("ENTRY_BYTES_MAX", "STEP_BYTES_MAX"):
+        with monkeypatch.context() as patch:
+            patch.setattr(f"kvstore.limits.{limit}", 2_500)
+            before = machine.applied_index
+            store.cluster.run(store.cluster.call(store.leader, put_together))
+            assert machine.applied_index - before == 4, limit
