@@ -118,7 +118,8 @@ FAULTY_SERVERS = {
     "subscription remains": ("channels", mock.patch.object(Session, "end_subscriptions"), "'subscriptions'"),
     "no keepalive": ("sentinel", mock.patch.object(server, "enable_keepalive"), "'connections'"),
     "wrong master": ("sentinel", mock.patch.object(Sentinel, "master", lambda self: self.myself), "a wrong master"),
-    "pipeline stalls": ("limits", mock.patch.object(Input, "drained"), "no reply"),
+    "pipeline stalls": ("limits", mock.patch.object(Input, "_schedule_parse"), "no reply"),
+    "input is not resumed": ("limits", mock.patch.object(Input, "drained"), "'sockets'"),
     "no permission check": ("logins", mock.patch.object(Login, "check"), "under auth"),
     "command raises": ("groups", mock.patch.object(Connection, "_execute", fail), "redis_command_failed"),
 }
