@@ -56,10 +56,10 @@ class Checkout:
         commands = (tuple((template % (number, VALUE)).split()) for number in range(WRITES_PER_TURN))
         return self._one_client(self._leader.redis_port, list(map(hiredis.pack_command, commands)), (b"+OK", b":"))
 
-    def put(self) -> Sample:
+    def put(self, query: bytes = b"") -> Sample:
         """Measure one client that sends HTTP PUT requests, one after the other."""
-        request = b"PUT /v1/kv/key%d HTTP/1.1\r\nHost: bench\r\nContent-Length: %d\r\n\r\n%b"
-        requests = [request % (number, len(VALUE), VALUE) for number in range(WRITES_PER_TURN)]
+        request = b"PUT /v1/kv/key%d%b HTTP/1.1\r\nHost: bench\r\nContent-Length: %d\r\n\r\n%b"
+        requests = [request % (number, query, len(VALUE), VALUE) for number in range(WRITES_PER_TURN)]
         return self._one_client(self._leader.http_port, requests, (b"HTTP/1.1 20",))
 
     def many_clients(self, method: str) -> Sample:
@@ -90,6 +90,7 @@ LOADS: Final[dict[str, Callable[[Checkout], Sample]]] = {
     "HSET, one client": lambda checkout: checkout.command(b"HSET hash%d field %b"),
     "SET EX, one client": lambda checkout: checkout.command(b"SET expiring%d %b EX 3600"),
     "PUT, one client": Checkout.put,
+    "PUT at ALL, one client": lambda checkout: checkout.put(b"?level=all"),
     "PUT, 64 clients": lambda checkout: checkout.many_clients("PUT"),
     "GET, 64 clients": lambda checkout: checkout.many_clients("GET"),
 }
