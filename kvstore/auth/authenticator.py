@@ -146,6 +146,8 @@ class Authenticator:
         """The records that each recent wrong password was checked against, by its fingerprint."""
         self.known: dict[str, Caller] = {}
         """The caller of each verified Authorization header. The token may have expired since."""
+        self._key_numbers = {number for number, _ in store.auth.keys}
+        self._oldest_unrevoked_key = 0
         store.on_auth_changed(self._on_auth_changed)
 
     def _needs_credentials(self) -> bool:
@@ -177,10 +179,20 @@ class Authenticator:
     def _on_auth_changed(self) -> None:
         was_enabled, self.enabled = self.enabled, self._needs_credentials()
         self.known.clear()
+        self._track_signing_keys()
         if self.enabled and not was_enabled:
             self.store.end_watches()  # they were opened without credentials
         for guard in list(self.guards):
             guard.recheck()
+
+    def _track_signing_keys(self) -> None:
+        """A rotation keeps the previous key, unless it revokes all tokens. Several rotations that arrive together, as
+        in a snapshot, count as a revocation, because one of them may have been.
+        """
+        numbers = {number for number, _ in self.store.auth.keys}
+        if numbers and numbers.isdisjoint(self._key_numbers):
+            self._oldest_unrevoked_key = min(numbers)
+        self._key_numbers = numbers
 
     def close(self) -> None:
         """Stops the threads that hash passwords."""
@@ -247,9 +259,8 @@ class Authenticator:
         if caller.expires_s <= self.now_s():
             raise Unauthenticated("the token has expired")
         if caller.key is not None and caller.key not in dict(auth.keys):
-            # A rotation keeps the previous key, unless it is meant to revoke all tokens.
-            all_revoked = len(auth.keys) == 1
-            if all_revoked or not caller.outlasts_rotations:
+            is_revoked = caller.key < self._oldest_unrevoked_key
+            if is_revoked or not caller.outlasts_rotations:
                 raise Unauthenticated("the key that signed the token has been removed; request a new token")
         if caller.generation is not None and self._keys is not None and self._keys.refresh() != caller.generation:
             self.known.clear()

@@ -157,6 +157,18 @@ async def test_revocation_ends_a_renewed_token_and_its_watch(node, revocation):
         await node.read_after(0, token)
 
 
+@pytest.mark.parametrize("at_once", [False, True])
+async def test_later_rotation_does_not_hide_a_forgotten_key_from_a_watch(node, at_once):
+    stream = await node.watch(await node.log_in())
+    if at_once:  # as in a snapshot: the authenticator never sees the state between the two
+        node.store.auth.keys = [(node.store.auth.keys[-1][0] + 1, bytes(32))]
+    else:
+        node.change(*REVOCATIONS["key forgotten"])
+    node.change(KEY_ADD, b"k" * 32, 0)
+    await node.stub.Put(rpc_pb2.PutRequest(key=b"a/1"), metadata=[("token", node.token("root"))])
+    assert (await stream.read()).canceled
+
+
 async def test_watch_outlasts_rotations_of_the_signing_key_but_its_token_does_not(node):
     token = await node.log_in()
     stream = await node.watch(token)
