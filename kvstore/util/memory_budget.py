@@ -4,7 +4,8 @@ B1. Each consumer has an account, and charges what it holds.
 B2. Work that can wait or be refused is admitted only into the first half of the budget. The second half is for what
     cannot: messages for subscribers, and bytes that have arrived already.
 B3. An account is stalled if it has made no progress for BUFFER_STALLED_S. Stalled accounts are evicted, largest first,
-    when others are not admitted.
+    when others are not admitted. A quiet subscriber has no progress to make, so such idle accounts count as stalled
+    only if together they hold more than a quarter of the budget.
 B4. Above the bound, accounts are evicted until an eighth of the budget is free: stalled ones first, then the largest.
 """
 
@@ -24,6 +25,7 @@ Evict = Callable[[Overloaded], object]
 
 _KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
 _FREED_SHARE: Final = 8
+_IDLE_SHARE: Final = 4
 
 _log = structlog.get_logger("kvstore.memory")
 
@@ -31,7 +33,7 @@ _log = structlog.get_logger("kvstore.memory")
 class Account:
     """The bytes of one consumer. It is never evicted while `evict` is None. Once closed, it ignores charges."""
 
-    __slots__ = ("_budget", "closed", "evict", "kind", "progress_at", "size")
+    __slots__ = ("_budget", "closed", "evict", "is_idle", "kind", "progress_at", "size")
 
     def __init__(self, budget: "MemoryBudget", kind: Kind, evict: Evict | None) -> None:
         self._budget = budget
@@ -39,6 +41,8 @@ class Account:
         self.evict = evict
         self.size = 0
         self.progress_at = 0.0
+        self.is_idle = False
+        """Whether it holds only subscriptions (B3)."""
         self.closed = False
 
     def __enter__(self) -> Self:
@@ -145,8 +149,12 @@ class MemoryBudget:
 
     def _evict(self, target: int, *, only_stalled: bool) -> None:
         stalled_before = self.clock() - limits.BUFFER_STALLED_S
+        idle_bytes = sum(account.size for account in self.accounts if account.is_idle)
+        spares_idle = idle_bytes <= self.bytes_max // _IDLE_SHARE
 
         def stalled(account: Account) -> bool:
+            if account.is_idle and spares_idle:
+                return False
             return account.progress_at < stalled_before and account.size > limits.BUFFER_SMALL_BYTES
 
         candidates = [account for account in self.accounts if not only_stalled or stalled(account)]

@@ -239,6 +239,7 @@ class Input:
         if self._unparsed:
             size += self._unparsed_bytes + _PIECE_OVERHEAD_BYTES * len(self._unparsed)
             self._output.touch()
+        self._account.is_idle = size == self._session.subscribed_memory
         self._account.set(size if size > _SMALL_BYTES else 0)
         self._pause_or_resume()
 

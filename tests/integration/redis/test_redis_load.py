@@ -395,6 +395,18 @@ async def test_clients_are_evicted_before_a_moderate_backlog_although_it_is_larg
     assert [(await redis.read())[0] for _ in range(20)] == ["message"] * 20
 
 
+@pytest.mark.parametrize(("channels", "is_spared"), [(100, True), (2_500, False)])
+async def test_quiet_subscriber_is_spared_unless_its_channels_crowd_the_budget(server, budget, channels, is_spared):
+    subscriber = await server.connect()
+    names = [f"{number:01000}" for number in range(channels)]
+    for name in names:
+        await subscriber("SUBSCRIBE", name)
+    assert budget.used > limits.BUFFER_SMALL_BYTES
+    budget.now += limits.BUFFER_STALLED_S + 1
+    budget.admits(budget.admitted_bytes_max)
+    assert budget.evictions["requests"] == (0 if is_spared else 1)
+
+
 async def read_until_error(client):
     while type(reply := await client.read()) is list:
         pass
