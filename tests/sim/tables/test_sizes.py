@@ -215,3 +215,14 @@ def test_concurrent_writes_are_split_into_log_entries_of_bounded_size(store, mon
             before = machine.applied_index
             store.cluster.run(store.cluster.call(store.leader, put_together))
             assert machine.applied_index - before == 4, limit
+
+
+def test_live_watch_gets_each_change_once_although_they_exceed_the_backlog(store, monkeypatch):
+    async def watch_a_batch(kv):
+        async with kv.watch(prefix="k/") as changes:
+            await kv.batch([Put(key, VALUE) for key in keys])
+            return [(await anext(changes)).key.decode() for _ in keys]
+
+    monkeypatch.setattr("kvstore.node.local.watches.WATCH_BACKLOG_CHANGES_MAX", 3)
+    keys = [f"k/{number}" for number in range(10)]
+    assert store.run_with_client(watch_a_batch) == keys

@@ -2,7 +2,10 @@
 
 import asyncio
 
-from kvstore.node.base.request_timeouts import AppliedWaits
+import pytest
+
+from kvstore.errors import DeadlineExceeded
+from kvstore.node.base.request_timeouts import AppliedWaits, RequestTimeouts
 
 
 async def test_abandoned_waits_do_not_accumulate() -> None:
@@ -18,3 +21,10 @@ async def test_abandoned_waits_do_not_accumulate() -> None:
         assert len(waits) <= 4
     waits.reached(5)
     assert live_wait.done()
+
+
+async def test_node_that_does_not_catch_up_in_time_fails_as_a_read() -> None:
+    loop = asyncio.get_running_loop()
+    with pytest.raises(DeadlineExceeded) as raised:
+        await AppliedWaits().catch_up(RequestTimeouts(loop), wanted=2, present=1, deadline=loop.time())
+    assert raised.value.outcome is None

@@ -34,6 +34,15 @@ def test_removing_an_applied_write_keeps_a_newer_pending_one_visible() -> None:
     assert len(overlay) == 0
 
 
+def test_applied_write_leaves_a_range_that_was_read_before() -> None:
+    overlay = Overlay()
+    overlay.add(b"a", pending_write(2, 10))
+    overlay.add(b"b", pending_write(3, 11))
+    assert list(overlay.keys(b"", None)) == [b"a", b"b"]
+    overlay.remove(b"a", 2)
+    assert list(overlay.keys(b"", None)) == [b"b"]
+
+
 def test_pending_write_older_than_the_record_is_hidden() -> None:
     overlay, machine = Overlay(), new_machine()
     apply(machine, put(b"k", b"theirs"), at=50)
