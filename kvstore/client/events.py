@@ -250,7 +250,8 @@ class EventCalls(Calls):
         parameters = query([("group", group)])
         request = Request("DELETE", _path(stream, "/groups"), parameters, JSON, None, write=True, named=True)
         with naming_stream(stream):
-            return parse_number((await self._send(request, timeout_s)).body, "events", read=False) > 0
+            reply = await self._write(request, "quorum", None, timeout_s)
+        return parse_number(reply.body, "events", read=False) > 0
 
     async def consume(
         self,

@@ -524,8 +524,9 @@ async def move_group(services: Services, request: Request, raw_key: str, query: 
 DELETE_GROUP: Final = Operation(
     REMOVE_GROUP,
     {200: stamped(CountBody, "The group is removed; 1 if it existed.")},
-    (*WRITE_ERRORS, StreamNotFound, WrongType),
+    (*IDEMPOTENT_WRITE_ERRORS, StreamNotFound, WrongType),
     given=_STREAM,
+    headers=IDEMPOTENCY_HEADERS,
 )
 
 
@@ -536,7 +537,8 @@ async def delete_group(services: Services, request: Request, raw_key: str, query
     if group is None:
         raise BadRequest("the parameter 'group' is missing")
     timeout_s = parse.timeout_s(given)
-    result = await _change(services, commands.stream(name, stream_actions.DestroyGroup(group)), timeout_s)
+    op = commands.stream(name, stream_actions.DestroyGroup(group), idempotency_token=idempotency_token_of(request))
+    result = await _change(services, op, timeout_s)
     return structured_answer(services, request, 200, CountBody(result.version))
 
 

@@ -276,6 +276,12 @@ def test_retried_delete_of_all_types_says_what_it_could_not_count(row, exit_code
     assert message in finished.messages
 
 
+def test_retried_delete_of_a_group_says_that_it_existed():
+    with TableStore().with_samples() as store:
+        lose_response(store, 0, connection_resets)
+        assert store.run(call.delete_group("s", "g")) is True
+
+
 @pytest.fixture(scope="module")
 def frozen_store():
     with TableStore().with_samples() as store:
