@@ -248,7 +248,7 @@ class EventCalls(Calls):
     async def delete_group(self, stream: Data, group: str, *, timeout_s: Duration | None = None) -> bool:
         """Deletes a group and its list of pending events. Returns whether it existed."""
         parameters = query([("group", group)])
-        request = Request("DELETE", _path(stream, "/groups"), parameters, JSON, None, write=True, named=True)
+        request = Request("DELETE", _path(stream, "/groups"), parameters, JSON, None, write=True)
         with naming_stream(stream):
             reply = await self._write(request, "quorum", None, timeout_s)
         return parse_number(reply.body, "events", read=False) > 0
