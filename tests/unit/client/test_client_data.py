@@ -73,7 +73,7 @@ class RecordTransport(ScriptedTransport):
 async def sent_requests(call: Call, data: Any, **options: Any) -> list[tuple[str, str, bytes | None]]:
     """The requests that `call` sends for `data`."""
     net = RecordTransport()
-    pacing = Pacing(now=lambda: net.clock_s, sleep=net.sleep)  # each query carries the remaining time
+    pacing = Pacing(now=lambda: net.clock_s, sleep=net.sleep, uniform=max)  # each query carries the remaining time
     client = AsyncClient([A], transport=net, sessions=False, pacing=pacing, **options)
     try:
         await call(client, data)
