@@ -212,3 +212,17 @@ async def test_slow_node_that_answers_probes_keeps_its_request(monkeypatch: pyte
         with pytest.raises(TimedOut, match="probe"):
             await transport.send(endpoint, request, total_s=PATIENCE_S, idle_s=PATIENCE_S)
         await transport.close()
+
+
+def test_refused_second_entry_leaves_a_blocking_lease_held(kv_store: InProcessStore) -> None:
+    client = kv_store.client(timeout_s=PATIENCE_S)
+    with client.lease(600) as lease:
+        with pytest.raises(RuntimeError), lease:
+            pass
+        assert client.leases() == [lease.id]
+
+
+def test_blocking_client_keeps_no_finished_calls(kv_store: InProcessStore) -> None:
+    client = kv_store.client(timeout_s=PATIENCE_S)
+    client.get("k")
+    assert not client._thread._open

@@ -2,12 +2,13 @@
 
 import asyncio
 import contextlib
+import ssl
 from collections.abc import AsyncIterator
 
 import pytest
 
 from kvstore import limits
-from kvstore.client.http_transport import HttpTransport
+from kvstore.client.http_transport import HttpTransport, _distrust
 from kvstore.client.transport import AttemptFailed, Broken, NotSent, Reply, Request, TimedOut
 
 GET = Request("GET", "/v1/kv/a", "level=one", {"Accept": "*/*"}, None, write=False)
@@ -176,3 +177,13 @@ async def test_the_next_address_of_a_host_is_tried(monkeypatch: pytest.MonkeyPat
         server.endpoint = f"http://node.example:{port}"
         assert (await send(server, transport)).body == b"ok"
     assert f"Host: node.example:{port}".encode() in server.requests[0]
+
+
+@pytest.mark.parametrize(
+    ("code", "message", "advice"),
+    [(9, "not yet valid", "check its dates"), (10, "expired", "check its dates"), (2, "no issuer", "name its CA")],
+)
+def test_advice_fits_the_reason_why_a_certificate_is_not_trusted(code, message, advice) -> None:
+    error = ssl.SSLCertVerificationError()
+    error.verify_code, error.verify_message = code, message
+    assert advice in _distrust(error)

@@ -2,9 +2,11 @@
 
 import random
 from contextlib import closing
+from unittest import mock
 
 import pytest
 
+from kvstore import limits
 from kvstore.errors import NoLeader, StorageFull, Unavailable
 from kvstore.model.streams import FIRST_ID
 from kvstore.node import peer_api
@@ -16,6 +18,7 @@ from tests.support.store.sim_levels import (
     isolate,
     leader_and_followers,
     others,
+    run_until,
     running,
     start_write,
     value,
@@ -443,3 +446,17 @@ def test_member_that_has_received_nothing_saves_no_backup_at_level_one():
         )
         cluster.run_for(2.0)
         assert isinstance(backup.exception(), NoLeader)
+
+
+def test_node_that_is_cut_off_reports_it_early_and_logs_its_recovery(cluster):
+    _, follower, _ = leader_and_followers(cluster)
+    notices, began = [], cluster.time.now
+    running(cluster, follower).on_unavailable(lambda _reason: notices.append(cluster.time.now - began))
+    with mock.patch("kvstore.node.health.health.log") as log:
+        isolate(cluster, follower)
+        cluster.run_for(4.5)
+        repair(cluster, follower)
+        run_until(cluster, lambda: running(cluster, follower).ready() is None)
+    assert notices[0] < limits.UNAVAILABLE_AFTER_S
+    assert notices[1] - notices[0] == pytest.approx(limits.UNAVAILABLE_NOTICE_S, abs=0.3)
+    assert [each.args[0] for each in log.method_calls] == ["unavailable", "available"]

@@ -7,9 +7,11 @@ import pytest
 
 from kvjepsen.mutants.rules import MUTANTS
 from kvstore.errors import MembersUnreachable
+from kvstore.model import commands, steps
 from kvstore.node import peer_api
 from kvstore.node.base.context import NodeContext
 from kvstore.transport.messages import Append, Call
+from tests.support.store.sim_deadlines import call
 from tests.support.store.sim_levels import (
     ALL,
     leader_and_followers,
@@ -41,6 +43,18 @@ def record_calls(cluster, name):
 
     calls.on_message = record
     return methods
+
+
+def drop_entries_for(cluster, name, seconds):
+    """For a while, `name` gets calls and their responses, but no entries."""
+    engine = cluster.node(name).engine
+    receive, until = engine.peer_message, cluster.time.now + seconds
+
+    def drop_entries(peer, message, more):
+        if not isinstance(message, Append) or cluster.time.now > until:
+            receive(peer, message, more)
+
+    engine.peer_message = drop_entries
 
 
 def start_reads(cluster, name, timeouts_s):
@@ -75,15 +89,7 @@ def test_read_sees_a_handoff_that_follows_its_read_index(cluster, mutant, expect
     with mutant():
         reads = start_reads(cluster, reader, [2.0])
         cluster.run_for(0.03)
-        # From now on the reader gets responses to its calls, but for a while no entries.
-        engine = cluster.node(reader).engine
-        receive, until = engine.peer_message, cluster.time.now + 0.1
-
-        def drop_entries(name, message, more):
-            if not isinstance(message, Append) or cluster.time.now > until:
-                receive(name, message, more)
-
-        engine.peer_message = drop_entries
+        drop_entries_for(cluster, reader, 0.1)
         assert cluster.run(reads)[0].record.value == expected
 
 
@@ -109,3 +115,12 @@ def test_older_voter_gets_only_the_calls_that_it_knows(cluster, monkeypatch):
     write_one(cluster, "n2", b"k", b"new")
     assert value(cluster, "n1", b"k", ALL) == b"new"
     assert methods == ["drain", "inspect"]
+
+
+def test_every_voter_has_a_key_of_another_type_after_it_was_read(cluster):
+    _, near, far = leader_and_followers(cluster)
+    drop_entries_for(cluster, far, 0.1)
+    add = steps.SetAdd((b"set",), (b"member",))
+    call(cluster, lambda node: node.write(commands.atomic_batch((), [add]), timeout_s=2.0))
+    value(cluster, near, b"set", ALL)
+    assert b"set" in cluster.node(far).machine.names(b"", None)

@@ -232,3 +232,33 @@ def test_late_level_one_writes_do_not_distort_revision_lookup_by_time(cluster):
     heal(cluster)
     assert leader_machine(cluster).revision == before + 6
     assert leader_machine(cluster).revision_at(then) == before
+
+
+def test_log_time_of_a_follower_advances_across_entries_without_a_new_stamp(cluster):
+    leader, follower, _ = leader_and_followers(cluster)
+    write(cluster, leader, b"k", b"v", ALL)
+    cluster.run_for(3.0)
+    node = running(cluster, follower)
+    node._log_clock.on_applied(node.machine.last_stamp_time)
+    assert node._log_clock.now_ms() == pytest.approx(now_ms(cluster), abs=500)
+
+
+def test_log_time_is_not_corrected_by_a_clock_that_has_just_jumped(cluster):
+    running(cluster, cluster.leader())._log_clock.set(now_ms(cluster) + 20_000)
+    jump_clocks(cluster, NODES, 20_000)  # the wall clocks now agree with log time; the steady clocks do not yet
+    cluster.run_for(1.5)
+    assert log_time_error_ms(cluster) == pytest.approx(20_000, abs=500)
+
+
+def test_new_leader_delays_writes_only_until_a_majority_confirms_its_clock(cluster):
+    leader, heir, silent = leader_and_followers(cluster)
+    write(cluster, leader, b"k", b"v", ALL)
+    cluster.pause(silent)
+    running(cluster, leader).clock_monitor.close()  # or it would correct the log time of its followers
+    cluster.run_for(0.02)
+    running(cluster, heir)._log_clock.set(now_ms(cluster) + 20_000)
+    running(cluster, leader).engine.transfer(heir, lambda _error: None)
+    run_until(cluster, lambda: cluster.leader() == heir)
+    began = cluster.time.now
+    assert abs(log_time_error_ms(cluster)) < 500
+    assert cluster.time.now - began < 0.1

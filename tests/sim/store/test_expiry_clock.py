@@ -1,5 +1,7 @@
 """Time without a leader counts against deadlines, whichever node leads next and whatever its log ends with."""
 
+from unittest import mock
+
 import pytest
 
 from tests.support.store.sim_deadlines import call, lease_remaining_s, remaining_s, set_keys
@@ -124,3 +126,22 @@ def test_restarted_leader_takes_the_clock_from_a_voter_that_stayed_up(cluster, d
     elect(cluster, restarted, survivor)
     assert_leader_is_on_time(cluster, due)
     assert lease_remaining_s(cluster, lease) == pytest.approx(lease_due - cluster.time.now, abs=0.1)
+
+
+def test_leader_sends_its_clock_to_followers_while_keys_have_deadlines(cluster, due):
+    leader, follower, _ = leader_and_followers(cluster)
+    cluster.kill(follower)
+    cluster.run_for(1.0)
+    cluster.start(follower)
+    cluster.run_for(2.0)
+    assert running(cluster, leader).expiry_clock.reading_for_followers() is not None
+    assert_on_time(cluster, due, follower)
+
+
+def test_writes_do_not_multiply_the_expiry_timer(cluster):
+    expiry = running(cluster, cluster.leader()).expiry
+    with mock.patch.object(expiry, "_on_timer", wraps=expiry._on_timer) as on_timer:
+        for number in range(10):
+            set_keys(cluster, 500 + 10_000 * number, b"%d" % number)
+        cluster.run_for(1.0)
+    assert 1 <= on_timer.call_count <= 3

@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-from unittest.mock import call
+from unittest.mock import call, patch
 
 import pytest
 
@@ -105,3 +105,43 @@ def test_transaction_means_the_same_after_a_round_trip_through_json():
     assert txn.parse_steps(json.loads(txn.body(compare, then, otherwise))) == (compare, then, otherwise)
     defaults = {"then": [{"op": "range", "start": "a"}, {"op": "put", "key": "a", "value": ""}]}
     assert txn.parse_steps(defaults) == ([], [txn.Range(start=b"a"), txn.Put(b"a", b"")], [])
+
+
+def test_keys_count_toward_the_size_of_a_batch(store, monkeypatch):
+    monkeypatch.setattr(limits, "CLIENT_BATCH_BYTES_MAX", 2_500)
+    store.run(call.batch([Get(letter * 1_000) for letter in "abcd"]))
+    assert len(store.wiretap.requests) == 2
+
+
+def test_batched_read_does_not_wait_for_a_write_of_the_same_iteration(store):
+    async def read_while_writing(kv):
+        calls = [asyncio.create_task(each) for each in (kv.put("b", "v", level="one"), kv.get("a", level="one"))]
+        await asyncio.sleep(0.5)
+        done = [each.done() for each in calls]
+        await asyncio.gather(*calls)
+        return done
+
+    store.cluster.hang_disk(store.leader, 1.0)
+    assert store.run_with_client(read_while_writing, batching=True) == [False, True]
+
+
+@pytest.mark.parametrize(("idle_ms", "taken"), [(1_999, 0), (2_000, 3)])
+def test_node_claims_events_from_the_millisecond_at_which_they_are_idle(store, idle_ms, taken):
+    node = store.cluster.node(store.leader)
+    store.run(call.consume("s", "g", "first"), sessions=False)
+    delivered_ms = node.machine.last_stamp.ms
+    store.cluster.run_for(10.0)  # so that log time ignores the jump back
+    with patch.object(node.host_clock, "wall_ms", return_value=delivered_ms + idle_ms):
+        assert len(store.run(call.consume("s", "g", "second", idle_s=2))) == taken
+
+
+def test_forked_child_that_only_closes_the_client_leaves_the_inherited_lease_alone(store, monkeypatch):
+    async def close_as_a_child(kv):
+        async with kv.lease(ttl=9) as lease:
+            child = store.client()
+            vars(child).update(vars(kv), _pid=-1)  # as after a fork
+            await child.close()
+            return lease.lost
+
+    monkeypatch.setattr("kvstore.client.calls.INHERITED", [])
+    assert not store.run_with_client(close_as_a_child)

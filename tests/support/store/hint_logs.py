@@ -101,6 +101,20 @@ class ImmediateDisk:
         pass
 
 
+class DeferredDisk(ImmediateDisk):
+    """A disk executor whose work is done only by `finish`."""
+
+    def __init__(self) -> None:
+        self._started: list[tuple[Callable[[], None], Callable[[OSError | None], None]]] = []
+
+    def start(self, work: Callable[[], None], done: Callable[[OSError | None], None]) -> None:
+        self._started.append((work, done))
+
+    def finish(self) -> None:
+        while self._started:
+            super().start(*self._started.pop(0))
+
+
 class HintLogFixture:
     """A hint log as one process of a node opens it.
 

@@ -2,10 +2,13 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 from kvcli import limits as cli_limits
+from kvcli.commands.import_ import _validate
 from kvcli.display.progress import Progress
 from kvcli.exit_codes import Exit
 from kvcli.transfer import importer as importer_module
@@ -236,3 +239,13 @@ async def test_unexpected_exception_in_a_request_propagates() -> None:
 
     with pytest.raises(ZeroDivisionError):
         await run(FakeClient(broken), *items(3))
+
+
+async def test_validation_yields_to_the_event_loop_once_per_thousand_keys() -> None:
+    async def keys():
+        for _ in range(2_500):
+            yield SimpleNamespace(ends_key=True, part=None)
+
+    with mock.patch("kvcli.commands.import_.asyncio", sleep=mock.AsyncMock()) as patched:
+        assert await _validate(keys()) == (2_500, [])
+    assert patched.sleep.await_count == 2

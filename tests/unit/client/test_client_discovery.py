@@ -199,3 +199,24 @@ async def test_timer_refreshes_members_after_the_first_response(end: str, monkey
     for _ in range(20):
         await asyncio.sleep(0)
     assert network.requests.count((address("n1"), "/v1/cluster")) == count > 1
+
+
+async def test_refreshes_resume_once_the_credentials_are_accepted_again(monkeypatch) -> None:
+    monkeypatch.setattr(limits, "DISCOVERY_S_MIN", 0.0)
+    network = FakeCluster("n1")
+    application = Application(network, address("n1"))
+    for refuses in (False, True, False):
+        network.refuses = refuses
+        network.requests.clear()
+        if not refuses:
+            await application.served_by()
+        for _ in range(20):
+            await asyncio.sleep(0)
+    assert (address("n1"), "/v1/cluster") in network.requests
+    await application.client.close()
+
+
+async def test_replacements_are_spread_over_the_new_members() -> None:
+    application = await after_members_joined(FakeCluster("n1", "n2"), address("n1"), address("n2"))
+    await application.transport.refresh()
+    assert set(application.transport._members.replacements.values()) == {address("n4"), address("n5")}

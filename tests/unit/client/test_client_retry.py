@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from kvstore import limits
-from kvstore.client import Put, WriteResult
+from kvstore.client import Put, WriteResult, txn
 from kvstore.client.calls import key_path, query
 from kvstore.client.client import AsyncClient
 from kvstore.client.endpoints import parse_endpoints
@@ -15,6 +15,7 @@ from kvstore.errors import (
     ConnectionLost,
     DeadlineExceeded,
     Divergence,
+    IdempotencyExpired,
     InternalError,
     KeyTooLong,
     KvError,
@@ -119,10 +120,11 @@ class TestWrites:
         assert (caught.value.outcome, caught.value.missing) == ("committed", ("n3",))
         assert net.visited == [A]
 
-    async def test_overload_honours_retry_after(self) -> None:
-        net = ScriptedTransport(lambda endpoint, n: problem(Overloaded("full"), retry_after="2") if n == 1 else WRITTEN)
+    @pytest.mark.parametrize(("header", "pause_s"), [("2", 2.0), ("0.5", 0.5), ("-1", 0.05)])
+    async def test_overload_honours_retry_after(self, header: str, pause_s: float) -> None:
+        net = ScriptedTransport(lambda endpoint, n: problem(Overloaded("full"), header) if n == 1 else WRITTEN)
         await client(net, A).put(b"k", b"v")
-        assert net.pauses == [2.0]
+        assert net.pauses == [pause_s]
 
     async def test_level_one_write_omits_automatic_idempotency_key_when_table_is_full(self) -> None:
         full = Overloaded("too many names")
@@ -345,3 +347,28 @@ class TestRequests:
     def test_invalid_endpoint_is_refused(self, text: str) -> None:
         with pytest.raises(ValueError, match=r"endpoint"):
             parse_endpoints([text])
+
+
+async def test_write_does_not_start_over_in_a_new_session_just_before_its_deadline() -> None:
+    def expire_late(_endpoint: str, _number: int) -> Step:
+        net.clock_s = 5.0 - limits.RETRY_REMAINING_S_MIN / 2
+        return problem(IdempotencyExpired("the session has expired"))
+
+    net = ScriptedTransport(expire_late)
+    with pytest.raises(IdempotencyExpired) as caught:
+        await scripted_net.client(net, timeout_s=5.0).put(b"k", b"v")
+    assert (caught.value.outcome, net.visited, net.openings) == ("not_applied", [A], 1)
+
+
+async def test_transaction_with_an_incomplete_response_has_an_unknown_outcome() -> None:
+    with pytest.raises(InternalError) as caught:
+        await client(ScriptedTransport(by_endpoint(a=Reply(200, {}, b"{}")))).txn(then=txn.Put("k", "v"))
+    assert caught.value.outcome == "unknown"
+
+
+async def test_metrics_are_read_up_to_their_limit(monkeypatch) -> None:
+    monkeypatch.setattr(limits, "METRICS_BYTES_MAX", 1)
+    kv = client(ScriptedTransport(lambda _endpoint, number: Reply(200, {}, b"#" * number)))
+    assert await kv.metrics() == "#"
+    with pytest.raises(BadRequest, match="2 bytes of metrics"):
+        await kv.metrics()

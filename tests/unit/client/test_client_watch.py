@@ -220,3 +220,15 @@ async def test_closed_watch_stops_iterating() -> None:
     watch.close()
     assert [event async for event in watch] == []
     assert net.lines[0].closed
+
+
+async def test_pauses_between_connections_grow_to_the_limit_for_watches() -> None:
+    async def sleep(seconds: float) -> None:
+        pauses.append(seconds)
+
+    pauses: list[float] = []
+    net = WatchTransport([], *[NotSent("connection refused")] * 8, BadRequest("the end", read=True))
+    kv = AsyncClient([A], transport=net, pacing=Pacing(lambda: net.clock_s, sleep=sleep, uniform=max))
+    with pytest.raises(BadRequest):
+        await anext(kv.watch("k"))
+    assert max(pauses) == limits.CLIENT_WATCH_BACKOFF_S_MAX

@@ -16,6 +16,7 @@ from kvstore.testing.disk import KEPT, LOST, SimDisk
 from tests.support.store.hint_logs import (
     DIRECTORY,
     SEGMENT_BYTES,
+    DeferredDisk,
     HintLogFixture,
     ManualClock,
     key_and_value,
@@ -156,6 +157,7 @@ def test_disk_full_at_fsync_gives_507_to_all_waiters(monkeypatch) -> None:
     for future in futures:
         assert isinstance(future.exception(), StorageFull)
     assert node.pending() == [kept]
+    assert node.log._bytes == hint_bytes(kept.op)
     assert node.failures == []
     disk.capacity_bytes = 1 << 40
     assert node.add(b"k").sequence == 2, "their numbers are free again"
@@ -662,3 +664,23 @@ def test_retry_of_an_applied_write_needs_no_room_for_its_idempotency_key() -> No
     node.machine.hint_idempotency_keys = (100, 100)
     node.machine.keys.add(b"applied")
     assert node.add(b"k", b"v", b"applied").idempotency_key == b"applied"
+
+
+def test_renumbering_waits_for_a_slow_disk() -> None:
+    copy, _, after, foreign = start_copied_hint_log()
+    copy.log._executor = DeferredDisk()
+    unsynced = copy.submit(b"unsynced", b"v")
+    copy.settle(foreign, 3)
+    keys = [hint.op.key for hint in (*after, unsynced.result())]
+    assert [(hint.epoch, hint.op.key) for hint in copy.pending()] == [(copy.log.epoch, key) for key in keys]
+
+
+def test_segment_is_dropped_as_soon_as_its_last_hint_is_applied(monkeypatch) -> None:
+    monkeypatch.setattr(limits, "HINT_SEGMENT_BYTES", 1)
+    node = HintLogFixture(node_disk())
+    first_segment = node.journal.segments[0].sequence
+    while len(node.journal.segments) == 1:
+        newest = node.add(b"k")
+    node.settle(newest.epoch, newest.sequence - 1)
+    node.loop.turn()
+    assert node.journal.segments[0].sequence > first_segment

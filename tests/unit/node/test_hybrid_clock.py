@@ -1,11 +1,15 @@
 """The hybrid clock is strictly increasing, stays above applied stamps, and bounds the drift from remote stamps."""
 
+from types import SimpleNamespace
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvstore import limits
 from kvstore.model.primitives import HybridClock, Stamp
+from kvstore.node.clocks.log_clock import SteadyClock
 from tests.support.store.hint_logs import ManualClock
 
 DRIFT_MS = 100
@@ -93,3 +97,14 @@ def test_every_stamp_exceeds_all_issued_and_observed_stamps(steps: list[tuple[An
         assert clock.highest() >= before
         assert clock.highest()[:2] == below
     assert issued == sorted(set(issued))
+
+
+@pytest.mark.parametrize(("further_ms", "is_accepted"), [(1_000, True), (1_001, False)])
+def test_steady_clock_accepts_a_jump_that_has_stayed_within_the_drift(further_ms, is_accepted) -> None:
+    now_s = jump_ms = 0
+    system = SimpleNamespace(monotonic=lambda: now_s, wall_ms=lambda: now_s * 1000 + jump_ms)
+    steady = SteadyClock(system, lambda: 1_000)
+    jump_ms = 50_000
+    assert steady.wall_ms() == 0
+    now_s, jump_ms = limits.CLOCK_JUMP_ACCEPTED_S, jump_ms + further_ms
+    assert (steady.wall_ms() == system.wall_ms()) is is_accepted

@@ -31,7 +31,7 @@ def test_removing_an_applied_write_keeps_a_newer_pending_one_visible() -> None:
     overlay.remove(b"k", 3)
     assert overlay.visible_entry(machine, b"k") is None
     overlay.remove(b"k", 3)
-    assert len(overlay) == 0
+    assert (len(overlay), overlay.newest_position) == (0, 0)
 
 
 def test_applied_write_leaves_a_range_that_was_read_before() -> None:

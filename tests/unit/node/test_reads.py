@@ -1,4 +1,4 @@
-"""A node failure is reported at once to all waiting reads."""
+"""A node failure is reported at once to all waiting reads, and reads at level ONE do not wait."""
 
 import asyncio
 from types import SimpleNamespace
@@ -7,6 +7,7 @@ from typing import Any, cast
 import pytest
 from structlog.testing import capture_logs
 
+from kvstore import limits
 from kvstore.errors import InternalError, KvError
 from kvstore.model.primitives import Level
 from kvstore.node.base.alarms import Alarms
@@ -79,3 +80,10 @@ async def test_node_failure_is_reported_to_readers(reads: Reads, level: Level) -
     assert all(isinstance(each, KvError) and each.outcome is None for each in results)
     assert reads.open == 0
     assert logged
+
+
+async def test_read_at_level_one_is_served_at_once_although_too_many_reads_wait(reads: Reads) -> None:
+    reads.open = limits.READS_PENDING_MAX
+    read = AwaitedFreshness(asyncio.get_running_loop())
+    reads.wait(read, Level.ONE, deadline_in(60))
+    assert read.future.exception() is None

@@ -11,7 +11,7 @@ from kvstore.model import txn_steps
 from kvstore.model.commands import compact, delete, put
 from kvstore.model.transactions import transaction
 from kvstore.node.base.request_timeouts import RequestTimeouts
-from kvstore.node.local.watches import WatchEnd, Watches, WatchTarget
+from kvstore.node.local.watches import WatchEnd, Watches, WatchTarget, _WatchIndex
 from kvstore.state.machine import Machine
 from kvstore.util.memory_budget import MemoryBudget
 from tests.support.steady import eventually
@@ -188,3 +188,30 @@ async def test_every_change_arrives_once_and_before_later_progress_reports(seed,
         watch.wake()
     async with asyncio.timeout(60):
         await asyncio.gather(*readers)
+
+
+def test_index_forgets_the_length_of_a_prefix_that_is_no_longer_watched():
+    index, watch = _WatchIndex(), mock.Mock(watched=WatchTarget(b"a/", True))
+    index.add(watch)
+    index.remove(watch)
+    assert index._prefix_lengths == {}
+
+
+async def test_watches_that_a_dispatch_skips_count_as_work():
+    store, index = WatchedStore(), _WatchIndex()
+    store.apply(put(b"k", b"v"))
+    for _ in range(80):
+        index.add(mock.Mock(watched=WatchTarget(b"k", False)))
+    with TurnMeter() as meter:
+        await index.dispatch(store.machine.changes(0, 1), eligible=())
+    assert meter.total >= 10
+
+
+async def test_changes_beyond_a_full_backlog_are_dispatched_once(monkeypatch):
+    monkeypatch.setattr("kvstore.node.local.watches.WATCH_BACKLOG_CHANGES_MAX", 3)
+    store = WatchedStore()
+    await store.synced_watch(WatchTarget(b"", True))
+    with mock.patch.object(_WatchIndex, "dispatch") as dispatch:
+        store.apply(*(put(b"%d" % number, b"") for number in range(10)))
+        await eventually(lambda: store.watches.dispatched == 10)
+    assert [change[0] for call in dispatch.call_args_list for change in call.args[0]] == list(range(1, 11))

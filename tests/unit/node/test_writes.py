@@ -15,6 +15,7 @@ from kvstore.errors import (
     InternalError,
     KvError,
     Overloaded,
+    StorageFull,
     UpgradeIncomplete,
     from_problem,
 )
@@ -294,3 +295,29 @@ async def test_writes_are_batched_while_an_entry_is_in_flight(arrivals: int, kic
     proposals.take(full=False)[0][1]([OpResult(0, 1, 1)] * len(proposals), 2, None)
     proposals.add(commands.put(b"alone", b"v"))
     assert engine.kicks == 3
+
+
+async def test_hints_are_refused_while_the_disks_are_full() -> None:
+    _, proposals = stalled_writes()
+    batch = proposals.add_hints([commands.put(b"k", b"v")], Origin("n2", 1, 0, 1))
+    assert proposals.take(full=True) == []
+    assert isinstance(batch.exception(), StorageFull)
+
+
+@pytest.mark.parametrize("op", [commands.put(b"k", b"v"), commands.grant(60_000)], ids=["put", "grant"])
+async def test_leader_queues_a_supported_write_at_once(op) -> None:
+    writes, proposals = stalled_writes()
+    result = submit_future(writes, [op], Level.QUORUM, deadline_in(0.001))
+    assert len(proposals) == 1
+    await result
+
+
+@pytest.mark.parametrize(("arrivals", "forwarded"), [([1, 1], [1, 1]), ([2, 1], [3])])
+async def test_follower_waits_for_further_writes_unless_one_is_alone(arrivals, forwarded) -> None:
+    writes, _ = stalled_writes()
+    sent, results, deadline = follow(writes, []), [], deadline_in(60)
+    for count in arrivals:
+        results += [submit_future(writes, [commands.put(b"k", b"v")], Level.QUORUM, deadline) for _ in range(count)]
+        await asyncio.sleep(0)
+    await asyncio.gather(*results)
+    assert [len(call.body[0]) for call in sent] == forwarded

@@ -1,8 +1,13 @@
 """The request context: valid request ids and trace parents, from a client and from another node."""
 
+import asyncio
+
 import pytest
 
 from kvstore.client.transport import traced, with_trace_context
+from kvstore.node.base.calls import Calls
+from kvstore.node.base.request_timeouts import RequestTimeouts
+from kvstore.node.peer_api import DRAIN, EMPTY
 from kvstore.transport.framing import FrameDecoder, decode_message, encode_message
 from kvstore.transport.messages import Call, TracedCall
 from kvstore.util.request_context import REQUEST, RequestContext, context_from_peer, current_context, traceparent
@@ -63,3 +68,15 @@ def test_traced_call_round_trips_and_counts_as_a_call_message() -> None:
     payload = decoder.next_payload()
     assert payload is not None
     assert decode_message(payload) == message
+
+
+async def test_call_of_a_peer_is_served_in_the_context_of_its_request() -> None:
+    async def handler(_peer, _request):
+        seen.set_result(current_context())
+        return EMPTY
+
+    loop = asyncio.get_running_loop()
+    seen, calls = loop.create_future(), Calls(loop, RequestTimeouts(loop), lambda _peer, _message: True, first_id=1)
+    calls.serve(DRAIN, handler)
+    calls.on_message("n2", TracedCall(1, DRAIN.name, [], "order-7", TRACEPARENT))
+    assert await seen == RequestContext("order-7", TRACEPARENT)
