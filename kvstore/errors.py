@@ -34,7 +34,7 @@ client library raises the same class again, the CLI turns it into an exit code.
       Unavailable           503 ...                   not_applied   exit 4
         NoQuorum                no_quorum
         NoLeader                no_leader
-          NodeOutdated          no_leader             not_applied   exit 4
+          NodeOutdated      503 no_leader             not_applied   exit 4
         MembersUnreachable      members_unreachable
         Discarded               discarded
         NotAVoter               not_a_voter
