@@ -66,6 +66,13 @@ def test_combination_passes(faults):
     assert run_combination(faults, seed=1).problems == []
 
 
+def hints_forgotten():
+    def only_acknowledge(hints, hint):
+        hints.synced_position = hint.position
+
+    return mock.patch.object(HintLog, "_add_pending", only_acknowledge)
+
+
 @pytest.mark.parametrize(
     ("mutant", "faults", "problem"),
     [
@@ -75,7 +82,7 @@ def test_combination_passes(faults):
         (never_ready_again, "0 hung, 01 cut", "F1 answers reads, but is not ready"),
         (lambda: mock.patch.object(OverdueSyncs, "check"), "1 crawling", "F1 is ready although its syncs are overdue"),
         (lambda: mock.patch.object(_SyncWait, "set_exception"), "1 hung", "level one outlasted its deadline at F1"),
-        (lambda: mock.patch.object(HintLog, "_add_pending"), "1 killed", "lacks a write that was acknowledged"),
+        (hints_forgotten, "1 killed", "lacks a write that was acknowledged"),
     ],
     ids=["level", "readiness", "recovery", "false alarm", "overdue syncs", "deadline", "contents"],
 )
