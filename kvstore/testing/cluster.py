@@ -122,6 +122,7 @@ class SimProcess:
     monitor: NodeMonitor | None = None
     ended: list["asyncio.Future[None]"] = field(default_factory=list)  # resolved when the process exits
     waiting: dict["asyncio.Future[Any]", None] = field(default_factory=dict)  # client requests in flight
+    opened_at_s: float = 0.0  # when it has finished opening its data directory, in virtual time
 
 
 class ClientServer(Protocol):
@@ -292,6 +293,7 @@ class SimCluster:
             segment_bytes=self._segment_bytes,
             vault=self.vaults.get(name, NO_KEYS),
         )
+        process.opened_at_s = process.loop.now
         self._cluster_id = self._cluster_id or opened.identity.cluster_id
         self._check_recovered(host, opened)
         connections = Connections(

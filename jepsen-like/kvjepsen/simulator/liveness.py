@@ -8,8 +8,8 @@ Once all other faults have healed, clients at every node read at level QUORUM, a
 2. A node does not say so without cause. It is ready once it has answered every read promptly for `ADMIT_S`, unless
    its disk hangs.
 3. A healthy, connected majority serves. A majority of the nodes acknowledges every kind of write within `SERVE_S`, if
-   the client repeats it. That includes every node that no fault touches. After slow syncs it gets the time
-   of one slow election more.
+   the client repeats it. That includes every node that no fault touches. In a run with slow disks, this limit grows
+   by the duration of one slow election.
 """
 
 import asyncio
@@ -171,10 +171,17 @@ class LivenessChecks:
                 await asyncio.sleep(_WRITE_INTERVAL_S)
 
     def _check_majority_serves(self, nodes: dict[str, _Observations]) -> None:
+        cluster = self._cluster
+        # A start-up is one callback. If a disk is slow when it begins, all its syncs are slow, even beyond the end of
+        # that fault. Until then the node is not healthy.
+        started_s = max(
+            (process.opened_at_s for name, process in cluster.processes.items() if not cluster.disk_hangs(name)),
+            default=0.0,
+        )
         stuck = {
             name: f"{name} has not acknowledged {seen.writing[0]} since {seen.writing[1]:.3f} s"
             for name, seen in nodes.items()
-            if seen.writing is not None and self._cluster.time.now - seen.writing[1] > self._serve_s
+            if seen.writing is not None and cluster.time.now - max(seen.writing[1], started_s) > self._serve_s
         }
         if len(nodes) - len(stuck) < majority(len(nodes)) or stuck.keys() - self._faults.gray_nodes:
             raise Violation(f"a healthy majority does not serve: {'; '.join(stuck.values())}")

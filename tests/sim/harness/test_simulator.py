@@ -133,6 +133,11 @@ def test_regression_seeds_pass() -> None:
     assert problems([simulate(seed, members=True, order=False) for seed in REGRESSION_SEEDS_WITH_HOLDS]) == {}
 
 
+@pytest.mark.long
+def test_majority_that_is_still_starting_on_slow_disks_need_not_serve() -> None:
+    assert simulate(187831288797, members=True).problem is None
+
+
 def test_node_restarts_even_if_stopping_outlasts_the_fault() -> None:
     silence_logs()
     cluster = SimCluster(("n1", "n2", "n3"), seed=1)
