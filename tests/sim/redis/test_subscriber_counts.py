@@ -13,9 +13,8 @@ from kvstore.node.gossip.subscriber_reports import (
     SUBSCRIBERS_SILENCE_S_MAX,
 )
 from kvstore.node.local.subscriber_counts import THIS_PROCESS
-from kvstore.testing.cluster import silence_logs
-from kvstore.testing.workers import SimClusterWithWorkers
 from tests.support.store.sim_levels import NODES, heal, isolate
+from tests.support.store.sim_workers import cluster_with_workers
 
 PROCESSES = [(name, in_worker) for name in NODES for in_worker in (False, True)]
 DROPPED_WITHIN_S = SUBSCRIBERS_SILENCE_S_MAX + SUBSCRIBERS_REPORT_S + 0.1
@@ -23,12 +22,7 @@ DROPPED_WITHIN_S = SUBSCRIBERS_SILENCE_S_MAX + SUBSCRIBERS_REPORT_S + 0.1
 
 @pytest.fixture
 def cluster():
-    silence_logs()
-    cluster = SimClusterWithWorkers(NODES, seed=1)
-    cluster.start_all()
-    cluster.run_for(2.0)
-    yield cluster
-    cluster.close()
+    yield from cluster_with_workers()
 
 
 def call(cluster, name, in_worker, request):

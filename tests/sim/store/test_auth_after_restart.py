@@ -1,7 +1,5 @@
 """A restarted node authorizes nothing by users and roles that are older than those it had before."""
 
-from contextlib import closing
-
 import pytest
 
 from kvstore import limits
@@ -9,10 +7,9 @@ from kvstore.auth import Authenticator
 from kvstore.errors import NodeOutdated, Unauthenticated, Unavailable
 from kvstore.model import auth, commands
 from kvstore.raft.context import RaftSettings
-from kvstore.testing.cluster import silence_logs
 from kvstore.testing.disk import LOST
-from kvstore.testing.workers import SimClusterWithWorkers
-from tests.support.store.sim_levels import NODES, heal, isolate, leader_and_followers, run_until, write
+from tests.support.store.sim_levels import heal, isolate, leader_and_followers, run_until, write
+from tests.support.store.sim_workers import cluster_with_workers
 
 ENABLE = (auth.AUTH_ENABLE, bytes(limits.SIGNING_KEY_BYTES), b"record")
 ADD_USER = (auth.USER_ADD, "app", b"")
@@ -56,11 +53,7 @@ def verdict_of(authenticator):
 
 @pytest.fixture
 def cluster():
-    silence_logs()
-    with closing(SimClusterWithWorkers(NODES, seed=1, settings=RaftSettings())) as cluster:
-        cluster.start_all()
-        cluster.run_for(2.0)
-        yield cluster
+    yield from cluster_with_workers(settings=RaftSettings())
 
 
 def start_change(cluster, action):

@@ -2,9 +2,9 @@
 
 import pytest
 
-from kvstore.testing.cluster import silence_logs
 from kvstore.testing.workers import SimClusterWithWorkers
 from tests.support.store.sim_levels import NODES, heal, isolate
+from tests.support.store.sim_workers import cluster_with_workers
 
 LIFETIME_S = 30
 FAULTS = {
@@ -16,12 +16,7 @@ FAULTS = {
 
 @pytest.fixture
 def cluster():
-    silence_logs()
-    cluster = SimClusterWithWorkers(NODES, seed=1)
-    cluster.start_all()
-    cluster.run_for(2.0)
-    yield cluster
-    cluster.close()
+    yield from cluster_with_workers()
 
 
 def renew_in_worker(cluster, name, user, count):

@@ -13,28 +13,19 @@ from kvstore.model import auth, commands
 from kvstore.model.primitives import Stamp
 from kvstore.node import queries
 from kvstore.testing import NodeFailed
-from kvstore.testing.cluster import silence_logs
 from kvstore.testing.workers import SimClusterWithWorkers
 from tests.support.store.sim_levels import ALL, NODES, ONE, QUORUM, heal, isolate, others, running
-
-
-def start_cluster(names: tuple[str, ...]) -> Iterator[SimClusterWithWorkers]:
-    silence_logs()
-    cluster = SimClusterWithWorkers(names, seed=1)
-    cluster.start_all()
-    cluster.run_for(2.0)
-    yield cluster
-    cluster.close()
+from tests.support.store.sim_workers import cluster_with_workers
 
 
 @pytest.fixture
 def single_node() -> Iterator[SimClusterWithWorkers]:
-    yield from start_cluster(("n1",))
+    yield from cluster_with_workers(("n1",))
 
 
 @pytest.fixture
 def three_nodes() -> Iterator[SimClusterWithWorkers]:
-    yield from start_cluster(NODES)
+    yield from cluster_with_workers()
 
 
 def put(key: bytes, value: bytes = b"v", level=QUORUM) -> Any:
