@@ -133,6 +133,17 @@ def test_replacing_data_needs_the_flag_and_a_stopped_node(kv: Kv) -> None:
     assert "nothing is replaced" in install(kv, "--replace-data")
 
 
+def test_data_directory_that_is_a_mount_point_is_not_replaced(kv: Kv, monkeypatch: pytest.MonkeyPatch) -> None:
+    data = Path("host/var/lib/kvstore/kv1").resolve()
+    data.mkdir(parents=True)
+    (data / "identity.json").write_text("of another cluster")
+    monkeypatch.setattr("os.path.ismount", lambda path: Path(path).resolve() == data)
+    before = files_below("host")
+    install(kv, "--replace-data", code=4)
+    assert b"is a mount point" in kv.output[-1]
+    assert files_below("host") == before
+
+
 def test_restore_installs_once_and_can_be_undone(kv: Kv) -> None:
     install(kv)
     kv("cluster", "restore", str(BACKUP), "kv1", "kv5", "kv6")
