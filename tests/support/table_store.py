@@ -9,7 +9,7 @@ import io
 import random
 import re
 import shlex
-from contextlib import redirect_stderr, redirect_stdout
+from contextlib import nullcontext, redirect_stderr, redirect_stdout
 from datetime import UTC, datetime
 from functools import partial, partialmethod
 from typing import NamedTuple
@@ -145,11 +145,14 @@ class TableStore:
         return self._variables.get(value, value) if isinstance(value, str) else value
 
     def _run_command(self, line):
+        silence_logs()  # logging is reset after each test, and the nodes of a shared store would log to `output`
         line, _, stdin = line.partition(" <<< ")
         arguments = [str(self._resolved(word)) for word in shlex.split(line)[1:]]
         output, messages = _text_file(""), _text_file("")
         with (
             patch("asyncio.run", self.cluster.run),
+            patch("uvloop.run", self.cluster.run),
+            patch("asyncio.Runner", lambda: nullcontext(self.cluster)),
             patch.object(AsyncClient, "__init__", partialmethod(AsyncClient.__init__, pacing=self._pacing)),
             patch("sys.stdin", _text_file(stdin)),
             redirect_stdout(output),

@@ -66,16 +66,6 @@ def test_each_workload_runs_over_each_protocol(cluster: Cluster, workload: str, 
 
 
 @pytest.mark.parametrize("level", ["one", "all"])
-def test_put_workload_runs_at_one_and_all(cluster: Cluster, level: str) -> None:
-    assert run_bench(cluster, "put", "--level", level)["level"] == level
-
-
-def test_batch_workload_counts_whole_batches(cluster: Cluster) -> None:
-    report = run_bench(cluster, "batch", "--batch", "50", "--reads", "20", "--clients", "4")
-    assert report["operations"] % 50 == 0
-
-
-@pytest.mark.parametrize("level", ["one", "all"])
 @pytest.mark.long
 def test_redis_pipeline_workload_runs_at_one_and_all(cluster: Cluster, level: str) -> None:
     report = run_bench(cluster, "batch", "--protocol", "redis", "--batch", "50", "--clients", "4", "--level", level)

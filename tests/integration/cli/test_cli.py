@@ -15,7 +15,6 @@ from kvcli import main
 from kvcli.output import printable
 from kvstore.errors import DeadlineExceeded, Divergence, MembersUnreachable, NoQuorum
 from kvstore.model.commands import Op
-from kvstore.model.primitives import Level
 from kvstore.model.results import OpResult
 from kvstore.state.machine import Machine
 from tests.support.cli.golden_output import check_golden
@@ -381,15 +380,6 @@ async def test_deleting_all_keys_asks_for_confirmation_when_interactive(
 
 
 SHORT_BENCH = ("--seconds", "0.3", "--warmup", "0.1", "--clients", "4", "--keys", "20", "-o", "json")
-
-
-async def test_bench_at_level_one_needs_no_majority(kv: Kv, store: MemoryStore) -> None:
-    done = await kv("bench", "put", "--level", "one", *SHORT_BENCH)
-    assert (done.code, done.err) == (0, "")
-    assert json.loads(done.out)["operations"] > 0
-    assert {call[2] for call in store.calls if call[0] not in ("cluster", "batch")} == {Level.ONE}
-    store.commit_pending()
-    assert not store.records
 
 
 @pytest.mark.parametrize("protocol", ["http", "batch"])

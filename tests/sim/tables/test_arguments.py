@@ -9,8 +9,10 @@ from unittest.mock import ANY, call, create_autospec
 import pytest
 
 from kvcli.exit_codes import Exit
+from kvfleet.registry.rows import HostInstances, ServiceInstance, instances_table
 from kvstore.client import AsyncClient, Client, Delete, Get, KeyPart, Put, txn
 from kvstore.errors import IdempotencyConflict, KvError, MembersUnreachable, NotFound, PreconditionFailed
+from kvstore.model.dumps import StreamEvent
 from tests.support.cli.command_tree import COMMAND_TREE
 from tests.support.table_store import (
     KEYS,
@@ -27,6 +29,7 @@ from tests.support.table_store import (
 PARTS = [KeyPart(b"new", "list", [b"x"])]
 TXN_INPUT = '<<< exists("a")\n\ndel a\n'
 LIST_INPUT = '<<< {"key": "new", "type": "list", "value": ["x"]}'
+SHORT_BENCH = "--count 8 --keys 2 --clients 1 --warmup 0"
 
 
 @pytest.fixture
@@ -109,6 +112,7 @@ AT_LEVEL_ONE = [
     "kv export --level one",
     "kv export --strings-only --level one",
     "kv du --level one",
+    "kv shell --level one <<< put new v\nget a\n",
     "kv snapshot save backup.kvsnap --level one",
 ]
 
@@ -145,6 +149,29 @@ AT_LEVEL_ALL = [
 @pytest.mark.parametrize("row", AT_LEVEL_ALL, ids=row_id)
 def test_level_all_needs_every_member(majority, row):
     assert_refused(majority, row, MembersUnreachable)
+
+
+BENCHMARKS = [
+    f"kv bench {workload} {SHORT_BENCH} --level all"
+    for workload in ("put", "get", "mixed", "mixed --protocol batch", "batch --batch 2 --reads 50", "watch --watches 1")
+]
+
+
+@pytest.mark.parametrize("row", BENCHMARKS, ids=row_id)
+def test_no_operation_of_a_benchmark_at_level_all_succeeds_without_every_member(majority, row):
+    finished = majority.run(f"{row} -o json")
+    assert (finished.exit_code, json.loads(finished.output)["operations"]) == (MembersUnreachable.exit_code, 0)
+
+
+@pytest.mark.parametrize(("cluster_name", "level"), [("minority", "one"), ("store", "all")])
+def test_benchmark_writes_and_deletes_its_keys_wherever_its_level_is_available(request, cluster_name, level):
+    store = request.getfixturevalue(cluster_name)
+    finished = store.run(f"kv bench put {SHORT_BENCH} --level {level} -o json")
+    report = json.loads(finished.output)
+    assert (finished.exit_code, finished.messages) == (Exit.OK, "")
+    assert (report["level"], report["operations"], report["errors"]) == (level, 8, [])
+    assert report["nodes"] == 1 + len(store.followers)
+    assert not store.run(call.range("bench/", level="one")).records
 
 
 TOO_STALE = [
@@ -386,6 +413,21 @@ def test_lease_is_granted_with_its_time_to_live(shared_store, row, monkeypatch):
     assert json.loads(grant.partition("\r\n\r\n")[2]) == {"ttl_seconds": 7}
 
 
+def test_dead_letters_are_limited_to_the_newest(store):
+    letters = [StreamEvent(f"{ms}-0", ((b"deadid", b"%d-0" % ms),)) for ms in (1, 2, 3)]
+    store.run(call.restore([KeyPart(b"s.dead", "stream", letters)]))
+    assert names_in(store.run("kv events dead s --limit 2")) == ["3-0", "2-0"]
+
+
+def test_maintenance_of_an_instance_begins_and_ends(store):
+    instances = HostInstances((ServiceInstance("web-80", "web", "unused", 80, created_at_ms=1),))
+    store.run_with_client(lambda kv: kv.txn(then=instances_table(kv).step("h", instances)))
+    for argument, reason in [("repair", "repair"), ("--end", "")]:
+        assert_succeeded(store.run(f"kv service maintenance web-80 {argument} --host h"))
+        (instance,) = store.run_with_client(lambda kv: instances_table(kv).get("h")).row.instances
+        assert instance.maintenance == reason
+
+
 class Forwarded(Exception):
     """Ends a call once it has reached AsyncClient."""
 
@@ -406,8 +448,13 @@ GUARDED = re.compile(
     r"level|if_\w+|compare|(min_)?revision|max_staleness_ms|prefix|start|from|end|after|before|limit|reverse"
     r"|ttl(_seconds)?|lease|idempotency_key"
 )
-# These commands start their own event loops or processes, read a file instead of a cluster, or belong to kvfleet.
-OTHER_COMMANDS = re.compile("bench|chaos|cluster|shell|snapshot get|deploy|service|events dead")
+# These need other data than the samples, so they have tests instead of rows.
+TESTED_SEPARATELY = [
+    "kv events dead --limit",
+    "kv service maintenance --end",
+    "kv snapshot get --prefix",  # in test_sizes.py
+    "kv deploy new --from",  # in tests/integration/fleet/test_shipped_secrets.py
+]
 
 
 def arguments_of(row):
@@ -424,10 +471,10 @@ def test_every_such_argument_has_a_row():
         if parameter.default is not parameter.empty
     }
     for path, command in COMMAND_TREE.items():
-        if not OTHER_COMMANDS.match(path):
-            flags = " ".join(option.opts[0] for option in command.params if option.expose_value)
-            declared |= {(f"kv {path}", flag) for flag in arguments_of(flags)}
+        flags = " ".join(option.opts[0] for option in command.params if option.expose_value)
+        declared |= {(f"kv {path}", flag) for flag in arguments_of(flags)}
     rows = AT_LEVEL_ONE + AT_LEVEL_ALL + TOO_STALE + FALSE_CONDITIONS + REUSED_IDEMPOTENCY_KEYS + EXPIRING_KEYS + LEASES
+    rows += BENCHMARKS + TESTED_SEPARATELY
     rows += [row for row, *_ in SELECTIONS + CONTENTS + CHANGED_KEYS + CHANGED_STATE]
     covered = {(name_of(row), argument) for row in rows for argument in arguments_of(row)}
     assert {(name, argument) for name, argument in declared - covered if GUARDED.fullmatch(argument)} == set()
