@@ -10,7 +10,7 @@ from kvstore.client.arguments import Duration, LevelName, level_name, revision_n
 from kvstore.client.attempt import Attempt
 from kvstore.client.data import Data, as_bytes
 from kvstore.client.results import WriteResult, foreign, record_from_json, write_from_json
-from kvstore.client.retry import Call, Failover, Naming, Operation, Pacing, naming_of
+from kvstore.client.retry import Call, Failover, Naming, Operation, Pacing, automatic_naming
 from kvstore.client.spans import span
 from kvstore.client.transport import Request
 from kvstore.errors import (
@@ -103,7 +103,9 @@ def kind_of(op: BatchOp, *, sessions: bool) -> Kind:
     """The kind of request that `op` belongs in."""
     if isinstance(op, Get):
         return _kind(False, op.level, Naming.NONE)
-    return _kind(True, op.level, naming_of(op.level, op.idempotency_key, sessions=sessions))
+    if op.idempotency_key is not None:
+        return _kind(True, op.level, Naming.GIVEN)
+    return _kind(True, op.level, automatic_naming(op.level, sessions=sessions))
 
 
 # There are few kinds, and every operation needs one.

@@ -19,7 +19,7 @@ from kvstore.client.discovery import DiscoveringTransport, Members
 from kvstore.client.endpoints import DEFAULT_ENDPOINT, DEFAULT_PORT, parse_endpoints
 from kvstore.client.lineage import LastRestore
 from kvstore.client.login import Login
-from kvstore.client.retry import Failover, Pacing, naming_of
+from kvstore.client.retry import Failover, Pacing, automatic_naming
 from kvstore.client.transport import NotSent, Reply, Request, StampedTransport, Stream, Transport
 from kvstore.errors import BadRequest, KeyTooLong
 from kvstore.tls.certificates import Tls
@@ -177,8 +177,8 @@ class Calls:
         self._reopen_if_forked()
         if idempotency_key is not None:
             request = request.with_name("Idempotency-Key", _checked(idempotency_key))
-        naming = naming_of(level_name(level), idempotency_key, sessions=self._use_sessions)
-        return await self._failover.send(request, self._timeout(timeout_s), naming)
+        naming = automatic_naming(level_name(level), sessions=self._use_sessions)
+        return await self._failover.send(request, self._timeout(timeout_s), if_unnamed=naming)
 
     async def _send(self, request: Request, timeout_s: Duration | None) -> Reply:
         self._reopen_if_forked()

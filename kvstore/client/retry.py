@@ -71,10 +71,8 @@ class Naming(enum.Enum):
     RANDOM_KEY = enum.auto()
 
 
-def naming_of(level: str, idempotency_key: str | None, *, sessions: bool) -> Naming:
-    """The naming of a write. Sessions are replicated, so a write at level one cannot use them."""
-    if idempotency_key is not None:
-        return Naming.GIVEN
+def automatic_naming(level: str, *, sessions: bool) -> Naming:
+    """The naming of a write without an idempotency key. Sessions are replicated, so level one cannot use them."""
     if level == "one":
         return Naming.RANDOM_KEY
     return Naming.SESSION if sessions else Naming.NONE
@@ -169,12 +167,14 @@ class Failover:
         self._sessions = Sessions(pacing.now)
         self._names_full_until = 0.0
 
-    async def send(self, request: Request, timeout_s: float, naming: Naming = Naming.NONE) -> Reply:
-        """The first successful response. Raises KvError, CannotConnect or ConnectionLost."""
+    async def send(self, request: Request, timeout_s: float, if_unnamed: Naming = Naming.NONE) -> Reply:
+        """The first successful response. Raises KvError, CannotConnect or ConnectionLost.
+
+        `if_unnamed` says how the loop names a write that is not `named` already.
+        """
+        naming = Naming.GIVEN if request.named else if_unnamed
         with span(request.method, request.path):
-            reply: Reply = await self.call(
-                _SingleRequest(request), timeout_s, Naming.GIVEN if request.named else naming
-            )
+            reply: Reply = await self.call(_SingleRequest(request), timeout_s, naming)
             return reply
 
     async def poll(self, build: Callable[[float], Request], wait_s: float, timeout_s: float) -> Reply:
