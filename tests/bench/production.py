@@ -1,9 +1,9 @@
 """Compares kvstore with the settings of `kv cluster init` and etcd with TLS and auth, as a restricted user.
 
-    python -m tests.bench.production [LOAD...] [--rounds 5] [--seconds 3]
+    python -m tests.bench.production [LOAD...] [--rounds 5] [--seconds 10]
 
 Both clusters have three nodes and 10,000 keys of 100 bytes. They are loaded in turn, at their leaders. It needs etcd,
-wrk and Go (`cluster/install-extras.sh --peers`). The default run takes about nine minutes.
+wrk and Go (`cluster/install-extras.sh --peers`). The default run takes about 22 minutes.
 """
 
 import argparse
@@ -148,7 +148,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("loads", nargs="*", default=list(LOADS), metavar="LOAD", help=", ".join(LOADS))
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=3, help="duration of each run")
+    parser.add_argument("--seconds", type=float, default=10, help="duration of each run")
     markdown.add_page_option(parser)
     options = parser.parse_args()
     if unknown := set(options.loads) - set(LOADS):
