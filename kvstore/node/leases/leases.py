@@ -108,14 +108,14 @@ class LeaseKeeper:
                     return await self._query_leader(leader, leases, deadline, renew=renew)
             except (NoLeader, NotSent, PeerGone):
                 if self._context.loop.time() >= deadline:
-                    raise DeadlineExceeded("no leader answered in time") from None
+                    raise DeadlineExceeded("no leader answered in time", read=not renew) from None
                 if self._engine.leader == leader:
                     with suppress(KvError):  # the pause ended without a leader change
                         await self._context.leaders.wait_change(
                             min(deadline, self._context.deadline_in(0.05)), read=False
                         )
                 continue
-            await self._context.leaders.wait(deadline, read=False)
+            await self._context.leaders.wait(deadline, read=not renew)
 
     async def _query_leader(
         self, leader: str, leases: Sequence[int], deadline: float, *, renew: bool
@@ -128,9 +128,11 @@ class LeaseKeeper:
             if len(response.times_ms) != len(leases):
                 raise MalformedResponse
         except Expired:
-            raise DeadlineExceeded(f"the leader {leader} did not answer in time") from None
+            raise DeadlineExceeded(f"the leader {leader} did not answer in time", read=not renew) from None
         except MalformedResponse:
-            raise DeadlineExceeded(f"the leader {leader} sent a response in an unknown format") from None
+            raise DeadlineExceeded(
+                f"the leader {leader} sent a response in an unknown format", read=not renew
+            ) from None
         return response.times_ms
 
     async def _serve_keep_alive_call(self, _peer: str, request: KeepAliveRequest) -> KeepAliveResponse:
@@ -181,7 +183,9 @@ class LeaseKeeper:
             # Not `RequestTimeouts`, which would fail the future for the expiry and for other keepalives too.
             ended, _ = await asyncio.wait(expiring[:1], timeout=deadline - self._context.loop.time())
             if not ended:
-                raise DeadlineExceeded("the keepalive arrived while the lease was expiring; it may be gone")
+                raise DeadlineExceeded(
+                    "the keepalive arrived while the lease was expiring; it may be gone", read=not renew
+                )
             await asyncio.sleep(0)  # the expiry's callback runs in the next iteration of the loop
         timers = self._timers
         if timers is None or self._engine.status().term != term or not self._engine.leads:
