@@ -1,0 +1,102 @@
+"""Snapshot loads and expensive queries leave turns of the event loop to other work."""
+
+import asyncio
+import inspect
+import math
+from functools import partial
+
+import pytest
+
+from kvstore import limits
+from kvstore.errors import DeadlineExceeded
+from kvstore.model import commands, stream_actions
+from kvstore.model.primitives import ZERO_STAMP
+from kvstore.model.streams import pack_fields
+from kvstore.node import queries
+from kvstore.node.datatypes import keys
+from kvstore.node.recovery.snapshot_load import SNAPSHOT_LOAD_SLICE_BYTES, IncrementalSnapshotLoad
+from kvstore.state.dumps import Cursor
+from kvstore.state.inventory import Position
+from tests.support.store.machines import apply, new_machine
+
+COUNT = 20
+FIRST = Position(b"")
+
+
+@pytest.fixture
+def machine():
+    """COUNT strings, streams and leases. Each string fills a slice of a snapshot load."""
+    machine = new_machine()
+    event = stream_actions.Add(b"", pack_fields([b"f", b"v"]), None, 0)
+    for number in range(COUNT):
+        put = commands.put(b"k%d" % number, bytes(SNAPSHOT_LOAD_SLICE_BYTES))
+        apply(machine, put, commands.stream(b"s%d" % number, event), commands.grant(5_000))
+    return machine
+
+
+def execute(query, machine, deadline=math.inf):
+    return queries.execute(query, lambda: queries.State(machine, None, "n1", ZERO_STAMP, 0), deadline)
+
+
+@pytest.mark.parametrize(("turns", "done"), [(0, False), (2 * COUNT, True)])
+async def test_snapshot_loads_over_several_turns_unless_it_is_needed_sooner(machine, turns, done):
+    installed = []
+    load = IncrementalSnapshotLoad(asyncio.get_running_loop(), machine.snapshot(), installed.append)
+    for _ in range(turns):
+        await asyncio.sleep(0)
+    assert load.done == done
+    install = load.finish()
+    assert not installed
+    install()
+    assert [each.digest for each in installed] == [machine.digest]
+
+
+async def test_cancelled_snapshot_load_closes_its_source(machine):
+    frames = machine.snapshot()
+    IncrementalSnapshotLoad(asyncio.get_running_loop(), frames, pytest.fail).cancel()
+    assert inspect.getgeneratorstate(frames) == inspect.GEN_CLOSED
+
+
+async def test_read_error_in_a_snapshot_load_is_raised_when_it_finishes(machine):
+    def frames():
+        yield next(machine.snapshot())
+        raise OSError("bad sector")
+
+    load = IncrementalSnapshotLoad(asyncio.get_running_loop(), frames(), pytest.fail)
+    assert load.done
+    with pytest.raises(OSError, match="bad sector"):
+        load.finish()
+
+
+@pytest.mark.parametrize(
+    "new_query",
+    [
+        partial(keys.listing, b"", None, FIRST, COUNT),
+        partial(keys.dump, b"", None, Cursor(FIRST), COUNT, {}),
+        partial(keys.usage, b"", None, FIRST, 1, 1),
+        partial(keys.next_to_delete, b"", None),
+        partial(queries.key_range, b"", None, limit=COUNT),
+        partial(queries.key_names, b"", None, limit=COUNT, after=None, revision=None),
+        partial(queries.leases),
+        partial(queries.streams, b""),
+        partial(queries.stream, b"s0", lambda stream: [stream] * COUNT),
+    ],
+    ids=lambda new_query: new_query.func.__name__,
+)
+async def test_other_work_runs_between_two_expensive_queries(machine, monkeypatch, new_query):
+    monkeypatch.setattr(limits, "TURN_ITEMS_MAX", COUNT)
+    other_work = asyncio.Event()
+    asyncio.get_running_loop().call_soon(other_work.set)
+    await execute(new_query(), machine)
+    assert not other_work.is_set()
+    await execute(new_query(), machine)
+    assert other_work.is_set()
+
+
+async def test_read_of_an_old_revision_is_prepared_in_slices_until_its_deadline(machine, monkeypatch):
+    monkeypatch.setattr(limits, "SLICE_ITEMS_MAX", 2)
+    query = queries.key_range(b"", None, limit=COUNT, revision=machine.get(b"k0").mod_revision)
+    with pytest.raises(DeadlineExceeded) as raised:
+        await execute(query, machine, deadline=0)
+    assert raised.value.retry_safe
+    assert len((await execute(query, machine)).records) == 1
