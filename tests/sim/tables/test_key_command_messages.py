@@ -1,0 +1,29 @@
+"""What the commands for keys report when they stop early, or choose a revision."""
+
+from unittest.mock import patch
+
+import pytest
+
+from kvcli.exit_codes import Exit
+from kvstore.client import AsyncClient
+from kvstore.errors import NoQuorum
+from tests.support.table_store import TableStore
+
+
+@pytest.mark.parametrize(
+    ("second_batch", "exit_code", "message"),
+    [(NoQuorum("no majority"), Exit.REFUSED, "stopped after 2 of 5 keys"), ((3, 1), Exit.OK, "1 key is left")],
+)
+def test_delete_of_a_range_reports_what_is_left(second_batch, exit_code, message):
+    with TableStore() as store, patch.object(AsyncClient, "delete_keys", side_effect=[(2, 3), second_batch]):
+        finished = store.run("kv delete --prefix k/ --all-types")
+    assert finished.exit_code == exit_code
+    assert message in finished.messages
+    assert "retried" not in finished.messages
+
+
+def test_read_at_a_time_names_its_revision():
+    with TableStore().with_samples() as store, patch.object(AsyncClient, "revision_at", return_value=1):
+        finished = store.run("kv get k/1 --at now")
+    assert finished.output == "1"
+    assert finished.messages.endswith(", revision 1\n")

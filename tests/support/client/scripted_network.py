@@ -1,0 +1,90 @@
+"""Coroutine tests on virtual time, and a network on which the test plays the servers, byte by byte."""
+
+import asyncio
+import functools
+
+from kvstore.testing.loop import SimLoop, VirtualTime
+
+
+def on_virtual_time(test):
+    """Decorator: run a coroutine test on a simulated loop whose clock starts at 0."""
+
+    @functools.wraps(test)
+    def run(*args, **kwargs):
+        loop = SimLoop(VirtualTime())
+        try:
+            loop.run_until_complete(test(*args, **kwargs))
+        finally:
+            loop.kill()
+
+    return run
+
+
+def now():
+    return asyncio.get_running_loop().time()
+
+
+async def settle():
+    """Let everything run that needs no time."""
+    await asyncio.sleep(1e-9)
+
+
+async def started(coroutine):
+    """A task that has run until it has to wait."""
+    task = asyncio.ensure_future(coroutine)
+    await settle()
+    return task
+
+
+def response(body=b"", *headers, status=200):
+    """A complete HTTP response."""
+    return "\r\n".join([f"HTTP/1.1 {status} -", f"Content-Length: {len(body)}", *headers, "", ""]).encode() + body
+
+
+class ScriptedSocket(asyncio.Transport):
+    """A client's connection to `address`. `sent` is all that it has written."""
+
+    def __init__(self, protocol, address):
+        self.address = address
+        self.sent = b""
+        self.closed = self.paused = False
+        self._protocol = protocol
+
+    async def deliver(self, data):
+        self._protocol.data_received(data)
+        await settle()
+
+    async def disconnect(self, error=None):
+        self._protocol.connection_lost(error)
+        await settle()
+
+    def write(self, data):
+        self.sent += data
+
+    def abort(self):
+        self.closed = True
+
+    def pause_reading(self):
+        self.paused = True
+
+    def resume_reading(self):
+        self.paused = False
+
+
+class ScriptedNetwork:
+    """Becomes the network of the running loop. Connecting takes `connect_s`, and then raises `error` if it is set."""
+
+    def __init__(self):
+        self.sockets = []
+        self.connect_s = 0
+        self.error = None
+        asyncio.get_running_loop().network = self
+
+    async def dial(self, _loop, new_protocol, host, port):
+        await asyncio.sleep(self.connect_s)
+        if self.error:
+            raise self.error
+        protocol = new_protocol()
+        self.sockets.append(socket := ScriptedSocket(protocol, (host, port)))
+        protocol.connection_made(socket)
+        return socket, protocol
