@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kvstore.client import Client, txn
-from kvstore.client.runner import LoopThread
+from kvstore.client.runner import Latch, LoopThread
 from kvstore.errors import LeaseLost
 
 
@@ -61,3 +61,17 @@ def test_closing_the_thread_ends_its_tasks_and_generators_and_closes_its_loop():
     task = thread.call(lambda: asyncio.create_task(asyncio.Event().wait()))
     thread.close(asyncio.sleep(0))
     assert (task.cancelled(), generator.ag_frame, task.get_loop().is_closed()) == (True, None, True)
+
+
+def test_second_close_discards_its_coroutine():
+    thread, last = LoopThread(), asyncio.sleep(0)
+    thread.close(asyncio.sleep(0))
+    thread.close(last)
+    assert last.cr_frame is None  # or Python warns that it was never awaited
+
+
+def test_latch_stays_set_after_it_wakes_its_waiter():
+    latch = Latch()
+    assert (latch.wait(0), latch.is_set) == (False, False)
+    latch.set()
+    assert (latch.wait(0), latch.is_set) == (True, True)

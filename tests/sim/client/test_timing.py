@@ -3,7 +3,7 @@
 import asyncio
 import io
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -183,3 +183,17 @@ async def test_members_are_read_at_growing_intervals_from_the_first_success_unti
     await asyncio.sleep(100)
     assert refreshed_at == expected
     node.close.assert_awaited_once()
+
+
+@on_virtual_time
+async def test_only_the_first_failure_of_an_outage_waits_for_the_member_list():
+    node, waits_s = AsyncMock(), []
+    transport = DiscoveringTransport(node, Mock(endpoints=(A,), candidates=[B], replacements={}), None, now)
+    transport.refresh = lambda: asyncio.sleep(0.25)
+    for status in (503, 503, 200, 503):
+        node.send.return_value = Reply(status, {}, b"")
+        began_s = now()
+        await transport.send(A, Request("GET", "/", "", {}, None, write=False), total_s=10, idle_s=10)
+        waits_s.append(now() - began_s)
+    await transport.close()
+    assert waits_s == [0.25, 0, 0, 0.25]

@@ -111,3 +111,9 @@ def test_repair_waits_for_disk_space_and_its_alarm_ends_some_time_later(cluster,
     cluster.run_for(10.0)
     assert cluster.converged()
     assert alarms(cluster, leader) == set()
+
+
+def test_verifying_an_intact_snapshot_reports_no_damage(cluster):
+    take_backup(cluster)
+    node = cluster.node(cluster.leader())
+    assert (list(node.alarms), node.compaction.failed_total) == ([], 0)

@@ -226,3 +226,11 @@ def test_refusal_names_the_compaction_that_frees_deleted_values(store, monkeypat
     assert f"'kv compact {store.machine.revision}' frees" in store.refusal(put)
     assert store.refusal(commands.compact(store.machine.revision)) is None
     assert store.refusal(put) is None
+
+
+def test_reserve_is_charged_for_a_collection_only_if_it_is_new(store):
+    record = batch_op(*(steps.SetAdd((b"__db1__:acks%d" % number,), (b"job",)) for number in range(10)))
+    assert store.refusal(batch_op(POP)) is None
+    assert "is used up" in store.refusal(record)
+    apply(store.machine, record, clock_ms=0)
+    assert store.refusal(record) is None

@@ -10,6 +10,7 @@ from kvstore.node.recovery.disk_recovery import DiskRecovery
 from kvstore.node.recovery.key_rotation import KeyRotation
 from kvstore.node.recovery.snapshot_pacing import SnapshotPacing
 from kvstore.testing.loop import SimLoop, VirtualTime
+from tests.support.client.scripted_network import on_virtual_time
 
 
 @pytest.fixture
@@ -54,3 +55,19 @@ def test_snapshot_delays_writes_only_beyond_the_allowed_lag(excess_bytes, delays
     pacing = SnapshotPacing(Mock(), journal, Mock())
     with pacing.running():
         assert pacing.delays_writes() is delays
+
+
+@on_virtual_time
+async def test_full_followers_get_one_interval_before_the_history_is_dropped(compaction):
+    engine, proposals = Mock(full=False, storage_full=lambda: True), AsyncMock()
+    snapshots = Mock(latest=lambda: None, free_bytes=lambda: 100)
+    machine = Mock(
+        history_bytes=limits.DISK_RECOVERY_HISTORY_BYTES_MIN, data_bytes=1, revision=9, auth=Mock(revision=1)
+    )
+    recovery = DiskRecovery(asyncio.get_running_loop(), engine, proposals, snapshots, compaction, Mock(machine=machine))
+    recovery.start()
+    await asyncio.sleep(1.5 * limits.DISK_RECOVERY_CHECK_S)
+    proposals.add.assert_not_awaited()
+    await asyncio.sleep(limits.DISK_RECOVERY_CHECK_S)
+    recovery.close()
+    proposals.add.assert_awaited_once()
