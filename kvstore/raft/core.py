@@ -15,6 +15,7 @@ module: a method takes typed arguments, and returns what the library has decided
     __doApplyCommand      unpickled what the log held (fact 6)
     __loadDumpFile        unpickled too; accepted a corrupt snapshot; moved a follower backwards (facts 6, 7, 10, 11)
     __generateRaftTimeout took its randomness from the process
+    __connectedToAnyone   allowed an election only with a connection on the library's list; a pre-vote proves more (R8)
 
 A test checks that these private names still exist, and explains what to do if a new version of the library changes
 them.
@@ -40,12 +41,12 @@ ROLE_NAMES: Final = ("follower", "candidate", "leader")
 PRIVATE_NAMES: Final = (
     "__raftState", "__raftCurrentTerm", "__votedForNodeId", "__raftLeader", "__raftElectionDeadline", "__raftLog",
     "__raftCommitIndex", "__raftLastApplied", "__transferInProgress", "__needLoadDumpFile", "__otherNodes",
-    "__readonlyNodes", "__connectedNodes",
+    "__readonlyNodes",
 )  # fmt: skip
 PRIVATE_METHODS: Final = (
     "__applyLogEntries", "__sendAppendEntries", "__tryLogCompaction", "__doApplyCommand", "__loadDumpFile",
-    "__generateRaftTimeout", "__onBecomeLeader", "__onMessageReceived", "__onNodeConnected", "__onNodeDisconnected",
-    "__setCurrentTerm", "__setState",
+    "__generateRaftTimeout", "__onBecomeLeader", "__onMessageReceived", "__connectedToAnyone", "__setCurrentTerm",
+    "__setState",
 )  # fmt: skip
 
 
@@ -268,6 +269,9 @@ class Core(SyncObj):
     def _SyncObj__generateRaftTimeout(self) -> float:  # noqa: N802
         return self._rng.uniform(*self._election_s)
 
+    def _SyncObj__connectedToAnyone(self) -> bool:  # noqa: N802
+        return True
+
     def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
         return False
 
@@ -394,21 +398,11 @@ class Core(SyncObj):
         """Tell PySyncObj who the other members are. Learners become its read-only nodes, which do not vote."""
         names = {*voters, *learners}
         for removed in self._peers.keys() - names:
-            self._SyncObj__connectedNodes.discard(self._peers.pop(removed))
+            del self._peers[removed]
         for new in sorted(names - self._peers.keys()):
             self._peers[new] = _Peer(new)
         self._SyncObj__otherNodes = {self._peers[name] for name in voters}
         self._SyncObj__readonlyNodes = {self._peers[name] for name in learners}
-
-    def connected(self, peer: str) -> None:
-        """Tell PySyncObj that a connection to `peer` is open."""
-        if peer in self._peers:
-            self._SyncObj__onNodeConnected(self._peers[peer])
-
-    def disconnected(self, peer: str) -> None:
-        """Tell PySyncObj that the connection to `peer` has closed."""
-        if peer in self._peers:
-            self._SyncObj__onNodeDisconnected(self._peers[peer])
 
     def step_down(self, term: int) -> None:
         """Become a follower in `term`, with no known leader. `term` must be at least the current term (Raft 5.1)."""

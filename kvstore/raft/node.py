@@ -371,7 +371,6 @@ class RaftNode:
     def peer_connected(self, peer: Peer) -> None:
         """Called by the transport when the outgoing connection to `peer` is ready for messages."""
         self._read_clock()
-        self._core.connected(peer.name)
         if self._first_election.on_handshake(peer):
             self._elections.on_founders_connected()
         if self._roles.leadership is not None:
@@ -380,7 +379,6 @@ class RaftNode:
 
     def peer_disconnected(self, name: str) -> None:
         """Called by the transport when the outgoing connection to `name` has closed. Messages in flight are lost."""
-        self._core.disconnected(name)
         if self._roles.leadership is not None:
             self._roles.leadership.disconnected(name)
         self._host.peer_gone(name)

@@ -116,6 +116,22 @@ def test_a_promoted_member_makes_the_majority_larger_at_once(lab: Lab) -> None:
     assert outcome != []
 
 
+def test_members_that_connected_before_they_were_added_elect_a_leader() -> None:
+    lab = Lab("n1")
+    founder = lab.elect()
+    joined = [lab.join("n2"), lab.join("n3")]
+    for node in joined:
+        change(founder, membership.with_learner(founder.member.configuration, node.name, ""))
+        lab.advance(0.3)
+        change(founder, membership.with_promoted_learner(founder.member.configuration, node.name))
+        lab.advance(0.3)
+    assert founder.member.configuration.voters == ("n1", "n2", "n3")
+    for node in joined:
+        node.member.peer_disconnected(founder.name)
+    lab.advance(3.0, founder.name)
+    assert any(node.member.leads for node in joined)
+
+
 def test_a_second_change_waits_for_the_first(lab: Lab) -> None:
     leader = lab.elect()
     assert change(leader, membership.with_learner(leader.member.configuration, "n4", "")) == []
