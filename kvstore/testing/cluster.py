@@ -122,7 +122,6 @@ class SimProcess:
     monitor: NodeMonitor | None = None
     ended: list["asyncio.Future[None]"] = field(default_factory=list)  # resolved when the process exits
     waiting: dict["asyncio.Future[Any]", None] = field(default_factory=dict)  # client requests in flight
-    opened_at_s: float = 0.0  # when it has finished opening its data directory, in virtual time
 
 
 class ClientServer(Protocol):
@@ -188,6 +187,7 @@ class SimCluster:
         self._disk_bytes = disk_bytes
         self.vaults: dict[str, Vault] = {}  # for nodes with encryption at rest
         self.sync_s: dict[str, float] = {}  # hosts whose disk is slow, and how long each sync takes
+        self._sync_delays: dict[str, list[tuple[float, float]]] = {}  # host -> (delay, until when) of `slow_disk`
         self._hung_until_s: dict[str, float] = {}
         self.priorities: dict[str, int] = {}  # `leader_priority` by member, where it is not the default
         self.redis: ClientServer | None = None  # set it before the nodes start
@@ -293,7 +293,6 @@ class SimCluster:
             segment_bytes=self._segment_bytes,
             vault=self.vaults.get(name, NO_KEYS),
         )
-        process.opened_at_s = process.loop.now
         self._cluster_id = self._cluster_id or opened.identity.cluster_id
         self._check_recovered(host, opened)
         connections = Connections(
@@ -513,6 +512,13 @@ class SimCluster:
             self.note(f"{name} goes on")
             self.processes[name].loop.resume()
 
+    def slow_disk(self, name: str, seconds: float, *, delay_s: float) -> None:
+        """Add `delay_s` to each sync that begins on the host `name` within the next `seconds`.
+
+        Resetting `sync_s` later is no substitute: a start-up is one callback, so all its syncs would stay slow.
+        """
+        self._sync_delays.setdefault(name, []).append((delay_s, self.time.now + seconds))
+
     def hang_disk(self, name: str, seconds: float) -> None:
         """Let no sync on the host `name` return within the next `seconds`, even after a restart.
 
@@ -531,7 +537,9 @@ class SimCluster:
         process.loop.block(self._sync_duration_s(process.name, process.loop.now))
 
     def _sync_duration_s(self, name: str, now_s: float) -> float:
-        return self.sync_s.get(name, 0.0) + max(self._hung_until_s.get(name, 0.0) - now_s, 0.0)
+        delays_s = sum(delay_s for delay_s, until_s in self._sync_delays.get(name, ()) if now_s < until_s)
+        hang_s = max(self._hung_until_s.get(name, 0.0) - now_s, 0.0)
+        return self.sync_s.get(name, 0.0) + delays_s + hang_s
 
     def jump_clock(self, name: str, ms: int) -> None:
         """Shift the wall clock of the host `name` by `ms`, which may be negative. The shift survives restarts."""

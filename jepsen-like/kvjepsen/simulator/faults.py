@@ -5,7 +5,6 @@ here too.
 """
 
 import asyncio
-from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -68,7 +67,6 @@ class SimNemesis:
         self._admin: list[asyncio.Task[None]] = []
         self._blocks: dict[tuple[str, str], int] = {}
         self._slow = 0
-        self._sync_ms: Counter[str] = Counter()
         self.clocks = ClockJumps(cluster)
         self._copies: list[_DiskCopy] = []
         self.rollbacks: list[DiskRollback] = []
@@ -185,10 +183,9 @@ class SimNemesis:
         self._slow += sign * fault.amount
         self.cluster.network.spike_chance = self._slow / 100
 
-    def _slow_syncs(self, fault: Fault, sign: int) -> None:
+    def _slow_syncs(self, fault: Fault) -> None:
         for name in fault.nodes:
-            self._sync_ms[name] += sign * fault.amount
-            self.cluster.sync_s[name] = self._sync_ms[name] / 1000
+            self.cluster.slow_disk(name, fault.until_s - fault.at_s, delay_s=fault.amount / 1000)
 
     def _start_long_turns(self, fault: Fault) -> None:
         seconds = fault.until_s - fault.at_s
@@ -434,7 +431,7 @@ _INJECTORS: dict[str, Callable[[SimNemesis, Fault], Any]] = {
     "bad-write": lambda faults, fault: faults._fail_disk(fault, "pwrite"),
     "clock-jump": SimNemesis._jump_clock,
     SET_CLOCK: lambda faults, fault: faults.clocks.jump(fault),
-    SLOW_SYNC: lambda faults, fault: faults._slow_syncs(fault, 1),
+    SLOW_SYNC: SimNemesis._slow_syncs,
     LONG_TURN: SimNemesis._start_long_turns,
     SLOW_LINK: SimNemesis._limit_links,
     HUNG_DISK: lambda faults, fault: faults.cluster.hang_disk(fault.nodes[0], fault.until_s - fault.at_s),
@@ -468,7 +465,7 @@ _HEALERS: dict[str, Callable[[SimNemesis, Fault], Any]] = {
     "bad-write": SimNemesis._heal_disk,
     "clock-jump": lambda faults, fault: faults._jump_clock(fault._replace(amount=-fault.amount)),
     SET_CLOCK: lambda faults, fault: faults.clocks.jump_back(fault),
-    SLOW_SYNC: lambda faults, fault: faults._slow_syncs(fault, -1),
+    SLOW_SYNC: lambda faults, fault: None,
     LONG_TURN: lambda faults, fault: None,
     SLOW_LINK: lambda faults, fault: faults.cluster.network.bytes_per_s.clear(),
     HUNG_DISK: lambda faults, fault: None,

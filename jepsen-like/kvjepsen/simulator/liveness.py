@@ -175,23 +175,10 @@ class LivenessChecks:
         stuck = {
             name: f"{name} has not acknowledged {seen.writing[0]} since {seen.writing[1]:.3f} s"
             for name, seen in nodes.items()
-            if seen.writing is not None and now_s - max(seen.writing[1], self._able_to_serve_s(name)) > self._serve_s
+            if seen.writing is not None and now_s - seen.writing[1] > self._serve_s
         }
         if len(nodes) - len(stuck) < majority(len(nodes)) or stuck.keys() - self._faults.gray_nodes:
             raise Violation(f"a healthy majority does not serve: {'; '.join(stuck.values())}")
-
-    def _able_to_serve_s(self, name: str) -> float:
-        """The time by which both the node `name` and the healthiest majority have finished starting.
-
-        A start-up is one callback. If a disk is slow when it begins, all its syncs are slow, even after the fault ends.
-        """
-        cluster = self._cluster
-        started_s = {
-            node: process.opened_at_s for node, process in cluster.processes.items() if not cluster.disk_hangs(node)
-        }
-        healthiest = sorted(started_s, key=lambda node: (node in self._faults.gray_nodes, started_s[node]))
-        needed = [name, *healthiest[: majority(len(self._schedule.nodes))]]
-        return max(started_s.get(node, 0.0) for node in needed)
 
     async def _use_up_reserves(self) -> None:
         """Write more than a journal has allocated, because a full disk has no effect until then."""

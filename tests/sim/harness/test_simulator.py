@@ -13,7 +13,7 @@ import pytest
 
 from kvjepsen.mutants.rules import MUTANTS, TRIGGERS
 from kvjepsen.simulator.faults import SimNemesis
-from kvjepsen.simulator.plan import CUT_LINK, PUT, Fault, Operation, Schedule, make_schedule
+from kvjepsen.simulator.plan import CUT_LINK, PUT, SLOW_SYNC, Fault, Operation, Schedule, make_schedule
 from kvjepsen.simulator.run import Result, Run, campaign, run, simulate, write_report
 from kvjepsen.simulator.shrink import shrink
 from kvstore.errors import MembersUnreachable
@@ -133,9 +133,16 @@ def test_regression_seeds_pass() -> None:
     assert problems([simulate(seed, members=True, order=False) for seed in REGRESSION_SEEDS_WITH_HOLDS]) == {}
 
 
-@pytest.mark.long
-def test_majority_that_is_still_starting_on_slow_disks_need_not_serve() -> None:
-    assert simulate(187831288797, members=True).problem is None
+def test_slow_syncs_of_a_starting_node_end_with_their_fault() -> None:
+    silence_logs()
+    cluster = SimCluster(("n1",), seed=1)
+    SimNemesis(cluster, cluster.first_names).inject(Fault(0.0, 1.0, SLOW_SYNC, ("n1",), 600))
+    cluster.start_all()
+    cluster.run_for(1.1)
+    assert cluster.leader() is None, "its second sync has not returned"
+    cluster.run_for(1.0)
+    assert cluster.leader() == "n1"
+    cluster.close()
 
 
 def test_node_restarts_even_if_stopping_outlasts_the_fault() -> None:
