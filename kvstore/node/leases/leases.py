@@ -184,7 +184,7 @@ class LeaseKeeper:
             ended, _ = await asyncio.wait(expiring[:1], timeout=deadline - self._context.loop.time())
             if not ended:
                 raise DeadlineExceeded(
-                    "the keepalive arrived while the lease was expiring; it may be gone", read=not renew
+                    "the request arrived while the lease was expiring; it may be gone", read=not renew
                 )
             await asyncio.sleep(0)  # the expiry's callback runs in the next iteration of the loop
         timers = self._timers
