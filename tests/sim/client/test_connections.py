@@ -11,7 +11,8 @@ import pytest
 from kvstore import limits
 from kvstore.client.http_transport import HttpTransport
 from kvstore.client.transport import Broken, NotSent, Request, TimedOut
-from tests.support.client.scripted_network import ScriptedNetwork, now, on_virtual_time, response, settle, started
+from tests.support.client.scripted_network import ScriptedNetwork, response
+from tests.support.virtual_time import now, on_virtual_time, settle, started
 
 GET = Request("GET", "/a", "", {}, None, write=False)
 STREAM_HEAD = b"HTTP/1.1 200 OK\r\n\r\n"

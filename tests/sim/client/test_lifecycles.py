@@ -9,8 +9,8 @@ import pytest
 from kvstore.client import LockTimeout
 from kvstore.client.http_transport import HttpTransport
 from kvstore.errors import ConnectionLost, Forbidden, LeaseLost
-from tests.support.client.scripted_network import now, started
 from tests.support.table_store import TableStore
+from tests.support.virtual_time import now, started
 
 
 def with_client(test):

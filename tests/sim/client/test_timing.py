@@ -17,8 +17,9 @@ from kvstore.client.results import KeptAlive
 from kvstore.client.retry import Pacing
 from kvstore.client.transport import Reply, Request
 from kvstore.errors import ConnectionLost, InternalError, LeaseLost, NoQuorum, Overloaded
-from tests.support.client.scripted_network import ScriptedNetwork, now, on_virtual_time, response, settle, started
+from tests.support.client.scripted_network import ScriptedNetwork, response
 from tests.support.fakes.scripted_transport import A, B
+from tests.support.virtual_time import now, on_virtual_time, settle, started
 
 PACING = Pacing(now, uniform=max)
 

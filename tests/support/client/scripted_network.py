@@ -1,39 +1,8 @@
-"""Coroutine tests on virtual time, and a network on which the test plays the servers, byte by byte."""
+"""A network on which the test plays the servers, byte by byte."""
 
 import asyncio
-import functools
 
-from kvstore.testing.loop import SimLoop, VirtualTime
-
-
-def on_virtual_time(test):
-    """Decorator: run a coroutine test on a simulated loop whose clock starts at 0."""
-
-    @functools.wraps(test)
-    def run(*args, **kwargs):
-        loop = SimLoop(VirtualTime())
-        try:
-            loop.run_until_complete(test(*args, **kwargs))
-        finally:
-            loop.kill()
-
-    return run
-
-
-def now():
-    return asyncio.get_running_loop().time()
-
-
-async def settle():
-    """Let everything run that needs no time."""
-    await asyncio.sleep(1e-9)
-
-
-async def started(coroutine):
-    """A task that has run until it has to wait."""
-    task = asyncio.ensure_future(coroutine)
-    await settle()
-    return task
+from tests.support.virtual_time import settle
 
 
 def response(body=b"", *headers, status=200):

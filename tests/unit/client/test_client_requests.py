@@ -9,8 +9,8 @@ from kvstore import limits
 from kvstore.client import KeyPart, txn
 from kvstore.client.transport import Broken, Reply
 from kvstore.errors import BadRequest, ConnectionLost, Forbidden, InternalError, KvError, RouteNotFound
-from tests.support.client.scripted_network import on_virtual_time
 from tests.support.fakes.scripted_transport import A, B, ScriptedTransport, client, problem
+from tests.support.virtual_time import on_virtual_time
 
 # A call, and its request without `timeout_ms`.
 READS = [

@@ -4,7 +4,7 @@ import asyncio
 from unittest.mock import AsyncMock, Mock
 
 from kvstore.node.health.commit_watchdog import CHECK_EVERY_S, LATE_CHECKS_MIN, CommitWatchdog
-from tests.support.client.scripted_network import on_virtual_time
+from tests.support.virtual_time import on_virtual_time
 
 
 @on_virtual_time

@@ -10,7 +10,7 @@ from kvstore.node.recovery.disk_recovery import DiskRecovery
 from kvstore.node.recovery.key_rotation import KeyRotation
 from kvstore.node.recovery.snapshot_pacing import SnapshotPacing
 from kvstore.testing.loop import SimLoop, VirtualTime
-from tests.support.client.scripted_network import on_virtual_time
+from tests.support.virtual_time import on_virtual_time
 
 
 @pytest.fixture
