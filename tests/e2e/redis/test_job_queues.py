@@ -172,7 +172,11 @@ def test_acknowledged_jobs_run_and_repeat_only_after_faults(cluster, apps, tmp_p
         )
         assert kills
         assert len(acknowledged[library]) >= FAULT_PHASE_S / 4
-        unexplained[library] = unexplained_repetitions(app.events(), nemesis.node_faults + kills)
+        causes = nemesis.node_faults + kills
+        if library == "celery":
+            # One node fault can return a job twice: the store requeues the pop, and Celery restores its own copy.
+            causes += nemesis.node_faults
+        unexplained[library] = unexplained_repetitions(app.events(), causes)
     assert not any(unexplained.values()), unexplained
 
 
