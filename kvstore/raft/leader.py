@@ -447,6 +447,7 @@ class Leadership:
     def flush_commit(self) -> None:
         """Send every follower the commit index before this call returns, because a long turn may follow."""
         if self.is_current:
+            self.thrifty.end_batch()  # otherwise deferred entries would leave with an old commit index
             for peer, _ in self._followers:
                 self._send_commit_notice(peer)
                 self._context.transport.flush(peer)

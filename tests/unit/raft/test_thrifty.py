@@ -65,6 +65,14 @@ def test_all_followers_apply_the_last_write_within_the_delay(lab):
     assert prompt.log == batched.log == [b"first", b"x", b"y"]
 
 
+def test_flush_before_a_long_turn_sends_deferred_entries_with_their_commit(lab):
+    leader, prompt, batched = start_writing(lab)
+    write(lab, leader, b"long")
+    leader.member.leadership.flush_commit()
+    lab.deliver((leader.name, prompt.name), (leader.name, batched.name))
+    assert prompt.log == batched.log == [b"first", b"long"]
+
+
 def test_a_stalled_follower_delays_one_write_and_is_replaced(lab):
     leader, prompt, batched = start_writing(lab)
     outcome = leader.propose(b"x")
