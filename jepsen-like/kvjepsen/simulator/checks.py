@@ -44,7 +44,7 @@ class Violation(AssertionError):
 
 
 class DiskRollback(NamedTuple):
-    """A restore of the data directory of `node`. It happened at `until_s`, from a copy made at `since_s`."""
+    """A restore of the data directory of `node`. It can undo writes from `since_s` to `until_s`."""
 
     node: str
     since_s: float
