@@ -10,6 +10,7 @@ O4. Results are run-length encoded. A *run* is a series of consecutive hints wit
     is far above what restarts produce. Beyond a limit the oldest results are dropped, and their receipts expire.
 O5. The number of nodes is bounded. Beyond the bound, the least recently active node is forgotten. Its later hints are
     refused, unless they start at the first hint of its first epoch.
+O6. A hint that repeats a refused request under its idempotency key changes nothing, and is recorded as a conflict.
 """
 
 from bisect import bisect_right
@@ -19,7 +20,16 @@ from typing import Any, Final
 
 from kvstore.limits import NAME_CHARS_MAX
 from kvstore.model.commands import Origin
-from kvstore.model.results import APPLIED, GAP, IDEMPOTENCY_CONFLICT, NOT_FOUND, SUPERSEDED, WRONG_EPOCH, OpResult
+from kvstore.model.results import (
+    APPLIED,
+    GAP,
+    IDEMPOTENCY_CONFLICT,
+    NOT_FOUND,
+    SUPERSEDED,
+    WRONG_EPOCH,
+    WRONG_TYPE,
+    OpResult,
+)
 from kvstore.model.settings import ORIGINS_MAX, RECEIPT_RUNS_MAX
 
 _HINT_RESULT_STATUSES: Final = frozenset({APPLIED, SUPERSEDED, IDEMPOTENCY_CONFLICT, NOT_FOUND})
@@ -95,6 +105,8 @@ class _NodeHintResults:
                 runs.counts[-1] += 1
                 next_revision = revision + 1
                 continue
+            if status not in _HINT_RESULT_STATUSES:
+                status = IDEMPOTENCY_CONFLICT  # O6
             before = len(runs.starts)
             runs.add(self.mark, status, revision)
             self.count += len(runs.starts) - before
@@ -264,6 +276,8 @@ class AppliedHints:
         Raises ValueError or TypeError if the row is malformed.
         """
         name, epoch, start, count, status, revision = row
+        if status == WRONG_TYPE:  # releases up to 0.14.0 stored the refusal itself (O6)
+            status = IDEMPOTENCY_CONFLICT
         numbers = (epoch, start, count, status, revision)
         _check_row(type(name) is str and name in self._nodes and all(type(number) is int for number in numbers))
         _check_row(start > 0 and count > 0 and revision >= 0 and status in _HINT_RESULT_STATUSES)
