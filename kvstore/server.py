@@ -63,6 +63,7 @@ from kvstore.transport.interfaces import Peer
 from kvstore.transport.peer_tls import PeerTls
 from kvstore.transport.peers import PeerTransport
 from kvstore.util.clock import SystemClock
+from kvstore.util.tasks import Tasks, on_essential_failure
 from kvstore.util.text_files import NotText, first_line, read_by_everybody
 from kvstore.workers.metrics import MainMetrics
 from kvstore.workers.pool import Pool
@@ -175,6 +176,8 @@ class Server:
         self._workers: Pool | None = None
         self._node: Node
         self._lineage: LineageGuard
+        self._tasks = Tasks("server", self._loop, essential=True)
+        self._optional_tasks = Tasks("server", self._loop)
 
     async def start(self) -> None:
         """Opens the data directory, listens, and joins the peers. Raises CorruptData or OSError."""
@@ -200,7 +203,7 @@ class Server:
         )
         self._create_node(opened, peers)
         if (snapshot := opened.snapshots.latest()) is not None:
-            self._run_until_closed(self._verify_records(snapshot.path))
+            self._run_until_closed(verify_records(self._node, snapshot.path))
         self._lineage = LineageGuard(self._node, opened.identity.cluster_id, config, OsDisk())
         authenticator = self._start_auth()
         if tls is not None:
@@ -261,6 +264,7 @@ class Server:
             feature_level_max=self._config.feature_level_max or None,
         )
         self._closers.append(self._node.close)
+        on_essential_failure(loop, self._node.failed)
         metrics.watch("kv_slow_requests_total", lambda: self._slow.total)
 
     def _start_auth(self) -> Authenticator:
@@ -383,26 +387,27 @@ class Server:
         for job in jobs:
             job.start()
             self._closers.append(job.close)
-        self._run_until_closed(memory.return_free_memory(lambda: node.estimated_memory_bytes))
+        self._run_until_closed(memory.return_free_memory(lambda: node.estimated_memory_bytes), essential=False)
         guard = MemoryGuard(node, self._config.memory_bytes_max, self._workers.process_ids if self._workers else list)
         monitoring.publish_memory(self._metrics, guard)
-        self._run_until_closed(guard.run())
+        self._run_until_closed(guard.run(), essential=False)
         if "etcd" in self._protocols:
             from kvstore.etcd.history import raise_history_bounds
 
             data_bytes_max = self._config.data_bytes_max or int(self._memory_bytes() * limits.DATA_MEMORY_SHARE)
-            self._run_until_closed(raise_history_bounds(node, data_bytes_max))
+            self._run_until_closed(raise_history_bounds(node, data_bytes_max), essential=False)
         if node.is_waiting_to_join:
             self._run_until_closed(self._join())
         if node.engine.waits_for:
-            self._run_until_closed(self._log_missing_members())
+            self._run_until_closed(self._log_missing_members(), essential=False)
 
     def _memory_bytes(self) -> int:
         """The memory for one copy of the state. Each worker has its own."""
         return memory.node_memory_bytes(self._config) // (1 + self._config.workers)
 
-    def _run_until_closed(self, work: Coroutine[Any, Any, None]) -> None:
-        self._closers.append(self._loop.create_task(work).cancel)
+    def _run_until_closed(self, work: Coroutine[Any, Any, None], *, essential: bool = True) -> None:
+        tasks = self._tasks if essential else self._optional_tasks
+        self._closers.append(tasks.start(work).cancel)
 
     def _set_up_process(self) -> None:
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -419,12 +424,6 @@ class Server:
         log.info("reads_files_anew", advice="certificates and keys alone; for other settings restart the node")
         for reload in self._reloaders:
             reload()
-
-    async def _verify_records(self, snapshot_path: str) -> None:
-        try:
-            await verify_records(self._node, snapshot_path)
-        except CorruptData as error:
-            self._node.failed(error)
 
     async def _join(self) -> None:
         """Polls the members of the cluster until the log names them: they may change before this node is added."""

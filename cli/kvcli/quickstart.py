@@ -27,6 +27,7 @@ from kvcluster.topology import FILE_NAME
 from kvjepsen.run.ledger import Audit, Ledger, RecordingClient, audit_by_range
 from kvjepsen.run.observer import Convergence, NotConverged, wait_converged
 from kvstore.errors import KvError, LocalError
+from kvstore.util.tasks import Tasks
 
 NODES: Final = 3
 
@@ -81,6 +82,7 @@ class _LeaderKiller(Progress):
         super().__init__("imported")
         self._cluster = cluster
         self._story = report
+        self._tasks = Tasks("quickstart")
         self._killing: asyncio.Task[None] | None = None
         self._killed_s = 0.0
         self._dead_s: float | None = None
@@ -88,7 +90,7 @@ class _LeaderKiller(Progress):
     def advance(self, size: int = 0, units: int = 1) -> None:
         super().advance(size, units)
         if self._killing is None and self.keys >= self._story.files // 2:
-            self._killing = asyncio.create_task(self._kill())
+            self._killing = self._tasks.start(self._kill(), awaited=True)
 
     def acknowledged(self, begun_s: float) -> None:
         """Record an acknowledgement. It counts as the first after the kill only if its write started after the leader

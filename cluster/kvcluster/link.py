@@ -27,6 +27,7 @@ from contextlib import suppress
 from typing import Final, Literal, cast
 
 from kvcluster import limits
+from kvstore.util.tasks import Tasks
 
 State = Literal["open", "stalled", "reset"]
 Address = tuple[str, int]
@@ -114,6 +115,7 @@ class _ProxiedConnection:
         self.client, self.upstream = _Endpoint(self), _Endpoint(self)
         self.client.flow = _ForwardingQueue(self, self.client, self.upstream)
         self.upstream.flow = _ForwardingQueue(self, self.upstream, self.client)
+        self._tasks = Tasks("link")
         self._dialing: asyncio.Task[None] | None = None
 
     def on_accept(self) -> None:
@@ -129,7 +131,7 @@ class _ProxiedConnection:
         open it first.
         """
         if self.link.state == "open" and self._dialing is None:
-            self._dialing = asyncio.get_running_loop().create_task(self._dial())
+            self._dialing = self._tasks.start(self._dial())
         self.client.flow.pump()
         self.upstream.flow.pump()
 
@@ -141,8 +143,7 @@ class _ProxiedConnection:
 
     def abort(self) -> None:
         """Reset both sockets of the connection, and discard the queued data."""
-        if self._dialing is not None:
-            self._dialing.cancel()
+        self._tasks.cancel()
         for end in (self.client, self.upstream):
             end.flow.drop()
             end.abort()

@@ -27,6 +27,7 @@ from kvstore.client.calls import JSON, Calls, query
 from kvstore.client.transport import AttemptFailed, Request, Stream
 from kvstore.client.watch import Parser
 from kvstore.errors import CannotConnect, InternalError, KvError, LocalError, NotFound
+from kvstore.util.tasks import Tasks
 
 DEFAULT_AGENT: Final = "http://127.0.0.1:8490"
 _AGENT_VARIABLE: Final = "KV_AGENT"
@@ -136,11 +137,11 @@ class Fleet:
         self._loaded = asyncio.Event()
         self._changed = asyncio.Event()
         self._synced_at = float("-inf")
-        self._watch_task: asyncio.Task[None] | None = None
+        self._tasks = Tasks("service discovery")
 
     async def __aenter__(self) -> Self:
         """Load all services from the agent. Raises NoAgent if it does not respond in time."""
-        self._watch_task = asyncio.create_task(self._watch_services())
+        self._tasks.start(self._watch_services())
         try:
             async with asyncio.timeout(self._timeout_s):
                 await self._loaded.wait()
@@ -152,9 +153,7 @@ class Fleet:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._watch_task is not None:
-            self._watch_task.cancel()
-            await asyncio.gather(self._watch_task, return_exceptions=True)
+        await self._tasks.stop()
         await self.agent.close()
 
     # -- discovery
@@ -254,7 +253,7 @@ class Fleet:
             "check": Check(http=http, tcp=tcp, ttl_s=ttl_s, interval_s=interval_s),
         }
         await self.agent.register(name, registration)
-        renewal = asyncio.create_task(self._keep_registered(name, registration))
+        renewal = self._tasks.start(self._keep_registered(name, registration))
         try:
             yield name
         finally:

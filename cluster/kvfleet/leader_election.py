@@ -14,6 +14,7 @@ from kvstore.client import AsyncClient
 from kvstore.client.locks import AsyncElection
 from kvstore.client.tables import Cache
 from kvstore.errors import KvError, LocalError
+from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger("kvfleet")
 
@@ -48,19 +49,17 @@ class ElectedWorker(ABC):
         """Set by each change of the caches."""
         self._logged_problems: set[str] = set()
         self._last_failure_s = 0.0
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Tasks("leader election", essential=True)
 
     async def start(self) -> None:
         """Stand for election, whether or not the store is reachable."""
         for cache in self._caches:
             cache.on_change(lambda _: self._changed.set())
-        self._task = asyncio.create_task(self._run())
+        self._tasks.start(self._run())
 
     async def stop(self) -> None:
         """Withdraw from the election, so that another agent can lead. Idempotent."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await self._tasks.stop()
 
     async def _run(self) -> None:
         while True:

@@ -39,6 +39,7 @@ from kvstore.node.store import Entry, Pending, Result
 from kvstore.node.writes.refusals import refusal
 from kvstore.service import Store
 from kvstore.util.request_context import RequestContext, context_of
+from kvstore.util.tasks import Tasks
 
 _TIMEOUT_S: Final = limits.TIMEOUT_MS_DEFAULT / 1000
 _PREFIX_BYTES: Final = 5
@@ -50,8 +51,8 @@ _PLAIN: Final = frozenset(
 )
 
 
-_TASKS: Final[set[asyncio.Task[None]]] = set()
-"""Tasks that wait for this node to apply a write. The event loop keeps only weak references to them."""
+_TASKS: Final = Tasks("etcd requests")
+"""Tasks that wait for this node to apply a write."""
 
 
 class KeyCalls:
@@ -214,9 +215,7 @@ class _Put(_KeyCall):
         if isinstance(result, (KvError, str)) or self.services.revision() >= result.revision:
             self.answer(message)
             return
-        task = asyncio.get_running_loop().create_task(self._once_applied(result.revision, message))
-        _TASKS.add(task)
-        task.add_done_callback(_TASKS.discard)
+        _TASKS.start(self._once_applied(result.revision, message))
 
     async def _once_applied(self, revision: int, message: Callable[[], bytes]) -> None:
         try:

@@ -153,7 +153,8 @@ class Locks(KeyValues, Leases):
         prefix = name + b"/"
         key = prefix + b"%x" % lease
         put = PutRequest(key=key, value=value, lease=lease)
-        enqueuing, waits = asyncio.ensure_future(self._enqueue(put, _with_default_deadline(call))), False
+        enqueuing = self.tasks.start(self._enqueue(put, _with_default_deadline(call)), awaited=True)
+        waits = False
         try:
             own_key, _ = await asyncio.shield(enqueuing)
             if value is not None and value != own_key.value:

@@ -18,6 +18,7 @@ from kvstore.model.primitives import Level
 from kvstore.node import queries
 from kvstore.service import Store
 from kvstore.util import slices
+from kvstore.util.tasks import Tasks
 
 S = TypeVar("S", bound="Service")
 Request = TypeVar("Request")
@@ -165,6 +166,7 @@ class Service:
         self.node = layer.node
         self.gate = layer.authenticator
         self.members = members
+        self.tasks = Tasks("etcd calls")
         self._header_bytes = (-1, -1, b"")
         self.stopping = False
         """Whether this node is stopping, so that clients should move to another."""
@@ -198,7 +200,7 @@ class Service:
         if not call.token:
             yield
             return
-        renewing = asyncio.create_task(self._keep_renewing(call.token))
+        renewing = self.tasks.start(self._keep_renewing(call.token))
         try:
             yield
         finally:

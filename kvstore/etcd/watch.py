@@ -69,7 +69,7 @@ class Watches(Service):
         """Streams changes until the client disconnects. The end of its requests does not end the stream."""
         stream = _Stream(self, call)
         self._streams.add(stream)
-        reader = asyncio.ensure_future(stream.read(requests))
+        reader = self.tasks.start(stream.read(requests))
         try:
             with self.node.on_unavailable(stream.on_unavailable):
                 while not isinstance(response := await stream.responses.get(), EtcdError):
@@ -317,7 +317,7 @@ class _Watch:
 
     def run(self) -> None:
         """Starts sending events."""
-        self.task = asyncio.ensure_future(self._run())
+        self.task = self._service.tasks.start(self._run())
 
     def wake(self) -> None:
         """Makes the watch report its progress soon."""

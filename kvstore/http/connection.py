@@ -26,6 +26,7 @@ from kvstore.http.parse import STAMP
 from kvstore.http.request import KeyCall, PlainRequest, Request
 from kvstore.net.listener import Listener
 from kvstore.util.memory_budget import Account, MemoryBudget
+from kvstore.util.tasks import Tasks
 
 _log = structlog.get_logger("kvstore.http")
 
@@ -181,7 +182,7 @@ class PlainConnection(asyncio.Protocol):
         self._busy = False
         """Whether a request is being served."""
         self._dispatching = False
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Tasks("HTTP connection", loop)
         self._unread = b""
         """Input that arrived while it was busy."""
         self._incomplete = b""
@@ -202,7 +203,7 @@ class PlainConnection(asyncio.Protocol):
             # It is refused, counted and audited as aiohttp would have it.
             self._incomplete, self._busy = b"", True
             self._incomplete_request.break_off()
-            self._task = self._loop.create_task(self._serve(self._incomplete_request))
+            self._tasks.start(self._serve(self._incomplete_request))
         if transport is not None:
             self._connections.release(self, transport)
 
@@ -265,7 +266,7 @@ class PlainConnection(asyncio.Protocol):
             if isinstance(request, KeyCall):
                 self._begin(request)
             else:
-                self._task = self._loop.create_task(self._serve(request))
+                self._tasks.start(self._serve(request))
         self._dispatching = False
 
     async def _serve(self, request: Request) -> None:
@@ -286,7 +287,7 @@ class PlainConnection(asyncio.Protocol):
             answer.write(transport, connection_header=not answer.keep_alive, body=request.method != "HEAD")
             if self._writable is not None and transport.get_write_buffer_size() > limits.HTTP_WRITE_BUFFER_BYTES_MAX:
                 held = charge_unsent(request, transport, len(answer.body))
-                self._task = self._loop.create_task(self._finish_when_drained(request, answer, transport, held))
+                self._tasks.start(self._finish_when_drained(request, answer, transport, held))
                 return
         if not answer.keep_alive or self._requests or self._unread:
             self._finish(keep_alive=answer.keep_alive)
@@ -303,7 +304,6 @@ class PlainConnection(asyncio.Protocol):
 
     def _finish(self, *, keep_alive: bool) -> None:
         """A request has been served; the next one may begin."""
-        self._task = None
         self._busy = False
         if not keep_alive:
             self._unread = b""

@@ -86,6 +86,7 @@ from kvstore.node.store import Entry, Result
 from kvstore.node.writes.refusals import refusal
 from kvstore.util import slices
 from kvstore.util.memory_budget import Account
+from kvstore.util.tasks import Tasks
 
 # Handlers of single keys: PUT, GET, HEAD and DELETE of `/v1/kv/{key}`. The hot path of the server.
 
@@ -311,9 +312,7 @@ class GetCall(KeyCall):
         if self.min_revision is None and self.max_staleness_s is None and self.revision is None:
             store.read(self, self.key, self.level, deadline)
         else:
-            task = asyncio.get_running_loop().create_task(self._read(deadline))
-            _TASKS.add(task)
-            task.add_done_callback(_TASKS.discard)
+            _TASKS.start(self._read(deadline))
 
     async def _read(self, deadline: float) -> None:
         try:
@@ -360,7 +359,7 @@ class GetCall(KeyCall):
         return Answer(status, headers, value, self.level._value_)
 
 
-_TASKS: Final[set[asyncio.Task[None]]] = set()
+_TASKS: Final = Tasks("HTTP reads")
 
 
 async def get(services: Services, request: Request, raw_key: str, query: str) -> Answer:

@@ -36,6 +36,7 @@ from kvstore.service import Store
 from kvstore.telemetry.metrics import Metrics
 from kvstore.util.memory_budget import Account, MemoryBudget
 from kvstore.util.request_context import REQUEST, RequestContext, context_of
+from kvstore.util.tasks import Tasks
 
 
 class Request(Protocol):
@@ -91,6 +92,7 @@ class LongWaits:
     """
 
     def __init__(self) -> None:
+        self._waits = Tasks("long waits")
         self._tasks: dict[object, asyncio.Task[Any]] = {}
         self._on_lost: dict[object, Callable[[], object]] = {}
         self._ending = False
@@ -105,7 +107,7 @@ class LongWaits:
         if self._ending or request.transport is None:
             work.close()
             return None
-        task = self._tasks[request.protocol] = asyncio.ensure_future(work)
+        task = self._tasks[request.protocol] = self._waits.start(work, awaited=True)
         try:
             await asyncio.wait([task])
         finally:
@@ -123,8 +125,7 @@ class LongWaits:
     def end(self) -> None:
         """Ends all waits: the server is about to stop."""
         self._ending = True
-        for task in self._tasks.values():
-            task.cancel()
+        self._waits.cancel()
 
 
 _IDEMPOTENCY_KEY: Final = "Idempotency-Key"

@@ -21,6 +21,7 @@ from kvstore.net import descriptors
 from kvstore.net.acceptor import Acceptor, listen_at
 from kvstore.tls.listener import TlsListener
 from kvstore.tls.reloader import CertificateReloader
+from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger()
 
@@ -63,7 +64,7 @@ class Listener:
         self._address: tuple[str, int] | None = None
         self._passed = 0
         """Connections that workers serve."""
-        self._adopting: set[asyncio.Task[None]] = set()
+        self._adopting = Tasks("listener")
         self._adopted: dict[object, tuple[asyncio.BaseTransport, Callable[[], None]]] = {}
         """The socket's transport and `on_closed`, by the transport that `admit` gets."""
         self._sweep_timer: asyncio.TimerHandle | None = None
@@ -132,9 +133,7 @@ class Listener:
 
     def adopt(self, client: socket.socket, on_closed: Callable[[], None] | None = None) -> None:
         """Serves a connection that was accepted here or elsewhere, and calls `on_closed` after its end."""
-        task = asyncio.get_running_loop().create_task(self._adopt(client, on_closed))
-        self._adopting.add(task)
-        task.add_done_callback(self._adopting.discard)
+        self._adopting.start(self._adopt(client, on_closed))
 
     async def _adopt(self, client: socket.socket, on_closed: Callable[[], None] | None) -> None:
         loop = asyncio.get_running_loop()
@@ -217,8 +216,8 @@ class Listener:
         """Closes the socket, and the connections that are still in their TLS handshake."""
         while self._acceptors:
             self._acceptors.pop().close()
-        if self._adopting:  # not cancelled: uvloop might then call `connection_made`, but never `connection_lost`
-            await asyncio.wait(self._adopting)
+        # Not cancelled: uvloop might then call `connection_made`, but never `connection_lost`.
+        await self._adopting.wait()
         if self._handshakes is not None:
             await self._handshakes.close()
 

@@ -359,7 +359,6 @@ class Node(AppliedState):
             snapshots=opened.snapshots,
             compaction=self.compaction,
             state=self,
-            on_failure=self.failed,
         )
         self._disk_recovery = DiskRecovery(loop, engine, self._proposals, opened.snapshots, self.compaction, self)
         self._snapshot_repair = SnapshotRepair(context, opened.snapshots, self.compaction, offload, self.alarms)

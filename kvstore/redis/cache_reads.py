@@ -16,6 +16,7 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import Record
 from kvstore.node.store import NodeStore
 from kvstore.state.databases import database_of
+from kvstore.util.tasks import Tasks
 
 # Reads are collected for this time, and then reported in batches of this size.
 REDIS_TOUCH_DELAY_S: Final = 0.01
@@ -27,8 +28,8 @@ class CacheReads:
 
     def __init__(self, store: NodeStore, loop: asyncio.AbstractEventLoop) -> None:
         self._store = store
-        self._loop = loop
         self._keys: dict[bytes, None] = {}
+        self._tasks = Tasks("cache reads", loop)
         self._reporting: asyncio.Task[None] | None = None
 
     def reader(self) -> Callable[[bytes, Level], Record | None]:
@@ -37,15 +38,14 @@ class CacheReads:
 
     def close(self) -> None:
         """Drop what has not been reported."""
-        if self._reporting is not None:
-            self._reporting.cancel()
+        self._tasks.cancel()
 
     def _read(self, key: bytes, level: Level) -> Record | None:
         cache = self._store.machine.caches.get(database_of(key))
         if cache is not None and cache.is_cold(key) and len(self._keys) < REDIS_TOUCHED_KEYS_MAX:
             self._keys[key] = None
             if self._reporting is None:
-                self._reporting = self._loop.create_task(self._report())
+                self._reporting = self._tasks.start(self._report())
         return self._store.record_now(key, level)
 
     async def _report(self) -> None:

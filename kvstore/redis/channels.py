@@ -25,6 +25,7 @@ from kvstore.redis.transactions import claims
 from kvstore.redis.wire.error_replies import LAGGED, CommandError
 from kvstore.redis.wire.replies import RESP2, Reply, bulk
 from kvstore.util import slices
+from kvstore.util.tasks import Tasks
 
 _DELIVERY_ITEMS: Final = 4
 _MESSAGES_PER_ITEM: Final = 16
@@ -141,6 +142,7 @@ class Channels:
         self._account = store.budget.account("messages")
         self._dropped: dict[bytes, _Message] = {}
         """The last dropped message of each channel, without its body, until its subscribers are disconnected."""
+        self._tasks = Tasks("Redis channels", loop)
         self._delivering: asyncio.Task[None] | None = None
         store.on_collections_changed(self._on_applied)
         self._listening = ExitStack()  # to the node's health, while there are subscribers
@@ -203,7 +205,7 @@ class Channels:
                 self._backlog.append(message)
                 self._charge(message.size)
         if (self._backlog or self._dropped) and self._delivering is None:
-            self._delivering = self._loop.create_task(self._deliver_backlog())
+            self._delivering = self._tasks.start(self._deliver_backlog())
 
     def _charge(self, size: int) -> None:
         is_protected = self._account.size + size <= self._store.budget.bytes_max * _PROTECTED_SHARE

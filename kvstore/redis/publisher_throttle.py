@@ -16,6 +16,7 @@ from kvstore.model.features import DELIVERY_LAG_NOTICES
 from kvstore.model.steps import Publish
 from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
 from kvstore.node.store import NodeStore
+from kvstore.util.tasks import Tasks
 
 CHANNEL: Final = b"__keyspace@lag"
 """Of the notices. Clients cannot publish to it."""
@@ -36,7 +37,7 @@ class PublisherThrottle:
         self._atomic_batches = atomic_batches
         self._throttled_until = -math.inf
         self._next_notice_at = -math.inf
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks("publisher throttle", loop)
 
     def on_delivery(self, applied_at: float) -> None:
         """This process is delivering a message that it applied at that loop time."""
@@ -46,9 +47,7 @@ class PublisherThrottle:
         self._next_notice_at = now + _NOTICE_INTERVAL_S
         self.on_notice()
         if self._store.machine.feature_level >= DELIVERY_LAG_NOTICES:  # older versions would deliver it to clients
-            task = self._loop.create_task(self._publish_notice())
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._tasks.start(self._publish_notice())
 
     def on_notice(self) -> None:
         """Some process lags."""

@@ -13,6 +13,7 @@ from kvstore.redis.patterns import Glob
 from kvstore.redis.wire.error_replies import CommandError
 from kvstore.redis.wire.replies import Push, encode
 from kvstore.util import slices
+from kvstore.util.tasks import Tasks
 
 _DELIVERY_ITEMS: Final = 4
 
@@ -49,6 +50,7 @@ class SentinelEvents:
         self._store = store
         self._subscriptions: dict[_Subscription, None] = {}
         self._backlog: deque[tuple[bytes, Messages]] = deque()
+        self._tasks = Tasks("Sentinel events")
         self._delivering: asyncio.Task[None] | None = None
 
     def subscribe(
@@ -67,7 +69,7 @@ class SentinelEvents:
         if self._subscriptions:
             self._backlog.append((channel, messages_for))
             if self._delivering is None or self._delivering.done():
-                self._delivering = asyncio.create_task(self._deliver_backlog())
+                self._delivering = self._tasks.start(self._deliver_backlog())
 
     async def _deliver_backlog(self) -> None:
         while self._backlog:

@@ -35,6 +35,7 @@ from kvstore.tls.reloader import CertificateReloader
 from kvstore.transport.peers import PeerTransport
 from kvstore.util.clock import SystemClock
 from kvstore.util.memory_budget import MemoryBudget
+from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger("kvstore.node")
 
@@ -53,6 +54,7 @@ class Monitor:
         self._loop = loop
         self._tls = tls
         self._timer: asyncio.TimerHandle | None = None
+        self._tasks = Tasks("monitoring", loop)
         self._peer_check: asyncio.Task[None] | None = None
         self._peer_poll: asyncio.Task[None] | None = None
         self._compared_s = loop.time()
@@ -74,9 +76,9 @@ class Monitor:
         if self._tls is not None:
             self._check_certificate(self._tls.contexts.expires_s)
         if self._peer_check is None or self._peer_check.done():
-            self._peer_check = self._loop.create_task(self._check_peers())
+            self._peer_check = self._tasks.start(self._check_peers())
         if self._peer_poll is None or self._peer_poll.done():
-            self._peer_poll = self._loop.create_task(self._node.peer_poll.run_once())
+            self._peer_poll = self._tasks.start(self._node.peer_poll.run_once())
 
     def _check_certificate(self, expires_s: float) -> None:
         name, alarms = self._node.name, self._node.alarms

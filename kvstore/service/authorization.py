@@ -34,11 +34,12 @@ from kvstore.node.store import NO_ENTRY, Entry, NodeStore, Pending, Result
 from kvstore.node.writes.awaited_writes import submit_future
 from kvstore.state.auth import Auth
 from kvstore.util.request_context import REQUEST, RequestContext
+from kvstore.util.tasks import Tasks
 
 _log = structlog.get_logger("kvstore.service")
 
 _VALID_S_MAX: Final = 1.0  # the wall clock, by which tokens expire, may jump
-_TASKS: Final[set[asyncio.Task[None]]] = set()  # the event loop keeps only weak references to tasks
+_TASKS: Final = Tasks("authorized writes")
 
 
 class NotCaughtUp(Exception):
@@ -175,9 +176,7 @@ class AuthorizedWrite(Pending):
         return self._request.context()
 
     def _start_rounds(self) -> None:
-        task = asyncio.get_running_loop().create_task(self._run_rounds())
-        _TASKS.add(task)
-        task.add_done_callback(_TASKS.discard)
+        _TASKS.start(self._run_rounds())
 
     async def _run_rounds(self) -> None:
         request = self._request

@@ -14,10 +14,11 @@ from kvstore.node.hinted.barrier import is_applied, write_refusal
 from kvstore.node.queries import Query
 from kvstore.node.store import NO_ENTRY, Backup, NodeStore, Pending, Watch
 from kvstore.service.store import Store
+from kvstore.util.tasks import Tasks
 
 T = TypeVar("T")
 
-_TASKS: Final[set[asyncio.Task[None]]] = set()  # the event loop keeps only weak references to tasks
+_TASKS: Final = Tasks("ordered requests")
 
 
 class OrderedStore(Store):
@@ -63,9 +64,7 @@ class OrderedStore(Store):
             else:
                 proceed()
 
-        task = self._loop.create_task(wait())
-        _TASKS.add(task)
-        task.add_done_callback(_TASKS.discard)
+        _TASKS.start(wait())
 
     def submit(self, pending: Pending, ops: Sequence[Op], level: Level, deadline: float) -> None:
         def refuse(error: KvError) -> None:

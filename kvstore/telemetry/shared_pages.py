@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable, Hashable
 
 from kvstore import limits
 from kvstore.util import slices
+from kvstore.util.tasks import Tasks
 
 
 class SharedPages:
@@ -14,13 +15,14 @@ class SharedPages:
     """
 
     def __init__(self) -> None:
+        self._tasks = Tasks("shared pages")
         self._queued: dict[Hashable, asyncio.Task[bytes]] = {}
         self._rendering = asyncio.Lock()
 
     async def get(self, key: Hashable, render: Callable[[], Awaitable[bytes]]) -> bytes:
         """The result of `render`, or of that of a concurrent request with an equal `key`."""
         if (task := self._queued.get(key)) is None:
-            task = self._queued[key] = asyncio.create_task(self._render(key, render))
+            task = self._queued[key] = self._tasks.start(self._render(key, render), awaited=True)
         page = await asyncio.shield(task)
         await slices.take(limits.SLICE_SMALL_ITEMS_MAX, len(page))  # for sending it
         return page

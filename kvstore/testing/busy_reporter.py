@@ -12,6 +12,7 @@ from kvstore.runtime.busy_reporter_child import LongTurnDetector, ThreadState
 from kvstore.testing.cluster import SimCluster
 from kvstore.testing.loop import DEAD, RUNNING, SimLoop
 from kvstore.transport import framing
+from kvstore.util.tasks import Tasks
 
 
 class LongTurn:
@@ -21,7 +22,7 @@ class LongTurn:
         self._cluster = cluster
         self._loop = SimLoop(cluster.time, name=name)  # type: ignore[abstract]
         self._connections: list[asyncio.Transport] = []
-        self._dialers: list[asyncio.Task[None]] = []
+        self._dialers = Tasks("busy reporter", self._loop)
         self._cpu_time = 0.0
         process = cluster.processes.get(name)
         if process is None or process.node is None or process.transport is None or process.loop.state != RUNNING:
@@ -33,13 +34,12 @@ class LongTurn:
         if (report := process.node.engine.busy_reports.own) is not None:
             hello = framing.encode_greeting(process.transport.reporter_hello)
             for address in process.transport.reporter_addresses().values():
-                self._dialers.append(self._loop.create_task(self._dial(address, hello)))
+                self._dialers.start(self._dial(address, hello))
             self._check(LongTurnDetector(self._read_main_thread), framing.encode_message(report))
 
     def disconnect_reporter(self) -> None:
         """End the reporter's connections, and leave those of its node."""
-        for dialer in self._dialers:
-            dialer.cancel()
+        self._dialers.cancel()
         while self._connections:
             self._connections.pop().abort()
 

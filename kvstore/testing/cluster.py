@@ -41,6 +41,7 @@ from kvstore.testing.network import SimNetwork
 from kvstore.transport.interfaces import Peer
 from kvstore.transport.peers import PeerTransport
 from kvstore.transport.resolver import DirectConnector
+from kvstore.util.tasks import Tasks
 from kvstore.workers.replica import Replica
 
 _T = TypeVar("_T")
@@ -122,6 +123,10 @@ class SimProcess:
     monitor: NodeMonitor | None = None
     ended: list["asyncio.Future[None]"] = field(default_factory=list)  # resolved when the process exits
     waiting: dict["asyncio.Future[Any]", None] = field(default_factory=dict)  # client requests in flight
+    tasks: Tasks = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.tasks = Tasks(self.name, self.loop)
 
 
 class ClientServer(Protocol):
@@ -217,7 +222,7 @@ class SimCluster:
 
         Raises InvariantBroken, NodeFailed or OutOfTime.
         """
-        task: asyncio.Future[_T] = asyncio.ensure_future(future, loop=self.loop)
+        task = self.loop.as_future(future)
         self.time.run(lambda: self.error is not None or task.done(), self.time.now + timeout_s)
         if self.error is not None:
             raise self.error
@@ -365,8 +370,7 @@ class SimCluster:
         node.start(process.transport, f"http://{host}")
         if joins is not None:
             self._learn_members(process)
-        starting = process.loop.create_task(connections.start(process.transport))
-        starting.add_done_callback(lambda task: task.result())
+        process.tasks.start(connections.start(process.transport))
 
     def _learn_members(self, process: SimProcess) -> None:
         """Refresh a joining node's member list periodically, as kvstore.server does."""
@@ -497,7 +501,7 @@ class SimCluster:
             await node.close()
             self.kill(name)
 
-        process.loop.create_task(close()).add_done_callback(lambda task: task.result())
+        process.tasks.start(close())
         return ended
 
     def pause(self, name: str) -> None:
@@ -686,7 +690,7 @@ class SimCluster:
             if process.node is None:
                 response.set_exception(CannotConnect(f"{name} is starting"))
                 return
-            process.loop.create_task(request(process.node)).add_done_callback(finish)
+            process.tasks.start(request(process.node), awaited=True).add_done_callback(finish)
 
         def finish(task: "asyncio.Task[_T]") -> None:
             process.waiting.pop(response, None)

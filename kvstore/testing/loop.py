@@ -298,9 +298,13 @@ class SimLoop(asyncio.AbstractEventLoop):
             coro.close()
         return task
 
+    def as_future(self, work: Awaitable[_T]) -> "asyncio.Future[_T]":
+        """Schedule `work` for a caller outside the simulation, which runs it to its end."""
+        return asyncio.ensure_future(work, loop=self)
+
     def run_until_complete(self, future: Awaitable[_T], *, timeout_s: float = 3600.0) -> _T:  # type: ignore[override]
         """Let all loops run until `future` is done. Raises OutOfTime after `timeout_s` seconds of virtual time."""
-        task: asyncio.Future[_T] = asyncio.ensure_future(future, loop=self)
+        task = self.as_future(future)
         self._time.run(task.done, self._time.now + timeout_s)
         return task.result()
 

@@ -42,6 +42,7 @@ from kvstore.transport.interfaces import OtherClusters, Peer, TransportEvents
 from kvstore.transport.messages import Message
 from kvstore.transport.peer_tls import PeerTls
 from kvstore.transport.resolver import Connector, connector_for
+from kvstore.util.tasks import Tasks
 
 Address = tuple[str, int]
 _NO_PEERS: Final[Mapping[str, Address]] = {}
@@ -124,7 +125,7 @@ class PeerTransport:
         self._listen = listen
         self._server: asyncio.Server | None = None
         self._dialers: dict[str, _Dialer] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks("peer transport", essential=True)
         self._started = False
         for name, address in peers.items():
             self.add_peer(name, address)
@@ -181,7 +182,7 @@ class PeerTransport:
         self._dialers.clear()
         for link in list(self._registry.links):
             link.abort()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.wait()
         while self._registry.links:
             await next(iter(self._registry.links)).closed.wait()
         if server is not None:
@@ -308,7 +309,7 @@ class _Dialer:
         name: str,
         addresses: tuple[Address, ...],
         connector: Callable[[str, int], Connector],
-        tasks: set[asyncio.Task[None]],
+        tasks: Tasks,
         rng: random.Random,
     ) -> None:
         self.name = name
@@ -327,9 +328,7 @@ class _Dialer:
 
     def start(self) -> None:
         """Start dialing."""
-        self._task = asyncio.get_running_loop().create_task(self._run())
-        self._tasks.add(self._task)
-        self._task.add_done_callback(self._tasks.discard)
+        self._task = self._tasks.start(self._run())
 
     def stop(self) -> None:
         """Stop dialing and abort the connection, if any."""

@@ -4,6 +4,8 @@ import asyncio
 from abc import ABC, abstractmethod
 from contextlib import suppress
 
+from kvstore.util.tasks import Tasks
+
 
 class Reloader(ABC):
     """Calls `refresh` every `check_s` seconds (if given), and after `refresh_now`."""
@@ -11,7 +13,7 @@ class Reloader(ABC):
     def __init__(self, check_s: float | None) -> None:
         self._check_s = check_s
         self._requested = asyncio.Event()
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Tasks("reloader")
 
     @abstractmethod
     async def refresh(self) -> None:
@@ -19,7 +21,7 @@ class Reloader(ABC):
 
     def start(self) -> None:
         """Start the background task."""
-        self._task = asyncio.get_running_loop().create_task(self._run())
+        self._tasks.start(self._run())
 
     def refresh_now(self) -> None:
         """Refresh without waiting for the interval."""
@@ -27,9 +29,7 @@ class Reloader(ABC):
 
     async def close(self) -> None:
         """Stop the background task."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await self._tasks.stop()
 
     async def _run(self) -> None:
         while True:

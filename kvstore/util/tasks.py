@@ -48,7 +48,7 @@ class Tasks:
         With `awaited`, the caller takes the task's result or exception, and nothing is reported.
         """
         loop = self._loop or asyncio.get_running_loop()
-        task = loop.create_task(work, name=work.__qualname__)
+        task = loop.create_task(work, name=getattr(work, "__qualname__", self._owner))
         self._running[task] = None
         task.add_done_callback(self._running.pop if awaited else self._on_done)
         return task

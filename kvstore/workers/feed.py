@@ -26,6 +26,7 @@ from kvstore.node.store import NO_ENTRY, Backup, Entry, Pending, Result
 from kvstore.raft.interfaces import Status
 from kvstore.transport.interfaces import Peer
 from kvstore.util.request_context import RequestContext
+from kvstore.util.tasks import Tasks
 from kvstore.workers.link import Link, Respond
 
 # The sources of subscriber counts. In a worker, THIS_PROCESS is the worker itself.
@@ -102,6 +103,7 @@ class Feed:
         self._auth_revision = node.auth.revision
         self._stamp: Stamp | None = None
         self._status_due = True
+        self._tasks = Tasks("backups of a worker", loop)
         self._backups: dict[int, asyncio.Task[Backup]] = {}
         self._timer = loop.call_later(limits.WORKER_HEARTBEAT_S, self._heartbeat)
         link.before_flush = self._send_node_state
@@ -336,7 +338,9 @@ class Feed:
     # -- backups. The worker numbers them, so that it can close one whose opening it has given up on.
 
     def _open_backup(self, number: int, level: str, timeout_s: float) -> None:
-        self._backups[number] = self._loop.create_task(self._node.backup(level=Level(level), timeout_s=timeout_s))
+        self._backups[number] = self._tasks.start(
+            self._node.backup(level=Level(level), timeout_s=timeout_s), awaited=True
+        )
 
     async def _backup(self, number: int) -> Backup:
         if number not in self._backups:

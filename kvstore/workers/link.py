@@ -18,6 +18,7 @@ import structlog
 from kvstore import limits, write_failures
 from kvstore.errors import DeadlineExceeded, InternalError, KvError, NodeOutdated, NoLeader, Overloaded, from_problem
 from kvstore.node.base.request_timeouts import RequestTimeouts
+from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger("kvstore.workers")
 
@@ -80,7 +81,7 @@ class Link(asyncio.Protocol):
         """Called with the exception of a handler."""
         self._loop = loop
         self._handlers: dict[str, Callable[..., object]] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks("worker link", loop)
         self._packer = msgpack.Packer(default=_error_to_wire, unicode_errors=_TEXT_ERRORS)
         self._unpacker = msgpack.Unpacker(use_list=False, unicode_errors=_TEXT_ERRORS, max_buffer_size=0)
         self._transport: asyncio.Transport | None = None
@@ -109,9 +110,7 @@ class Link(asyncio.Protocol):
                 log.exception("worker_request_failed")
                 respond(InternalError("the node has failed; see its log"))
 
-        task = self._loop.create_task(run())
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.start(run())
 
     # -- sending
 

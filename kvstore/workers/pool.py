@@ -20,6 +20,7 @@ from kvstore.config import ServerConfig
 from kvstore.errors import KvError
 from kvstore.net.listener import Listener
 from kvstore.node.node import Node
+from kvstore.util.tasks import Tasks
 from kvstore.workers.dispatch import Dispatcher
 from kvstore.workers.feed import Feed
 from kvstore.workers.link import Link
@@ -117,7 +118,7 @@ class Pool:
         """By number, from 1."""
         self._starting = set(range(1, config.workers + 1))
         """The numbers whose first process has neither begun to serve nor ended."""
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = Tasks("worker pool", self._loop, essential=True)
         self._stopping = asyncio.Event()
         self._restarts_total = 0
         metrics.collect_reports = self._collect_reports
@@ -133,7 +134,8 @@ class Pool:
 
     def start(self) -> None:
         """Starts the processes."""
-        self._tasks = [self._loop.create_task(self._keep_running(number)) for number in sorted(self._starting)]
+        for number in sorted(self._starting):
+            self._tasks.start(self._keep_running(number))
 
     def process_ids(self) -> list[int]:
         """Those of the running workers."""
@@ -151,11 +153,10 @@ class Pool:
         for worker in self._workers.values():
             worker.drain()
         self._dispatcher.open()
-        if self._tasks:
-            await asyncio.wait(self._tasks, timeout=limits.WORKER_STOP_S_MAX)
-            for worker in self._workers.values():
-                worker.link.close("it did not stop in time")
-            await asyncio.wait(self._tasks)
+        await self._tasks.wait(limits.WORKER_STOP_S_MAX)
+        for worker in self._workers.values():
+            worker.link.close("it did not stop in time")
+        await self._tasks.wait()
 
     # -- the life of a worker
 

@@ -24,6 +24,7 @@ from kvstore.telemetry.audit import AuditSink
 from kvstore.telemetry.logging import dropped_lines
 from kvstore.telemetry.logging import set_up as set_up_logging
 from kvstore.util.clock import SystemClock
+from kvstore.util.tasks import Tasks, on_essential_failure
 from kvstore.workers.link import Link
 from kvstore.workers.metrics import WorkerMetrics
 from kvstore.workers.replica import Replica
@@ -74,6 +75,7 @@ def run(link_descriptor: int, connections_descriptor: int) -> NoReturn:
     """Serves until the main process drains this worker or closes the link."""
     garbage.raise_threshold()
     loop = uvloop.new_event_loop()
+    on_essential_failure(loop, lambda _error: _exit(1))  # the main process starts another worker
     status = 1
     try:
         loop.run_until_complete(_Process(loop, _socket(connections_descriptor)).run(_socket(link_descriptor)))
@@ -82,6 +84,10 @@ def run(link_descriptor: int, connections_descriptor: int) -> NoReturn:
         log.error("worker_cannot_start", error=str(error))
     except Exception:
         log.exception("worker_failed")
+    _exit(status)
+
+
+def _exit(status: int) -> NoReturn:
     logging.shutdown()
     os._exit(status)  # freeing a large state object by object would take seconds
 
@@ -96,7 +102,7 @@ class _Process:
         self._loop = loop
         self._connections = connections
         self._link = Link(loop)
-        self._collecting: asyncio.Task[None] | None = None
+        self._tasks = Tasks("worker", loop, essential=True)
         self._parameters: asyncio.Future[tuple[Any, ...]] = loop.create_future()
         self._draining = asyncio.Event()
         self._servers: dict[str, protocols.ProtocolServer] = {}
@@ -105,7 +111,7 @@ class _Process:
     async def run(self, stream: socket.socket) -> None:
         link = self._link
         await self._loop.connect_accepted_socket(lambda: link, stream)
-        serving = self._loop.create_task(self._serve())
+        serving = self._tasks.start(self._serve(), awaited=True)
         ends: list[asyncio.Future[Any]] = [serving, link.closed]
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         if serving.done():
@@ -132,7 +138,7 @@ class _Process:
         self._connections.setblocking(False)
         self._loop.add_reader(self._connections, self._receive_connections)
         link.notify("serving")
-        trimming = self._loop.create_task(memory.return_free_memory(lambda: replica.machine.size_bytes))
+        trimming = self._tasks.start(memory.return_free_memory(lambda: replica.machine.size_bytes))
         await self._draining.wait()
         trimming.cancel()
         self._receive_connections()
@@ -185,4 +191,4 @@ class _Process:
         collector = garbage.GarbageCollector(
             memory_bytes, lambda: replica.machine.size_bytes, lambda: replica.failed_write_bytes
         )
-        self._collecting = self._loop.create_task(collector.run())
+        self._tasks.start(collector.run())

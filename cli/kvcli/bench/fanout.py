@@ -21,6 +21,7 @@ from kvcli.bench.protocols import Caller
 from kvcli.bench.tally import Tally
 from kvstore.client import AsyncClient, AsyncWatch
 from kvstore.errors import KvError, LocalError
+from kvstore.util.tasks import Tasks
 
 MISSING: Final = ("event_missing", None)
 LATE: Final = ("event_not_in_time", None)
@@ -111,6 +112,7 @@ class _Watcher:
         self.at_marker = asyncio.Event()
         self.failed: KvError | LocalError | None = None
         self._run = run
+        self._tasks = Tasks("watcher")
 
     def start_phase(self) -> None:
         """Start a new phase."""
@@ -119,7 +121,7 @@ class _Watcher:
 
     def follow(self, watch: AsyncWatch) -> asyncio.Task[None]:
         """Consume events until the task is cancelled."""
-        return asyncio.ensure_future(self._follow(watch))
+        return self._tasks.start(self._follow(watch))
 
     async def _follow(self, watch: AsyncWatch) -> None:
         try:

@@ -5,7 +5,7 @@ Every run has the same phases: read the cluster's status, create keys, warm up, 
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Final
 
 from kvcli.bench.plan import Operation, Plan
@@ -13,6 +13,7 @@ from kvcli.bench.protocols import Caller, open_callers
 from kvcli.bench.tally import Tally
 from kvstore.client import AsyncClient, BatchOp, Delete, Put
 from kvstore.errors import KvError, LocalError, NotFound
+from kvstore.util.tasks import Tasks
 
 _TOGETHER: Final = 512
 
@@ -36,7 +37,7 @@ async def _each(client: AsyncClient, plan: Plan, op: Callable[[bytes], BatchOp])
                 raise result
 
 
-Show = Callable[[Tally], Awaitable[None]]
+Show = Callable[[Tally], Coroutine[None, None, None]]
 
 ERROR_PAUSE_S: Final = 0.02
 
@@ -88,13 +89,13 @@ class Run:
                 # Errors during the warm-up count too.
                 self.tally.errors.update(warm.errors)
                 self.warmed = warm.total
-            showing = asyncio.ensure_future(shown(self.tally)) if shown is not None else None
+            progress = Tasks("progress")
+            if shown is not None:
+                progress.start(shown(self.tally))
             try:
                 await self._phase(callers, self.tally, self.plan.seconds)
             finally:
-                if showing is not None:
-                    showing.cancel()
-                    await asyncio.gather(showing, return_exceptions=True)
+                await progress.stop()
 
     async def _phase(self, callers: Sequence[Caller], tally: Tally, seconds: float) -> None:
         self._on_phase_start(tally)

@@ -15,6 +15,7 @@ from kvcli.help.pages import Group, command, group
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode, visible
 from kvstore.util.plurals import plural
+from kvstore.util.tasks import Tasks
 
 if TYPE_CHECKING:
     from kvfleet.deploy.deployments import Deployments
@@ -117,12 +118,10 @@ async def reporting_delays(reasons: Callable[[], Awaitable[list[str]]]) -> Async
                         output.write_line(f"    waits for {visible(why)}")
                         output.flush()
 
-    printing = asyncio.create_task(print_reasons()) if settings().output is not Mode.JSON else None
-    try:
+    with Tasks("progress") as tasks:
+        if settings().output is not Mode.JSON:
+            tasks.start(print_reasons())
         yield
-    finally:
-        if printing is not None:
-            printing.cancel()
 
 
 def report(name: str, number: int, detach: bool, changed_settings: Collection[str] = ()) -> int:

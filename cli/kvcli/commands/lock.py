@@ -13,6 +13,7 @@ from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client
 from kvcli.parsing.seconds import Seconds
 from kvcli.process.child import WithCommand, child_command, run_and_release
+from kvstore.util.tasks import Tasks
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient
@@ -62,14 +63,13 @@ def lock(name: str, ttl: float, wait_s: float | None) -> int:
 
 async def _hold(client: "AsyncClient", name: bytes, ttl: float, wait_s: float | None, command: list[str]) -> int:
     held = client.lock(name, ttl, value=f"pid {os.getpid()} on {socket.gethostname()}".encode())
-    reporting = asyncio.create_task(_report_holder(client, name))
     try:
-        await held.acquire(wait_s)
+        with Tasks("progress") as tasks:
+            tasks.start(_report_holder(client, name))
+            await held.acquire(wait_s)
     except TimeoutError as late:
         output.message(f"{late}; nothing was run")
         return Exit.REFUSED
-    finally:
-        reporting.cancel()
     return await run_and_release(command, held, held.release, "the lock")
 
 

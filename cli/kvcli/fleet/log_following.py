@@ -17,6 +17,7 @@ from kvfleet.deploy.log_streams import follow_logs
 from kvfleet.process.logs import LogReader
 from kvfleet.registry.checks import wall_ms
 from kvstore.errors import KvError, LocalError, NotFound
+from kvstore.util.tasks import Tasks
 
 _POLL_S: Final = 0.1
 _POLLS_BETWEEN_SCANS: Final = 10
@@ -57,17 +58,15 @@ async def follow(names: Collection[str], lines: int, *, timestamps: bool, checks
             no_agent = str(failed)
         services = sorted({OF_RELEASE.sub("", name) for name in names})
         sources = [_follow_others(service, names, lines, here, printer) for service in services]
-        tasks = [
-            *map(asyncio.create_task, [*sources, *([_follow_files(agent, names, lines, printer)] if here else [])])
-        ]
+        if here:
+            sources.append(_follow_files(agent, names, lines, printer))
+        tasks = Tasks("logs")
         try:
-            await asyncio.gather(*tasks)
+            await asyncio.gather(*(tasks.start(source, awaited=True) for source in sources))
         except NotFound as error:
             output.message(f"{error}, and {no_agent}" if no_agent else str(error))
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await tasks.stop()
     return Exit.ABSENT
 
 

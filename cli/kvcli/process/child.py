@@ -28,6 +28,7 @@ from kvcli.exit_codes import Exit
 from kvcli.help.pages import Command
 from kvcli.process.terminal import Terminal, in_pipeline, is_group_running, stop_group
 from kvstore.errors import Forbidden
+from kvstore.util.tasks import Tasks
 
 CHILD_GRACE_S_MAX: Final = 10.0
 # The grace period when the lock is lost without warning.
@@ -138,11 +139,12 @@ async def _run(job: "_Job", command: Sequence[str], environment: Mapping[str, st
         except OSError as error:
             output.message(f"{command[0]} could not be run: {error.strerror}")
             return _NOT_FOUND if isinstance(error, FileNotFoundError) else _NOT_RUN
-        ended = asyncio.ensure_future(
-            job.wait(f"{command[0]} has exited; {what} is held until its child processes exit")
+        tasks = Tasks("child process")
+        ended = tasks.start(
+            job.wait(f"{command[0]} has exited; {what} is held until its child processes exit"), awaited=True
         )
-        lost = asyncio.Future[None]() if held is None else asyncio.ensure_future(_wait_until_nearly_lost(held))
-        terminating = asyncio.ensure_future(job.terminating.wait())
+        lost = asyncio.Future[None]() if held is None else tasks.start(_wait_until_nearly_lost(held))
+        terminating = tasks.start(job.terminating.wait())
         grace_s = CHILD_GRACE_S_MAX
         try:
             await asyncio.wait((ended, lost, terminating), return_when=asyncio.FIRST_COMPLETED)

@@ -26,6 +26,7 @@ from kvcli.transfer.records import now_ms
 from kvstore import limits as store_limits
 from kvstore.client import AsyncClient, KeyInfo, KeyPart, LevelName, Put
 from kvstore.errors import BadRequest, KvError, LocalError, StorageFull, WrongType
+from kvstore.util.tasks import Tasks
 
 _BACKOFF_S_MIN: Final = 0.025
 _BACKOFF_S_MAX: Final = 1.0
@@ -133,7 +134,7 @@ class Importer:
         self._batch_bytes = self._batch_elements = 0
         self._failed: set[bytes] = set()  # keys whose further parts are dropped
         self._keys: set[bytes] = set()  # of the next batch and those in flight
-        self._requests: set[asyncio.Task[None]] = set()
+        self._requests = Tasks("import")
         self._ended = asyncio.Event()  # a request has finished
         self._fault: BaseException | None = None
         self.summary = Summary()
@@ -225,12 +226,10 @@ class Importer:
 
     def _begin(self) -> None:
         batch, self._batch, self._batch_bytes, self._batch_elements = self._batch, [], 0, 0
-        request = asyncio.get_running_loop().create_task(self._write(batch))
-        self._requests.add(request)
+        request = self._requests.start(self._write(batch), awaited=True)
         request.add_done_callback(self._end)
 
     def _end(self, request: "asyncio.Task[None]") -> None:
-        self._requests.discard(request)
         if not request.cancelled():
             self._fault = self._fault or request.exception()
         self._ended.set()

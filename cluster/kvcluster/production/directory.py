@@ -47,6 +47,7 @@ from kvstore.model.results import ClusterView
 from kvstore.tls import authority
 from kvstore.util import secret_files
 from kvstore.util.atomic_file import replacing, write_atomically
+from kvstore.util.tasks import Tasks
 
 T = TypeVar("T")
 
@@ -328,7 +329,8 @@ class Directory:
                 await client.settings()  # a quorum read, after which this node is up to date
                 return await client.cluster()
 
-        queries = [asyncio.create_task(query(endpoint)) for endpoint in self.plan.endpoints()]
+        tasks = Tasks("cluster queries")
+        queries = [tasks.start(query(endpoint), awaited=True) for endpoint in self.plan.endpoints()]
         view, errors = None, []
         for next_view in asyncio.as_completed(queries):
             try:
@@ -338,8 +340,7 @@ class Directory:
                 continue
             if view.node == view.leader:
                 break
-        for each in queries:
-            each.cancel()
+        tasks.cancel()
         await asyncio.gather(*queries, return_exceptions=True)
         if view is None:
             # A node's refusal says more than a failure to connect.

@@ -26,6 +26,7 @@ from kvfleet.deploy.deployments import Deployments
 from kvfleet.deploy.releases import DeploymentStrategy, ServiceSpec
 from kvfleet.proxy.haproxy import find_executable
 from kvstore.client import AsyncClient
+from kvstore.util.tasks import Tasks
 
 _DEMO_PACKAGE: Final = "datasette"
 _GOOD_VERSIONS: Final = ("0.65.2", "0.65.5")
@@ -75,13 +76,13 @@ class LoadGenerator:
     async def running(self) -> AsyncIterator[None]:
         """Run the clients while the block executes."""
         async with aiohttp.ClientSession() as session:
-            clients = [asyncio.create_task(self._send_requests(session)) for _ in range(_CLIENT_COUNT)]
+            clients = Tasks("demo clients")
+            for _ in range(_CLIENT_COUNT):
+                clients.start(self._send_requests(session))
             try:
                 yield
             finally:
-                for client in clients:
-                    client.cancel()
-                await asyncio.gather(*clients, return_exceptions=True)
+                await clients.stop()
 
 
 class _Addresses(NamedTuple):

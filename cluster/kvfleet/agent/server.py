@@ -51,6 +51,7 @@ from kvfleet.registry.rows import Roles
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest
 from kvstore.util import secret_files
+from kvstore.util.tasks import on_essential_failure
 
 log = structlog.get_logger("kvfleet")
 
@@ -73,14 +74,20 @@ async def serve(
     registered; SIGQUIT first stops everything that the agent has started.
 
     `ready` is called with the agent's name, address and listeners. `client_for_token` creates a store client from a
-    caller's token (None if the caller sent none). Raises InvalidSettings.
+    caller's token (None if the caller sent none). Raises InvalidSettings, and the exception of an essential task.
     """
     stop_requested, stop_tasks_too = asyncio.Event(), asyncio.Event()
+    failures: list[Exception] = []
 
     def on_sigquit() -> None:
         stop_tasks_too.set()
         stop_requested.set()
 
+    def on_failure(error: Exception) -> None:
+        failures.append(error)
+        stop_requested.set()
+
+    on_essential_failure(asyncio.get_running_loop(), on_failure)
     asyncio.get_running_loop().add_signal_handler(signal.SIGQUIT, on_sigquit)
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, stop_requested.set)
@@ -115,6 +122,8 @@ async def serve(
             listeners["dns"] = await _start_dns(stack, agent, settings)
         ready(listeners)
         await stop_requested.wait()
+        if failures:
+            raise failures[0]
         if stop_tasks_too.is_set():
             await assignments.stop()
             await runner.stop_all_tasks()

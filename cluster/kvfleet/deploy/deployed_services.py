@@ -23,6 +23,7 @@ from kvfleet.registry.registry import Registry
 from kvstore.client import AsyncClient
 from kvstore.client.tables import Cache
 from kvstore.errors import BadRequest, Forbidden, KvError, LocalError
+from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger("kvfleet")
 
@@ -82,19 +83,17 @@ class DeployedServices:
         # keyed by the service's creation revision and the release key
         self._releases: dict[tuple[int, str], Release | None] = {}
         self._changed = asyncio.Event()
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Tasks("deployed services", essential=True)
 
     async def start(self) -> None:
         """Start watching. Returns at once, whether or not the store is reachable."""
         for cache in (self._services, self._rollouts):
             cache.on_change(lambda _: self._changed.set())
-        self._task = asyncio.create_task(self._run())
+        self._tasks.start(self._run())
 
     async def stop(self) -> None:
         """Stop watching. Idempotent."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await self._tasks.stop()
         await self._services.end()
         await self._rollouts.end()
 

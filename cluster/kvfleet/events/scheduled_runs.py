@@ -40,6 +40,7 @@ from kvfleet.registry.events import SCHEDULES_STREAM, EventWriter
 from kvstore.client import AsyncClient
 from kvstore.client.tables import Cache, Entry
 from kvstore.errors import BadRequest, KvError, LocalError
+from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger("kvfleet")
 
@@ -133,21 +134,20 @@ class ScheduledRuns:
         self._schedules: Cache[Schedule] = schedules_table(client).cache()
         self._runs: Cache[Run] = last_runs_table(client).cache()
         self._changed = asyncio.Event()
+        self._tasks = Tasks("scheduled runs", essential=True)
+        self._supervisors = Tasks("scheduled commands")
         self._running: dict[str, asyncio.Task[None]] = {}
-        self._task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         """Start watching for runs, whether or not the store is reachable."""
         for cache in (self._schedules, self._runs):
             cache.on_change(lambda _: self._changed.set())
-        self._task = asyncio.create_task(self._run())
+        self._tasks.start(self._run())
 
     async def stop(self) -> None:
         """Stop watching for due runs. Commands that have already started keep running. Idempotent."""
-        tasks = [*self._running.values(), *([self._task] if self._task is not None else [])]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._tasks.stop()
+        await self._supervisors.stop()
 
     async def _run(self) -> None:
         while True:
@@ -175,9 +175,9 @@ class ScheduledRuns:
         if schedule is None or schedule.row.program is None or name in self._running:
             return
         if run.state is RunState.RUNNING and run.agent == self._agent_id():
-            self._running[name] = asyncio.create_task(self._supervise(name, entry, None))
+            self._running[name] = self._supervisors.start(self._supervise(name, entry, None))
         elif RunFiles(self._directory, name).is_running():  # it was declared lost while the agent was down
-            self._running[name] = asyncio.create_task(self._supervise(name, None, None))
+            self._running[name] = self._supervisors.start(self._supervise(name, None, None))
         elif run.state is RunState.DUE and any(fnmatchcase(name, each) for each in self._allowed):
             if (
                 schedule.row.service
@@ -193,7 +193,7 @@ class ScheduledRuns:
             result = await self._client.txn([table.unchanged(entry)], [table.step(name, claim)])
             if result.succeeded:
                 claimed = entry._replace(row=claim, revision=result.revision)
-                self._running[name] = asyncio.create_task(self._supervise(name, claimed, schedule.row))
+                self._running[name] = self._supervisors.start(self._supervise(name, claimed, schedule.row))
 
     async def _supervise(self, name: str, entry: Entry[Run] | None, schedule: Schedule | None) -> None:
         """Wait for the command of the schedule `name` to exit. If `schedule` is given, start the command first. If

@@ -54,6 +54,7 @@ from kvstore.errors import (
 )
 from kvstore.model.streams import parse_id
 from kvstore.util.cloudevents import of_event, to_binary, to_structured
+from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger("kvfleet")
 
@@ -205,6 +206,7 @@ class WebhookDispatcher(ElectedWorker):
         self._networks = networks or AllowedNetworks()
         self._webhooks: Cache[Webhook] = webhooks_table(client).cache()
         super().__init__(client, ELECTION_KEY, host, self._webhooks)
+        self._senders = Tasks("webhooks", essential=True)
 
     def _log_problem(self, problem: str) -> None:
         log.info("cannot lead webhook delivery", problem=problem)
@@ -228,12 +230,10 @@ class WebhookDispatcher(ElectedWorker):
                             sender = WebhookSender(
                                 self._client, session, election, name, entry.row, self._host, self._set_problem
                             )
-                            senders[name] = entry, asyncio.create_task(sender.run())
+                            senders[name] = entry, self._senders.start(sender.run())
                     await self._wait_for_change(1.0)
             finally:
-                for _, task in senders.values():
-                    task.cancel()
-                await asyncio.gather(*(task for _, task in senders.values()), return_exceptions=True)
+                await self._senders.stop()
                 self.problems.clear()
                 self.problem = ""
 

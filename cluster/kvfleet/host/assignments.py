@@ -53,6 +53,7 @@ from kvstore import limits as store_limits
 from kvstore.client import AsyncClient, txn
 from kvstore.client.tables import Cache, Entry, NotARow, Table
 from kvstore.errors import Forbidden, KvError, LocalError
+from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger("kvfleet")
 
@@ -122,7 +123,7 @@ class AssignmentSync:
         self._id_conflicts: dict[str, Assigned] = {}
         self._last_assignments: dict[str, Assignment] = {}
         self._file_errors: dict[str, str] = {}
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Tasks("assignments", essential=True)
 
     async def start(self, local: Mapping[str, Assignment]) -> None:
         """Load the saved assignments from disk, and start syncing. `local`: the instances that are defined in the
@@ -144,13 +145,11 @@ class AssignmentSync:
         self._agent.redact = self._redact
         await self._runner.start(self._runnable_assignments())
         self._row_cache.on_change(lambda _: self._wakeup.set())
-        self._task = asyncio.create_task(self._run())
+        self._tasks.start(self._run())
 
     async def stop(self) -> None:
         """Stop following the store; the processes keep running. Idempotent."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await self._tasks.stop()
         await self._preparer.close()
         await self._row_cache.end()
         await self._keys.stop()

@@ -25,6 +25,7 @@ from kvfleet.deploy.traffic import release_number
 from kvfleet.process import shim
 from kvfleet.process.runner import Runner
 from kvfleet.proxy.request_counts import RequestCounts
+from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger("kvfleet")
 
@@ -77,7 +78,7 @@ class LoadMeter:
         self._usage = usage
         self._windows: dict[tuple[str, int], deque[_Sample]] = {}  # by service and pid; 0 for its requests
         self._loads: dict[str, Load] = {}
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Tasks("load sampling", essential=True)
 
     def report(self, status: HostStatus) -> HostStatus:
         """Return a copy of the host's `status` with the load of each autoscaled service added."""
@@ -85,13 +86,11 @@ class LoadMeter:
 
     async def start(self) -> None:
         """Start sampling. An instance's load is reported only after it has been sampled for a full averaging window."""
-        self._task = asyncio.create_task(self._run())
+        self._tasks.start(self._run())
 
     async def stop(self) -> None:
         """Stop sampling. Idempotent."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await self._tasks.stop()
 
     async def _run(self) -> None:
         while True:

@@ -12,6 +12,7 @@ from kvfleet.deploy.configuration import Configuration
 from kvfleet.deploy.releases import Assigned, HostRun, Release, release_key
 from kvstore.errors import LocalError
 from kvstore.util.atomic_file import write_atomically
+from kvstore.util.tasks import Tasks
 
 _STATE_FILE: Final = "run.json"
 
@@ -83,6 +84,7 @@ class StateFile:
         self.state = LocalState()
         self.dirty = False
         self._saving = asyncio.Lock()
+        self._tasks = Tasks("local state")
 
     def load(self) -> None:
         """Load the state from disk, if the file exists. Raises LocalError if it is damaged."""
@@ -98,7 +100,7 @@ class StateFile:
         async with self._saving:  # in order, so that the last write has everything
             self.dirty = True
             text = msgspec.json.encode(self.state).decode()
-            write = asyncio.create_task(asyncio.to_thread(write_atomically, self.path, text, mode=0o600))
+            write = self._tasks.start(asyncio.to_thread(write_atomically, self.path, text, mode=0o600), awaited=True)
             try:
                 await asyncio.shield(write)
             except asyncio.CancelledError:  # wait for the thread, which could otherwise overwrite a later state

@@ -28,6 +28,7 @@ from kvfleet.registry.checks import truncate_line
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, KvError, LocalError, NotFound
 from kvstore.util.atomic_file import write_atomically
+from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger("kvfleet")
 
@@ -67,6 +68,7 @@ class ReleasePreparer:
         self._release_dirs = ReleaseDirs(directory / _RELEASES_DIR)
         self._releases_on_disk: set[str] = set()
         self._settings: dict[str, dict[str, str]] = {}
+        self._tasks = Tasks("preparation of releases", essential=True)
         self._running: dict[str, asyncio.Task[None]] = {}
         self._retry_at: dict[str, float] = {}
         self._logged_problems: dict[str, str] = {}
@@ -82,10 +84,7 @@ class ReleasePreparer:
 
     async def close(self) -> None:
         """Cancel the preparations in progress."""
-        tasks = [*self._running.values()]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._tasks.stop()
 
     def update(self) -> None:
         """Start preparing the releases that the host needs. Retry failed preparations of releases that have assigned
@@ -94,7 +93,7 @@ class ReleasePreparer:
         state, now = self._file.state, asyncio.get_running_loop().time()
         needed = state.needed_releases
         for key in sorted(needed - self.results.keys() - self._running.keys()):
-            self._running[key] = asyncio.create_task(self._prepare(key))
+            self._running[key] = self._tasks.start(self._prepare(key))
         for key, problem in [*self.results.items()]:
             if key not in needed or (
                 problem and key in state.assigned_releases and now >= self._retry_at.get(key, 0.0)

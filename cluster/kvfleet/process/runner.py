@@ -27,6 +27,7 @@ from kvfleet.registry.agent import Agent
 from kvfleet.registry.checks import wall_ms
 from kvfleet.registry.rows import Check, ServiceInstance
 from kvstore.errors import KvError, LocalError, NotFound
+from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger("kvfleet")
 
@@ -95,19 +96,16 @@ class Runner:
         self._exits: dict[str, int] = {}
         self._last_heartbeat_s: dict[str, float] = {}
         self._wakeup = asyncio.Event()
-        self._loop_task: asyncio.Task[None] | None = None
+        self._background = Tasks("runner", essential=True)
 
     async def start(self, desired: Mapping[str, Assignment]) -> None:
         """Start reconciling. Processes that are already running are kept if they are in `desired`."""
         self.set_desired(desired)
-        self._loop_task = asyncio.create_task(self._run())
+        self._background.start(self._run())
 
     async def stop(self) -> None:
         """Stop reconciling, and leave the processes running. Idempotent."""
-        tasks = [*self._actions.values(), *([self._loop_task] if self._loop_task is not None else [])]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._background.stop()
 
     async def stop_all_tasks(self) -> None:
         """Stop all processes. If the store is reachable, also wait until their instances have been removed from the
@@ -195,7 +193,7 @@ class Runner:
             finally:
                 del self._actions[task_id]
 
-        self._actions[task_id] = asyncio.create_task(run_action())
+        self._actions[task_id] = self._background.start(run_action())
 
     async def _ensure_running(self, task_id: str, assignment: Assignment) -> None:
         """Create the task's directory, register its instance, and then start its process. A running process is kept if

@@ -24,6 +24,7 @@ from kvfleet.registry.checks import Probe, probe_for
 from kvfleet.registry.registry import Service
 from kvfleet.registry.rows import URL_PATH, Check, ServiceInstance, validate_instance
 from kvstore.errors import BadRequest
+from kvstore.util.tasks import Tasks
 
 _HOST_ADDRESS_PATTERN: Final = re.compile(r"[A-Za-z0-9._:-]+")
 _SHA256_HEX_PATTERN: Final = re.compile(r"[0-9a-f]{64}")
@@ -149,6 +150,7 @@ class Resolver:
     def __init__(self) -> None:
         self.changes = 0
         self._addresses: dict[str, str] = {}
+        self._tasks = Tasks("resolver", essential=True)
         self._lookups: dict[str, asyncio.Task[None]] = {}
         self._used: set[str] = set()
 
@@ -158,15 +160,12 @@ class Resolver:
             return str(ipaddress.ip_address(host))
         self._used.add(host)
         if host not in self._lookups:
-            self._lookups[host] = asyncio.create_task(self._keep_resolving(host))
+            self._lookups[host] = self._tasks.start(self._keep_resolving(host))
         return self._addresses.get(host)
 
     async def close(self) -> None:
         """Cancel the background lookups."""
-        lookups = [*self._lookups.values()]
-        for lookup in lookups:
-            lookup.cancel()
-        await asyncio.gather(*lookups, return_exceptions=True)
+        await self._tasks.stop()
 
     async def _keep_resolving(self, host: str) -> None:
         while host in self._used:

@@ -31,6 +31,7 @@ from kvfleet.registry.agent import Agent
 from kvfleet.registry.rows import ServiceInstance, validate_host_name
 from kvstore.errors import BadRequest, LocalError
 from kvstore.util.atomic_file import write_atomically
+from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger("kvfleet")
 
@@ -122,7 +123,7 @@ class Firewall:
         self._resolver = Resolver()
         self._loaded_ruleset = self._listed_ruleset = ""
         self._lock = asyncio.Lock()
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Tasks("firewall", essential=True)
 
     def report(self, status: HostStatus) -> HostStatus:
         """Return a copy of `status` that says why this host's firewall cannot protect services that restrict their
@@ -138,16 +139,14 @@ class Firewall:
             self._state = msgspec.json.decode(self._file.read_bytes(), type=_FirewallState)
         if self._allowed:
             await self._update()
-            self._task = asyncio.create_task(self._run())
+            self._tasks.start(self._run())
 
     async def stop(self) -> None:
         """Stop the periodic verification of the firewall rules. The ports of running instances stay closed.
         Idempotent.
         """
-        if (task := self._task) is not None:
-            self._task = None
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
+        if self._tasks:
+            await self._tasks.stop()
             await self._update()
             await self._resolver.close()
 

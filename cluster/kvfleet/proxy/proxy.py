@@ -59,6 +59,7 @@ from kvfleet.registry.checks import wall_ms
 from kvfleet.registry.rows import Check, ServiceInstance
 from kvstore.errors import LocalError
 from kvstore.util.atomic_file import write_atomically
+from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger("kvfleet")
 
@@ -146,7 +147,7 @@ class Proxy:
         self._analyzer = CanaryAnalyzer()
         self._releases: dict[Slot, int] = {}
         self._missing_since: dict[tuple[str, str, int], float] = {}
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Tasks("proxy", essential=True)
 
     def assignment(self) -> Assignment:
         """The assignment that tells the runner to run HAProxy. Writes an initial configuration file if there is
@@ -175,13 +176,11 @@ class Proxy:
     async def start(self) -> None:
         """Start following the registry."""
         self.durations.listen(self._directory, self._frontend.user)
-        self._task = asyncio.create_task(self._run())
+        self._tasks.start(self._run())
 
     async def stop(self) -> None:
         """Stop following the registry; HAProxy keeps running. Idempotent."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await self._tasks.stop()
         self.durations.close()
         await self._resolver.close()
 

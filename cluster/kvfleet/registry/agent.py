@@ -45,6 +45,7 @@ from kvstore.client import AsyncClient, txn
 from kvstore.client.tables import Cache, Entry, Row
 from kvstore.errors import BadRequest, KvError, LocalError, NotFound, Overloaded
 from kvstore.util.atomic_file import write_atomically
+from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger("kvfleet")
 
@@ -126,7 +127,8 @@ class Agent:
         self._heartbeats: dict[str, asyncio.Event] = {}
         self._checker = HealthChecker()
         self._changed = asyncio.Event()
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = Tasks("agent", essential=True)
+        self._check_tasks = Tasks("health checks")
         self._disk_executor = ThreadPoolExecutor(1)  # one thread keeps writes in order, even if a caller is cancelled
         self._hosts: Cache[Host] = hosts_table(client).cache()
         self._instance_rows: Cache[HostInstances] = instances_table(client).cache()
@@ -161,16 +163,14 @@ class Agent:
             (self._publish, limits.FLEET_PUBLISH_S_MIN),
             (self._save_registry, _SAVE_REGISTRY_INTERVAL_S),
         ):
-            self._tasks.append(asyncio.create_task(self._run_periodically(work, every_s)))
+            self._tasks.start(self._run_periodically(work, every_s))
 
     async def stop(self) -> None:
         """Stop the agent. Instances keep running, and the lease is left to expire. Idempotent."""
         if not self._tasks:
             return
-        tasks, self._tasks = [*self._tasks, *self._checks.values()], []
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._tasks.stop()
+        await self._check_tasks.stop()
         await self._hosts.end()
         await self._instance_rows.end()
         await self._checker.close()
@@ -305,7 +305,7 @@ class Agent:
             return
         self._heartbeats[instance.id] = asyncio.Event()
         waiting = self._await_heartbeats(instance) if instance.check.kind == "ttl" else self._probe(instance, health)
-        self._checks[instance.id] = asyncio.create_task(waiting)
+        self._checks[instance.id] = self._check_tasks.start(waiting)
 
     def _stop_check(self, instance_id: str) -> None:
         if (check := self._checks.pop(instance_id, None)) is not None:

@@ -234,7 +234,7 @@ class _Runner(Runner):
         self._hosts = hosts
 
     def set_desired(self, wanted: Mapping[str, Assignment]) -> None:
-        if wanted == self._desired and self._loop_task is not None:
+        if wanted == self._desired and self._background:
             return  # it polls anyway
         for (host, task_id), each in self._hosts.instances.items():
             each.ending = each.ending or (host == self._agent.name and task_id not in wanted)

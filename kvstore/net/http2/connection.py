@@ -13,6 +13,7 @@ from kvstore.net.http2.frames import ConnectionFault
 from kvstore.net.http2.headers import HeaderCache, HeaderDecoder, MalformedRequest
 from kvstore.net.http2.stream import Stream, StreamGone
 from kvstore.util.memory_budget import MemoryBudget
+from kvstore.util.tasks import Tasks
 
 Serve = Callable[[Stream], Awaitable[None]]
 """Answers a request. An exception resets its stream."""
@@ -92,6 +93,7 @@ class Connection(asyncio.Protocol):
         self._greeted = False
         self._leaving = False
         self._over = False
+        self.tasks = Tasks("HTTP/2 connection", loop)
 
     # -- for the loop
 
@@ -148,7 +150,7 @@ class Connection(asyncio.Protocol):
 
     def answer_by_task(self, stream: Stream) -> None:
         """Serves a request whose body has not been consumed."""
-        stream.task = self.loop.create_task(self._answer(stream))
+        stream.task = self.tasks.start(self._answer(stream))
 
     def _preface(self, data: bytes) -> bytes:
         if not f.PREFACE.startswith(data[: len(f.PREFACE)]):

@@ -194,7 +194,7 @@ class Stream:
                 connection.write(answer(self.id, head, data, trailers))
                 self._close()
             else:
-                self.task = connection.loop.create_task(connection.finish(self, data, head, trailers))
+                self.task = connection.tasks.start(connection.finish(self, data, head, trailers))
                 return
         connection.answered(self)
 

@@ -17,6 +17,7 @@ from kvstore.node.base.request_timeouts import Expired, RequestTimeouts
 from kvstore.telemetry.slow_requests import SlowRequests
 from kvstore.transport.messages import Call, Return, TracedCall
 from kvstore.util.request_context import REQUEST, RequestContext, context_from_peer
+from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger()
 
@@ -112,7 +113,7 @@ class Calls:
         self._next_id = first_id
         self._open: dict[int, tuple[str, asyncio.Future[list[Any]], bool]] = {}
         self._routes: dict[str, _Route] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks("peer calls", loop)
 
     @property
     def incoming_call_count(self) -> int:
@@ -199,11 +200,9 @@ class Calls:
                 self._send(peer, Return(message.id, None, error.to_problem()))
                 return
             if isinstance(message, TracedCall):
-                task = self._loop.create_task(self._serve_traced_call(peer, message, route))
+                self._tasks.start(self._serve_traced_call(peer, message, route))
             else:
-                task = self._loop.create_task(self._serve_call(peer, message, route))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+                self._tasks.start(self._serve_call(peer, message, route))
             return
         try:
             callee, future, _ = self._open[message.id]
@@ -259,5 +258,4 @@ class Calls:
 
     def close(self) -> None:
         """Cancels the calls that are being served."""
-        for task in self._tasks:
-            task.cancel()
+        self._tasks.cancel()

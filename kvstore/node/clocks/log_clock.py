@@ -31,6 +31,7 @@ from kvstore.node.base.context import NodeContext
 from kvstore.raft.interfaces import ProposalCallback
 from kvstore.storage.entry import REGULAR_ENTRY, LogEntry
 from kvstore.util.clock import Clock
+from kvstore.util.tasks import Tasks
 from kvstore.util.tuples import new_tuple
 
 log = structlog.get_logger()
@@ -97,6 +98,7 @@ class LogClock:
         self._announcements = announcements
         self._entries = entries
         self._state = context.state
+        self._tasks = Tasks("log clock", context.loop, essential=True)
         self._task: asyncio.Task[None] | None = None
         self._step: asyncio.Future[int | None] | None = None
         self._offset_ms = 0.0  # log time minus the monotonic clock
@@ -175,8 +177,7 @@ class LogClock:
         self._applied_time = self._state.machine.last_stamp_time
         if not self._is_log_time_final:
             self.set(self._applied_time[0])
-        if self._task is not None:
-            self._task.cancel()
+        self._tasks.cancel()
         self._task = self._step = None
         self.holding = False
 
@@ -195,7 +196,7 @@ class LogClock:
             self.set(self._wall.wall_ms())
         else:
             self.holding = True
-            self._task = self._context.loop.create_task(self._reconcile_with_wall_clock())
+            self._task = self._tasks.start(self._reconcile_with_wall_clock())
 
     def take_clock_step(self) -> list[tuple[bytes, ProposalCallback]]:
         """Take the pending clock step (a log entry that sets log time), and return it as a list of one proposal.

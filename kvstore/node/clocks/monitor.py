@@ -28,6 +28,7 @@ from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.clocks.log_clock import LogClock, SteadyClock
 from kvstore.node.peer_api import ClockRequest, ClockResponse, ExpiryTime, LogTime
 from kvstore.util.clock import Clock
+from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger()
 
@@ -65,6 +66,7 @@ class ClockMonitor:
         self._alarms = alarms
         self._state = context.state
         self._timer: asyncio.TimerHandle | None = None
+        self._tasks = Tasks("clock monitor", context.loop, essential=True)
         self._task: asyncio.Task[None] | None = None
         self._led_term: int | None = None
         self._ahead_at_index: int | None = None
@@ -98,7 +100,7 @@ class ClockMonitor:
             self._log_clock.begin()
             self._expiry_clock.lead(term, self._log_clock.unapplied())
             self._log_clock.holding |= self._expiry_clock.is_asking
-            self._task = self._context.loop.create_task(self._compare_clocks())
+            self._task = self._tasks.start(self._compare_clocks())
 
     def _run_periodic_check(self) -> None:
         self.start()
@@ -106,7 +108,7 @@ class ClockMonitor:
         if not self._context.engine.leads:
             self._alarms.clear_except(CLOCK_DRIFT, ())  # the present leader raises its own
         elif self._task is None:
-            self._task = self._context.loop.create_task(self._compare_clocks())
+            self._task = self._tasks.start(self._compare_clocks())
 
     def _reset_hybrid_clock_if_ahead(self) -> None:
         """Reset the hybrid clock if a wrong wall clock has left it far in the future.

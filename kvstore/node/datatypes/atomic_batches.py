@@ -27,6 +27,7 @@ from kvstore.model.settings import SESSION_WINDOW_MS
 from kvstore.model.steps import Guard, Step, StepResult, unpack_results, with_ttl_at_least
 from kvstore.node.store import NodeStore
 from kvstore.state.sessions import NODE_USER
+from kvstore.util.tasks import Tasks
 
 _TRANSIENT_ERRORS: Final = (NoLeader, NoQuorum, Discarded)
 
@@ -56,6 +57,7 @@ class AtomicBatchWriter:
         self._store = store
         self._loop = loop
         self._session: _Session | None = None
+        self._tasks = Tasks("atomic batches", loop)
         self._opening: asyncio.Task[None] | None = None
 
     @property
@@ -127,7 +129,7 @@ class AtomicBatchWriter:
         if self._session is None or gone or self._loop.time() - self._session.used_s > idle_s_max:
             self._session = None
             if self._opening is None:
-                self._opening = self._loop.create_task(self._open_session(timeout_s))
+                self._opening = self._tasks.start(self._open_session(timeout_s))
             await asyncio.shield(self._opening)
         session = self._session
         return (

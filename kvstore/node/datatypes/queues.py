@@ -19,6 +19,7 @@ from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
 from kvstore.node.datatypes.blocking import Interruptible, uninterrupted
 from kvstore.node.store import NodeStore
 from kvstore.util import slices
+from kvstore.util.tasks import Tasks
 
 # Blocked clients of one queue whose pops are in flight together.
 QUEUE_WOKEN_MAX: Final = 128
@@ -126,13 +127,14 @@ class Handouts:
         self._writer = writer
         self._loop = loop
         self._unsettled: dict[type[Release | Return], list[int]] = {Release: [], Return: []}
+        self._tasks = Tasks("handouts", loop)
         self._task: asyncio.Task[None] | None = None
 
     def settle(self, handouts: Iterable[int], *, received: bool) -> None:
         """Drop the popped elements with the ids `handouts` if the client has `received` them, else requeue them."""
         self._unsettled[Release if received else Return] += handouts
         if self._task is None:
-            self._task = self._loop.create_task(self._write_pending_outcomes())
+            self._task = self._tasks.start(self._write_pending_outcomes())
 
     async def close(self, timeout_s: float) -> None:
         """Wait at most `timeout_s` until all outcomes that were passed to `settle` have been written."""

@@ -8,9 +8,9 @@ RS2. A member with subscribers reports at least every SUBSCRIBERS_REPORT_S. Its 
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 import structlog
 
@@ -20,6 +20,7 @@ from kvstore.node.base.calls import CALL_ERRORS, MalformedResponse, NotSent
 from kvstore.node.base.context import NodeContext
 from kvstore.node.local.subscriber_counts import Row, Source, SubscriberCounts, Table
 from kvstore.node.peer_api import EMPTY, Empty, SubscribersReport, SubscribersResponse
+from kvstore.util.tasks import Tasks
 
 SUBSCRIBERS_REPORT_S: Final = 1.0
 SUBSCRIBERS_REPORT_ITEMS_MAX: Final = 256
@@ -73,7 +74,7 @@ class SubscriberReports:
         self._truncated: set[str] = set()
         self._silent: set[str] = set()
         """The members that `refresh` does not wait for, because they have not answered an earlier call."""
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks("subscriber reports", context.loop)
         self._timer: asyncio.TimerHandle | None = None
         counts.observers.append(self._on_update)
         context.calls.serve(peer_api.REPORT_SUBSCRIBERS, self._on_report)
@@ -86,14 +87,7 @@ class SubscriberReports:
         if self._timer is not None:
             self._timer.cancel()
         self._cancel_scheduled()
-        for task in self._tasks:
-            task.cancel()
-
-    def _start(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
-        task = self._loop.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
+        self._tasks.cancel()
 
     def _members(self) -> list[str]:
         """The connected members whose version knows these calls."""
@@ -147,7 +141,7 @@ class SubscriberReports:
             for table in self._own_tables():
                 outbox.add(table.rows())
         if outbox.sender is None:
-            outbox.sender = self._start(self._send(member, outbox))
+            outbox.sender = self._tasks.start(self._send(member, outbox))
         return outbox
 
     async def _send(self, member: str, outbox: _Outbox) -> None:
@@ -218,7 +212,9 @@ class SubscriberReports:
 
     async def refresh(self) -> None:
         """Wait until the tables have every earlier change at the members that respond."""
-        calls = {self._start(self._flush(member)): member for member in self._members() if member not in self._silent}
+        calls = {
+            self._tasks.start(self._flush(member)): member for member in self._members() if member not in self._silent
+        }
         if calls:
             _, late = await asyncio.wait(calls, timeout=SUBSCRIBERS_REFRESH_S_MAX)
             self._silent.update(calls[call] for call in late)

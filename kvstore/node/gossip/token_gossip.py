@@ -16,6 +16,7 @@ from kvstore.node.base.context import NodeContext
 from kvstore.node.local.token_renewals import Renewal, TokenId, TokenRenewals
 from kvstore.node.peer_api import EMPTY, Empty, RenewalsReport
 from kvstore.util.clock import Clock
+from kvstore.util.tasks import Tasks
 
 _INTERVAL_S: Final = 0.25
 _TIMEOUT_S: Final = 5.0
@@ -31,6 +32,7 @@ class TokenGossip:
         self._clock = clock
         self._unsent: dict[str, dict[TokenId, float]] = {}
         """By member. One without an entry needs the whole table."""
+        self._tasks = Tasks("token gossip", context.loop)
         self._senders: dict[str, asyncio.Task[None]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
@@ -68,7 +70,7 @@ class TokenGossip:
             if member not in self._unsent:
                 self._unsent[member] = dict(self._renewals.expiries.items())
             if self._unsent[member] and member not in self._senders:
-                self._senders[member] = loop.create_task(self._send(member))
+                self._senders[member] = self._tasks.start(self._send(member))
 
     async def _send(self, member: str) -> None:
         context = self._context

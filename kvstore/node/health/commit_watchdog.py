@@ -22,6 +22,7 @@ from kvstore.raft.context import RaftSettings
 from kvstore.raft.node import RaftNode
 from kvstore.raft.rules import is_majority
 from kvstore.telemetry.protocol_trace import Trace
+from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger()
 
@@ -57,7 +58,7 @@ class CommitWatchdog:
         self._trace = trace
         self._writable_from = writable_from
         self._timer: asyncio.TimerHandle | None = None
-        self._queries: dict[asyncio.Task[None], None] = {}
+        self._tasks = Tasks("commit watchdog", loop)
         self._queried_s = float("-inf")
         self._waiting_at: tuple[int, int] | None = None
         self._waiting_since_s = 0.0
@@ -80,9 +81,9 @@ class CommitWatchdog:
 
     def close(self) -> None:
         """Stop the checks."""
-        for running in (self._timer, *self._queries):
-            if running is not None:
-                running.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
+        self._tasks.cancel()
 
     def _position(self) -> tuple[int, int] | None:
         """The term and the commit index, if this node leads and entries wait for their commit."""
@@ -146,9 +147,7 @@ class CommitWatchdog:
         self._queried_s = self._loop.time()
         for name in self._engine.configuration.voters:
             if name != self._engine.name:
-                query = self._loop.create_task(self._step_down_if_better(name))
-                self._queries[query] = None
-                query.add_done_callback(self._queries.pop)
+                self._tasks.start(self._step_down_if_better(name))
 
     async def _step_down_if_better(self, follower: str) -> None:
         engine, lead = self._engine, self._engine.leadership

@@ -33,6 +33,7 @@ from kvstore.node.peer_api import MemberHealth
 from kvstore.raft.context import RaftSettings
 from kvstore.raft.node import RaftNode
 from kvstore.util import slices
+from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger()
 
@@ -69,6 +70,7 @@ class Health:
         self._has_served = False
         self._failed_checks = 0
         self._timer: asyncio.TimerHandle | None = None
+        self._tasks = Tasks("readiness probe", context.loop)
         self._probe: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -124,7 +126,7 @@ class Health:
             if self._failed_checks * limits.HEALTH_CHECK_S >= self._patience_s:
                 self._on_stuck()
             if self._probe is None and self._engine.leader is not None:
-                self._probe = self._loop.create_task(self._try_quorum_read())
+                self._probe = self._tasks.start(self._try_quorum_read())
         self._on_check(self.reason())
 
     def _is_fresh(self) -> bool:

@@ -16,6 +16,7 @@ from kvstore.node.base.context import NodeContext
 from kvstore.node.membership.overview import Overview
 from kvstore.raft.rules import is_majority
 from kvstore.storage.sync_latency import SyncLatency
+from kvstore.util.tasks import Tasks
 
 # A disk whose sync has lasted this long does not count as the healthier one.
 SYNC_NEARLY_OVERDUE_S: Final = 2.5
@@ -35,12 +36,12 @@ class OverdueSyncs:
         alarms: Alarms,
         overview: Overview,
     ) -> None:
-        self._loop = context.loop
         self._engine = context.engine
         self._logs = logs
         self._monotonic = monotonic
         self._alarms = alarms
         self._overview = overview
+        self._tasks = Tasks("overdue syncs", context.loop, essential=True)
         self._search: asyncio.Task[None] | None = None  # exactly while a sync is overdue
         self._checked_s = monotonic()
         self.not_ready: str | None = None
@@ -64,7 +65,7 @@ class OverdueSyncs:
         if is_overdue and self._search is None:
             detail = f"the disk of {name} does not respond within {limits.SYNC_OVERDUE_S:g} s"
             self._alarms.set(Alarm(SYNC_OVERDUE, name, detail))
-            self._search = self._loop.create_task(self._look_for_healthy_majority(detail))
+            self._search = self._tasks.start(self._look_for_healthy_majority(detail))
         elif not is_overdue and self._search is not None:
             self._alarms.clear(SYNC_OVERDUE, name)
             self._search.cancel()
@@ -72,8 +73,7 @@ class OverdueSyncs:
 
     def close(self) -> None:
         """Stop querying the leader."""
-        if self._search is not None:
-            self._search.cancel()
+        self._tasks.cancel()
 
     async def _look_for_healthy_majority(self, reason: str) -> None:
         while True:

@@ -19,6 +19,7 @@ from kvstore.node.base.request_timeouts import Expired
 from kvstore.node.hinted.handoff import Forwarder
 from kvstore.node.hinted.hints import HintLog
 from kvstore.node.peer_api import EMPTY, Empty
+from kvstore.util.tasks import Tasks
 
 DRAIN_ROUND_S_MAX: Final = 1.0
 
@@ -34,6 +35,7 @@ class Drains:
         self._hints = hints
         self._forwarder = forwarder
         self._waiting: list[asyncio.Future[tuple[str, ...]]] = []
+        self._tasks = Tasks("drains", context.loop)
         self._round: asyncio.Task[None] | None = None
         self._outstanding: set[str] = set()
         context.calls.serve(peer_api.DRAIN, self._serve_drain_call)
@@ -51,7 +53,7 @@ class Drains:
             future: asyncio.Future[tuple[str, ...]] = self._context.loop.create_future()
             self._waiting.append(future)
             if self._round is None:
-                self._round = self._context.loop.create_task(self._run_drain_rounds())
+                self._round = self._tasks.start(self._run_drain_rounds())
             try:
                 missing: tuple[str, ...] = await self._context.deadlines.wait(future, deadline)
             except Expired:
@@ -116,5 +118,4 @@ class Drains:
 
     def close(self) -> None:
         """Cancel the drain requests to the voters that are in progress."""
-        if self._round is not None:
-            self._round.cancel()
+        self._tasks.cancel()

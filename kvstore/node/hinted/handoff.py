@@ -31,6 +31,7 @@ from kvstore.node.base.request_timeouts import AppliedWaits, Expired
 from kvstore.node.hinted.duplicates import DuplicateCheck
 from kvstore.node.hinted.hints import Hint, HintLog
 from kvstore.node.peer_api import HintsRequest, LogIndex
+from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger()
 
@@ -72,6 +73,7 @@ class Forwarder:
         self._applied = applied
         self._drained = drained
         self._gathered = asyncio.Event()
+        self._tasks = Tasks("hinted handoff", context.loop, essential=True)
         self._task: asyncio.Task[None] | None = None
         self.batches_total = 0
         self.leader_is_full = False
@@ -82,7 +84,7 @@ class Forwarder:
         """Start forwarding, unless it is running."""
         if self._task is None:
             self._duplicates.on_handoff_started()
-            self._task = self._context.loop.create_task(self._run())
+            self._task = self._tasks.start(self._run())
 
     async def wait_until_drained(self, position: int, deadline: float) -> None:
         """Wait until this node has applied its hints up to `position`, which is pending. Raises Expired."""
@@ -199,5 +201,4 @@ class Forwarder:
 
     def close(self) -> None:
         """Stop. Pending writes stay in the hint log."""
-        if self._task is not None:
-            self._task.cancel()
+        self._tasks.cancel()

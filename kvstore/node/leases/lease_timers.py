@@ -13,6 +13,7 @@ from typing import Final
 from kvstore import limits
 from kvstore.state.machine import MachineOwner
 from kvstore.util import slices
+from kvstore.util.tasks import Tasks
 
 # How often the leader checks the time while leases exist. A check that is LEASE_STALL_S_MIN late reveals a stall.
 LEASE_CHECK_S: Final = 0.2
@@ -55,7 +56,8 @@ class LeaseTimers:
         self._paused = False
         self.without_checkpoint: list[int] = []
         """Long leases that lacked a checkpoint when their timers started."""
-        self._loading = loop.create_task(self._start_timers_gradually(list(state.machine.leases)))
+        self._tasks = Tasks("lease timers", loop, essential=True)
+        self._loading = self._tasks.start(self._start_timers_gradually(list(state.machine.leases)))
 
     def __len__(self) -> int:
         return len(self._heap)
@@ -130,7 +132,7 @@ class LeaseTimers:
     def _rebuild_heap(self) -> None:
         """Rebuild the timer heap incrementally, dropping ended leases and using the latest checkpoints."""
         self._heap, self.without_checkpoint = [], []
-        self._loading = self._loop.create_task(self._start_timers_gradually(list(self._expires_at)))
+        self._loading = self._tasks.start(self._start_timers_gradually(list(self._expires_at)))
 
     def _now(self) -> float:
         """The loop time, minus the time for which this process was stalled (rule LK4).

@@ -41,6 +41,7 @@ from kvstore.node.peer_api import KeepAliveRequest, KeepAliveResponse
 from kvstore.node.reads.read_index import confirm_leadership
 from kvstore.raft.interfaces import Engine
 from kvstore.util import slices
+from kvstore.util.tasks import Tasks
 
 LEASES_CHECKPOINTED_AT_ONCE_MAX: Final = 500
 
@@ -69,7 +70,7 @@ class LeaseKeeper:
         self._catch_up = catch_up
         # Used on the leader only.
         self._timers: LeaseTimers | None = None
-        self._leader_task: asyncio.Task[None] | None = None
+        self._tasks = Tasks("leases", context.loop, essential=True)
         self._expiring: dict[int, asyncio.Future[Any]] = {}
         self._renewing: Counter[int] = Counter()
         self.expired_total = 0
@@ -226,7 +227,7 @@ class LeaseKeeper:
         """Stop the lease timers, and start new ones if this node is now the leader. Called from the Raft engine."""
         self.close()
         if self._engine.leads:
-            self._leader_task = self._context.loop.create_task(self._run_as_leader())
+            self._tasks.start(self._run_as_leader())
 
     def on_applied(self) -> None:
         """Start the timers of new leases."""
@@ -248,9 +249,8 @@ class LeaseKeeper:
         """Stop expiring leases."""
         if self._timers is not None:
             self._timers.close()
-        if self._leader_task is not None:
-            self._leader_task.cancel()
-        self._timers = self._leader_task = None
+        self._tasks.cancel()
+        self._timers = None
 
     async def _run_as_leader(self) -> None:
         """Start the lease timers, then keep writing missing checkpoints until this node loses leadership.

@@ -34,6 +34,7 @@ from kvstore.state.machine import MachineOwner
 from kvstore.state.records import record_of
 from kvstore.util import slices
 from kvstore.util.memory_budget import Account, MemoryBudget
+from kvstore.util.tasks import Tasks
 
 WATCH_BUFFER_SHARE: Final = 0.25  # of `buffer_bytes_max`: while more is in use, queues stay small
 # The backlog holds applied changes until they are dispatched.
@@ -432,6 +433,7 @@ class Watches:
         self.awaiting_progress: dict[Watch, None] = {}
         # Weak references: a client may disconnect before its watch is first read.
         self._all: WeakKeyDictionary[Watch, None] = WeakKeyDictionary()
+        self._tasks = Tasks("watches", self._loop, essential=True)
         self._task: asyncio.Task[None] | None = None
 
         self._synced = _WatchIndex()
@@ -534,7 +536,7 @@ class Watches:
 
     def _start(self) -> None:
         if self._task is None:
-            self._task = self._loop.create_task(self._run())
+            self._task = self._tasks.start(self._run())
 
     async def _run(self) -> None:
         try:

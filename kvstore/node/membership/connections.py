@@ -26,6 +26,7 @@ from kvstore.config import Address, parse_address
 from kvstore.model.membership import Configuration
 from kvstore.transport.interfaces import Peer
 from kvstore.transport.peers import PeerTransport
+from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger()
 
@@ -77,6 +78,7 @@ class Connections:
         self._transport: PeerTransport | None = None
         self._dialed: set[str] = set()
         self._advertised: dict[str, AdvertisedAddress] = {}
+        self._tasks = Tasks("peer port", loop, essential=True)
         self._opening: asyncio.Task[None] | None = None
         self._started = False
 
@@ -94,8 +96,7 @@ class Connections:
 
     def close(self) -> None:
         """Stop trying to open the peer port."""
-        if self._opening is not None:
-            self._opening.cancel()
+        self._tasks.cancel()
 
     def follow(self, configuration: Configuration) -> None:
         """Adapt the connections to a new configuration."""
@@ -112,7 +113,7 @@ class Connections:
             transport.add_peer(name, first, *others)
         self._dialed |= wanted.keys()
         if wanted and self._started and not transport.listens and self._opening is None:
-            self._opening = self._loop.create_task(self._open_port(transport))
+            self._opening = self._tasks.start(self._open_port(transport))
 
     async def _open_port(self, transport: PeerTransport) -> None:
         """Open the peer port, because a second member was added.

@@ -27,6 +27,7 @@ from kvstore.node.membership.preflight import Preflight
 from kvstore.node.peer_api import ChangeRequest, ChangeResponse
 from kvstore.raft import membership
 from kvstore.util.request_context import current_context
+from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger()
 
@@ -60,6 +61,7 @@ class Membership:
         self._feature_level = feature_level
         self.identity = identity
         self._preflight = preflight
+        self._tasks = Tasks("promotion of learners", context.loop)
         self._promotion: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         context.calls.serve(peer_api.CHANGE_MEMBERS, self._serve_change_call)
@@ -317,7 +319,7 @@ class Membership:
         if wanted != present.members:
             self._engine.change(wanted, _log_membership_change)
         elif (self._promotion is None or self._promotion.done()) and any(map(self._is_promotable, present.members)):
-            self._promotion = self._context.loop.create_task(self._promote_a_learner(present))
+            self._promotion = self._tasks.start(self._promote_a_learner(present))
 
     def _is_promotable(self, member: Member) -> bool:
         """Whether `member` is a registered learner that responds to this leader, and has stored nearly all its log."""

@@ -13,6 +13,7 @@ from kvstore import limits
 from kvstore.errors import NoLeader
 from kvstore.model.member_health import UNREACHABLE
 from kvstore.node.base.context import NodeContext
+from kvstore.util.tasks import Tasks
 
 _NOT_STORED: Final = "it has not stored the latest log entry in time"
 _QUERY_PAUSE_S: Final = 0.05
@@ -42,16 +43,14 @@ class Preflight:
         deadline = now_s + min(limits.SYNC_OVERDUE_S, _TIMEOUT_FRACTION_MAX * (deadline - now_s))
         tolerated = len(names) - needed
         unhealthy = dict.fromkeys(names, UNREACHABLE)
-        queries = [self._loop.create_task(self._query_until_healthy(name, unhealthy)) for name in names]
-        try:
+        with Tasks("preflight", self._loop) as queries:
+            for name in names:
+                queries.start(self._query_until_healthy(name, unhealthy))
             failed = await self._wait(unhealthy.copy, tolerated, deadline)
             if len(failed) > tolerated or not test_disks:
                 return failed
             index = self._engine.probe()
             return await self._wait(lambda: self._lacking(names, index) | unhealthy, tolerated, deadline)
-        finally:
-            for query in queries:
-                query.cancel()
 
     async def _query_until_healthy(self, name: str, unhealthy: dict[str, str]) -> None:
         while (reason := await self._query_health(name)) is not None:

@@ -21,6 +21,7 @@ from kvstore.node.base.context import NodeContext
 from kvstore.node.base.request_timeouts import Expired
 from kvstore.node.peer_api import EMPTY, READ_INDEX, Empty, LogIndex
 from kvstore.raft.interfaces import ReadCallback
+from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger()
 
@@ -38,6 +39,7 @@ class QuorumReads:
         self._context = context
         self._engine = context.engine
         self._waiting: list[ReadCallback] = []
+        self._tasks = Tasks("read index", context.loop)
         self._requesting: asyncio.Task[None] | None = None
         self.requests_total = 0
         self.forwarded_total = 0
@@ -55,7 +57,7 @@ class QuorumReads:
             self._waiting.append(done)
             self.forwarded_total += count
             if self._requesting is None:
-                self._requesting = self._context.loop.create_task(self._request_from_leader())
+                self._requesting = self._tasks.start(self._request_from_leader())
         else:
             return False
         return True

@@ -29,6 +29,7 @@ from kvstore.node.queries import Query, State, execute
 from kvstore.node.reads.all_reads import ReplicaComparison
 from kvstore.node.reads.read_index import NODE_FAULT_DETAIL, NOT_CONFIRMED_DETAIL, QuorumReads
 from kvstore.node.store import Pending
+from kvstore.util.tasks import Tasks
 from kvstore.util.tuples import new_tuple
 
 log = structlog.get_logger()
@@ -82,7 +83,7 @@ class Reads:
         self._clock = clock
         self._applied = applied
         self._revisions = revisions
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks("reads", context.loop)
         self._arrived: list[Pending] = []  # the reads at QUORUM of this turn of the event loop
         self._next_survey: list[Pending] = []  # reads at ALL, whose survey has not begun
         self.open = 0
@@ -194,16 +195,11 @@ class Reads:
             pending.deadline_bucket.pop(pending, None)
             pending.deadline_bucket = None
         pending.ended = True  # only the task completes it now
-        self._start_task(self._complete_after(pending, partial(self._wait_for_state, pending, hint_position)))
+        self._tasks.start(self._complete_after(pending, partial(self._wait_for_state, pending, hint_position)))
 
     async def _wait_for_state(self, pending: Pending, hint_position: int) -> None:
         await self._wait_for_freshness(pending.level, pending.deadline)
         await self._barrier.wait_for_position(hint_position, pending.deadline)
-
-    def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
-        task = self._context.loop.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
 
     async def _complete_after(self, pending: Pending, wait: Callable[[], Awaitable[None]]) -> None:
         try:
@@ -224,7 +220,7 @@ class Reads:
             self._next_survey.append(pending)
         else:
             self._next_survey = [pending]
-            self._start_task(self._survey(self._next_survey))
+            self._tasks.start(self._survey(self._next_survey))
 
     async def _survey(self, reads: list[Pending]) -> None:
         self._next_survey = []  # a read that joined now could miss a write that is acknowledged during the survey
@@ -240,7 +236,7 @@ class Reads:
                 self.reached(pending)
             else:
                 wait = partial(self._verify_alone, pending, is_fresh=unconfirmed is not None)
-                self._start_task(self._complete_after(pending, wait))
+                self._tasks.start(self._complete_after(pending, wait))
 
     async def _verify_alone(self, pending: Pending, *, is_fresh: bool) -> None:
         if is_fresh:

@@ -30,6 +30,7 @@ from kvstore.node.base.alarms import BACKUP_FAILED, Alarm, Alarms
 from kvstore.node.recovery.backups import Backup, Backups
 from kvstore.storage.disk import Disk, File
 from kvstore.storage.snapshots import check_snapshot
+from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger()
 
@@ -104,7 +105,7 @@ class ScheduledBackups:
         self._not_ready = not_ready
         self._pattern = re.compile(re.escape(self._stem) + r"([0-9]{20})-([0-9]{8}T[0-9]{6}Z)" + re.escape(_SUFFIX))
         self._worker = _DaemonWorker()
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Tasks("scheduled backups", loop, essential=True)
         self.made_total = 0
         self.failed_total = 0
         self.last_s = 0.0
@@ -112,13 +113,11 @@ class ScheduledBackups:
 
     def start(self) -> None:
         """Start the schedule."""
-        self._task = self._loop.create_task(self._run())
+        self._tasks.start(self._run())
 
     async def close(self) -> None:
         """Stop. A partial backup is removed now if the directory responds, otherwise at the next start."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await self._tasks.stop()
         self._worker.close(limits.BACKUP_CLOSE_S_MAX)
 
     async def _run(self) -> None:

@@ -22,6 +22,7 @@ from kvstore.node.recovery.snapshots import Compaction
 from kvstore.raft.node import RaftNode
 from kvstore.state.machine import MachineOwner
 from kvstore.storage.snapshots import SnapshotStore
+from kvstore.util.tasks import Tasks
 
 # The pause between two steps of dropping the log.
 RECLAIM_PAUSE_S: Final = 0.005
@@ -47,16 +48,15 @@ class DiskRecovery:
         self._snapshots = snapshots
         self._compaction = compaction
         self._state = state
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Tasks("disk recovery", loop, essential=True)
 
     def start(self) -> None:
         """Start checking."""
-        self._task = self._loop.create_task(self._run())
+        self._tasks.start(self._run())
 
     def close(self) -> None:
         """Stop checking."""
-        if self._task is not None:
-            self._task.cancel()
+        self._tasks.cancel()
 
     async def _run(self) -> None:
         attempted_index, followers_were_stuck = 0, False

@@ -7,7 +7,7 @@ have had some time to fetch the old segments, these are dropped, including the t
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 import structlog
 
@@ -21,6 +21,7 @@ from kvstore.state.machine import MachineOwner
 from kvstore.storage.journal import Journal
 from kvstore.storage.segments import last_index_before_key
 from kvstore.storage.snapshots import SnapshotStore
+from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger()
 
@@ -38,7 +39,6 @@ class KeyRotation:
         snapshots: SnapshotStore,
         compaction: Compaction,
         state: MachineOwner,
-        on_failure: Callable[[Exception], None],
         settle_s: float = limits.ENCRYPTION_SETTLE_S,
     ) -> None:
         self._loop = loop
@@ -48,18 +48,17 @@ class KeyRotation:
         self._snapshots = snapshots
         self._compaction = compaction
         self._state = state
-        self._on_failure = on_failure
         self._settle_s = settle_s
         self._rotated = asyncio.Event()
         self._since_s = 0.0
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Tasks("key rotation", loop, essential=True)
         self._warned = False
 
     def start(self) -> None:
         """Start the rotation task. It also replaces files that still had an old key when the node last stopped."""
         if self._vault.has_keys:
             self.on_key_rotated()
-            self._task = self._loop.create_task(self._run())
+            self._tasks.start(self._run())
 
     def on_key_rotated(self) -> None:
         """Signal that the active key has changed."""
@@ -68,8 +67,7 @@ class KeyRotation:
 
     def close(self) -> None:
         """Cancel the rotation task."""
-        if self._task is not None:
-            self._task.cancel()
+        self._tasks.cancel()
 
     def in_use(self) -> Mapping[int, int]:
         """A map from encryption key id to the number of files that use that key. Id 0 counts unencrypted files."""
@@ -96,9 +94,6 @@ class KeyRotation:
                     if not self._warned:
                         log.warning("renewal_waits", error=str(error), active=self._vault.active)
                     self._warned = True
-                except Exception as error:  # a failed journal, for example, must stop the node
-                    self._on_failure(error)
-                    return
                 # Polled: it may be waiting for disk space, for entries to be applied, or for followers.
                 await asyncio.sleep(limits.ENCRYPTION_RENEWAL_S)
             self._warned = False

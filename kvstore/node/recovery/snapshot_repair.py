@@ -14,6 +14,7 @@ from kvstore.node.base.context import NodeContext
 from kvstore.node.base.request_timeouts import Expired
 from kvstore.node.recovery.snapshots import Compaction, Offload
 from kvstore.storage.snapshots import SnapshotStore
+from kvstore.util.tasks import Tasks
 
 _RETRY_S: Final = 10.0
 # The repair may take less than a second. The alarm outlasts it, so that an operator learns of the failing disk.
@@ -32,6 +33,7 @@ class SnapshotRepair:
         self._compaction = compaction
         self._offload = offload
         self._alarms = alarms
+        self._tasks = Tasks("snapshot repair", context.loop)
         self._verifying: asyncio.Task[None] | None = None
         self._repairing: asyncio.Task[None] | None = None
         snapshots.request_verification = self._start_verification
@@ -50,7 +52,7 @@ class SnapshotRepair:
 
     def _start_verification(self) -> asyncio.Task[None]:
         if self._verifying is None or self._verifying.done():
-            self._verifying = self._context.loop.create_task(self._verify())
+            self._verifying = self._tasks.start(self._verify())
         return self._verifying
 
     async def _verify(self) -> None:
@@ -60,7 +62,7 @@ class SnapshotRepair:
         self._compaction.failed_total += 1
         if self._repairing is not None:
             self._repairing.cancel()  # or it would clear the new alarm
-        self._repairing = self._context.loop.create_task(self._repair(problem))
+        self._repairing = self._tasks.start(self._repair(problem))
 
     async def _repair(self, problem: str) -> None:
         self._set_alarm(f"{problem}; the node cannot restart until it has written a new snapshot")

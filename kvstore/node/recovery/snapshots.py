@@ -24,6 +24,7 @@ from kvstore.storage.disk import File
 from kvstore.storage.journal import Journal
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, SnapshotWriter
 from kvstore.util.shrinkage import ShrinkDetector
+from kvstore.util.tasks import Tasks
 
 # A stopping node takes a snapshot if the log exceeds this share of the interval, within these bounds.
 FINAL_SNAPSHOT_INTERVAL_SHARE_MIN: Final = 1 / 32
@@ -72,6 +73,7 @@ class Compaction:
         self._offload = offload
         self._configuration_at = configuration_at
         self._done = done
+        self._tasks = Tasks("compaction", loop, essential=True)
         self._task: asyncio.Task[None] | None = None
         self._waiting: list[asyncio.Future[None]] = []
         self._abandoned = False
@@ -126,7 +128,7 @@ class Compaction:
     def _start_snapshot_task(self, machine: Machine) -> asyncio.Task[None]:
         self._abandoned = False
         self._shrinkage.reset(machine.size_bytes)
-        self._task = self._loop.create_task(self._take_snapshot(machine))
+        self._task = self._tasks.start(self._take_snapshot(machine))
         return self._task
 
     def on_snapshot_installed(self, machine: Machine) -> None:

@@ -11,11 +11,10 @@ unknown.
 Level QUORUM first waits for this node's pending writes at level ONE to the same keys (`barrier`).
 """
 
-import asyncio
 import copy
-from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 import structlog
 
@@ -53,6 +52,7 @@ from kvstore.node.writes.awaited_writes import without_traceback
 from kvstore.node.writes.leader_writes import LeaderWrites
 from kvstore.node.writes.write_forwarding import WriteForwarding, leader_lost_error
 from kvstore.util.request_context import RequestContext
+from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger()
 T = TypeVar("T")
@@ -104,7 +104,7 @@ class Writes:
         self._leader_writes = LeaderWrites(context, proposals, drains, feature_level)
         self._forwarding = WriteForwarding(context, clock, feature_level)
         self._groups: dict[Hashable, _Group] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks("writes", context.loop)
         self.failed_bytes_total = 0
         # Reserve a quarter of the call slots for peers' reads, drains and other calls.
         served_max = limits.CALLS_SERVED_MAX * 3 // 4
@@ -152,7 +152,7 @@ class Writes:
         elif self._overlay.newest_position and (position := self._last_hint_position(ops)):
             # A write at level ONE to one of its keys is pending. If this write overtook it, a condition or an increment
             # would see the value from before a write that the same client has had acknowledged (HB1).
-            self._start_task(self._defer_after_hints(pending, position))
+            self._tasks.start(self._defer_after_hints(pending, position))
         elif not self._engine.leads:
             self._defer(pending)
         elif plain or self._feature_level.allows(ops):
@@ -229,11 +229,6 @@ class Writes:
 
     # -- writes that need a task
 
-    def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
-        task = self._context.loop.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-
     def _last_hint_position(self, ops: Sequence[Op]) -> int:
         return self._overlay.last_position(footprint_of(ops, self._context.state.machine.lease_keys))
 
@@ -282,7 +277,7 @@ class Writes:
         for group in groups.values():
             request = group.request if len(group.costs) == 1 else None
             for part in parts(group.costs, group.costs.__getitem__):
-                self._start_task(self._execute_deferred_writes(part, request, group.expensive))
+                self._tasks.start(self._execute_deferred_writes(part, request, group.expensive))
 
     async def _execute_deferred_writes(
         self, group: list[Pending], request: RequestContext | None, expensive: bool

@@ -29,6 +29,7 @@ from kvstore.service.guards import GuardedWatch
 from kvstore.state.databases import database_of
 from kvstore.state.expiry import EXPIRED_CHANNELS
 from kvstore.util import slices
+from kvstore.util.tasks import Tasks
 
 _log = structlog.get_logger("kvstore.redis")
 
@@ -136,7 +137,8 @@ class Listener:
         self._client = client
         self._watch = watch
         self._messages = messages
-        self._task: asyncio.Task[None] | None = client.services.loop.create_task(self._forward())
+        self._tasks = Tasks("keyspace notifications", client.services.loop)
+        self._task: asyncio.Task[None] | None = self._tasks.start(self._forward())
 
     def end(self) -> None:
         """Unsubscribe."""

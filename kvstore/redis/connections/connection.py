@@ -69,6 +69,7 @@ from kvstore.redis.wire.replies import (
 from kvstore.redis.wire.requests import ProtocolError, Refused
 from kvstore.service import Login
 from kvstore.util import slices
+from kvstore.util.tasks import Tasks
 
 T = TypeVar("T")
 
@@ -111,7 +112,7 @@ class Connection(asyncio.Protocol):
         self._batch_keys: list[bytes] = []
         self._batch_ops: list[Op] = []
         self._batch_auth_revision = 0
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks("Redis connection", self.services.loop)
         self._wait: asyncio.Task[Any] | None = None
         self._eof = False
         self._deliveries_caused = 0
@@ -205,7 +206,7 @@ class Connection(asyncio.Protocol):
         return result
 
     async def _wait_interruptibly(self, wait: Coroutine[Any, Any, T], level: Level) -> T:
-        task = self.services.loop.create_task(wait)
+        task = self._tasks.start(wait, awaited=True)
         self._wait = task
         self.services.blocked_clients += 1
         try:
@@ -412,7 +413,7 @@ class Connection(asyncio.Protocol):
 
     def _begin_read_replies(self) -> None:
         if size := self._reply_to_reads(limits.BUFFER_SMALL_BYTES):
-            self._start(self._reply_to_large_reads(size))
+            self._tasks.start(self._reply_to_large_reads(size))
         else:
             self._resume()
 
@@ -491,7 +492,7 @@ class Connection(asyncio.Protocol):
     def _write_done(self, results: Sequence[Result]) -> None:
         for result in results:
             if type(result) is WrongType:
-                self._start(self._replace_collections(results))
+                self._tasks.start(self._replace_collections(results))
                 return
         self._reply_to_writes(results)
 
@@ -621,7 +622,7 @@ class Connection(asyncio.Protocol):
         if command.local is not None:
             return self._local(command, arguments)
         self._busy = True
-        self._start(self._serve(command, arguments))
+        self._tasks.start(self._serve(command, arguments))
         return NO_REPLY
 
     def _note_use_of_collections(self, command: Command) -> None:
@@ -631,11 +632,6 @@ class Connection(asyncio.Protocol):
             session.uses_collections = session.command_uses_collections = True
         elif session.queue is None:
             session.command_uses_collections = False
-
-    def _start(self, work: Coroutine[Any, Any, None]) -> None:
-        task = self.services.loop.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
 
     def _local(self, command: Command, arguments: list[bytes]) -> Reply:
         assert command.local is not None

@@ -26,6 +26,7 @@ from kvstore.redis.transactions.blind_view import BlindView
 from kvstore.redis.transactions.view import Deferred
 from kvstore.redis.wire.error_replies import CommandError, error_reply
 from kvstore.redis.wire.replies import Reply
+from kvstore.util.tasks import Tasks
 
 # Their rows are not `blind`, because they read below feature level 8.
 _COUNTERS: Final = ("INCR", "INCRBY", "DECR", "DECRBY")
@@ -133,6 +134,7 @@ class SharedPipelines:
     """For each level, the pipeline that single writes can join until the next turn of the event loop."""
 
     def __init__(self) -> None:
+        self._tasks = Tasks("shared pipelines")
         self._open: dict[Level, tuple[Pipeline, asyncio.Task[list[Reply] | None]]] = {}
 
     async def write(self, client: Client, command: Command, arguments: list[bytes]) -> list[Reply] | None:
@@ -142,7 +144,7 @@ class SharedPipelines:
             pipeline = Pipeline(client)
             if not pipeline.add(client, command, arguments):
                 return None
-            self._open[level] = pipeline, client.services.loop.create_task(self._commit(level, pipeline))
+            self._open[level] = pipeline, self._tasks.start(self._commit(level, pipeline), awaited=True)
         pipeline, commit = self._open[level]
         position = len(pipeline.commands) - 1
         replies = await commit

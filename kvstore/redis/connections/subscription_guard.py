@@ -12,6 +12,7 @@ from kvstore.model import permissions
 from kvstore.redis.command import Client
 from kvstore.redis.wire.error_replies import CommandError
 from kvstore.util import slices
+from kvstore.util.tasks import Tasks
 
 
 class SubscriptionGuard:
@@ -21,6 +22,7 @@ class SubscriptionGuard:
         self._authenticator = authenticator
         self._clients = clients
         self._auth_changed = False
+        self._tasks = Tasks("subscription guard", essential=True)
         self._task: asyncio.Task[None] | None = None
         self._loop = asyncio.get_running_loop()
         self._timer = self._loop.call_later(limits.WATCH_PROGRESS_S, self._poll)
@@ -35,8 +37,7 @@ class SubscriptionGuard:
         """End the checks."""
         self._authenticator.guards.discard(self)
         self._timer.cancel()
-        if self._task is not None:
-            self._task.cancel()
+        self._tasks.cancel()
 
     def _poll(self) -> None:
         """No event marks the expiry of a token or of an old password."""
@@ -48,7 +49,7 @@ class SubscriptionGuard:
             return
         subscribers = [client for client in self._clients if client.session.subscriptions]
         if subscribers:
-            self._task = self._loop.create_task(self._check(subscribers, with_permissions=self._auth_changed))
+            self._task = self._tasks.start(self._check(subscribers, with_permissions=self._auth_changed))
         self._auth_changed = False
 
     async def _check(self, subscribers: list[Client], *, with_permissions: bool) -> None:

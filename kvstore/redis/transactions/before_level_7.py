@@ -23,6 +23,7 @@ from kvstore.node.store import NodeStore
 from kvstore.redis.transactions.batching import Batcher, check_size
 from kvstore.redis.transactions.view import NewTtl, Put, View
 from kvstore.redis.wire.error_replies import CommandError
+from kvstore.util.tasks import Tasks
 
 
 def needs_atomic_batch(view: View) -> bool:
@@ -124,11 +125,11 @@ class KeyLeases:
     """The leases that this node has granted to keys; it remembers a bounded number of them."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, batcher: Batcher, has_keys: Callable[[int], bool]) -> None:
-        self._loop = loop
         self._batcher = batcher
         self._has_keys = has_keys
         self._of_key: dict[bytes, int] = {}
         self._unneeded: list[int] = []
+        self._tasks = Tasks("unneeded leases", loop)
         self._revoking: asyncio.Task[None] | None = None
 
     async def grant(self, ttls_ms: Mapping[bytes, int]) -> dict[bytes, int]:
@@ -159,7 +160,7 @@ class KeyLeases:
         if len(self._unneeded) < limits.REDIS_LEASES_KEPT_MAX:
             self._unneeded += leases
         if self._unneeded and self._revoking is None:
-            self._revoking = self._loop.create_task(self._revoke())
+            self._revoking = self._tasks.start(self._revoke())
 
     async def _revoke(self) -> None:
         try:

@@ -21,6 +21,7 @@ from kvstore.errors import KvError
 from kvstore.model.steps import Publish
 from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
 from kvstore.node.store import NodeStore
+from kvstore.util.tasks import Tasks
 
 # A claim ends after this time, unless it is renewed.
 REDIS_CLAIM_S: Final = 1.0
@@ -46,7 +47,7 @@ class Claims:
         self._atomic_batches = atomic_batches
         self._entries: dict[int, _Entry] = {}
         self._own: dict[int, tuple[list[bytes], asyncio.Event]] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks("claims", loop)
         store.on_collections_changed(self._on_applied)
 
     def __len__(self) -> int:
@@ -82,9 +83,7 @@ class Claims:
         """The id of a new claim without keys, which is renewed until `release`."""
         own = secrets.randbits(62)
         self._own[own] = [], asyncio.Event()
-        task = self._loop.create_task(self._renew(own))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.start(self._renew(own))
         return own
 
     async def add(self, own: int, keys: Iterable[bytes]) -> None:

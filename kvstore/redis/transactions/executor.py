@@ -53,6 +53,7 @@ from kvstore.redis.transactions.view import Call, Deferred, Outdated, RemainingT
 from kvstore.redis.wire.error_replies import CommandError, TooMuchWork, error_reply, too_large
 from kvstore.redis.wire.replies import Reply
 from kvstore.util import slices
+from kvstore.util.tasks import Tasks
 
 # A command claims its keys after this many lost conflicts, or after this time.
 REDIS_CLAIM_AFTER_ATTEMPTS: Final = 3
@@ -124,7 +125,7 @@ class Executor:
         self.cache_reads = CacheReads(store, loop)
         self.key_locks = KeyLocks(loop)
         self._waiting: dict[tuple[bytes, Level], deque[tuple[Call, asyncio.Future[Reply]]]] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks("Redis transactions", loop)
 
     async def execute(self, command: CommandTraits, keys: Sequence[bytes], call: Call, levels: Levels) -> Reply:
         """The reply of one command on `keys`. Raises KvError, CommandError."""
@@ -218,9 +219,7 @@ class Executor:
         queue = self._waiting.get((key, level))
         if queue is None:
             queue = self._waiting[key, level] = deque()
-            task = self._loop.create_task(self._commit_groups(key, level, queue))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._tasks.start(self._commit_groups(key, level, queue))
         queue.append((call, future))
         return await future
 

@@ -32,7 +32,6 @@ async def test_rotation_reuses_a_snapshot_that_covers_the_old_key(compaction, sn
         snapshots=Mock(uses_active_key=True, latest=lambda: Mock(index=snapshot_index)),
         compaction=compaction,
         state=state_at(9),
-        on_failure=Mock(),
     )
     await rotation._replace_old_files()
     assert compaction.open_current_snapshot.await_count == requested
