@@ -87,7 +87,8 @@ from kvstore.model.auth import (
     USER_REVOKE,
     WATCH,
     WRITE,
-    is_name,
+    check_name,
+    check_range,
 )
 from kvstore.model.primitives import successor
 from kvstore.node import queries
@@ -231,6 +232,7 @@ class AuthService(Service):
         if verbs is None or not request.HasField("perm"):
             raise EtcdError(*PERMISSION_NOT_GIVEN)
         of = _range(request.perm.key, request.perm.range_end)
+        check_range(*of)
         if request.name == ROOT and (await self._auth(call)).roles.get(ROOT, {}).get(_EVERY_KEY) == ALL_VERBS:
             return AuthRoleGrantPermissionResponse(header=self.header())  # it may do everything already
         had = (await self._etcd_verbs(call, request.name)).get(of, 0)
@@ -292,18 +294,13 @@ class AuthService(Service):
 def _check_user(name: str) -> None:
     if not name:
         raise EtcdError(*USER_EMPTY)
-    _check_name(name)
+    check_name(name, "user")
 
 
 def _check_role(name: str) -> None:
     if not name:
         raise EtcdError(*ROLE_EMPTY)
-    _check_name(name)
-
-
-def _check_name(name: str) -> None:
-    if not is_name(name):
-        raise EtcdError(Code.INVALID_ARGUMENT, "etcdserver: a name may contain only A-Z a-z 0-9 _ . @ + -")
+    check_name(name, "role")
 
 
 def _range(key: bytes, range_end: bytes) -> Span:

@@ -41,6 +41,8 @@ from kvstore.model.auth import (
     USER_ROTATE,
     VERBS,
     Permission,
+    check_name,
+    check_range,
     single_key_range,
     verb_names,
 )
@@ -51,7 +53,8 @@ from kvstore.state.auth import User
 
 # Enabling auth, tokens, and signing keys.
 
-Name = Annotated[str, Meta(pattern=rf"^{NAME.pattern}$")]
+Name = Annotated[str, Meta(extra_json_schema={"pattern": f"^{NAME.pattern}$"})]
+"""The pattern only documents. Handlers call `check_name`."""
 Password = Annotated[str, Meta(min_length=limits.PASSWORD_BYTES_MIN, max_length=limits.PASSWORD_BYTES_MAX)]
 
 
@@ -197,12 +200,7 @@ async def new_record(services: Services, request: Request, user: str, password: 
 
 def name_of(raw_key: str, what: str) -> str:
     """The name of a user or role in a path. Raises BadRequest."""
-    name = parse.key_of(raw_key).decode(errors="replace")
-    if NAME.fullmatch(name) is None:
-        raise BadRequest(
-            f"invalid {what} name: it must have 1 to {limits.AUTH_NAME_CHARS_MAX} of A-Z a-z 0-9 _ . @ + -"
-        )
-    return name
+    return check_name(parse.key_of(raw_key).decode(errors="replace"), what)
 
 
 # Handlers of users and roles.
@@ -269,8 +267,7 @@ class PermissionBody(msgspec.Struct, forbid_unknown_fields=True):
             span = prefix, prefix_end(prefix)
         else:
             span = start or b"", end or None
-            if span[1] is not None and span[0] >= span[1]:
-                raise BadRequest("the end is not above the start, so the range is empty")
+            check_range(*span)
         for each in (key, prefix, start, end):
             if each is not None and len(each) > limits.KEY_BYTES_MAX:
                 raise KeyTooLong(f"a key may have at most {limits.KEY_BYTES_MAX} bytes")
@@ -361,7 +358,7 @@ async def add_user(services: Services, request: Request, raw_key: str, query: st
     """A new user, without permissions. Body: {"name", "password"}."""
     timeout_s = parse.timeout_option(query)
     body, took_s = await read_body_as(services, request, NewUserBody, timeout_s=timeout_s)
-    record = await new_record(services, request, body.name, body.password)
+    record = await new_record(services, request, check_name(body.name, "user"), body.password)
     return await changed(services, request, USER_ADD, (body.name, record), timeout_s - took_s)
 
 
@@ -414,7 +411,7 @@ async def _user_and_role(services: Services, request: Request, raw_key: str, que
     timeout_s = parse.timeout_option(query)
     name = name_of(raw_key, "user")
     body, took_s = await read_body_as(services, request, RoleNameBody, timeout_s=timeout_s)
-    return await changed(services, request, action, (name, body.role), timeout_s - took_s)
+    return await changed(services, request, action, (name, check_name(body.role, "role")), timeout_s - took_s)
 
 
 GET_ROLES: Final = Operation(parse.TIMEOUT, {200: stamped(RolesBody, "All roles.")}, READ_ERRORS)
@@ -450,7 +447,7 @@ async def add_role(services: Services, request: Request, raw_key: str, query: st
     """A new role, without permissions. Body: {"name"}."""
     timeout_s = parse.timeout_option(query)
     body, took_s = await read_body_as(services, request, NewRoleBody, timeout_s=timeout_s)
-    return await changed(services, request, ROLE_ADD, (body.name,), timeout_s - took_s)
+    return await changed(services, request, ROLE_ADD, (check_name(body.name, "role"),), timeout_s - took_s)
 
 
 DELETE_ROLE: Final = _change(given=_ROLE)

@@ -28,6 +28,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
+from kvstore.errors import BadRequest
 from kvstore.limits import AUTH_NAME_CHARS_MAX
 from kvstore.model.primitives import successor
 
@@ -154,3 +155,16 @@ NAME: Final = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9_.@+-]{{0,{AUTH_NAME_CHARS_MAX
 def is_name(text: Any) -> bool:
     """Whether `text` is a valid name for a user or role."""
     return type(text) is str and NAME.fullmatch(text) is not None
+
+
+def check_name(name: str, what: str) -> str:
+    """Return `name` if it is valid. Otherwise raise BadRequest, which says `what` it names: "user" or "role"."""
+    if not is_name(name):
+        raise BadRequest(f"invalid {what} name: it must have 1 to {AUTH_NAME_CHARS_MAX} of A-Z a-z 0-9 _ . @ + -")
+    return name
+
+
+def check_range(start: bytes, end: bytes | None) -> None:
+    """Raise BadRequest unless a permission can have this range."""
+    if end is not None and end <= start:
+        raise BadRequest("the end is not above the start, so the range is empty")

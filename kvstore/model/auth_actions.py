@@ -4,10 +4,11 @@ No action holds a password: a password record holds a salt and a hash (`kvstore.
 nevertheless, and so is a signing key: neither may appear in a log or a message (`kvstore.model.commands.redact_op`).
 """
 
-from typing import Annotated, Final, final
+from typing import Annotated, Final, final, get_args
 
 from msgspec import Meta, ValidationError, msgpack
 
+from kvstore.errors import BadRequest
 from kvstore.limits import KEY_BYTES_MAX, PASSWORD_RECORD_BYTES_MAX, SIGNING_KEY_BYTES
 from kvstore.model import auth
 from kvstore.model.fields import Flag, Positive, Tagged
@@ -95,8 +96,7 @@ class _OnPermission(_OnRole, frozen=True):
     end: Annotated[bytes, Meta(max_length=KEY_BYTES_MAX + 1)] | None
 
     def __post_init__(self) -> None:
-        if self.end is not None and self.end <= self.start:
-            raise ValueError("the range of a permission is empty")
+        auth.check_range(self.start, self.end)
 
 
 @final
@@ -133,6 +133,7 @@ Action = (
     | AddSigningKey
 )
 
+NUMBERS: Final = frozenset(kind.__struct_config__.tag for kind in get_args(Action))
 _DECODER: Final[msgpack.Decoder[Action]] = msgpack.Decoder(Action)
 
 
@@ -140,5 +141,5 @@ def parse(number: int, fields: tuple[object, ...]) -> Action | None:
     """The action with this number and these fields; None if it is malformed, or unknown to this version."""
     try:
         return _DECODER.decode(msgpack.encode((number, *fields)))
-    except (ValidationError, OverflowError, UnicodeEncodeError):
+    except (ValidationError, BadRequest, OverflowError, UnicodeEncodeError):
         return None

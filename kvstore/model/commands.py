@@ -38,6 +38,7 @@ from kvstore.model import auth_actions, stream_actions, txn_steps
 from kvstore.model.fields import Count, CountOrMinusOne, Fields, Flag, Positive, Tagged, TrailingToken, Unsigned
 from kvstore.model.fields import IdempotencyToken as IdempotencyToken
 from kvstore.model.primitives import Stamp
+from kvstore.model.steps import Consume as ConsumeStep
 from kvstore.model.steps import Guard, Step
 from kvstore.model.txn_steps import Comparison
 from kvstore.util.tuples import new_tuple
@@ -360,6 +361,10 @@ class UnknownCommand(Exception):
     """The log holds a command that this build cannot apply. The node must stop rather than skip it."""
 
 
+class InvalidOperation(UnknownCommand):
+    """An operation is of a known kind, but its arguments are invalid. Every replica refuses it, and none stops."""
+
+
 class Origin(NamedTuple):
     """The source of a batch of hints (writes acknowledged at level ONE): the node, its epoch, and the first hint's
     sequence number.
@@ -621,10 +626,16 @@ _TAGS: Final = {kind: kind.__struct_config__.tag for kind in get_args(Op)}
 _KINDS_WITH_TOKEN: Final = frozenset(kind for kind in _TAGS if issubclass(kind, _WithToken))
 _CHANGE_AUTH_PREFIX: Final = msgspec.msgpack.encode(ChangeAuth(0, ()))[:2]  # the array's length, and the tag
 _DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
+ENCODE_ERRORS: Final = (OverflowError, UnicodeEncodeError, TypeError)
+"""Raised for a value that msgpack cannot express, such as an integer of more than 64 bits."""
+
+_MALFORMED: Final = PutLeased(b"", b"", None, NO_LEASE)
+"""Replaces an operation that cannot be encoded or decoded. It is not well formed, so its result is a refusal."""
 
 _pack: Final = msgspec.msgpack.Encoder().encode
 _decode_envelope: Final = msgspec.msgpack.Decoder(Envelope).decode
 _decode_hints: Final = msgspec.msgpack.Decoder(tuple[HintedWrite, ...]).decode
+_split_array: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _decode_ops: Final[Callable[[bytes | msgspec.Raw], tuple[Op, ...]]] = msgspec.msgpack.Decoder(tuple[Op, ...]).decode
 
 
@@ -651,6 +662,62 @@ def ops_from_wire(wire: object) -> tuple[Op, ...]:
         return _decode_ops(_pack(wire))
     except _DECODE_ERRORS as error:
         raise UnknownCommand(f"malformed or unknown operation: {error}") from error
+
+
+def encode_ops(ops: Sequence[Op]) -> bytes:
+    """Encode operations for `decode_ops`. One that cannot be encoded does not affect the others."""
+    try:
+        return _pack([*map(to_wire, ops)])
+    except ENCODE_ERRORS:
+        return _pack([*map(_encode_or_replace, ops)])
+
+
+def _encode_or_replace(op: Op) -> object:
+    try:
+        return msgspec.Raw(_pack(to_wire(op)))
+    except ENCODE_ERRORS:
+        return to_wire(_MALFORMED)
+
+
+def decode_ops(data: bytes | msgspec.Raw) -> tuple[Op, ...]:
+    """Decode an array of operations, which need not be well formed. Raises UnknownCommand for an unknown kind."""
+    try:
+        try:
+            return _decode_ops(data)
+        except msgspec.ValidationError:
+            return tuple(map(_decode_or_replace, _split_array(data)))
+    except _DECODE_ERRORS as error:
+        raise UnknownCommand(f"unknown operation: {error}") from error
+
+
+def _decode_or_replace(data: msgspec.Raw) -> Op:
+    try:
+        return _decode_ops(_pack([data]))[0]
+    except msgspec.ValidationError:
+        if _is_known(msgspec.msgpack.decode(data), Op):
+            return _MALFORMED
+        raise
+
+
+def _is_known(wire: object, kinds: object) -> bool:
+    """Whether `wire` has the tag of one of `kinds`, and this build knows the kinds of its steps and actions."""
+    if not isinstance(wire, list) or not wire:
+        return False
+    tag, *values = wire
+    kind = next((kind for kind in get_args(kinds) if kind.__struct_config__.tag == tag), None)
+    if kind is None:
+        return False
+    match dict(zip(kind.__struct_fields__, values, strict=False)):
+        case {"op": inner}:
+            return _is_known(inner, Op)
+        case {"steps": list(steps)}:
+            return all(_is_known(step, Step) for step in steps)
+        case {"then": list(then), "otherwise": list(otherwise)}:
+            return all(_is_known(step, txn_steps.Step) for step in then + otherwise)
+        case {"number": number, "action": _}:
+            actions = stream_actions.Request if kind in (Consume, ConsumeStep) else stream_actions.Change
+            return any(stream_actions.ACTIONS[action].number == number for action in get_args(actions))
+    return True
 
 
 def hints_from_wire(wire: object) -> tuple[HintedWrite, ...]:
@@ -702,11 +769,11 @@ def changes_auth(data: bytes) -> bool:
 
 
 def decode(data: bytes) -> Command:
-    """Decode the command of a log entry. Raises UnknownCommand if any part of it is malformed or unknown."""
+    """Decode the command of a log entry. Raises UnknownCommand; see `decode_envelope` and `decode_ops`."""
     envelope = decode_envelope(data)
     is_hints = envelope.kind == KIND_HINTS
     try:
-        ops, hints = ((), _decode_hints(envelope.body)) if is_hints else (_decode_ops(envelope.body), ())
+        ops, hints = ((), _decode_hints(envelope.body)) if is_hints else (decode_ops(envelope.body), ())
     except _DECODE_ERRORS as error:
-        raise UnknownCommand(f"malformed or unknown operation: {error}") from error
+        raise UnknownCommand(f"malformed hint: {error}") from error
     return new_tuple(Command, (envelope.kind, ops, envelope.stamp, envelope.origin, envelope.clock, hints))

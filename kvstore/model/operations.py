@@ -5,12 +5,13 @@ The fields of each kind are in `kvstore.model.commands`, its cost and its effect
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import filterfalse
 from typing import Any, Final, Generic, TypeVar
 
 from msgspec.structs import astuple
 
 from kvstore import limits
-from kvstore.model import commands, features, permissions, step_properties, stream_actions, transactions
+from kvstore.model import auth_actions, commands, features, permissions, step_properties, stream_actions, transactions
 from kvstore.model.auth import DELETE, NARROW_VERBS, WRITE, is_name
 from kvstore.model.auth_actions import GrantPermission, RevokePermission, RotatePassword, SetPassword
 from kvstore.model.commands import (
@@ -21,6 +22,7 @@ from kvstore.model.commands import (
     NO_LEASE,
     Command,
     HintedWrite,
+    InvalidOperation,
     Op,
     UnknownCommand,
     is_idempotency_key,
@@ -93,13 +95,14 @@ def _small(_op: Op) -> int:
     return 0
 
 
+_SETTING_NAMES: Final = frozenset({*ALL_SETTING_BOUNDS, FEATURE_LEVEL, RESTORED_MS})
+
+
 def _is_known_setting(op: commands.SetSetting) -> bool:
     """Whether this build can apply the setting. It cannot apply a feature level above its own."""
     if op.value < (0 if op.name in DATABASE_SETTINGS else 1):
         return False
-    if op.name == FEATURE_LEVEL:
-        return op.value <= features.LEVEL
-    return op.name in ALL_SETTING_BOUNDS or op.name == RESTORED_MS
+    return op.value <= features.LEVEL if op.name == FEATURE_LEVEL else op.name in _SETTING_NAMES
 
 
 # -- limits
@@ -506,8 +509,10 @@ _VALID_ENTRY_SHAPES: Final = ((KIND_OPS, True), (KIND_HINTS, False), (KIND_CLOCK
 
 
 def check_command(command: Command) -> None:
-    """Raises UnknownCommand unless this build can apply every part of the decoded `command`, or UnknownFeatureLevel if
-    it raises the level too far. Called before any part is applied.
+    """Check a decoded entry. The leader does so before it appends the entry, and every replica before it applies it.
+
+    Raises InvalidOperation if only the arguments of operations are at fault, UnknownFeatureLevel if the entry raises
+    the level too far, and UnknownCommand for anything else that this build cannot apply.
     """
     kind, ops, stamp, origin, clock, hints = command
     if (kind, origin is None) not in _VALID_ENTRY_SHAPES or (kind != KIND_OPS and (ops or clock is not None)):
@@ -522,14 +527,24 @@ def check_command(command: Command) -> None:
         and 0 <= origin.wall_ms <= INT64_MAX
     ):
         raise UnknownCommand(f"malformed origin {origin!r}")
-    for op in ops:
-        if not is_well_formed(op):
-            if type(op) is commands.SetSetting and op.name == FEATURE_LEVEL:
-                features.check_known(op.value)
-            raise UnknownCommand(f"malformed or unknown operation {redact_op(op)}")
+    for op in filterfalse(is_well_formed, ops):
+        for each in ops:
+            _check_known(commands.plain(each))
+        raise InvalidOperation(f"invalid operation {redact_op(op)}")
     for hint in hints:
         if not is_well_formed_hint(hint):
             raise UnknownCommand(f"malformed hint {redact_op(hint)}")
+
+
+def _check_known(op: Op) -> None:
+    """Raise for a setting, a feature level or a change of users that only a later version can apply."""
+    if type(op) is commands.SetSetting:
+        if op.name == FEATURE_LEVEL:
+            features.check_known(op.value)
+        if op.name not in _SETTING_NAMES:
+            raise UnknownCommand(f"unknown setting {op.name!r}")
+    elif type(op) is commands.ChangeAuth and op.action not in auth_actions.NUMBERS:
+        raise UnknownCommand(f"unknown operation {redact_op(op)}")
 
 
 def is_well_formed_hint(hint: HintedWrite) -> bool:

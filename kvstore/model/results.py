@@ -30,6 +30,7 @@ GROUP_EXISTS: Final = 19
 EVENT_ID_LOW: Final = 20
 EVENT_NOT_PENDING: Final = 21
 WRONG_TYPE: Final = 22
+INVALID: Final = 23
 
 
 class OpResult(NamedTuple):
@@ -54,6 +55,7 @@ class OpResult(NamedTuple):
     - STREAM_NOT_FOUND (`version` 1: the group is missing), STREAM_FULL, GROUP_EXISTS, EVENT_ID_LOW (a new event's id is
       not above the last one), EVENT_NOT_PENDING: see `kvstore.state.stream_store`.
     - WRONG_TYPE: the name holds a list, hash, set or sorted set.
+    - INVALID: its arguments are invalid. Only leaders before 0.15 append such an operation.
 
     For a range delete or a lease revocation, `version` is the number of deleted keys. For a transaction it is 1 if the
     comparisons held, else 0, and `detail` has the results (`kvstore.model.transactions`).

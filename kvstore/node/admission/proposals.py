@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 import structlog
 
 from kvstore import limits, write_failures
-from kvstore.errors import KvError
+from kvstore.errors import BadRequest, KvError
 from kvstore.model import commands
 from kvstore.model.commands import (
     PUT_AND_DELETE,
@@ -31,6 +31,7 @@ from kvstore.model.membership import Configuration, majority
 from kvstore.model.operations import frees_room, op_bytes
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import OpResult
+from kvstore.node.admission import gate
 from kvstore.node.admission.backlog import Backlog, is_expensive
 from kvstore.node.admission.quota import Quota
 from kvstore.node.store import Entry, Pending, Result
@@ -46,7 +47,7 @@ class NotProposed(Exception):
 
 
 class PartlyRefused(Exception):
-    """Some of these operations were refused for lack of space, so none was appended.
+    """Some of these operations were refused as invalid or for lack of space, so none was appended.
 
     `errors` has one item per operation: its error, or None if it may be proposed again without the others.
     """
@@ -213,7 +214,7 @@ class Proposals:
             self._released = [pending for pending in self._released if pending in self._queue]
         if self._batches:
             batches, self._batches = self._batches, []
-            entries += [self._make_hints_entry(batch) for batch in batches if not batch.future.done()]
+            entries += filter(None, (self._make_hints_entry(batch) for batch in batches if not batch.future.done()))
         if self._queue or (backlog.waiting and backlog.has_room):
             self._engine.notify_proposals()
         return entries
@@ -253,10 +254,9 @@ class Proposals:
 
     def _refuse_queued_ops(self, refusal: Callable[[Op], KvError | None]) -> None:
         for pending in list(self._queue):
-            errors = [refusal(op) for op in pending.ops]
-            if refused := [error for error in errors if error is not None]:
+            if (error := _request_refusal(pending, refusal)) is not None:
                 del self._queue[pending]
-                pending.set_exception(refused[0] if len(refused) == len(errors) else PartlyRefused(errors))
+                pending.set_exception(error)
 
     def _refuse_hint_batches(self) -> None:
         batches, self._batches = self._batches, []
@@ -266,6 +266,14 @@ class Proposals:
 
     def _make_entry(self, requests: list[Pending], ops: list[Op], changes: int) -> tuple[bytes, ProposalCallback]:
         began, backlog = self._monotonic(), self._backlog
+        stamp, clock = self._next_stamp(), self._expiry_clock(ops)
+        try:
+            command = gate.checked(commands.encode(ops, stamp, clock))
+        except gate.ERRORS:
+            requests = self._without_invalid(requests)
+            ops = [op for pending in requests for op in pending.ops]
+            # If this fails too, the envelope is at fault. The node then stops, and its log stays intact.
+            command = gate.checked(commands.encode(ops, stamp, clock))
         if revoked := [op.lease for op in map(commands.plain, ops) if type(op) is Revoke]:
             backlog.unapplied_revocations.update(revoked)
         self._entries_in_flight += 1
@@ -303,9 +311,20 @@ class Proposals:
                         log.exception("answer_failed")
                 first += pending.count
 
-        return commands.encode(ops, self._next_stamp(), self._expiry_clock(ops)), done
+        return command, done
 
-    def _make_hints_entry(self, batch: _HintBatch) -> tuple[bytes, ProposalCallback]:
+    @staticmethod
+    def _without_invalid(requests: list[Pending]) -> list[Pending]:
+        """Refuse the requests that have an invalid operation, and return the others."""
+        valid = []
+        for pending in requests:
+            if (error := _request_refusal(pending, gate.refusal)) is None:
+                valid.append(pending)
+            else:
+                pending.set_exception(error)
+        return valid
+
+    def _make_hints_entry(self, batch: _HintBatch) -> tuple[bytes, ProposalCallback] | None:
         def done(results: Any, index: int, error: KvError | None) -> None:
             if batch.future.done():
                 return
@@ -315,7 +334,12 @@ class Proposals:
                 batch.future.set_result((results, index))
 
         origin = batch.origin._replace(wall_ms=self._wall_ms())
-        return commands.encode_hints(batch.ops, self._next_stamp(), origin), done
+        try:
+            return gate.checked(commands.encode_hints(batch.ops, self._next_stamp(), origin)), done
+        except gate.ERRORS:
+            log.error("invalid_hints_refused", origin=origin.node)
+            batch.future.set_exception(BadRequest("a write at level one is invalid"))
+            return None
 
     def leadership_lost(self) -> None:
         """Fail all queued operations with NotProposed, so that their callers can send them to the next leader."""
@@ -329,6 +353,14 @@ class Proposals:
         for batch in batches:
             if not batch.future.done():
                 batch.future.set_exception(NotProposed())
+
+
+def _request_refusal(pending: Pending, refusal: Callable[[Op], KvError | None]) -> Exception | None:
+    """The error for a request of which `refusal` refuses any operation, otherwise None."""
+    errors = [refusal(op) for op in pending.ops]
+    if not any(errors):
+        return None
+    return errors[0] if all(errors) else PartlyRefused(errors)
 
 
 def _disk_refusal(op: Op) -> KvError | None:

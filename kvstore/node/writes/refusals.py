@@ -7,6 +7,7 @@ from kvstore.errors import (
     AuthChanged,
     AuthNotFound,
     AuthRefused,
+    BadRequest,
     Compacted,
     EventIdLow,
     EventNotPending,
@@ -37,6 +38,7 @@ from kvstore.model.results import (
     FULL,
     GROUP_EXISTS,
     IDEMPOTENCY_CONFLICT,
+    INVALID,
     LEASE_NOT_FOUND,
     NOT_FOUND,
     PRECONDITION_FAILED,
@@ -131,5 +133,6 @@ _ERRORS_BY_STATUS: Final[dict[int, Callable[[OpResult], KvError]]] = {
     EVENT_ID_LOW: lambda _: EventIdLow("the id of a new event must be above that of the last one"),
     EVENT_NOT_PENDING: lambda _: EventNotPending("an event to be acknowledged is not pending"),
     WRONG_TYPE: lambda _: WrongType("the name holds a Redis list, hash, set or sorted set; delete it with DEL first"),
+    INVALID: lambda _: BadRequest("an argument of this write is invalid"),
     COMPACTED: lambda result: Compacted(f"the history is already compacted up to revision {result.revision}"),
 }

@@ -7,6 +7,7 @@ from msgspec import ValidationError
 
 from kvstore import limits, write_failures
 from kvstore.errors import (
+    BadRequest,
     KvError,
     NoLeader,
     Overloaded,
@@ -16,6 +17,7 @@ from kvstore.model.commands import Op
 from kvstore.model.operations import op_bytes
 from kvstore.model.primitives import HybridClock, Level
 from kvstore.node import peer_api
+from kvstore.node.admission import gate
 from kvstore.node.admission.feature_level import FeatureLevel
 from kvstore.node.base.calls import MalformedResponse, NotSent, PeerGone
 from kvstore.node.base.context import NodeContext
@@ -53,7 +55,7 @@ class WriteForwarding:
     ) -> list[Attempt]:
         """The outcome of each of `ops` by `deadline`.
 
-        Raises KvError only before they are sent, and PeerGone if the leader is lost and all of them are idempotent.
+        Raises KvError only if none is proposed, and PeerGone if the leader is lost and all of them are idempotent.
         """
         # A fenced node must refuse writes, but still knows a leader until its election timeout.
         self._context.fence.check(read=False, level=level)
@@ -102,6 +104,14 @@ class WriteForwarding:
             )
         except MalformedResponse:
             failure = _unknown_format_error(leader)
+        except (BadRequest, OverflowError, UnicodeEncodeError):
+            # One invalid write fails the whole call before anything is proposed. The others may be of other clients.
+            refusals = [*map(gate.refusal_to_forward, ops)]
+            if not any(refusals):
+                raise
+            valid = [op for op, refusal in zip(ops, refusals, strict=True) if refusal is None]
+            outcomes = iter(await self._call_leader(leader, valid, level, deadline, request) if valid else ())
+            return [refusal or next(outcomes) for refusal in refusals]
         except KvError as error:
             failure = without_traceback(error)  # the leader has refused the whole call
         else:
