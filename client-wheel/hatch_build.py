@@ -28,7 +28,7 @@ def imported_files(source: Path) -> Iterator[Path]:
 def client_files() -> set[Path]:
     """The client's modules and all that they import, directly or not, and the marker for type checkers."""
     files: set[Path] = set()
-    pending = {*(ROOT / "kvstore" / "client").glob("*.py"), ROOT / "kvstore" / "huey.py"}
+    pending = {*(ROOT / "kvstore" / "client").rglob("*.py"), ROOT / "kvstore" / "huey.py"}
     while pending:
         files |= pending
         pending = {file for source in pending for file in imported_files(source)} - files

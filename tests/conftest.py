@@ -78,6 +78,6 @@ def kv_forks() -> Iterator[ForkServer]:
 
     It preloads only what most commands import, so each command still has to import its own modules.
     """
-    server = ForkServer(["kvcli.main", "kvstore.client.http_transport"])
+    server = ForkServer(["kvcli.main", "kvstore.client._http.pool"])
     yield server
     server.close()

@@ -23,7 +23,7 @@ import msgspec
 
 from kvfleet import limits
 from kvfleet.registry.rows import Check, ServiceInstance
-from kvstore.client.calls import JSON, Calls, query
+from kvstore.client._calls.base import JSON, Calls, query
 from kvstore.client.transport import AttemptFailed, Request, Stream
 from kvstore.client.watch import Parser
 from kvstore.errors import CannotConnect, InternalError, KvError, LocalError, NotFound

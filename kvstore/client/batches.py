@@ -6,12 +6,13 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from kvstore import limits
+from kvstore.client._retry.attempt import Attempt
+from kvstore.client._retry.failover import Call, Failover, Naming, Operation, automatic_naming
+from kvstore.client._retry.spans import span
 from kvstore.client.arguments import Duration, LevelName, level_name, revision_number, seconds
-from kvstore.client.attempt import Attempt
 from kvstore.client.data import Data, as_bytes
 from kvstore.client.results import WriteResult, foreign, record_from_json, write_from_json
-from kvstore.client.retry import Call, Failover, Naming, Operation, Pacing, automatic_naming
-from kvstore.client.spans import span
+from kvstore.client.retry import Pacing
 from kvstore.client.transport import Request
 from kvstore.errors import (
     BadRequest,
@@ -188,7 +189,7 @@ def _result(op: BatchOp, document: dict[str, Any]) -> BatchResult:
     return record_from_json(document)[1] if isinstance(op, Get) else write_from_json(as_bytes("key", op.key), document)
 
 
-# Sending batches. Each operation follows the rules of a single call (retry.py, sessions.py).
+# Sending batches. Each operation follows the rules of a single call (failover.py, sessions.py).
 #
 # 1. Reads, the writes of each naming, and each level go in separate requests. So none delays another, and all
 #    operations of a request are retried, or not, for the same reason.

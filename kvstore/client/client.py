@@ -1,6 +1,6 @@
 """`AsyncClient`: keys, counters, ranges, batches and mirrors. Its other methods come from its base classes.
 
-The rules for retries are in retry.py, those of sessions in sessions.py, the result types in results.py.
+The rules for retries are in failover.py, those of sessions in sessions.py, the result types in results.py.
 """
 
 import json
@@ -11,7 +11,13 @@ from urllib.parse import quote
 
 from kvstore import limits
 from kvstore.balancing import Balancer
-from kvstore.client.admin import AuthCalls, ClusterCalls, SnapshotCalls
+from kvstore.client._calls.admin import AuthCalls, ClusterCalls, SnapshotCalls
+from kvstore.client._calls.base import JSON, bounds, key_path, query
+from kvstore.client._calls.cleanups import Cleanups
+from kvstore.client._calls.coordination import LeaseCalls, TransactionCalls
+from kvstore.client._calls.counters import Counters
+from kvstore.client._calls.messages import name_key
+from kvstore.client._calls.paging import flattened
 from kvstore.client.arguments import (
     Duration,
     HasId,
@@ -23,19 +29,13 @@ from kvstore.client.arguments import (
     revision_number,
 )
 from kvstore.client.batches import AutoBatcher, Batches, BatchOp, BatchResult, Delete, Get, Put, normalized
-from kvstore.client.calls import JSON, bounds, key_path, query
 from kvstore.client.config import Configurable
-from kvstore.client.coordination import LeaseCalls, TransactionCalls
-from kvstore.client.counters import Counters
 from kvstore.client.data import Data, as_bytes, printable
 from kvstore.client.events import EventCalls
 from kvstore.client.keyspace import KeyspaceCalls
-from kvstore.client.messages import name_key
 from kvstore.client.mirror import AsyncMirror
-from kvstore.client.paging import flattened
 from kvstore.client.results import RangePage, WriteResult, parse_range, parse_receipt, parse_record, parse_write
 from kvstore.client.retry import Pacing
-from kvstore.client.tasks import Cleanups
 from kvstore.client.transport import Request, Transport
 from kvstore.errors import CannotConnect, DeadlineExceeded, KvError, LocalError, NotFound, TooLarge, Unavailable
 from kvstore.model.results import Receipt, Record

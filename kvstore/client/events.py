@@ -9,11 +9,11 @@ from datetime import datetime
 from typing import Any, Final, Literal, NamedTuple
 from urllib.parse import quote_from_bytes
 
+from kvstore.client._calls.base import JSON, JSON_BODY, Calls, query
+from kvstore.client._calls.messages import naming_stream
+from kvstore.client._calls.paging import flattened
 from kvstore.client.arguments import Duration, InvalidArgument, LevelName, milliseconds, seconds
-from kvstore.client.calls import JSON, JSON_BODY, Calls, query
 from kvstore.client.data import Data, as_bytes
-from kvstore.client.messages import naming_stream
-from kvstore.client.paging import flattened
 from kvstore.client.results import decode_json, foreign, parse_number
 from kvstore.client.transport import Request
 from kvstore.errors import GroupExists

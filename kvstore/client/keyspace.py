@@ -6,10 +6,10 @@ from contextlib import contextmanager
 from heapq import nlargest
 from typing import Any, NamedTuple, TypeVar
 
+from kvstore.client._calls.base import JSON, JSON_BODY, Calls, bounds, query
+from kvstore.client._calls.paging import flattened
 from kvstore.client.arguments import Duration, LevelName
-from kvstore.client.calls import JSON, JSON_BODY, Calls, bounds, query
 from kvstore.client.data import Data, as_bytes, maybe_bytes
-from kvstore.client.paging import flattened
 from kvstore.client.results import bytes_field, decode_json, foreign
 from kvstore.client.transport import Request
 from kvstore.errors import RouteNotFound

@@ -24,11 +24,11 @@ from types import TracebackType
 from typing import Final, Protocol, Self
 
 from kvstore import limits
+from kvstore.client._calls.cleanups import Cleanups
+from kvstore.client._retry.spans import UNTRACED
 from kvstore.client.arguments import Duration, optional_seconds
 from kvstore.client.results import KeptAlive
 from kvstore.client.retry import Pacing
-from kvstore.client.spans import UNTRACED
-from kvstore.client.tasks import Cleanups
 from kvstore.errors import Forbidden, KvError, LeaseLost, LeaseNotFound, LocalError
 
 # Keepalives that become due within this time share one request.

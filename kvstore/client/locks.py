@@ -25,11 +25,19 @@ from types import TracebackType
 from typing import Any, ClassVar, Final, NamedTuple, ParamSpec, Protocol, Self, TypeVar
 
 from kvstore.client import txn
+from kvstore.client._calls.lock_queue import (
+    LocalContenders,
+    Place,
+    Reader,
+    contender_key,
+    contenders,
+    done_key,
+    is_contender,
+)
 from kvstore.client.arguments import Duration, optional_seconds
 from kvstore.client.batches import Get
 from kvstore.client.data import Data, printable
 from kvstore.client.leases import AsyncLease
-from kvstore.client.lock_queue import LocalContenders, Place, Reader, contender_key, contenders, done_key, is_contender
 from kvstore.client.results import WriteResult
 from kvstore.client.txn import Comparison, Step, TxnResult
 from kvstore.errors import Compacted, ConnectionLost, KvError, LeaseLost, LeaseNotFound, LocalError

@@ -27,8 +27,8 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, overload
 
 from kvstore import limits
+from kvstore.client._calls.base import INHERITED
 from kvstore.client.arguments import Duration, LevelName
-from kvstore.client.calls import INHERITED
 from kvstore.client.data import printable
 from kvstore.client.watch import AsyncWatch
 from kvstore.errors import CannotConnect, Compacted, DeadlineExceeded, KvError, LocalError, Unavailable

@@ -20,15 +20,15 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, overload
 
 from kvstore.balancing import Balancer
+from kvstore.client._blocking.runner import Latch, LoopThread, Wrapper, blocking, blocking_iterator
+from kvstore.client._calls.base import INHERITED
 from kvstore.client.arguments import Duration, LevelName
-from kvstore.client.calls import INHERITED
 from kvstore.client.client import AsyncClient
 from kvstore.client.config import Configurable
 from kvstore.client.data import Data
 from kvstore.client.leases import AsyncLease
 from kvstore.client.locks import AsyncElection, AsyncLock
 from kvstore.client.mirror import AsyncMirror, MirrorMapping, log
-from kvstore.client.runner import Latch, LoopThread, Wrapper, blocking, blocking_iterator
 from kvstore.client.transport import Transport
 from kvstore.client.txn import Comparison
 from kvstore.client.watch import AsyncWatch, WatchEvent

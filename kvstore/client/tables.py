@@ -23,8 +23,8 @@ from typing import Final, Generic, NamedTuple, TypeVar
 import msgspec
 
 from kvstore.client import txn
+from kvstore.client._calls.lock_queue import belongs_to_lock
 from kvstore.client.client import AsyncClient
-from kvstore.client.lock_queue import belongs_to_lock
 from kvstore.client.mirror import AsyncMirror
 from kvstore.errors import LocalError, PreconditionFailed
 from kvstore.model.results import Record

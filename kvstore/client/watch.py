@@ -8,10 +8,11 @@ from types import TracebackType
 from typing import Any, Literal, NamedTuple, Self
 
 from kvstore import limits
-from kvstore.client.attempt import Attempt
-from kvstore.client.calls import query
+from kvstore.client._calls.base import query
+from kvstore.client._retry.attempt import Attempt
+from kvstore.client._retry.failover import Failover, StreamCall
 from kvstore.client.results import bytes_field, foreign, key_json, record_from_json, record_json
-from kvstore.client.retry import Failover, Pacing, StreamCall
+from kvstore.client.retry import Pacing
 from kvstore.client.transport import AttemptFailed, Broken, Request, Stream, Transport
 from kvstore.errors import Compacted, InternalError, KvError, LocalError
 from kvstore.model.results import Record

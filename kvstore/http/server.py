@@ -64,7 +64,7 @@ from kvstore.util.request_context import REQUEST, context_of
 
 _log = structlog.get_logger("kvstore.http")
 
-_RESTORED_LINE: Final = b"KV-Restored: %d\r\n"  # see kvstore.client.lineage
+_RESTORED_LINE: Final = b"KV-Restored: %d\r\n"  # see kvstore.client._http.lineage
 _KNOWN_METHODS: Final = frozenset({"GET", "HEAD", "PUT", "POST", "DELETE", "PATCH", "OPTIONS", "TRACE", "CONNECT"})
 
 

@@ -26,8 +26,8 @@ import structlog
 from kvstore import limits
 from kvstore.auth import Authenticator
 from kvstore.client import AsyncClient, Client, Duration, config
+from kvstore.client._blocking.runner import LoopThread
 from kvstore.client.arguments import seconds
-from kvstore.client.runner import LoopThread
 from kvstore.errors import LeaseNotFound, Outcome
 from kvstore.model import commands, steps
 from kvstore.model.features import LEVEL

@@ -34,7 +34,7 @@ from tests.support.commands import ROOT
 # Patterns of modules in the packages kvstore and kvcli.
 TARGETS = {
     "access": "service/* auth/* redis/connections/access",
-    "client": "client/*",
+    "client": "client/**/*",
     "key-commands": "commands/put commands/get commands/delete commands/txn commands/watch commands/receipt "
     "commands/import_ commands/export commands/du",
     "node": "node/**/*",

@@ -20,7 +20,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.client import AsyncClient
-from kvstore.client.history import History
+from kvstore.client._retry.history import History
 from kvstore.client.retry import Pacing
 from kvstore.client.transport import Broken, NotSent, Reply, Request, TimedOut
 from kvstore.errors import (
@@ -417,7 +417,7 @@ def test_a_client_that_breaks_a_rule_is_caught(broken: str, batching: bool, monk
         return await send(self, endpoint, request, total_s=total_s, idle_s=idle_s)
 
     if broken == "the last one is believed":
-        # The error of a later attempt does not undo an earlier attempt (rule 4 of kvstore.client.retry).
+        # The error of a later attempt does not undo an earlier attempt (rule 4 of kvstore.client._retry.failover).
         final_error = History.final_error
         monkeypatch.setattr(History, "final_error", lambda history: history._problem or final_error(history))
     else:

@@ -406,7 +406,7 @@ def simulation_directory(seed: int, *writers: ModuleType) -> Iterator[Path]:
         for module in writers:
             stack.enter_context(mock.patch.object(module, "write_atomically", _write_unsynced))
         # Agents that are killed close nothing.
-        stack.enter_context(mock.patch("kvstore.client.http_transport._forgotten", return_value=None))
+        stack.enter_context(mock.patch("kvstore.client._http.pool._forgotten", return_value=None))
         yield Path(directory)
     random.setstate(state)
 

@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 
 from kvstore.client import AsyncClient, Client, Mirror, Tls
-from kvstore.client.runner import Wrapper
+from kvstore.client._blocking.runner import Wrapper
 from tests.support.client.activities import ACTIVITIES
 from tests.support.client.trial import APPLICATION, END_S, ROOT, Scenario, Trial, enable_auth
 from tests.support.steady import PATIENCE_S, put_everywhere

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kvstore.client import Client, txn
-from kvstore.client.runner import Latch, LoopThread
+from kvstore.client._blocking.runner import Latch, LoopThread
 from kvstore.errors import LeaseLost
 
 

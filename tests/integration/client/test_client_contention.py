@@ -11,9 +11,9 @@ import pytest
 
 from kvstore import limits
 from kvstore.client import AsyncClient, Forbidden, LeaseLost, Record
-from kvstore.client.http_transport import HttpTransport
-from kvstore.client.lock_queue import LocalContenders, Place, contender_key
-from kvstore.client.runner import Latch
+from kvstore.client._blocking.runner import Latch
+from kvstore.client._calls.lock_queue import LocalContenders, Place, contender_key
+from kvstore.client._http.pool import HttpTransport
 from kvstore.client.transport import Reply, Request, TimedOut
 from kvstore.state.leases import Leases
 from kvstore.testing import InProcessStore

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from kvstore.client import AlreadyDone, Client, Get, KvError, LockTimeout, traced
-from kvstore.client.http_transport import HttpTransport
+from kvstore.client._http.pool import HttpTransport
 from kvstore.testing import InProcessStore
 from kvstore.util.request_context import current_context
 from tests.support.steady import PATIENCE_S

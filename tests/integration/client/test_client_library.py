@@ -9,7 +9,7 @@ from datetime import date
 import pytest
 
 from kvstore.client import AlreadyDone, AsyncClient, Client, Delete, LockTimeout, Put, txn
-from kvstore.client.http_transport import HttpTransport
+from kvstore.client._http.pool import HttpTransport
 from kvstore.client.transport import Broken
 from kvstore.errors import (
     ConnectionLost,

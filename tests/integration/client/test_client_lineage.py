@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from kvstore.client.http_transport import HttpTransport
+from kvstore.client._http.pool import HttpTransport
 from kvstore.client.transport import Broken, Request
 from tests.support.steady import PATIENCE_S
 

@@ -9,7 +9,7 @@ import pytest
 
 from kvstore import limits
 from kvstore.client import AsyncClient, Client, Put, txn
-from kvstore.client.http_transport import HttpTransport
+from kvstore.client._http.pool import HttpTransport
 from kvstore.model import commands
 from kvstore.model.lineage import FOUNDED_MS
 from kvstore.node.local.watches import Watches

@@ -5,9 +5,9 @@ from contextlib import suppress
 
 import pytest
 
-from kvstore.client import http_transport
-from kvstore.client.dials import CLIENT_DIALS_MAX, DialQueue
-from kvstore.client.history import History
+from kvstore.client._http import pool
+from kvstore.client._http.dials import CLIENT_DIALS_MAX, DialQueue
+from kvstore.client._retry.history import History
 from kvstore.client.transport import NotSent, QueueTimedOut, Request
 from tests.support.fakes.http2_client import run_until_idle
 from tests.support.servers.http_server import HttpFixture
@@ -21,10 +21,10 @@ class HeldDials:
     """A transport whose every dial waits for its future in `dials`."""
 
     def __init__(self, endpoint):
-        self.endpoint, self.transport = endpoint, http_transport.HttpTransport()
+        self.endpoint, self.transport = endpoint, pool.HttpTransport()
         self.dials, self.tasks = [], []
 
-    async def connect(self, *arguments, connect=http_transport._connect):
+    async def connect(self, *arguments, connect=pool._connect):
         self.dials.append(asyncio.get_running_loop().create_future())
         await self.dials[-1]
         return await connect(*arguments)
@@ -45,7 +45,7 @@ async def held(monkeypatch):
     node = HttpFixture()
     await node.server.start()
     held = HeldDials("http://{}:{}".format(*node.server.address))
-    monkeypatch.setattr(http_transport, "_connect", held.connect)
+    monkeypatch.setattr(pool, "_connect", held.connect)
     yield held
     for task in held.tasks:
         task.cancel()
@@ -115,7 +115,7 @@ async def test_timeout_in_the_queue_does_not_end_the_retries(held):
 @pytest.mark.parametrize("cancelled_first", [False, True])
 @pytest.mark.parametrize("connection", [None, "a connection"])
 async def test_cancelled_waiter_passes_on_its_turn_or_connection(monkeypatch, connection, cancelled_first):
-    monkeypatch.setattr("kvstore.client.dials.CLIENT_DIALS_MAX", 1)
+    monkeypatch.setattr("kvstore.client._http.dials.CLIENT_DIALS_MAX", 1)
     queue, ends = DialQueue(), asyncio.get_running_loop().time() + LONG_S
     _, cancelled, last = [asyncio.create_task(queue.wait(ends, queue.offer, lasting=False)) for _ in range(3)]
     await run_until_idle()

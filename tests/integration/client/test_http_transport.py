@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from kvstore import limits
-from kvstore.client.http_transport import HttpTransport, _distrust
+from kvstore.client._http.pool import HttpTransport, _distrust
 from kvstore.client.transport import AttemptFailed, Broken, NotSent, Reply, Request, TimedOut
 
 GET = Request("GET", "/v1/kv/a", "level=one", {"Accept": "*/*"}, None, write=False)

@@ -9,7 +9,7 @@ import pytest
 import redis
 
 from kvstore.client import Client, DeadlineExceeded, Get, LockTimeout, Put, txn
-from kvstore.client.http_transport import HttpTransport
+from kvstore.client._http.pool import HttpTransport
 from kvstore.errors import NoQuorum
 from kvstore.testing import InProcessStore
 from tests.support.fakes.scripted_transport import problem

@@ -10,7 +10,7 @@ from kvcli import main
 from kvjepsen.records import Line, Pairing
 from kvstore.availability import level_availability
 from kvstore.client import Get, Put
-from kvstore.client.http_transport import HttpTransport
+from kvstore.client._http.pool import HttpTransport
 from kvstore.client.transport import Request
 from kvstore.errors import BadRequest
 from tests.support.steady import PATIENCE_S

@@ -7,7 +7,7 @@ import pytest
 
 from kvstore import limits
 from kvstore.client import AsyncClient, KeyPart
-from kvstore.client.calls import JSON, query
+from kvstore.client._calls.base import JSON, query
 from kvstore.client.transport import Request
 from kvstore.errors import BadRequest, Compacted, KeyTooLong, TooLarge
 from kvstore.model import steps

@@ -9,7 +9,7 @@ from socket import gaierror
 import pytest
 
 from kvstore import limits
-from kvstore.client.http_transport import HttpTransport
+from kvstore.client._http.pool import HttpTransport
 from kvstore.client.transport import Broken, NotSent, Request, TimedOut
 from tests.support.client.scripted_network import ScriptedNetwork, response
 from tests.support.virtual_time import now, on_virtual_time, settle, started

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, patch
 import pytest
 
 from kvstore.client import LockTimeout
-from kvstore.client.http_transport import HttpTransport
+from kvstore.client._http.pool import HttpTransport
 from kvstore.errors import ConnectionLost, Forbidden, LeaseLost
 from tests.support.table_store import TableStore
 from tests.support.virtual_time import now, started

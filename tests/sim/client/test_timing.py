@@ -9,9 +9,9 @@ import pytest
 
 from kvstore import limits
 from kvstore.client import AsyncClient
-from kvstore.client.choice import Choice
-from kvstore.client.counters import Counters
-from kvstore.client.discovery import DiscoveringTransport, Members
+from kvstore.client._calls.counters import Counters
+from kvstore.client._retry.choice import Choice
+from kvstore.client._retry.discovery import DiscoveringTransport, Members
 from kvstore.client.leases import AsyncLease, LeaseGroup
 from kvstore.client.results import KeptAlive
 from kvstore.client.retry import Pacing

@@ -143,5 +143,5 @@ def test_forked_child_that_only_closes_the_client_leaves_the_inherited_lease_alo
             await child.close()
             return lease.lost
 
-    monkeypatch.setattr("kvstore.client.calls.INHERITED", [])
+    monkeypatch.setattr("kvstore.client._calls.base.INHERITED", [])
     assert not store.run_with_client(close_as_a_child)

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from kvstore.client import AsyncClient
-from kvstore.client.runner import LoopThread
+from kvstore.client._blocking.runner import LoopThread
 from kvstore.http import HttpServer
 from kvstore.telemetry.metrics import Metrics
 from tests.support.servers.accounts import Accounts

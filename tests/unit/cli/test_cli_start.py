@@ -18,7 +18,7 @@ sys.argv = ["kv", "get", "--help"]
 try:
     main()
 except SystemExit as end:
-    import kvstore.client.http_transport
+    import kvstore.client._http.pool
     print(end.code, collections() - before, file=sys.stderr)
 kept = [[] for _ in range(400_000)]
 print(gc.get_threshold() == usual, gc.callbacks, file=sys.stderr)

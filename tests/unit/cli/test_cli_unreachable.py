@@ -20,7 +20,7 @@ from kvcli.help.connection_help import advice, advise, remedy_for
 from kvcluster import processes
 from kvcluster.topology import FILE_NAME, Topology, free_ports
 from kvstore import errors
-from kvstore.client.http_transport import _distrust
+from kvstore.client._http.pool import _distrust
 
 DEFAULT_ENDPOINTS = ("http://127.0.0.1:8480",)
 

@@ -1,4 +1,4 @@
-"""The client fetches, renews and replaces its tokens automatically (the rules of kvstore/client/login.py)."""
+"""The client fetches, renews and replaces its tokens automatically (the rules of kvstore/client/_retry/login.py)."""
 
 import asyncio
 import json

@@ -7,7 +7,7 @@ import pytest
 
 from kvstore import limits
 from kvstore.client import AsyncClient
-from kvstore.client.choice import Choice
+from kvstore.client._retry.choice import Choice
 from kvstore.client.retry import Pacing
 from kvstore.client.transport import NotSent, Reply, Request, TimedOut
 from kvstore.errors import NoLeader, NotFound, PreconditionFailed

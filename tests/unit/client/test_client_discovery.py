@@ -7,7 +7,7 @@ import pytest
 
 from kvstore import limits
 from kvstore.client import AsyncClient
-from kvstore.client.discovery import DiscoveringTransport, Members
+from kvstore.client._retry.discovery import DiscoveringTransport, Members
 from kvstore.client.retry import Pacing
 from kvstore.client.transport import NotSent, Reply
 from kvstore.errors import CannotConnect, NoQuorum, Unauthenticated

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import greenlet
 
-from kvstore.client.greenlets import new_event_loop, private_asyncio_state
+from kvstore.client._blocking.greenlets import new_event_loop, private_asyncio_state
 
 
 def asyncio_state():

@@ -5,7 +5,7 @@ import pytest
 
 from kvstore import limits
 from kvstore.client import Put, WriteResult, txn
-from kvstore.client.calls import key_path, query
+from kvstore.client._calls.base import key_path, query
 from kvstore.client.client import AsyncClient
 from kvstore.client.endpoints import parse_endpoints
 from kvstore.client.transport import AttemptFailed, Broken, NotSent, Reply, TimedOut

@@ -8,10 +8,10 @@ import pytest
 
 from kvstore import limits
 from kvstore.client import Put
+from kvstore.client._retry.sessions import Session
 from kvstore.client.client import AsyncClient
 from kvstore.client.results import WriteResult
 from kvstore.client.retry import Pacing
-from kvstore.client.sessions import Session
 from kvstore.client.transport import AttemptFailed, Broken, NotSent, Reply, Request, StampedTransport, TimedOut
 from kvstore.errors import (
     BadRequest,

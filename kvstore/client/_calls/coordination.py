@@ -8,6 +8,8 @@ from typing import cast
 
 from kvstore import limits
 from kvstore.client import txn
+from kvstore.client._calls.base import JSON, JSON_BODY, Calls, bounds, query
+from kvstore.client._calls.lock_queue import LocalContenders
 from kvstore.client.arguments import (
     Duration,
     HasId,
@@ -19,10 +21,8 @@ from kvstore.client.arguments import (
     optional_seconds,
     revision_number,
 )
-from kvstore.client.calls import JSON, JSON_BODY, Calls, bounds, query
 from kvstore.client.data import Data, as_bytes, maybe_bytes
 from kvstore.client.leases import AsyncLease, LeaseGroup
-from kvstore.client.lock_queue import LocalContenders
 from kvstore.client.locks import AsyncElection, AsyncLock, LockClient
 from kvstore.client.results import (
     KeptAlive,

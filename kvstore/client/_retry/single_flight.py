@@ -8,7 +8,7 @@ import copy
 from collections.abc import Callable, Coroutine, Hashable
 from typing import Any, NamedTuple
 
-from kvstore.client.attempt import Attempt
+from kvstore.client._retry.attempt import Attempt
 from kvstore.client.transport import QueueTimedOut
 from kvstore.errors import KvError, Unavailable
 

@@ -18,9 +18,9 @@ from collections.abc import Callable
 from typing import Final
 
 from kvstore import limits
-from kvstore.client.attempt import Attempt
+from kvstore.client._retry.attempt import Attempt
+from kvstore.client._retry.single_flight import SingleFlight, Unsendable
 from kvstore.client.results import parse_session
-from kvstore.client.single_flight import SingleFlight, Unsendable
 from kvstore.client.transport import Broken, QueueTimedOut, Request, TimedOut
 from kvstore.errors import (
     DeadlineExceeded,

@@ -16,10 +16,10 @@ from functools import partial
 from typing import Final
 
 from kvstore import limits
-from kvstore.client.attempt import LOGIN_PATH, Attempt
+from kvstore.client._retry.attempt import LOGIN_PATH, Attempt
+from kvstore.client._retry.single_flight import SingleFlight
 from kvstore.client.config import changed_password
 from kvstore.client.results import foreign
-from kvstore.client.single_flight import SingleFlight
 from kvstore.client.transport import AttemptFailed, NotSent, QueueTimedOut, Reply, Request
 from kvstore.errors import AuthRefused, DeadlineExceeded, KvError, Unauthenticated
 

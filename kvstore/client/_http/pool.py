@@ -1,8 +1,8 @@
 """The client's HTTP/1.1: a connection pool with a C parser.
 
 1. A request is sent once. A pooled connection may turn out to be closed after the request was written. That is reported
-   (`Broken`) and never retried here, or a conditional write that took effect would report a failed condition. retry.py
-   decides what may be retried.
+   (`Broken`) and never retried here, or a conditional write that took effect would report a failed condition.
+   failover.py decides what may be retried.
 2. Paths are sent unchanged. There are no redirects, no decompression and no cookies.
 3. A connection whose exchange did not complete normally is not reused.
 4. Connections belong to the process and the event loop that opened them. A forked child leaves them alone: closing one
@@ -30,8 +30,8 @@ from typing import Any, Final, NamedTuple, cast
 import httptools
 
 from kvstore import limits
-from kvstore.client.dials import DialQueue
-from kvstore.client.lineage import PREDECESSOR, LastRestore, header_ms
+from kvstore.client._http.dials import DialQueue
+from kvstore.client._http.lineage import PREDECESSOR, LastRestore, header_ms
 from kvstore.client.transport import (
     AttemptFailed,
     Broken,

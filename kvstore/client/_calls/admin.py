@@ -7,13 +7,13 @@ from typing import Any, Final, Protocol
 from urllib.parse import quote
 
 from kvstore import limits
+from kvstore.client._calls.base import JSON, Calls, query
+from kvstore.client._retry.attempt import LOGIN_PATH, Attempt
+from kvstore.client._retry.failover import StreamCall
+from kvstore.client._retry.spans import span
 from kvstore.client.arguments import Duration, LevelName, seconds
-from kvstore.client.attempt import LOGIN_PATH, Attempt
-from kvstore.client.calls import JSON, Calls, query
 from kvstore.client.data import Data
 from kvstore.client.results import decode_json, foreign, parse_cluster, text_json
-from kvstore.client.retry import StreamCall
-from kvstore.client.spans import span
 from kvstore.client.transport import Broken, Request, Stream
 from kvstore.errors import BadRequest
 from kvstore.model.results import ClusterView

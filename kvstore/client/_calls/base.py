@@ -11,15 +11,16 @@ from urllib.parse import quote_from_bytes
 from kvstore import limits
 from kvstore.balancing import Balancer
 from kvstore.client import config
+from kvstore.client._http.lineage import LastRestore
+from kvstore.client._retry.choice import Choice
+from kvstore.client._retry.discovery import DiscoveringTransport, Members
+from kvstore.client._retry.failover import Failover, automatic_naming
+from kvstore.client._retry.login import Login
 from kvstore.client.arguments import Duration, level_name, seconds
 from kvstore.client.batches import key_problem
-from kvstore.client.choice import Choice
 from kvstore.client.data import Data, as_bytes, maybe_bytes
-from kvstore.client.discovery import DiscoveringTransport, Members
 from kvstore.client.endpoints import DEFAULT_ENDPOINT, DEFAULT_PORT, parse_endpoints
-from kvstore.client.lineage import LastRestore
-from kvstore.client.login import Login
-from kvstore.client.retry import Failover, Pacing, automatic_naming
+from kvstore.client.retry import Pacing
 from kvstore.client.transport import NotSent, Reply, Request, StampedTransport, Stream, Transport
 from kvstore.errors import BadRequest, KeyTooLong
 from kvstore.tls.certificates import Tls
@@ -189,7 +190,7 @@ class Calls:
 
 
 def _http_transport(tls: Tls | None, last_restore: LastRestore) -> Transport:
-    from kvstore.client.http_transport import HttpTransport
+    from kvstore.client._http.pool import HttpTransport
 
     return HttpTransport(tls, last_restore)
 

@@ -21,9 +21,9 @@ from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from kvstore import limits
-from kvstore.client.attempt import Attempt, Credentials, TokenRejected
+from kvstore.client._retry.attempt import Attempt, Credentials, TokenRejected
+from kvstore.client._retry.single_flight import Unsendable
 from kvstore.client.results import decode_json, parse_cluster
-from kvstore.client.single_flight import Unsendable
 from kvstore.client.transport import AttemptFailed, Reply, Request, Stream, Transport
 from kvstore.errors import KvError, Unauthenticated
 from kvstore.model.results import ClusterView, MemberView

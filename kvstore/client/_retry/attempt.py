@@ -1,4 +1,4 @@
-"""One attempt at one endpoint: how long its requests may take (rules 2 and 3 of retry.py), and the errors in their
+"""One attempt at one endpoint: how long its requests may take (rules 2 and 3 of failover.py), and the errors in their
 responses.
 """
 

@@ -21,8 +21,8 @@ from types import GenericAlias
 from typing import Any, Concatenate, Final, Generic, NoReturn, ParamSpec, TypeVar, get_args, get_origin
 
 from kvstore import limits
-from kvstore.client import greenlets
-from kvstore.client.paging import pages_of
+from kvstore.client._blocking import greenlets
+from kvstore.client._calls.paging import pages_of
 from kvstore.client.transport import LoopBinding
 from kvstore.errors import ConnectionLost
 from kvstore.util.clock import monotonic_clock

@@ -1,4 +1,4 @@
-"""Whether a failed operation may be retried, and which error it ends with. The rules are in retry.py."""
+"""Whether a failed operation may be retried, and which error it ends with. The rules are in failover.py."""
 
 from typing import Final
 

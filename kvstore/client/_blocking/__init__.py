@@ -1,0 +1,1 @@
+"""What the blocking client (sync.py) runs on: an event loop in a thread."""

@@ -1,0 +1,1 @@
+"""The base classes of AsyncClient, and the helpers of its methods."""

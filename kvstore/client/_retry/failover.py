@@ -1,0 +1,364 @@
+"""The client's only retry loop. Single requests, batches, long polls, watches and backups are all calls to it.
+
+The loop owns the deadline, and each attempt is built from the time that is left (attempt.py). An attempt includes what
+its request needs first, at the same endpoint: a login (login.py), and the opening of a session (sessions.py).
+
+1. A request that certainly had no effect is tried at the next endpoint, within the deadline: after no connection, an
+   error that is `retry_safe`, or the internal error of a node or a proxy.
+2. A read changes nothing, and a named write (with a session sequence or an idempotency key) is applied once however
+   often it arrives. Both are also retried, at any endpoint, after a broken connection, a timeout, and an error whose
+   outcome is unknown. A silent node (it may be paused) costs an attempt READ_ATTEMPT_S_MAX or WRITE_ATTEMPT_S_MAX,
+   doubled each round, not the whole deadline. A single endpoint gets all of it. In the first round the transport
+   gives up sooner on a node that does not respond to a probe either.
+3. An unnamed write whose outcome is unknown is never retried. It raises ConnectionLost or DeadlineExceeded. So a node
+   that has been silent must first respond to a probe, or else rule 1 applies. The same holds for a long poll and a
+   stream, during which silence is normal.
+4. Once the outcome of an attempt is unknown, only a response about the write itself decides it: it was applied, its
+   condition failed, its key was absent, or its name belongs to another request. The cluster gives every attempt the
+   same response. The refusal of a later attempt (no leader, overload, a bad request) says nothing about the earlier
+   one: without a better response before the deadline, the outcome is unknown.
+5. "Expired" means: not executed now, and earlier attempts are no longer known. It ends the retries if an earlier
+   attempt has an unknown outcome. Otherwise the write starts over, once, in a new session.
+6. A round visits every endpoint once, without a pause. A pause with jitter separates rounds.
+7. Failures that waiting will not change (connection refused, no quorum, a member missing for ALL, storage full, a
+   learner, a member of an older version, a response that is not from a node) are final once every endpoint has
+   returned nothing else for RETRY_SETTLED_ROUNDS_MAX rounds. The client waits for an election, and for anything while
+   the outcome of an attempt is unknown. An error whose Retry-After exceeds the longest timeout is final at once.
+8. No attempt starts with less than RETRY_REMAINING_S_MIN left: it would turn "not applied" into "unknown".
+9. A write at ONE gets a random idempotency key. While the cluster has no room for more of them, it is sent without
+   one, under rule 3.
+"""
+
+import copy
+import enum
+import secrets
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from kvstore import limits
+from kvstore.client._retry.attempt import Attempt, Credentials, TokenRejected
+from kvstore.client._retry.choice import Choice
+from kvstore.client._retry.history import History, names_are_full
+from kvstore.client._retry.sessions import Session, Sessions
+from kvstore.client._retry.single_flight import Unsendable
+from kvstore.client._retry.spans import span
+from kvstore.client.retry import Pacing
+from kvstore.client.transport import AttemptFailed, Reply, Request, Transport, WrongLoop
+from kvstore.errors import IdempotencyConflict, IdempotencyExpired, KvError, LocalError, Overloaded
+
+Failure = KvError | AttemptFailed
+
+
+class Naming(enum.Enum):
+    """What makes a write safe to repeat (rule 2)."""
+
+    NONE = enum.auto()
+    GIVEN = enum.auto()  # the caller's idempotency key; or applying the write twice is harmless
+    SESSION = enum.auto()
+    RANDOM_KEY = enum.auto()
+
+
+def automatic_naming(level: str, *, sessions: bool) -> Naming:
+    """The naming of a write without an idempotency key. Sessions are replicated, so level one cannot use them."""
+    if level == "one":
+        return Naming.RANDOM_KEY
+    return Naming.SESSION if sessions else Naming.NONE
+
+
+class Operation:
+    """A read or write with an outcome of its own. The loop gives it a `session` and a `sequence`, or a `random_key`, as
+    its `naming` requires. In the end it has a `result`, which may be an error.
+    """
+
+    result: Any = None
+    history: History | None = None
+    session: Session | None = None
+    sequence = 0
+    random_key: str | None = None
+    started_over = False
+
+    def __init__(self, naming: Naming = Naming.NONE) -> None:
+        self.naming = naming
+
+    def leave_session(self) -> None:
+        """Retires its sequence, if it has one."""
+        if self.session is not None:
+            self.session.retire(self.sequence)
+            self.session = None
+
+
+class Call(ABC):
+    """What the loop retries: operations of the same naming that are sent as one request."""
+
+    write = False
+    persistent = False  # whether it outlasts an outage: rule 7 does not apply, and the pauses grow longer
+    timeout_per_endpoint = False  # whether the timeout starts anew at each endpoint of the first round
+    earlier_failures = 0  # attempts that failed before the call, and count toward its pauses
+
+    @abstractmethod
+    async def send(self, attempt: Attempt, operations: Sequence[Any]) -> Sequence[object]:
+        """Sends the undecided `operations` once, and returns the result or the KvError of each. Raises as
+        `Attempt.send` does if the request fails as a whole.
+        """
+
+
+class _SingleRequest(Call):
+    def __init__(self, request: Request) -> None:
+        self.write = request.write
+        self._request = request
+
+    async def send(self, attempt: Attempt, operations: Sequence[Operation]) -> Sequence[Reply]:
+        request, (operation,) = self._request, operations
+        if operation.session is not None:
+            request = request.with_name("KV-Session", operation.session.header(operation.sequence))
+        elif operation.random_key is not None:
+            request = request.with_name("Idempotency-Key", operation.random_key)
+        return [await attempt.send(request)]
+
+
+class _LongPoll(Call):
+    def __init__(self, build: Callable[[float], Request], timeout_s: float, *, write: bool) -> None:
+        self.write = write
+        self._build = build
+        self._timeout_s = timeout_s
+
+    async def send(self, attempt: Attempt, operations: Sequence[Operation]) -> Sequence[Reply]:
+        wait_s = max(0.0, round(attempt.remaining_s - self._timeout_s, 3))
+        return [await attempt.send(self._build(wait_s))]
+
+
+@dataclass
+class StreamCall(Call):
+    """A read with a streamed response. `connect` makes one attempt, and returns the result of the call."""
+
+    connect: Callable[[Attempt], Awaitable[object]]
+    persistent: bool = False
+    timeout_per_endpoint: bool = False
+    earlier_failures: int = 0
+
+    async def send(self, attempt: Attempt, operations: Sequence[Operation]) -> Sequence[object]:
+        """See Call.send."""
+        return [await self.connect(attempt)]
+
+
+class Failover:
+    """Runs calls with retries, starting each at the endpoint that `choice` picks."""
+
+    def __init__(self, choice: Choice, transport: Transport, credentials: Credentials | None, pacing: Pacing) -> None:
+        self.endpoints = choice.endpoints
+        self.retries = 0
+        self._choice = choice
+        self._transport = transport
+        self._credentials = credentials
+        self._pacing = pacing
+        self._sessions = Sessions(pacing.now)
+        self._names_full_until = 0.0
+
+    async def send(self, request: Request, timeout_s: float, if_unnamed: Naming = Naming.NONE) -> Reply:
+        """The first successful response. Raises KvError, CannotConnect or ConnectionLost.
+
+        `if_unnamed` says how the loop names a write that is not `named` already.
+        """
+        naming = Naming.GIVEN if request.named else if_unnamed
+        with span(request.method, request.path):
+            reply: Reply = await self.call(_SingleRequest(request), timeout_s, naming)
+            return reply
+
+    async def poll(self, build: Callable[[float], Request], wait_s: float, timeout_s: float) -> Reply:
+        """Like `send`, for a repeatable request that waits at the node for `wait_s`, in addition to `timeout_s`.
+        `build` makes the request for the part of the wait that is left.
+        """
+        request = build(wait_s)
+        if wait_s <= 0:
+            return await self.send(request, timeout_s)
+        with span(request.method, request.path):
+            call = _LongPoll(build, timeout_s, write=request.write)
+            reply: Reply = await self.call(call, wait_s + timeout_s, Naming.GIVEN)
+            return reply
+
+    async def call(self, call: Call, timeout_s: float, naming: Naming = Naming.NONE) -> Any:
+        """The result of a call with one operation; an error is raised."""
+        operation = Operation(naming)
+        await self.run(call, [operation], timeout_s)
+        if isinstance(operation.result, (KvError, LocalError)):
+            raise operation.result
+        return operation.result
+
+    async def run(self, call: Call, operations: Sequence[Operation], timeout_s: float) -> None:
+        """Retries until each of `operations` has its result."""
+        now, count = self._pacing.now, len(self.endpoints)
+        deadline = now() + timeout_s
+        failures = call.earlier_failures
+        if failures and failures % count == 0:
+            await self._pause(call, failures // count, 0.0, deadline)
+        index = self._choice.first(now())
+        undecided = operations
+        # These get another name (rules 5 and 9), so they cannot share a request with the others, and follow them.
+        starting_over: list[Operation] = []
+        try:
+            while undecided:
+                results = await self._send_once(call, undecided, index, deadline, failures // count)
+                undecided = self._record(call, undecided, results, index, starting_over)
+                if undecided:
+                    failures += 1
+                    index = (index + 1) % count
+                    if call.timeout_per_endpoint and failures < count:
+                        deadline = now() + timeout_s
+                    if failures % count == 0:
+                        await self._pause(call, failures // count, _retry_after_s(results), deadline)
+                    if deadline - now() < limits.RETRY_REMAINING_S_MIN:
+                        _give_up(undecided)
+                        return
+                    self.retries += 1
+                elif starting_over and deadline - now() >= limits.RETRY_REMAINING_S_MIN:
+                    undecided, starting_over = starting_over, []
+        except Unsendable as unsendable:
+            _give_up(undecided, unsendable.error)
+        finally:
+            for operation in undecided:
+                operation.leave_session()
+
+    def attempt(self, index: int, deadline: float, rounds: int = 0) -> Attempt:
+        """An attempt at the endpoint `index`, after `rounds` failed rounds."""
+        endpoint, can_move = self.endpoints[index], len(self.endpoints) > 1
+        return Attempt(self._transport, self._credentials, endpoint, self._pacing.now, deadline, rounds, can_move)
+
+    def stream_failed(self, endpoint: str) -> None:
+        """Records that a stream from `endpoint` has ended early, so that the next call starts elsewhere."""
+        self._choice.failed(self.endpoints.index(endpoint), self._pacing.now())
+
+    async def close_session(self) -> None:
+        """Closes the session if that is quick and no call needs it; otherwise it expires by itself."""
+        request = await self._sessions.close()
+        if request is not None:
+            with suppress(KvError, LocalError, WrongLoop):
+                await self.send(request, limits.SESSION_CLOSE_S_MAX)
+
+    async def _send_once(
+        self, call: Call, operations: Sequence[Operation], index: int, deadline: float, rounds: int
+    ) -> Sequence[object]:
+        """The result or the failure of each operation, at the endpoint `index`."""
+        attempt = self.attempt(index, deadline, rounds)
+        self._choice.begun(index)
+        try:
+            for _ in range(2):  # rule 4 of login.py
+                try:
+                    await self._name(operations, attempt)
+                    return await call.send(attempt, operations)
+                except TokenRejected as rejected:
+                    unauthenticated = copy.copy(rejected.error)
+            raise unauthenticated
+        except (KvError, AttemptFailed) as failure:
+            # Each may be raised to another caller.
+            return [failure, *(copy.copy(failure) for _ in operations[1:])]
+        finally:
+            self._choice.ended(index)
+
+    async def _name(self, operations: Sequence[Operation], attempt: Attempt) -> None:
+        """Gives writes their sequences or random keys, unless an earlier attempt has done so."""
+        first = operations[0]
+        if first.naming is Naming.SESSION and first.session is None:
+            session, sequence = await self._sessions.take(attempt, len(operations))
+            for offset, operation in enumerate(operations):
+                operation.session, operation.sequence = session, sequence + offset
+        elif first.naming is Naming.RANDOM_KEY and first.random_key is None:
+            names_full = self._pacing.now() < self._names_full_until
+            for operation in operations:
+                if names_full:
+                    operation.naming = Naming.NONE
+                else:
+                    operation.random_key = limits.AUTOMATIC_KEY_PREFIX + secrets.token_hex(12)
+
+    def _record(
+        self,
+        call: Call,
+        operations: Sequence[Operation],
+        results: Sequence[object],
+        index: int,
+        starting_over: list[Operation],
+    ) -> list[Operation]:
+        """Records the `results` of an attempt. Returns the operations to retry, and adds to `starting_over`."""
+        undecided: list[Operation] = []
+        now, endpoint_failed = self._pacing.now(), False
+        for operation, result in zip(operations, results, strict=True):
+            operation.result = result
+            if isinstance(result, (KvError, AttemptFailed)):
+                endpoint_failed = endpoint_failed or _blames_endpoint(result)
+                if self._starts_over(operation, result):
+                    starting_over.append(operation)
+                elif self._may_retry(call, operation, result, self.endpoints[index]):
+                    undecided.append(operation)
+                    continue
+            elif operation.session is not None:
+                operation.session.used_at = now
+            operation.leave_session()
+        if endpoint_failed:
+            self._choice.failed(index, now)
+        else:
+            self._choice.responded(index)
+        return undecided
+
+    def _starts_over(self, operation: Operation, failure: Failure) -> bool:
+        """Rules 5 and 9. If `failure` rejects the name of a write, later writes avoid it. Returns whether this write
+        can do so too, and prepares it for that.
+        """
+        had_no_effect = operation.history is None or not operation.history.outcome_unknown
+        if operation.session is not None and isinstance(failure, (IdempotencyExpired, IdempotencyConflict)):
+            self._sessions.abandon(operation.session)
+            if isinstance(failure, IdempotencyExpired) and had_no_effect and not operation.started_over:
+                failure.outcome = "not_applied"
+                operation.started_over, operation.history = True, None
+                return True
+        elif names_are_full(failure):
+            self._names_full_until = self._pacing.now() + limits.RETRY_NAMES_S
+            if operation.naming is Naming.RANDOM_KEY and had_no_effect:
+                operation.naming, operation.random_key, operation.history = Naming.NONE, None, None
+                return True
+        return False
+
+    def _may_retry(self, call: Call, operation: Operation, failure: Failure, endpoint: str) -> bool:
+        """Rules 1 to 7. If the operation may not be retried, this sets its final error."""
+        if operation.history is None:
+            operation.history = History(self.endpoints, write=call.write, named=operation.naming is not Naming.NONE)
+        try:
+            operation.history.record(endpoint, failure)
+        except (KvError, LocalError) as final:
+            operation.result = final
+            return False
+        if operation.history.settled(failure) and not call.persistent:
+            operation.result = operation.history.final_error()
+            return False
+        return True
+
+    async def _pause(self, call: Call, rounds: int, retry_after_s: float, deadline: float) -> None:
+        """The pause between two rounds (rule 6), at most until the deadline."""
+        longest_s = limits.CLIENT_WATCH_BACKOFF_S_MAX if call.persistent else limits.RETRY_BACKOFF_S_MAX
+        ceiling_s = min(longest_s, limits.RETRY_BACKOFF_S_MIN * 2.0 ** min(rounds, 10))
+        pause_s = self._pacing.uniform(limits.RETRY_BACKOFF_S_MIN, ceiling_s)
+        if not call.persistent:  # which may have no deadline to cut a long Retry-After short
+            pause_s = max(pause_s, retry_after_s)
+        await self._pacing.sleep(max(0.0, min(pause_s, deadline - self._pacing.now())))
+
+
+def _blames_endpoint(failure: Failure) -> bool:
+    """Whether another endpoint might not fail in this way."""
+    if isinstance(failure, AttemptFailed):
+        return True
+    return failure.status >= 500 or (isinstance(failure, Overloaded) and not failure.names_full)
+
+
+def _retry_after_s(results: Sequence[object]) -> float:
+    return max((result.retry_after_s or 0.0 for result in results if isinstance(result, KvError)), default=0.0)
+
+
+def _give_up(operations: Sequence[Operation], error: KvError | None = None) -> None:
+    """Ends `operations` with the errors of their attempts, or with `error` if no attempt may have taken effect."""
+    for operation in operations:
+        history = operation.history
+        if history is not None and (error is None or history.outcome_unknown):
+            operation.result = history.final_error()
+        else:
+            operation.result = copy.copy(error)
