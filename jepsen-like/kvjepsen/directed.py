@@ -39,6 +39,7 @@ from kvjepsen.run.observer import NoNewLeader, Progress, in_thread, print_progre
 from kvjepsen.run.setup import SetupFailed, setting_up
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
+from kvstore.util.tasks import Tasks
 
 _STEP_S_MAX: Final = 20.0
 _OBSERVATION_TIME_S: Final = 1.5  # thirty heartbeats; a faulty leader commits at the first of them
@@ -126,7 +127,7 @@ class _Schedule:
     async def _replicate_to_one_follower(self, index: int) -> None:
         """Step (a): replicate a write to n2 only, then pause n2 and kill n1."""
         async with AsyncClient([self._url(_FIRST_NODE)], sessions=False, timeout_s=_STEP_S_MAX) as client:
-            writing = asyncio.create_task(client.put(_KEY, self._write))
+            writing = Tasks("directed scenario").start(client.put(_KEY, self._write), awaited=True)
             await self._wait_for_view(
                 _FIRST_NODE,
                 lambda view: _has_replicated(view, _SECOND_NODE, index),

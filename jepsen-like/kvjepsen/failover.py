@@ -26,6 +26,7 @@ from kvcluster.supervisor import Cluster, NotReady
 from kvjepsen.run.observer import in_thread
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError, NotFound
+from kvstore.util.tasks import Tasks
 
 Fault = Literal["kill", "pause"]
 
@@ -75,12 +76,12 @@ class Failover:
                 for url in endpoints
             ]
             admin_client = await stack.enter_async_context(AsyncClient(endpoints))
-            tasks = [
-                asyncio.create_task(self._write(clients[number % len(clients)], key)) for number, key in enumerate(keys)
-            ]
+            writers = Tasks("writers")
+            for number, key in enumerate(keys):
+                writers.start(self._write(clients[number % len(clients)], key))
             ordinary = await stack.enter_async_context(AsyncClient(endpoints))
             keys.append(f"{self._key_prefix}client".encode())
-            tasks.append(asyncio.create_task(self._client.write(ordinary, keys[-1])))
+            writers.start(self._client.write(ordinary, keys[-1]))
             try:
                 plan: tuple[tuple[Fault, int], ...] = (("kill", kills), ("pause", pauses))
                 for fault, rounds in plan:
@@ -89,9 +90,7 @@ class Failover:
                         self._progress(f"{fault} {number + 1} of {rounds}: {self.gaps_s[fault][-1] * 1000:.0f} ms")
                 await self._wait_caught_up(admin_client)
             finally:
-                for task in tasks:
-                    task.cancel()
-                await asyncio.gather(*tasks, return_exceptions=True)
+                await writers.stop()
             for key in keys:
                 with suppress(NotFound):
                     await admin_client.delete(key)

@@ -178,6 +178,7 @@ class SimCluster:
         self.time = VirtualTime()
         self.loop = SimLoop(self.time, name="outside")  # type: ignore[abstract]
         self.loop.on_error = self._record_error
+        self.tasks = Tasks("clients and faults", self.loop)  # a failure of one ends the simulation
         self.network = SimNetwork(self.time, self._rng("network"))
         self.invariants = Invariants()
         self.disks = {name: SimDisk(disk_bytes) for name in self.names}

@@ -21,6 +21,8 @@ RELEASE_0_12 = "091c97a"
 """0.12.0, whose journals have no end marker: level 9."""
 RELEASE_0_13 = "ec9eb46"
 """0.13.0: level 10."""
+RELEASE_0_14 = "24af68a"
+"""0.14.0, the last version with level 10."""
 
 
 def source_archive(commit: str) -> bytes:

@@ -98,7 +98,7 @@ def hints_dropped_when_sent() -> Iterator[None]:
 
     async def serve_early(self: Forwarder, peer: str, request: HintsRequest) -> LogIndex:
         if self._context.engine.leads:
-            self._context.loop.create_task(handle_quietly(self, peer, request))
+            self._tasks.start(handle_quietly(self, peer, request))
             return LogIndex(0)
         return await original(self, peer, request)
 

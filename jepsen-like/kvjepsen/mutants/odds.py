@@ -22,6 +22,7 @@ from kvstore.node.admission.feature_level import Announcements, FeatureLevel
 from kvstore.node.hinted.local_writes import LocalWrites
 from kvstore.node.store import NO_ENTRY, Pending, Written
 from kvstore.node.writes.writes import Writes
+from kvstore.util.tasks import Tasks
 
 _LEADER_WAIT_S: Final = 1.0
 
@@ -64,9 +65,9 @@ def level_one_needs_a_leader() -> Iterator[None]:
             else:
                 original(self, pending, ops, deadline)
 
-        waiting.add(context.loop.create_task(write_with_leader()))
+        waiting.start(write_with_leader())
 
-    waiting: set[Any] = set()
+    waiting = Tasks("mutant")
     with mock.patch.object(LocalWrites, "write_all", write_all):
         yield
 

@@ -22,6 +22,7 @@ from kvjepsen.overload.bystander import Bystander
 from kvjepsen.overload.operation import Job
 from kvjepsen.run.capabilities import Requirement
 from kvstore.errors import KvError, LocalError
+from kvstore.util.tasks import Tasks
 
 # These operations have caused elections before, so even a short run sends them.
 _FIRST_OPERATIONS: Final = ("http-watch-fanout", "redis-hash", "http-large-values", "etcd-watch-resume")
@@ -63,7 +64,7 @@ class Overload(Fault):
             if operation.link_mbit and context.links:
                 stack.push_async_callback(context.in_thread, faults.heal, context.cluster.topology)
                 await context.in_thread(faults.throttle, context.cluster.topology, None, operation.link_mbit)
-            stack.callback(asyncio.create_task(_keep_lease_alive(context, node.name)).cancel)
+            stack.enter_context(Tasks("overload")).start(_keep_lease_alive(context, node.name))
             target = Target(node.http, node.redis, node.etcd, context.access)
             bystander = Bystander(target, operation.wait_s_max)
             await stack.enter_async_context(bystander.watching())

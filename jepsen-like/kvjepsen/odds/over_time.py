@@ -25,6 +25,7 @@ from kvjepsen.odds.trials import (
 from kvjepsen.odds.write import WriteOutcome, write_with_retries
 from kvstore import availability
 from kvstore.util.plurals import plural
+from kvstore.util.tasks import Tasks
 
 FAULT: Final[Fault] = "kill"
 FAILOVER_LOSS_S_MAX: Final = 10.0
@@ -92,7 +93,7 @@ async def run_over_time(
     begun = loop.time()
     changes: list[NodeChange] = []
     probes: dict[str, list[Probe]] = {level: [] for level in LEVELS}
-    tasks = [loop.create_task(_apply_changes(cluster, draw_schedule(failure_model), changes, begun))]
+    jobs = [_apply_changes(cluster, draw_schedule(failure_model), changes, begun)]
     for position, level in enumerate(LEVELS):
         # Stagger the levels within the interval, so that their probes do not queue behind each other.
         first = position / len(LEVELS)
@@ -100,13 +101,12 @@ async def run_over_time(
             probe_settings.interval_s * (number + first)
             for number in range(int(failure_model.seconds / probe_settings.interval_s))
         ]
-        tasks.append(loop.create_task(_probe_level(cluster, level, start_times, probe_settings, probes[level], begun)))
+        jobs.append(_probe_level(cluster, level, start_times, probe_settings, probes[level], begun))
+    tasks = Tasks("trial")
     try:
-        await asyncio.gather(*tasks)
+        await asyncio.gather(*(tasks.start(job, awaited=True) for job in jobs))
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await tasks.stop()
     for name in sorted({change.node for change in changes if _is_down(change.node, changes)}):
         await cluster.restart(name)
     await wait_healthy(cluster)

@@ -9,11 +9,12 @@ waiting cannot fix.
 
 import asyncio
 import statistics
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Final, NamedTuple
 
 from kvjepsen.odds.results import Outcome
 from kvstore.errors import CannotConnect, ConnectionLost, KvError
+from kvstore.util.tasks import Tasks
 
 NEXT_NODE_AFTER_S: Final = 0.25
 CONNECTION_REFUSED: Final = "nobody_listens"
@@ -114,16 +115,17 @@ async def try_nodes(
 
 
 async def _try_each_node(
-    begin: Callable[[str], Awaitable[Attempt]], names: Sequence[str], next_node_after_s: float
+    begin: Callable[[str], Coroutine[None, None, Attempt]], names: Sequence[str], next_node_after_s: float
 ) -> list[Attempt]:
     """Try each node once, stopping at the first acknowledgement, which is then the last attempt in the list."""
+    attempts = Tasks("attempts")
     open_tasks: set[asyncio.Future[Attempt]] = set()
     ended: list[Attempt] = []
     waiting = list(names)
     try:
         while waiting or open_tasks:
             if waiting:
-                open_tasks.add(asyncio.ensure_future(begin(waiting.pop(0))))
+                open_tasks.add(attempts.start(begin(waiting.pop(0)), awaited=True))
             done, open_tasks = await asyncio.wait(
                 open_tasks, timeout=next_node_after_s if waiting else None, return_when=asyncio.FIRST_COMPLETED
             )
@@ -131,7 +133,5 @@ async def _try_each_node(
             if ended and ended[-1].outcome == "acknowledged":
                 break
     finally:
-        for task in open_tasks:
-            task.cancel()
-        await asyncio.gather(*open_tasks, return_exceptions=True)
+        await attempts.stop()
     return ended

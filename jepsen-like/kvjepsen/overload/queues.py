@@ -25,6 +25,7 @@ from kvjepsen.overload.operation import (
 )
 from kvjepsen.overload.redis import Subscriber, connect, connect_many, empty_database, pipeline
 from kvstore.redis.client import parsed
+from kvstore.util.tasks import Tasks
 
 _NEW_CONNECTIONS_PER_S: Final = 200
 _BURST_MESSAGES: Final = 10_000
@@ -51,8 +52,8 @@ async def _new_connections(target: Target, count: int) -> AsyncIterator[Run]:
         async def run() -> None:
             with ExitStack() as stack:
                 busy = await connect_many(target, count, stack)
-                visits = asyncio.create_task(run_concurrently(map(visit, range(count))))
-                stack.callback(visits.cancel)
+                tasks = stack.enter_context(Tasks("visits"))
+                visits = tasks.start(run_concurrently(map(visit, range(count))), awaited=True)
 
                 async def read(number: int) -> None:
                     while not visits.done():

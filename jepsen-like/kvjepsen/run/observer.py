@@ -14,6 +14,7 @@ from kvjepsen.records import Recorder
 from kvjepsen.run.access import NO_CREDENTIALS, Access
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
+from kvstore.util.tasks import Tasks
 
 Progress = Callable[[str], None]
 
@@ -167,7 +168,7 @@ T = TypeVar("T")
 
 async def in_thread(call: Callable[P, T], *arguments: P.args, **keywords: P.kwargs) -> T:
     """Like asyncio.to_thread, but waits for the call to finish even if cancelled."""
-    task = asyncio.ensure_future(asyncio.to_thread(call, *arguments, **keywords))
+    task = Tasks("thread").start(asyncio.to_thread(call, *arguments, **keywords), awaited=True)
     try:
         return await asyncio.shield(task)
     except asyncio.CancelledError:

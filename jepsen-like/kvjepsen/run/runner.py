@@ -40,6 +40,7 @@ from kvstore import __version__
 from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.errors import KvError, LocalError
 from kvstore.util.install_hints import install_command
+from kvstore.util.tasks import Tasks
 
 # One run: load, faults, healing, final reads and checks. It writes:
 #
@@ -350,6 +351,7 @@ class _PhaseRunner:
         self._log = log
         self._stop = asyncio.Event()
         self._finished = asyncio.Event()
+        self._tasks = Tasks("run")
         self._outcomes = OutcomeCounter()
         self._recorder = Recorder(sink, on_line=self._outcomes.add)
         self._connectivity = connectivity
@@ -386,11 +388,11 @@ class _PhaseRunner:
             rate_hz = self._plan.rate_hz / len(self._plan.workloads)
             self._workloads = [WORKLOADS[name](self._workload_context, rate_hz) for name in self._plan.workloads]
             tasks = [
-                asyncio.create_task(self._observer.run(self._finished)),
-                asyncio.create_task(self._report_status()),
+                self._tasks.start(self._observer.run(self._finished), awaited=True),
+                self._tasks.start(self._report_status(), awaited=True),
             ]
             stack.push_async_callback(self._stop_tasks, tasks)
-            load = [asyncio.create_task(workload.run()) for workload in self._workloads]
+            load = [self._tasks.start(workload.run(), awaited=True) for workload in self._workloads]
             stack.push_async_callback(self._stop_tasks, load)
             try:
                 await self._run_phases(faults, load)
@@ -425,7 +427,7 @@ class _PhaseRunner:
         await self._run_phase("before", quiet_s, load)
         if self._nemesis is not None:
             stop_nemesis = asyncio.Event()
-            nemesis_task = asyncio.create_task(self._nemesis.run(faults, _BETWEEN_FAULTS_S, stop_nemesis))
+            nemesis_task = self._tasks.start(self._nemesis.run(faults, _BETWEEN_FAULTS_S, stop_nemesis), awaited=True)
             await self._run_phase("faults", self._plan.seconds - 2 * quiet_s, [*load, nemesis_task])
             while self._nemesis.counts.total() < self._faults_min and not any(
                 task.done() for task in [*load, nemesis_task]

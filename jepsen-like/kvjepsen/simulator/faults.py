@@ -39,6 +39,7 @@ from kvstore.testing import SimCluster
 from kvstore.testing.busy_reporter import LongTurn
 from kvstore.testing.cluster import PORT
 from kvstore.testing.disk import SimDisk
+from kvstore.util.tasks import Tasks
 
 DISK_COPY_INTERVAL_S: Final = 0.1
 _CATCH_UP_POLL_S: Final = 0.01
@@ -65,7 +66,7 @@ class SimNemesis:
         self.total = 0
         self.started = set(members)
         self._down: dict[str, int] = dict.fromkeys(cluster.names, 0)
-        self._admin: list[asyncio.Task[None]] = []
+        self._admin = Tasks("administration", cluster.loop)
         self._blocks: dict[tuple[str, str], int] = {}
         self._slow = 0
         self.clocks = ClockJumps(cluster)
@@ -224,7 +225,7 @@ class SimNemesis:
         await try_write(cluster, successor, commands.close_session(0))
 
     def _start_outage(self, fault: Fault) -> None:
-        self._admin.append(self.cluster.loop.create_task(self._outage_after_election(fault)))
+        self._admin.start(self._outage_after_election(fault))
 
     def _hold_level(self, fault: Fault) -> None:
         self.cluster.feature_levels_max[fault.nodes[0]] = fault.amount
@@ -335,9 +336,7 @@ class SimNemesis:
     # -- members
 
     def _start_membership_change(self, fault: Fault) -> None:
-        self._admin.append(
-            self.cluster.loop.create_task(_MEMBERSHIP_CHANGES[fault.kind](self, *fault.nodes, fault.until_s))
-        )
+        self._admin.start(_MEMBERSHIP_CHANGES[fault.kind](self, *fault.nodes, fault.until_s))
 
     async def change_members(self, via: str, request: Callable[[Node], Any], until_s: float) -> bool:
         """Send a membership change to node `via`, retrying until `until_s`. Return whether it was acknowledged."""
@@ -386,8 +385,7 @@ class SimNemesis:
         """Heal all faults."""
         cluster = self.cluster
         cluster.note("-- everything heals")
-        for task in self._admin:
-            task.cancel()
+        self._admin.cancel()
         cluster.network.heal_all()
         cluster.network.spike_chance = 0.0
         for name in cluster.names:

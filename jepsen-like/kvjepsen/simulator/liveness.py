@@ -33,6 +33,7 @@ from kvstore.model.streams import pack_fields
 from kvstore.model.transactions import transaction
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import SIM_SEGMENT_BYTES, SimNode
+from kvstore.util.tasks import Tasks
 
 ADMIT_S: Final = 5.0
 SERVE_S: Final = 6.0
@@ -97,18 +98,16 @@ class LivenessChecks:
         while any(process.ended for process in self._cluster.processes.values()) and time.now < until_s:
             await asyncio.sleep(_RETRY_S)  # a graceful shutdown can outlast its fault
         nodes = {name: _Observations(time.now, time.now) for name in self._schedule.nodes}
-        tasks = [asyncio.create_task(self._write_every_kind(name, seen)) for name, seen in nodes.items()]
-        if any(fault.kind == STAYS_FULL for fault in gray):
-            tasks.append(asyncio.create_task(self._use_up_reserves()))
-        while time.now < until_s - _READ_INTERVAL_S:
-            tasks += [asyncio.create_task(self._probe(name, seen)) for name, seen in nodes.items()]
-            await asyncio.sleep(_READ_INTERVAL_S)
-            for task in [task for task in tasks if task.done()]:
-                tasks.remove(task)
-                task.result()
-            self._check_majority_serves(nodes)
-        for task in tasks:
-            task.cancel()
+        with Tasks("liveness probes") as tasks:
+            for name, seen in nodes.items():
+                tasks.start(self._write_every_kind(name, seen))
+            if any(fault.kind == STAYS_FULL for fault in gray):
+                tasks.start(self._use_up_reserves())
+            while time.now < until_s - _READ_INTERVAL_S:
+                for name, seen in nodes.items():
+                    tasks.start(self._probe(name, seen))
+                await asyncio.sleep(_READ_INTERVAL_S)
+                self._check_majority_serves(nodes)
 
     # -- rules 1 and 2
 
@@ -117,7 +116,7 @@ class LivenessChecks:
         time = self._cluster.time
         sent_s = time.now
         self.probes += 1
-        read = asyncio.create_task(self._read(name, seen))
+        read = self._cluster.tasks.start(self._read(name, seen))
         try:
             await asyncio.wait([read], timeout=_PROMPT_S)
             if seen.current_at_s < sent_s:

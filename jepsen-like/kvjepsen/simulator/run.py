@@ -229,8 +229,8 @@ class Run:
         self.faults.schedule(self.schedule.faults)
         cluster.start_all()
         sets_clocks = any(fault.kind == SET_CLOCK for fault in self.schedule.faults)
-        preparing = cluster.loop.create_task(self.faults.clocks.prepare()) if sets_clocks else None
-        expiring = cluster.loop.create_task(self.expiry.run()) if self.schedule.expiry else None
+        preparing = cluster.tasks.start(self.faults.clocks.prepare()) if sets_clocks else None
+        expiring = cluster.tasks.start(self.expiry.run()) if self.schedule.expiry else None
         self.redis.start()
         workloads = [self.clients.run(), self.liveness.run()]
         eviction = EvictionWorkload(cluster, self.schedule.seed)
@@ -238,7 +238,7 @@ class Run:
             workloads += [CacheWorkload(cluster, self.clients, self.schedule.seed).run(), eviction.run()]
         if self.schedule.order:
             workloads += [client.run() for client in self._order_clients]
-        cluster.run(asyncio.gather(*map(cluster.loop.create_task, workloads)), timeout_s=600.0)
+        cluster.run(asyncio.gather(*map(cluster.tasks.start, workloads)), timeout_s=600.0)
         if preparing is not None:
             preparing.cancel()
         last = max((fault.until_s for fault in self.schedule.faults), default=0.0)

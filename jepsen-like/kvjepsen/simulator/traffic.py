@@ -71,6 +71,7 @@ from kvjepsen.simulator.loaded_hosts import (
 from kvjepsen.simulator.run import Result
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
+from kvstore.util.tasks import Tasks
 
 _SCALING_POLICY: Final = ScalingPolicy(2, 10, response_time_threshold_ms=1000)
 _REPLICA_COUNT: Final = 4
@@ -395,10 +396,11 @@ def _no_verdict() -> Any:
 
 def _firewall_closes_after_start() -> Any:
     """A process starts while its port is still being closed."""
-    before_start, pending = Firewall.before_start, []
+    before_start = Firewall.before_start
+    pending = Tasks("mutant")
 
     async def without_waiting(*arguments: Any) -> None:
-        pending.append(asyncio.create_task(before_start(*arguments)))
+        pending.start(before_start(*arguments))
         await asyncio.sleep(0)
 
     return mock.patch.object(Firewall, "before_start", without_waiting)

@@ -83,8 +83,7 @@ class WorkersRun(Run):
         for _ in range(rng.randint(4, 14)):
             duration_s = limits.WORKER_SILENCE_S_MAX + 1 if rng.random() < 0.05 else rng.uniform(0.02, 1.2)
             cluster.loop.call_later(rng.uniform(0.5, _FAULT_PHASE_S), self._inject, rng.choice(_FAULTS), duration_s)
-        watching = cluster.loop.create_task(self._watch())
-        watching.add_done_callback(lambda task: task.result())
+        cluster.tasks.start(self._watch())
         super()._execute_plan()
         cluster.run(self._check_watch(), timeout_s=HEAL_S_MAX)
         cluster.run(self._check_permissions(), timeout_s=2 * HEAL_S_MAX)

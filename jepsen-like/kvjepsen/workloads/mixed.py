@@ -15,6 +15,7 @@ from kvjepsen.workloads.workload import (
     WorkloadContext,
     check_linearizability,
 )
+from kvstore.util.tasks import Tasks
 
 _KEY_COUNT: Final = 60
 _SHARD_COUNT: Final = 12
@@ -82,7 +83,7 @@ class Mixed(Workload):
             (Worker(self.context, worker.name, worker.node, worker.client, worker.rng), key)
             for key in self._shard_keys(generation, shard)
         ]
-        pending = asyncio.ensure_future(worker.client.range(prefix=prefix, timeout_s=READ_S_MAX))
+        pending = Tasks("range read").start(worker.client.range(prefix=prefix, timeout_s=READ_S_MAX), awaited=True)
 
         async def read_key(reader: Worker, key: str) -> None:
             async def fetch() -> object:

@@ -30,6 +30,7 @@ from kvjepsen.workloads.workload import (
 from kvstore.client import AsyncClient
 from kvstore.client.txn import Delete, Put, Step
 from kvstore.errors import Compacted, KvError, LocalError
+from kvstore.util.tasks import Tasks
 
 _HISTORY_KEY: Final = "watch/changes"
 _KEYS: Final = [f"watch/key/{number}" for number in range(40)]
@@ -137,13 +138,13 @@ class Watchers(Workload):
                 revision = (await client.range(prefix=_PREFIX, limit=1)).revision
                 for watcher in self._watchers:
                     watcher.start = revision + 1
-        following = [asyncio.create_task(watcher.follow()) for watcher in self._watchers]
+        following = Tasks("watchers")
+        for watcher in self._watchers:
+            following.start(watcher.follow())
         try:
             await super().run()
         finally:
-            for task in following:
-                task.cancel()
-            await asyncio.gather(*following, return_exceptions=True)
+            await following.stop()
 
     async def run_operation(self, worker: Worker) -> None:
         rng = worker.rng

@@ -35,6 +35,7 @@ from tests.support.releases import (
     RELEASE_0_11,
     RELEASE_0_12,
     RELEASE_0_13,
+    RELEASE_0_14,
     unpack_source,
 )
 from tests.support.steady import STEADY, eventually, wait_for
@@ -273,7 +274,9 @@ def test_collections_are_refused_until_every_node_knows_them(tmp_path: Path, whe
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("wheels", [RELEASE_0_10, RELEASE_0_11, RELEASE_0_12, RELEASE_0_13], indirect=True)
+@pytest.mark.parametrize(
+    "wheels", [RELEASE_0_10, RELEASE_0_11, RELEASE_0_12, RELEASE_0_13, RELEASE_0_14], indirect=True
+)
 @pytest.mark.parametrize("leader", ["n1", "n2"], ids=["new leader", "old leader"])
 def test_large_writes_snapshots_and_removals_work_between_versions(
     tmp_path: Path, wheels: tuple[str, str], leader: str
@@ -490,9 +493,9 @@ class MixedLoad:
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("wheels", "old_level"),
-    [(RELEASE_0_11, 8), (RELEASE_0_12, 9), (RELEASE_0_13, 10)],
+    [(RELEASE_0_11, 8), (RELEASE_0_12, 9), (RELEASE_0_13, 10), (RELEASE_0_14, 10)],
     indirect=["wheels"],
-    ids=["0.11.0", "0.12.0", "0.13.0"],
+    ids=["0.11.0", "0.12.0", "0.13.0", "0.14.0"],
 )
 @pytest.mark.parametrize("holds", [False, True], ids=["without a hold", "with a hold and back"])
 async def test_a_recent_release_is_upgraded_under_load(

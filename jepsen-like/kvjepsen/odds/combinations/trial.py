@@ -9,12 +9,11 @@
 """
 
 import asyncio
-from collections.abc import Coroutine
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import count, pairwise
-from typing import Any, Final
+from typing import Final
 
 from kvjepsen.odds.combinations import plan
 from kvjepsen.odds.combinations.faults import SEGMENT_BYTES, inject, use_up_segments
@@ -95,7 +94,6 @@ class _Trial:
         self._newest_key = b""  # of the last write that a majority has acknowledged
         self._clients_began_s = 0.0
         self._not_ready_s = [0.0] * combination.n  # when each node last said that it is not ready
-        self._tasks: list[asyncio.Task[Any]] = []
         self.is_set_up = False
         self.result = Result(combination.id, {}, [])
 
@@ -108,7 +106,7 @@ class _Trial:
         await self._wait_until_all_serve()
         self.is_set_up = True
         self._names.sort(key=lambda name: name != self._cluster.leader())
-        clients = asyncio.create_task(self._run_clients())
+        clients = self._cluster.tasks.start(self._run_clients())
 
         watch_s = WATCH_S if self._has_working_majority else SHORT_WATCH_S
         await self._inject_faults(watch_s)
@@ -129,17 +127,11 @@ class _Trial:
             self.report(f"the cluster has not recovered {RECOVERY_S_MAX:g} s after healing")
         else:
             self._check_contents()
-        for task in self._tasks:
-            if task.done():
-                task.result()  # an unexpected error must not pass for a request without an answer
 
     def _node(self, node: int) -> SimNode:
         running = self._cluster.node(self._names[node])
         assert running is not None
         return running
-
-    def _start(self, work: Coroutine[Any, Any, Any]) -> None:
-        self._tasks.append(asyncio.create_task(work))
 
     # -- faults
 
@@ -161,7 +153,7 @@ class _Trial:
         if fault.kind in (plan.KILLED, plan.FROZEN):
             self._running.remove(fault.nodes[0])
         elif fault.kind == plan.FULL:
-            self._start(use_up_segments(self._cluster, self._names[0]))
+            self._cluster.tasks.start(use_up_segments(self._cluster, self._names[0]))
 
     def _heal(self) -> None:
         cluster = self._cluster
@@ -192,11 +184,11 @@ class _Trial:
             round_number, node = divmod(turn, n)
             if node in self._running:
                 self._check_readiness(node)
-                self._start(self._read(node))
-                self._start(self._write(node, "quorum"))
+                self._cluster.tasks.start(self._read(node))
+                self._cluster.tasks.start(self._write(node, "quorum"))
                 if node == round_number % n:
-                    self._start(self._write(node, "all"))
-                    self._start(self._write(node, "one"))
+                    self._cluster.tasks.start(self._write(node, "all"))
+                    self._cluster.tasks.start(self._write(node, "one"))
             await asyncio.sleep(_ROUND_S / n)
 
     async def _write(self, node: int, level: str) -> bool:

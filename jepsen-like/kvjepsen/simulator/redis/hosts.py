@@ -137,7 +137,7 @@ class RedisHosts:
         )
         server.listener.listens_elsewhere(address)
         self.running[process.loop] = Host(process, node, server)
-        process.loop.create_task(server.start()).add_done_callback(lambda task: task.result())
+        process.tasks.start(server.start())
         return f"{process.name}:{PORT}"
 
     async def stop(self, process: SimProcess) -> None:

@@ -22,6 +22,7 @@ from kvjepsen.simulator.redis.workload import Workload
 from kvstore import limits
 from kvstore.storage.entry import LogEntry
 from kvstore.testing import SimCluster
+from kvstore.util.tasks import Tasks
 
 WORKLOADS: Final[dict[str, type[Workload]]] = {
     "linearizable": LinearizableWorkload,
@@ -51,7 +52,7 @@ class RedisRun:
         self._cluster = cluster
         self.hosts = RedisHosts(cluster)
         self.workloads = [WORKLOADS[name](self.hosts, random.Random(f"{cluster.seed} redis {name}")) for name in names]
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = Tasks("Redis clients", cluster.loop)
         if names:
             cluster.redis = self.hosts
 
@@ -64,14 +65,12 @@ class RedisRun:
 
     def start(self) -> None:
         """Start the clients."""
-        self._tasks = [self._cluster.loop.create_task(workload.run()) for workload in self.workloads]
-        for task in self._tasks:
-            task.add_done_callback(lambda done: done.result())
+        for workload in self.workloads:
+            self._tasks.start(workload.run())
 
     async def wait(self) -> None:
         """Wait until the clients have ended, and no server is shutting down any more."""
-        for task in self._tasks:
-            await task
+        await self._tasks.wait()
         while any(host.stopping for host in self.hosts.running.values()):
             await asyncio.sleep(_POLL_S)
 
