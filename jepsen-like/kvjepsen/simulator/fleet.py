@@ -177,7 +177,7 @@ class Hosts:
 
     def run_in_loop(self, loop: SimLoop, work: Coroutine[Any, Any, Any]) -> Any:
         """Runs the simulation until `work` completes on `loop`."""
-        task = loop.create_task(work)
+        task = loop.as_future(work)
         self.cluster.time.run(lambda: task.done() or self.cluster.error is not None, self.now_s + _STEP_S_MAX)
         if self.cluster.error is not None:
             raise self.cluster.error
