@@ -25,7 +25,7 @@ from kvstore.node.admission.proposals import Proposals
 from kvstore.node.admission.quota import Quota
 from kvstore.node.admission.revision_base import RevisionBase
 from kvstore.node.applied import AppliedState
-from kvstore.node.base.alarms import FORMER_MEMBER, Alarms
+from kvstore.node.base.alarms import DIVERGENCE, FORMER_MEMBER, Alarms
 from kvstore.node.base.calls import Calls
 from kvstore.node.base.context import NodeContext
 from kvstore.node.base.directory import Bootstrap, DataDirectory, first_configuration
@@ -39,6 +39,7 @@ from kvstore.node.datatypes.streams import check_claim_bound
 from kvstore.node.gossip.subscriber_reports import SubscriberReports
 from kvstore.node.gossip.token_gossip import TokenGossip
 from kvstore.node.health.commit_watchdog import CommitWatchdog
+from kvstore.node.health.divergence import DivergenceCheck
 from kvstore.node.health.health import Health, join_instructions
 from kvstore.node.health.low_memory import LowMemory
 from kvstore.node.health.overdue_syncs import OverdueSyncs
@@ -363,6 +364,11 @@ class Node(AppliedState):
         self._disk_recovery = DiskRecovery(loop, engine, self._proposals, opened.snapshots, self.compaction, self)
         self._snapshot_repair = SnapshotRepair(context, opened.snapshots, self.compaction, offload, self.alarms)
         self.backups = Backups(context, self.compaction, self._snapshot_repair, offload, reads.catch_up)
+
+        # Last, because a fence acts on the services above.
+        digests = self._overview.digests
+        self.divergence = DivergenceCheck(context, opened, digests, self.health, self._retirement, self.failed)
+        self.divergence.restore_fence()
 
     # -- start and stop
 
@@ -690,6 +696,7 @@ class Node(AppliedState):
         configuration = self.engine.configuration
         self._status.members_changed(configuration)
         self.trace.note("members", names=list(configuration.names), voters=list(configuration.voters))
+        self.alarms.clear_except(DIVERGENCE, {self.name, *configuration.names})  # a successor may reuse the name
         self._on_members(configuration)
         for subscriber in self._subscribers:
             subscriber.on_consensus_changed()
@@ -723,7 +730,7 @@ class Node(AppliedState):
     def failed(self, error: Exception) -> None:
         """Handle a fatal error of the Raft engine or of the storage, usually by stopping the node.
 
-        If the error is that this node's log has diverged, the process keeps running but refuses requests. A restart
+        If the error is that this node has diverged, the process keeps running but refuses requests. A restart
         would not help, and a running node can report what happened.
         """
         self._has_failed = True

@@ -46,7 +46,7 @@ COMPARE_EVERY_S: Final = 15.0
 
 class Monitor:
     """Periodic checks for conditions that no request would reveal: stored data near its bound, an expired certificate,
-    the node's removal, members that are stuck or distant, and on the leader replicas that differ.
+    the node's removal, members that are stuck or distant, and replicas that differ.
     """
 
     def __init__(self, node: Node, loop: asyncio.AbstractEventLoop, tls: CertificateReloader | None = None) -> None:
@@ -55,8 +55,7 @@ class Monitor:
         self._tls = tls
         self._timer: asyncio.TimerHandle | None = None
         self._tasks = Tasks("monitoring", loop)
-        self._peer_check: asyncio.Task[None] | None = None
-        self._peer_poll: asyncio.Task[None] | None = None
+        self._latest_runs: dict[Callable[[], object], asyncio.Task[None]] = {}
         self._compared_s = loop.time()
 
     def start(self) -> None:
@@ -65,9 +64,9 @@ class Monitor:
 
     def close(self) -> None:
         """Stop."""
-        for running in (self._timer, self._peer_check, self._peer_poll):
-            if running is not None:
-                running.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
+        self._tasks.cancel()
 
     def _check(self) -> None:
         self.start()
@@ -75,10 +74,9 @@ class Monitor:
         update_database_alarms(self._node.alarms, self._node.name, self._node.machine.database_usage())
         if self._tls is not None:
             self._check_certificate(self._tls.contexts.expires_s)
-        if self._peer_check is None or self._peer_check.done():
-            self._peer_check = self._tasks.start(self._check_peers())
-        if self._peer_poll is None or self._peer_poll.done():
-            self._peer_poll = self._tasks.start(self._node.peer_poll.run_once())
+        for check in (self._check_peers, self._node.peer_poll.run_once, self._node.divergence.run_once):
+            if check not in self._latest_runs or self._latest_runs[check].done():
+                self._latest_runs[check] = self._tasks.start(check())
 
     def _check_certificate(self, expires_s: float) -> None:
         name, alarms = self._node.name, self._node.alarms

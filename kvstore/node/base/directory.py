@@ -8,6 +8,7 @@ journal/          segments of the log
 intents/          the hint log: segments of this node's own writes at level ONE
 snapshots/        the latest snapshot
 fenced-by-*, unfenced-from-*  see kvstore.node.lineage
+diverged-at-*     see kvstore.node.health.divergence
 initial_data_bytes  the size of the data at the first start with a bound (kvstore.runtime.memory)
 """
 
@@ -84,6 +85,8 @@ class DataDirectory(NamedTuple):
     snapshots: SnapshotStore
     machine: Machine
     hints: Journal
+    disk: Disk
+    path: str
     vault: Vault = NO_KEYS
 
 
@@ -173,7 +176,7 @@ def open_directory(
     )
     if not journal_exists or (identity, initial) != stored:
         write_identity(disk, directory, identity, initial, journal_exists=True)
-    return DataDirectory(identity, initial, journal, snapshots, machine, hints, vault)
+    return DataDirectory(identity, initial, journal, snapshots, machine, hints, disk, directory, vault)
 
 
 def has_identity(disk: Disk, directory: str) -> bool:

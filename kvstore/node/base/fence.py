@@ -1,8 +1,9 @@
 """The fence keeps a node from serving its data directory. Clients are then sent to another node, and an alarm gives the
 reason. There are four reasons:
 
-- It has committed entries that the cluster has not (rule R12 of `kvstore.raft.rules`): the others continued without
-  it, from an older copy of a directory. Its data is kept for inspection but not served, until the member is replaced.
+- It has diverged: it has committed entries that the cluster has not (rule R12 of `kvstore.raft.rules`), or its data
+  differs from a majority's (`kvstore.node.health.divergence`). The data is kept for inspection but not served, until
+  the member is replaced.
 - A copy of its directory was started later, and peers that are connected to that process refuse this one. The fence
   lasts as long as they refuse it.
 - It was removed from the cluster (`kvstore.node.membership.removal`), until it is added again.
@@ -23,8 +24,8 @@ log = structlog.get_logger()
 
 
 DIVERGENCE_ADVICE: Final = (
-    "Acknowledged writes may be lost: a data directory was put back from an older copy. This node no longer serves "
-    "requests. Keep its directory, and replace the member: docs/runbooks/diverged-member.md"
+    "This node no longer serves requests, and may hold acknowledged writes that the cluster lacks. "
+    "Keep its directory, and replace the member: docs/runbooks/diverged-member.md"
 )
 
 
@@ -62,9 +63,10 @@ class Fence:
             raise refusal
 
     def on_diverged(self, detail: str) -> None:
-        """Fence this node and raise an alarm, because its committed log differs from the cluster's."""
+        """Fence this node and raise an alarm, because its committed log or its data differs from the cluster's."""
         self._diverged = detail
         self._update_reason()
+        self._alarms.clear_except(DIVERGENCE, [self._name])  # it has judged the others by its own data
         self._alarms.set(Alarm(DIVERGENCE, self._name, detail))
         log.error("diverged", node=self._name, problem=detail, advice=DIVERGENCE_ADVICE)
 
