@@ -5,6 +5,9 @@ so it must not come from a member that is new, lags or is cut off. A backup gets
 has been verified: `<cluster id>-<node>-<log index>-<UTC time>.kvsnap`. Files with other names are never touched. No
 backup is written while nothing has been applied since the last one. A failure raises an alarm and is retried.
 
+Backups are ordered by their time, because the log index starts again when a cluster is rebuilt. The clock can go back
+too, so the backup that this process wrote last always counts as the newest, and those with a later time as the oldest.
+
 The directory may be on a network file system that stops responding. So all file operations on it run in a dedicated
 thread, which cannot block the event loop, snapshots or the exit of the process.
 """
@@ -48,6 +51,14 @@ class Schedule(NamedTuple):
     every_s: float
     keep: int
     keep_daily: int = 0
+
+
+class _BackupFile(NamedTuple):
+    """A finished backup. `moment` is its time in _TIME_FORMAT, which sorts chronologically."""
+
+    moment: str
+    log_index: int
+    name: str
 
 
 class _DaemonWorker:
@@ -106,6 +117,7 @@ class ScheduledBackups:
         self._pattern = re.compile(re.escape(self._stem) + r"([0-9]{20})-([0-9]{8}T[0-9]{6}Z)" + re.escape(_SUFFIX))
         self._worker = _DaemonWorker()
         self._tasks = Tasks("scheduled backups", loop, essential=True)
+        self._newest: _BackupFile | None = None
         self.made_total = 0
         self.failed_total = 0
         self.last_s = 0.0
@@ -165,17 +177,19 @@ class ScheduledBackups:
         backup = await self._backups.take(Level.ONE, limits.TIMEOUT_MS_MAX / 1000)
         try:
             existing = await self._in_thread(self._list_backups)
-            if not existing or existing[-1][0] != backup.index:
-                await self._write(backup)
+            # A file of an earlier process can have the same index, and yet hold the data of a former cluster.
+            if self._newest is None or self._newest.log_index != backup.index or self._newest not in existing:
+                self._newest = await self._write(backup)
                 self.made_total += 1
         finally:
             backup.close()
         self.last_s = self._wall_ms() / 1000
-        await self._in_thread(self._remove_oldest_backups)
+        await self._in_thread(partial(self._remove_oldest_backups, self._newest))
 
-    async def _write(self, backup: Backup) -> None:
-        moment = datetime.fromtimestamp(self._wall_ms() / 1000, UTC).strftime(_TIME_FORMAT)
-        path = self._path(f"{self._stem}{backup.index:020d}-{moment}{_SUFFIX}")
+    async def _write(self, backup: Backup) -> _BackupFile:
+        moment = self._now()
+        name = f"{self._stem}{backup.index:020d}-{moment}{_SUFFIX}"
+        path = self._path(name)
         file = await self._in_thread(partial(self._disk.open, path + _PARTIAL_SUFFIX, create=True))
         try:
             offset = 0
@@ -186,6 +200,10 @@ class ScheduledBackups:
         finally:
             self._worker.submit(partial(self._clean_up, file, path + _PARTIAL_SUFFIX))
         log.info("backup", path=path, bytes=backup.size)
+        return _BackupFile(moment, backup.index, name)
+
+    def _now(self) -> str:
+        return datetime.fromtimestamp(self._wall_ms() / 1000, UTC).strftime(_TIME_FORMAT)
 
     def _path(self, name: str) -> str:
         return os.path.join(self.schedule.directory, name)
@@ -200,16 +218,18 @@ class ScheduledBackups:
         for name in self._disk.list(self.schedule.directory):
             if name.startswith(self._stem) and name.endswith(_SUFFIX + _PARTIAL_SUFFIX):
                 self._disk.remove(self._path(name))
-        existing = self._list_backups()
-        return datetime.strptime(existing[-1][1], _TIME_FORMAT).replace(tzinfo=UTC).timestamp() if existing else 0.0
+        now = self._now()
+        past = [each.moment for each in self._list_backups() if each.moment <= now]
+        return datetime.strptime(past[-1], _TIME_FORMAT).replace(tzinfo=UTC).timestamp() if past else 0.0
 
-    def _list_backups(self) -> list[tuple[int, str, str]]:
-        """(log index, time, name) of this node's backups, sorted."""
+    def _list_backups(self) -> list[_BackupFile]:
+        """This node's backups, sorted by time."""
         matches = (self._pattern.fullmatch(name) for name in self._disk.list(self.schedule.directory))
-        return sorted((int(match[1]), match[2], match[0]) for match in matches if match)
+        return sorted(_BackupFile(match[2], int(match[1]), match[0]) for match in matches if match)
 
     def _verify_and_rename(self, file: File, path: str) -> None:
         file.sync()
+        # The node has read back or loaded the snapshot. The checksums show that this is an exact copy of it.
         check_snapshot(self._disk, path + _PARTIAL_SUFFIX, self._vault)
         self._disk.rename(path + _PARTIAL_SUFFIX, path)
         self._disk.sync_dir(self.schedule.directory)
@@ -219,10 +239,13 @@ class ScheduledBackups:
         if self._disk.exists(partial_path):
             self._disk.remove(partial_path)
 
-    def _remove_oldest_backups(self) -> None:
-        backups, days = self._list_backups(), self.schedule.keep_daily
+    def _remove_oldest_backups(self, newest: _BackupFile) -> None:
+        others, days = self._list_backups(), self.schedule.keep_daily
+        from_the_future = [each for each in others if each.moment > newest.moment]
+        earlier = [each for each in others if each.moment <= newest.moment and each != newest]
+        backups = [*from_the_future, *earlier, newest]
         first_of_day: dict[str, str] = {}
-        for _, moment, name in backups:
+        for moment, _, name in backups:
             first_of_day.setdefault(moment.partition("T")[0], name)
         # One more for the current day, so that the oldest is a full `days` old.
         daily = set([*first_of_day.values()][-days - 1 :] if days else ())

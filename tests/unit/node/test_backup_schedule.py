@@ -4,6 +4,7 @@ import asyncio
 import threading
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -15,6 +16,7 @@ from kvstore.testing.disk import SimDisk
 from tests.support.servers.memory_store import MemoryBackup
 from tests.support.steady import eventually
 from tests.support.store.backups import busy_machine, write_backup
+from tests.support.store.machines import new_machine
 
 NOW_MS = 1_700_000_000_000
 
@@ -29,7 +31,7 @@ class ObservedAlarms(Alarms):
         self.raised.set()
 
 
-def start(directory, take, disk=None, every_s=3_600.0, keep_daily=0, not_ready=lambda: None):
+def start(directory, take, disk=None, every_s=3_600.0, keep_daily=0, not_ready=lambda: None, now_ms=NOW_MS):
     alarms = ObservedAlarms()
     scheduled = ScheduledBackups(
         loop=asyncio.get_running_loop(),
@@ -39,7 +41,7 @@ def start(directory, take, disk=None, every_s=3_600.0, keep_daily=0, not_ready=l
         node="n1",
         backups=SimpleNamespace(take=take),
         alarms=alarms,
-        wall_ms=lambda: NOW_MS,
+        wall_ms=lambda: now_ms,
         not_ready=not_ready,
     )
     scheduled.start()
@@ -121,21 +123,21 @@ async def test_a_blocked_directory_raises_the_alarm_and_does_not_block_the_stop(
 
 
 async def test_an_idle_store_waits_a_whole_interval_between_checks(tmp_path, monkeypatch):
-    (tmp_path / f"c-n1-{7:020d}-20200101T000000Z.kvsnap").touch()
+    data = Path(write_backup(new_machine(), tmp_path)).read_bytes()
     pauses = asyncio.Queue()
 
     async def sleep(seconds):
         pauses.put_nowait(seconds)
 
     async def take(_level, _timeout_s):
-        return SimpleNamespace(index=7, close=lambda: None)
+        return MemoryBackup(data)
 
     monkeypatch.setattr(asyncio, "sleep", sleep)
     scheduled, _ = start(tmp_path, take)
     async with asyncio.timeout(60):
         assert [await pauses.get() for _ in range(3)] == [0, 3_600, 3_600]
     await scheduled.close()
-    assert (scheduled.made_total, scheduled.last_s) == (0, NOW_MS / 1000)
+    assert (scheduled.made_total, scheduled.last_s) == (1, NOW_MS / 1000)
 
 
 async def test_no_backup_is_taken_until_the_member_has_caught_up(tmp_path, monkeypatch):
@@ -159,7 +161,7 @@ async def test_first_backup_of_each_day_outlives_the_newest(tmp_path, keep_daily
     for day in range(1, 11):
         for hour in range(24):
             (tmp_path / f"c-n1-{24 * day + hour:020d}-202001{day:02}T{hour:02}0000Z.kvsnap").touch()
-            scheduled._remove_oldest_backups()
+            scheduled._remove_oldest_backups(scheduled._list_backups()[-1])
     kept = [path.stem[-10:-5] for path in sorted(tmp_path.iterdir())]
     assert kept == [*(f"{day:02}T00" for day in days), "10T21", "10T22", "10T23"]
 
@@ -174,3 +176,18 @@ async def test_restart_continues_from_the_newest_backup_and_removes_only_its_own
     await scheduled.close()
     assert scheduled.last_s == 2 * 86_400
     assert sorted(path.name for path in tmp_path.iterdir()) == kept
+
+
+@pytest.mark.parametrize("former_index", [1, 7, 900], ids=["lower index", "same index", "higher index"])
+@pytest.mark.parametrize("former_year", [2020, 2040], ids=["steady clock", "clock set back"])
+async def test_new_backups_replace_former_ones_whatever_their_index_and_time(tmp_path, former_index, former_year):
+    data = Path(write_backup(new_machine(), tmp_path / "snapshots")).read_bytes()
+    written = [tmp_path / f"c-n1-{former_index:020d}-{former_year}010{day}T000000Z.kvsnap" for day in (1, 2, 3)]
+    for path in written:
+        path.touch()
+    for day in range(3):
+        take = AsyncMock(return_value=MemoryBackup(data))
+        scheduled, _ = start(tmp_path, take, now_ms=NOW_MS + day * 86_400_000)
+        written.append(tmp_path / f"c-n1-{7:020d}-202311{14 + day}T221320Z.kvsnap")
+        await eventually(lambda: set(tmp_path.glob("*.kvsnap")) == set(written[-3:]))
+        await scheduled.close()
