@@ -14,9 +14,10 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final
 
 from kvstore.model.commands import KEEP_LEASE, NO_LEASE
-from kvstore.model.features import EXPIRY_KEEPS_STAMP, FEATURE_LEVEL, TOMBSTONE_BYTES_BOUND
+from kvstore.model.features import EXPIRY_KEEPS_STAMP, FEATURE_LEVEL, TOMBSTONE_BYTES_BOUND, VALUE_STAMPS
 from kvstore.model.primitives import ZERO_STAMP
 from kvstore.model.settings import HISTORY_BYTES_MAX, HISTORY_REVISIONS_MAX, TOMBSTONES_MAX
+from kvstore.state import value_stamps
 from kvstore.state.digest import DIGEST_MASK, RawStamp, raw_stamp, tombstone_hasher
 from kvstore.state.keyspace import Keyspace
 from kvstore.state.records import (
@@ -25,6 +26,7 @@ from kvstore.state.records import (
     RawTombstone,
     RecordPacker,
     metadata,
+    record_of,
     record_stamp,
     stored_bytes,
     value_bytes,
@@ -41,6 +43,9 @@ The new record is None for a delete. The old one is None if the key was absent.
 
 _CHANGE_OVERHEAD_BYTES: Final = 256
 _COMPACTED_CHANGE: Final[RawChange] = (0, b"", None, None, 0)
+
+_LOWEST_STAMP: Final = raw_stamp(ZERO_STAMP)
+_HIGHEST_STAMP: Final[RawStamp] = (1 << 64, 0, "", 0)
 
 _TOMBSTONE_BYTES: Final = 300
 # Part of the format. Keys may take so much for each tombstone that `tombstones_max` allows, and at least this in all.
@@ -216,10 +221,15 @@ def write(
     old: PackedRecord | None,
     pack: RecordPacker,
     lease: int = NO_LEASE,
+    *,
+    sets_value: bool = False,
 ) -> int:
     """Store `value` under `key` at `revision`, replacing the record `old`. Returns the key's new version.
 
     The key's deadline is removed, unless `lease` is KEEP_LEASE.
+
+    A write that changes the value supersedes older hints (SM8). One that leaves it as it was does so only with
+    `sets_value`: the client has chosen this value, and would have written it over theirs too.
     """
     if old is None:
         create, version, replaced, prior, old_lease = revision, 1, 0, 0, NO_LEASE
@@ -234,6 +244,11 @@ def write(
             contents.records_bytes += contents.databases.add(key, growth)
         if lease != KEEP_LEASE and contents.deadlines.strings.get(key) is not None:
             contents.deadlines.strings.pop(key)
+        if sets_value or growth or record_of(old).value != value:
+            if contents.value_stamps.get(key) is not None:
+                value_stamps.remove(contents, key)
+        elif contents.feature_level >= VALUE_STAMPS and contents.value_stamps.get(key) is None:
+            value_stamps.add(contents, key, record_stamp(old), prior)
     if lease != old_lease:
         if lease == KEEP_LEASE:
             lease = old_lease
@@ -259,6 +274,8 @@ def write_tombstone(
         if old_lease:
             contents.leases.detach(old_lease, key)
         contents.deadlines.strings.pop(key)
+        if contents.value_stamps.get(key) is not None:
+            value_stamps.remove(contents, key)
     elif contents.tombstones.get(key) is not None:
         _, prior, replaced, _ = contents.tombstones.remove(key)
     added = tombstone_hasher(stamp)(key, revision)
@@ -271,7 +288,7 @@ def write_tombstone(
 
 
 def expire(contents: "Contents", revision: int, key: bytes, entry_stamp: RawStamp) -> None:
-    """Remove `key` at `revision`, because it is due or evicted, or its lease has ended.
+    """Remove `key` at `revision`, because it is due, evicted or renamed, or its lease has ended.
 
     This ends one value, and is no later write. So the tombstone takes the stamp of that value, and a hint that would
     have replaced the value is still applied (SM7).
@@ -294,12 +311,20 @@ def end_lease(contents: "Contents", lease: int, stamp: RawStamp) -> int:
 
 
 def stamp_of(contents: "Contents", key: bytes, record: PackedRecord | None) -> RawStamp:
-    """The stamp of the last change of `key`, given its current `record`. A hint with a lower stamp is superseded."""
+    """When the value of `key` was last written or deleted, given its current `record`.
+
+    This alone decides about a hint: it is superseded if its stamp is lower (SM8).
+    """
+    steps = contents.clock_steps
     if record is not None:
-        stamp, steps = record_stamp(record), contents.clock_steps
-        return steps.effective(stamp, metadata(record)[1]) if steps.back else stamp
-    tombstone = contents.tombstones.get(key)
-    return contents.stamp_floor if tombstone is None else contents.clock_steps.effective(*tombstone[:2])
+        written = contents.value_stamps.get(key) or record
+        stamp = record_stamp(written)
+        return steps.effective(stamp, metadata(written)[1]) if steps.back else stamp
+    if contents.collections.get(key) is not None:
+        return _HIGHEST_STAMP  # a collection has no stamp, and may hold later writes
+    if (tombstone := contents.tombstones.get(key)) is not None:
+        return steps.effective(*tombstone[:2])
+    return _LOWEST_STAMP if contents.feature_level >= VALUE_STAMPS else contents.stamp_floor
 
 
 def changed_at(contents: "Contents", key: bytes, record: PackedRecord | None) -> int:
@@ -326,7 +351,7 @@ def deleted_at_compaction(contents: "Contents", start: bytes, end: bytes | None)
     """
     history, tombstones = contents.history, contents.tombstones
     revision = history.compacted
-    if contents.stamp_floor != raw_stamp(ZERO_STAMP):
+    if contents.stamp_floor != _LOWEST_STAMP:
         # The oldest ones were dropped: perhaps some of this revision, unless an older one is still there.
         oldest = tombstones.get(tombstones.oldest()) if len(tombstones) else None
         if oldest is None or oldest[1] >= revision:

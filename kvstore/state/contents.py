@@ -39,8 +39,8 @@ _DEFAULT_HISTORY_BYTES: Final = default_settings()[HISTORY_BYTES_MAX]
 class Contents:
     """All replicated state. A new object is the state after the first no-op of a fresh log (index 1, term 0).
 
-    `stamp_floor` is the highest stamp of any dropped tombstone. `digest` is the sum of the hashes of all records and
-    tombstones.
+    `stamp_floor` is the highest stamp of any dropped tombstone. `digest` is the sum of the hashes of all records,
+    tombstones and value stamps.
     """
 
     __slots__ = (
@@ -68,6 +68,7 @@ class Contents:
         "streams",
         "term",
         "tombstones",
+        "value_stamps",
     )
 
     def __init__(self) -> None:
@@ -82,6 +83,7 @@ class Contents:
         self.expires_ms = 0  # nothing expires before this log time
         self.records: Keyspace[PackedRecord] = Keyspace()
         self.records_bytes = 0
+        self.value_stamps: Keyspace[PackedRecord] = Keyspace()  # see the module `value_stamps`
         self.tombstones = Tombstones()
         self.databases = DatabaseSizes()
         self.caches: dict[int, Cache] = {}  # by database

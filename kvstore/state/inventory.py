@@ -65,7 +65,7 @@ def key_info_at(machine: Machine, position: Position, now_ms: int | None) -> Key
         record = machine.get(name)
         assert record is not None
         kind, length, lease = "string", len(record.value), record.lease
-        size = KEY_OVERHEAD_BYTES + len(name) + length
+        size = KEY_OVERHEAD_BYTES + len(name) + length + machine.value_stamp_bytes(name)
     elif table == COLLECTION:
         collection = machine.collections.get(name)
         assert collection is not None

@@ -16,12 +16,13 @@ SM5. An entry's stamp is above all earlier stamps. It is the envelope's stamp if
 SM6. A put of an absent key creates it (version 1, create_revision = mod_revision) and clears its tombstone.
 SM7. A delete leaves a tombstone. Beyond the replicated bound the oldest is dropped, and `stamp_floor` rises to its
      stamp. From feature level 9 on, the tombstone of an expiry, an eviction or the end of a lease has the stamp of the
-     value that it removes.
+     value that it removes. From level 11 on, so has that of a renamed key.
 SM8. A hint (a write acknowledged at level ONE) carries the stamp that its node gave it, capped at `clock_drift_ms_max`
      ahead of the leader's wall clock, or at its entry's stamp if that is later. Capped hints of one node keep their
      order, and are above everything applied before. A hint is superseded, and changes nothing, if it is below the
-     stamp of the key, of its tombstone or, for a key without either, `stamp_floor`. Otherwise it is applied, and a
-     delete leaves a tombstone even for an absent key.
+     stamp at which the key's value was last written or deleted (`changes.stamp_of`). Otherwise it is applied, and a
+     delete leaves a tombstone even for an absent key. Below feature level 11, every change of a record counts as a
+     write of its value, and `stamp_floor` stands in for a missing tombstone.
 SM9. A lease ends with its keys, a range is deleted, and a transaction is applied, at one revision each (`leases`,
      `transactions`). What one operation changes is bounded, and so is what it reads.
 SM10. A bounded history keeps the changes of recent revisions (`changes`). Only reads depend on it.
@@ -50,7 +51,7 @@ from kvstore.model.primitives import Stamp
 from kvstore.model.results import OpResult, Record
 from kvstore.model.settings import CLOCK_DRIFT_MS_MAX, IDEMPOTENCY_KEYS_MAX
 from kvstore.model.steps import Guard
-from kvstore.state import changes, guards, steps
+from kvstore.state import changes, guards, steps, value_stamps
 from kvstore.state.auth import Auth
 from kvstore.state.changes import RawChange
 from kvstore.state.collection_store import Collections
@@ -202,8 +203,12 @@ class Machine:
         return self._contents.origins.result(node, epoch, sequence)
 
     def stamp_of(self, key: bytes) -> Stamp:
-        """The stamp of the last change of `key`. A hint with a lower stamp is superseded (SM8)."""
+        """When the value of `key` was last written or deleted. A hint with a lower stamp is superseded (SM8)."""
         return Stamp._make(changes.stamp_of(self._contents, key, self._contents.records.get(key)))
+
+    def value_stamp_bytes(self, key: bytes) -> int:
+        """The memory that the string `key` takes because its record is newer than its value."""
+        return value_stamps.size_bytes(self._contents, key)
 
     def inspect(self, key: bytes) -> tuple[int, int]:
         """(mod_revision, 64-bit digest) of `key`, recomputed from the stored data.

@@ -123,7 +123,7 @@ def _put_unconditional(
         result = _WRONG_TYPE
     else:
         revision = contents.revision + 1
-        version = changes.write(contents, revision, key, value, old, pack)
+        version = changes.write(contents, revision, key, value, old, pack, sets_value=True)
         if contents.caches:
             pins.cancel_pending(contents, key)
         result = new_tuple(OpResult, (APPLIED, revision, version, b""))
@@ -197,7 +197,8 @@ def _put(contents: Contents, entry: EntryContext, _: str, op: Put | commands.Put
         if attached >= contents.settings[LEASE_KEYS_MAX] and (old is None or metadata(old)[3] != lease):
             return OpResult(TOO_LARGE, 0, attached)
     revision = contents.revision + 1
-    version = changes.write(contents, revision, key, value, old, record_packer(entry.stamp), lease)
+    pack = record_packer(entry.stamp)
+    version = changes.write(contents, revision, key, value, old, pack, lease, sets_value=_accepts_any_value(condition))
     return OpResult(APPLIED, revision, version)
 
 
@@ -211,7 +212,9 @@ def _put_ttl(contents: Contents, entry: EntryContext, _: str, op: commands.PutTt
     if len(contents.leases) - freed >= contents.settings[LEASES_MAX]:
         return bound_reached(LEASES_MAX)
     lease, revision = contents.leases.grant(op.ttl_ms, own=True), contents.revision + 1
-    version = changes.write(contents, revision, op.key, op.value, old, record_packer(entry.stamp), lease)
+    pack = record_packer(entry.stamp)
+    sets_value = _accepts_any_value(op.condition)
+    version = changes.write(contents, revision, op.key, op.value, old, pack, lease, sets_value=sets_value)
     return OpResult(APPLIED, revision, version)
 
 
@@ -400,6 +403,10 @@ def _condition_holds(condition: int, old: PackedRecord | None) -> bool:
     return old is not None and (condition == MUST_EXIST or metadata(old)[1] == condition)
 
 
+def _accepts_any_value(condition: int | None) -> bool:
+    return condition is None or condition == MUST_EXIST
+
+
 def _precondition_failed(old: PackedRecord | None) -> OpResult:
     if old is None:
         return OpResult(PRECONDITION_FAILED, 0, 0)
@@ -444,10 +451,10 @@ def _apply_hint(contents: Contents, hint: HintedWrite, stamp: RawStamp, now_ms: 
             return stored
     old = contents.records.get(key)
     revision = contents.revision + 1
-    if stamp < changes.stamp_of(contents, key, old) or contents.collections.get(key) is not None:
+    if stamp < changes.stamp_of(contents, key, old):
         result = _SUPERSEDED
     elif type(hint) is HintedPut:
-        version = changes.write(contents, revision, key, hint.value, old, record_packer(stamp))
+        version = changes.write(contents, revision, key, hint.value, old, record_packer(stamp), sets_value=True)
         result = new_tuple(OpResult, (APPLIED, revision, version, b""))
     else:
         changes.write_tombstone(contents, revision, key, old, stamp)

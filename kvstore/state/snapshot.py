@@ -20,11 +20,12 @@ larger record travels alone). In this order:
    10 streams     rows of `stream_store`: each stream with its events and groups
    11 collections rows of `collection_store`: lists, hashes, sets and sorted sets, hand-outs, leases of streams
    12 deadlines   rows of `expiry_deadlines`: of strings, other keys and leases, and in format 5 of emptied collections
-   20 caches      rows of `eviction.cache`: the keys of the databases that evict, with their last use; only in format 5
+   20 caches      rows of `eviction.cache`: the keys of the databases that evict, with their last use; from format 5 on
+   21 value stamps  [[key, stamp, revision], ...], see `value_stamps`; from format 6 on
 
 A state that never had users or roles has neither auth frames nor the header field `auth`, so that older versions can
-read it; likewise for streams, collections and deadlines. The format is 5 from feature level 9 on. Below that it is 4
-once the expiry clock runs, else 3.
+read it; likewise for streams, collections and deadlines. The format is 6 from feature level 11 on, and 5 from level 9
+on. Below that it is 4 once the expiry clock runs, else 3.
 
 A change's new record is not written: it is the old record of the key's next change, or the current record.
 Records, tombstones and collections are read incrementally while they change (copy on write). The rest is copied at
@@ -46,8 +47,9 @@ import msgpack
 
 from kvstore.errors import UnknownFeatureLevel
 from kvstore.limits import SNAPSHOT_FRAME_BYTES_MAX, SNAPSHOT_FRAME_RECORDS
-from kvstore.model.features import EXPIRY_KEEPS_STAMP, FEATURE_LEVEL, check_known
+from kvstore.model.features import EXPIRY_KEEPS_STAMP, FEATURE_LEVEL, VALUE_STAMPS, check_known
 from kvstore.model.primitives import DATABASE_PREFIXES
+from kvstore.state import value_stamps
 from kvstore.state.changes import RawChange
 from kvstore.state.clock_steps import ClockSteps
 from kvstore.state.contents import Contents
@@ -62,6 +64,7 @@ from kvstore.state.records import (
     node_names,
     record_of,
     record_packer,
+    record_stamp,
     totals,
     value_bytes,
     with_local_nodes,
@@ -69,7 +72,7 @@ from kvstore.state.records import (
 
 T = TypeVar("T")
 
-FORMAT: Final = 5
+FORMAT: Final = 6
 _FORMAT_WITH_STORED_RECORDS: Final = 5
 _FORMAT_WITH_DEADLINES: Final = 4
 _FORMAT_WITHOUT_DEADLINES: Final = 3
@@ -88,6 +91,7 @@ _STREAMS: Final = 10
 _COLLECTIONS: Final = 11
 _DEADLINES: Final = 12
 _CACHES: Final = 20
+_VALUE_STAMPS: Final = 21
 
 # The first field of a row of deadlines.
 _STRING_DEADLINE: Final = 0
@@ -153,6 +157,7 @@ def _frames(contents: Contents) -> Generator[bytes, None, None]:
     caches = [cache.rows() for cache in contents.caches.values()]
     records = contents.records.iterate_frozen()
     tombstones = contents.tombstones.iterate_frozen()
+    stamps = contents.value_stamps.iterate_frozen()
     walk, collections = contents.collections.rows()
     try:
         yield b""
@@ -183,7 +188,11 @@ def _frames(contents: Contents) -> Generator[bytes, None, None]:
             yield _pack(_DEADLINES, chunk)
         for chunk in _sized_chunks(chain.from_iterable(caches), _row_size):
             yield _pack(_CACHES, chunk)
+        while not stamps.done:
+            if entries := stamps.chunk(SNAPSHOT_FRAME_RECORDS, SNAPSHOT_FRAME_BYTES_MAX, _record_size):
+                yield _pack(_VALUE_STAMPS, [(key, record_stamp(entry), metadata(entry)[1]) for key, entry in entries])
     finally:
+        stamps.close()
         records.close()
         tombstones.close()
         walk.close()
@@ -295,8 +304,11 @@ def _optional_header_fields(contents: Contents) -> dict[str, Any]:
 
 def _format(settings: Mapping[str, int], *, has_deadlines: bool) -> int:
     """The format of a state's snapshot: one that every version which can be a member of its cluster reads."""
-    if settings.get(FEATURE_LEVEL, 1) >= EXPIRY_KEEPS_STAMP:
+    level = settings.get(FEATURE_LEVEL, 1)
+    if level >= VALUE_STAMPS:
         return FORMAT
+    if level >= EXPIRY_KEEPS_STAMP:
+        return _FORMAT_WITH_STORED_RECORDS
     return _FORMAT_WITH_DEADLINES if has_deadlines else _FORMAT_WITHOUT_DEADLINES
 
 
@@ -366,6 +378,7 @@ class SnapshotLoader:
             _COLLECTIONS: add_collection_row,
             _DEADLINES: self._add_deadline,
             _CACHES: self._add_cached_key,
+            _VALUE_STAMPS: self._add_value_stamp,
         }
         # Deadlines share their key objects with the records. For many of them, a map is faster than `interned`.
         self._keys: dict[bytes, bytes] = {}
@@ -428,7 +441,7 @@ class SnapshotLoader:
                 contents.auth.finish_loading(enabled=auth_header["enabled"], revision=auth_header["revision"])
             except ValueError as error:
                 raise CorruptSnapshot(f"auth: {error}") from error
-        contents.digest = self._digest & DIGEST_MASK
+        contents.digest = (contents.digest + self._digest) & DIGEST_MASK
         for lease, key in self._attached:
             _check(lease in contents.leases, f"lease {lease}, which a key is attached to, but which does not exist")
             contents.leases.attach(lease, key)
@@ -467,6 +480,14 @@ class SnapshotLoader:
         _check(self._contents.has(name), "key of a cache")
         cache = self._contents.caches[database_of(name)]
         cache.load(kind, value, self._keys.get(name) or self._contents.interned(name))
+
+    def _add_value_stamp(self, row: Any) -> None:
+        key, stamp, revision = row
+        contents = self._contents
+        record = contents.records.get(key)
+        _check(record is not None and contents.value_stamps.get(key) is None, "key of a value stamp")
+        _check(type(revision) is int and 0 < revision <= metadata(record)[1], "revision of a value stamp")
+        value_stamps.add(contents, key, self._parse_stamp(stamp), revision)
 
     def _check_header(self, header: dict[str, Any]) -> None:
         check_known(header["settings"].get(FEATURE_LEVEL))

@@ -18,6 +18,7 @@ from kvstore.model.features import (
     REQUEUE_KEEPS_DEADLINE,
     STREAM_STEPS_CHECK_TYPE,
     STREAM_STEPS_NAME_BOUND,
+    VALUE_STAMPS,
 )
 from kvstore.model.results import APPLIED, STREAM_FULL, TOO_LARGE, WRONG_TYPE, OpResult, bound_reached
 from kvstore.model.settings import LEASES_MAX
@@ -225,6 +226,7 @@ class _BatchExecutor:
         self._deadlines = contents.deadlines
         self._stamp = stamp
         self._strings: dict[bytes, _PendingString | None] = {}
+        self._overwritten: set[bytes] = set()  # the strings whose value a step has set, changed or deleted
         self._result_bytes_left = RESULTS_BYTES_MAX
         self.possible_locks: set[bytes] = set()
         """The names to pin after the last step, when they have their deadlines."""
@@ -243,16 +245,21 @@ class _BatchExecutor:
         for key in sorted(self._strings):
             string = self._strings[key]
             old = contents.records.get(key)
+            is_overwritten = key in self._overwritten
             if string is not None:
                 lease = contents.leases.grant(string.ttl_ms, own=True) if string.ttl_ms else string.lease
-                changes.write(contents, revision, key, string.value, old, pack, lease)
+                changes.write(contents, revision, key, string.value, old, pack, lease, sets_value=is_overwritten)
                 if string.deadline is not None:
                     # The index shares the key object of an existing record, to save memory.
                     stored_key = key if old is None else contents.records.interned(key)
                     self._deadlines.strings.put(stored_key, string.deadline)
             elif old is not None:
-                changes.write_tombstone(contents, revision, key, old, self._stamp)
+                if is_overwritten or not self._has_feature(VALUE_STAMPS):
+                    changes.write_tombstone(contents, revision, key, old, self._stamp)
+                else:  # the source of a rename
+                    changes.expire(contents, revision, key, self._stamp)
         self._strings.clear()
+        self._overwritten.clear()
 
     def _string(self, name: bytes) -> _PendingString | None:
         """The string `name` after the steps so far; None if there is none."""
@@ -315,6 +322,9 @@ class _BatchExecutor:
         (name,) = step.names
         pinned = name in self._guarded and self._may_be_lock(name)
         self._collections.delete(name)
+        # A guarded put that keeps the time to live is an edit, such as APPEND or SETBIT, and may change nothing.
+        if step.ttl_ms != steps.KEEP_TTL or name not in self._guarded:
+            self._overwritten.add(name)
         if step.ttl_ms == steps.KEEP_TTL:
             old = self._string(name) or _PendingString(b"")
             self._strings[name] = old._replace(value=step.value)
@@ -348,6 +358,8 @@ class _BatchExecutor:
         old = self._string(name) or _PendingString(b"0")
         value = _parse_and_increment(old.value, step.amount, steps.NOT_A_COUNTER)
         self._strings[name] = old._replace(value=b"%d" % value)
+        if step.amount:
+            self._overwritten.add(name)
         return value
 
     def delete(self, step: steps.Delete) -> int:
@@ -355,6 +367,7 @@ class _BatchExecutor:
         kind = self._kind(name)
         if kind == STRING:
             self._strings[name] = None
+            self._overwritten.add(name)
         else:
             delete_non_string(self._contents, name, self._stamp[0])
         pins.cancel_pending(self._contents, name)

@@ -33,6 +33,7 @@ from kvstore.state.digest import RawStamp
 from kvstore.state.records import PackedRecord, RecordPacker, metadata, record_of, value_bytes
 
 _METADATA_POSITIONS: Final = {TARGET_CREATE_REVISION: 0, TARGET_MOD_REVISION: 1, TARGET_VERSION: 2, TARGET_LEASE: 3}
+_TARGETS_THAT_FIX_THE_VALUE: Final = frozenset({TARGET_VALUE, TARGET_MOD_REVISION, TARGET_VERSION, TARGET_CHANGE})
 
 # The size charged for a result, excluding its keys and values.
 _RESULT_OVERHEAD_BYTES: Final = 80
@@ -57,6 +58,7 @@ class _Plan:
         self._attached: dict[int, int] = {}
         self.puts: dict[bytes, Put] = {}
         self.deletes: set[bytes] = set()
+        self.expected: set[bytes] = set()  # the keys whose present value is a condition of the chosen branch
         self.streams: list[tuple[bytes, stream_actions.Change]] = []
 
     def choose(self, transaction: Transaction) -> list[Any]:
@@ -65,6 +67,10 @@ class _Plan:
         The result of a put is the key's new version, which is not known yet. The key stands in for it as a placeholder.
         """
         succeeded = all(_holds(self._contents, each) for each in transaction.comparisons)
+        if succeeded:
+            for each in transaction.comparisons:
+                if each.relation == EQUAL and each.target in _TARGETS_THAT_FIX_THE_VALUE:
+                    self.expected.add(each.key)
         return [succeeded, [self._step(step) for step in (transaction.then if succeeded else transaction.otherwise)]]
 
     def _step(self, step: Step) -> Any:
@@ -184,7 +190,9 @@ def transact(
         old = contents.records.get(key)
         if key in plan.puts:
             put = plan.puts[key]
-            versions[key] = changes.write(contents, revision, key, put.value, old, pack, put.lease)
+            versions[key] = changes.write(
+                contents, revision, key, put.value, old, pack, put.lease, sets_value=key not in plan.expected
+            )
         else:
             changes.write_tombstone(contents, revision, key, old, stamp)
     moment = contents.stream_context(stamp[0])

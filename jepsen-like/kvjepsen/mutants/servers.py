@@ -161,8 +161,10 @@ def stale_read() -> Iterator[None]:
 def lost_write() -> Iterator[None]:
     """One write in forty is acknowledged but not applied."""
 
-    def faulty_write(contents: Contents, revision: int, key: bytes, value: bytes, old: Any, *others: Any) -> Any:
-        version = original(contents, revision, key, value, old, *others)
+    def faulty_write(
+        contents: Contents, revision: int, key: bytes, value: bytes, old: Any, *others: Any, **options: Any
+    ) -> Any:
+        version = original(contents, revision, key, value, old, *others, **options)
         if old is not None and _is_affected(key, value, _LOST_ONE_IN):
             contents.records.put(key, old)
         return version
@@ -228,10 +230,12 @@ def condition_ignored() -> Iterator[None]:
 def partial_transaction() -> Iterator[None]:
     """A transaction updates only the first of its existing keys, but reports success for all."""
 
-    def faulty_write(contents: Contents, revision: int, key: bytes, value: bytes, old: Any, *others: Any) -> Any:
+    def faulty_write(
+        contents: Contents, revision: int, key: bytes, value: bytes, old: Any, *others: Any, **options: Any
+    ) -> Any:
         if old is not None and contents.revision == revision:
             return metadata(old)[2] + 1
-        return changes.write(contents, revision, key, value, old, *others)
+        return changes.write(contents, revision, key, value, old, *others, **options)
 
     with mock.patch.object(
         transactions, "changes", SimpleNamespace(write=faulty_write, write_tombstone=changes.write_tombstone)
@@ -309,14 +313,14 @@ def delete_undone() -> Iterator[None]:
             deleted.append([key, old, 5])
         write_tombstone(contents, revision, key, old, *others)
 
-    def faulty_write(contents: Contents, *arguments: Any) -> Any:
+    def faulty_write(contents: Contents, *arguments: Any, **options: Any) -> Any:
         for entry in list(deleted):
             entry[2] -= 1
             if entry[2] <= 0:
                 deleted.remove(entry)
                 if contents.records.get(entry[0]) is None:
                     contents.records.put(entry[0], entry[1])
-        return write(contents, *arguments)
+        return write(contents, *arguments, **options)
 
     deleted: list[list[Any]] = []
     write_tombstone, write = changes.write_tombstone, changes.write
@@ -331,10 +335,10 @@ def delete_undone() -> Iterator[None]:
 def keys_swapped() -> Iterator[None]:
     """One write in forty stores the value of the previous write, which was to another key."""
 
-    def faulty_write(contents: Contents, revision: int, key: bytes, value: bytes, *others: Any) -> Any:
+    def faulty_write(contents: Contents, revision: int, key: bytes, value: bytes, *others: Any, **options: Any) -> Any:
         affected = before and _is_affected(key, value, _SWAPPED_ONE_IN)
         stored_value, before[:] = (before[0] if affected else value), [value]
-        return original(contents, revision, key, stored_value, *others)
+        return original(contents, revision, key, stored_value, *others, **options)
 
     before: list[bytes] = []
     original = changes.write

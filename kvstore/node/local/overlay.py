@@ -1,9 +1,8 @@
 """The overlay holds, by key, the writes that this node has acknowledged at level ONE but not applied yet.
 
-A read at level ONE returns such a write (a hint) if applying it now would take effect. Its stamp must not be below that
-of the key's record, its tombstone, or the floor (SM8 of `kvstore.state.machine`). Its idempotency key must not be known
-to the state: another node may have accepted the same write, and once that copy is applied, the local one has no effect.
-The result is a prediction and has no revision.
+A read at level ONE returns such a write (a hint) if applying it now would take effect. It must not be superseded (SM8
+of `kvstore.state.machine`). Its idempotency key must not be known to the state: another node may have accepted the same
+write, and once that copy is applied, the local one has no effect. The result is a prediction and has no revision.
 """
 
 from collections import deque

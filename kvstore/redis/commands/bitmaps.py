@@ -133,7 +133,11 @@ def bitop(view: View, arguments: list[bytes]) -> Reply:
     else:
         numbers = (int.from_bytes(value, "little") for value in values)
         result = reduce(_OPERATORS[name], numbers).to_bytes(len(values[-1]), "little")
-    if result:
+    if result and target in keys:
+        view.put(target, result)  # an edit: if it changes nothing, a pending write at level ONE still applies
+        if view.has_ttl(target):
+            view.set_ttl(target, 0)
+    elif result:
         view.put(target, result, NO_LEASE)
     elif view.has(target):
         view.delete(target)

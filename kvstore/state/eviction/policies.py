@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 from kvstore.model.features import EVICTION_BY_USE, OVERSIZED_KEY_EVICTION
 from kvstore.model.primitives import prefix_end, successor
 from kvstore.model.settings import EVICT_ANY
-from kvstore.state import expiry
+from kvstore.state import expiry, value_stamps
 from kvstore.state.contents import Contents
 from kvstore.state.databases import database_of
 from kvstore.state.digest import RawStamp
@@ -195,7 +195,7 @@ def _size(contents: Contents, name: bytes) -> int:
     deadlines = (contents.deadlines.strings.get(name) is not None) + (contents.deadlines.others.get(name) is not None)
     size = INDEX_BYTES + DEADLINE_BYTES * deadlines
     if (record := contents.records.get(name)) is not None:
-        size += stored_bytes(name, record)
+        size += stored_bytes(name, record) + value_stamps.size_bytes(contents, name)
     other = contents.collections.get(name) or contents.streams.get(name)
     return size if other is None else size + other.memory_bytes
 

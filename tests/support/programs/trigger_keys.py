@@ -52,10 +52,10 @@ _ACTIONS = {b"slow": _keep_busy, b"garbage": _request_collection, b"collect": _c
 def main():
     write = changes.write
 
-    def triggering_write(contents, revision, key, value, *rest):
+    def triggering_write(contents, revision, key, value, *rest, **options):
         if key in _ACTIONS:
             _ACTIONS[key](value.decode())
-        return write(contents, revision, key, value, *rest)
+        return write(contents, revision, key, value, *rest, **options)
 
     changes.write = triggering_write
     garbage.GarbageCollector.is_full_collection_due = lambda _collector: bool(_requested_collections_s)

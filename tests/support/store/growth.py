@@ -152,6 +152,9 @@ GROWTH = {
     "leases without keys": Growth(lambda _: commands.grant(HOUR_MS), revoke, overestimate=4),
     "large strings": Growth(lambda n: commands.put(key(n), word(n, 5_000)), delete),
     "strings with deadlines": Growth(lambda n: batch(steps.Put((key(n),), word(n), HOUR_MS)), delete),
+    "strings that are newer than their values": Growth(
+        lambda n: [commands.put(key(n), word(n)), expire(key(n))], delete
+    ),
     "strings with their own leases": Growth(lambda n: commands.put(key(n), word(n), ttl_ms=HOUR_MS), delete),
     "long keys that move to a lease": Growth(
         lambda n: [commands.put(key(n, LARGE), b""), commands.put(key(n, LARGE), b"", lease=1)],

@@ -27,7 +27,7 @@ from tests.support.store import wire
 _SECTIONS = (
     "header records tombstones sessions idempotency_keys origins runs leases history auth streams collections deadlines"
 )
-_NAMES = dict(enumerate(_SECTIONS.split()))
+_NAMES = dict(enumerate(_SECTIONS.split())) | {21: "value_stamps"}
 
 
 def load(frames: Iterable[bytes], *, rehash: bool = True) -> Machine:

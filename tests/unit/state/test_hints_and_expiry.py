@@ -89,7 +89,7 @@ def test_reads_of_the_past_know_when_the_key_expired():
 
 
 def test_snapshot_format_5_has_the_time_of_expiry():
-    snapshot = contents_of(after_removal().snapshot())
+    snapshot = contents_of(after_removal(level=EXPIRY_KEEPS_STAMP).snapshot())
     assert snapshot["header"]["format"] == 5
     assert snapshot["tombstones"] == [[KEY, [WRITTEN_MS, 0, "n1", 0], 2, REMOVED_MS]]
 

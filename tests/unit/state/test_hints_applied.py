@@ -110,8 +110,8 @@ def test_a_deleted_key_is_not_resurrected_by_an_older_hint() -> None:
     assert machine.tombstone_count == 0
 
 
-def test_hint_below_stamp_floor_cannot_create_a_key() -> None:
-    machine = small_machine(tombstones_max=1)
+def test_hint_below_stamp_floor_cannot_create_a_key_at_level_10() -> None:
+    machine = small_machine(10, tombstones_max=1)
     apply(machine, put(b"a", b""), put(b"b", b""), at=1_000)
     apply(machine, delete(b"a"), at=1_010)
     apply(machine, delete(b"b"), at=1_020)
