@@ -65,13 +65,11 @@ class WritesRequest(Body, frozen=True):
 
     @classmethod
     def from_wire(cls, wire: Any) -> Self:
-        # Decoded from bytes, as the log is: an entry that cannot be decoded or applied would stop every node.
+        # Decoded from bytes, as the log is. Whether an operation can be applied is for the gate to check.
         request = msgpack.decode(msgpack.encode(wire), type=cls)
         if request.level is Level.ONE:
             raise ValidationError("writes at level one are not forwarded")
         for op in request.ops:
-            if not operations.is_well_formed(op):
-                raise ValidationError("a write is invalid")
             if type(op) in operations.LEADER_ONLY_KINDS:
                 raise ValidationError("only the leader may propose this kind of write")
             if not operations.within_limits(op):
@@ -211,8 +209,6 @@ class HintsRequest(Body, frozen=True):
     def from_wire(cls, wire: Any) -> Self:
         request = msgpack.decode(msgpack.encode(wire), type=cls)  # see `WritesRequest`
         for op in request.ops:
-            if not operations.is_well_formed_hint(op):
-                raise ValidationError("a write is invalid")
             if not 0 < len(op.key) <= limits.KEY_BYTES_MAX:
                 raise ValidationError("a key is out of bounds")
             if isinstance(op, HintedPut) and len(op.value) > limits.VALUE_BYTES_MAX:

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from kvstore import limits
 from kvstore.errors import AuthChanged, DeadlineExceeded, KvError
 from kvstore.model import permissions
-from kvstore.model.commands import ops_from_wire
+from kvstore.model.commands import decode_ops
 from kvstore.model.footprints import Footprint
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import AUTH_OLD, ClusterView, OpResult
@@ -289,9 +289,9 @@ class Feed:
     # -- reads and writes
 
     def _write(
-        self, respond: Respond, wire: object, name: str, timeout_s: float, auth_revision: int, context: Any
+        self, respond: Respond, encoded: bytes, name: str, timeout_s: float, auth_revision: int, context: Any
     ) -> None:
-        ops, level = ops_from_wire(wire), Level(name)
+        ops, level = decode_ops(encoded), Level(name)
         if level is Level.ONE and self._is_outdated(auth_revision):
             respond(([OpResult(AUTH_OLD, self._node.auth.revision, 0)] * len(ops), None))
         else:

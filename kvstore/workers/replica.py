@@ -242,8 +242,7 @@ class Replica(AppliedState):
                 self._send_reads(group, level)
 
     def _send_writes(self, group: list[Pending], level: Level, auth_revision: int) -> None:
-        wire = [commands.to_wire(op) for pending in group for op in pending.ops]
-        ops = msgspec.to_builtins(wire, builtin_types=(bytes,))
+        ops = commands.encode_ops([op for pending in group for op in pending.ops])
         deadline, context = group[-1].deadline, group[0].context() if len(group) == 1 else None
         arguments = ops, level, deadline - self._loop.time(), auth_revision, context
         self.link.request(

@@ -26,6 +26,7 @@ from kvstore.errors import KvError
 from kvstore.model import commands
 from kvstore.model.features import CLOCK_STEPS
 from kvstore.model.primitives import HybridClock, Stamp
+from kvstore.node.admission import gate
 from kvstore.node.admission.feature_level import Announcements
 from kvstore.node.base.context import NodeContext
 from kvstore.raft.interfaces import ProposalCallback
@@ -212,7 +213,7 @@ class LogClock:
             if not step.done():
                 step.set_result(to_ms if error is None else None)
 
-        return [(commands.encode_clock_step(Stamp(to_ms, 0, self._context.engine.name, 0)), done)]
+        return [(gate.checked(commands.encode_clock_step(Stamp(to_ms, 0, self._context.engine.name, 0))), done)]
 
     @property
     def _is_log_time_final(self) -> bool:

@@ -14,7 +14,9 @@ from kvstore.errors import (
 from kvstore.model import commands
 from kvstore.model.commands import Op
 from kvstore.model.features import USER_SCOPES, is_user_scoped
+from kvstore.model.operations import is_well_formed, within_limits
 from kvstore.model.primitives import Level
+from kvstore.node.admission import gate
 from kvstore.node.base.request_timeouts import RequestTimeouts
 from kvstore.node.hinted.hints import Hint, HintLog
 from kvstore.node.hinted.receipts import receipt_id
@@ -114,6 +116,9 @@ class LocalWrites:
             raise BadRequest("a write at level one takes no condition: its node may not know the present value")
         if idempotency_token is not None and not isinstance(idempotency_token, bytes):
             raise BadRequest("a write at level one takes an idempotency key, but no session")
+        if not (is_well_formed(op) and within_limits(op)):
+            # The leader would refuse it after it was acknowledged, and all later hints would wait behind it.
+            raise gate.invalid_write(op)
         if is_user_scoped(idempotency_token) and self._state.machine.feature_level < USER_SCOPES:
             raise UpgradeIncomplete("per-user idempotency keys need every member to be upgraded first", level=level)
         if (refused := self._status.refusal(level, read=False)) is not None:

@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Final
 
 from kvstore import limits
-from kvstore.errors import AuthChanged, KvError, StorageFull, StreamFull, TooLarge
+from kvstore.errors import AuthChanged, BadRequest, KvError, StorageFull, StreamFull, TooLarge
 from kvstore.model import steps
 from kvstore.model.features import PIPELINED_BATCHES
 from kvstore.model.primitives import Level
@@ -40,7 +40,7 @@ _NEXT_REVISION: Final = steps.NextRevision(())
 # Of all commands together. So few need no slices, and the session can keep their results for a retry.
 _ARGUMENTS_MAX: Final = 1_024
 # These refuse a whole batch, although some of its commands might be accepted by themselves.
-_REFUSALS_OF_SOME: Final = (AuthChanged, StorageFull, StreamFull, TooLarge)
+_REFUSALS_OF_SOME: Final = (AuthChanged, BadRequest, StorageFull, StreamFull, TooLarge)
 
 
 def may_pipeline(client: Client, command: Command, *, more_follow: bool) -> bool:

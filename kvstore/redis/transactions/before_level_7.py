@@ -95,6 +95,7 @@ def _operation(
         if not revision and key in watched
         else txn_steps.Comparison(TARGET_MOD_REVISION, key, EQUAL, revision)
         for key, revision in compared.items()
+        if key  # the empty key can be read, but it never exists, and a transaction must not name it
     ]
     return check_size(transactions.transaction(comparisons, steps, ()))
 
