@@ -1,0 +1,174 @@
+"""Requests of the HTTP API, drawn from its OpenAPI document, and of etcd's gateway, drawn from its messages."""
+
+import json
+import re
+from base64 import b64encode
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, NamedTuple
+from urllib.parse import quote, urlencode
+
+from kvjepsen.simulator.odd_requests.values import KINDS, Draw, to_bytes
+from kvstore.etcd import gateway
+from kvstore.http import openapi
+
+_DOCUMENT: Final = json.loads(openapi.encoded())
+# Changes of members are a nemesis's job. The others stream their response, or do not use the store.
+_LEFT_OUT: Final = re.compile(r"/v1/(cluster/|watch|snapshot|odds|reports|metrics)|/v3/(cluster|maintenance)/")
+_KIND_OF_FIELD: Final = {
+    **dict.fromkeys(("start", "prefix"), "key"),
+    **dict.fromkeys(("ids", "after", "last_id", "pending"), "id"),
+    **dict.fromkeys(("user", "role"), "name"),
+    "consumer": "group",
+    "range_end": "end",
+}
+# Most requests are refused without these fields, although their schemas call them optional.
+_USUAL_FIELDS: Final = frozenset({"key", "value", "name", "user", "role", "perm", "to", "then", "success", "fields"})
+# The elements of an exported stream (`kvstore.model.dumps`), for which the document has no schema.
+_STREAM_ELEMENTS: Final = (
+    {"id": "", "fields": [["", ""]]},
+    {"last_id": ""},
+    {"group": "", "after": "", "read": 0},
+    {"group": "", "consumer": "", "pending": "", "delivered_ms": 0, "deliveries": 0},
+    {"bounds": [0, 0, 0, 0]},
+)
+_DEPTH_MAX: Final = 6
+
+
+class HttpRequest(NamedTuple):
+    """A request to the HTTP API or, if `target` starts with /v3, to etcd's gateway."""
+
+    method: str
+    target: str
+    headers: dict[str, str]
+    body: bytes
+
+
+def sources() -> dict[str, Callable[[Draw], HttpRequest]]:
+    """The function that draws a request, for each method and path."""
+    found: dict[str, Callable[[Draw], HttpRequest]] = {}
+    for path, operations in _DOCUMENT["paths"].items():
+        for method, operation in operations.items():
+            if path.startswith("/v1/") and method != "head":
+                found[f"{method.upper()} {path}"] = partial(_api_request, method.upper(), path, operation)
+    for path, call in gateway.ROUTES.items():
+        if not call.server_streams:
+            found[f"POST {path}"] = partial(_etcd_request, path, call.request.DESCRIPTOR)
+    return {name: source for name, source in found.items() if not _LEFT_OUT.search(name)}
+
+
+def _api_request(method: str, path: str, operation: dict[str, Any], draw: Draw) -> HttpRequest:
+    query, headers = {}, {}
+    for parameter in operation["parameters"]:
+        name, place, schema = parameter["name"], parameter["in"], parameter["schema"]
+        if place == "path":
+            path = path.replace(f"{{{name}}}", quote(to_bytes(_from_schema(draw, name, schema)), safe=""))
+        elif place == "query" and name != "timeout_ms" and draw.chance(0.3):
+            value = _from_schema(draw, name, schema)
+            query[name] = to_bytes(json.dumps(value) if isinstance(value, bool) else value)
+        elif place == "header" and draw.chance(0.15):
+            headers[name] = re.sub(r"[\0\n\udcff]", "", _header(draw, name, schema))  # HTTP cannot carry these
+    content = operation.get("requestBody", {}).get("content", {})
+    if "application/json" in content:
+        body = json.dumps(_from_schema(draw, "body", content["application/json"]["schema"])).encode()
+    else:
+        body = to_bytes(draw.value("body", "text")) if content else b""
+    return HttpRequest(method, f"{path}?{urlencode(query, quote_via=quote)}", headers, body)
+
+
+def _header(draw: Draw, name: str, schema: dict[str, Any]) -> str:
+    if "pattern" not in schema:
+        return str(_from_schema(draw, name, schema))
+    example: str = schema["examples"][0]
+    return re.sub(r"\b\d+", lambda number: str(draw.value(f"{name}.{number.start()}", "number")), example)
+
+
+def _from_schema(draw: Draw, field: str, schema: dict[str, Any]) -> Any:
+    """A value for a JSON schema. `field` is its path, with dots."""
+    if "$ref" in schema:
+        name = schema["$ref"].rpartition("/")[2]
+        target = _DOCUMENT["components"]["schemas"][name]
+        if "anyOf" in schema:  # each alternative narrows some properties of the target
+            target = target | {"properties": target["properties"] | draw.choice(schema["anyOf"])["properties"]}
+        return _from_schema(draw, name, target)
+    if "anyOf" in schema:
+        return _from_schema(draw, field, draw.choice(schema["anyOf"]))
+    if "enum" in schema:
+        return draw.choice(schema["enum"])
+    types = schema.get("type", "string")
+    match draw.choice(types) if isinstance(types, list) else types:
+        case "object" if "properties" in schema:
+            required, properties = schema.get("required", ()), schema["properties"]
+            names = [name for name in properties if name in required or _includes(draw, name)]
+            return {name: _from_schema(draw, f"{field}.{name}", properties[name]) for name in names}
+        case "object":
+            return {_text(draw, f"{field}.field"): _text(draw, f"{field}.value")}
+        case "array" if schema.get("items") == {"type": "object"}:
+            return [_like(draw, field, element) for element in _STREAM_ELEMENTS if draw.chance(0.7)]
+        case "array":
+            items = schema.get("prefixItems") or [schema.get("items", {})] * draw.choice((0, 1, 1, 1, 2, 3))
+            return [_from_schema(draw, field, item) for item in items]
+        case "integer" | "number":
+            bounds = [schema[bound] for bound in ("minimum", "maximum") if bound in schema]
+            usual = (1, *schema["examples"]) if "examples" in schema else ()
+            return draw.value(field, "ttl" if "ttl" in field else "number", usual=usual, bounds=bounds)
+        case "boolean":
+            return draw.chance(0.5)
+        case "string":
+            return _base64(draw, field) if field.endswith("base64") else _text(draw, field)
+    return None
+
+
+def _like(draw: Draw, field: str, sample: object) -> Any:
+    """A value with the structure of `sample`."""
+    if isinstance(sample, dict):
+        return {name: _like(draw, f"{field}.{name}", each) for name, each in sample.items()}
+    if isinstance(sample, list):
+        return [_like(draw, f"{field}.{position}", each) for position, each in enumerate(sample)]
+    return _text(draw, field) if isinstance(sample, str) else draw.value(field, "number")
+
+
+def _etcd_request(path: str, message: Any, draw: Draw) -> HttpRequest:
+    return HttpRequest("POST", path, {}, json.dumps(_from_message(draw, message, depth=0)).encode())
+
+
+def _from_message(draw: Draw, message: Any, depth: int) -> dict[str, Any]:
+    """The JSON of a protobuf message with the descriptor `message`."""
+    fields = [field for field in message.fields if not field.containing_oneof and _includes(draw, field.name)]
+    fields += [draw.choice(oneof.fields) for oneof in message.oneofs]
+    body = {}
+    for field in fields if depth < _DEPTH_MAX else ():
+        values = [_from_field(draw, field, depth) for _ in range(draw.randint(1, 3) if field.is_repeated else 1)]
+        body[field.name] = values if field.is_repeated else values[0]
+    return body
+
+
+def _from_field(draw: Draw, field: Any, depth: int) -> Any:
+    match field.type:
+        case field.TYPE_MESSAGE:
+            return _from_message(draw, field.message_type, depth + 1)
+        case field.TYPE_ENUM:
+            return draw.value(field.full_name, "number", usual=sorted(field.enum_type.values_by_number))
+        case field.TYPE_BOOL:
+            return draw.chance(0.5)
+        case field.TYPE_BYTES:
+            return _base64(draw, field.full_name)
+        case field.TYPE_STRING:
+            return _text(draw, field.full_name)
+    return draw.value(field.full_name, "etcd_lease" if field.name in ("ID", "lease") else "number")
+
+
+def _includes(draw: Draw, name: str) -> bool:
+    """Whether a request gets the optional field `name`."""
+    if name.endswith("_base64"):
+        return draw.chance(0.03)  # it excludes its plain form
+    return draw.chance(0.9 if name in _USUAL_FIELDS else 0.3)
+
+
+def _text(draw: Draw, field: str) -> str:
+    name = field.rpartition(".")[2].removesuffix("_base64")
+    return str(draw.value(field, name if name in KINDS else _KIND_OF_FIELD.get(name, "text")))
+
+
+def _base64(draw: Draw, field: str) -> str:
+    return b64encode(to_bytes(_text(draw, field))).decode()
