@@ -41,6 +41,7 @@ from kvstore.node.base.directory import (
 )
 from kvstore.node.lineage import LineageGuard
 from kvstore.node.membership.connections import Connections
+from kvstore.node.membership.joining import poll_members
 from kvstore.node.node import Node
 from kvstore.node.recovery.backup_schedule import Schedule, ScheduledBackups
 from kvstore.node.recovery.foreign_data import refuse_foreign_data
@@ -76,7 +77,6 @@ EXIT_INTERNAL = 8
 HAND_OVER_S_MAX = 1.0
 # How long the disk's thread waits for the interpreter when its fsync is done and the loop has work: 5 ms by default.
 SWITCH_S = 0.0005
-JOIN_AGAIN_S = 0.5
 MISSING_AFTER_S = 2.0
 MISSING_EVERY_S = 10.0
 OPEN_ADVICE = (
@@ -200,6 +200,7 @@ class Server:
             configuration=lambda: self._node.engine.configuration,
             last_position=lambda: journal.last_term_and_index,
             feature_level=lambda: self._node.machine.feature_level,
+            has_joined=opened.initial.index == 0,
         )
         self._create_node(opened, peers)
         if (snapshot := opened.snapshots.latest()) is not None:
@@ -350,6 +351,8 @@ class Server:
             tls=None if tls is None else PeerTls(tls),
             other_clusters=self._lineage,
             on_incoming=peers.peer_connected,
+            supersedes=peers.supersedes,
+            unlisted_at=node.removal.unlisted_at,
             keepalive=node.engine.keepalive,
         )
         monitoring.publish_node(self._metrics, node, transport, identity.cluster_id)
@@ -397,7 +400,9 @@ class Server:
             data_bytes_max = self._config.data_bytes_max or int(self._memory_bytes() * limits.DATA_MEMORY_SHARE)
             self._run_until_closed(raise_history_bounds(node, data_bytes_max), essential=False)
         if node.is_waiting_to_join:
-            self._run_until_closed(self._join())
+            fetch = partial(_bootstrap, self._config, joining=True)
+            self._run_until_closed(poll_members(node.engine, self._config.join, fetch))
+            self._run_until_closed(self._log_join_instructions())
         if node.engine.waits_for:
             self._run_until_closed(self._log_missing_members(), essential=False)
 
@@ -425,18 +430,12 @@ class Server:
         for reload in self._reloaders:
             reload()
 
-    async def _join(self) -> None:
-        """Polls the members of the cluster until the log names them: they may change before this node is added."""
-        warn_at = self._loop.time() + MISSING_AFTER_S
+    async def _log_join_instructions(self) -> None:
+        """Logs, now and then, that no leader has reached this joining node."""
+        await asyncio.sleep(MISSING_AFTER_S)
         while self._node.is_waiting_to_join:
-            if self._loop.time() > warn_at:
-                warn_at = self._loop.time() + MISSING_EVERY_S
-                log.warning("not_a_member_yet", join=self._config.join, advice=self._node.join_instructions)
-            await asyncio.sleep(JOIN_AGAIN_S)
-            try:
-                self._node.learn_members(await _bootstrap(self._config, joining=True))
-            except (KvError, LocalError) as error:
-                log.warning("join_waits", join=self._config.join, error=str(error))
+            log.warning("not_a_member_yet", join=self._config.join, advice=self._node.join_instructions)
+            await asyncio.sleep(MISSING_EVERY_S)
 
     async def _log_missing_members(self) -> None:
         """Logs, now and then, which members the first election of a new cluster waits for."""

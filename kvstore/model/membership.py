@@ -22,6 +22,16 @@ class Member(NamedTuple):
     voter: bool
     identity: str
 
+    @property
+    def is_unregistered_founder(self) -> bool:
+        """Whether this is an initial member whose identity is not recorded yet. No other voter lacks an identity."""
+        return self.voter and not self.identity
+
+    @property
+    def is_unregistered_learner(self) -> bool:
+        """Whether this member was added, and its identity is not recorded yet."""
+        return not self.voter and not self.identity
+
 
 @dataclass(frozen=True, slots=True)
 class Configuration:

@@ -8,6 +8,7 @@ import asyncio
 import random
 from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 import structlog
@@ -28,7 +29,7 @@ from kvstore.node.applied import AppliedState
 from kvstore.node.base.alarms import DIVERGENCE, FORMER_MEMBER, Alarms
 from kvstore.node.base.calls import Calls
 from kvstore.node.base.context import NodeContext
-from kvstore.node.base.directory import Bootstrap, DataDirectory, first_configuration
+from kvstore.node.base.directory import DataDirectory, record_join
 from kvstore.node.base.fence import Fence
 from kvstore.node.base.leader_tracker import LeaderTracker
 from kvstore.node.base.request_timeouts import AppliedWaits, Expired, RequestTimeouts
@@ -184,6 +185,8 @@ class Node(AppliedState):
             host=self,
             applied_index=opened.machine.applied_index,
             initial=opened.initial,
+            identity=opened.identity.identity,
+            record_join=partial(record_join, opened.disk, opened.path, opened.identity, opened.initial),
             executor=executor,
             synced=synced,
             trace=self.trace.note,
@@ -313,7 +316,7 @@ class Node(AppliedState):
         self._subscriber_reports = SubscriberReports(context, self.subscriber_counts)
         self.refresh_subscriber_counts = self._subscriber_reports.refresh
         self._token_gossip = TokenGossip(context, self.token_renewals, self.clock)
-        self.removal = RemovalCheck(context)
+        self.removal = RemovalCheck(context, self._hints)
         own = self.announcements.own._replace(priority=settings.priority)
         self._overview = Overview(
             context,
@@ -393,10 +396,6 @@ class Node(AppliedState):
     def join_instructions(self) -> str:
         """The advice for the operator of a node that waits to join."""
         return join_instructions(self.engine)
-
-    def learn_members(self, bootstrap: Bootstrap) -> None:
-        """Adopt the member list that a member of the cluster has reported to this joining node."""
-        self.engine.learn_members(first_configuration(bootstrap))
 
     async def hand_over(self, timeout_s: float) -> None:
         """Before a stop, transfer leadership if this node leads and another voter can take over within `timeout_s`."""
@@ -711,6 +710,7 @@ class Node(AppliedState):
         log.info("leadership", role=status.role, term=status.term, leader=status.leader)
         if not self.engine.leads:
             self._proposals.leadership_lost()
+        self.removal.update_fence()
         self.clock_monitor.leadership_changed()
         self._feature_level.raise_if_announced()
         self._revision_base.propose_if_due()
@@ -779,6 +779,10 @@ class Node(AppliedState):
         """
         self.fence.on_refused(name, reason)
 
+    def peer_reports_unlisted(self, index: int) -> None:
+        """A peer reports that this data directory is not a member as of the committed entry `index`."""
+        self.removal.on_unlisted(index)
+
     def peer_runs_twice(self, name: str, detail: str) -> None:
         """Raise an alarm, because this node has refused an older process that also runs as the member `name`."""
         self.fence.report_duplicate_process(name, detail)
@@ -789,8 +793,8 @@ class Node(AppliedState):
         self._subscriber_reports.forget(peer)
 
     def peer_message(self, name: str, message: Message, more: bool = False) -> None:
-        """Handle a message from a peer. A node that is fenced (barred from serving) takes no part in consensus."""
-        if self.fence.reason is not None and not isinstance(message, Call | Return):
+        """Handle a message from a peer."""
+        if self.fence.bars_consensus and not isinstance(message, Call | Return):
             return  # another process may run as the same member, and the two could vote twice in one term
         if type(message) is not Busy:  # a report must not count for readiness
             self._leaders.on_message(name)

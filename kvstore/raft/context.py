@@ -48,11 +48,23 @@ class HeldMessage(msgspec.Struct, frozen=True):
 class Context:
     """The settings and mutable state that the components of one Raft node share.
 
-    `now_s` is the monotonic time, read at the start of each Raft step.
+    `now_s` is the monotonic time, read at the start of each Raft step. `identity` is that of the data directory.
+    `has_joined` is true unless the directory is one of those with which the cluster was founded or restored.
     """
 
-    def __init__(self, name: str, settings: RaftSettings, journal: Journal, snapshots: SnapshotStore) -> None:
+    def __init__(
+        self,
+        name: str,
+        settings: RaftSettings,
+        journal: Journal,
+        snapshots: SnapshotStore,
+        *,
+        identity: str,
+        has_joined: bool,
+    ) -> None:
         self.name = name
+        self.identity = identity
+        self.has_joined = has_joined
         self.settings = settings
         self.journal = journal
         self.snapshots = snapshots
@@ -76,6 +88,21 @@ class Context:
     def voters(self) -> tuple[str, ...]:
         """Names of the voters of the configuration in effect."""
         return self.journal.configuration.voters
+
+    @property
+    def is_listed(self) -> bool:
+        """Whether the configuration in effect lists this data directory, and not merely its name (M7)."""
+        own = self.journal.configuration.member(self.name)
+        if own is None:
+            return False
+        if own.is_unregistered_founder:
+            return not self.has_joined
+        return own.identity == self.identity
+
+    @property
+    def is_electable(self) -> bool:
+        """Whether the configuration in effect lists this data directory as a voter (M4, M7)."""
+        return self.name in self.voters and self.is_listed
 
     @property
     def others(self) -> list[str]:

@@ -23,11 +23,14 @@ class Dispatcher:
     def receive(self, peer: str, message: wire.Message, lead: Leadership | None) -> None:
         """Handle one message from `peer`. `lead` is this node's leadership as of the start of the step."""
         core = self._context.core
-        if self._first_election.must_wait and not isinstance(message, wire.Append | wire.SnapshotChunk):
-            # This node may have lost its disk, and must not vote (M6). It must not adopt a term either: after a restart
-            # it would look like a member that has voted before, and no longer wait.
-            self._context.count_dropped_message()
-            return
+        if self._first_election.is_undecided:
+            # This node may have lost its disk (M6). It must not simply adopt a term: after a restart it would look like
+            # a founder that has voted before, and no longer wait.
+            if isinstance(message, wire.Append | wire.SnapshotChunk):
+                self._first_election.join()
+            elif self._first_election.must_wait:
+                self._context.count_dropped_message()
+                return
         if not core.knows(peer):
             core.add_unknown_peer(peer)
         match message:

@@ -10,14 +10,15 @@ So a node whose directory is empty neither votes nor campaigns until
 
 - every other initial member has reported, in a handshake since this start, that it has no log either: then none of
   them holds a committed entry, and they may found the cluster; or
-- a leader has sent it entries: then it is an ordinary member. A leader that knows its name under another identity
-  would have refused it (M5).
+- a leader has reached it: then the cluster was founded without this directory. The node records that durably. Like
+  any joining node, it takes part in elections once its log lists its directory (M7).
 
 A node that has a log, or has voted before, does not wait. Two cases are undecidable. If all initial members have lost
 their disks, they look like a new cluster. And an unreachable member may or may not have a log; with `incomplete`, an
 operator asserts that the unreachable members have no log. A member that has reported a log still blocks the election.
 """
 
+from collections.abc import Callable
 from typing import Final
 
 from kvstore.raft import rules
@@ -32,11 +33,15 @@ SLOW_VOTES_S_MAX: Final = 10.0
 
 
 class FirstElection:
-    """Keeps a node with an empty directory from voting until all other initial members have reported an empty log."""
+    """Keeps a node with an empty directory from voting until all other initial members have reported an empty log.
 
-    def __init__(self, context: Context, *, incomplete: bool) -> None:
+    `record_join` durably marks the directory as one that has joined an existing cluster.
+    """
+
+    def __init__(self, context: Context, record_join: Callable[[], None], *, incomplete: bool) -> None:
         journal = context.journal
         self._context = context
+        self._record_join = record_join
         self._incomplete = incomplete
         empty = journal.last_index == 1 and journal.term == 0 and journal.configuration.index == 1
         self._missing = set(journal.configuration.voters) - {context.name} if empty else set()
@@ -53,29 +58,38 @@ class FirstElection:
         return self._founds and not self.waits_for
 
     @property
+    def is_undecided(self) -> bool:
+        """Whether it is still open if this node founds the cluster or joins it."""
+        # With `incomplete`, a node takes part in the first election, and so gets a term, although members are missing.
+        return bool(self._missing) and self._context.journal.term == 0
+
+    @property
     def must_wait(self) -> bool:
         """Whether this node may not vote yet."""
-        return bool(self._missing) and bool(self.waits_for)
+        return bool(self.waits_for)
 
     @property
     def waits_for(self) -> tuple[str, ...]:
         """The initial members that keep this node from voting: they have a log, or have not connected yet."""
-        if not self._missing:
+        if not self.is_undecided:
             return ()
-        if self._context.journal.last_index > 1:
-            self._missing.clear()
-            self._founds = False
         return tuple(sorted(self._missing & self._have_logs if self._incomplete else self._missing))
 
     def on_handshake(self, peer: Peer) -> bool:
         """Record whether `peer` has a log. Returns True if this node had to wait until now, and may now vote."""
-        if not self.must_wait:
-            return False
+        had_to_wait = self.must_wait
         if peer.has_log:
             self._have_logs.add(peer.name)
         else:
             self._missing.discard(peer.name)
-        return not self.must_wait
+        return had_to_wait and not self.must_wait
+
+    def join(self) -> None:
+        """Become a joining node for good, because the cluster already has a leader. Raises StorageFull."""
+        self._record_join()
+        self._context.has_joined = True
+        self._founds = False
+        self._missing.clear()
 
 
 class Elections:
@@ -124,7 +138,7 @@ class Elections:
 
         See section 3.10 of the Raft dissertation.
         """
-        if self._context.name in self._context.voters:
+        if self._context.is_electable:
             self._transfer_term = self._context.core.term + 1
             self._context.core.expire_election_timeout()
             self.campaign_if_due()  # now: an append later in the same step would postpone the election
@@ -148,7 +162,7 @@ class Elections:
         if core.role == LEADER or context.now_s < core.election_deadline:
             return
         # As long as the deadline stays expired, `campaign_if_due` starts the real election.
-        if context.voters == (context.name,):
+        if context.voters == (context.name,) and context.is_electable:
             return
         if self._pre_vote_won:
             self._pre_vote_won = False
@@ -157,7 +171,7 @@ class Elections:
         former = core.leader
         core.postpone_election()
         core.forget_leader()
-        if context.name not in context.voters or self._first_election.must_wait:
+        if not context.is_electable or self._first_election.must_wait:
             return
         if self._awaits_slow_disks() or self._defers_to_priority(former):
             return
@@ -190,7 +204,7 @@ class Elections:
     # -- messages
 
     def on_vote_request(self, peer: str, message: VoteRequest) -> None:
-        """Handle a vote or pre-vote request (R6 to R9).
+        """Handle a vote or pre-vote request (R6 to R9, M7).
 
         Requests are ignored while a leader is alive. This method answers pre-votes, requests with a stale term and
         repeated requests. `Core.vote` decides all others. A granted vote is sent once it is durable.
@@ -205,7 +219,7 @@ class Elections:
         )
         # The candidate counts the response only if this node votes in its configuration. So a learner responds too: it
         # may have been promoted by an entry that it has not received yet, and then its vote is needed.
-        if not considered:
+        if not considered or not context.is_listed:
             context.count_dropped_message()
             context.trace("vote_ignored", term=message.term, of=peer, pre=message.pre)
             return

@@ -152,6 +152,10 @@ class Engine(Protocol):
         """Highest index applied."""
 
     @property
+    def is_listed(self) -> bool:
+        """Whether the configuration in effect lists this data directory, and not merely its name."""
+
+    @property
     def is_founder(self) -> bool:
         """Whether this node and all other initial members started with empty data directories, as a new cluster."""
 

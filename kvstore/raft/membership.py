@@ -16,6 +16,10 @@ M5  A member is identified by its name and by the identity of its data directory
     When it learns of the replacement, it closes its connections to the former directory.
 M6  A node with an empty data directory votes only in the first election of a new cluster, and only after every other
     initial member has reported that it has no log either (elections.py).
+M7  A node votes and campaigns only while its configuration lists its own data directory. A joining node replays old
+    configurations, in which its name may belong to a former member whose votes and entries it lacks. The first
+    configuration has no identities, and lists only the directories that founded the cluster. A learner is promoted
+    only after it has stored its registration, so it can vote even if it has not received its promotion.
 
 Unmodified PySyncObj enforces neither M2 nor M3: its check for a change in progress is dead code, and changes take
 effect only when they are applied (reproduced as fact 14 in jepsen-like/regressions).

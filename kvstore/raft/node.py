@@ -54,6 +54,8 @@ class RaftNode:
         host: Host,
         applied_index: int,
         initial: Configuration,
+        identity: str,
+        record_join: Callable[[], None],
         executor: DiskExecutor,
         synced: Callable[[float], None],
         trace: Trace = untraced,
@@ -63,10 +65,12 @@ class RaftNode:
         self._journal = journal
         self._rng = rng
         self._host = host
-        self._context = context = Context(name, settings, journal, snapshots)
+        self._context = context = Context(
+            name, settings, journal, snapshots, identity=identity, has_joined=initial.index == 0
+        )
         context.trace = trace
 
-        self._first_election = FirstElection(context, incomplete=settings.bootstrap_incomplete)
+        self._first_election = FirstElection(context, record_join, incomplete=settings.bootstrap_incomplete)
         self._elections = Elections(context, self._first_election)
         self.busy_reports = BusyReports(context, self._elections)
         self._core = context.core = Core(
@@ -146,8 +150,13 @@ class RaftNode:
 
     @property
     def has_log(self) -> bool:
-        """Whether the log has grown beyond entry 1, the no-op with which every log begins."""
-        return self._journal.last_index > 1
+        """Whether this node knows that the cluster has a log: it has joined, or has more than the initial no-op."""
+        return self._context.has_joined or self._journal.last_index > 1
+
+    @property
+    def is_listed(self) -> bool:
+        """Whether the configuration in effect lists this data directory, and not merely its name (M7)."""
+        return self._context.is_listed and not self._first_election.must_wait
 
     @property
     def is_founder(self) -> bool:

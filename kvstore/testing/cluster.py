@@ -30,6 +30,7 @@ from kvstore.model.results import RangeAnswer, ReadAnswer, WriteAnswer
 from kvstore.node import queries
 from kvstore.node.base.directory import Bootstrap, DataDirectory, cluster_id_of, open_directory
 from kvstore.node.membership.connections import Connections
+from kvstore.node.membership.joining import poll_members
 from kvstore.node.node import Node
 from kvstore.node.store import DataStore
 from kvstore.node.writes.awaited_writes import submit_future, write_answer
@@ -48,7 +49,6 @@ _T = TypeVar("_T")
 
 PORT: Final = 8481
 DATA_DIR: Final = "data"
-JOIN_RETRY_S: Final = 0.5
 HAND_OVER_S_MAX: Final = 1.0
 
 # Production timeouts, but sizes so small that segments roll and snapshots are taken and sent all the time.
@@ -287,14 +287,10 @@ class SimCluster:
         host = process.name
         name = self._copies.get(host, host)
         rng = self._rng(f"{host} {process.incarnation}")
-        members = {each: f"{each}:{PORT}" for each in (*self._known_members(), name)}
-        joins = self._cluster_id_to_join(name)
-        if joins is None:
-            members = {each: f"{each}:{PORT}" for each in self.first_names}
         opened = open_directory(
             self.disks[host],
             DATA_DIR,
-            Bootstrap(name, members, "", joins),
+            self._bootstrap(name),
             rng,
             segment_bytes=self._segment_bytes,
             vault=self.vaults.get(name, NO_KEYS),
@@ -309,6 +305,7 @@ class SimCluster:
             configuration=lambda: node.engine.configuration,
             last_position=lambda: opened.journal.last_term_and_index,
             feature_level=lambda: node.machine.feature_level,
+            has_joined=opened.initial.index == 0,
         )
         executor = partial(
             SimDiskExecutor, process.loop, self._offload_rng, lambda: self._sync_duration_s(host, self.time.now)
@@ -351,6 +348,8 @@ class SimCluster:
                 has_log=lambda: node.engine.has_log,
                 identity_position=node.membership.identity_position,
                 on_incoming=connections.peer_connected,
+                supersedes=connections.supersedes,
+                unlisted_at=node.removal.unlisted_at,
                 rng=rng,
                 connector=DirectConnector,
                 keepalive=node.engine.keepalive,
@@ -369,18 +368,18 @@ class SimCluster:
         )
         process.loop.after = process.monitor.check
         node.start(process.transport, f"http://{host}")
-        if joins is not None:
-            self._learn_members(process)
+        if node.is_waiting_to_join:
+            process.tasks.start(poll_members(node.engine, "the leader", partial(self._fetch_bootstrap, name)))
         process.tasks.start(connections.start(process.transport))
 
-    def _learn_members(self, process: SimProcess) -> None:
-        """Refresh a joining node's member list periodically, as kvstore.server does."""
-        node = process.node
-        if node is None or not node.is_waiting_to_join:
-            return
-        members = {each: f"{each}:{PORT}" for each in (*self._known_members(), process.name)}
-        node.learn_members(Bootstrap(process.name, members, "", self._cluster_id_to_join(process.name)))
-        process.loop.call_later(JOIN_RETRY_S, self._learn_members, process)
+    def _bootstrap(self, name: str) -> Bootstrap:
+        """The settings of a founder, or what a joining node would fetch from the cluster."""
+        joins = self._cluster_id_to_join(name)
+        names = self.first_names if joins is None else (*self._known_members(), name)
+        return Bootstrap(name, {each: f"{each}:{PORT}" for each in names}, "", joins)
+
+    async def _fetch_bootstrap(self, name: str) -> Bootstrap:
+        return self._bootstrap(name)
 
     def _known_members(self) -> tuple[str, ...]:
         """Return the member list that a joining node would receive from the cluster."""

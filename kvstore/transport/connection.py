@@ -125,6 +125,8 @@ class Registry:
     call_later: CallLater
     log: RepeatLog
     on_incoming: Callable[[Peer], None]
+    supersedes: Callable[[Peer], bool]
+    unlisted_at: Callable[[Peer], int]
     tls: PeerTls | None = None
     other_clusters: OtherClusters | None = None
     stats: TransportStats = field(default_factory=TransportStats)
@@ -187,7 +189,7 @@ class Registry:
         """
         former = self.incoming.get(peer.name)
         if former is not None and not former.ended:
-            if former.peer is not None and former.peer.identity != peer.identity:
+            if former.peer is not None and former.peer.identity != peer.identity and not self.supersedes(peer):
                 return f"{peer.name} is connected with another identity"
             former.abort()
         self.incoming[peer.name] = link
@@ -349,11 +351,13 @@ class Incoming(Link):
             self._on_reporter_hello(greeting)
             return
         peer = peer_of(greeting)
-        reason = self.registry.certificate_mismatch(self, peer.name, dialed=False) or self.registry.objection(greeting)
+        mismatch = self.registry.certificate_mismatch(self, peer.name, dialed=False)
+        reason = mismatch or self.registry.objection(greeting)
+        unlisted_at = 0 if mismatch or reason == ANOTHER_CLUSTER else self.registry.unlisted_at(peer)
         outdated = None if reason is not None else self.registry.outdated(peer)
         reason = reason or outdated or self.registry.replace_incoming(self, peer)
         if reason is None:
-            self.send_greeting(self.registry.greeting())
+            self.send_greeting(msgspec.structs.replace(self.registry.greeting(), unlisted_at=unlisted_at))
             self.complete_handshake(peer)
             return
         self.registry.refuse(greeting, reason)
@@ -364,7 +368,8 @@ class Incoming(Link):
         if reason == ANOTHER_CLUSTER:
             self.registry.report_other_cluster(peer.name, greeting)
             lineage = self.registry.lineage()
-        self.send_greeting(framing.Refusal(reason[: limits.HANDSHAKE_TEXT_CHARS_MAX], outdated is not None, lineage))
+        text = reason[: limits.HANDSHAKE_TEXT_CHARS_MAX]
+        self.send_greeting(framing.Refusal(text, outdated is not None, lineage, unlisted_at))
         # Flushes the refusal and closes. The handshake's deadline still applies if the peer does not read.
         self.transport.close()
 
@@ -492,6 +497,8 @@ class Outgoing(Link):
         if isinstance(greeting, framing.ReporterHello):
             self.on_bad_frame("received a busy reporter's handshake instead of a hello")
             return
+        if greeting.unlisted_at:
+            self.registry.events.peer_reports_unlisted(greeting.unlisted_at)
         if isinstance(greeting, framing.Refusal):
             self.registry.log.warn("peer_refuses_us", self.name, reason=greeting.reason)
             self.abort()

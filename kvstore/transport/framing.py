@@ -64,7 +64,9 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag="hello"):
     """The handshake of a peer. `protocol` is the highest version that it knows, `features` the feature level that it
     announces, `calls` the version of its calls (CALLS), `start` a random number of this start, 0 from older versions.
     `identity_position`: see Peer. A node with a hold announces that, so that older versions respect it too, and sends
-    the level that it knows as `features_known`; other nodes send 0 there. Later versions may add fields at the end.
+    the level that it knows as `features_known`; other nodes send 0 there. `unlisted_at`, in the acceptor's reply: a
+    committed log index at which the dialer's data directory is not a member, or 0. Later versions may add fields at the
+    end.
     """
 
     protocol: Annotated[int, msgspec.Meta(ge=1, le=0xFFFF)]
@@ -85,17 +87,20 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag="hello"):
     features_known: Annotated[int, msgspec.Meta(ge=0, le=limits.FEATURE_LEVEL_MAX)] = 0
     sentinel: _Text = ""
     lineage: Lineage | None = None
+    unlisted_at: Index = 0
 
 
 class Refusal(msgspec.Struct, array_like=True, frozen=True, tag="refused"):
     """The acceptor's reply to a Hello that it rejects, with the reason.
 
     `outdated`: a later start of the same data directory is already connected. `lineage`: for a node of another cluster.
+    `unlisted_at`: see Hello.
     """
 
     reason: _Text
     outdated: bool = False
     lineage: Lineage | None = None
+    unlisted_at: Index = 0
 
 
 class ReporterHello(msgspec.Struct, array_like=True, frozen=True, tag="reporter"):

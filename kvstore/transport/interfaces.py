@@ -10,7 +10,7 @@ from kvstore.transport.messages import CALLS, Message
 
 class Peer(NamedTuple):
     """The other end of a connection, according to its handshake. `address` is where it can be dialed; `has_log` whether
-    its log held anything at that moment; `features` the highest feature level that its version knows
+    it knew of a log at that moment; `features` the highest feature level that its version knows
     (kvstore.model.features), and `feature_level_max` its hold, if it has one; `calls` the version of its calls (CALLS).
     `incarnation` counts the starts of its directory, `start` is a random number of this start. `found`: it was reached
     at the address that it advertises. `http`, `etcd`: its client URLs. `redis`: HOST:PORT for Redis clients; empty
@@ -89,6 +89,9 @@ class TransportEvents(Protocol):
 
     def peer_refuses_start(self, name: str, reason: str) -> None:
         """`name` is connected to a later start of this node's directory, and refuses this one."""
+
+    def peer_reports_unlisted(self, index: int) -> None:
+        """A peer reports that this node's data directory is not a member as of the committed entry `index`."""
 
     def peer_runs_twice(self, name: str, detail: str) -> None:
         """This node has refused an earlier start of the directory of `name`, while a later one is connected."""

@@ -69,6 +69,8 @@ class PeerTransport:
         tls: PeerTls | None = None,
         other_clusters: OtherClusters | None = None,
         on_incoming: Callable[[Peer], None] = lambda _peer: None,
+        supersedes: Callable[[Peer], bool] = lambda _peer: False,
+        unlisted_at: Callable[[Peer], int] = lambda _peer: 0,
         connector: Callable[[str, int], Connector] = connector_for,
         keepalive: Callable[[str], Message | None] = lambda _peer: None,
     ) -> None:
@@ -79,6 +81,8 @@ class PeerTransport:
         returns whether to admit an unknown node of this cluster, and may add it as a peer. `has_log` and
         `identity_position` are sent in every handshake. `call_later` replaces the loop's own, `rng` the jitter of
         dialing. With `tls`, every connection uses it. `on_incoming` is called for each peer that has connected.
+        `supersedes` returns whether a peer displaces a connected one with its name but another identity. The result of
+        `unlisted_at` is sent to each peer that dials this node (see `framing.Hello`).
         `connector` opens the connections to a host and port. `keepalive` returns the keepalive for a peer, if there is
         one now. Raises ValueError if `hello` exceeds the bounds of a handshake.
         """
@@ -117,6 +121,8 @@ class PeerTransport:
             later,
             log,
             on_incoming,
+            supersedes,
+            unlisted_at,
             tls,
             other_clusters,
         )

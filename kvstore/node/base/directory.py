@@ -25,13 +25,13 @@ import google_crc32c
 from kvstore import limits
 from kvstore.config import ServerConfig
 from kvstore.encryption.envelope import NO_KEYS, Vault
-from kvstore.errors import CorruptData, LocalError
+from kvstore.errors import CorruptData, LocalError, StorageFull
 from kvstore.model.membership import Configuration, Member
 from kvstore.raft import membership
 from kvstore.state.machine import Machine
 from kvstore.storage.disk import Disk, read_file, write_file_atomically
 from kvstore.storage.journal import Journal
-from kvstore.storage.segments import has_segments
+from kvstore.storage.segments import DISK_FULL_ERRNOS, has_segments
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, has_snapshot
 
 IDENTITY_FILE = "identity.json"
@@ -77,7 +77,11 @@ class Identity(NamedTuple):
 
 
 class DataDirectory(NamedTuple):
-    """An opened and recovered data directory. `initial` is the configuration before the first log entry."""
+    """An opened and recovered data directory.
+
+    `initial` is the configuration before the first log entry. Its index is 0 if the directory has joined an existing
+    cluster.
+    """
 
     identity: Identity
     initial: Configuration
@@ -177,6 +181,16 @@ def open_directory(
     if not journal_exists or (identity, initial) != stored:
         write_identity(disk, directory, identity, initial, journal_exists=True)
     return DataDirectory(identity, initial, journal, snapshots, machine, hints, disk, directory, vault)
+
+
+def record_join(disk: Disk, directory: str, identity: Identity, initial: Configuration) -> None:
+    """Store that the directory has joined a cluster, although it was initialized to found one. Raises StorageFull."""
+    try:
+        write_identity(disk, directory, identity, Configuration(0, initial.members), journal_exists=True)
+    except OSError as error:
+        if error.errno in DISK_FULL_ERRNOS:
+            raise StorageFull(f"there is no room to write {IDENTITY_FILE}") from error
+        raise
 
 
 def has_identity(disk: Disk, directory: str) -> bool:

@@ -47,10 +47,13 @@ class Fence:
         self.removed: str | None = None
         self.reason: str | None = None
         """Why this node must not serve, or None."""
+        self.bars_consensus = False
+        """Whether it must not take part in Raft either. A removed node does, so that it can be added again."""
 
     def _update_reason(self) -> None:
         duplicate = self._duplicates.get(self._name)
         self.reason = self._replaced or self._diverged or self.removed or (None if duplicate is None else duplicate[0])
+        self.bars_consensus = bool(self._replaced or self._diverged or duplicate)
 
     def refusal(self, *, read: bool, level: Level | None = None) -> NotAVoter | None:
         """The error with which to refuse a request if this node is fenced (barred from serving); otherwise None."""
@@ -71,7 +74,7 @@ class Fence:
         log.error("diverged", node=self._name, problem=detail, advice=DIVERGENCE_ADVICE)
 
     def set_removed(self, removed: bool) -> None:
-        """Fence this node if the leader reports that it was `removed` from the cluster; otherwise lift that fence."""
+        """Fence this node if a member reports that it was `removed` from the cluster; otherwise lift that fence."""
         self.removed = f"{self._name} was removed from the cluster" if removed else None
         self._update_reason()
         if self.removed:

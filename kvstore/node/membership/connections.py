@@ -8,10 +8,12 @@
 - A member's name with the identity of another data directory is refused (rule M5), unless that identity is committed
   at a position beyond this node's log: then this node has missed the replacement of that member. Open connections are
   checked again after each change of the configuration.
+- A removed node may still run while its successor has its name. Of the two, the member is the one whose identity is
+  committed beyond this node's log, or else the one that answers at the member's address.
 - A node whose version does not know the cluster's feature level is refused. It could not apply the log, and would stop
   after it had become a voter.
 - The peer port is opened only once there is another member, so that single nodes with default settings do not compete
-  for it.
+  for it. A node that has joined always opens it: the log that it replays may list only a former member with its name.
 """
 
 import asyncio
@@ -23,7 +25,7 @@ import structlog
 
 from kvstore import limits
 from kvstore.config import Address, parse_address
-from kvstore.model.membership import Configuration
+from kvstore.model.membership import Configuration, Member
 from kvstore.transport.interfaces import Peer
 from kvstore.transport.peers import PeerTransport
 from kvstore.util.tasks import Tasks
@@ -32,17 +34,19 @@ log = structlog.get_logger()
 
 REMOVED_LINGER_S: Final = 1.0
 LISTEN_RETRY_S: Final = 1.0
+NO_POSITION: Final = (0, 0)
 
 
 class AdvertisedAddress(NamedTuple):
     """The peer address that a member advertises, with the `identity` of its data directory.
 
-    `moved` is set if the member had another address before.
+    `moved` is set if the member had another address before. `position` is its `Peer.identity_position`.
     """
 
     identity: str
     address: Address
     moved: bool
+    position: tuple[int, int]
 
 
 NO_ADVERTISED_ADDRESSES: Final[Mapping[str, AdvertisedAddress]] = {}
@@ -66,11 +70,13 @@ class Connections:
         last_position: Callable[[], tuple[int, int]],
         feature_level: Callable[[], int] = lambda: 1,
         fixed: bool = False,
+        has_joined: bool = False,
     ) -> None:
         self._loop = loop
         self._name = name
         self._own = own
         self._fixed = fixed
+        self._has_joined = has_joined
         self._listen = listen
         self._configuration = configuration
         self._last_position = last_position
@@ -88,7 +94,7 @@ class Connections:
         """
         self._transport = transport
         self.follow(self._configuration())
-        if self._dialed:
+        if self._dialed or self._has_joined:
             await transport.listen(*self._listen)
         await transport.start()
         self._started = True
@@ -103,11 +109,22 @@ class Connections:
         transport = self._transport
         if transport is None:
             return
-        wanted = addresses_to_dial(self._own, configuration, self._name, self._advertised, fixed=self._fixed)
-        if self._dialed - wanted.keys():
+        may_reuse_name = any(member.is_unregistered_learner for member in configuration.members)
+        if may_reuse_name or self._dialed - set(configuration.names):
             # Delayed: a client that sent a node its own removal is still waiting there for the response.
             self._loop.call_later(REMOVED_LINGER_S, self._drop_non_members)
+        self._dial_members(transport, configuration)
+
+    def _dial_members(self, transport: PeerTransport, configuration: Configuration) -> None:
         transport.disconnect_if(self._is_refused_now)
+        wanted = addresses_to_dial(
+            self._own,
+            configuration,
+            self._name,
+            self._advertised,
+            fixed=self._fixed,
+            last_position=self._last_position(),
+        )
         for name, addresses in wanted.items():
             first, *others = [(address.host, address.port) for address in addresses]
             transport.add_peer(name, first, *others)
@@ -138,15 +155,33 @@ class Connections:
                 f"the cluster uses feature level {level}, but the version of {peer.name} knows only levels up to "
                 f"{peer.features}: upgrade {peer.name}"
             )
-        member = self._configuration().member(peer.name)
-        if member is None or member.identity in ("", peer.identity):
-            return None
-        if peer.identity_position is not None and peer.identity_position > self._last_position():
+        identity = self._expected_identity(peer)
+        if identity in ("", peer.identity):
             return None
         return (
-            f"{peer.name} connected with identity {peer.identity}, but the member has {member.identity}: this is "
+            f"{peer.name} connected with identity {peer.identity}, but the member has {identity}: this is "
             "another data directory; remove the member and add it again"
         )
+
+    def _expected_identity(self, peer: Peer) -> str:
+        """The identity of the member with the name of `peer`, according to the newest evidence; "" if there is none."""
+        position, last_position = peer.identity_position or NO_POSITION, self._last_position()
+        advertised = self._advertised.get(peer.name)
+        if advertised is not None and advertised.position > max(position, last_position):
+            return advertised.identity
+        if position > last_position:
+            return peer.identity
+        member = self._configuration().member(peer.name)
+        return "" if member is None else member.identity
+
+    def supersedes(self, peer: Peer) -> bool:
+        """Whether the authorized `peer` displaces a connected node with its name but another directory."""
+        return self._expected_identity(peer) == peer.identity or self._is_reached(peer)
+
+    def _is_reached(self, peer: Peer) -> bool:
+        """Whether `peer` is the node that has answered when this node dialed its name."""
+        reached = None if self._transport is None else self._transport.peer(peer.name)
+        return reached is not None and reached.identity == peer.identity
 
     def _is_refused_now(self, peer: Peer) -> bool:
         """Whether the connected `peer` would be refused now.
@@ -175,24 +210,33 @@ class Connections:
 
     def peer_connected(self, peer: Peer) -> None:
         """Record the address that a connecting `peer` advertises. It may have moved or restarted."""
-        member = self._configuration().member(peer.name)
         transport = self._transport
-        if member is None or transport is None:
+        if transport is None:
             return
         with suppress(ValueError):
             address = parse_address(peer.address)
             before = self._advertised.get(peer.name)
-            moved = before is not None and (before.identity, before.address) != (peer.identity, address)
-            if before is None or moved:
-                self._advertised[peer.name] = AdvertisedAddress(peer.identity, address, moved=moved)
-                self.follow(self._configuration())
+            moved = before is not None and (
+                before.moved or (before.identity, before.address) != (peer.identity, address)
+            )
+            position = peer.identity_position or NO_POSITION
+            self._advertised[peer.name] = AdvertisedAddress(peer.identity, address, moved, position)
+            if peer.name in self._configuration().names:
+                self._dial_members(transport, self._configuration())
+            elif moved:
+                transport.add_peer(peer.name, (address.host, address.port))
         transport.dial_back(peer.name)
 
     def _drop_non_members(self) -> None:
-        for former in self._dialed - set(self._configuration().names):
+        """Disconnect the removed nodes. One that still runs dials again, and the handshake reports its removal."""
+        transport, configuration = self._transport, self._configuration()
+        assert transport is not None
+        for former in sorted(self._dialed - set(configuration.names)):
             self._dialed.discard(former)
-            if self._transport is not None:
-                self._transport.drop_peer(former)
+            self._advertised.pop(former, None)
+            transport.drop_peer(former)
+        added = {member.name for member in configuration.members if member.is_unregistered_learner}
+        transport.disconnect_if(lambda peer: peer.name in added and not self._is_reached(peer))
 
 
 def addresses_to_dial(
@@ -202,13 +246,13 @@ def addresses_to_dial(
     advertised: Mapping[str, AdvertisedAddress] = NO_ADVERTISED_ADDRESSES,
     *,
     fixed: bool = False,
+    last_position: tuple[int, int] = NO_POSITION,
 ) -> dict[str, list[Address]]:
     """For each other member, the addresses at which to dial it, in the order to try them.
 
     First comes the address in this node's settings (`own`), then the one in `configuration`, then the one that the
-    member has `advertised`. An advertised address is used only if it came from the member's registered data directory,
-    and is tried first if the member has moved. With `fixed`, an address in the settings is the only one tried. Wildcard
-    addresses are left out.
+    member has `advertised`, which comes first if the member has moved. `last_position` is the end of this node's log.
+    With `fixed`, an address in the settings is the only one tried. Wildcard addresses are left out.
 
     As a side effect, non-members are deleted from `own`, because a member that is later added under the same name is a
     different node.
@@ -220,8 +264,20 @@ def addresses_to_dial(
         if member.name == me:
             continue
         configured, replicated, claimed = own.get(member.name), parse_address(member.peer), advertised.get(member.name)
-        places = [replicated] if configured is None else [configured] if fixed else [configured, replicated]
-        if not fixed and claimed is not None and member.identity == claimed.identity:
+        if fixed:
+            places = [configured or replicated]
+        elif configured is None or member.is_unregistered_learner:  # the settings may name its predecessor's address
+            places = [replicated]
+        else:
+            places = [configured, replicated]
+        if not fixed and claimed is not None and _is_from_member(claimed, member, last_position):
             places.insert(0 if claimed.moved else len(places), claimed.address)
         candidates[member.name] = [place for place in dict.fromkeys(places) if not place.is_wildcard] or [replicated]
     return candidates
+
+
+def _is_from_member(advertised: AdvertisedAddress, member: Member, last_position: tuple[int, int]) -> bool:
+    """Whether the address came from `member`, or from a successor that is registered beyond this node's log."""
+    if member.is_unregistered_founder:
+        return True  # only its name is known
+    return advertised.identity == member.identity or advertised.position > last_position

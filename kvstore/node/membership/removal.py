@@ -1,39 +1,72 @@
 """How a node finds out that it was removed from its cluster.
 
-The log does not tell it: the leader stops sending to a member as soon as it appends the removal. So a node without a
-leader queries its peers. If the leader has committed a configuration without this node, the node fences itself, and
-every refusal names the cause. It keeps querying, because it may be added again.
+The log does not tell it: the leader stops sending to a member as soon as it appends the removal. Any other member can.
+It does so in the handshake, which reaches the node even if a successor has taken its name. A node without a leader
+also queries its peers, because its connections may be older than the removal, and releases before 0.15.0 report nothing
+in the handshake.
+
+The node then fences itself, and every refusal names the cause. It still takes part in Raft, and the fence is lifted
+when a leader reaches it, because it has been added again.
 """
 
 import asyncio
+from contextlib import suppress
 from typing import Final
 
+from kvstore.errors import StorageFull
 from kvstore.node import peer_api
 from kvstore.node.base.calls import CALL_ERRORS
 from kvstore.node.base.context import NodeContext
+from kvstore.node.hinted.hints import HintLog
 from kvstore.node.peer_api import EMPTY, Empty, MembershipResponse, MembershipVerdict
+from kvstore.transport.interfaces import Peer
 
 _RESPONSE_S_MAX: Final = 1.0
 
 
 class RemovalCheck:
-    """Asks the leader whether this node is still a member, and answers that question on the leader."""
+    """Fences this node while it is removed, and reports their removal to other nodes."""
 
-    def __init__(self, context: NodeContext) -> None:
+    def __init__(self, context: NodeContext, hints: HintLog) -> None:
         self._context = context
         self._engine = context.engine
+        self._hints = hints
+        self._unlisted_at = 0  # the highest log index at which this node is known not to be a member
         context.calls.serve(peer_api.CHECK_MEMBERSHIP, self._serve_membership_call)
 
+    # -- this node
+
     async def check(self) -> None:
-        """If this node has no leader, ask the peers whether it was removed, and stop or resume serving accordingly."""
-        engine, fence = self._engine, self._context.fence
-        if engine.configuration.index == 0 or (engine.leader is not None and not fence.removed):
+        """If this node has no leader, ask the peers whether it was removed."""
+        engine = self._engine
+        if engine.configuration.index == 0 or engine.leader is not None:
             return  # it is still joining, or has a leader
         peers = [name for name in engine.configuration.names if name != engine.name]
-        for verdict in await asyncio.gather(*map(self._ask_peer, peers)):
-            # A deposed leader may have a configuration from before this node was added.
-            if verdict is not None and verdict.configuration_index >= engine.configuration.index:
-                fence.set_removed(not verdict.is_member)
+        verdicts = filter(None, await asyncio.gather(*map(self._ask_peer, peers)))
+        newest = max(verdicts, key=lambda verdict: verdict.configuration_index, default=None)
+        if newest is not None and not newest.is_member:
+            self._record_removal(newest.configuration_index)
+
+    def on_unlisted(self, index: int) -> None:
+        """Handle a peer's report that this data directory is not a member as of the committed entry `index`."""
+        if self._engine.is_listed:  # otherwise it has yet to be registered
+            self._record_removal(index)
+
+    def _record_removal(self, index: int) -> None:
+        self._unlisted_at = max(self._unlisted_at, index)
+        self.update_fence()
+
+    def update_fence(self) -> None:
+        """Fence this node or lift the fence, after a report or a change of leader."""
+        engine, fence = self._engine, self._context.fence
+        # A lagging peer may report an index from before this node was added.
+        is_removed = engine.leader is None and 0 < engine.configuration.index <= self._unlisted_at
+        if is_removed == bool(fence.removed):
+            return
+        fence.set_removed(is_removed)
+        if is_removed:
+            with suppress(StorageFull):
+                self._hints.retire(True)  # so that it serves no level ONE after a restart, even if it reaches no peer
 
     async def _ask_peer(self, peer: str) -> MembershipVerdict | None:
         deadline = self._context.deadline_in(_RESPONSE_S_MAX)
@@ -43,9 +76,23 @@ class RemovalCheck:
             return None
         return response.verdict
 
+    # -- other nodes
+
+    def unlisted_at(self, peer: Peer) -> int:
+        """This node's applied index, if the data directory of `peer` is not a member as of that entry; otherwise 0."""
+        index, configuration = self._engine.applied_index, self._engine.configuration
+        if configuration.index > index:
+            configuration = self._engine.configuration_at(index)
+        if not 1 < configuration.index <= index:
+            return 0  # it comes from this node's settings, or from a snapshot that is not installed yet
+        member = configuration.member(peer.name)
+        if member is not None and (member.identity == peer.identity or member.is_unregistered_founder):
+            return 0
+        return index
+
     async def _serve_membership_call(self, peer: str, _request: Empty) -> MembershipResponse:
-        """Only a leader whose configuration is committed gives a verdict."""
-        configuration = self._engine.configuration
-        if not self._engine.leads or configuration.index > self._engine.applied_index:
+        """Only a member that has a leader, and whose configuration is committed, gives a verdict."""
+        engine, configuration = self._engine, self._engine.configuration
+        if engine.leader is None or not engine.is_listed or configuration.index > engine.applied_index:
             return MembershipResponse(None)
         return MembershipResponse(MembershipVerdict(peer in configuration.names, configuration.index))

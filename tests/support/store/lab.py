@@ -59,6 +59,8 @@ class LabNode:
             host=self,
             applied_index=1,
             initial=initial,
+            identity=f"id-{name}",
+            record_join=lambda: None,
             executor=self,
             synced=lambda _seconds: None,
         )

@@ -18,7 +18,7 @@ def empty_node(**settings: bool) -> tuple[LabNode, FirstElection]:
     """One of three nodes, with an empty directory and no handshake from any peer yet."""
     lab = Lab("n1", "n2", "n3")
     node = LabNode(lab, "n1", type(lab.nodes["n1"].disk)())
-    return node, FirstElection(node.member._context, incomplete=settings.get("incomplete", False))
+    return node, FirstElection(node.member._context, lambda: None, incomplete=settings.get("incomplete", False))
 
 
 def test_empty_node_waits_until_all_peers_report_no_log() -> None:
@@ -36,22 +36,23 @@ def test_incomplete_start_skips_missing_peers_but_not_those_with_logs() -> None:
     _, election = empty_node(incomplete=True)
     assert not election.must_wait
     _, election = empty_node(incomplete=True)
-    election._have_logs.add("n2")
+    election.on_handshake(handshake("n2", has_log=True))
     assert election.waits_for == ("n2",)
 
 
-def test_entries_from_a_leader_end_the_wait_for_the_first_election() -> None:
+def test_node_that_joins_stops_waiting_and_is_no_founder() -> None:
     node, election = empty_node()
-    node.journal.set_term(1, None)
-    node.journal.append(b"\x01", 2, 1)
+    election.join()
     assert not election.must_wait
+    assert not election.is_founder
+    assert node.member.has_log, "other empty nodes must not found the cluster with it"
 
 
 def test_node_that_has_voted_does_not_wait() -> None:
     lab = Lab("n1", "n2", "n3")
     node = LabNode(lab, "n1", type(lab.nodes["n1"].disk)())
     node.journal.set_term(1, "n2")
-    assert not FirstElection(node.member._context, incomplete=False).must_wait
+    assert not FirstElection(node.member._context, lambda: None, incomplete=False).must_wait
 
 
 def test_waiting_node_neither_votes_nor_adopts_terms() -> None:

@@ -123,6 +123,8 @@ def test_members_that_connected_before_they_were_added_elect_a_leader() -> None:
     for node in joined:
         change(founder, membership.with_learner(founder.member.configuration, node.name, ""))
         lab.advance(0.3)
+        change(founder, membership.with_identities(founder.member.configuration, {node.name: f"id-{node.name}"}))
+        lab.advance(0.3)
         change(founder, membership.with_promoted_learner(founder.member.configuration, node.name))
         lab.advance(0.3)
     assert founder.member.configuration.voters == ("n1", "n2", "n3")
