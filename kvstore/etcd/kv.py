@@ -63,16 +63,12 @@ class KeyValues(Service):
         ranges.check_order(request)
         store = self.store(call)
         level, revision = Level.QUORUM, None
-        if request.revision > 0:
-            # Of a revision that is still to come the store would wait for it.
-            if not request.serializable:
-                await self.node.view(queries.revision(), timeout_s=call.left_s)
-            level, revision = Level.ONE, request.revision - 1
-            if revision > self.revision():
-                raise EtcdError(*FUTURE_REVISION)
-        elif request.serializable:
-            # What is applied here: at level ONE this node's own writes would be among it that are not applied yet.
-            level, revision = Level.ONE, self.revision()
+        if request.revision > 0 or request.serializable:
+            applied = await self.fresh_revision(Level.ONE if request.serializable else Level.QUORUM, call.left_s)
+            # Without a revision, a read at level ONE would include this node's pending writes.
+            level, revision = Level.ONE, request.revision - 1 if request.revision > 0 else applied
+            if revision > applied:
+                raise EtcdError(*FUTURE_REVISION)  # the store would wait for it
         if not request.range_end:
             read = await store.view(queries.get(request.key, revision=revision), level=level, timeout_s=call.left_s)
             found = [] if read.record is None else [key_value(request.key, read.record)]

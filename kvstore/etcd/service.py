@@ -258,6 +258,11 @@ class Service:
         """The revision that this node has applied, as the store counts."""
         return self.node.machine.revision
 
+    async def fresh_revision(self, level: Level, timeout_s: float) -> int:
+        """The revision at which a read at `level` may begin. After a restart, `revision` is at first far older."""
+        await self.node.view(queries.revision(), level=level, timeout_s=timeout_s)
+        return self.revision()
+
     async def written(self, revision: int | None, call: Call) -> ResponseHeader:
         """The header of an answer to a write at `revision`, once this node has applied it."""
         if revision is not None and self.revision() < revision:

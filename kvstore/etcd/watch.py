@@ -14,13 +14,14 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
 import structlog
 
 from kvstore import limits, service
-from kvstore.errors import Compacted, KvError
+from kvstore.errors import Compacted, KvError, Unavailable
 from kvstore.etcd.errors import COMPACTED, INTERNAL, PERMISSION_DENIED, STOPPED, Code, EtcdError, of_error
 from kvstore.etcd.events import EventsResponse
 from kvstore.etcd.members import Members
@@ -261,6 +262,10 @@ class _Watch:
         """Raises EtcdError, KvError."""
         start = self._request.start_revision - 1
         if start < 0:
+            if self._service.node.ready() is not None:
+                # It may be replaying its log, and would report old changes as new. A watch needs no leader.
+                with suppress(Unavailable):
+                    await self._service.fresh_revision(Level.ONE, limits.TIMEOUT_MS_MAX / 1000)
             start = self._service.revision() + 1
         await self._open(max(start, 1))
 

@@ -21,6 +21,14 @@ def prefix_range(prefix: bytes) -> KeyRange:
     return prefix, prefix_end(prefix)
 
 
+def first_key(part: bytes | KeyRange) -> bytes:
+    """The lowest possible key of one part of a footprint.
+
+    A read of any key at level ALL drains every voter. So this key stands for a range that a write at ALL has to list.
+    """
+    return part if isinstance(part, bytes) else part[0] or b"\0"
+
+
 def footprint_of(ops: Iterable[Op], lease_keys: Callable[[int], Iterable[bytes]]) -> Iterator[bytes | KeyRange]:
     """The footprint of `ops`. `lease_keys` returns the keys that are attached to a lease."""
     for op in map(commands.plain, ops):

@@ -366,7 +366,9 @@ class Node(AppliedState):
         )
         self._disk_recovery = DiskRecovery(loop, engine, self._proposals, opened.snapshots, self.compaction, self)
         self._snapshot_repair = SnapshotRepair(context, opened.snapshots, self.compaction, offload, self.alarms)
-        self.backups = Backups(context, self.compaction, self._snapshot_repair, offload, reads.catch_up)
+        self.backups = Backups(
+            context, self.compaction, self._snapshot_repair, offload, reads.catch_up, reads.wait_for_replay
+        )
 
         # Last, because a fence acts on the services above.
         digests = self._overview.digests

@@ -29,8 +29,12 @@ class VoterStatus:
         self._retirement = retirement
         journal = opened.journal
         self._listed_as_voter = self.is_voter_in(journal.configuration)
-        self.serves_from = journal.commit_index if self.is_voter_in(committed) else journal.configuration.index
+        self.replay_end = journal.commit_index
+        """The last log index that this node knew to be committed when it started. It gets there without a leader."""
+        self.serves_from = self.replay_end
         """The log index that a read at level ONE waits for."""
+        if not self.is_voter_in(committed):
+            self.serves_from = max(self.replay_end, journal.configuration.index)
 
     @property
     def _is_voter(self) -> bool:

@@ -273,6 +273,14 @@ class Reads:
             )
             await self._wait_within_read_limit(level, reached)
 
+    async def wait_for_replay(self, deadline: float) -> None:
+        """Returns once the state has everything that it had before this node restarted.
+
+        Every level of `wait` implies it. It is for a backup, which even a node that may not serve level ONE can save.
+        """
+        applied_index = self._state.machine.applied_index
+        await self._applied.catch_up(self._context.deadlines, self._status.replay_end, applied_index, deadline)
+
     async def catch_up(self, deadline: float) -> None:
         """Returns once everything acknowledged before this call has been applied."""
         index = await self._read_index.index(deadline)

@@ -45,7 +45,7 @@ class Backup:
 class Backups:
     """Opens backups for reading, and limits how many are open at a time.
 
-    The function `catch_up` must wait until this node has applied every write acknowledged before it was called.
+    `catch_up` and `wait_for_replay` are the methods of `kvstore.node.reads.reads.Reads`.
     """
 
     def __init__(
@@ -55,6 +55,7 @@ class Backups:
         repair: SnapshotRepair,
         offload: Offload,
         catch_up: Callable[[float], Awaitable[None]],
+        wait_for_replay: Callable[[float], Awaitable[None]],
     ) -> None:
         self._context = context
         self._compaction = compaction
@@ -62,6 +63,7 @@ class Backups:
         self._offload = offload
         self._state = context.state
         self._catch_up = catch_up
+        self._wait_for_replay = wait_for_replay
         self._open = 0
 
     async def take(self, level: Level, timeout_s: float) -> Backup:
@@ -82,6 +84,7 @@ class Backups:
 
     async def _open_snapshot(self, level: Level, deadline: float) -> tuple[SnapshotInfo, File]:
         try:
+            await self._wait_for_replay(deadline)
             # A member that has received nothing yet would save an empty store.
             if level is not Level.ONE or self._state.machine.applied_index <= 1:
                 await self._catch_up(deadline)

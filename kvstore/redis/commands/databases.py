@@ -260,7 +260,7 @@ async def flush(client: Client, arguments: list[bytes]) -> Reply:
     need = permissions.on_prefix(DELETE, prefix)
     client.permit(need)
     start, end = prefix_range(prefix)
-    await client.services.batcher.wait_until_fresh(Level.QUORUM, [(start, end)])
+    await client.services.executor.wait_until_fresh(client.session.write_level, [(start, end)])
     while names := list(islice(store.machine.names(start, end), limits.REDIS_FLUSHED_KEYS_MAX)):
         start = successor(names[-1])
         selected = list(dict.fromkeys(names))  # a string and a stream can share a name

@@ -35,7 +35,7 @@ from kvstore.errors import (
 )
 from kvstore.model import commands
 from kvstore.model.features import COLLECTIONS, COUNTERS
-from kvstore.model.footprints import ALL_KEYS, Footprint
+from kvstore.model.footprints import ALL_KEYS, Footprint, first_key
 from kvstore.model.operations import within_limits
 from kvstore.model.primitives import Level
 from kvstore.model.steps import Guard, Step, StepResult
@@ -152,7 +152,7 @@ class Executor:
 
     async def wait_until_fresh(self, level: Level, footprint: Footprint) -> None:
         """Wait until what this node has applied of `footprint` is as fresh as `level` requires. Raises KvError."""
-        keys = [part for part in footprint if isinstance(part, bytes)] if level is Level.ALL else ()
+        keys = [*map(first_key, footprint)] if level is Level.ALL else ()
         if not keys:  # without a key, the voters have nothing to compare
             await self._batcher.wait_until_fresh(Level.ONE if level is Level.ONE else Level.QUORUM, footprint)
             return
@@ -310,7 +310,7 @@ class Executor:
         raise contended()
 
     async def _catch_up(self, attempts: _Attempts, footprint: Footprint = ()) -> None:
-        await self._batcher.wait_until_fresh(Level.QUORUM, footprint)
+        await self.wait_until_fresh(Level.ALL if attempts.level is Level.ALL else Level.QUORUM, footprint)
         attempts.caught_up = True
 
     async def _attempt(self, attempts: _Attempts, claim: int | None, until: float) -> list[Reply]:
