@@ -34,7 +34,8 @@ that they can report which level they lack (`check_known`).
         the steps `Replace` and `NextRevision`, and the condition ANY_TYPE of OP_PUT
     10  idle consumers make room in a full group; a key that outgrows its cache is evicted before the others;
         a process that is late with published messages slows the publishers at other nodes
-    11  only a write of its key's value supersedes a write at level ONE
+    11  only a write of its key's value supersedes a write at level ONE;
+        a large session takes several rows of a snapshot
 """
 
 from typing import Final
@@ -81,6 +82,7 @@ CONSUMER_EVICTION: Final = 10
 OVERSIZED_KEY_EVICTION: Final = 10
 DELIVERY_LAG_NOTICES: Final = 10
 VALUE_STAMPS: Final = 11
+SPLIT_SESSIONS: Final = 11
 
 
 def check_known(level: object) -> None:

@@ -336,6 +336,9 @@ class Collections:
         loader = _Loader(self)
         return loader.add, loader.finish
 
+    def _new_collection(self, kind: int) -> Collection:
+        return TYPES[kind]()
+
 
 def _snapshot_rows(
     walk: FrozenIteration[Collection],
@@ -388,7 +391,7 @@ class _Loader:
             name, collection_kind, changed, lease = parts
             _check_row(type(name) is bytes and name > self._name and self._is_version(changed))
             _check_row(lease == 0 or self._is_unused_lease(lease))
-            self._name, self._collection = name, TYPES[collection_kind]()
+            self._name, self._collection = name, collections._new_collection(collection_kind)
             self._collection.changed, self._collection.lease = changed, lease
         elif kind == _DELETED_NAME_ROW:
             name, version = parts

@@ -179,6 +179,28 @@ def matches_hash(key: bytes, record: PackedRecord) -> bool:
 # Many records at once, for snapshots. These functions dominate a restart, so they avoid a Python call for each record.
 
 
+def are_intact(keys: Sequence[bytes], records: Sequence[Any], revision: int) -> bool:
+    """Whether all `records` match their stored hashes, and could exist in a store at `revision`."""
+    for key, record in zip(keys, records, strict=True):
+        if type(record) is not bytes:
+            value, create, mod, version, lease, stamp, digest = record
+        elif record[0] == _COMPACT_LAYOUT:
+            _, node, clock, digest, mod = _unpack_compact(record)
+            value, create, version, lease = record[_COMPACT_HEAD_BYTES:], mod, 1, 0
+            stamp = (clock >> _COUNTER_BITS, clock & _COUNTER_MAX, _NODE_NAMES[node], 0)
+        elif record[0] == _FULL_LAYOUT:
+            _, node, clock, sequence, digest, create, mod, version, lease = _unpack_full(record)
+            value = record[_FULL_HEAD_BYTES:]
+            stamp = (clock >> _COUNTER_BITS, clock & _COUNTER_MAX, _NODE_NAMES[node], sequence)
+        else:
+            return False
+        state = hasher_for_stamp(stamp)
+        state.update(pack_record_fields(RECORD_TAG, len(key), create, mod, version, lease) + key + value)
+        if int.from_bytes(state.digest(), "little") != digest or not (0 < create <= mod <= revision and version > 0):
+            return False
+    return True
+
+
 def node_names(records: Iterable[PackedRecord]) -> list[tuple[int, str]]:
     """(number, name) of the nodes in the stamps of `records`. Another process needs them for `with_local_nodes`."""
     encoded = {record[_NODE_SLICE] for record in records if type(record) is bytes}

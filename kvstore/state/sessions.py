@@ -55,6 +55,7 @@ _EVICTION_CANDIDATES_MAX: Final = 64
 _IDLE_MS_MIN: Final = 5_000
 # Clients number their writes from 1, so a snapshot stores a session's user as the answer of sequence 0.
 _SEQUENCE_STORING_USER: Final = 0
+_ROW_DETAIL_BYTES_MAX: Final = 1 << 20
 
 
 class _Session:
@@ -204,18 +205,20 @@ class Sessions:
 
     # -- snapshots
 
-    def rows(self) -> Iterator[Any]:
+    def rows(self, *, split: bool) -> Iterator[Any]:
         """Snapshot rows, one for each session: (number, used_ms, floor, [(sequence, *stored result), ...]).
 
-        The sessions are copied at this call, so later changes do not affect the rows.
+        The sessions are copied at this call, so later changes do not affect the rows. With `split`, the answers of a
+        large session continue in further rows, because together they can exceed the size of a frame.
         """
         copied = [
             (number, each.used_ms, each.floor, _answers_with_user_entry(each.answers, each.user))
             for number, each in self._sessions.items()
         ]
         return (
-            (number, used_ms, floor, [(sequence, *kept) for sequence, kept in answers.items()])
+            (number, used_ms, floor, [(sequence, *kept) for sequence, kept in part.items()])
             for number, used_ms, floor, answers in copied
+            for part in (_split_by_bytes(answers) if split else [answers])
         )
 
     def add_row(self, row: Any) -> None:
@@ -228,18 +231,38 @@ class Sessions:
                 raise ValueError("the stored result of a session is malformed")
             found[sequence] = (digest, status, revision, version, detail)
         _check_numbers(number, used_ms, floor)
+        if len(found) != len(answers):
+            raise ValueError("an answer of a session occurs twice")
         user = found.pop(_SEQUENCE_STORING_USER, None)
-        if (
-            number in self._sessions
-            or not 0 < number < self.next_number
-            or len(found) + (user is not None) != len(answers)
-        ):
-            raise ValueError("a session occurs twice, or its number was never issued")
-        if self._sessions and used_ms < next(reversed(self._sessions.values())).used_ms:
-            raise ValueError("the sessions are not sorted by their last use")
-        self._sessions[number] = _Session(used_ms, floor, found, "" if user is None else user[4].decode())
+        if found and user is None and number == next(reversed(self._sessions), None):
+            session = self._sessions[number]
+            if (used_ms, floor) != (session.used_ms, session.floor) or found.keys() & session.answers.keys():
+                raise ValueError("the rows of a session contradict each other")
+            session.answers.update(found)
+        else:
+            self._add_session(number, _Session(used_ms, floor, found, "" if user is None else user[4].decode()))
         self.answers += len(found)
         self.bytes += _detail_bytes(found)
+
+    def _add_session(self, number: int, session: _Session) -> None:
+        if number in self._sessions or not 0 < number < self.next_number:
+            raise ValueError("a session occurs twice, or its number was never issued")
+        if self._sessions and session.used_ms < next(reversed(self._sessions.values())).used_ms:
+            raise ValueError("the sessions are not sorted by their last use")
+        self._sessions[number] = session
+
+
+def _split_by_bytes(answers: Mapping[int, RawAnswer]) -> Iterator[dict[int, RawAnswer]]:
+    """Divide `answers` among one or more snapshot rows."""
+    part: dict[int, RawAnswer] = {}
+    size = 0
+    for sequence, kept in answers.items():
+        if part and size + len(kept[4]) > _ROW_DETAIL_BYTES_MAX:
+            yield part
+            part, size = {}, 0
+        part[sequence] = kept
+        size += len(kept[4])
+    yield part
 
 
 def _answers_with_user_entry(answers: Mapping[int, RawAnswer], user: str) -> dict[int, RawAnswer]:

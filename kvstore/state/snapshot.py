@@ -1,7 +1,7 @@
 """Serialization of the replicated state as a stream of frames, and loading it back.
 
 A frame is a msgpack array `[type, payload]`, bounded by SNAPSHOT_FRAME_RECORDS and SNAPSHOT_FRAME_BYTES_MAX (a single
-larger record travels alone). In this order:
+larger row travels alone). In this order:
 
     0 header      a map, see `_header`; what is reserved for later is empty or 0
     1 records     [[key, value, create_revision, mod_revision, version, lease, stamp], ...], keys rising over all frames
@@ -9,7 +9,7 @@ larger record travels alone). In this order:
     2 tombstones  [[key, stamp, revision], ...], keys rising over all frames; [key, stamp, revision, expired_ms] for
                   one that has the stamp of its expired value
     3 sessions    [[number, used_ms, floor, [[sequence, digest, status, revision, version, detail], ...]], ...], by use;
-                  the owning user, if any, is the detail of sequence 0
+                  the owning user, if any, is the detail of sequence 0; from format 6 on, a large one has several rows
     4 idempotency keys  [[key, ms, digest, status, revision, version, detail, 1 for a hint], ...], by age
     5 origins     [[node, epoch, mark], ...], by last use
     6 runs        [[node, epoch, start, count, status, revision], ...], results of hints
@@ -39,15 +39,17 @@ loads its own snapshot adds up their stored hashes instead, and verifies those o
 
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from itertools import chain, groupby, islice
+from contextlib import contextmanager
+from itertools import chain, groupby
+from operator import lt
 from types import MappingProxyType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgpack
 
 from kvstore.errors import UnknownFeatureLevel
 from kvstore.limits import SNAPSHOT_FRAME_BYTES_MAX, SNAPSHOT_FRAME_RECORDS
-from kvstore.model.features import EXPIRY_KEEPS_STAMP, FEATURE_LEVEL, VALUE_STAMPS, check_known
+from kvstore.model.features import EXPIRY_KEEPS_STAMP, FEATURE_LEVEL, SPLIT_SESSIONS, VALUE_STAMPS, check_known
 from kvstore.model.primitives import DATABASE_PREFIXES
 from kvstore.state import value_stamps
 from kvstore.state.changes import RawChange
@@ -60,6 +62,7 @@ from kvstore.state.records import (
     KEY_OVERHEAD_BYTES,
     PackedRecord,
     RawTombstone,
+    are_intact,
     metadata,
     node_names,
     record_of,
@@ -69,8 +72,6 @@ from kvstore.state.records import (
     value_bytes,
     with_local_nodes,
 )
-
-T = TypeVar("T")
 
 FORMAT: Final = 6
 _FORMAT_WITH_STORED_RECORDS: Final = 5
@@ -119,7 +120,12 @@ _OPTIONAL_FIELDS: Final = frozenset(
 
 # All that a record has besides key and value: seven integers, a node name, and msgpack's own bytes.
 _ROW_OVERHEAD_BYTES: Final = 400
+_FRAME_OVERHEAD_BYTES: Final = 8
 _MANY_DEADLINES_SHARE: Final = 0.1  # of the records
+
+# A frame of rows is loaded in slices of about this size. Larger frames have long values, which cost little per byte.
+_SLICE_BYTES: Final = 16 << 10
+_FRAME_SLICES_MAX: Final = 16
 
 
 class SnapshotActive(Exception):
@@ -174,20 +180,16 @@ def _frames(contents: Contents) -> Generator[bytes, None, None]:
             )
             yield _pack(_TOMBSTONES, [_tombstone_row(key, tombstone) for key, tombstone in tombstone_rows])
         for frame_type, rows, rows_max in copies:
-            for chunk in _chunks(rows, rows_max):
-                yield _pack(frame_type, chunk)
-        for changes in _sized_chunks(history, _change_size):
-            yield _pack(_HISTORY, [_change_row(change) for change in changes])
-        for chunk in _chunks(auth, SNAPSHOT_FRAME_RECORDS):
-            yield _pack(_AUTH, chunk)
-        for chunk in _sized_chunks(streams, _row_size):
-            yield _pack(_STREAMS, chunk)
-        for chunk in _sized_chunks(collections, _row_size):
-            yield _pack(_COLLECTIONS, chunk)
-        for chunk in _sized_chunks(deadlines, _row_size):
-            yield _pack(_DEADLINES, chunk)
-        for chunk in _sized_chunks(chain.from_iterable(caches), _row_size):
-            yield _pack(_CACHES, chunk)
+            yield from _row_frames(frame_type, rows, rows_max)
+        for frame_type, rows in (
+            (_HISTORY, map(_change_row, history)),
+            (_AUTH, auth),
+            (_STREAMS, streams),
+            (_COLLECTIONS, collections),
+            (_DEADLINES, deadlines),
+            (_CACHES, chain.from_iterable(caches)),
+        ):
+            yield from _row_frames(frame_type, rows, SNAPSHOT_FRAME_RECORDS)
         while not stamps.done:
             if entries := stamps.chunk(SNAPSHOT_FRAME_RECORDS, SNAPSHOT_FRAME_BYTES_MAX, _record_size):
                 yield _pack(_VALUE_STAMPS, [(key, record_stamp(entry), metadata(entry)[1]) for key, entry in entries])
@@ -201,9 +203,10 @@ def _frames(contents: Contents) -> Generator[bytes, None, None]:
 def _copied_sections(contents: Contents) -> list[tuple[int, Iterable[Any], int]]:
     """(frame type, rows, rows per frame) of each section that is copied when the snapshot begins."""
     origins = contents.origins.copy()
+    sessions = contents.sessions.rows(split=contents.feature_level >= SPLIT_SESSIONS)
     return [
         # A session can hold a thousand answers.
-        (_SESSIONS, contents.sessions.rows(), max(SNAPSHOT_FRAME_RECORDS // 10, 1)),
+        (_SESSIONS, sessions, max(SNAPSHOT_FRAME_RECORDS // 10, 1)),
         (_IDEMPOTENCY_KEYS, contents.idempotency_keys.copy().rows(), SNAPSHOT_FRAME_RECORDS),
         (_ORIGINS, origins.rows(), SNAPSHOT_FRAME_RECORDS),
         (_HINT_RESULTS, origins.runs(), SNAPSHOT_FRAME_RECORDS),
@@ -211,39 +214,24 @@ def _copied_sections(contents: Contents) -> list[tuple[int, Iterable[Any], int]]
     ]
 
 
-def _chunks(rows: Iterable[Any], size: int) -> Iterator[list[Any]]:
-    remaining = iter(rows)
-    while chunk := list(islice(remaining, size)):
-        yield chunk
+def _row_frames(frame_type: int, rows: Iterable[Any], rows_max: int) -> Iterator[bytes]:
+    """Encode `rows` as frames that are bounded in rows and in bytes."""
+    packer = msgpack.Packer()
+    start = packer.pack_array_header(2) + packer.pack(frame_type)
 
+    def frame_of(chunk: list[bytes]) -> bytes:
+        return b"".join((start, packer.pack_array_header(len(chunk)), *chunk))
 
-def _sized_chunks(rows: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
-    """Group `rows` into the payloads of frames, which are bounded in rows and in bytes."""
-    chunk: list[T] = []
-    room = SNAPSHOT_FRAME_BYTES_MAX
-    for row in rows:
-        size = size_of(row)
-        if chunk and (len(chunk) == SNAPSHOT_FRAME_RECORDS or size > room):
-            yield chunk
-            chunk = []
-            room = SNAPSHOT_FRAME_BYTES_MAX
+    chunk: list[bytes] = []
+    size = _FRAME_OVERHEAD_BYTES
+    for row in map(packer.pack, rows):
+        if chunk and (len(chunk) == rows_max or size + len(row) > SNAPSHOT_FRAME_BYTES_MAX):
+            yield frame_of(chunk)
+            chunk, size = [], _FRAME_OVERHEAD_BYTES
         chunk.append(row)
-        room -= size
+        size += len(row)
     if chunk:
-        yield chunk
-
-
-def _row_size(row: tuple[Any, ...]) -> int:
-    size = _ROW_OVERHEAD_BYTES
-    for field in row:
-        if type(field) is bytes:
-            size += len(field)
-    return size
-
-
-def _change_size(change: RawChange) -> int:
-    _, key, _, before, _ = change
-    return _ROW_OVERHEAD_BYTES + len(key) + (value_bytes(before) if before else 0)
+        yield frame_of(chunk)
 
 
 def _change_row(change: RawChange) -> tuple[Any, ...]:
@@ -352,11 +340,14 @@ class SnapshotLoader:
     """Builds a new `Contents` from the frames of a snapshot, and validates them.
 
     Without `rehash`, records in their stored form are taken as they are (see `records.matches_hash`).
+
+    `snapshot_verifier` makes the same checks with other tables as `contents`, and overrides the `_keep_*` methods. So a
+    check may rely on the existence and the revision of an earlier key, but not on its value.
     """
 
-    def __init__(self, *, rehash: bool = True) -> None:
+    def __init__(self, *, rehash: bool = True, contents: Contents | None = None) -> None:
         self._rehash = rehash
-        self._contents = Contents()
+        self._contents = contents or Contents()
         self._expected = _header(self._contents).keys()
         self._header: dict[str, Any] | None = None
         self._last_type = _HEADER
@@ -371,7 +362,7 @@ class SnapshotLoader:
             _IDEMPOTENCY_KEYS: contents.idempotency_keys.add_row,
             _ORIGINS: contents.origins.add_row,
             _HINT_RESULTS: contents.origins.add_run,
-            _LEASES: contents.leases.add_row,
+            _LEASES: self._add_lease,
             _HISTORY: self._add_change,
             _AUTH: contents.auth.add_row,
             _STREAMS: contents.streams.loader(),
@@ -382,28 +373,35 @@ class SnapshotLoader:
         }
         # Deadlines share their key objects with the records. For many of them, a map is faster than `interned`.
         self._keys: dict[bytes, bytes] = {}
-        self._attached: list[tuple[int, bytes]] = []
+        self._missing_leases: set[int] = set()
+        self._last_change: tuple[int, bytes] | None = None
+        # The revision of the last change so far, for each key that must change again to reach its present state.
+        self._outdated: dict[bytes, int] = {}
         self._changes: list[tuple[int, bytes, int, PackedRecord | None]] = []
 
     def add(self, frame: bytes) -> None:
         """Load the snapshot's next frame. Raises CorruptSnapshot if it is invalid, and UnknownFeatureLevel."""
-        try:
-            frame_type, payload = msgpack.unpackb(frame, use_list=False, strict_map_key=True)
-            self._add_frame(frame_type, payload)
-        except (CorruptSnapshot, UnknownFeatureLevel):
-            raise
-        # Any malformed input is a CorruptSnapshot; struct.error, for example, comes from numbers out of range.
-        except Exception as error:
-            raise CorruptSnapshot(f"not a snapshot frame: {error!r}") from error
+        with _reraise_as_corrupt():
+            self._add_frame(*_unpack(frame))
+
+    def add_in_slices(self, frame: bytes) -> Iterator[None]:
+        """Like `add`, but yields after each few milliseconds of work."""
+        with _reraise_as_corrupt():
+            frame_type, payload = _unpack(frame)
+            parts = [payload]
+            if frame_type > _RECORDS and len(frame) > _SLICE_BYTES:
+                step = len(payload) // min(len(frame) // _SLICE_BYTES, _FRAME_SLICES_MAX) + 1
+                parts = [payload[first : first + step] for first in range(0, len(payload), step)]
+            for part in parts:
+                self._add_frame(frame_type, part)
+                yield
 
     def _add_frame(self, frame_type: int, payload: Any) -> None:
         is_first = self._header is None
         is_header = frame_type == _HEADER
         if is_header != is_first or frame_type < self._last_type:
             raise CorruptSnapshot(f"a frame of type {frame_type!r} is out of order")
-        if self._last_type < _DEADLINES <= frame_type:  # the remaining sections refer to the keys
-            self._finish_loading_keys()
-        self._last_type = frame_type
+        self._advance_to(frame_type)
         if is_header:
             self._add_header(payload)
         elif frame_type == _RECORDS and self.header["format"] >= _FORMAT_WITH_STORED_RECORDS:
@@ -416,6 +414,18 @@ class SnapshotLoader:
             add_row = self._add_row[frame_type]
             for row in payload:
                 add_row(row)
+
+    def _advance_to(self, frame_type: int) -> None:
+        """Complete the sections before `frame_type` that later ones refer to."""
+        if self._last_type != frame_type:
+            self._last_key = None  # keys rise within each section
+        if self._last_type <= _TOMBSTONES < frame_type:
+            # Age is the order of insertion.
+            for _, key, tombstone in sorted(self._tombstones):
+                self._contents.tombstones.put(key, tombstone)
+        if self._last_type < _DEADLINES <= frame_type:
+            self._finish_loading_keys()
+        self._last_type = frame_type
 
     @property
     def header(self) -> Mapping[str, Any]:
@@ -430,11 +440,7 @@ class SnapshotLoader:
         header, contents = self._header, self._contents
         if header is None:
             raise CorruptSnapshot("no header")
-        if self._last_type < _DEADLINES:
-            self._finish_loading_keys()
-        # Age is the order of insertion.
-        for _, key, tombstone in sorted(self._tombstones):
-            contents.tombstones.put(key, tombstone)
+        self._advance_to(max(self._add_row))
         auth_header = header.get("auth")
         if auth_header is not None:
             try:
@@ -442,14 +448,14 @@ class SnapshotLoader:
             except ValueError as error:
                 raise CorruptSnapshot(f"auth: {error}") from error
         contents.digest = (contents.digest + self._digest) & DIGEST_MASK
-        for lease, key in self._attached:
-            _check(lease in contents.leases, f"lease {lease}, which a key is attached to, but which does not exist")
-            contents.leases.attach(lease, key)
+        if self._missing_leases:
+            raise CorruptSnapshot(f"a key is attached to lease {min(self._missing_leases)}, which does not exist")
         for database, cache in contents.caches.items():
             contents.databases.add_index_bytes(database, cache.index_bytes)
         self._restore_history()
         _compare_with_header(contents, header)
         contents.configure_caches()  # last, so that loading a key does not count as using it
+        self._add_row.clear()  # a reference cycle, which would keep the loader's memory
         return contents
 
     def _finish_loading_keys(self) -> None:
@@ -459,6 +465,14 @@ class SnapshotLoader:
             self._finish_collections()
         except ValueError as error:
             raise CorruptSnapshot(f"collections: {error}") from error
+
+    def _attach(self, lease: int, key: bytes) -> None:
+        self._contents.leases.attach(lease, key)
+        self._missing_leases.add(lease)  # leases follow the records
+
+    def _add_lease(self, row: Any) -> None:
+        self._contents.leases.add_row(row)
+        self._missing_leases.discard(row[0])
 
     def _add_deadline(self, row: Any) -> None:
         kind, deadline, name = row
@@ -535,27 +549,35 @@ class SnapshotLoader:
 
     def _add_stored_records(self, keys: Sequence[bytes], records: Sequence[PackedRecord], nodes: Any) -> None:
         records = with_local_nodes(records, nodes)
-        deadline_count = self.header.get("deadlines", (0,))[-1]
-        if deadline_count > self.header["records"] * _MANY_DEADLINES_SHARE:
-            self._keys.update(zip(keys, keys, strict=True))
-        if self._rehash:
-            self._add_records(_record_rows(zip(keys, records, strict=True)))
+        self._keep_keys(keys)
+        if self._rehash and not (self._are_next_keys(keys) and are_intact(keys, records, self._contents.revision)):
+            self._add_suspect_records(keys, records)
         elif keys and _share_database(keys[0], keys[-1]):
             self._add_records_of_one_database(keys, records)
         else:
             for _, entries in groupby(zip(keys, records, strict=True), lambda entry: database_of(entry[0])):
                 self._add_records_of_one_database(*zip(*entries, strict=True))
 
+    def _are_next_keys(self, keys: Sequence[bytes]) -> bool:
+        rising = keys if self._last_key is None else (self._last_key, *keys)
+        return all(map(lt, rising, rising[1:]))
+
+    def _add_suspect_records(self, keys: Sequence[bytes], records: Sequence[PackedRecord]) -> None:
+        """Rebuild the records from their fields. That finds the fault, or repairs it if only a stored hash is wrong."""
+        self._add_records(_record_rows(zip(keys, records, strict=True)))
+
     def _add_records_of_one_database(self, keys: Sequence[bytes], records: Sequence[PackedRecord]) -> None:
         contents = self._contents
         total = totals(records)
+        self._last_key = keys[-1]
         contents.records.load(zip(keys, records, strict=True))
         size = KEY_OVERHEAD_BYTES * len(keys) + sum(map(len, keys)) + total.value_bytes
         contents.records_bytes += contents.databases.add(keys[0], size)
         self._digest = (self._digest + total.digest) & DIGEST_MASK
         if total.has_lease:
-            leases = (metadata(record)[3] for record in records)
-            self._attached += [(lease, key) for lease, key in zip(leases, keys, strict=True) if lease]
+            for key, record in zip(keys, records, strict=True):
+                if lease := metadata(record)[3]:
+                    self._attach(lease, key)
 
     def _add_records(self, rows: Sequence[Any]) -> None:
         """Validate, hash and load rows of records. For speed, `_check_order` and `_parse_record` are inlined."""
@@ -576,7 +598,7 @@ class SnapshotLoader:
                 pack = record_packer(self._parse_stamp(stamp))
             records[key], digest = pack(key, value, create, mod, version, lease)
             if lease:
-                self._attached.append((lease, key))
+                self._attach(lease, key)
             size += add_to_database(key, KEY_OVERHEAD_BYTES + len(key) + len(value))
             digests += digest
             last_key = key
@@ -586,8 +608,6 @@ class SnapshotLoader:
         self._digest = (self._digest + digests) & DIGEST_MASK
 
     def _add_tombstones(self, rows: tuple[Any, ...]) -> None:
-        if not self._tombstones:  # their keys rise independently of those of the records
-            self._last_key = None
         for key, raw_stamp, revision, *optional in rows:
             self._check_order(key)
             (expired_ms,) = optional or (0,)
@@ -596,7 +616,7 @@ class SnapshotLoader:
             _check(self._contents.records.get(key) is None, "a key and its tombstone at once")
             stamp = self._parse_stamp(raw_stamp)
             digest = tombstone_hasher(stamp)(key, revision)
-            self._tombstones.append((revision, key, (stamp, revision, digest, expired_ms)))
+            self._keep_tombstone(key, (stamp, revision, digest, expired_ms))
             self._digest = (self._digest + digest) & DIGEST_MASK
 
     def _parse_record(self, raw: Any) -> tuple[bytes, int, int, int, int, RawStamp]:
@@ -615,13 +635,28 @@ class SnapshotLoader:
             # As a tuple, and without its hash: it is superseded, and soon forgotten.
             record = (*self._parse_record(before), 0)
             _check(record[2] == prior, "the record before a change")
-        self._changes.append((revision, key, prior, record))
+        _check(self._outdated.pop(key, prior) == prior, "change between two of a key")
+        if revision != _last_revision(self._contents, key):
+            self._outdated[key] = revision
+        self._last_change = revision, key
+        self._keep_change(revision, key, prior, record)
+
+    def _keep_keys(self, keys: Sequence[bytes]) -> None:
+        deadline_count = self.header.get("deadlines", (0,))[-1]
+        if deadline_count > self.header["records"] * _MANY_DEADLINES_SHARE:
+            self._keys.update(zip(keys, keys, strict=True))
+
+    def _keep_tombstone(self, key: bytes, tombstone: RawTombstone) -> None:
+        self._tombstones.append((tombstone[1], key, tombstone))
+
+    def _keep_change(self, revision: int, key: bytes, prior: int, before: PackedRecord | None) -> None:
+        self._changes.append((revision, key, prior, before))
 
     def _is_next_change(self, revision: int, key: bytes) -> bool:
         """Revisions have no gaps, and the changes of one revision are in the order of their keys."""
-        if not self._changes:
+        if self._last_change is None:
             return revision == self._contents.history.compacted + 1
-        last_revision, last_key, _, _ = self._changes[-1]
+        last_revision, last_key = self._last_change
         if revision == last_revision:
             return key > last_key
         return revision == last_revision + 1
@@ -629,19 +664,15 @@ class SnapshotLoader:
     def _restore_history(self) -> None:
         """Rebuild the history. Each change's new record is found by walking back from the current state."""
         contents = self._contents
-        last = self._changes[-1][0] if self._changes else contents.history.compacted
+        last = self._last_change[0] if self._last_change else contents.history.compacted
         _check(last == contents.revision, "history: its end is not the present")
-        # For each key, the revision and the record that its next change has replaced.
-        following: dict[bytes, tuple[int, PackedRecord | None]] = {}
+        _check(not self._outdated, "last change of a key")
+        # For each key, the record that its next change has replaced.
+        following: dict[bytes, PackedRecord | None] = {}
         restored: list[RawChange] = []
         for revision, key, prior, before in reversed(self._changes):
-            if key in following:
-                prior_of_next, after = following[key]
-                _check(prior_of_next == revision, "change between two of a key")
-            else:
-                after = contents.records.get(key)
-                _check(_last_revision(contents, key) == revision, "last change of a key")
-            following[key] = (prior, before)
+            after = following[key] if key in following else contents.records.get(key)
+            following[key] = before
             restored.append((revision, key, after, before, prior))
         for change in reversed(restored):
             contents.history.append(*change)
@@ -660,6 +691,21 @@ class SnapshotLoader:
         _check(ms >= 0 and counter >= 0 and sequence >= 0, "stamp")
         self._last_stamp = (ms, counter, sys.intern(node), sequence)
         return self._last_stamp
+
+
+def _unpack(frame: bytes) -> Any:
+    return msgpack.unpackb(frame, use_list=False, strict_map_key=True)
+
+
+@contextmanager
+def _reraise_as_corrupt() -> Iterator[None]:
+    try:
+        yield
+    except (CorruptSnapshot, UnknownFeatureLevel):
+        raise
+    # Any malformed input is a CorruptSnapshot; struct.error, for example, comes from numbers out of range.
+    except Exception as error:
+        raise CorruptSnapshot(f"not a snapshot frame: {error!r}") from error
 
 
 def _compare_with_header(contents: Contents, header: Mapping[str, Any]) -> None:

@@ -22,6 +22,8 @@ from kvstore.model.results import OpResult
 from kvstore.model.settings import default_settings
 from kvstore.state.machine import Machine
 from kvstore.state.records import record_of
+from kvstore.state.snapshot import CorruptSnapshot
+from kvstore.state.snapshot_verifier import verify_frames
 from tests.support.store import wire
 
 _SECTIONS = (
@@ -31,11 +33,37 @@ _NAMES = dict(enumerate(_SECTIONS.split())) | {21: "value_stamps"}
 
 
 def load(frames: Iterable[bytes], *, rehash: bool = True) -> Machine:
-    """Load a machine from snapshot frames. Raises CorruptSnapshot."""
+    """Load a machine from snapshot frames. Raises CorruptSnapshot.
+
+    It also asserts that the verifier refuses the frames if, and only if, a restore or a node's start would.
+    """
+    frames = list(frames)
+    try:
+        verify_frames(frames)
+    except CorruptSnapshot:
+        assert not _is_loadable(frames), "only the verifier refuses this snapshot"
+        return load_unverified(frames, rehash=rehash)
+    try:
+        return load_unverified(frames, rehash=rehash)
+    except CorruptSnapshot as error:
+        raise AssertionError("only the loader refuses this snapshot") from error
+
+
+def load_unverified(frames: Iterable[bytes], *, rehash: bool = True) -> Machine:
+    """Like `load`, without the verifier."""
     loader = Machine.loader(rehash=rehash)
     for frame in frames:
         loader.add(frame)
     return loader.finish()
+
+
+def _is_loadable(frames: list[bytes]) -> bool:
+    try:
+        load_unverified(frames)
+        started = load_unverified(frames, rehash=False)
+    except CorruptSnapshot:
+        return False
+    return all(map(started.matches_hash, started.string_names(b"", None)))
 
 
 def header_of(frames: list[bytes]) -> dict[str, Any]:
