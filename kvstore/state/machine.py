@@ -4,8 +4,9 @@ These are the rules of the data model; `operations`, `transactions` and `changes
 command of one log entry, and a *stamp* is a hybrid logical clock timestamp.
 
 SM1. Entries are applied in the order of the log, each index once.
-SM2. An envelope whose kind or shape is not known changes nothing and raises UnknownCommand: skipping it would let
-     replicas differ. The whole envelope is validated before any operation is applied.
+SM2. An envelope with any part of an unknown kind or version changes nothing and raises UnknownCommand: skipping it
+     would let replicas differ. A known operation with invalid arguments is refused, and the others are applied. That
+     holds at every feature level, because versions before 0.15 stop at such an entry and never get another result.
 SM3. The operations of an envelope are independent and applied in their order; each one that changes a key takes the
      next revision, even a put of the same value. Opening or closing a session takes no revision.
 SM4. A condition is evaluated on the state left by the previous operation. One that fails changes nothing, and uses no
@@ -44,11 +45,11 @@ from operator import countOf
 from types import MappingProxyType
 from typing import Any, Protocol
 
-from kvstore.model.commands import KIND_CLOCK, Command, Op
+from kvstore.model.commands import KIND_CLOCK, Command, InvalidOperation, Op, Origin
 from kvstore.model.lineage import RESTORED_MS
 from kvstore.model.operations import check_command
 from kvstore.model.primitives import Stamp
-from kvstore.model.results import OpResult, Record
+from kvstore.model.results import SUPERSEDED, OpResult, Record
 from kvstore.model.settings import CLOCK_DRIFT_MS_MAX, IDEMPOTENCY_KEYS_MAX
 from kvstore.model.steps import Guard
 from kvstore.state import changes, guards, steps, value_stamps
@@ -63,7 +64,7 @@ from kvstore.state.expiry_deadlines import Deadlines
 from kvstore.state.keyspace import span
 from kvstore.state.leases import Leases
 from kvstore.state.new_cluster import reset_for_new_cluster
-from kvstore.state.operations import apply_hints, apply_operations, estimate_changes
+from kvstore.state.operations import apply_hints, apply_operations, apply_valid_operations, estimate_changes
 from kvstore.state.past import NO_OVERRIDES, Overrides, PastOverrides, PastRevisions
 from kvstore.state.records import matches_hash, record_of, record_packer, record_stamp
 from kvstore.state.snapshot import SnapshotLoader, snapshot
@@ -279,7 +280,11 @@ class Machine:
         Raises OutOfOrder, UnknownCommand or UnknownFeatureLevel, each without changing the state.
         """
         self._check_next(index, term)
-        check_command(command)
+        try:
+            check_command(command)
+            apply_ops = apply_operations
+        except InvalidOperation:
+            apply_ops = apply_valid_operations
         contents = self._contents
         stamp = _stamp_after(contents.last_stamp, command.stamp)
         if command.kind == KIND_CLOCK:
@@ -293,7 +298,7 @@ class Machine:
         if command.origin is not None:
             results = apply_hints(contents, command.origin, command.hints, stamp)
         else:
-            results = apply_operations(contents, command.ops, stamp, term)
+            results = apply_ops(contents, command.ops, stamp, term)
         if contents.database_bounds():
             policies.evict(contents, stamp)
         contents.history.enforce_bounds(contents.settings)
@@ -316,6 +321,13 @@ class Machine:
         self._check_next(index, term)
         self._contents.index = index
         self._contents.term = term
+
+    def discard_hints(self, origin: Origin, count: int) -> None:
+        """Record the hints of a skipped entry as superseded. Otherwise their node would hand them off again."""
+        contents = self._contents
+        duplicates = contents.origins.admit(origin, contents.settings)
+        if isinstance(duplicates, int):
+            contents.origins.record(origin.node, [OpResult(SUPERSEDED, 0, 0)] * (count - duplicates), contents.settings)
 
     def get(self, key: bytes) -> Record | None:
         """The record of `key`, or None."""

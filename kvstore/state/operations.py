@@ -25,7 +25,7 @@ from kvstore.model.commands import (
 )
 from kvstore.model.features import FEATURE_LEVEL
 from kvstore.model.lineage import RESTORED_MS
-from kvstore.model.operations import AUTH_EXEMPT_KINDS
+from kvstore.model.operations import AUTH_EXEMPT_KINDS, is_well_formed
 from kvstore.model.results import (
     APPLIED,
     AUTH_OLD,
@@ -33,6 +33,7 @@ from kvstore.model.results import (
     DUPLICATE,
     EXPIRED,
     FULL,
+    INVALID,
     LEASE_NOT_FOUND,
     NOT_FOUND,
     PRECONDITION_FAILED,
@@ -62,6 +63,7 @@ from kvstore.state.new_cluster import complete_restore, record_founding
 from kvstore.state.records import PackedRecord, RecordPacker, metadata, record_packer
 from kvstore.util.tuples import new_tuple
 
+INVALID_RESULT: Final = OpResult(INVALID, 0, 0)
 _WRONG_TYPE: Final = OpResult(WRONG_TYPE, 0, 0)
 
 # The operations of clients, applied to the contents in the order of their entry (SM3 to SM7 and SM9 of `machine`).
@@ -97,6 +99,12 @@ def apply_operations(contents: Contents, ops: Sequence[Op], stamp: RawStamp, ter
         else:
             results.append(_apply_exactly_once(contents, entry, op, token))
     return results
+
+
+def apply_valid_operations(contents: Contents, ops: Sequence[Op], stamp: RawStamp, term: int) -> list[OpResult]:
+    """Like `apply_operations`, for an entry in which some operations are invalid (SM2)."""
+    results = iter(apply_operations(contents, [*filter(is_well_formed, ops)], stamp, term))
+    return [next(results) if is_well_formed(op) else INVALID_RESULT for op in ops]
 
 
 def _put_unconditional(

@@ -26,7 +26,7 @@ from kvstore.model.auth import (
 from kvstore.model.commands import Op, UnknownCommand, checked, compact, expire, grant, put, set_setting
 from kvstore.model.features import FEATURE_LEVEL, LEVEL
 from kvstore.model.operations import frees_room, is_well_formed, op_bytes, required_level, within_limits
-from kvstore.model.results import APPLIED, AUTH_NOT_FOUND, AUTH_OLD, AUTH_REFUSED, OpResult
+from kvstore.model.results import APPLIED, AUTH_NOT_FOUND, AUTH_OLD, AUTH_REFUSED, INVALID, OpResult
 from kvstore.state.machine import Machine
 from kvstore.state.snapshot import CorruptSnapshot
 from tests.support.store import wire
@@ -268,7 +268,6 @@ def test_restored_cluster_keeps_users_drops_signing_keys_and_may_disable_auth() 
 @pytest.mark.parametrize(
     "op",
     [
-        (12, 99, ()),
         (12, USER_ADD, ("app",)),
         (12, USER_ADD, ("app", "text")),
         (12, USER_ADD, ("a b", b"")),
@@ -280,14 +279,12 @@ def test_restored_cluster_keeps_users_drops_signing_keys_and_may_disable_auth() 
         (13, 0, put(b"k", b"v")),
         (13, 1, (13, 1, put(b"k", b"v"))),
         (13, 1, expire(1, [1])),
-        (13, 1, (99,)),
         (13, True, put(b"k", b"v")),
     ],
 )
 def test_malformed_auth_operations_are_rejected(op: Any) -> None:
     assert not wire.is_accepted(op)
-    with pytest.raises(UnknownCommand):
-        apply(new_machine(), op)
+    assert apply(new_machine(), op)[0].status == INVALID
 
 
 def test_wrapping_an_operation_with_its_auth_revision_preserves_its_properties() -> None:
@@ -311,6 +308,6 @@ def test_no_message_shows_a_secret() -> None:
         data = commands.encode([put(b"k", b"v"), op], new_machine().last_stamp)
         assert "MARKER" not in commands.redact_command(data)
     with pytest.raises(UnknownCommand) as raised:
-        apply(new_machine(), (12, KEY_ADD, (marker, 7)))
+        apply(new_machine(), (12, 99, (marker, 7)))
     assert "MARKER" not in str(raised.value)
     assert "poison" in commands.redact_command(commands.encode([put(b"k", b"poison")], new_machine().last_stamp))

@@ -327,23 +327,6 @@ VALID_ORIGIN = Origin("n2", 7, 0, 1)
         command(stamp=Stamp(1, 2**63, "n1", 0)),
         command(stamp=Stamp(2**64 - 1, 0, "n1", 0)),
         command(stamp=Stamp(1, 0, "n1", 2**63)),
-        command((2, 1)),
-        command((3,)),
-        command((3, 1, 1)),
-        command((3, -1)),
-        command((3, b"1")),
-        command((4, 1)),
-        command(put(b"k", b"v", None, (1, 1))),  # type: ignore[arg-type]
-        command(put(b"k", b"v", None, (1, 1, 1, 1))),  # type: ignore[arg-type]
-        command(put(b"k", b"v", None, (1, -1, 1))),
-        command(put(b"k", b"v", None, (1, 1, "1"))),  # type: ignore[arg-type]
-        command(put(b"k", b"v", None, (True, 1, 1))),
-        command(put(b"k", b"v", None, b"")),
-        command(put(b"k", b"v", None, b"x" * 257)),
-        command(put(b"k", b"v", None, "once")),  # type: ignore[arg-type]
-        command((0, b"k", b"v", None, None)),
-        command((1, b"k", None, None)),
-        command((1, b"k", None, b"once", b"once")),
     ],
 )
 def test_malformed_command_changes_nothing_even_after_valid_operations(broken: RawEntry) -> None:

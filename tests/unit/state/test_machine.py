@@ -21,7 +21,7 @@ from kvstore.model.commands import (
     put,
 )
 from kvstore.model.primitives import ZERO_STAMP, Stamp
-from kvstore.model.results import APPLIED, NOT_FOUND, PRECONDITION_FAILED, OpResult, Record
+from kvstore.model.results import APPLIED, INVALID, NOT_FOUND, PRECONDITION_FAILED, OpResult, Record
 from kvstore.model.transactions import LESS, TARGET_CHANGE, transaction, unpack_results
 from kvstore.state.machine import Compacted, Machine, OutOfOrder
 from tests.support.store import wire
@@ -180,10 +180,8 @@ def test_stamps_rise_when_the_clock_of_a_new_leader_is_behind() -> None:
 @pytest.mark.parametrize(
     "op",
     [
-        (),
         (0,),
         (9, b"k", b"v", None),
-        (None, b"k", None),
         (0, b"k", b"v"),
         (0, b"k", b"v", None, None),
         (1, b"k", b"v", None),
@@ -196,15 +194,59 @@ def test_stamps_rise_when_the_clock_of_a_new_leader_is_behind() -> None:
         (0, b"k", b"v", "0"),
         (1, None, None),
         (1, b"k", 1.0),
-        "put",
-        7,
+        (5, (), [(0, b"", b"v", 0)], ()),
+        (11, "leases_max", 0),
+        (2, 1),
+        (3,),
+        (3, 1, 1),
+        (3, -1),
+        (3, b"1"),
+        (4, 1),
+        put(b"k", b"v", None, (1, 1)),
+        put(b"k", b"v", None, (1, 1, 1, 1)),
+        put(b"k", b"v", None, (1, -1, 1)),
+        put(b"k", b"v", None, (1, 1, "1")),
+        put(b"k", b"v", None, (True, 1, 1)),
+        put(b"k", b"v", None, b""),
+        put(b"k", b"v", None, b"x" * 257),
+        put(b"k", b"v", None, "once"),
+        (1, b"k", None, None),
+        (1, b"k", None, b"once", b"once"),
+        (13, 1, (18, (), [(0, [b"k"], b"v", -2)])),
+        (16, 0, b"stream", ()),
     ],
 )
-def test_malformed_operation_rejects_its_whole_envelope(op: Any) -> None:
+def test_invalid_operation_is_refused_and_the_rest_of_its_envelope_is_applied(op: Any) -> None:
+    machine, without = new_machine(), new_machine()
+    first, last = apply(without, put(b"k", b"v"), put(b"k", b"w"))
+    assert apply(machine, put(b"k", b"v"), op, put(b"k", b"w")) == [first, OpResult(INVALID, 0, 0), last]
+    assert list(machine.snapshot()) == list(without.snapshot())
+
+
+@pytest.mark.parametrize(
+    "op",
+    [
+        (),
+        "put",
+        7,
+        (None, b"k", None),
+        (99, b"k"),
+        (5, (), (), [(5, (), [(99, b"k")], ())]),
+        (11, "later_setting", 1),
+        (12, 99, ()),
+        (13, 1, (99,)),
+        (13, 1, (12, 99, ())),
+        (16, 99, b"stream", ()),
+        (17, 5, b"stream", ()),
+        (18, (), [(99, [b"k"])]),
+        (18, (), [(19, [b"stream"], 5, ())]),
+    ],
+)
+def test_unknown_kind_at_any_depth_rejects_its_whole_envelope(op: Any) -> None:
     machine = machine_after(put(b"k", b"v"))
     before = b"".join(machine.snapshot())
     with pytest.raises(UnknownCommand):
-        apply(machine, put(b"k", b"changed"), delete(b"k"), op)
+        apply(machine, put(b"k", b"changed"), delete(b"k", -9), op)
     assert b"".join(machine.snapshot()) == before
 
 
