@@ -1,13 +1,16 @@
 """The lifecycle of a cluster directory: creation with its ports, later starts, and removal."""
 
+import os
 import shutil
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from kvcluster.supervisor import NO_ENV, PROGRAM, START_TIMEOUT_S, Cluster, NodeExited, Progress
 from kvcluster.topology import (
     CLIENT_CERT_NAME,
+    CONTROL_SOCKET_NAME,
     FILE_NAME,
     BadClusterDirectory,
     Certificates,
@@ -56,6 +59,7 @@ def bring_up(
                 raise
             progress(f"port {stolen} was taken before {error.name} could listen on it; trying others")
             _stop_and_delete_files(cluster)
+            _delete_homes(cluster.topology)
         else:
             return cluster
     cluster, _ = _open_or_create(directory, nodes, progress, env, program, proxy=proxy, redis=redis, etcd=etcd, tls=tls)
@@ -64,8 +68,8 @@ def bring_up(
 
 
 def purge(cluster: Cluster) -> bool:
-    """Stop the cluster and delete its files. The directory is deleted too if it is then empty. Returns False if no node
-    was running.
+    """Stop the cluster and delete the files that it has made, and the folders that are then empty. Returns False if no
+    node was running.
     """
     was_running = _stop_and_delete_files(cluster)
     _remove_if_empty(cluster.topology.directory)
@@ -73,22 +77,26 @@ def purge(cluster: Cluster) -> bool:
 
 
 def destroy(directory: Path, *, keep: bool = False) -> None:
-    """Kill the processes of the cluster in `directory`, if there is one. Then delete its files as `purge` does, unless
-    `keep` is set.
+    """Kill the processes of the cluster in `directory`, if there is one. Unless `keep` is set, then delete its files
+    as `purge` does, and also what the caller has put into the folders of its processes.
     """
     if (directory / FILE_NAME).exists():
         cluster = Cluster.open(directory)
         for name in cluster.topology.processes:
             cluster.kill(name)
         if not keep:
+            _delete_homes(cluster.topology)
             purge(cluster)
-    elif directory.exists():
+    else:
         _remove_if_empty(directory)
 
 
 def _remove_if_empty(directory: Path) -> None:
+    if not directory.is_dir():
+        return
     secret_files.remove_stale_marks(directory)
-    if not any(directory.iterdir()):
+    is_made_by_user = directory.is_symlink() or directory.samefile(".")
+    if not is_made_by_user and not any(directory.iterdir()):
         directory.rmdir()
 
 
@@ -126,24 +134,42 @@ def _open_or_create(
             return cluster, False
         count = NODES_DEFAULT if nodes is None else nodes
         topology = Topology.create(directory, count, proxy=proxy, redis=redis, etcd=etcd, tls=tls)
-        for name in topology.names:
-            if topology.home(name).exists():
+        for path in (*map(topology.home, topology.processes), *topology.certificate_files):
+            if os.path.lexists(path):
+                name = path.relative_to(topology.directory)
                 raise BadClusterDirectory(f"{directory} holds {name} but no {FILE_NAME}; move it away first")
         secret_files.mark_new_folder(directory)
         for name in (FILE_NAME, *topology.names):
             secret_files.mark_secret(directory / name)
         if topology.tls is not None:
-            _make_certificates(topology.tls, topology.names)
+            try:
+                _make_certificates(topology.tls, topology.names)
+            except BaseException:
+                _delete_certificates(topology)  # the next attempt would take them for the user's
+                raise
         topology.save()
         return Cluster(topology, progress, env, program), True
 
 
 def _make_certificates(tls: Certificates, names: list[str]) -> None:
-    """Create a CA and certificates for the nodes and one client, replacing those of an earlier attempt."""
-    authority.make_ca(tls.directory, force=True)
+    """Create a CA and certificates for the nodes and one client."""
+    authority.make_ca(tls.directory)
     for name in names:
-        authority.make_node(tls.directory, name, force=True)
-    authority.make_client(tls.directory, CLIENT_CERT_NAME, force=True)
+        authority.make_node(tls.directory, name)
+    authority.make_client(tls.directory, CLIENT_CERT_NAME)
+
+
+def _delete_certificates(topology: Topology) -> None:
+    for path in topology.certificate_files:
+        with suppress(FileNotFoundError, NotADirectoryError):
+            path.unlink()
+    if topology.tls is not None:
+        _remove_if_empty(topology.tls.directory)
+
+
+def _delete_homes(topology: Topology) -> None:
+    for name in topology.processes:
+        shutil.rmtree(topology.home(name), ignore_errors=True)
 
 
 def _port_taken_by_other_program(cluster: Cluster, name: str) -> int | None:
@@ -153,10 +179,13 @@ def _port_taken_by_other_program(cluster: Cluster, name: str) -> int | None:
 
 def _stop_and_delete_files(cluster: Cluster) -> bool:
     was_running = cluster.down()
-    with lock_directory(cluster.topology.directory):
-        (cluster.topology.directory / FILE_NAME).unlink(missing_ok=True)
-        for name in cluster.topology.processes:
-            shutil.rmtree(cluster.topology.home(name), ignore_errors=True)
-        if cluster.topology.tls is not None:
-            shutil.rmtree(cluster.topology.tls.directory, ignore_errors=True)
+    topology = cluster.topology
+    with lock_directory(topology.directory):
+        for name in topology.processes:
+            shutil.rmtree(topology.data_dir(name), ignore_errors=True)
+            topology.log_path(name).unlink(missing_ok=True)
+            (topology.home(name) / CONTROL_SOCKET_NAME).unlink(missing_ok=True)
+            _remove_if_empty(topology.home(name))
+        _delete_certificates(topology)
+        (topology.directory / FILE_NAME).unlink(missing_ok=True)  # last, so that an interrupted purge can be repeated
     return was_running

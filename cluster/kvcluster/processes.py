@@ -49,6 +49,21 @@ def state(process: Process) -> State:
     return "paused" if stat[0] in "Tt" else "running"
 
 
+def working_directory(process: Process) -> Path | None:
+    """A path that leads to the working directory of `process`; None if it has ended, or the system does not say."""
+    if state(process) == "dead":
+        return None
+    if _HAS_PROC:
+        return Path(f"/proc/{process.pid}/cwd")
+    command = ["lsof", "-a", "-p", str(process.pid), "-d", "cwd", "-Fn"]
+    env = {"PATH": "/usr/sbin:/usr/bin", "LC_ALL": "en_US.UTF-8"}  # in the C locale, it escapes all but ASCII
+    try:
+        listed = subprocess.run(command, env=env, capture_output=True, start_new_session=True).stdout
+    except FileNotFoundError:
+        return None
+    return next((Path(os.fsdecode(line[1:])) for line in listed.splitlines() if line.startswith(b"n")), None)
+
+
 def send(process: Process, signum: signal.Signals) -> bool:
     """Send the signal `signum` to `process`. Returns False if the process has ended. A new process that has reused its
     pid is not signalled.

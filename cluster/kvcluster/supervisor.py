@@ -125,13 +125,17 @@ class Cluster:
         return variables
 
     def process(self, name: str) -> Process | None:
-        """The process in the pid file of the node `name`, which may have exited; None if there is no pid file."""
+        """The process in the pid file of the node `name`, which may have exited.
+
+        None if there is no pid file, or if it was copied from the directory of another cluster that is running.
+        """
         if name != PROXIES_PROCESS:
             self.topology.node(name)
         try:
-            return Process(*json.loads(self.topology.pid_path(name).read_text()))
+            process = Process(*json.loads(self.topology.pid_path(name).read_text()))
         except FileNotFoundError:
             return None
+        return None if _has_another_home(process, self.topology.pid_path(name)) else process
 
     def state(self, name: str) -> State:
         """The state of the process `name`: "running", "paused" or "dead"."""
@@ -451,6 +455,18 @@ class Cluster:
         how = "has ended" if code is None else f"ended with status {code}"
         log = f"{self.topology.log_path(name)} ends:\n{self.log_tail(name)}"
         return kind(name, f"{name} {how} instead of becoming ready. {log}")
+
+
+def _has_another_home(process: Process, pid_file: Path) -> bool:
+    """Whether `pid_file` is a copy. A process works in the folder of its own pid file, also after a rename.
+
+    If the original is gone, as after a move to another file system, the copy is all that can still stop the process.
+    """
+    home = processes.working_directory(process)
+    try:
+        return home is not None and (home / pid_file.name).exists() and not home.samefile(pid_file.parent)
+    except OSError:
+        return False  # it has just ended, or it is another user's, and cannot be signalled
 
 
 def _node_environment(module: str | None) -> dict[str, str]:

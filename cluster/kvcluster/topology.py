@@ -37,7 +37,7 @@ HOST: Final = "127.0.0.1"
 _FORMAT_VERSION: Final = 1
 CLIENT_CERT_NAME: Final = "admin"
 _TLS_DIR_NAME: Final = "tls"
-_CONTROL_SOCKET_NAME: Final = "control"
+CONTROL_SOCKET_NAME: Final = "control"
 _EPHEMERAL_RANGE_FILE: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
 _EPHEMERAL_RANGE_DEFAULT: Final = (32_768, 65_535)  # covers those of Linux and macOS
 _SOCKET_PATH_BYTES_MAX: Final = 103  # on macOS; Linux allows 107
@@ -212,6 +212,14 @@ class Topology:
         """The certificates, if the cluster uses TLS."""
         return self.nodes[0].tls
 
+    @property
+    def certificate_files(self) -> list[Path]:
+        """The certificates and keys that are made with the cluster."""
+        if self.tls is None:
+            return []
+        of_nodes = [path for name in self.names for path in self.tls.node(name)]
+        return [self.tls.ca, self.tls.directory / "ca-key.pem", *self.tls.client, *of_nodes]
+
     def node(self, name: str) -> NodeSpec:
         """The node called `name`. Raises UnknownNode."""
         for node in self.nodes:
@@ -326,14 +334,14 @@ def socket_path(home: Path) -> Iterator[str]:
 
     The length of a socket's path is limited, so a long one is replaced by a path through a temporary link.
     """
-    path = home / _CONTROL_SOCKET_NAME
+    path = home / CONTROL_SOCKET_NAME
     if len(bytes(path)) <= _SOCKET_PATH_BYTES_MAX:
         yield str(path)
         return
     with tempfile.TemporaryDirectory(prefix="kv-", dir="/tmp") as folder:  # TMPDIR may be long, too
         link = Path(folder, "home")
         link.symlink_to(home.absolute())
-        yield str(link / _CONTROL_SOCKET_NAME)
+        yield str(link / CONTROL_SOCKET_NAME)
 
 
 def _candidate_ports() -> list[int]:

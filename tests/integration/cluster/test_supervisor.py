@@ -3,11 +3,13 @@
 import http.server
 import json
 import os
+import shutil
 import socket
 import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -306,6 +308,56 @@ def test_purge_deletes_only_the_files_of_the_cluster(directory: Path) -> None:
     lifecycle.purge(cluster)
     assert [path.name for path in directory.iterdir()] == ["notes.txt"]
     assert states(cluster) == ["dead", "dead"]
+
+
+@pytest.mark.parametrize("name", ["tls/ca.pem", "tls/ca-key.pem", "tls/node-n2-key.pem", "proxies/log"])
+def test_new_cluster_replaces_no_file(directory, name):
+    (directory / name).parent.mkdir(parents=True)
+    (directory / name).write_text("mine")
+    with pytest.raises(BadClusterDirectory, match="move it away"):
+        bring_up(directory, 2, tls=True, proxy=True)
+    assert [path.read_text() for path in directory.rglob("*") if path.is_file()] == ["mine"]
+
+
+@pytest.mark.parametrize("name", ["tls/shop.key", "n1/notes.txt"])
+def test_purge_keeps_other_files_in_the_folders_of_the_cluster(directory, name):
+    with mock.patch.object(Cluster, "wait_ready"):  # the stand-in has no TLS
+        cluster = bring_up(directory, 1, tls=True)
+    (directory / name).write_text("mine")
+    lifecycle.purge(cluster)
+    assert set(directory.rglob("[!.]*")) == {directory / name, (directory / name).parent}
+
+
+def test_interrupted_creation_leaves_no_certificates(directory):
+    with (
+        mock.patch.object(lifecycle.authority, "make_client", side_effect=KeyboardInterrupt),
+        pytest.raises(KeyboardInterrupt),
+    ):
+        bring_up(directory, 1, tls=True)
+    assert not (directory / "tls").exists()
+
+
+def test_purge_keeps_the_current_directory(directory, monkeypatch):
+    cluster = bring_up(directory, 1)
+    monkeypatch.chdir(directory)
+    lifecycle.purge(cluster)
+    assert list(directory.iterdir()) == []
+
+
+@pytest.mark.parametrize("has_proc", [True, False])
+def test_copied_directory_does_not_control_the_original(directory, tmp_path, monkeypatch, has_proc):
+    if not has_proc:
+        if shutil.which("lsof") is None:
+            pytest.skip("lsof is not installed")
+        monkeypatch.setattr(processes, "_HAS_PROC", False)
+    original = bring_up(directory, 1)
+    copy = Cluster.open(shutil.copytree(directory, tmp_path / "copy"))
+    assert copy.condition("n1") == "stopped"
+    assert not copy.pause("n1")
+    assert not copy.kill("n1")
+    assert not lifecycle.purge(copy)
+    assert states(original) == ["running"]
+    assert Cluster.open(directory.rename(tmp_path / "renamed")).down()
 
 
 def test_purge_of_an_otherwise_empty_directory_removes_it(directory: Path) -> None:
