@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 from kvstore.node.base.alarms import Alarms
 from kvstore.runtime import monitoring
@@ -23,9 +23,9 @@ class FakeLoop:
     def call_later(self, _delay: float, _callback: object) -> Any:
         return SimpleNamespace(cancel=lambda: None)
 
-    def create_task(self, coroutine: Any) -> Any:
+    def create_task(self, coroutine: Any, name: str) -> Any:
         self.tasks.append(coroutine)
-        return SimpleNamespace(cancel=coroutine.close, done=lambda: False)
+        return Mock(cancel=coroutine.close, done=lambda: False)
 
 
 async def test_the_leader_compares_the_members_and_a_follower_checks_its_membership() -> None:
@@ -51,10 +51,10 @@ def test_peer_checks_do_not_overlap() -> None:
         quota=SimpleNamespace(update_alarms=lambda: None), name="n1", alarms=Alarms(), machine=new_machine()
     )
     node.peer_poll = SimpleNamespace(run_once=AsyncMock())
+    node.divergence = SimpleNamespace(run_once=AsyncMock())
     monitor = Monitor(node, loop)  # type: ignore[arg-type]
     for _ in range(40):
         loop.now += monitoring.CHECK_EVERY_S
         monitor._check()
-    check, poll = loop.tasks
-    check.close()
-    poll.close()
+    assert len(loop.tasks) == 3
+    monitor.close()
