@@ -11,6 +11,9 @@ from typing import Final, NoReturn
 
 import click
 
+from kvjepsen.folders import BadFolder, is_own_output, require_absent
+from kvjepsen.report import REPORT
+from kvjepsen.report.results import HISTORY, RESULTS
 from kvjepsen.run.evaluation import EXIT_CODES
 from kvjepsen.run.observer import print_progress
 from kvjepsen.run.plan import Plan
@@ -38,7 +41,12 @@ def main(kills: int, nodes: int, seed: int, directory: Path | None) -> NoReturn:
     faults = ("kill", "kill-leader", "kill-starting")
     plan = Plan(title=f"{kills} kills", nodes=nodes, workloads=_WORKLOADS, faults=faults, seconds=10.0, seed=seed)
     try:
+        require_absent(where, "cluster")
+        if not is_own_output(where / RESULTS, '"kvstore":'):
+            require_absent(where, RESULTS, HISTORY, REPORT)
         result = run(plan, where, log=print_progress, faults_min=kills)
+    except BadFolder as error:
+        raise click.UsageError(str(error)) from None
     except SetupFailed as error:
         click.echo(f"incomplete: {error}")
         sys.exit(error.exit_code)
@@ -51,7 +59,7 @@ def main(kills: int, nodes: int, seed: int, directory: Path | None) -> NoReturn:
     if result.verdict == "passed" and directory is None:
         shutil.rmtree(where)
     else:
-        print_progress(f"the report is {where / 'report.html'}")
+        print_progress(f"the report is {where / REPORT}")
     sys.exit(EXIT_CODES[result.verdict])
 
 

@@ -31,6 +31,8 @@ import click
 
 from kvcluster import lifecycle, probe
 from kvcluster.supervisor import Cluster, NodeExited, NotReady
+from kvcluster.topology import FILE_NAME
+from kvjepsen.folders import BadFolder, require_absent
 from kvjepsen.mutants.servers import DIRECTED_MUTANTS
 from kvjepsen.programs import fault_agent, mutant_server
 from kvjepsen.report.results import RunVerdict
@@ -243,6 +245,7 @@ def _has_replicated(view: dict[str, Any], name: str, index: int) -> bool:
 
 def run_on_new_cluster(directory: Path, times: int, mutant: str | None, progress: Progress) -> Figure8Result:
     """Run the schedule on a new five-node cluster, optionally with a mutant. Keep data and logs unless it passes."""
+    require_absent(directory, FILE_NAME)
     env = {} if mutant is None else {mutant_server.ENV_VARIABLE: mutant}
     program = fault_agent.PROGRAM if mutant is None else mutant_server.PROGRAM
     outcome = Figure8Result(problem="the nodes did not start")
@@ -270,6 +273,8 @@ def main(times: int, mutant: str | None, directory: Path | None) -> NoReturn:
     run_directory = Path(tempfile.mkdtemp(prefix="kv-figure8-")) if directory is None else directory
     try:
         outcome = run_on_new_cluster(run_directory, times, mutant, print_progress)
+    except BadFolder as error:
+        raise click.UsageError(str(error)) from None
     except SetupFailed as error:
         click.echo(f"incomplete: {error}")
         sys.exit(error.exit_code)

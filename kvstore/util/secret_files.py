@@ -20,6 +20,11 @@ def mark_secret(path: Path) -> None:
     _add_pattern(path.parent, _pattern_of(path))
 
 
+def is_marked(path: Path) -> bool:
+    """Whether `mark_secret` was called for this very path."""
+    return _pattern_of(path) in _patterns(path.parent)
+
+
 def mark_new_folder(folder: Path) -> None:
     """Mark all future contents of `folder` as secret, unless it may hold the user's own files: if it is not empty, or
     is the current directory. Raises OSError.

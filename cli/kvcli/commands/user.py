@@ -118,14 +118,15 @@ def admit(name: str, out: Path | None, redis_db: tuple[int, ...], **prefixes: tu
     grants = grants_of(redis_db, **prefixes)
     if not grants:
         raise click.UsageError("Give at least one of --keys, --read, --locks, --redis-db and --channels.")
-    application_profile.check_owner(folder, name)
 
     async def set_up(client: "AsyncClient") -> tuple[list[dict[str, Any]], bool]:
+        is_new_user = all(each["name"] != name for each in await client.users())
+        application_profile.check_folder(folder, name, settings(), is_new_user=is_new_user)
         if all(each["name"] != role for each in await client.roles()):
             await client.add_role(role)
         for verbs, prefix in grants:
             await client.grant_permission(role, verb_names(await _supported(client, verbs, prefix)), prefix=prefix)
-        if all(each["name"] != name for each in await client.users()):
+        if is_new_user:
             await client.add_user(name, application_profile.new_password(folder))
         await client.grant_role(name, role)
         return (await client.role(role))["permissions"], (await client.auth_status())["enabled"]

@@ -16,11 +16,30 @@ PASSWORD: Final = "password"
 _CA: Final = "ca.pem"
 
 
-def check_owner(folder: Path, user: str) -> None:
-    """Raises click.UsageError if the folder has the profile of another user."""
-    profile = folder / PROFILE
-    if profile.exists() and _line("user", user) not in profile.read_text(errors="replace"):
+def check_folder(folder: Path, user: str, chosen: Settings, *, is_new_user: bool) -> None:
+    """Raises click.UsageError if admitting `user` would replace a file that was not written for that user."""
+    profile, password, ca = folder / PROFILE, folder / PASSWORD, folder / _CA
+    text = profile.read_text(errors="replace") if profile.exists() else ""
+    if profile.exists() and _line("user", user) not in text:
         raise click.UsageError(f"{profile} is the profile of another user. Give another --out.")
+    if not is_new_user and not password.exists():
+        return  # without a password, nothing is written
+    if _line("password_file", PASSWORD) not in text:
+        _require_absent(profile)
+        if is_new_user and not secret_files.is_marked(password):  # a marked one is from an interrupted run
+            _require_absent(password)
+    new_ca = _ca_certificate(chosen)
+    if _line("cacert", _CA) not in text and ca.exists() and new_ca not in (None, ca.read_bytes()):
+        _require_absent(ca)
+
+
+def _require_absent(path: Path) -> None:
+    if path.exists():
+        raise click.UsageError(f"{path} would be replaced. Move it away, or give another --out.")
+
+
+def _ca_certificate(chosen: Settings) -> bytes | None:
+    return None if chosen.tls is None or chosen.tls.cacert is None else Path(chosen.tls.cacert).read_bytes()
 
 
 def new_password(folder: Path) -> str:
@@ -36,8 +55,8 @@ def new_password(folder: Path) -> str:
 def write(folder: Path, user: str, chosen: Settings) -> Path:
     """Write the profile of `user`, for the endpoints and the CA of `chosen`. Its paths are relative to the folder."""
     profile: dict[str, object] = {"endpoints": list(chosen.endpoints)}
-    if chosen.tls is not None and chosen.tls.cacert is not None:
-        write_atomically(folder / _CA, Path(chosen.tls.cacert).read_bytes())
+    if (certificate := _ca_certificate(chosen)) is not None:
+        write_atomically(folder / _CA, certificate)
         profile["cacert"] = _CA
     profile |= {"user": user, "password_file": PASSWORD}
     lines = [_line(name, value) for name, value in profile.items()]

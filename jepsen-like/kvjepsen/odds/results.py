@@ -19,24 +19,19 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from kvjepsen.folders import BadFolder, require_absent
 from kvjepsen.odds.plan import LEVELS, Fault, Layout, Trial, is_available
 from kvjepsen.run.setup import SetupFailed
-from kvstore.errors import LocalError
 
 # unknown: the write may have taken effect, now or later. It counts as not served.
 Outcome = Literal["acknowledged", "refused", "unknown"]
 
 TRIALS_FILE: Final = "trials.jsonl"
+_REPORT_FILES: Final = ("odds.json", "odds.html", "odds.svg")
 _FILE_FORMAT_VERSION: Final = 1
 _NON_TRIAL_KEYS: Final = frozenset({"problem", "failover_s", "over_time", "run_s"})
 # Versions up to 0.13 stored a cluster that did not start as a problem, under its size instead of a trial's id.
 _STORED_SETUP_FAILURE: Final = re.compile(r"n\d+: ")
-
-
-class BadFolder(LocalError):
-    """The folder is in use, or holds results for other parameters or in another format."""
-
-    exit_code = 2
 
 
 @dataclass(slots=True)
@@ -130,11 +125,12 @@ class TrialLog:
         data = path.read_bytes() if path.exists() else b""
         complete = data[: data.rfind(b"\n") + 1]
         if not complete:
-            path.write_text(json.dumps(header) + "\n")
+            first_line = json.dumps(header).encode() + b"\n"
+            if not first_line.startswith(data):
+                require_absent(path.parent, TRIALS_FILE)
+            require_absent(path.parent, *_REPORT_FILES)
+            path.write_bytes(first_line)
             return
-        if len(complete) < len(data):
-            with path.open("r+b") as file:
-                file.truncate(len(complete))
         try:
             stored_header, *lines = (json.loads(line) for line in complete.splitlines())
             if stored_header != header:
@@ -142,6 +138,8 @@ class TrialLog:
             load(lines)
         except (KeyError, TypeError, ValueError, msgspec.ValidationError) as error:
             raise BadFolder(f"{path} is not a file of this build: {error!r}") from error
+        if len(complete) < len(data):
+            os.truncate(path, len(complete))
 
     def append(self, line: dict[str, Any]) -> None:
         """Store one more line."""

@@ -16,7 +16,8 @@ from typing import Any, Final
 
 import msgspec
 
-from kvjepsen.report.results import RESULTS
+from kvjepsen.folders import is_own_output, require_absent
+from kvjepsen.report.results import HISTORY, RESULTS
 from kvjepsen.run import runner
 from kvjepsen.run.plan import Plan, read_scenario
 from kvjepsen.run.setup import SetupFailed
@@ -25,6 +26,7 @@ SUMMARY: Final = "summary.json"
 POWER_LOSSES: Final = ("power",)
 
 _SEEDS_PER_ROUND: Final = 1_000
+_FILES_OF_AN_INTERRUPTED_RUN: Final = (HISTORY, "cluster", "webhooks")
 
 
 @dataclass
@@ -106,7 +108,12 @@ def run_suite(
     on_status: Callable[[runner.Status], None] = lambda status: None,
     log: Callable[[str], None] = lambda line: None,
 ) -> Summary:
-    """Execute the missing runs in order. `each` is called for every run, including those that already existed."""
+    """Execute the missing runs in order. `each` is called for every run, including those that already existed.
+
+    Raises BadFolder.
+    """
+    if not is_own_output(out / SUMMARY, '"operations_checked"'):
+        require_absent(out, SUMMARY)
     summary = Summary()
     for name, plan in wanted:
         folder = out / name
@@ -116,7 +123,7 @@ def run_suite(
             log(f"{name} is left out: {missing}")
             continue
         else:
-            shutil.rmtree(folder, ignore_errors=True)  # left over from an interrupted run
+            _delete_interrupted_run(folder)
             try:
                 document = runner.run(plan, folder, on_status=on_status, log=log).document
             except SetupFailed as error:
@@ -127,3 +134,10 @@ def run_suite(
         each(name, document)
         summary.write(out)
     return summary
+
+
+def _delete_interrupted_run(folder: Path) -> None:
+    if folder.is_dir():
+        others = sorted(path.name for path in folder.iterdir() if path.name not in _FILES_OF_AN_INTERRUPTED_RUN)
+        require_absent(folder, *others)
+        shutil.rmtree(folder, ignore_errors=True)

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Final, NoReturn
 from unittest import mock
 
+from kvjepsen.folders import is_own_output
 from kvjepsen.mutants.rules import MUTANTS, TRIGGERS
 from kvjepsen.simulator.cache import CacheWorkload, EvictionWorkload
 from kvjepsen.simulator.checks import History, RecordedOperation, Violation
@@ -525,6 +526,8 @@ def write_report(
     lines: list[str] = []
     result = run(shorter, mutant, lines.append)
     path = directory / f"seed-{seed}.txt"
+    while path.exists() and not is_own_output(path, "replay: kv "):
+        path = path.with_stem(f"{path.stem}-trace")
     operations = sum(map(len, shorter.clients))
     text = [
         f"replay: {replay_command(seed, members=members, mutant=mutant)}",

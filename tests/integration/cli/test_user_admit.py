@@ -1,9 +1,12 @@
 """`kv user admit`: one command gives an application its user, role and profile."""
 
 from pathlib import Path
+from types import SimpleNamespace
 
+import click
 import pytest
 
+from kvcli.connection import application_profile
 from kvstore.client import Client
 from kvstore.errors import Forbidden
 from kvstore.model import features
@@ -79,3 +82,27 @@ def test_admit_shows_its_grants_an_empty_prefix_and_that_auth_is_off(kv: Kv, mon
     kv("user", "admit", "blog", "--read", "flags/", "--user", "root")
     assert b"read,consume on prefix flags/" in kv.output[-1]
     assert b"warning" not in kv.output[-1]
+
+
+@pytest.mark.parametrize(("name", "text"), [("password", "mine"), ("client.toml", '[client]\nuser = "shop"\n')])
+def test_files_of_the_operator_are_not_replaced(kv: Kv, name, text):
+    Path(name).write_text(text)
+    before = kv.json("auth", "status")
+    kv("user", "admit", "shop", "--keys", "shop/", "--out", ".", code=2)
+    assert (kv.json("auth", "status"), Path(name).read_text()) == (before, text)
+
+
+def test_only_a_ca_that_came_with_the_profile_is_replaced(tmp_path):
+    def check():
+        application_profile.check_folder(tmp_path, "shop", chosen, is_new_user=True)
+
+    chosen = SimpleNamespace(endpoints=[], tls=SimpleNamespace(cacert=tmp_path / "cluster.pem"))
+    chosen.tls.cacert.write_text("first")
+    application_profile.new_password(tmp_path)
+    check()  # an interrupted run can be repeated
+    (tmp_path / "ca.pem").write_text("mine")
+    with pytest.raises(click.UsageError, match=r"ca\.pem would be replaced"):
+        check()
+    application_profile.write(tmp_path, "shop", chosen)
+    chosen.tls.cacert.write_text("renewed")
+    check()
