@@ -134,9 +134,12 @@ def transfer(name: str | None) -> None:
     is_flag=True,
     help="Disable authentication but keep users and roles, e.g. if root's password is lost.",
 )
+@click.option("--skip-bad-entries", is_flag=True, help="Leave out log entries that cannot be applied.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @global_options
-def recover(old: str, yes: bool, without_auth: bool, config_path: str | None, **flags: Any) -> int:
+def recover(
+    old: str, yes: bool, without_auth: bool, skip_bad_entries: bool, config_path: str | None, **flags: Any
+) -> int:
     """Create a single-member cluster in --data-dir from OLD_DIR, the data directory of the member --name of a cluster
     that has permanently lost its majority.
 
@@ -154,11 +157,20 @@ def recover(old: str, yes: bool, without_auth: bool, config_path: str | None, **
     rng = random.SystemRandom()
     vault = vault_of(flags, config_path)
     with new_cluster.lock_or_copy_directory(old) as left:
-        _warn(old, new_cluster.summarize_survivor(OsDisk(), left, alone, rng, vault))
+        _warn(old, new_cluster.summarize_survivor(OsDisk(), left, alone, rng, vault, skip_bad_entries=skip_bad_entries))
         if not yes and not click.confirm("kv: create a new cluster from this data?", err=True):
             output.message("nothing was changed")
             return Exit.REFUSED
-        identity = new_cluster.recover(OsDisk(), left, config.data_dir, alone, rng, vault, without_auth=without_auth)
+        identity = new_cluster.recover(
+            OsDisk(),
+            left,
+            config.data_dir,
+            alone,
+            rng,
+            vault,
+            without_auth=without_auth,
+            skip_bad_entries=skip_bad_entries,
+        )
     output.message(
         f"{config.data_dir} now holds {identity.name}, the only member of the new cluster {identity.cluster_id}"
     )
@@ -199,6 +211,8 @@ def _warn(old: str, left: "SurvivorSummary") -> None:
     output.continued(f"the store is at revision {left.revision} and has {plural(left.keys, 'key')}")
     if left.uncommitted:
         output.continued(f"possibly uncommitted entries that will be committed: {left.uncommitted:,}")
+    for entry in left.skipped:
+        output.continued(f"skipped, with all its writes: {entry}")
     if left.hints:
         output.continued(f"pending writes at level one that will be kept: {left.hints:,}")
     output.continued("acknowledged writes that this member does not have will be lost permanently")

@@ -19,12 +19,12 @@ import shutil
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from typing import Final, NamedTuple
 
 from kvstore import limits
 from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.errors import CorruptData, LocalError, NewerFormat, UnknownFeatureLevel
-from kvstore.model import commands
 from kvstore.model.membership import Configuration
 from kvstore.node.base.directory import (
     IDENTITY_FILE,
@@ -42,11 +42,11 @@ from kvstore.node.base.directory import (
 )
 from kvstore.node.hinted.hints import count_unapplied_hints
 from kvstore.node.hinted.records import DIRECTORY as HINTS_DIRECTORY
+from kvstore.node.recovery.log_replay import apply_whole_log, close_directory
 from kvstore.state.machine import Machine, MachineLoader
 from kvstore.state.snapshot import CorruptSnapshot, is_from_newer_version
 from kvstore.storage.backup_files import BackupDisk
 from kvstore.storage.disk import Disk, write_file_atomically
-from kvstore.storage.entry import REGULAR_ENTRY
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, check_snapshot, read_snapshot, read_snapshot_header
 from kvstore.util import foreign_files
 
@@ -89,7 +89,7 @@ class SurvivorSummary(NamedTuple):
     """The summary of a member's data directory, after its cluster has lost the majority.
 
     `last_index` and `last_term` describe its last log entry. `uncommitted` counts the entries that are not known to be
-    committed. `hints` counts its unapplied writes at level ONE.
+    committed. `hints` counts its unapplied writes at level ONE. `skipped` describes the entries that were left out.
     """
 
     identity: Identity
@@ -100,6 +100,7 @@ class SurvivorSummary(NamedTuple):
     keys: int
     hints: int
     voters: tuple[str, ...]
+    skipped: tuple[str, ...] = ()
 
 
 def inspect(disk: Disk, path: str, vault: Vault = NO_KEYS) -> BackupSummary:
@@ -155,20 +156,25 @@ def restore(
 
 
 def summarize_survivor(
-    disk: Disk, directory: str, bootstrap: Bootstrap, rng: random.Random, vault: Vault = NO_KEYS
+    disk: Disk,
+    directory: str,
+    bootstrap: Bootstrap,
+    rng: random.Random,
+    vault: Vault = NO_KEYS,
+    *,
+    skip_bad_entries: bool = False,
 ) -> SurvivorSummary:
-    """The summary of a surviving member's directory. Raises CorruptData and WrongKey."""
-    opened = _open(disk, directory, bootstrap, rng, vault)
+    """The summary of a surviving member's directory. Raises BadEntry, CorruptData and WrongKey."""
+    opened, skipped = apply_whole_log(partial(_open, disk, directory, bootstrap, rng, vault), skip=skip_bad_entries)
     _, index, term = opened.journal.entries[-1]
     committed = opened.journal.commit_index
-    _apply_whole_log(opened)
     machine, name = opened.machine, opened.identity.name
     hints = count_unapplied_hints(opened.hints, machine, name)
     voters = opened.journal.configuration.voters
     keys = len(machine) + len(machine.collections) + len(machine.streams)
-    _close(opened)
+    close_directory(opened)
     return SurvivorSummary(
-        opened.identity, index, term, max(index - committed, 0), machine.revision, keys, hints, voters
+        opened.identity, index, term, max(index - committed, 0), machine.revision, keys, hints, voters, skipped
     )
 
 
@@ -181,15 +187,15 @@ def recover(
     vault: Vault = NO_KEYS,
     *,
     without_auth: bool = False,
+    skip_bad_entries: bool = False,
 ) -> Identity:
     """Create the data directory `into` for a new single-member cluster, with all data of the old `directory`.
 
     `vault` holds the encryption keys for both directories. `without_auth` disables authentication in the new cluster.
-    Raises CorruptData, WrongKey and NotEmpty.
+    Raises CorruptData, WrongKey, NotEmpty and, without `skip_bad_entries`, BadEntry.
     """
-    opened = _open(disk, directory, bootstrap, rng, vault)
+    opened, _ = apply_whole_log(partial(_open, disk, directory, bootstrap, rng, vault), skip=skip_bad_entries)
     try:
-        _apply_whole_log(opened)
         opened.machine.reset_for_new_cluster(without_auth=without_auth)
         identity = opened.identity._replace(
             cluster_id=f"{rng.getrandbits(64):016x}", identity=f"{rng.getrandbits(64):016x}"
@@ -197,7 +203,7 @@ def recover(
         hints = os.path.join(directory, HINTS_DIRECTORY)
         _write_directory(disk, into, opened.machine, identity, first_configuration(bootstrap), hints=hints, vault=vault)
     finally:
-        _close(opened)
+        close_directory(opened)
     return identity
 
 
@@ -245,21 +251,6 @@ def _open(disk: Disk, directory: str, bootstrap: Bootstrap, rng: random.Random, 
     if not has_identity(disk, directory):
         raise CorruptData(directory, 0, "this is not the data directory of a node", "Name another one.")
     return open_directory(disk, directory, bootstrap, rng, vault=vault)
-
-
-def _close(opened: DataDirectory) -> None:
-    opened.hints.close()
-    opened.journal.close()
-
-
-def _apply_whole_log(opened: DataDirectory) -> None:
-    """Apply the whole log, including entries that are not known to be committed."""
-    machine = opened.machine
-    for command, index, term in opened.journal.log.entries_after(machine.applied_index):
-        if command[:1] == REGULAR_ENTRY:
-            machine.apply(index, term, commands.decode(command[1:]))
-        else:
-            machine.skip(index, term)
 
 
 def _write_directory(

@@ -40,6 +40,7 @@ from kvstore.node.base.directory import (
     has_identity,
     open_directory,
 )
+from kvstore.node.recovery.log_replay import BadEntry
 from kvstore.node.recovery.new_cluster import (
     NotEmpty,
     inspect,
@@ -337,6 +338,26 @@ def test_surviving_member_is_inspected_and_recovered_with_all_its_data(tmp_path:
     assert state.revision == 3 + REVISIONS_SKIPPED
     assert state.hint_progress("n1") == (5, 1)
     assert len(found.hints.entries) == 3
+
+
+@pytest.mark.parametrize("bad", [{3: b"a"}, {4: b"one"}, {3: b"a", 5: b"b"}], ids=["write", "hint", "two"])
+def test_recovery_names_entries_that_it_cannot_apply_and_skips_them_on_request(tmp_path, monkeypatch, bad) -> None:
+    def apply_and_fail(machine, index, term, command, apply=Machine.apply):
+        apply(machine, index, term, command)
+        assert index not in bad
+
+    monkeypatch.setattr(Machine, "apply", apply_and_fail)
+    old, new, alone = str(tmp_path / "old"), tmp_path / "new", Bootstrap("n1", {"n1": "127.0.0.1:7"}, "")
+    write_old_member(tmp_path / "old")
+    with pytest.raises(BadEntry, match=rf"(?s)entry {min(bad)} of term 3: AssertionError.*--skip-bad-entries"):
+        recover(OsDisk(), old, str(new), alone, random.Random(2))
+    assert not new.exists()
+    left = summarize_survivor(OsDisk(), old, alone, random.Random(1), skip_bad_entries=True)
+    assert [each.partition(":")[0] for each in left.skipped] == [f"log entry {index} of term 3" for index in bad]
+    recover(OsDisk(), old, str(new), alone, random.Random(2), skip_bad_entries=True)
+    state = open_restored(new, "n1", alone.members).machine
+    assert set(state.names(b"", None)) == {b"a", b"b", b"one"} - set(bad.values())
+    assert state.hint_progress("n1") == (5, 1)  # a skipped hint is not handed off again
 
 
 def test_failed_recovery_changes_nothing(tmp_path: Path) -> None:
