@@ -353,6 +353,8 @@ class Node(AppliedState):
             configuration_at=engine.configuration_at,
             done=self._on_compacted,
             resume_writes=engine.notify_proposals,
+            alarms=self.alarms,
+            node=engine.name,
         )
         self._compaction_step_bytes = self._bytes_applied = settings.snapshot_log_bytes // 64
         self.renewal = KeyRotation(

@@ -353,6 +353,7 @@ class SnapshotWriter(_TemporarySnapshot):
         index, term = info.index, info.term
         self._info = info._replace(path=store.final_path(index, term))
         self._frames = self._crc = self._synced_bytes = 0
+        self._has_trailer = False
         wire = msgpack.packb(info.configuration.as_wire())
         length = _PREAMBLE.size + _HEADER.size + len(wire)
         rest = _CRC.pack(length) + _HEADER.pack(FORMAT_VERSION, 0, 0, index, term) + wire
@@ -370,10 +371,18 @@ class SnapshotWriter(_TemporarySnapshot):
         self._write(_CRC.pack(_extend_crc32c(_crc32c(sizes), stored)) + sizes + stored)
         self._frames += 1
 
+    def read_back(self) -> Generator[bytes, None, None]:
+        """End the file, and read its frames again, so that they can be checked before `commit`.
+
+        Raises StorageFull and OSError, and the frames raise CorruptData.
+        """
+        self._write_trailer()
+        self._require_open_file().sync()  # writes the last chunk of an encrypted file
+        return self._store.read(self._path)
+
     def commit(self) -> SnapshotInfo:
         """Sync the snapshot, give it its final name and remove older ones. Raises StorageFull and OSError."""
-        rest = _FRAME_SIZES.pack(0, 0) + _TRAILER.pack(self._frames, self._offset + _TRAILER_BYTES, self._crc)
-        self._write(_CRC.pack(_crc32c(rest)) + rest)
+        self._write_trailer()
         try:
             return self._finish(self._info._replace(size=self._offset))
         finally:
@@ -383,6 +392,12 @@ class SnapshotWriter(_TemporarySnapshot):
         """Remove the temporary file. Does nothing after `commit`."""
         self._store.writes_large_snapshot = False
         super().abort()
+
+    def _write_trailer(self) -> None:
+        if not self._has_trailer:
+            rest = _FRAME_SIZES.pack(0, 0) + _TRAILER.pack(self._frames, self._offset + _TRAILER_BYTES, self._crc)
+            self._write(_CRC.pack(_crc32c(rest)) + rest)
+            self._has_trailer = True
 
     def _write(self, data: bytes) -> None:
         try:

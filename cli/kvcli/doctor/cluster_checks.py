@@ -35,6 +35,7 @@ _ADVICE: Final = {
     "clock_drift": "synchronize its clock with NTP or chrony",
     "backup_failed": "check that its backup directory is mounted, writable and not full",
     "snapshot_damaged": "check its disk, and replace the member if this recurs: docs/operations/snapshots.md#damage",
+    "snapshot_failed": "its log grows until a snapshot succeeds: docs/runbooks/alerts.md#kvsnapshotsfail",
     "certificates": "repair the files before the node restarts: docs/runbooks/expired-certificates.md",
     "encryption_keys": "repair the key file before the node restarts",
 }

@@ -30,6 +30,7 @@ REMOVED: Final = "removed"
 FORMER_MEMBER: Final = "former_member"
 FENCED: Final = "fenced"
 SNAPSHOT_DAMAGED: Final = "snapshot_damaged"
+SNAPSHOT_FAILED: Final = "snapshot_failed"
 SYNC_OVERDUE: Final = "sync_overdue"
 CODES: Final = (
     DIVERGENCE,
@@ -48,6 +49,7 @@ CODES: Final = (
     FORMER_MEMBER,
     FENCED,
     SNAPSHOT_DAMAGED,
+    SNAPSHOT_FAILED,
     SYNC_OVERDUE,
 )
 

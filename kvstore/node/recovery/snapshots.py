@@ -1,27 +1,32 @@
 """Log compaction.
 
 Snapshots are taken while the node serves. The state yields small frames on the event loop, a thread compresses and
-writes them, and the log is truncated only once the file is durable. `snapshot_interval` decides when one is due, and
-`snapshot_pacing` how fast it proceeds.
+writes them. The file is then read back and checked as a loader would check it. Only then does it replace the previous
+snapshot and the log. `snapshot_interval` decides when one is due, and `snapshot_pacing` how fast it proceeds.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from functools import partial
+from itertools import chain
 from typing import Any, Final
 
 import structlog
 
-from kvstore.errors import InternalError, StorageFull
+from kvstore.errors import CorruptData, InternalError, StorageFull
 from kvstore.model.membership import Configuration
+from kvstore.node.base.alarms import SNAPSHOT_FAILED, Alarm, Alarms
 from kvstore.node.base.request_timeouts import RequestTimeouts
 from kvstore.node.recovery.snapshot_interval import SnapshotInterval
-from kvstore.node.recovery.snapshot_pacing import SnapshotPacing
+from kvstore.node.recovery.snapshot_pacing import SnapshotPacing, take_frames
 from kvstore.raft.context import RaftSettings
 from kvstore.state.machine import Machine, MachineOwner
+from kvstore.state.snapshot import CorruptSnapshot
+from kvstore.state.snapshot_verifier import SnapshotVerifier
 from kvstore.storage.disk import File
 from kvstore.storage.journal import Journal
+from kvstore.storage.segments import DISK_FULL_ERRNOS
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, SnapshotWriter
 from kvstore.util.shrinkage import ShrinkDetector
 from kvstore.util.tasks import Tasks
@@ -32,6 +37,7 @@ FINAL_SNAPSHOT_STATE_BYTES_MAX: Final = 1 << 30
 FINAL_SNAPSHOT_S_MAX: Final = 5.0
 # Disk space is returned only once the state has shrunk by this share of `snapshot_log_bytes`.
 RECLAIM_SNAPSHOT_INTERVAL_SHARE_MIN: Final = 0.25
+READ_BACK_TURN_SLICES_MAX: Final = 8  # in one turn of the event loop
 
 log = structlog.get_logger()
 
@@ -59,6 +65,8 @@ class Compaction:
         configuration_at: Callable[[int], Configuration],
         done: Callable[[SnapshotInfo], None],
         resume_writes: Callable[[], None],
+        alarms: Alarms,
+        node: str,
     ) -> None:
         self._loop = loop
         self._deadlines = deadlines
@@ -73,6 +81,8 @@ class Compaction:
         self._offload = offload
         self._configuration_at = configuration_at
         self._done = done
+        self._alarms = alarms
+        self._node = node
         self._tasks = Tasks("compaction", loop, essential=True)
         self._task: asyncio.Task[None] | None = None
         self._waiting: list[asyncio.Future[None]] = []
@@ -143,19 +153,14 @@ class Compaction:
         try:
             info = await self._write(machine)
         except Exception as error:  # waiters must receive any failure, or they would start another snapshot
-            failed = error
-            self.failed_total += 1
-            if isinstance(error, (OSError, StorageFull)):
-                log.warning("snapshot_failed", error=str(error))
-            else:
-                log.exception("snapshot_failed")
-                failed = InternalError("the snapshot cannot be written; see the node's log")
+            failed = self._report_failure(error)
             # Wait for more log before the next attempt; `disk_recovery` retries on a full disk.
             self._last_snapshot_index = self._journal.last_index
         else:
             if info is not None:
                 self._last_snapshot_index = max(self._last_snapshot_index, info.index)
                 self.taken_total += 1
+                self._alarms.clear(SNAPSHOT_FAILED, self._node)
                 self._done(info)
         finally:
             self._task = None
@@ -164,10 +169,25 @@ class Compaction:
                 if not ended.done():
                     ended.set_result(None) if failed is None else ended.set_exception(failed)
 
+    def _report_failure(self, error: Exception) -> Exception:
+        """Count and log a failed snapshot, and return the error for the requests that wait for it."""
+        self.failed_total += 1
+        if isinstance(error, (OSError, StorageFull)):
+            log.warning("snapshot_failed", error=str(error))
+            if isinstance(error, OSError) and error.errno not in DISK_FULL_ERRNOS:  # a full disk has its own reports
+                self._alarms.set(Alarm(SNAPSHOT_FAILED, self._node, f"the snapshot cannot be stored: {error}"))
+            return error
+        log.exception("snapshot_failed")
+        step = "read back" if isinstance(error, (CorruptData, CorruptSnapshot)) else "written"
+        # The error itself may quote stored data, and every user can see alarms.
+        problem = f"the snapshot cannot be {step}; see the node's log"
+        self._alarms.set(Alarm(SNAPSHOT_FAILED, self._node, problem))
+        return InternalError(problem)
+
     async def _write(self, machine: Machine) -> SnapshotInfo | None:
         """Write a snapshot of `machine`, and return its description.
 
-        Returns None if the snapshot was abandoned. An unfinished file is removed.
+        Returns None if the snapshot was abandoned. An unfinished or unreadable file is removed.
         """
         writer = self._snapshots.writer(
             machine.applied_index, machine.applied_term, self._configuration_at(machine.applied_index)
@@ -179,11 +199,29 @@ class Compaction:
                     await self._offload(partial(_add_frames, writer, batch))
                     if self._abandoned:
                         return None
+                self.pinned_state_bytes = 0
+                if not await self._read_back(writer):
+                    return None
             info: SnapshotInfo = await self._offload(writer.commit)
             return info
         finally:
             self.pinned_state_bytes = 0
             writer.abort()
+
+    async def _read_back(self, writer: SnapshotWriter) -> bool:
+        """Check that the file can be loaded; False if it was abandoned. Raises CorruptData and CorruptSnapshot."""
+        verifier = SnapshotVerifier()
+        with closing(await self._offload(writer.read_back)) as frames:
+            while batch := await self._offload(partial(take_frames, frames, self.pacing.bytes_to_read_back())):
+                # This work has its own bound. In the queue of `util.slices`, many clients could starve it.
+                for count, _ in enumerate(chain.from_iterable(map(verifier.add_in_slices, batch)), 1):
+                    if count % READ_BACK_TURN_SLICES_MAX == 0:
+                        await asyncio.sleep(0)
+                self.pacing.advance(batch)
+                if self._abandoned:
+                    return False
+        verifier.finish()
+        return not self._abandoned
 
     async def take_final_snapshot(self, machine: Machine) -> None:
         """Take a snapshot of a stopped node, so that its next start replays no log. `close` must follow.

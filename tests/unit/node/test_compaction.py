@@ -8,6 +8,7 @@ import pytest
 
 from kvstore.errors import InternalError
 from kvstore.model.membership import Configuration
+from kvstore.node.base.alarms import Alarms
 from kvstore.node.base.request_timeouts import RequestTimeouts
 from kvstore.node.recovery.snapshots import Compaction
 from kvstore.raft.context import RaftSettings
@@ -46,6 +47,8 @@ async def test_snapshot_waiter_gets_the_error_and_starts_no_second_snapshot() ->
         configuration_at=lambda index: Configuration(index, ()),
         done=lambda _: None,
         resume_writes=lambda: None,
+        alarms=Alarms(),
+        node="n1",
     )
     with pytest.raises(InternalError):
         await compaction.open_current_snapshot(SimpleNamespace(machine=new_machine()), loop.time() + 60)
