@@ -137,6 +137,12 @@ NUMBERS: Final = frozenset(kind.__struct_config__.tag for kind in get_args(Actio
 _DECODER: Final[msgpack.Decoder[Action]] = msgpack.Decoder(Action)
 
 
+def requested_fields(action: Action) -> list[object]:
+    """The fields that are equal in every attempt of a request. Salts, signing keys and times are chosen by its node."""
+    chosen_by_node = ("record", "root_record", "signing_key", "until_ms")
+    return [getattr(action, name) for name in action.__struct_fields__ if name not in chosen_by_node]
+
+
 def parse(number: int, fields: tuple[object, ...]) -> Action | None:
     """The action with this number and these fields; None if it is malformed, or unknown to this version."""
     try:

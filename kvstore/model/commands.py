@@ -72,6 +72,7 @@ OP_EXPIRE_KEYS: Final = 19
 OP_CHECKPOINT: Final = 22  # store the remaining time of leases
 OP_LARGE_TXN: Final = 30
 OP_GRANT_TO: Final = 35  # grant a lease that records its owner
+OP_DELETE_KEYS: Final = 36
 
 NO_LEASE: Final = 0
 KEEP_LEASE: Final = -1
@@ -144,6 +145,20 @@ class DeleteRange(_WithToken, frozen=True, tag=OP_DELETE_RANGE):
 
 
 @final
+class DeleteKeys(_WithToken, frozen=True, tag=OP_DELETE_KEYS):
+    """Deletes the first keys of a range, of all types (`kvstore.state.range_deletes`).
+
+    The result's version is their number. Its detail is the number of keys that are left in the range, in decimal.
+    """
+
+    start: bytes
+    end: bytes | None
+    keys_max: Positive
+    bytes_max: Positive
+    token: TrailingToken = None
+
+
+@final
 class Txn(_WithToken, frozen=True, tag=OP_TXN):
     """A transaction (`kvstore.model.transactions`)."""
 
@@ -163,10 +178,11 @@ class LargeTxn(_WithoutToken, frozen=True, tag=OP_LARGE_TXN):
 
 
 @final
-class Compact(_WithoutToken, frozen=True, tag=OP_COMPACT):
+class Compact(_WithToken, frozen=True, tag=OP_COMPACT):
     """Forgets the history up to `revision`."""
 
     revision: Unsigned
+    token: TrailingToken = None
 
 
 @final
@@ -238,19 +254,21 @@ class CloseSession(_WithoutToken, frozen=True, tag=OP_CLOSE_SESSION):
 
 
 @final
-class SetSetting(_WithoutToken, frozen=True, tag=OP_SET):
+class SetSetting(_WithToken, frozen=True, tag=OP_SET):
     """Changes a replicated setting, or raises the feature level (`kvstore.model.features`)."""
 
     name: str
     value: int
+    token: TrailingToken = None
 
 
 @final
-class ChangeAuth(_WithoutToken, frozen=True, tag=OP_AUTH):
+class ChangeAuth(_WithToken, frozen=True, tag=OP_AUTH):
     """Changes users, roles or signing keys (`kvstore.model.auth_actions`). It holds secrets."""
 
     action: int
     arguments: tuple[Any, ...]
+    token: TrailingToken = None
 
     @property
     def parsed(self) -> auth_actions.Action | None:
@@ -272,12 +290,13 @@ class ChangeStream(_WithToken, frozen=True, tag=OP_STREAM):
 
 
 @final
-class Consume(_WithoutToken, frozen=True, tag=OP_CONSUME):
+class Consume(_WithToken, frozen=True, tag=OP_CONSUME):
     """A consumer reads or claims events (`kvstore.model.stream_actions`)."""
 
     number: int
     stream: bytes
     action: stream_actions.HeldRequest
+    token: TrailingToken = None
 
     def __post_init__(self) -> None:
         stream_actions.decode_request(self, self.number, self.action)
@@ -299,6 +318,7 @@ PlainOp = (
     | PutTtl
     | Delete
     | DeleteRange
+    | DeleteKeys
     | Txn
     | LargeTxn
     | Compact
@@ -610,6 +630,8 @@ def op_digest(op: PlainOp) -> int:
         return request_digest(OP_DELETE, op.key, b"", op.condition)
     if type(op) is GrantTo:
         op = Grant(op.ttl_ms)  # the feature level may rise between a request and its retry
+    elif type(op) is ChangeAuth and (action := op.parsed) is not None:
+        op = ChangeAuth(op.action, tuple(auth_actions.requested_fields(action)))
     return int.from_bytes(blake2b(_pack(without_token(op)), digest_size=8).digest(), "little")
 
 
@@ -624,7 +646,8 @@ def hint_digest(hint: HintedWrite) -> int:
 
 _TAGS: Final = {kind: kind.__struct_config__.tag for kind in get_args(Op)}
 _KINDS_WITH_TOKEN: Final = frozenset(kind for kind in _TAGS if issubclass(kind, _WithToken))
-_CHANGE_AUTH_PREFIX: Final = msgspec.msgpack.encode(ChangeAuth(0, ()))[:2]  # the array's length, and the tag
+# How a `ChangeAuth` begins, without and with a token: the length of its array, and its tag.
+_CHANGE_AUTH_PREFIXES: Final = [msgspec.msgpack.encode([OP_AUTH] * length)[:2] for length in (3, 4)]
 _DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 ENCODE_ERRORS: Final = (OverflowError, UnicodeEncodeError, TypeError)
 """Raised for a value that msgpack cannot express, such as an integer of more than 64 bits."""
@@ -760,7 +783,7 @@ def decode_envelope(data: bytes) -> Envelope:
 
 def changes_auth(data: bytes) -> bool:
     """Whether the command of a log entry has a `ChangeAuth`. False if this build cannot decode it."""
-    if _CHANGE_AUTH_PREFIX not in data:  # much cheaper than decoding
+    if not any(prefix in data for prefix in _CHANGE_AUTH_PREFIXES):  # much cheaper than decoding
         return False
     try:
         return any(type(plain(op)) is ChangeAuth for op in decode(data).ops)

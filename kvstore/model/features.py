@@ -35,7 +35,9 @@ that they can report which level they lack (`check_known`).
     10  idle consumers make room in a full group; a key that outgrows its cache is evicted before the others;
         a process that is late with published messages slows the publishers at other nodes
     11  only a write of its key's value supersedes a write at level ONE;
-        a large session takes several rows of a snapshot
+        a large session takes several rows of a snapshot;
+        OP_DELETE_KEYS; idempotency tokens on OP_AUTH, OP_SET, OP_COMPACT and OP_CONSUME;
+        a session gets only a share of the bytes of kept answers, and an idle session of a node releases them
 """
 
 from typing import Final
@@ -81,6 +83,8 @@ EVICTION_BY_USE: Final = 9
 CONSUMER_EVICTION: Final = 10
 OVERSIZED_KEY_EVICTION: Final = 10
 DELIVERY_LAG_NOTICES: Final = 10
+NAMED_ADMINISTRATION: Final = 11
+SESSION_BYTE_SHARES: Final = 11
 VALUE_STAMPS: Final = 11
 SPLIT_SESSIONS: Final = 11
 

@@ -35,7 +35,7 @@ def footprint_of(ops: Iterable[Op], lease_keys: Callable[[int], Iterable[bytes]]
         match op:
             case commands.Put() | commands.Delete() | commands.PutLeased() | commands.PutTtl():
                 yield op.key
-            case commands.DeleteRange():
+            case commands.DeleteRange() | commands.DeleteKeys():
                 yield op.start, op.end
             case commands.Txn() | commands.LargeTxn():
                 yield from _transaction_footprint(op)

@@ -41,6 +41,8 @@ LEADER_ONLY_KINDS: Final = frozenset({commands.ExpireLeases, commands.Checkpoint
 """The kinds that are never forwarded."""
 AUTH_EXEMPT_KINDS: Final = LEADER_ONLY_KINDS | {commands.ExpireKeys}
 """The kinds that nodes propose for themselves, and never for a user."""
+_KINDS_NAMED_LATER: Final = frozenset({commands.ChangeAuth, commands.SetSetting, commands.Compact, commands.Consume})
+"""The kinds that take an idempotency token only from the feature level NAMED_ADMINISTRATION on."""
 
 
 T = TypeVar("T", bound=Op)
@@ -212,6 +214,19 @@ _ROWS: Final = (
         frees_room=_always,
         ignores_quota=False,
         feature_level=_first_level,
+        result_bytes=_small,
+    ),
+    Operation(
+        commands.DeleteKeys,
+        name="range delete of all types",
+        well_formed=_always,
+        permission=lambda op, _: on_range(DELETE, op.start, op.end),
+        permission_reads_state=False,
+        # The range of a single key ends with that key and a zero byte.
+        within_limits=lambda op: max(len(op.start), len(op.end or b"") - 1) <= limits.KEY_BYTES_MAX,
+        frees_room=_always,
+        ignores_quota=False,
+        feature_level=lambda _: features.NAMED_ADMINISTRATION,
         result_bytes=_small,
     ),
     Operation(
@@ -463,6 +478,8 @@ def frees_room(op: Op) -> bool:
 def required_level(op: Op) -> int:
     """The feature level that `op` needs."""
     level = OPERATIONS[type(op)].feature_level(op)
+    if op.token is not None and type(op) in _KINDS_NAMED_LATER:
+        return max(level, features.NAMED_ADMINISTRATION)
     return max(level, features.USER_SCOPES) if op.token is not None and features.is_user_scoped(op.token) else level
 
 

@@ -67,6 +67,7 @@ class AppliedState:
     def _set_machine(self, machine: Machine) -> None:
         self.machine = machine
         self.auth = machine.auth
+        self._changes_set_aside = machine.changes_set_aside
         self._streams = machine.streams
         self._collections = machine.collections
 
@@ -83,6 +84,8 @@ class AppliedState:
             self._check_auth_replayed()
         if self.watches.active:
             self.watches.on_applied()  # entry by entry: the next one may compact the changes of this one
+        if self._changes_set_aside:
+            self._changes_set_aside.clear()
         if self._streams.appended:
             self._stream_waits.on_applied()
         if self._collections.filled or self._collections.published:

@@ -6,6 +6,7 @@ H2. The state can be read at `compacted` and at every later revision. Changes ar
 H3. `compacted` never decreases, and is at least the revision of every dropped tombstone. So a key that has neither a
     record nor a tombstone has not changed since `compacted`.
 H4. The changes of one revision are ordered by key.
+H5. An entry can compact its own changes, before any watch has seen them. They are set aside for the watches.
 """
 
 from array import array
@@ -98,7 +99,7 @@ class History:
     slow, and a deque would make binary search slow.
     """
 
-    __slots__ = ("_bytes", "_changes", "_first", "_sizes", "compacted")
+    __slots__ = ("_bytes", "_changes", "_first", "_sizes", "compacted", "revision_before_entry", "set_aside")
 
     def __init__(self) -> None:
         self._changes: list[RawChange] = []
@@ -106,6 +107,9 @@ class History:
         self._first = 0
         self._bytes = 0
         self.compacted = 0
+        self.revision_before_entry = 0
+        self.set_aside: list[RawChange] = []
+        """The compacted changes of the last entry (H5). They are no part of the replicated state."""
 
     def __len__(self) -> int:
         return len(self._changes) - self._first
@@ -124,7 +128,9 @@ class History:
         change.
         """
         if revision <= self.compacted:
-            return  # a tombstone of this revision has already been dropped
+            # A tombstone of this revision has already been dropped.
+            self.set_aside.append((revision, key, after, before, prior))
+            return
         self._changes.append((revision, key, after, before, prior))
         # Only the old record counts: the new one is live data until it is replaced.
         size = _CHANGE_OVERHEAD_BYTES + len(key) + (0 if before is None else value_bytes(before))
@@ -147,6 +153,9 @@ class History:
     def compact(self, revision: int) -> None:
         """Discard all changes up to and including `revision`."""
         end = bisect_right(self._changes, revision, lo=self._first, key=_revision_of_change)
+        if revision > self.revision_before_entry:
+            begin = bisect_right(self._changes, self.revision_before_entry, lo=self._first, key=_revision_of_change)
+            self.set_aside += self._changes[begin:end]
         self._bytes -= sum(self._sizes[self._first : end])
         self._changes[self._first : end] = [_COMPACTED_CHANGE] * (end - self._first)  # release their values at once
         self._first = end

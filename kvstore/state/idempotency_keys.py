@@ -109,6 +109,19 @@ class IdempotencyKeys:
             return bound_reached(KEPT_ANSWERS_BYTES_MAX)
         return None
 
+    def kept_result(self, key: bytes, digest: int) -> OpResult | None:
+        """The stored result of this very write, if there is one."""
+        kept = self._find(key)
+        return OpResult(*kept[2:6]) if kept is not None and kept[1] == digest else None
+
+    def is_full(self, now_ms: int, settings: Mapping[str, int]) -> bool:
+        """Whether new keys are refused at some level (I3, I4), and none has expired by `now_ms`."""
+        count = max(len(self) - self.hint_count, self.hint_count)
+        if count < settings[IDEMPOTENCY_KEYS_MAX] and self._bytes < settings[KEPT_ANSWERS_BYTES_MAX]:
+            return False
+        oldest_ms = self._results[self._order[self._first]][0]
+        return now_ms - oldest_ms < settings[IDEMPOTENCY_WINDOW_MS]
+
     def _find(self, key: bytes) -> StoredResult | None:
         kept = self._results.get(key)
         if kept is None:

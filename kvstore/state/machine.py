@@ -45,14 +45,14 @@ from operator import countOf
 from types import MappingProxyType
 from typing import Any, Protocol
 
-from kvstore.model.commands import KIND_CLOCK, Command, InvalidOperation, Op, Origin
+from kvstore.model.commands import KIND_CLOCK, Command, DeleteKeys, InvalidOperation, Op, Origin, op_digest, plain
 from kvstore.model.lineage import RESTORED_MS
 from kvstore.model.operations import check_command
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import SUPERSEDED, OpResult, Record
-from kvstore.model.settings import CLOCK_DRIFT_MS_MAX, IDEMPOTENCY_KEYS_MAX
+from kvstore.model.settings import CLOCK_DRIFT_MS_MAX, IDEMPOTENCY_KEYS_MAX, LEASES_MAX
 from kvstore.model.steps import Guard
-from kvstore.state import changes, guards, steps, value_stamps
+from kvstore.state import changes, guards, range_deletes, steps, value_stamps
 from kvstore.state.auth import Auth
 from kvstore.state.changes import RawChange
 from kvstore.state.collection_store import Collections
@@ -170,6 +170,26 @@ class Machine:
         """Whether there are idempotency keys or events that a forward jump of log time would expire."""
         return bool(self._contents.idempotency_keys) or self._contents.streams.any_bounded_by_age
 
+    def kept_result(self, op: Op) -> OpResult | None:
+        """The result of an earlier attempt of `op`, if it has an idempotency token and that result is still stored."""
+        op = plain(op)
+        if op.token is None:
+            return None
+        if isinstance(op.token, bytes):
+            return self._contents.idempotency_keys.kept_result(op.token, op_digest(op))
+        session, sequence, _ = op.token
+        return self._contents.sessions.kept_result(session, sequence, op_digest(op))
+
+    def full_tables(self, now_ms: int) -> list[str]:
+        """The tables that have reached their replicated bounds, so that they refuse writes at log time `now_ms`."""
+        contents, settings = self._contents, self._contents.settings
+        is_full = {
+            "sessions": contents.sessions.is_full(now_ms, settings),
+            "idempotency keys": contents.idempotency_keys.is_full(now_ms, settings),
+            "leases": len(contents.leases) >= settings[LEASES_MAX],
+        }
+        return [table for table in is_full if is_full[table]]
+
     def has_idempotency_key(self, key: bytes) -> bool:
         """Whether a result is stored under the idempotency key `key`."""
         return key in self._contents.idempotency_keys
@@ -286,6 +306,10 @@ class Machine:
         except InvalidOperation:
             apply_ops = apply_valid_operations
         contents = self._contents
+        history = contents.history
+        history.revision_before_entry = contents.revision
+        if history.set_aside:
+            history.set_aside.clear()
         stamp = _stamp_after(contents.last_stamp, command.stamp)
         if command.kind == KIND_CLOCK:
             stamp = raw_stamp(command.stamp)
@@ -301,7 +325,7 @@ class Machine:
             results = apply_ops(contents, command.ops, stamp, term)
         if contents.database_bounds():
             policies.evict(contents, stamp)
-        contents.history.enforce_bounds(contents.settings)
+        history.enforce_bounds(contents.settings)
         if contents.databases.uncounted:
             contents.databases.lower_uncounted()
         contents.index = index
@@ -457,6 +481,13 @@ class Machine:
         self._check_not_compacted(revision)
         return self._contents.history.after(revision, limit)
 
+    @property
+    def changes_set_aside(self) -> list[RawChange]:
+        """The changes that the last entry has both made and compacted. It is always the same list; clear it early to
+        release their values.
+        """
+        return self._contents.history.set_aside
+
     def _check_not_compacted(self, revision: int) -> None:
         if revision < self._contents.history.compacted:
             raise Compacted(self._contents.history.compacted)
@@ -545,6 +576,10 @@ class Machine:
         A name that a string and a stream share occurs twice. The iterator is invalid after any change.
         """
         return self._contents.names(start, end)
+
+    def next_to_delete(self, op: DeleteKeys) -> tuple[list[bytes], int]:
+        """The keys that `op` would delete, and the number of those that would remain."""
+        return range_deletes.next_part(self._contents, op)
 
     def string_names(
         self,

@@ -55,7 +55,7 @@ from kvstore.model.settings import (
     LEASES_MAX,
     SESSIONS_MAX,
 )
-from kvstore.state import changes, expiry, steps, transactions, work
+from kvstore.state import changes, expiry, range_deletes, steps, transactions, work
 from kvstore.state.contents import Contents
 from kvstore.state.digest import RawStamp
 from kvstore.state.eviction import pins
@@ -174,8 +174,9 @@ def _apply_exactly_once(
     result = EFFECTS[type(op)].apply(contents, entry, KEPT_ANSWER_BYTES_MAX, op)
     if result.status in (FULL, STREAM_FULL):
         return result  # nothing was done: there may be room when it is sent again
-    # An atomic batch is applied even if its results are too large to store. A retry is then answered with EXPIRED.
-    too_large = type(op) is commands.AtomicBatch and len(result.detail) > contents.settings[KEPT_ANSWER_BYTES_MAX]
+    # These kinds are applied even if their results are too large to store. A retry is then answered with EXPIRED.
+    is_unbounded = type(op) in (commands.AtomicBatch, commands.Consume)
+    too_large = is_unbounded and len(result.detail) > contents.settings[KEPT_ANSWER_BYTES_MAX]
     stored = OpResult(EXPIRED, 0, 0) if too_large else result
     if isinstance(idempotency_token, bytes):
         contents.idempotency_keys.store_result(idempotency_token, digest, stored, now_ms)
@@ -244,6 +245,10 @@ def _delete_range(contents: Contents, entry: EntryContext, _: str, op: commands.
     for key in list(contents.records.keys(op.start, op.end)):
         changes.write_tombstone(contents, revision, key, contents.records.get(key), entry.stamp)
     return OpResult(APPLIED, contents.revision, count)
+
+
+def _delete_keys(contents: Contents, entry: EntryContext, _: str, op: commands.DeleteKeys) -> OpResult:
+    return range_deletes.delete_part(contents, entry.stamp, op)
 
 
 def _transact(contents: Contents, entry: EntryContext, answer_bytes: str, op: commands.Txn) -> OpResult:
@@ -363,6 +368,7 @@ _ROWS: Final = (
     Effect(
         commands.DeleteRange, _delete_range, changes=lambda contents, op: 1 + contents.records.count(op.start, op.end)
     ),
+    Effect(commands.DeleteKeys, _delete_keys, changes=range_deletes.estimate_changes),
     Effect(commands.Txn, _transact, changes=transactions.estimate_changes),
     Effect(commands.LargeTxn, _transact_large, changes=transactions.estimate_changes),
     Effect(commands.Compact, _compact, changes=_one),

@@ -19,6 +19,9 @@ S7. From feature level 8, idle sessions are closed early, least recently used fi
     another session. Most idle sessions belong to processes that have exited. A client that is still running opens a new
     session; a retry in its old session is answered "expired", so no write is applied twice. The sessions of nodes are
     never closed early.
+S8. From feature level 11, a session that holds more bytes than are still free must raise its floor before it gets more.
+    So one session takes at most half of the bytes. Once half are used, S7 applies, and an idle session of a node drops
+    its answers: its node has sent them, or has restarted.
 """
 
 from collections import OrderedDict
@@ -26,7 +29,7 @@ from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Any, Final
 
-from kvstore.model.features import FEATURE_LEVEL, SESSION_EVICTION
+from kvstore.model.features import FEATURE_LEVEL, SESSION_BYTE_SHARES, SESSION_EVICTION
 from kvstore.model.results import EXPIRED, IDEMPOTENCY_CONFLICT, OpResult, bound_reached
 from kvstore.model.settings import (
     ANSWERS_MAX,
@@ -124,13 +127,32 @@ class Sessions:
 
     def _close_idle(self, now_ms: int, settings: Mapping[str, int]) -> bool:
         """Evict the least recently used idle session (S7). False if none is idle."""
-        if settings.get(FEATURE_LEVEL, 1) >= SESSION_EVICTION:
-            for number, session in islice(self._sessions.items(), _EVICTION_CANDIDATES_MAX):
-                if now_ms - session.used_ms < _IDLE_MS_MIN:
-                    break
-                if session.user != NODE_USER:
-                    return self.close(number)
+        for number, session in self._idle(now_ms, settings):
+            if session.user != NODE_USER:
+                return self.close(number)
         return False
+
+    def _release_idle(self, now_ms: int, settings: Mapping[str, int]) -> bool:
+        """Drop the answers of one idle session (S7, S8). False if there is none."""
+        for number, session in self._idle(now_ms, settings):
+            if session.user != NODE_USER:
+                return self.close(number)
+            if session.answers and _has_byte_shares(settings):
+                # It stays open, because a Redis client would get an unknown outcome for a write in a closed session.
+                self._forget_below(session, max(session.answers) + 1)
+                return True
+        return False
+
+    def _idle(self, now_ms: int, settings: Mapping[str, int]) -> Iterator[tuple[int, _Session]]:
+        """The candidates for S7 and S8 with their numbers, least recently used first."""
+        if settings.get(FEATURE_LEVEL, 1) < SESSION_EVICTION:
+            return
+        # Every restart leaves sessions of nodes behind. With a bound on the search, those could hide all others.
+        candidates_max = None if _has_byte_shares(settings) else _EVICTION_CANDIDATES_MAX
+        for number, session in islice(self._sessions.items(), candidates_max):
+            if now_ms - session.used_ms < _IDLE_MS_MIN:
+                return
+            yield number, session
 
     def _close_unused(self) -> bool:
         """Close an old session that has never stored a result. Returns False if none is found."""
@@ -168,9 +190,20 @@ class Sessions:
         kept = session.answers.get(sequence)
         if kept is not None:
             return OpResult(*kept[1:]) if kept[0] == digest else _CONFLICT
-        answers_max = settings[ANSWERS_MAX]
-        while 2 * self.answers >= answers_max or self.bytes >= settings[KEPT_ANSWERS_BYTES_MAX]:
-            if not self._close_idle(now_ms, settings):
+        if 2 * self.answers >= settings[ANSWERS_MAX] or 2 * self.bytes >= settings[KEPT_ANSWERS_BYTES_MAX]:
+            return self._refusal_near_bounds(session, sequence, now_ms, settings)
+        if len(session.answers) >= settings[SESSION_ANSWERS_MAX]:
+            return bound_reached(SESSION_ANSWERS_MAX)
+        return None
+
+    def _refusal_near_bounds(
+        self, session: _Session, sequence: int, now_ms: int, settings: Mapping[str, int]
+    ) -> OpResult | None:
+        """Make room for a new answer of `session`, and return the refusal if there is still none (S5, S7, S8)."""
+        answers_max, bytes_max = settings[ANSWERS_MAX], settings[KEPT_ANSWERS_BYTES_MAX]
+        has_shares = _has_byte_shares(settings)
+        while 2 * self.answers >= answers_max or self.bytes >= (bytes_max // 2 if has_shares else bytes_max):
+            if not self._release_idle(now_ms, settings):
                 break
         if len(session.answers) >= settings[SESSION_ANSWERS_MAX]:
             return bound_reached(SESSION_ANSWERS_MAX)
@@ -178,9 +211,32 @@ class Sessions:
             2 * self.answers >= answers_max and len(session.answers) >= _SESSION_ANSWERS_NEAR_LIMIT_MAX
         ):
             return bound_reached(ANSWERS_MAX)
-        if self.bytes >= settings[KEPT_ANSWERS_BYTES_MAX]:
+        if self.bytes >= bytes_max:
             return bound_reached(KEPT_ANSWERS_BYTES_MAX)
+        # The write at the floor is exempt: the floor cannot rise until it has its answer.
+        if has_shares and sequence > session.floor and _detail_bytes(session.answers) >= bytes_max - self.bytes:
+            return bound_reached(SESSION_ANSWERS_MAX)
         return None
+
+    def kept_result(self, number: int, sequence: int, digest: int) -> OpResult | None:
+        """The stored result of this very write, if there is one. Unlike `look_up_result`, it changes nothing."""
+        session = self._sessions.get(number)
+        kept = None if session is None else session.answers.get(sequence)
+        return OpResult(*kept[1:]) if kept is not None and kept[0] == digest else None
+
+    def is_full(self, now_ms: int, settings: Mapping[str, int]) -> bool:
+        """Whether a bound on all sessions is reached, and an entry at `now_ms` could make no room."""
+        if (
+            len(self) < settings[SESSIONS_MAX]
+            and self.answers < settings[ANSWERS_MAX]
+            and self.bytes < settings[KEPT_ANSWERS_BYTES_MAX]
+        ):
+            return False
+        for _, session in self._idle(now_ms, settings):
+            has_expired = now_ms - session.used_ms >= settings[SESSION_WINDOW_MS]
+            if has_expired or session.user != NODE_USER or (session.answers and _has_byte_shares(settings)):
+                return False
+        return True
 
     def store_result(self, number: int, sequence: int, digest: int, result: OpResult) -> None:
         """Store the result of an executed write, for its retries."""
@@ -263,6 +319,10 @@ def _split_by_bytes(answers: Mapping[int, RawAnswer]) -> Iterator[dict[int, RawA
         part[sequence] = kept
         size += len(kept[4])
     yield part
+
+
+def _has_byte_shares(settings: Mapping[str, int]) -> bool:
+    return settings.get(FEATURE_LEVEL, 1) >= SESSION_BYTE_SHARES
 
 
 def _answers_with_user_entry(answers: Mapping[int, RawAnswer], user: str) -> dict[int, RawAnswer]:

@@ -558,6 +558,12 @@ class Watches:
         If the backlog is full, the rest is copied by a later call, unless the history has been compacted by then.
         """
         machine, room = self.state.machine, WATCH_BACKLOG_CHANGES_MAX - len(self._backlog)
+        if room > 0 and self._captured < machine.compacted:
+            # An entry that exceeds the bounds of the history by itself must not end the watches that are current.
+            set_aside = machine.changes_set_aside
+            if set_aside and _revision_of(set_aside[0]) == self._captured + 1:
+                self._backlog += set_aside
+                self._captured = _revision_of(set_aside[-1])
         if room > 0 and self._captured >= machine.compacted:
             changes = machine.changes(self._captured, room)
             self._backlog += changes

@@ -154,6 +154,15 @@ if features.LEVEL >= 9:
         ),
     )
     OPERATIONS += (log.GrantTo(60_000, "alice"), log.auth(auth.ROLE_GRANT, "reader", auth.CONSUME, b"a", None))
+if features.LEVEL >= 11:
+    OPERATIONS += (
+        log.DeleteKeys(b"a", None, 500, 1 << 20),
+        log.DeleteKeys(b"a", b"b", 500, 1 << 20, (41, 11, 6)),
+        log.Compact(3, (41, 12, 6)),
+        log.SetSetting("leases_max", 2_000, b"order 71"),
+        log.ChangeAuth(auth.ROLE_ADD, ("writer",), (41, 13, 6)),
+        log.with_token(log.consume(b"s", stream_actions.ReadNew(b"g", b"c", 10, 1 << 20, 0)), (41, 14, 6)),
+    )
 
 HINTS = [
     log.HintedPut(b"k", b"v", STAMP.ms, 0, None),

@@ -81,6 +81,8 @@ def test_old_operations_keep_the_digests_that_recognize_their_retries(recorded_r
         for op, stored in zip(commands.decode(data).ops, msgpack.unpackb(data)[2], strict=False):
             if isinstance(op, commands.GrantTo):  # it may be the retry of a grant from before feature level 9
                 assert commands.op_digest(op) == commands.op_digest(commands.Grant(op.ttl_ms))
+            elif isinstance(op, commands.ChangeAuth) and op.token is None:
+                continue  # no digest of it was ever stored
             elif not isinstance(op, commands.Put | commands.Delete | commands.Checked):
                 body = msgpack.packb(stored if op.token is None else stored[:-1])
                 assert commands.op_digest(op) == int.from_bytes(blake2b(body, digest_size=8).digest(), "little")

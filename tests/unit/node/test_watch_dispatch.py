@@ -8,7 +8,7 @@ import pytest
 
 from kvstore import limits
 from kvstore.model import txn_steps
-from kvstore.model.commands import compact, delete, put
+from kvstore.model.commands import compact, delete, delete_range, put, set_setting
 from kvstore.model.transactions import transaction
 from kvstore.node.base.request_timeouts import RequestTimeouts
 from kvstore.node.local.watches import WatchEnd, Watches, WatchTarget, _WatchIndex
@@ -108,6 +108,18 @@ async def test_compaction_in_the_same_loop_iteration_does_not_end_a_synced_watch
     assert await read_until_current(watch) == [(1, b"k")]
 
 
+@pytest.mark.parametrize("bound", ["history_bytes_max", "history_revisions_max", "tombstones_max"])
+async def test_entry_that_compacts_its_own_changes_ends_no_current_watch(bound):
+    store, keys = WatchedStore(), [b"cache/%d" % number for number in range(9)]
+    store.apply(set_setting(bound, 4), *(put(key, b"v") for key in keys))
+    other = await store.synced_watch(WatchTarget(b"config", False))
+    concerned = await store.synced_watch(WatchTarget(b"cache/", True))
+    store.apply(delete_range(b"cache/", b"cache0"), put(b"config", b"v"))
+    assert store.machine.compacted >= 10
+    assert [event[:2] for event in await other.changes(DISTANT_DEADLINE_S)] == [(11, b"config")]
+    assert await read_until_current(concerned) == [(10, key) for key in keys]
+
+
 async def test_snapshot_without_the_history_ends_only_the_watches_that_needed_it():
     store = WatchedStore()
     behind = await store.synced_watch(WatchTarget(b"k", False))
@@ -115,7 +127,8 @@ async def test_snapshot_without_the_history_ends_only_the_watches_that_needed_it
     reading = asyncio.ensure_future(future.changes(DISTANT_DEADLINE_S))
     await asyncio.sleep(0)
     store.machine = new_machine()
-    store.apply(put(b"k", b""), put(b"k", b""), compact(2))
+    apply(store.machine, put(b"k", b""), put(b"k", b""))
+    store.apply(compact(2))
     assert await behind.changes(DISTANT_DEADLINE_S) == WatchEnd("compacted", 3)
     store.apply(put(b"k", b""), put(b"k", b""))
     assert [event.revision for event in await reading] == [4]

@@ -46,4 +46,4 @@ def test_internal_operation_is_forbidden_even_to_root(op: commands.Op) -> None:
 
 def test_only_an_idempotent_kind_takes_an_idempotency_key() -> None:
     assert is_well_formed(commands.grant(1_000, b"key"))
-    assert not wire.is_accepted((commands.OP_COMPACT, 1, b"key"))
+    assert not wire.is_accepted((commands.OP_CLOSE_SESSION, 1, b"key"))
