@@ -19,9 +19,27 @@ from kvstore.errors import (
 )
 from kvstore.http import parse
 from kvstore.http.answer import Answer
-from kvstore.http.operations import BODY_ERRORS, READ_ERRORS, WRITE_ERRORS, Operation, stamped, structured
+from kvstore.http.operations import (
+    BODY_ERRORS,
+    IDEMPOTENCY_HEADERS,
+    IDEMPOTENT_WRITE_ERRORS,
+    READ_ERRORS,
+    WRITE_ERRORS,
+    Operation,
+    stamped,
+    structured,
+)
 from kvstore.http.parse import Parameter
-from kvstore.http.request import Base64Text, PlainText, Request, Services, plain_bytes, read_body_as, structured_answer
+from kvstore.http.request import (
+    Base64Text,
+    PlainText,
+    Request,
+    Services,
+    plain_bytes,
+    read_body_as,
+    structured_answer,
+    supported_token_of,
+)
 from kvstore.model import commands
 from kvstore.model.auth import (
     AUTH_DISABLE,
@@ -103,7 +121,7 @@ class TokenBody(msgspec.Struct):
     expires_seconds: float
 
 
-_CHANGE_ERRORS: Final = (*WRITE_ERRORS, *BODY_ERRORS, AuthRefused, AuthNotFound, UpgradeIncomplete)
+_CHANGE_ERRORS: Final = (*BODY_ERRORS, AuthRefused, AuthNotFound, UpgradeIncomplete)
 _CHANGED: Final = {200: stamped(AuthChangedBody, "Done, and in effect on the responding node.")}
 
 
@@ -119,7 +137,8 @@ _ROLE: Final = _name("The role.")
 def _change(body: type[msgspec.Struct] | None = None, given: Parameter | None = None) -> Operation:
     """The description of a route whose handler ends with `changed`."""
     content = None if body is None else structured(body)
-    return Operation(parse.TIMEOUT, _CHANGED, _CHANGE_ERRORS, given=given, body=content)
+    errors = (*IDEMPOTENT_WRITE_ERRORS, *_CHANGE_ERRORS)
+    return Operation(parse.TIMEOUT, _CHANGED, errors, given=given, headers=IDEMPOTENCY_HEADERS, body=content)
 
 
 GET_AUTH: Final = Operation(parse.NOTHING, {200: stamped(AuthBody, "The state on the responding node.")})
@@ -170,7 +189,7 @@ async def rotate_keys(services: Services, request: Request, raw_key: str, query:
 GET_TOKEN: Final = Operation(
     parse.TIMEOUT,
     {200: stamped(TokenBody, "The token.")},
-    (*_CHANGE_ERRORS, Unauthenticated, Forbidden, TooManyTries),
+    (*WRITE_ERRORS, *_CHANGE_ERRORS, Unauthenticated, Forbidden, TooManyTries),
     body=structured(LoginBody),
 )
 
@@ -189,7 +208,8 @@ async def changed(
     services: Services, request: Request, action: int, arguments: tuple[object, ...], timeout_s: float
 ) -> Answer:
     """Changes users, roles or keys, and responds once this node has applied the change."""
-    written = await services.store.write_and_catch_up(commands.auth(action, *arguments), timeout_s=timeout_s)
+    op = commands.ChangeAuth(action, arguments, await supported_token_of(services, request, timeout_s))
+    written = await services.store.write_and_catch_up(op, timeout_s=timeout_s)
     return structured_answer(services, request, 200, AuthChangedBody(written.result.revision))
 
 

@@ -16,6 +16,8 @@ from kvstore.http.operations import (
     APPLIED_INDEX,
     BODY_ERRORS,
     BYTES,
+    IDEMPOTENCY_HEADERS,
+    IDEMPOTENT_WRITE_ERRORS,
     READ_ERRORS,
     TEXT,
     WRITE_ERRORS,
@@ -25,7 +27,14 @@ from kvstore.http.operations import (
     structured,
 )
 from kvstore.http.parse import Opaque, Parameter
-from kvstore.http.request import Request, Services, read_body_as, structured_answer, structured_offer
+from kvstore.http.request import (
+    Request,
+    Services,
+    read_body_as,
+    structured_answer,
+    structured_offer,
+    supported_token_of,
+)
 from kvstore.model import commands
 from kvstore.model.lineage import began_ms
 from kvstore.model.results import ClusterView, MemberView
@@ -253,7 +262,8 @@ async def get_settings(services: Services, request: Request, raw_key: str, query
 PUT_SETTING: Final = Operation(
     parse.TIMEOUT,
     _SETTINGS,
-    (*WRITE_ERRORS, *BODY_ERRORS, UpgradeIncomplete),
+    (*IDEMPOTENT_WRITE_ERRORS, *BODY_ERRORS, UpgradeIncomplete),
+    headers=IDEMPOTENCY_HEADERS,
     given=Parameter("name", "The setting.", {"type": "string", "enum": list(ALL_SETTING_BOUNDS)}),
     body=structured(NewValue),
 )
@@ -271,7 +281,8 @@ async def put_setting(services: Services, request: Request, raw_key: str, query:
         )
     if not bounds.allow(body.value):
         raise BadRequest(f"{name} must be between {bounds.least:,} and {bounds.most:,} {bounds.unit}")
-    await services.store.write_and_catch_up(commands.set_setting(name, body.value), timeout_s=timeout_s)
+    op = commands.SetSetting(name, body.value, await supported_token_of(services, request, timeout_s))
+    await services.store.write_and_catch_up(op, timeout_s=timeout_s)
     return await _settings_answer(services, request, timeout_s)
 
 

@@ -22,7 +22,6 @@ from kvstore.http.operations import (
     IDEMPOTENT_WRITE_ERRORS,
     READ_ERRORS,
     TEXT,
-    WRITE_ERRORS,
     Operation,
     Schema,
     stamped,
@@ -41,7 +40,7 @@ from kvstore.model.dumps import (
     part_json,
     size_problem,
 )
-from kvstore.model.features import EVICTION_BY_USE
+from kvstore.model.features import EVICTION_BY_USE, NAMED_ADMINISTRATION
 from kvstore.model.primitives import Level, database_prefix, prefix_end, successor
 from kvstore.node import queries
 from kvstore.node.datatypes import keys
@@ -250,7 +249,8 @@ class KeysDeletedBody(msgspec.Struct):
 DELETE_KEYS: Final = Operation(
     Query(*_RANGE, _WRITE_LEVEL, parse.TIMEOUT_MS),
     {200: stamped(KeysDeletedBody, "The first keys are deleted.")},
-    (*WRITE_ERRORS, UpgradeIncomplete),
+    (*IDEMPOTENT_WRITE_ERRORS, UpgradeIncomplete),
+    headers=IDEMPOTENCY_HEADERS,
 )
 
 
@@ -260,14 +260,27 @@ async def delete_keys(services: Services, request: Request, raw_key: str, query:
     if not given.keys() & {each.name for each in _RANGE}:
         raise BadRequest("no keys are named: give key, prefix, or start and end; an empty prefix means all keys")
     level, deadline = _WRITE_LEVEL.of(given), _deadline(given)
-    read = keys.next_to_delete(*_range_of(given))
-    names, left = await _view(services, read, limits.DELETE_PART_KEYS_MAX, Level.QUORUM, deadline)
+    part_bounds = limits.DELETE_PART_KEYS_MAX, keys.DELETE_PART_BYTES_MAX
+    op = commands.DeleteKeys(*_range_of(given), *part_bounds, idempotency_token_of(request))
+    if await services.store.has_feature_level(NAMED_ADMINISTRATION, timeout_s=_left_s(deadline)):
+        result = (await services.store.write(op, level=level, timeout_s=_left_s(deadline))).result
+        body = KeysDeletedBody(result.version, int(result.detail))
+    else:
+        body = await _list_and_delete(services, op, level, deadline)
+    return _answer(services, request, body, level)
+
+
+async def _list_and_delete(
+    services: Services, op: commands.DeleteKeys, level: Level, deadline: float
+) -> KeysDeletedBody:
+    """`DeleteKeys` for a cluster whose feature level lacks it."""
+    names, left = await _view(services, keys.next_to_delete(op), op.keys_max, level, deadline)
     deleted = 0
     if names:
-        op = commands.atomic_batch((), [steps.Delete((name,)) for name in names])
-        written = await services.store.write(op, level=level, timeout_s=_left_s(deadline))
+        batch = commands.atomic_batch((), [steps.Delete((name,)) for name in names])
+        written = await services.store.write(batch, level=level, timeout_s=_left_s(deadline))
         deleted = sum(existed for _, existed in steps.unpack_results(written.result.detail))
-    return _answer(services, request, KeysDeletedBody(deleted, left), level)
+    return KeysDeletedBody(deleted, left)
 
 
 class PrefixUsageBody(msgspec.Struct, kw_only=True):

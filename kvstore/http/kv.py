@@ -535,14 +535,18 @@ async def get_receipt(services: Services, request: Request, raw_key: str, query:
     )
 
 
-OPEN_SESSION: Final = Operation(parse.TIMEOUT, {201: stamped(SessionBody, "The new session.")}, WRITE_ERRORS)
+_FEATURE_LEVEL: Final = Header("KV-Feature-Level", "A feature level that the cluster has reached.", WHOLE, True)
+_OPENED: Final = Response("The new session.", structured(SessionBody), (STAMPED, _FEATURE_LEVEL))
+OPEN_SESSION: Final = Operation(parse.TIMEOUT, {201: _OPENED}, WRITE_ERRORS)
 
 
 async def open_session(services: Services, request: Request, raw_key: str, query: str) -> Answer:
     """A new session, for a client that numbers its writes."""
     timeout_s = parse.timeout_option(query)
     opened = await services.store.write(commands.open_session(), timeout_s=timeout_s)
-    return structured_answer(services, request, 201, SessionBody(opened.result.revision))
+    answer = structured_answer(services, request, 201, SessionBody(opened.result.revision))
+    answer.headers += b"KV-Feature-Level: %d\r\n" % services.gate.store.machine.feature_level
+    return answer
 
 
 CLOSE_SESSION: Final = Operation(

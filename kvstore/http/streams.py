@@ -26,7 +26,6 @@ from kvstore.http.operations import (
     IDEMPOTENT_WRITE_ERRORS,
     READ_ERRORS,
     TEXT,
-    WRITE_ERRORS,
     Operation,
     Schema,
     stamped,
@@ -42,6 +41,7 @@ from kvstore.http.request import (
     read_body_as,
     structured_answer,
     structured_offer,
+    supported_token_of,
 )
 from kvstore.model import commands, stream_actions
 from kvstore.model.commands import Op
@@ -456,8 +456,9 @@ async def remove(services: Services, request: Request, raw_key: str, query: str)
 PUT_BOUNDS: Final = Operation(
     parse.TIMEOUT,
     {200: stamped(BoundsBody, "The bounds apply from the next event on.")},
-    (*WRITE_ERRORS, *BODY_ERRORS, StreamFull, UpgradeIncomplete, WrongType),
+    (*IDEMPOTENT_WRITE_ERRORS, *BODY_ERRORS, StreamFull, UpgradeIncomplete, WrongType),
     given=_STREAM,
+    headers=IDEMPOTENCY_HEADERS,
     body=structured(BoundsBody),
 )
 
@@ -467,7 +468,8 @@ async def put_bounds(services: Services, request: Request, raw_key: str, query: 
     name, timeout_s = parse.key_of(raw_key), parse.timeout_option(query)
     body, took_s = await read_body_as(services, request, BoundsBody, timeout_s=timeout_s)
     bounds = body.events, body.bytes, round(body.seconds * 1_000), int(body.discard)
-    await _change(services, commands.stream(name, stream_actions.SetBounds(*bounds)), timeout_s - took_s)
+    op = commands.stream(name, stream_actions.SetBounds(*bounds), idempotency_token_of(request))
+    await _change(services, op, timeout_s - took_s)
     return structured_answer(services, request, 200, body)
 
 
@@ -502,8 +504,9 @@ async def add_group(services: Services, request: Request, raw_key: str, query: s
 MOVE_GROUP: Final = Operation(
     parse.TIMEOUT,
     {200: stamped(NewGroupBody, "The group continues after that id.")},
-    (*WRITE_ERRORS, *BODY_ERRORS, StreamNotFound, UpgradeIncomplete, WrongType),
+    (*IDEMPOTENT_WRITE_ERRORS, *BODY_ERRORS, StreamNotFound, UpgradeIncomplete, WrongType),
     given=_STREAM,
+    headers=IDEMPOTENCY_HEADERS,
     body=structured(NewGroupBody),
 )
 
@@ -513,11 +516,8 @@ async def move_group(services: Services, request: Request, raw_key: str, query: 
     name, timeout_s = parse.key_of(raw_key), parse.timeout_option(query)
     body, took_s = await read_body_as(services, request, NewGroupBody, timeout_s=timeout_s)
     after = b"" if body.after is None else event_id_of(body.after)
-    await _change(
-        services,
-        commands.stream(name, stream_actions.SetGroupId(body.group.encode(), after, UNKNOWN)),
-        timeout_s - took_s,
-    )
+    move = stream_actions.SetGroupId(body.group.encode(), after, UNKNOWN)
+    await _change(services, commands.stream(name, move, idempotency_token_of(request)), timeout_s - took_s)
     return structured_answer(services, request, 200, body)
 
 
@@ -545,8 +545,9 @@ async def delete_group(services: Services, request: Request, raw_key: str, query
 CONSUME: Final = Operation(
     parse.TIMEOUT,
     {200: stamped(ConsumedBody, "The events.")},
-    (*WRITE_ERRORS, *BODY_ERRORS, StreamNotFound, StreamFull, UpgradeIncomplete, WrongType),
+    (*IDEMPOTENT_WRITE_ERRORS, *BODY_ERRORS, StreamNotFound, StreamFull, UpgradeIncomplete, WrongType),
     given=_STREAM,
+    headers=IDEMPOTENCY_HEADERS,
     body=structured(ConsumeBody),
 )
 
@@ -564,9 +565,8 @@ async def consume(services: Services, request: Request, raw_key: str, query: str
     given: Delivered | None = None
     if body.ids:
         ids, size = tuple(await slices.each(event_id_of, body.ids)), limits.EVENTS_BYTES_AT_ONCE_MAX
-        op = commands.consume(
-            name, stream_actions.Claim(group, consumer, 0, ids, stream_actions.DEFAULT_CLAIM._replace(force=1), size)
-        )
+        claim = stream_actions.Claim(group, consumer, 0, ids, stream_actions.DEFAULT_CLAIM._replace(force=1), size)
+        op = commands.with_token(commands.consume(name, claim), await supported_token_of(services, request, timeout_s))
         given = unpack_delivered((await _change(services, op, timeout_s)).detail)
     elif body.idle_seconds is not None:
         idle_ms = round(body.idle_seconds * 1_000)

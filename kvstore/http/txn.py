@@ -25,7 +25,6 @@ from kvstore.http.operations import (
     IDEMPOTENCY_HEADERS,
     IDEMPOTENT_WRITE_ERRORS,
     READ_ERRORS,
-    WRITE_ERRORS,
     Operation,
     stamped,
     structured,
@@ -41,10 +40,12 @@ from kvstore.http.request import (
     read_body_as,
     structured_answer,
     structured_offer,
+    supported_token_of,
 )
 from kvstore.http.streams import AcknowledgeBody, event_id_of, fields_of
 from kvstore.model import commands, stream_actions, transactions, txn_steps
 from kvstore.model.commands import KEEP_LEASE
+from kvstore.model.footprints import first_key
 from kvstore.model.primitives import Level, Stamp, prefix_end
 from kvstore.model.results import Record
 from kvstore.model.streams import show_id
@@ -261,9 +262,10 @@ async def delete_range(services: Services, request: Request, raw_key: str, query
     options = parse.range_delete_options(query)
     idempotency_token = idempotency_token_of(request)
     if options.dry_run:
-        page = await services.store.view(
-            queries.key_range(options.start, options.end, limit=1), timeout_s=options.timeout_s
-        )
+        key_range = options.start, options.end
+        count = queries.key_range(*key_range, limit=1)._replace(key=first_key(key_range))
+        level = Level.ALL if options.level is Level.ALL else Level.QUORUM
+        page = await services.store.view(count, level=level, timeout_s=options.timeout_s)
         return structured_answer(services, request, 200, RangeDeleteBody(page.count, page.revision, True))
     op = commands.delete_range(options.start, options.end, idempotency_token)
     result = (await services.store.write(op, level=options.level, timeout_s=options.timeout_s)).result
@@ -291,7 +293,8 @@ async def revision_at(services: Services, request: Request, raw_key: str, query:
 COMPACT: Final = Operation(
     parse.TIMEOUT,
     {200: stamped(CompactBody, "The history before this revision is discarded.")},
-    (*WRITE_ERRORS, *BODY_ERRORS, Compacted),
+    (*IDEMPOTENT_WRITE_ERRORS, *BODY_ERRORS, Compacted),
+    headers=IDEMPOTENCY_HEADERS,
     body=structured(CompactBody),
 )
 
@@ -300,7 +303,8 @@ async def compact(services: Services, request: Request, raw_key: str, query: str
     """Discards the history up to a revision: earlier revisions can no longer be read or watched."""
     timeout_s = parse.timeout_option(query)
     body, took_s = await read_body_as(services, request, CompactBody, timeout_s=timeout_s)
-    await services.store.write(commands.compact(body.revision), timeout_s=timeout_s - took_s)
+    op = commands.Compact(body.revision, await supported_token_of(services, request, timeout_s))
+    await services.store.write(op, timeout_s=timeout_s - took_s)
     return structured_answer(services, request, 200, body)
 
 

@@ -18,7 +18,7 @@ from kvstore.encryption.reloader import KeyReloader
 from kvstore.model.features import LEVEL
 from kvstore.model.lineage import BACKUP_REVISION
 from kvstore.node.base.alarms import CERTIFICATE_EXPIRED, Alarm
-from kvstore.node.health.database_alarms import update_database_alarms
+from kvstore.node.health.database_alarms import update_database_alarms, update_table_alarm
 from kvstore.node.local.watches import Watches
 from kvstore.node.node import Node
 from kvstore.node.recovery.backup_schedule import ScheduledBackups
@@ -71,7 +71,9 @@ class Monitor:
     def _check(self) -> None:
         self.start()
         self._node.quota.update_alarms()
-        update_database_alarms(self._node.alarms, self._node.name, self._node.machine.database_usage())
+        node = self._node
+        update_database_alarms(node.alarms, node.name, node.machine.database_usage())
+        update_table_alarm(node.alarms, node.name, node.machine.full_tables(node.clock.wall_ms()))
         if self._tls is not None:
             self._check_certificate(self._tls.contexts.expires_s)
         for check in (self._check_peers, self._node.peer_poll.run_once, self._node.divergence.run_once):

@@ -29,6 +29,7 @@ _ADVICE: Final = {
     "data_full": "stop the runaway client, and delete its keys ('kv du'): docs/runbooks/store-full.md",
     "database_nearly_full": _DATABASE_ADVICE,
     "database_full": _DATABASE_ADVICE,
+    "table_full": "stop the runaway client, raise 'leases_max', or shorten 'idempotency_window_ms': 'kv settings'",
     "former_member": "stop it, and wipe its data directory: docs/operations/backups.md#former-members",
     "fenced": "use the restored cluster, and wipe this node; to go back instead: kv member unfence --help",
     "sync_overdue": _DISK_ADVICE,

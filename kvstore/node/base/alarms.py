@@ -25,6 +25,7 @@ DATA_FULL: Final = "data_full"
 MEMORY_LOW: Final = "memory_low"
 DATABASE_NEARLY_FULL: Final = "database_nearly_full"
 DATABASE_FULL: Final = "database_full"
+TABLE_FULL: Final = "table_full"
 CERTIFICATE_EXPIRED: Final = "certificate_expired"
 REMOVED: Final = "removed"
 FORMER_MEMBER: Final = "former_member"
@@ -44,6 +45,7 @@ CODES: Final = (
     MEMORY_LOW,
     DATABASE_NEARLY_FULL,
     DATABASE_FULL,
+    TABLE_FULL,
     CERTIFICATE_EXPIRED,
     REMOVED,
     FORMER_MEMBER,

@@ -10,8 +10,9 @@ from kvstore import limits
 from kvstore.errors import Compacted
 from kvstore.model import permissions
 from kvstore.model.auth import DELETE, READ
+from kvstore.model.commands import DeleteKeys
 from kvstore.model.dumps import KeyInfo, KeyPart, database_of
-from kvstore.model.footprints import prefix_range
+from kvstore.model.footprints import first_key, prefix_range
 from kvstore.model.primitives import prefix_end
 from kvstore.model.results import Record
 from kvstore.node.admission.protection import unprotected
@@ -173,27 +174,14 @@ def usage(prefix: bytes, database: int | None, first: Position, depth: int, larg
     )
 
 
-def next_to_delete(start: bytes, end: bytes | None) -> Query[tuple[list[bytes], int]]:
-    """A query for the next batch of a range delete.
-
-    It returns the first keys in [start, end), limited to what one write may delete, and the number of keys that remain
-    in the range after them.
-    """
-
-    def run(state: State) -> tuple[list[bytes], int]:
-        names: list[bytes] = []
-        room = DELETE_PART_BYTES_MAX
-        for info in inventory.page(state.machine, Position(start), end, limits.DELETE_PART_KEYS_MAX)[0]:
-            room -= info.memory_bytes
-            if names and room < 0:
-                break
-            names.append(info.key)
-        return names, sum(inventory.counts(state.machine, start, end)) - len(names)
-
+def next_to_delete(op: DeleteKeys) -> Query[tuple[list[bytes], int]]:
+    """A query for the keys that `op` would delete, and the number of those that would remain in its range."""
+    start, end = op.start, op.end
     return Query(
         "next_to_delete",
         permissions.on_range(DELETE, start, end),
-        run,
+        lambda state: state.machine.next_to_delete(op),
+        key=first_key((start, end)),
         footprint=[(start, end)],
         items=lambda part: _KEY_COST_ITEMS * len(part[0]),
     )

@@ -1,10 +1,10 @@
-"""The alarms for Redis databases near their bounds. They count only what eviction cannot free."""
+"""The alarms for Redis databases and other tables near their bounds. They count only what eviction cannot free."""
 
 from collections.abc import Mapping
 
 from kvstore import limits
 from kvstore.model.settings import database_bytes_max
-from kvstore.node.base.alarms import DATABASE_FULL, DATABASE_NEARLY_FULL, Alarm, Alarms
+from kvstore.node.base.alarms import DATABASE_FULL, DATABASE_NEARLY_FULL, TABLE_FULL, Alarm, Alarms
 from kvstore.state.eviction.policies import DatabaseUsage
 
 
@@ -25,3 +25,12 @@ def update_database_alarms(alarms: Alarms, node: str, databases: Mapping[int, Da
             alarms.set(Alarm(code, node, "; ".join(sentences)))
         else:
             alarms.clear(code, node)
+
+
+def update_table_alarm(alarms: Alarms, node: str, full_tables: list[str]) -> None:
+    """Raise or clear TABLE_FULL."""
+    if full_tables:
+        detail = f"there is no room for more {' or '.join(full_tables)}; writes that need them are refused"
+        alarms.set(Alarm(TABLE_FULL, node, detail))
+    else:
+        alarms.clear(TABLE_FULL, node)
