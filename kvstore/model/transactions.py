@@ -25,8 +25,9 @@ Its results, as `OpResult.detail`: `[succeeded, [answer, ...]]`, one for each st
     acknowledged  how many events
 """
 
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
-from itertools import chain, pairwise
+from itertools import pairwise
 from typing import Any, Final, NamedTuple, assert_never
 
 import msgpack
@@ -66,11 +67,37 @@ class _Span(NamedTuple):
     end: bytes | None
     writes: bool
 
-    def conflicts_with(self, earlier: "_Span") -> bool:
-        """Whether this key range overlaps `earlier`, and the step of `earlier` writes to its range."""
-        if not earlier.writes:
-            return False
-        return (self.end is None or earlier.start < self.end) and (earlier.end is None or self.start < earlier.end)
+    def reaches(self, other: "_Span") -> bool:
+        """Whether it ends no earlier than `other`."""
+        return self.end is None or (other.end is not None and other.end <= self.end)
+
+
+class _WrittenSpans:
+    """The spans that earlier steps write. One that lies inside another is left out, so starts and ends both ascend."""
+
+    def __init__(self) -> None:
+        self._spans: list[_Span] = []
+
+    def add(self, span: _Span) -> None:
+        spans = self._spans
+        at = bisect_left(spans, span.start, key=_span_start)
+        if at and spans[at - 1].reaches(span):
+            return
+        while at < len(spans) and span.reaches(spans[at]):
+            del spans[at]
+        spans.insert(at, span)
+
+    def check(self, span: _Span) -> None:
+        """Raise BadTransaction if `span` overlaps one of them."""
+        count = len(self._spans) if span.end is None else bisect_left(self._spans, span.end, key=_span_start)
+        if not count:
+            return
+        other = self._spans[count - 1]  # of those that start before `span` ends, it reaches furthest
+        if other.end is None or span.start < other.end:
+            raise BadTransaction(
+                f"two operations of one branch conflict at the key {max(span.start, other.start)!r}: "
+                "a key can be changed only once, and not read after its change"
+            )
 
 
 def transaction(
@@ -270,14 +297,13 @@ def _spans(steps: Sequence[Step]) -> list[_Span]:
     # The common case: if no two neighbours overlap, no two spans do.
     if all(before.end is not None and before.end <= after.start for before, after in pairwise(ordered)):
         return spans
-    for place, added in enumerate(together):
+    written = _WrittenSpans()
+    for added in together:
         for span in added:
-            for other in chain.from_iterable(together[:place]):
-                if span.conflicts_with(other):
-                    raise BadTransaction(
-                        f"two operations of one branch conflict at the key {max(span.start, other.start)!r}: "
-                        "a key can be changed only once, and not read after its change"
-                    )
+            written.check(span)
+        for span in added:
+            if span.writes:
+                written.add(span)
     return spans
 
 

@@ -24,6 +24,7 @@ import structlog
 from kvstore import limits
 from kvstore.errors import (
     AuthChanged,
+    BadRequest,
     DeadlineExceeded,
     EventNotPending,
     InternalError,
@@ -252,10 +253,10 @@ class Executor:
         del self._waiting[key, level]
 
     async def _commit_combined(self, calls: Sequence[Call], level: Level) -> list[Reply]:
-        """Independent calls: none is refused for the work of the others."""
+        """Independent calls: none is refused for the work or the arguments of the others."""
         try:
             return await self.commit(calls, level, {})
-        except TooMuchWork:
+        except (TooMuchWork, BadRequest):
             if len(calls) == 1:
                 raise
         replies: list[Reply] = []

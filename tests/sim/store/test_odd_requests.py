@@ -20,6 +20,8 @@ from kvstore.auth import passwords
 from kvstore.model import commands
 from kvstore.model.auth import ROOT, USER_PASSWORD
 from kvstore.model.features import LEVEL
+from kvstore.node.admission import gate
+from kvstore.node.writes.writes import Writes
 from kvstore.raft.context import RaftSettings
 from kvstore.state import snapshot
 from kvstore.testing import SimCluster
@@ -59,6 +61,18 @@ def _cheap_passwords_and_small_frames(monkeypatch):
     monkeypatch.setattr(passwords.Passwords, "_run", run_without_thread)
     monkeypatch.setattr(passwords, "_LOG2_N", 4)
     monkeypatch.setattr(snapshot, "SNAPSHOT_FRAME_RECORDS", 8)
+
+
+@pytest.fixture(autouse=True)
+def _check_writes_as_if_forwarded(monkeypatch):
+    """Log each write that only a leader would accept from its clients."""
+
+    def check_and_submit(writes, pending, ops, *arguments, submit=Writes.submit):
+        for op in ops:
+            gate.refusal_to_forward(op)
+        submit(writes, pending, ops, *arguments)
+
+    monkeypatch.setattr(Writes, "submit", check_and_submit)
 
 
 def post(path, body):
