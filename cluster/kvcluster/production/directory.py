@@ -387,7 +387,8 @@ class Directory:
         """
         self.check()
         self.issue_certificates(renew_days)
-        if not keep_restore:
+        if self.state.restore is not None and not keep_restore:
+            self._backup.unlink(missing_ok=True)
             self.state.restore = None
         if self.previous_software is not None:
             _write_file(self._previous_software_file, msgspec.json.encode(self.previous_software))
@@ -400,8 +401,6 @@ class Directory:
         for name in self.plan.members:
             with replacing(self.bundle(name), mode=0o600) as file:
                 self.write_bundle(file, name)
-        if self.state.restore is None:
-            self._backup.unlink(missing_ok=True)
         self._write_profile()
         self._write_prometheus()
 
@@ -454,6 +453,8 @@ class Directory:
         cluster runs on `hosts`, or on the current hosts if `hosts` is empty. The previous plan file is copied, and the
         path of that copy is returned.
         """
+        if self.state.restore is None and self._backup.exists():
+            raise PlanError(f"{self._backup} would be replaced, and deleted after the restore; rename it first")
         former = self.plan.members
         self.plan.start_from_backup(hosts)
         self.plan.check()

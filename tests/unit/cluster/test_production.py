@@ -175,6 +175,16 @@ def test_bundle_missing_its_backup_does_not_replace_data(kv: Kv) -> None:
     assert files_below("host") == before
 
 
+def test_only_the_directorys_own_copy_of_a_backup_is_deleted(kv: Kv) -> None:
+    path = Path(shutil.copy(BACKUP, "kv-production/restore.kvsnap"))
+    kv("cluster", "restore", str(path), code=2)
+    kv("cluster", "renew")
+    kv("cluster", "restore", str(path.rename("mine.kvsnap")))
+    assert path.exists()
+    kv("cluster", "renew")
+    assert not path.exists()
+
+
 def test_fencing_a_healthy_cluster_needs_a_flag(kv: Kv, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Directory, "feature_level", lambda _: 9)
     before = files_below("kv-production")
