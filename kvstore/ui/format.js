@@ -58,7 +58,12 @@ export const listed = (words) => [words.slice(0, -1).join(", "), words.at(-1)].f
 // A chance by its nines (3 is 99.9 %), with enough digits to distinguish it from 1; null is 1 itself.
 export function chance(nines) {
   if (nines === null) return "100 %";
-  if (nines < 9) return `${(100 - 100 * 10 ** -nines).toFixed(Math.max(2, Math.ceil(nines) - 1))} %`;
+  if (nines < 9) {
+    const decimals = Math.max(2, Math.ceil(nines) - 1);
+    // The chance is rounded down, as by `kv odds`. Only twelve digits of its complement are exact.
+    const loss = Math.ceil((10 ** (2 + decimals - nines)).toPrecision(12)) / 10 ** decimals;
+    return `${(100 - loss).toFixed(decimals)} %`;
+  }
   const [digits, exponent] = (10 ** -nines).toExponential(1).split("e");
   return `1 − ${digits}·10${exponent.replace(/./g, (sign) => (sign === "-" ? "⁻" : "⁰¹²³⁴⁵⁶⁷⁸⁹"[sign]))}`;
 }

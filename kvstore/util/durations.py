@@ -11,6 +11,7 @@ _UNITS: Final = (
     (3_600, "h hour hours"),
     (86_400, "d day days"),
     (604_800, "w week weeks"),
+    (31_557_600, "y year years"),  # 365.25 days, as in `kvstore.availability`
 )
 _SECONDS_OF_UNIT: Final = {name: seconds for seconds, names in _UNITS for name in names.split()}
 _TERM: Final = rf"(\d+(?:\.\d+)?) *({'|'.join(_SECONDS_OF_UNIT)})(?![a-z]) *"

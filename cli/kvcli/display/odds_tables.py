@@ -24,6 +24,7 @@ _NARROW: Final = {
     "paused/year": "paused/\nyear",
     "total/year": "total/\nyear",
 }
+_UNITS_S: Final = {"year": YEAR_S, "day": 86_400, "hour": 3_600, "minute": 60, "second": 1}
 _DECIMALS_MAX: Final = 5
 _YEARS_MAX: Final = 1_000_000
 
@@ -37,7 +38,7 @@ def print_sizes(document: dict[str, Any], mode: Mode) -> None:
         output.write_line("")
         _write_table((*_OUTAGE_COLUMNS, *failover_columns), [_outage_cells(row) for row in rows], mode)
     output.flush()
-    output.message(f"availability if {assumption(document)}; down/year is that of quorum")
+    _print_assumptions(document)
     if "failover_s" in document:
         output.message(f"total/year is down/year plus a pause of {document['failover_s']:g} s for each failover")
     output.message("these figures assume independent failures; if nodes share a rack or zone, use --zones")
@@ -50,7 +51,7 @@ def print_layouts(document: dict[str, Any], mode: Mode) -> None:
     """Print the availability of each layout, and name those that one zone can stop."""
     _write_table(_LAYOUT_COLUMNS, [_layout_cells(row) for row in document["rows"]], mode)
     output.flush()
-    output.message(f"availability if {assumption(document)}; down/year is that of quorum")
+    _print_assumptions(document)
     if "mttf_s" in document:
         output.message("outages are not counted, because --zone-p does not say how often a zone fails")
     for row in document["rows"]:
@@ -60,6 +61,19 @@ def print_layouts(document: dict[str, Any], mode: Mode) -> None:
                 f"one zone can stop {layout_name(row['zones'])}: its failure leaves {left} of "
                 f"{plural(row['n'], 'node')}, and quorum needs {row['majority']}"
             )
+
+
+def _print_assumptions(document: dict[str, Any]) -> None:
+    if "mttf_s" in document:
+        mttf, mttr = _in_words(document["mttf_s"]), _in_words(document["mttr_s"])
+        output.message(f"on average, a node fails after {mttf}, and is repaired in {mttr}")
+    output.message(f"availability if {assumption(document)}; down/year is that of quorum")
+
+
+def _in_words(seconds: float) -> str:
+    unit = next((unit for unit, length_s in _UNITS_S.items() if seconds >= length_s), "second")
+    count = f"{seconds / _UNITS_S[unit]:.4g}"
+    return f"1 {unit}" if count == "1" else f"{count} {unit}s"
 
 
 def assumption(document: dict[str, Any]) -> str:
@@ -102,8 +116,7 @@ def _outage_cells(row: dict[str, Any]) -> list[str]:
 
 
 def _availability(row: dict[str, Any], name: str) -> str:
-    # A layout that one zone can stop lies just below 1 - zone_p, which is often the very target that it misses.
-    return percent(row[name], row["downtime_s_per_year"][name] / YEAR_S, round_down="zones" in row)
+    return percent(row[name], row["downtime_s_per_year"][name] / YEAR_S)
 
 
 def _frequency(per_year: float) -> str:
@@ -128,18 +141,20 @@ def significant(probability: float) -> float:
     return float(f"{probability:.12g}")
 
 
-def percent(chance: float, loss: float, *, round_down: bool = False) -> str:
-    """A probability, with as many decimals as show its distance from 0% or 100%. `loss` is its complement."""
+def percent(chance: float, loss: float) -> str:
+    """A probability, with as many decimals as show its distance from 0% or 100%. `loss` is its complement.
+
+    It is rounded down, so that it never shows a target that it misses.
+    """
     distance = significant(100 * min(chance, loss))
     if not distance:
         return f"{chance:.0%}"
     if distance < 10**-_DECIMALS_MAX:
         return f"<{10**-_DECIMALS_MAX:.{_DECIMALS_MAX}f}%" if chance < loss else f">99.{'9' * _DECIMALS_MAX}%"
     decimals = next(each for each in range(2, _DECIMALS_MAX + 1) if distance >= 10**-each)
-    percentage = significant(100 * chance)
-    if round_down:
-        return f"{Decimal(str(percentage)).quantize(Decimal(10) ** -decimals, ROUND_DOWN)}%"
-    return f"{percentage:.{decimals}f}%"
+    # From the distance, whose digits are also those that are compared with a target.
+    percentage = Decimal(str(distance)) if chance < loss else 100 - Decimal(str(distance))
+    return f"{percentage.quantize(Decimal(10) ** -decimals, ROUND_DOWN)}%"
 
 
 def exact_percent(share: Decimal) -> str:

@@ -5,6 +5,8 @@ from decimal import Decimal, DecimalException
 import click
 from click.core import ParameterSource
 
+from kvcli import output
+
 
 def parse_share(text: str) -> Decimal:
     """A share of one, exactly as it was written: 0.9999 or 99.99%. Raises click.BadParameter."""
@@ -28,7 +30,11 @@ def layouts_option(
     """The callback of --zones: the distinct layouts in the given order, each with its largest zone first."""
     if text is None:
         return []
-    return list(dict.fromkeys(_parse_layout(part.strip(), nodes_max) for part in text.split(",")))
+    layouts = [_parse_layout(part.strip(), nodes_max) for part in text.split(",")]
+    if len(layouts) > 1 and "+" not in text:
+        joined = "+".join(str(nodes) for (nodes,) in layouts)
+        output.warn(f"--zones {text} compares clusters of one zone each. For one cluster, write {joined}")
+    return list(dict.fromkeys(layouts))
 
 
 def _parse_layout(text: str, nodes_max: int) -> tuple[int, ...]:

@@ -182,7 +182,23 @@ def test_comparison_of_layouts_in_the_readme_is_true():
     assert f"```text\n{kv(*arguments.split())[1]}```" in readme
 
 
+@pytest.mark.parametrize(("given", "read"), [("1y", "1 year"), ("2.5 years", "2.5 years"), ("8760", "2.433 hours")])
+def test_times_are_repeated_as_they_were_read(given, read):
+    assert f"fails after {read}, and is repaired in 4 seconds\n" in kv("--mttf", given, "--mttr", "4")[2]
+
+
+@pytest.mark.parametrize(("zones", "has_hint"), [("2,2,1", True), ("3", False), ("3,2+1", False)])
+def test_commas_in_place_of_plus_signs_get_a_hint(zones, has_hint):
+    code, _, err = kv("--zones", zones, "--zone-p", "1%")
+    assert (code, re.findall(r"write (\S+)", err)) == (0, ["2+2+1"] if has_hint else [])
+
+
 class TestTarget:
+    @pytest.mark.parametrize("p", ["0.000014", "0.00001000000001"])
+    def test_missed_target_is_not_shown_as_reached(self, p):
+        code, out, _ = kv("--nodes", "1", "--p", p, "--target", "99.999%")
+        assert (code, set(re.findall(r"\S+%", out))) == (1, {"99.998%"})
+
     def test_failovers_count_against_the_target(self):
         arguments = ["--mttf", "30d", "--mttr", "1h", "--target", "99.99999%"]
         assert kv(*arguments)[0] == 0
