@@ -13,6 +13,10 @@
 #     $(for n in 0 1 2; do echo --from-file=certs/node-kvstore-$n.pem --from-file=certs/node-kvstore-$n-key.pem; done)
 #   kubectl apply -f cluster/deploy/kubernetes/statefulset.yml
 #
+# A change of the template, such as a new image or variable, restarts no pod. After each one, run:
+#
+#   sh cluster/deploy/kubernetes/restart.sh
+#
 # AS IT STANDS, EVERY CLIENT THAT REACHES THE PODS MAY READ AND WRITE. To refuse anonymous clients from the start, set
 # KV_AUTH_REQUIRED below to "true" before the first `kubectl apply`. Log in as root with its certificate, and create a user
 # for each application (docs/operations/auth.md):
@@ -21,7 +25,7 @@
 #   export KV_ENDPOINTS=https://localhost:8480 KV_CACERT=certs/ca.pem KV_CERT=certs/client-root.pem KV_KEY=certs/client-root-key.pem
 #   kv status
 #
-# If the pods are running already, enable auth before you set the variable. Otherwise the rollout stalls at its first pod
+# If the pods are running already, enable auth before you set the variable. Otherwise the restart stalls at its first pod
 # until you do, and the other pods stay open:
 #
 #   kv auth enable
@@ -41,11 +45,11 @@
 #   kv user add kvstore-3 --no-password
 #   kv member add kvstore-3 kvstore-3.kvstore-peers:8481
 #   kubectl set env statefulset/kvstore KV_JOIN=https://kvstore:8480
-#   kubectl rollout status statefulset/kvstore
+#   sh cluster/deploy/kubernetes/restart.sh
 #   kubectl scale statefulset/kvstore --replicas=4
 #
-# tests/e2e/operations/test_named_nodes.py runs nodes with these certificates, variables, probes and `kv` commands. The file
-# is not tested on Kubernetes itself.
+# tests/e2e/operations/test_named_nodes.py runs nodes with these certificates, variables, probes and `kv` commands.
+# Restarts are tested with a real control plane, but the pods have not run on Kubernetes itself.
 apiVersion: v1
 kind: Service
 metadata:
@@ -101,6 +105,9 @@ spec:
   replicas: 3
   # All at once: the first election of a new cluster needs every first member.
   podManagementPolicy: Parallel
+  # A rolling update ignores the disruption budget, and would stop kvstore-2 while kvstore-0 is down. The null removes the
+  # default from an existing StatefulSet.
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
   selector:
     matchLabels: {app: kvstore}
   template:

@@ -261,6 +261,7 @@ def test_stateful_set_manifests_are_consistent() -> None:
     labels = state["spec"]["template"]["metadata"]["labels"]
     assert spec["selector"]["matchLabels"] == labels
     assert found["PodDisruptionBudget"][0]["spec"]["selector"]["matchLabels"] == labels
+    assert spec["updateStrategy"]["type"] == "OnDelete", "a rolling update ignores the disruption budget"
     (container,) = pod["containers"]
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
     services = {service["metadata"]["name"]: service["spec"] for service in found["Service"]}
