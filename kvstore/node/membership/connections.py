@@ -204,9 +204,13 @@ class Connections:
             address = parse_address(peer.address)
         except ValueError:
             return False
-        self._transport.add_peer(peer.name, (address.host, address.port))
-        self._dialed.add(peer.name)
+        self._dial_non_member(self._transport, peer.name, address)
         return True
+
+    def _dial_non_member(self, transport: PeerTransport, name: str, advertised: Address) -> None:
+        address = self._own.get(name, advertised) if self._fixed else advertised
+        transport.add_peer(name, (address.host, address.port))
+        self._dialed.add(name)
 
     def peer_connected(self, peer: Peer) -> None:
         """Record the address that a connecting `peer` advertises. It may have moved or restarted."""
@@ -224,7 +228,7 @@ class Connections:
             if peer.name in self._configuration().names:
                 self._dial_members(transport, self._configuration())
             elif moved:
-                transport.add_peer(peer.name, (address.host, address.port))
+                self._dial_non_member(transport, peer.name, address)
         transport.dial_back(peer.name)
 
     def _drop_non_members(self) -> None:
@@ -255,10 +259,11 @@ def addresses_to_dial(
     With `fixed`, an address in the settings is the only one tried. Wildcard addresses are left out.
 
     As a side effect, non-members are deleted from `own`, because a member that is later added under the same name is a
-    different node.
+    different node. With `fixed` they stay: a joining node replays configurations that lack present members.
     """
-    for former in own.keys() - set(configuration.names):
-        del own[former]
+    if not fixed:
+        for former in own.keys() - set(configuration.names):
+            del own[former]
     candidates: dict[str, list[Address]] = {}
     for member in configuration.members:
         if member.name == me:

@@ -53,3 +53,14 @@ def test_readmitted_member_is_dialed_at_its_new_address() -> None:
     own = {"n2": parse_address("127.0.0.1:7")}
     addresses_to_dial(own, configuration(n1="127.0.0.1:1"), "n1")
     assert dialed_addresses(own, configuration(n1="127.0.0.1:1", n2="127.0.0.1:9")) == {"n2": ["127.0.0.1:9"]}
+
+
+def test_fixed_address_outlasts_an_old_configuration_without_its_member() -> None:
+    own = {"n2": parse_address("tunnel:7")}
+    addresses_to_dial(own, configuration(n1="h:1"), "n1", fixed=True)
+    assert dialed_addresses(own, configuration(n1="h:1", n2="h:2"), fixed=True) == {"n2": ["tunnel:7"]}
+
+
+def test_added_member_is_not_dialed_at_its_predecessors_address() -> None:
+    added = Configuration(9, (Member("n2", "new:2", "", False, ""),))
+    assert dialed_addresses({"n2": parse_address("old:2")}, added) == {"n2": ["new:2"]}
