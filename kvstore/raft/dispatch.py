@@ -1,5 +1,6 @@
 """Passes each Raft message to the part of the node that handles it."""
 
+from kvstore.raft import assertions
 from kvstore.raft.context import Context
 from kvstore.raft.elections import Elections, FirstElection
 from kvstore.raft.follower import Follower
@@ -35,8 +36,10 @@ class Dispatcher:
             core.add_unknown_peer(peer)
         match message:
             case wire.Append():
+                assertions.check_single_leader(self._context, peer, message.term)
                 self._follower.append(peer, message)
             case wire.SnapshotChunk():
+                assertions.check_single_leader(self._context, peer, message.term)
                 self._follower.on_snapshot_chunk(peer, message)
             case wire.ReadRound():
                 self._follower.on_read_round(peer, message)

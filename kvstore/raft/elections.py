@@ -21,7 +21,7 @@ operator asserts that the unreachable members have no log. A member that has rep
 from collections.abc import Callable
 from typing import Final
 
-from kvstore.raft import rules
+from kvstore.raft import assertions, rules
 from kvstore.raft.context import Context
 from kvstore.raft.core import CANDIDATE, LEADER
 from kvstore.storage.entry import EntryId
@@ -146,10 +146,13 @@ class Elections:
     def campaign_if_due(self) -> None:
         """Start an election if its deadline has passed. The vote requests leave once the new term is durable."""
         context = self._context
+        term_before = context.core.term
         voters = context.core.campaign_if_due()
-        if not voters:
-            return
         term = context.core.term
+        if term == term_before:
+            return
+        assertions.check_candidate(context)
+        assertions.check_election(context, votes=frozenset())
         last_term, last_index = context.journal.last_term_and_index
         request = VoteRequest(term, last_index, last_term, pre=False, transfer=term == self._transfer_term)
         for voter in voters:
@@ -301,3 +304,4 @@ class Elections:
             self._votes.add(peer)
             context.trace("vote", term=term, by=peer)
             core.count_vote(peer, term)
+            assertions.check_election(context, self._votes)

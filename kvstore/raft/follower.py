@@ -4,9 +4,9 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from kvstore.errors import CorruptData, StorageFull
-from kvstore.raft import membership, rules
+from kvstore.raft import assertions, membership, rules
 from kvstore.raft.context import Context
-from kvstore.raft.core import FOLLOWER, LEADER, EngineFault
+from kvstore.raft.core import FOLLOWER, EngineFault
 from kvstore.raft.interfaces import Host, SnapshotLoad
 from kvstore.raft.staleness import UNKNOWN_MAJORITY_AGE_US, StalenessTracker
 from kvstore.storage import journal_format as form
@@ -94,18 +94,6 @@ class Follower:
         self.sync_commit = False
         self.staleness = StalenessTracker()
 
-    def _is_current_term(self, peer: str, term: int) -> bool:
-        """Whether the `term` of a leader's message is at least this node's term (R9).
-
-        Raises EngineFault if this node is itself the leader of that term.
-        """
-        core = self._context.core
-        if term < core.term:
-            return False
-        if term == core.term and core.role == LEADER:
-            raise EngineFault(f"{peer} leads term {term}, and so does this node: two leaders in one term")
-        return True
-
     @property
     def log_verified(self) -> bool:
         """Whether the current leader's log is known to contain every entry committed on this node (R12).
@@ -171,8 +159,9 @@ class Follower:
         It postpones the election, and is answered at most once per heartbeat interval.
         """
         context = self._context
-        if term != context.core.term or not self._is_current_term(peer, term):
+        if term != context.core.term:
             return
+        assertions.check_single_leader(context, peer, term)
         self._record_contact(peer, term)
         if context.now_s >= self._keepalive_from_s:
             self._keepalive_from_s = context.now_s + context.settings.heartbeat_s
@@ -182,7 +171,7 @@ class Follower:
         """Handle an AppendEntries request: check it with `rules.normalise_append`, append its entries and reply."""
         context = self._context
         core, journal = context.core, context.journal
-        if not self._is_current_term(peer, message.term):
+        if message.term < core.term:
             # A deposed leader could overwrite committed entries. The reply makes it step down (R9).
             reply = AppendReply(
                 term=core.term, seq=NO_MESSAGE, success=False, index=0, hint_term=0, applied=0, commit_durable=0
@@ -322,7 +311,7 @@ class Follower:
         if message.offset + len(message.data) > message.size:
             context.count_dropped_message()
             return
-        if not self._is_current_term(peer, message.term):
+        if message.term < core.term:
             context.send_after_sync(peer, SnapshotReply(core.term, NO_MESSAGE, index=0, offset=0, done=False))
             return
         self._record_contact(peer, message.term)

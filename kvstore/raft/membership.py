@@ -31,7 +31,7 @@ from typing import Final
 import msgpack
 
 from kvstore.model.membership import Configuration, Member
-from kvstore.raft import rules
+from kvstore.raft import assertions, rules
 from kvstore.raft.context import Context
 from kvstore.raft.interfaces import Objection, ProposalCallback
 from kvstore.raft.proposals import PendingProposals
@@ -161,7 +161,11 @@ class ActiveConfiguration:
 
     def recompute(self) -> None:
         """Recompute the configuration from the log, after a configuration entry was appended or truncated (M1)."""
-        self.adopt(self.configuration_at(self._context.journal.last_index))
+        latest = self.configuration_at(self._context.journal.last_index)
+        previous = self.configuration_at(latest.index - 1)
+        if 1 < previous.index < latest.index:  # otherwise it comes from this node's settings, or was compacted
+            assertions.check_configuration_change(previous, latest)
+        self.adopt(latest)
 
     def configuration_at(self, index: int) -> Configuration:
         """The configuration that was in effect at log index `index`, for a snapshot that ends there."""
@@ -186,6 +190,7 @@ class ActiveConfiguration:
             return why_not
         index = journal.last_index + 1
         configuration = Configuration(index, tuple(sorted(members)))
+        assertions.check_configuration_change(journal.configuration, configuration)
         journal.append(encode_configuration(configuration), index, core.term)
         pending.add(index, core.term, done)
         self.adopt(configuration)

@@ -28,6 +28,7 @@ from collections.abc import Callable
 
 from kvstore import limits, write_failures
 from kvstore.errors import StorageFull
+from kvstore.raft import assertions
 from kvstore.raft.admission import ProposalAppender
 from kvstore.raft.applier import Applier
 from kvstore.raft.context import Context
@@ -144,6 +145,7 @@ class Stepper:
             self._sync()  # raises StorageFull until there is space
             self._context.stalled = False
 
+        commit_before = self._core.commit_index
         inbox, self._inbox = self._inbox, []
         for peer, message in inbox:
             self._dispatcher.receive(peer, message, roles.leadership)
@@ -153,6 +155,7 @@ class Stepper:
             self._elections.campaign_if_due()
         if roles.leadership is not None:
             self._advance_leader(roles.leadership)
+        assertions.check_log(self._context, commit_before)
         # A follower's reply need not wait until it has applied the entries, unless level ALL depends on that.
         replies_first = roles.leadership is None and not self._follower.sync_commit
         if not replies_first:
@@ -179,7 +182,10 @@ class Stepper:
     def _advance_leader(self, lead: Leadership) -> None:
         if not lead.is_current:
             return  # it was deposed earlier in this step, and the followers' progress may refer to replaced entries
+        commit_before = self._core.commit_index
         lead.commit()
+        if self._core.commit_index > commit_before:
+            assertions.check_commit(self._context)
         if lead.has_majority():
             lead.check_heartbeat_deadline()
         else:

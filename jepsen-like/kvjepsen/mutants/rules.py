@@ -19,7 +19,7 @@ from kvjepsen.mutants.levels import LEVEL_MUTANTS
 from kvjepsen.mutants.redis import REDIS_MUTANTS
 from kvstore.node.admission.feature_level import Announcements
 from kvstore.node.base import directory
-from kvstore.raft import rules
+from kvstore.raft import assertions, rules
 from kvstore.raft.dispatch import Dispatcher
 from kvstore.raft.elections import Elections
 from kvstore.raft.follower import Follower
@@ -31,6 +31,11 @@ from kvstore.testing.disk import SimFile
 from kvstore.transport.messages import AppendReply, SnapshotChunk, SnapshotReply, VoteReply
 
 Mutant = Callable[[], AbstractContextManager[None]]
+
+
+def _without_assertions() -> AbstractContextManager[object]:
+    """Keep a node from stopping itself, so that the simulator's own checks must find the bug."""
+    return mock.patch.object(assertions, "fail", return_value=None)
 
 
 @contextmanager
@@ -136,7 +141,11 @@ def vote_forgotten() -> Iterator[None]:
     def state_header(*arguments: Any) -> Any:
         return header(*arguments)._replace(term=0, voted_for=None)
 
-    with mock.patch.object(Journal, "set_term", set_term), mock.patch.object(journal, "state_header", state_header):
+    with (
+        mock.patch.object(Journal, "set_term", set_term),
+        mock.patch.object(journal, "state_header", state_header),
+        _without_assertions(),
+    ):
         yield
 
 
@@ -162,7 +171,7 @@ def duplicate_votes_counted() -> Iterator[None]:
         self._votes.discard(peer)
         original(self, peer, message)
 
-    with mock.patch.object(Elections, "on_vote_reply", on_vote_reply), repeated_votes():
+    with mock.patch.object(Elections, "on_vote_reply", on_vote_reply), repeated_votes(), _without_assertions():
         yield
 
 
@@ -215,7 +224,7 @@ def late_snapshot() -> Iterator[None]:
             core.commit_index = log._commit_index = message.index - 1
         receive(self, peer, message)
 
-    with mock.patch.object(Follower, "on_snapshot_chunk", handle_message), repeated_snapshots():
+    with mock.patch.object(Follower, "on_snapshot_chunk", handle_message), repeated_snapshots(), _without_assertions():
         yield
 
 
@@ -225,6 +234,7 @@ def no_pre_vote() -> Iterator[None]:
     with (
         mock.patch.object(Elections, "run_pre_vote_if_due", return_value=None),
         mock.patch.object(rules, "considers_vote_request", return_value=True),
+        _without_assertions(),
     ):
         yield
 
