@@ -2,7 +2,7 @@
 
 import os
 import shutil
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -37,14 +37,15 @@ def bring_up(
     etcd: bool = False,
     tls: bool = False,
     program: str = PROGRAM,
+    start: Callable[[Cluster, float], None] = Cluster.up,
 ) -> Cluster:
     """Start the cluster in `directory`, creating it if necessary, and wait until it is ready.
 
     `nodes` is the size of a new cluster (3 if None); for an existing cluster it must be the actual size, or None.
     `proxy` adds link proxies, `redis` and `etcd` add listeners for those protocols, and `tls` adds a CA and
     certificates. None of these can be added to an existing cluster. `env` has the nodes' settings as environment
-    variables; for `program` see Cluster. Raises NotReady, NodeExited, BadClusterDirectory, CertError. After an error,
-    the processes that were started keep running.
+    variables; for `program` see Cluster. `start` starts the nodes. Raises NotReady, NodeExited, BadClusterDirectory,
+    CertError. After an error, the processes that were started keep running.
     """
     directory.mkdir(parents=True, exist_ok=True)
     for _ in range(_START_ATTEMPTS - 1):
@@ -52,7 +53,7 @@ def bring_up(
             directory, nodes, progress, env, program, proxy=proxy, redis=redis, etcd=etcd, tls=tls
         )
         try:
-            cluster.up(timeout_s)
+            start(cluster, timeout_s)
         except NodeExited as error:
             stolen = _port_taken_by_other_program(cluster, error.name) if created else None
             if stolen is None:
@@ -63,7 +64,7 @@ def bring_up(
         else:
             return cluster
     cluster, _ = _open_or_create(directory, nodes, progress, env, program, proxy=proxy, redis=redis, etcd=etcd, tls=tls)
-    cluster.up(timeout_s)
+    start(cluster, timeout_s)
     return cluster
 
 

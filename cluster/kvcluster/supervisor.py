@@ -217,10 +217,13 @@ class Cluster:
                 self._start(name)
         self.wait_ready(self.topology.names, timeout_s)
 
-    def start(self, name: str) -> None:
-        """Start a node unless it is already running. Does not wait until it is ready. Raises PortTaken."""
+    def start(self, name: str, *, alone: bool = False, join: Sequence[str] = ()) -> None:
+        """Start a node unless it is already running. Does not wait until it is ready. Raises PortTaken.
+
+        An empty directory founds the cluster with all other nodes, or `alone`, or joins it at the URLs in `join`.
+        """
         with lock_directory(self.topology.directory):
-            self._start(name)
+            self._start(name, alone=alone, join=join)
 
     def kill(self, name: str) -> bool:
         """Send SIGKILL to a node, and wait until it has exited. False if it was dead already."""
@@ -358,7 +361,7 @@ class Cluster:
         with ThreadPoolExecutor(len(running)) as pool:
             return dict(zip((node.name for node in running), pool.map(probe.leadership_view, running), strict=True))
 
-    def _start(self, name: str) -> None:
+    def _start(self, name: str, *, alone: bool = False, join: Sequence[str] = ()) -> None:
         if name != PROXIES_PROCESS and self.topology.links:
             self._start(PROXIES_PROCESS)
         if self.state(name) != "dead":
@@ -369,7 +372,12 @@ class Cluster:
         settings = {"KV_CLUSTER_TOKEN": self.topology.token}
         if self.topology.links:
             settings["KV_PEERS_FIXED"] = "true"  # never bypass the proxies
-        child = self._spawn(self._command_line(name), self.topology.home(name), settings)
+        if join:
+            settings["KV_JOIN"] = ",".join(join)
+        command = self._command_line(name)
+        if name != PROXIES_PROCESS and not alone:
+            command += self._peer_options(name)
+        child = self._spawn(command, self.topology.home(name), settings)
         self._children[name] = child
         process = processes.identify(child.pid)
         assert process is not None, "a child that was not waited for keeps its pid"
@@ -407,10 +415,14 @@ class Cluster:
         if spec.tls is not None:
             cert, key = spec.tls.node(name)
             command += ["--tls-cert", str(cert), "--tls-key", str(key), "--tls-ca", str(spec.tls.ca)]
-        for node in self.topology.nodes:
-            if node.name != name:
-                command += ["--peer", f"{node.name}={self.topology.dial_address(name, node.name)}"]
         return command
+
+    def _peer_options(self, name: str) -> list[str]:
+        options = []
+        for other in self.topology.names:
+            if other != name:
+                options += ["--peer", f"{other}={self.topology.dial_address(name, other)}"]
+        return options
 
     def _stop(self, names: list[str]) -> list[str]:
         """Stop the processes in `names`, and delete their pid files. Returns the names of those that were running or

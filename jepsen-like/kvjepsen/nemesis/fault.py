@@ -62,6 +62,7 @@ class FaultContext:
     - `observe`: records an observation about a node.
     - `overloads`: the upcoming heavy operations, with their sizes.
     - `memory_mib`: the memory limit of each node; 0 for none.
+    - `founder`: the node with which the cluster began, or None if all nodes founded it.
     """
 
     def __init__(self, cluster: Cluster, rng: random.Random, progress: Progress = lambda line: None) -> None:
@@ -72,6 +73,7 @@ class FaultContext:
         self.access = NO_CREDENTIALS
         self.overloads: Iterator[tuple[Operation, int]] = iter(())
         self.memory_mib = 0
+        self.founder: str | None = None
         self.held_disks = False
         self.can_drop_packets = False
         self.loss: privileged.PacketLoss | None = None

@@ -1,13 +1,15 @@
 """Membership changes, and a follower that falls so far behind that it needs a snapshot."""
 
 import asyncio
+import random
 import shutil
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
-from kvcluster.supervisor import NotReady
+from kvcluster import faults
+from kvcluster.supervisor import Cluster, NotReady
 from kvjepsen.nemesis.fault import FILLER_KEY, READY_S_MAX, Fault, FaultContext, Injection
 from kvjepsen.run.capabilities import Requirement
 from kvstore import limits
@@ -18,22 +20,29 @@ from kvstore.errors import KvError, LocalError
 
 _RESPONSE_S_MAX: Final = 5.0
 _POLL_S: Final = 0.05
+# What the founder writes while it is the only member fills more than one append, so a replay can stop halfway.
+_FOUNDER_WRITES: Final = 48
+_FOUNDER_VALUE_BYTES: Final = 64 << 10
+_CATCH_UP_MBIT_PER_S: Final = 24.0
+_INTERRUPTION_S: Final = 1.5  # several election timeouts
+_COMMIT_INDEX_METRIC: Final = "kv_raft_commit_index"
 
 
 class Membership(Fault):
-    """Removes a random member, possibly the leader, then wipes it and adds it again.
+    """Removes a random member, possibly the leader, then wipes it, adds it again, and interrupts its catching up.
 
+    A sole founder is chosen more often, because the log that its successor replays has that name as the only voter.
     The removal is not forced, so the member first hands over the writes that it acknowledged at level ONE.
     """
 
     name = "membership"
     title = "a member is removed, wiped, and added again until it votes"
-    needs = frozenset({Requirement.PROCESSES})
+    needs = frozenset({Requirement.PROCESSES, Requirement.LINKS})
     nodes_min = 3
 
     @asynccontextmanager
     async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
-        target = context.random_node()
+        target = context.founder if context.founder and context.rng.random() < 0.5 else context.random_node()
         await remove_member(context, target, force=False)
         injection = Injection([target], effects=[f"{target} removed"])
         try:
@@ -41,8 +50,48 @@ class Membership(Fault):
             yield injection
         finally:
             await wipe_member(context, target)
-            await add_member(context, target)
-        injection.effects.append(f"{target} added, caught up, and votes")
+            interruption = await self._add_and_interrupt(context, target)
+            await _wait_until_voter(context, target)
+        injection.effects.append(f"{target} added, {interruption} while it caught up, and votes")
+
+    async def _add_and_interrupt(self, context: FaultContext, target: str) -> str:
+        """Add `target`. Once it has its first entries, cut it off, and perhaps restart it. Returns what was done."""
+        cluster, restarts = context.cluster, context.rng.random() < 0.5
+        links = [pair for pair in context.links if target in pair]
+        await context.in_thread(faults.throttle, cluster.topology, links, _CATCH_UP_MBIT_PER_S)
+        try:
+            await _add_learner(context, target)
+            await _wait_metric_above(context, target, _COMMIT_INDEX_METRIC, 1, "no entry arrived")
+            await context.in_thread(faults.stall, cluster.topology, links)
+            if restarts:
+                await context.in_thread(cluster.kill, target)
+                await context.in_thread(cluster.start, target)
+                await _wait_metric_above(context, target, _COMMIT_INDEX_METRIC, 0, "the restart did not finish")
+            await asyncio.sleep(_INTERRUPTION_S)
+        finally:
+            await context.in_thread(faults.heal, cluster.topology)
+        return "restarted" if restarts else "cut off"
+
+
+def grow_from_one_node(cluster: Cluster, timeout_s: float) -> None:
+    """Found the cluster with its first node alone, and add the others one by one. Raises NotReady."""
+    founder, *others = cluster.topology.names
+    context = FaultContext(cluster, random.Random(0))
+    context.founder = founder
+    cluster.start(founder, alone=True)
+    cluster.wait_ready([founder], timeout_s)
+    cluster.restart(founder, timeout_s)  # now with the addresses of its link proxies
+
+    async def grow() -> None:
+        async with AsyncClient(cluster.endpoints[:1], timeout_s=timeout_s, tls=cluster.tls) as client:
+            for _ in range(_FOUNDER_WRITES):
+                await client.put(FILLER_KEY, context.rng.randbytes(_FOUNDER_VALUE_BYTES))
+            await client.delete(FILLER_KEY)
+        for name in others:
+            await add_member(context, name)
+
+    asyncio.run(grow())
+    cluster.wait_ready(cluster.topology.names, timeout_s)
 
 
 async def remove_member(context: FaultContext, target: str, *, force: bool) -> None:
@@ -64,8 +113,15 @@ async def wipe_member(context: FaultContext, target: str) -> None:
 
 async def add_member(context: FaultContext, target: str) -> None:
     """Start `target` on its empty directory, add it to the cluster, and wait until it votes. Raises NotReady."""
+    await _add_learner(context, target)
+    await _wait_until_voter(context, target)
+
+
+async def _add_learner(context: FaultContext, target: str) -> None:
     peer = context.cluster.topology.node(target).peer
-    await context.in_thread(context.cluster.start, target)
+    # If all nodes founded the cluster, the new one starts with its former settings, which give the same cluster id.
+    join = _other_endpoints(context, target) if context.founder else []
+    await context.in_thread(context.cluster.start, target, join=join)
     await _request_until(
         context,
         target,
@@ -73,6 +129,9 @@ async def add_member(context: FaultContext, target: str) -> None:
         lambda member: member is not None,
         "was not added",
     )
+
+
+async def _wait_until_voter(context: FaultContext, target: str) -> None:
     await _request_until(
         context,
         target,
@@ -90,7 +149,7 @@ async def _request_until(
     failure: str,
 ) -> None:
     """Send `request` to the other nodes repeatedly, until member `target`, as they report it, meets `condition`."""
-    others = [node.http for node in context.cluster.topology.nodes if node.name != target]
+    others = _other_endpoints(context, target)
     deadline, problem = time.monotonic() + READY_S_MAX, ""
     async with AsyncClient(others, timeout_s=_RESPONSE_S_MAX, tls=context.cluster.tls) as client:
         while True:
@@ -106,6 +165,10 @@ async def _request_until(
             except (KvError, LocalError) as error:
                 problem = str(error)
             await asyncio.sleep(_POLL_S)
+
+
+def _other_endpoints(context: FaultContext, target: str) -> list[str]:
+    return [node.http for node in context.cluster.topology.nodes if node.name != target]
 
 
 def _empty_data_directory(context: FaultContext, target: str) -> None:
@@ -151,7 +214,7 @@ class Lag(Fault):
         finally:
             await context.in_thread(context.cluster.start, target)
         await context.in_thread(context.cluster.wait_ready, [target], READY_S_MAX)
-        await self._wait_metric_above(context, target, _SNAPSHOTS_INSTALLED_METRIC, 0, "no snapshot was installed")
+        await _wait_metric_above(context, target, _SNAPSHOTS_INSTALLED_METRIC, 0, "no snapshot was installed")
         injection.effects.append(f"{target} installed a snapshot")
 
     async def _force_compaction(self, context: FaultContext, others: list[str]) -> None:
@@ -161,15 +224,14 @@ class Lag(Fault):
                 await client.put(FILLER_KEY, context.rng.randbytes(limits.VALUE_BYTES_MAX))
             before = [await context.metric(name, _SNAPSHOTS_TAKEN_METRIC) for name in others]
             for name, taken in zip(others, before, strict=True):
-                await self._wait_metric_above(context, name, _SNAPSHOTS_TAKEN_METRIC, taken, "no snapshot was taken")
+                await _wait_metric_above(context, name, _SNAPSHOTS_TAKEN_METRIC, taken, "no snapshot was taken")
             await client.put(FILLER_KEY, b"")
 
-    async def _wait_metric_above(
-        self, context: FaultContext, name: str, sample: str, bound: float, failure: str
-    ) -> None:
-        """Poll the metric `sample` of node `name` until it exceeds `bound`. Raises NotReady."""
-        deadline = time.monotonic() + _LAG_S_MAX
-        while await context.metric(name, sample) <= bound:
-            if time.monotonic() >= deadline:
-                raise NotReady(f"{failure} at {name} within {_LAG_S_MAX:g} s")
-            await asyncio.sleep(_POLL_S)
+
+async def _wait_metric_above(context: FaultContext, name: str, sample: str, bound: float, failure: str) -> None:
+    """Poll the metric `sample` of node `name` until it exceeds `bound`. Raises NotReady."""
+    deadline = time.monotonic() + _LAG_S_MAX
+    while await context.metric(name, sample) <= bound:
+        if time.monotonic() >= deadline:
+            raise NotReady(f"{failure} at {name} within {_LAG_S_MAX:g} s")
+        await asyncio.sleep(_POLL_S)

@@ -22,6 +22,7 @@ from kvjepsen.checking.stability import OVERLOAD
 from kvjepsen.formats import read_history
 from kvjepsen.mutants.servers import MUTANTS
 from kvjepsen.nemesis import FAULTS, Fault, FaultContext, InjectedFault, Nemesis, split_pair
+from kvjepsen.nemesis.members import Membership, grow_from_one_node
 from kvjepsen.nemesis.power import PowerLoss
 from kvjepsen.programs import fault_agent, mutant_server
 from kvjepsen.records import Recorder
@@ -179,6 +180,7 @@ def run(
                     etcd=ETCD in plan.protocols,
                     tls=plan.sealed,
                     program=program,
+                    start=grow_from_one_node if _begins_with_one_node(plan) else Cluster.up,
                 )
                 if sealed is not None:
                     access = sealed.grant_access(cluster)
@@ -207,6 +209,11 @@ def missing_package(plan: Plan) -> str | None:
     if ETCD in plan.protocols and importlib.util.find_spec("grpc") is None:
         return f"--protocol etcd needs grpcio, which is optional: {install_command('grpcio')}"
     return None
+
+
+def _begins_with_one_node(plan: Plan) -> bool:
+    """Whether the other nodes join the first. In a sealed run they have no credentials for that."""
+    return Membership.name in plan.faults and not plan.sealed
 
 
 def _with_held_disks(plan: Plan) -> Plan:
@@ -408,6 +415,7 @@ class _PhaseRunner:
         context.observe = self._recorder.observe
         context.access = self._connectivity.access
         context.held_disks = self._plan.held_disks
+        context.founder = context.names[0] if _begins_with_one_node(self._plan) else None
         context.memory_mib = self._plan.memory_mib
         context.vault = self._connectivity.vault
         context.can_drop_packets = not capabilities.why_unavailable(
