@@ -1,0 +1,61 @@
+"""Members are replaced in a cluster that runs both 0.14.0 and this version."""
+
+import shutil
+from contextlib import suppress
+
+import pytest
+
+from kvcluster import probe
+from kvcluster.supervisor import Cluster
+from kvcluster.topology import Topology
+from kvstore.client import Client
+from kvstore.errors import KvError
+from tests.support.releases import RELEASE_0_14, unpack_source
+from tests.support.steady import STEADY, wait_for
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("direction", ["upgrade", "downgrade"])
+def test_members_are_replaced_by_nodes_of_the_other_release(tmp_path, direction):
+    topology = Topology.create(tmp_path / "cluster", 3)
+    topology.directory.mkdir()
+    topology.save()
+    source = unpack_source(RELEASE_0_14, tmp_path / "source")
+    old = Cluster(topology, env=STEADY | {"PYTHONPATH": f"{source}:{source}/cli:{source}/cluster"})
+    new = Cluster(topology, env=STEADY | {"KV_FEATURE_LEVEL_MAX": "10"})
+    before, after = (old, new) if direction == "upgrade" else (new, old)
+    n1 = topology.node("n1").http
+
+    def leads(name):
+        with suppress(KvError):  # refused until it is a healthy voter
+            client.transfer_leader(name)
+        return before.leader() == name
+
+    def replace(name, **start):
+        client.remove_member(name)
+        wait_for(lambda: "was removed" in (probe.readiness_error(topology.node(name), topology.addresses(name)) or ""))
+        before.kill(name)
+        shutil.rmtree(topology.data_dir(name))
+        client.add_member(name, topology.node(name).peer)
+        after.start(name, **start)
+        wait_for(lambda: leads(name))
+        client.put(name, "replaced", level="all")
+
+    try:
+        before.up()
+        with Client([n1], timeout_s=30, discover=False) as client:
+            client.put("n1", "founded")
+            replace("n2")  # with the settings of a founder
+            replace("n3", join=[n1])  # under a leader of the other release
+            levels = [member.feature_level_known for member in client.cluster().members]
+            assert levels[0] != levels[1] == levels[2]
+
+            # Each release opens the directories of the other, and needs its vote.
+            before.restart("n2")
+            before.kill("n1")
+            after.restart("n3")
+        for endpoint in topology.endpoints[1:]:
+            with Client([endpoint], timeout_s=30, discover=False) as client:
+                assert [client.get(name).value for name in topology.names] == [b"founded", b"replaced", b"replaced"]
+    finally:
+        before.down()
