@@ -32,6 +32,8 @@ EVENT_NOT_PENDING: Final = 21
 WRONG_TYPE: Final = 22
 INVALID: Final = 23
 
+WRONG_TYPE_DETAIL: Final = "the name holds a Redis list, hash, set or sorted set; delete it with DEL first"
+
 
 class OpResult(NamedTuple):
     """Result of one applied operation; sent to peers as an array.

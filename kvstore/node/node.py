@@ -242,7 +242,6 @@ class Node(AppliedState):
             executor=hints_executor,
             quota=self.quota,
         )
-        self._hints.settle(self.machine.applied_index, opened.journal.durable_commit)
 
         # Writes through the log. They wait at the barrier for earlier writes at level ONE.
         self._proposals = Proposals(
@@ -263,6 +262,7 @@ class Node(AppliedState):
         self.forwarder: Forwarder = Forwarder(
             context, self._proposals, self._hints, duplicates, self._applied_waits, self._drained_waits
         )
+        self._hints.settle(self.machine.applied_index, opened.journal.durable_commit)  # may wake the forwarder
         self._drains = Drains(context, self._hints, self.forwarder)
         self._retirement = Retirement(context, self._drains, self._hints)
         committed_members = engine.configuration_at(opened.journal.commit_index)

@@ -220,7 +220,16 @@ class HintsRequest(Body, frozen=True):
         return request
 
 
-HINTS: Final = Method("intents", HintsRequest, LogIndex)
+class HandoffResponse(Body, frozen=True):
+    """The log index of a batch of hints, and the caller's last hint that the leader has applied."""
+
+    index: Unsigned
+    epoch: Unsigned
+    mark: Unsigned
+
+
+HANDOFF: Final = Method("handoff", HintsRequest, HandoffResponse)
+HINTS: Final = Method("intents", HintsRequest, LogIndex)  # with members of 0.14 or earlier
 
 DRAIN: Final = Method("drain", Empty, Empty)
 

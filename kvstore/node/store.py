@@ -327,7 +327,7 @@ class NodeStore(DataStore, Protocol):
         """
 
     async def wait_for_stamps(self, stamps: Sequence[Stamp], *, timeout_s: float) -> None:
-        """Wait until the writes at level ONE that other nodes have acknowledged with `stamps` are applied here.
+        """Wait until the writes at level ONE that were acknowledged with `stamps` are applied here.
 
         A write that its node cannot hand off is skipped (`kvstore.node.hinted.barrier`).
         """

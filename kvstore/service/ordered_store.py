@@ -32,15 +32,14 @@ class OrderedStore(Store):
     ) -> None:
         super().__init__(node, authenticator, caller)
         self._loop = asyncio.get_running_loop()
-        self._local = [stamp for stamp in stamps if stamp.node == node.name]  # the node finds those by their keys
-        self._awaited = [stamp for stamp in stamps if stamp.node != node.name and not is_applied(stamp, node.machine)]
+        self._awaited = [stamp for stamp in stamps if not is_applied(stamp, node.machine)]
 
     def pending_stamps(self) -> list[Stamp]:
         """The stamps that the client has to send again: their writes are neither applied nor abandoned."""
-        return [stamp for stamp in (*self._local, *self._awaited) if not is_applied(stamp, self._node.machine)]
+        return [stamp for stamp in self._awaited if not is_applied(stamp, self._node.machine)]
 
     async def _wait(self, level: Level, timeout_s: float) -> float:
-        """Wait for the writes of other nodes, and return what is left of `timeout_s`. Raises KvError."""
+        """Wait for the client's writes, and return what is left of `timeout_s`. Raises KvError."""
         if level is not Level.QUORUM or not self._awaited:
             return timeout_s
         deadline = self._loop.time() + timeout_s

@@ -144,11 +144,12 @@ class Call(_Message, frozen=True, tag=10):
 
 
 # The version of a build's calls, sent in its handshake.
-CALLS: Final = 3
+CALLS: Final = 4
 # The first versions that know TracedCall, and the methods of these names in `kvstore.node.peer_api`.
 TRACED_CALLS: Final = 2
 DUPLICATE_CALLS: Final = 3
 SURVEY_CALLS: Final = 3
+HANDOFF_CALLS: Final = 4
 
 
 class TracedCall(Call, frozen=True, tag=12):

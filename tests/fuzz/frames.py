@@ -24,7 +24,7 @@ from tests.fuzz.mutations import damaged
 from tests.support.store.plain_messages import to_array
 
 HARMLESS_CALLS: Final = frozenset({"clock", "read_index", "receipt", "inspect", "status", "drain", "keep_alive"})
-KNOWN_CALLS: Final = HARMLESS_CALLS | {"write", "writes", "intents", "retire", "members"}
+KNOWN_CALLS: Final = HARMLESS_CALLS | {"write", "writes", "intents", "handoff", "retire", "members"}
 FRAMES_MAX: Final = 16
 
 BAD, TRUNCATED, REFUSED, LATE, CLOSED = "bad", "truncated", "refused", "late", "closed"

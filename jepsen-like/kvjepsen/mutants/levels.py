@@ -15,7 +15,7 @@ from kvstore.node.hinted.drains import Drains
 from kvstore.node.hinted.handoff import Forwarder
 from kvstore.node.hinted.hints import HintLog
 from kvstore.node.local.overlay import Overlay
-from kvstore.node.peer_api import HintsRequest, LogIndex
+from kvstore.node.peer_api import HandoffResponse, HintsRequest
 from kvstore.node.reads import all_reads
 from kvstore.node.reads.read_index import QuorumReads
 from kvstore.raft.follower import Follower
@@ -90,30 +90,32 @@ def hints_applied_twice() -> Iterator[None]:
 @contextmanager
 def hints_dropped_when_sent() -> Iterator[None]:
     """A node forgets a write at level ONE as soon as the leader has received it, before it is applied."""
-    original = Forwarder._serve_hints_call
+    original = Forwarder._serve_handoff_call
 
     async def handle_quietly(self: Forwarder, peer: str, request: HintsRequest) -> None:
         with suppress(KvError):
             await original(self, peer, request)
 
-    async def serve_early(self: Forwarder, peer: str, request: HintsRequest) -> LogIndex:
+    async def serve_early(self: Forwarder, peer: str, request: HintsRequest) -> HandoffResponse:
         if self._context.engine.leads:
             self._tasks.start(handle_quietly(self, peer, request))
-            return LogIndex(0)
+            return HandoffResponse(0, 0, 0)
         return await original(self, peer, request)
 
     send = Forwarder._send
 
-    async def send_and_drop(self: Forwarder, epoch: int, sequence: int, ops: list[Any]) -> int:
-        index = await send(self, epoch, sequence, ops)
+    async def send_and_drop(
+        self: Forwarder, epoch: int, sequence: int, ops: list[Any], after_epoch: int
+    ) -> HandoffResponse:
+        response = await send(self, epoch, sequence, ops, after_epoch)
         hints = self._hints
         while hints._pending and hints._pending[0][1:3] <= (epoch, sequence + len(ops) - 1):
             hints._drop_hint(hints._pending.popleft())
         hints._journal.set_commit(hints.drained_position)
-        return index
+        return response
 
     with (
-        mock.patch.object(Forwarder, "_serve_hints_call", serve_early),
+        mock.patch.object(Forwarder, "_serve_handoff_call", serve_early),
         mock.patch.object(Forwarder, "_send", send_and_drop),
     ):
         yield

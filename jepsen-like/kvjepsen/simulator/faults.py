@@ -42,7 +42,6 @@ from kvstore.testing.disk import SimDisk
 from kvstore.util.tasks import Tasks
 
 DISK_COPY_INTERVAL_S: Final = 0.1
-_CATCH_UP_POLL_S: Final = 0.01
 _TRANSFER_S_MAX: Final = 0.5
 _BARE_MAJORITY_S: Final = 1.5
 
@@ -283,30 +282,10 @@ class SimNemesis:
         copy = next((copy for copy in self._copies if copy.vote == vote), None)
         if copy is None:
             return
-        self._record_rollback(name, copy.at_s)
+        self.rollbacks.append(DiskRollback(name, copy.at_s, cluster.time.now))
         cluster.kill(name)
         cluster.restore_disk(name, copy.disk)
         self._start_if_healed(name)
-
-    def _record_rollback(self, name: str, since_s: float) -> None:
-        """Record that `name` is about to restart without what it has written since `since_s`.
-
-        It renumbers its new writes at level ONE once it has caught up. If it restarts again before that, it takes them
-        for writes of the discarded directory, so the rollback extends to that restart (docs/internals/consistency.md).
-        """
-        cluster = self.cluster
-        commit_index = max(monitor.journal.commit_index for monitor in cluster.monitors.values())
-        self.rollbacks.append(DiskRollback(name, since_s, cluster.time.now))
-
-        def watch_restarts(known_starts: int) -> None:
-            if cluster.starts[name] > known_starts:
-                known_starts = cluster.starts[name]
-                self.rollbacks.append(DiskRollback(name, since_s, cluster.time.now))
-            node = cluster.node(name)
-            if node is None or node.machine.applied_index < commit_index:
-                cluster.loop.call_later(_CATCH_UP_POLL_S, watch_restarts, known_starts)
-
-        cluster.loop.call_later(_CATCH_UP_POLL_S, watch_restarts, cluster.starts[name] + 1)
 
     def _start_twin(self, fault: Fault) -> None:
         (name,) = fault.nodes
@@ -329,7 +308,7 @@ class SimNemesis:
         original_vote, copy_vote = self._durable_vote(name), self._durable_vote(host)
         if original_vote != copy_vote:
             keep = _is_later_vote(copy_vote, original_vote)
-        self._record_rollback(name, fault.at_s)
+        self.rollbacks.append(DiskRollback(name, fault.at_s, cluster.time.now))
         cluster.end_copy(name, keep=keep)
         self._start_if_healed(name)
 

@@ -4,7 +4,7 @@ It gives the session guarantees "read your writes" and "monotonic writes" (Terry
 Consistent Replicated Data", 1994). A request waits until this node has applied those hints, and then runs as usual.
 
 HB1. This node's hints are found by the keys of the request, whichever client has sent them.
-HB2. Another node's hints are named by the stamp of their acknowledgement, which the client returns. The applied state
+HB2. The client's other hints, of any key and node, are named by the stamps of their acknowledgements. The applied state
      shows how far each node's handoff has got, so the usual wait needs no message.
 HB3. A wait for another node lasts only while that node confirms that it holds the hint and is in contact with a
      majority. A node that lags or has a slow link confirms too late. It is awaited while its handoff advances, and for
@@ -100,7 +100,7 @@ class HintBarrier:
             return False
         return True
 
-    # -- the hints of other nodes
+    # -- the hints that a client names
 
     async def wait_for_stamps(self, stamps: Sequence[Stamp], *, timeout_s: float) -> None:
         """See `kvstore.node.store.NodeStore`."""
@@ -110,6 +110,10 @@ class HintBarrier:
         """Wait until the hint that `stamp` names is applied here, or abandoned (HB3)."""
         engine = self._context.engine
         deadline = self._context.deadline_in(timeout_s)
+        if stamp.node == engine.name:
+            if self._is_awaited(stamp):
+                await self.wait_for_position(self._hints.last_position, deadline)
+            return
         # A request with a short timeout gives up sooner, so that it has time left to execute.
         interval_s = min(CHECK_INTERVAL_S, timeout_s / 8)
         confirmation_s = min(CONFIRMATION_S_MAX, timeout_s / 2)
@@ -134,10 +138,7 @@ class HintBarrier:
                 self._abandon(stamp)
 
     def _is_awaited(self, stamp: Stamp) -> bool:
-        engine = self._context.engine
-        if stamp.node == engine.name:
-            return False  # this node's hints are found by key (HB1)
-        if stamp.node not in engine.configuration.names:
+        if stamp.node not in self._context.engine.configuration.names:
             return False  # a removed member hands off nothing
         if stamp in self._abandoned:
             return False

@@ -30,7 +30,8 @@ from kvstore.node.base.context import NodeContext
 from kvstore.node.base.request_timeouts import AppliedWaits, Expired
 from kvstore.node.hinted.duplicates import DuplicateCheck
 from kvstore.node.hinted.hints import Hint, HintLog
-from kvstore.node.peer_api import HintsRequest, LogIndex
+from kvstore.node.peer_api import HandoffResponse, HintsRequest, LogIndex
+from kvstore.transport.messages import HANDOFF_CALLS
 from kvstore.util.tasks import Tasks
 
 log = structlog.get_logger()
@@ -44,10 +45,11 @@ _SEND_ERRORS: Final = (*CALL_ERRORS, NotProposed)
 
 
 class _CommittedBatch(NamedTuple):
-    """The index of a batch in the Raft log, and its last hint."""
+    """The index of a batch in the Raft log, and its last hint. `is_confirmed`: the leader has applied that hint."""
 
     log_index: int
     last: Hint
+    is_confirmed: bool = False
 
 
 class Forwarder:
@@ -79,6 +81,7 @@ class Forwarder:
         self.leader_is_full = False
         """Whether the leader has refused the last batch for lack of disk space."""
         context.calls.serve(peer_api.HINTS, self._serve_hints_call)
+        context.calls.serve(peer_api.HANDOFF, self._serve_handoff_call)
 
     def wake(self) -> None:
         """Start forwarding, unless it is running."""
@@ -129,7 +132,7 @@ class Forwarder:
         """
         unapplied = deque([await self._commit(batch)])
         while unapplied:
-            index, last = unapplied[0]
+            index, last, _ = unapplied[0]
             if last.position <= self._hints.drained_position:
                 unapplied.popleft()
             elif index <= self._context.engine.applied_index:
@@ -140,34 +143,39 @@ class Forwarder:
             else:
                 with suppress(Expired):
                     await self._applied.wait(self._context.deadlines, index, self._context.deadline_in(_LAG_S))
-                if further := self._batch_after(unapplied[-1].last):
-                    unapplied.append(await self._commit(further))
+                if further := self._batch_after(unapplied[-1]):
+                    unapplied.append(await self._commit(further, after_epoch=unapplied[-1].last.epoch))
 
-    def _batch_after(self, sent: Hint) -> list[Hint]:
-        """The hints that may follow `sent` into the log before this node knows whether the cluster has accepted it."""
-        if sent.position <= self._hints.drained_position:
+    def _batch_after(self, sent: _CommittedBatch) -> list[Hint]:
+        """The hints that may follow `sent` into the log before this node has applied it."""
+        if sent.last.position <= self._hints.drained_position:
             return []  # this node does not lag, so the next batch may gather
-        batch = self._hints.batch(after=sent)
+        batch = self._hints.batch(after=sent.last)
         # Within an epoch, the cluster refuses all that follows a refused hint (O2). A new epoch would skip it (O3).
-        return batch if batch and batch[0].epoch == sent.epoch else []
+        return batch if batch and (sent.is_confirmed or batch[0].epoch == sent.last.epoch) else []
 
-    async def _commit(self, batch: list[Hint]) -> _CommittedBatch:
+    async def _commit(self, batch: list[Hint], after_epoch: int = 0) -> _CommittedBatch:
         """Get `batch` into the log, or as much of it as need not wait for other nodes."""
         batch = await self._duplicates.ready_prefix(batch)
         if batch[-1].position <= self._hints.drained_position:
             # They were applied or renumbered during that wait. Sending them now could revive their epoch (O3).
             return _CommittedBatch(0, batch[-1])
-        index = await self._send(batch[0].epoch, batch[0].sequence, [hint.op for hint in batch])
+        response = await self._send(batch[0].epoch, batch[0].sequence, [hint.op for hint in batch], after_epoch)
         self.leader_is_full = False
-        return _CommittedBatch(index, batch[-1])
+        # After a restart or a lost response, the cluster may be far beyond this batch.
+        confirmed = self._hints.pending_hint(response.epoch, response.mark)
+        if confirmed is not None and confirmed.position >= batch[-1].position:
+            return _CommittedBatch(response.index, confirmed, is_confirmed=True)
+        return _CommittedBatch(response.index, batch[-1])
 
-    async def _send(self, epoch: int, sequence: int, ops: Sequence[HintedWrite]) -> int:
-        """Send a batch of hints to the leader, and return the batch's log index once the leader has applied it.
+    async def _send(self, epoch: int, sequence: int, ops: Sequence[HintedWrite], after_epoch: int) -> HandoffResponse:
+        """Send a batch of hints to the leader, and return once the leader has applied it.
 
+        `after_epoch` is the epoch of the preceding batch, or 0 if this node has applied that.
         Errors of the remote call, or of the local proposal if this node leads, are passed on.
         """
         self.batches_total += 1
-        current, _ = self._context.state.machine.hint_progress(self._context.engine.name)
+        current = after_epoch or self._context.state.machine.hint_progress(self._context.engine.name)[0]
         # The first batch of an epoch names the one that it succeeds.
         previous = current if current != epoch else 0
         leader = self._context.engine.leader
@@ -177,27 +185,31 @@ class Forwarder:
         if leader is None or leader == self._context.engine.name:
             raise NoLeader("no leader is known")
         request = HintsRequest(epoch, previous, sequence, ops)
-        response = await self._context.calls.call(leader, peer_api.HINTS, request, deadline, while_leading=True)
-        return response.index
+        if self._context.is_older_peer(leader, HANDOFF_CALLS):
+            response = await self._context.calls.call(leader, peer_api.HINTS, request, deadline, while_leading=True)
+            return HandoffResponse(response.index, epoch=0, mark=0)
+        return await self._context.calls.call(leader, peer_api.HANDOFF, request, deadline, while_leading=True)
 
-    async def _propose(self, ops: Sequence[HintedWrite], origin: Origin, deadline: float) -> int:
-        index: int
+    async def _propose(self, ops: Sequence[HintedWrite], origin: Origin, deadline: float) -> HandoffResponse:
         _, index = await self._context.deadlines.wait(self._proposals.add_hints(ops, origin), deadline)
-        return index
+        return HandoffResponse(index, *self._context.state.machine.hint_progress(origin.node))
 
     async def _serve_hints_call(self, peer: str, request: HintsRequest) -> LogIndex:
+        return LogIndex((await self._serve_handoff_call(peer, request)).index)
+
+    async def _serve_handoff_call(self, peer: str, request: HintsRequest) -> HandoffResponse:
         # The origin is the connection's peer, so that no member can advance the sequence numbers of another.
         origin = Origin(peer, request.epoch, request.previous_epoch, request.first_sequence)
         if not self._context.engine.leads:
             raise NoLeader("this node does not lead")
         try:
-            index = await self._propose(request.ops, origin, self._context.deadline_in(RESPONSE_S_MAX))
+            response = await self._propose(request.ops, origin, self._context.deadline_in(RESPONSE_S_MAX))
         except NotProposed:
             raise NoLeader("this node stopped leading before the batch was appended") from None
         except Expired:
             raise NoLeader("the batch was not committed in time") from None
         self._context.engine.send_commit(peer)  # its hints stay pending until it has applied them
-        return LogIndex(index)
+        return response
 
     def close(self) -> None:
         """Stop. Pending writes stay in the hint log."""

@@ -13,8 +13,7 @@ A hint is dropped from memory only once this node has applied it (`settle`), and
 applied after a restart. Dropping it earlier would hide it from this node's reads.
 
 **A copy of the directory** that was started elsewhere, or restored from a backup, appears in the state as an epoch
-higher than any in this log. The writes acknowledged since the start then move to a new, higher epoch. Older ones were
-applied before that epoch began, or belong to the other copy.
+that this log lacks. Pending writes that it has overtaken then move to a new, higher epoch.
 
 `records` has the format on disk.
 """
@@ -25,7 +24,7 @@ from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from itertools import islice
+from itertools import islice, takewhile
 from operator import attrgetter
 from typing import Final, NamedTuple
 
@@ -159,7 +158,6 @@ class HintLog:
         applied_epoch, _ = state.machine.hint_progress(node)
         # In an epoch that was used before, the cluster would discard new writes as duplicates.
         self.epoch = self._new_epoch(max(logged_epoch, applied_epoch), incarnation)
-        self._first_own_epoch = self.epoch
         self._sequence = 0
 
     def _recover(self) -> int:
@@ -404,9 +402,8 @@ class HintLog:
         recover after a restart. A hint is dropped from disk only if it was applied at or before `durable_index`.
         """
         epoch, mark = self._state.machine.hint_progress(self._node)
-        # Another directory's epoch with the same counter would share its hint numbers with this one.
-        if epoch != self.epoch and epoch >> _EPOCH_RANDOM_BITS >= self.epoch >> _EPOCH_RANDOM_BITS:
-            self._start_new_epoch(epoch, since=self._first_own_epoch)
+        if epoch != self.epoch and (overtaken := self._first_overtaken_epoch(epoch, mark)):
+            self._start_new_epoch(max(self.epoch, epoch), since=overtaken)
         pending, before = self._pending, self.drained_position
         while pending and (pending[0].epoch, pending[0].sequence) <= (epoch, mark):
             self._drop_hint(pending.popleft())
@@ -421,6 +418,19 @@ class HintLog:
         self.due = self.unsettled
         if self._dropped_bytes > limits.HINT_SEGMENT_BYTES:
             self._compact()
+
+    def _first_overtaken_epoch(self, epoch: int, mark: int) -> int:
+        """The oldest epoch of this log that cannot be handed off, because the cluster is at `epoch`; 0 if none."""
+        if self.is_pending(epoch, mark):
+            return 0  # this log has led there, and it hands off in order
+        for hint in takewhile(lambda hint: hint.epoch < epoch, self._pending):
+            last_applied = self._state.machine.last_hint(self._node, hint.epoch)
+            # An unknown epoch never began, unless this node has applied its first hint. Then it has expired (O4).
+            is_unapplied = hint.sequence == 1 if last_applied is None else hint.sequence > last_applied
+            if is_unapplied:
+                return hint.epoch
+        # Another directory's epoch with the same counter would share its hint numbers with this one.
+        return self.epoch if epoch >> _EPOCH_RANDOM_BITS >= self.epoch >> _EPOCH_RANDOM_BITS else 0
 
     def on_refused(self) -> None:
         """Handle a forwarded batch that the cluster did not apply.
@@ -503,9 +513,8 @@ class HintLog:
     def _start_new_epoch(self, above: int, since: int) -> None:
         """Start an epoch (a new series of sequence numbers) greater than `above`, and move pending writes into it.
 
-        Only unapplied writes whose epoch is at least `since` are moved. Writes of older epochs were applied, or belong
-        to another copy of this data directory. It waits for the disk, so that no hint is pending under two numbers.
-        Only a restored directory or a cluster that has lost hints leads here.
+        Only unapplied writes whose epoch is at least `since` are moved. It waits for the disk, so that no hint is
+        pending under two numbers. Only a restored directory or a cluster that has lost hints leads here.
         """
         self._flush_and_wait()
         applied = self._state.machine.hint_result
@@ -515,7 +524,7 @@ class HintLog:
             if hint.epoch >= since and applied(self._node, hint.epoch, hint.sequence) is None
         ]
         log.error("writes_get_a_new_epoch", above=f"{above:x}", mine=f"{self.epoch:x}", moved=len(own))
-        self.epoch = self._first_own_epoch = self._new_epoch(above)
+        self.epoch = self._new_epoch(above)
         self._sequence = 0
         for hint in own:
             self._sequence += 1
@@ -537,8 +546,12 @@ class HintLog:
 
     def is_pending(self, epoch: int, sequence: int) -> bool:
         """Whether this node has acknowledged the write with this epoch and sequence number, but not applied it yet."""
+        return self.pending_hint(epoch, sequence) is not None
+
+    def pending_hint(self, epoch: int, sequence: int) -> Hint | None:
+        """The pending write with this epoch and sequence number, or None."""
         place = bisect_right(self._pending, (epoch, sequence), key=_get_id)
-        return place > 0 and _get_id(self._pending[place - 1]) == (epoch, sequence)
+        return self._pending[place - 1] if place and _get_id(self._pending[place - 1]) == (epoch, sequence) else None
 
     def current_id(self, epoch: int, sequence: int) -> tuple[int, int]:
         """The current (epoch, sequence number) of the hint that was acknowledged with the given ones.

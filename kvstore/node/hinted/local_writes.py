@@ -10,12 +10,14 @@ from kvstore.errors import (
     KvError,
     NotAVoter,
     UpgradeIncomplete,
+    WrongType,
 )
 from kvstore.model import commands
 from kvstore.model.commands import Op
 from kvstore.model.features import USER_SCOPES, is_user_scoped
 from kvstore.model.operations import is_well_formed, within_limits
 from kvstore.model.primitives import Level
+from kvstore.model.results import WRONG_TYPE_DETAIL
 from kvstore.node.admission import gate
 from kvstore.node.base.request_timeouts import RequestTimeouts
 from kvstore.node.hinted.hints import Hint, HintLog
@@ -127,8 +129,16 @@ class LocalWrites:
             # Level ALL drains only voters, and a removed member cannot hand off what it has acknowledged.
             raise NotAVoter(f"{self._name} is not a voter, or is about to be removed: ask another node", level=level)
         value = op.value if isinstance(op, commands.Put) else None
+        has_collection = self._state.machine.collections.get(op.key) is not None
+        if has_collection and value is not None and not self._is_retry(idempotency_token):
+            raise WrongType(WRONG_TYPE_DETAIL, level=level)
         try:
             return self._hints.append_write(op.key, value, idempotency_token)
         except KvError as error:
             error.level = level
             raise
+
+    def _is_retry(self, idempotency_key: bytes | None) -> bool:
+        if idempotency_key is None:
+            return False
+        return self._hints.find(idempotency_key) is not None or self._state.machine.has_idempotency_key(idempotency_key)

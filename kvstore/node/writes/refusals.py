@@ -48,6 +48,7 @@ from kvstore.model.results import (
     SUPERSEDED,
     TOO_LARGE,
     WRONG_TYPE,
+    WRONG_TYPE_DETAIL,
     OpResult,
 )
 
@@ -132,7 +133,7 @@ _ERRORS_BY_STATUS: Final[dict[int, Callable[[OpResult], KvError]]] = {
     GROUP_EXISTS: lambda _: GroupExists("the stream has a group of this name already"),
     EVENT_ID_LOW: lambda _: EventIdLow("the id of a new event must be above that of the last one"),
     EVENT_NOT_PENDING: lambda _: EventNotPending("an event to be acknowledged is not pending"),
-    WRONG_TYPE: lambda _: WrongType("the name holds a Redis list, hash, set or sorted set; delete it with DEL first"),
+    WRONG_TYPE: lambda _: WrongType(WRONG_TYPE_DETAIL),
     INVALID: lambda _: BadRequest("an argument of this write is invalid"),
     COMPACTED: lambda result: Compacted(f"the history is already compacted up to revision {result.revision}"),
 }

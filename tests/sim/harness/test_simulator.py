@@ -24,7 +24,6 @@ from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.invariants import NodeMonitor
 from tests.support.commands import SOURCES, environment
-from tests.support.store.sim_levels import write
 from tests.tools.mutant_seeds import first_detecting_seed, pinned_seeds
 
 # Enough for the default tier: each mutant has known seeds below, and the long tier runs more.
@@ -143,23 +142,6 @@ def test_slow_syncs_of_a_starting_node_end_with_their_fault() -> None:
     assert cluster.leader() is None, "its second sync has not returned"
     cluster.run_for(1.0)
     assert cluster.leader() == "n1"
-    cluster.close()
-
-
-@pytest.mark.parametrize(("isolated_until_s", "excused_until_s"), [(0.5, 1.0), (3.0, 1.0), (6.0, 5.5)])
-def test_rollback_extends_only_to_a_restart_before_the_node_has_caught_up(isolated_until_s, excused_until_s) -> None:
-    silence_logs()
-    cluster = SimCluster(("n1", "n2", "n3"), seed=1)
-    faults = SimNemesis(cluster, cluster.first_names)
-    cluster.start_all()
-    cluster.run_for(2.0)
-    began_s, leader = cluster.time.now, cluster.leader()
-    follower = next(name for name in cluster.names if name != leader)
-    faults.inject(Fault(0.0, 1.0, "old-copy", (follower,), 0))
-    faults.schedule([Fault(0.4, isolated_until_s, "isolate", (follower,), 0), Fault(5.0, 5.5, "kill", (follower,), 0)])
-    write(cluster, leader, b"k", b"v")
-    cluster.run_for(8.0)
-    assert faults.rollbacks[-1].until_s - began_s == pytest.approx(excused_until_s, abs=0.02)
     cluster.close()
 
 

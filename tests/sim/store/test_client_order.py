@@ -18,10 +18,10 @@ from kvstore.node.hinted.handoff import Forwarder
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.workers import SimClusterWithWorkers
-from kvstore.transport.messages import Append
+from kvstore.transport.messages import CALLS, Append
 from tests.support.servers.etcd_server import b64
 from tests.support.servers.simulated_protocols import MovingClient, Protocols
-from tests.support.store.sim_levels import NODES, QUORUM, isolate, leader_and_followers, new_lease, write
+from tests.support.store.sim_levels import NODES, QUORUM, isolate, leader_and_followers, new_lease, run_until, write
 
 DELAY_S = 1.2  # longer than the wait for an unreachable node
 AT_ONCE_S = 0.15
@@ -298,6 +298,14 @@ def test_request_follows_pending_writes_on_several_nodes(site):
     assert site.get(site.leader, "slow") == "1"
 
 
+@pytest.mark.parametrize("where", ["holder", "other"])
+def test_write_at_quorum_follows_its_clients_pending_writes_of_other_keys(site, where):
+    site.put_at_one("part")
+    client = site.client.at(getattr(site, where))
+    done = site.run(client.put("done", "1"))
+    assert site.run(client.get("part")).mod_revision < done.revision
+
+
 def test_client_stops_sending_the_stamp_of_an_applied_write(site):
     site.put_at_one()
     assert site.get(site.holder) == site.get(site.holder) == "1"
@@ -395,21 +403,42 @@ def test_delete_follows_a_put_behind_a_slow_link(site, where):
     site.run(site.client.at(getattr(site, where)).delete("k"))
 
 
-def test_holder_that_cannot_apply_the_log_keeps_handing_off(site):
-    site.delay_s = 0
-    holder = site.cluster.node(site.holder)
-    receive = holder.engine.peer_message
+def hide_commits(node):
+    """Keep `node` from applying any further entry."""
+    receive = node.engine.peer_message
 
-    def hide_commits(name, message, more):
+    def receive_without_commit(name, message, more):
         if isinstance(message, Append):
-            message = replace(message, commit_index=holder.engine.applied_index)
+            message = replace(message, commit_index=node.engine.applied_index)
         receive(name, message, more)
 
-    holder.engine.peer_message = hide_commits
+    node.engine.peer_message = receive_without_commit
+
+
+@pytest.mark.parametrize("has_older_leader", [False, True])
+def test_holder_that_cannot_apply_the_log_keeps_handing_off(site, monkeypatch, has_older_leader):
+    if has_older_leader:
+        monkeypatch.setattr("kvstore.node.hinted.handoff.HANDOFF_CALLS", CALLS + 1)
+    site.delay_s = 0
+    holder = site.cluster.node(site.holder)
+    hide_commits(holder)
     for key in "abc":
         site.put_at_one(key)
         assert site.seconds(site.client.at(site.leader).delete(key)) < AT_ONCE_S
     assert (holder.hints_pending, holder.forwarder.batches_total) == (3, 3)
+
+
+def test_holder_that_restarts_while_it_lags_keeps_handing_off(site):
+    site.delay_s = 0
+    for key in "abcd":
+        site.cluster.kill(site.holder)
+        site.cluster.start(site.holder)
+        run_until(site.cluster, lambda: site.cluster.node(site.holder) is not None)
+        hide_commits(site.cluster.node(site.holder))
+        site.cluster.run_for(1.0)
+        site.put_at_one(key)
+        assert site.seconds(site.client.at(site.leader).delete(key)) < AT_ONCE_S
+    assert site.cluster.node(site.holder).hints_pending == 4
 
 
 def test_holder_that_neither_confirms_nor_hands_off_is_abandoned(site):
@@ -423,12 +452,13 @@ def test_holder_that_neither_confirms_nor_hands_off_is_abandoned(site):
 # -- what does not wait
 
 
-def test_backlog_delays_neither_other_keys_nor_level_one(site):
+def test_backlog_delays_neither_other_clients_keys_nor_level_one(site):
     client = site.client.at(site.holder)
     site.run(client.batch([batches.Put(f"backlog/{number}", "1", "one") for number in range(500)]))
     start = site.cluster.loop.create_task
     waiting = [start(client.range(prefix="backlog/")), start(client.put("backlog/7", "2"))]
-    others = [client.put("x", "1"), client.get("x"), client.range(prefix="x"), client.get("backlog/1", level="one")]
+    second = MovingClient(site.protocols).at(site.holder)
+    others = [second.put("x", "1"), second.get("x"), second.range(prefix="x"), client.get("backlog/1", level="one")]
     assert site.seconds(asyncio.gather(*map(start, others))) < AT_ONCE_S
     assert site.seconds(site.client.at(site.other).put("backlog/1", "2", level="one")) < AT_ONCE_S
     assert site.run(asyncio.gather(*waiting))[0].count == 500

@@ -73,13 +73,13 @@ def test_batches_with_lost_responses_apply_once_in_order(cluster, monkeypatch) -
     forwarder, lost = running(cluster, leader).forwarder, []
 
     async def served(peer: str, body):
-        answer = await forwarder._serve_hints_call(peer, body)
+        answer = await forwarder._serve_handoff_call(peer, body)
         lost.append(answer)
         cluster.network.reset(leader, peer)
         cluster.network.reset(peer, leader)
         return answer
 
-    running(cluster, leader)._calls.serve(peer_api.HINTS, served)
+    running(cluster, leader)._calls.serve(peer_api.HANDOFF, served)
     away, receipts = write_sixty_hints(cluster, monkeypatch)
     assert len(lost) >= 30
     for name in NODES:

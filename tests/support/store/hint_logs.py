@@ -79,6 +79,9 @@ class FakeMachine:
     def hint_result(self, _node: str, epoch: int, sequence: int) -> OpResult | None:
         return OpResult(APPLIED, sequence, 1) if (epoch, sequence) in self.applied else None
 
+    def last_hint(self, _node: str, epoch: int) -> int | None:
+        return max((sequence for each, sequence in {self.at, *self.applied} if each == epoch), default=None)
+
     def has_idempotency_key(self, key: bytes) -> bool:
         return key in self.keys
 

@@ -410,8 +410,25 @@ def start_copied_hint_log() -> tuple[HintLogFixture, list, list, int]:
     first.close()
     copy = HintLogFixture(disk.copy(), incarnation=2, seed="copy")
     after = [copy.add(b"after %d" % number, b"v", b"once %d" % number) for number in range(3)]
+    copy.machine.applied.update((hint.epoch, hint.sequence) for hint in before)  # the original has handed them off
     foreign = copy.log.epoch + (5 << 32)
     return copy, before, after, foreign
+
+
+@pytest.mark.parametrize("applied", [0, 1])
+def test_overtaken_hints_of_an_earlier_start_are_renumbered(applied) -> None:
+    copy, before, after, foreign = start_copied_hint_log()
+    copy.machine.applied = {(hint.epoch, hint.sequence) for hint in before[:applied]}
+    copy.settle(foreign, 3)
+    assert [hint.op for hint in copy.pending()] == [hint.op for hint in before[applied:] + after]
+
+
+def test_hints_whose_results_have_expired_are_not_renumbered() -> None:
+    copy, before, after, foreign = start_copied_hint_log()
+    copy.settle(before[0].epoch, 1)
+    copy.machine.applied.clear()
+    copy.settle(foreign, 3)
+    assert [hint.op for hint in copy.pending()] == [hint.op for hint in after]
 
 
 def test_copied_node_renumbers_its_hints_above_the_originals_epoch() -> None:

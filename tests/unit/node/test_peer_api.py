@@ -61,6 +61,10 @@ CASES = {
     "duplicate": (api.DuplicateRequest([(b"k", 5, 1)]), api.DuplicateResponse(place=0, number=7)),
     "flush_subscribers": (EMPTY, EMPTY),
     "survey": (api.SurveyRequest([b"k"]), api.SurveyResponse(applied_index=5, contents=[(1, 7)])),
+    "handoff": (
+        api.HintsRequest(4801868267, 0, 1, [commands.HintedPut(b"k", b"w", MS + 2156, 1, None)]),
+        api.HandoffResponse(index=6, epoch=4801868267, mark=1),
+    ),
     "inspect": (api.InspectRequest(b"k", 5), api.KeyReport(applied_index=5, revision=1, digest="578f4b361ea73f95")),
     "intents": (
         api.HintsRequest(

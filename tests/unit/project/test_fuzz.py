@@ -58,7 +58,7 @@ def test_conversations_are_deterministic_and_cover_every_ending() -> None:
 
 def test_every_message_of_a_real_cluster_can_be_damaged() -> None:
     recorded = recorded_messages()
-    assert any(isinstance(message, m.Call) and message.method == "intents" for message in recorded)
+    assert any(isinstance(message, m.Call) and message.method == "handoff" for message in recorded)
     for message in recorded:
         assert ConversationGenerator((message,), TARGET).conversation(random.Random(0)).data
 
