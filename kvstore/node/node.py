@@ -339,6 +339,8 @@ class Node(AppliedState):
         logs = (engine.syncs, self._hints.syncs)
         syncs = OverdueSyncs(context, logs, self.clock.monotonic, self.alarms, self._overview)
         self.health: Health = Health(context, engine, settings, reads.catch_up, self.unavailable.on_check, syncs)
+        digests = self._overview.digests
+        self.divergence = DivergenceCheck(context, opened, digests, self.health, self._retirement, self.failed)
         self.commit_watchdog = CommitWatchdog(loop, engine, settings, self.trace.note, self._overview.writable_from)
 
         # Snapshots, and what is built on them.
@@ -371,11 +373,6 @@ class Node(AppliedState):
         self.backups = Backups(
             context, self.compaction, self._snapshot_repair, offload, reads.catch_up, reads.wait_for_replay
         )
-
-        # Last, because a fence acts on the services above.
-        digests = self._overview.digests
-        self.divergence = DivergenceCheck(context, opened, digests, self.health, self._retirement, self.failed)
-        self.divergence.restore_fence()
 
     # -- start and stop
 

@@ -75,16 +75,19 @@ class DivergenceCheck:
         self._retirement = retirement
         self._on_diverged = on_diverged
         self._unstored_marker: str | None = None
-
-    def restore_fence(self) -> None:
-        """Fence this node if it was fenced before its restart. Call it before the node can receive a request."""
+        self._is_replaying = False
         for name in self._disk.list(self._directory):
             if name.startswith(_MARKER_PREFIX):
-                self._fence(name.removeprefix(_MARKER_PREFIX))
+                context.fence.on_diverged(self._reason(name.removeprefix(_MARKER_PREFIX)))
+                self._is_replaying = True
 
     async def run_once(self) -> None:
         """Compare the digests, and fence this node if it has diverged."""
         self._store_marker()
+        # After a restart, a fenced node still applies its own log: without its users, its metrics could not be read.
+        if self._is_replaying and self._engine.applied_index >= self._engine.status().commit_index:
+            self._is_replaying = False
+            self._engine.stop()
         disagreement = await self._compare()
         if disagreement is None:
             return
@@ -92,7 +95,8 @@ class DivergenceCheck:
         await self._retirement.retire(self._engine.name, self._context.deadline_in(_RETIRE_S_MAX))
         match = self._engine.status().match
         self._engine.step_down_for(max(disagreement.voters, key=lambda name: match.get(name, 0)))
-        self._fence(str(disagreement.at_index))
+        self._engine.stop()
+        self._on_diverged(Diverged(self._reason(str(disagreement.at_index))))
         self._unstored_marker = f"{_MARKER_PREFIX}{disagreement.at_index}"
         self._store_marker()
 
@@ -135,7 +139,5 @@ class DivergenceCheck:
         else:
             self._unstored_marker = None
 
-    def _fence(self, index: str) -> None:
-        self._engine.stop()
-        name = self._engine.name
-        self._on_diverged(Diverged(f"the data of {name} differs from that of a majority at log index {index}"))
+    def _reason(self, index: str) -> str:
+        return f"the data of {self._engine.name} differs from that of a majority at log index {index}"

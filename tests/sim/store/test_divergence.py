@@ -104,6 +104,10 @@ def test_fence_survives_a_power_loss_without_any_peer(cluster, disk_fails):
     cluster.start("n3")
     cluster.run_for(0.5)
     assert_refuses(cluster, "n3")
+    cluster.start("n1")
+    cluster.run_for(3.0)
+    assert cluster.leader() is None, "it neither votes nor wins a vote"
+    assert fenced_after_checks(cluster, ["n3"]) == ["n3"]
 
 
 def test_writes_at_level_one_reach_the_log_before_the_fence(cluster):
