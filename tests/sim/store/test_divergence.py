@@ -145,6 +145,14 @@ def test_three_different_members_are_not_fenced(cluster):
     assert fenced_after_checks(cluster) == []
 
 
+def test_member_is_not_judged_until_it_has_caught_up(cluster):
+    """Before that, its list of voters may be outdated."""
+    diverge(cluster, "n3")
+    with mock.patch.object(running(cluster, "n3").health, "reason", return_value="n3 is catching up"):
+        assert fenced_after_checks(cluster) == []
+    assert fenced_after_checks(cluster) == ["n3"]
+
+
 def test_one_voter_cannot_fence_another(cluster):
     leader, follower, stopped = leader_and_followers(cluster)
     diverge(cluster, leader)

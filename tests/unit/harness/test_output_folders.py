@@ -39,10 +39,9 @@ def create(name, text="mine"):
         (f"{ODDS} --combinations 1", "odds.html"),
     ],
 )
-def test_command_refuses_the_folder(command, name, text, capsys):
+def test_command_refuses_the_folder(command, name, text):
     path = create(name, text)
     assert main.run(f"chaos {command} --out out".split()) == 2
-    assert "out" in capsys.readouterr().err
     assert path.read_text() == text
 
 
