@@ -62,7 +62,7 @@ _SEARCHES = {
         Search(_PLAIN | {"ttls": True, "timing": True, "expiry": True}, _EXPIRED, lambda plan: plan.expiry),
     ),
     **dict.fromkeys(
-        ("stamps-ignored", "quorum-overtakes"),
+        ("stamps-ignored", "quorum-overtakes", "other-keys-overtake"),
         Search(_PLAIN | {"order": True}, ("Violation: out of order",), lambda plan: plan.order, 200),
     ),
     "expiry-supersedes": Search({}, ("Violation: superseded by",), lambda plan: plan.cache, 200),
@@ -76,6 +76,7 @@ _SEARCHES = {
     **{
         mutant: Search({}, (f"Violation: {problem}",), partial(_has_redis_workload, workload), 200)
         for mutant, workload, problem in (
+            ("renewal-supersedes", "one", "a write at level one has"),
             ("stale-listing", "linearizable", "no order of the Redis commands"),
             ("closed-consumer-waits", "departures", "an element went to a client that had left"),
             ("pop-unacknowledged", "jobs", "a job left that no worker received"),

@@ -9,7 +9,7 @@ from typing import Any
 from unittest import mock
 
 from kvstore.errors import KvError
-from kvstore.model.primitives import HybridClock
+from kvstore.model.primitives import HybridClock, Stamp
 from kvstore.node.hinted.barrier import HintBarrier
 from kvstore.node.hinted.drains import Drains
 from kvstore.node.hinted.handoff import Forwarder
@@ -21,7 +21,7 @@ from kvstore.node.reads.read_index import QuorumReads
 from kvstore.raft.follower import Follower
 from kvstore.raft.interfaces import ReadCallback
 from kvstore.raft.leader import Leadership
-from kvstore.state import changes
+from kvstore.state import changes, value_stamps
 from kvstore.state.applied_hints import AppliedHints, _ResultRuns
 from kvstore.state.contents import Contents
 from kvstore.state.digest import RawStamp
@@ -64,6 +64,13 @@ def expiry_supersedes_hints() -> Iterator[None]:
         changes.write_tombstone(contents, revision, key, contents.records.get(key), entry_stamp)
 
     with mock.patch.object(changes, "expire", expire):
+        yield
+
+
+@contextmanager
+def renewal_supersedes_hints() -> Iterator[None]:
+    """A new time to live counts as a write of the value, so a pending write at level ONE is lost."""
+    with mock.patch.object(value_stamps, "add", return_value=None):
         yield
 
 
@@ -150,6 +157,18 @@ def pending_stamps_ignored() -> Iterator[None]:
 
 
 @contextmanager
+def other_keys_overtake() -> Iterator[None]:
+    """A request at QUORUM does not wait for its client's writes of other keys at the same node."""
+
+    def is_awaited(self: HintBarrier, stamp: Stamp) -> bool:
+        return stamp.node != self._context.engine.name and original(self, stamp)
+
+    original = HintBarrier._is_awaited
+    with mock.patch.object(HintBarrier, "_is_awaited", is_awaited):
+        yield
+
+
+@contextmanager
 def quorum_overtakes_one() -> Iterator[None]:
     """A request at QUORUM does not wait for its client's writes at level ONE, not even at the same node."""
     with pending_stamps_ignored(), mock.patch.object(Overlay, "last_position", return_value=0):
@@ -226,12 +245,14 @@ LEVEL_MUTANTS = {
     "one-before-fsync": level_one_acknowledged_before_fsync,
     "never-superseded": never_superseded,
     "expiry-supersedes": expiry_supersedes_hints,
+    "renewal-supersedes": renewal_supersedes_hints,
     "intents-applied-twice": hints_applied_twice,
     "pruned-when-sent": hints_dropped_when_sent,
     "no-drain": no_drain,
     "all-at-read-index": survey_stops_at_read_index,
     "stamps-ignored": pending_stamps_ignored,
     "quorum-overtakes": quorum_overtakes_one,
+    "other-keys-overtake": other_keys_overtake,
     "no-overlay": no_overlay,
     "delay-is-free": message_delay_ignored,
     "clock-not-merged": clock_not_merged,

@@ -22,8 +22,8 @@ _DATABASE_BYTES_MAX: Final = 1_500
 _KEYS: Final = tuple(database_prefix(_DATABASE) + name for name in (b"a", b"b"))
 _FILLER_KEY: Final = database_prefix(_DATABASE) + b"filler"
 _UNTIL_S: Final = 6.0
-# How the old value goes -> its time to live in milliseconds.
-_TTLS_MS: Final = {"deadline": 300, "lease": 1_000, "eviction": 2_000}
+# What happens to the old value -> its time to live in milliseconds.
+_TTLS_MS: Final = {"deadline": 300, "lease": 1_000, "eviction": 2_000, "renewal": 1_000}
 _HANDOFF_S: Final = 0.01  # about as long as a write at level ONE is pending without a fault
 
 _LONG_TTL_MS: Final = 1_000 * TTL_S  # the end of a run waits for any other time to live
@@ -34,7 +34,7 @@ _SPARED_NAMES: Final = {EVICT_VOLATILE: (b"protected", b"persistent", b"lock"), 
 
 
 class CacheWorkload:
-    """Writes at level ONE replace values just when those expire or are evicted.
+    """Writes at level ONE replace values just when those expire, are renewed or are evicted.
 
     The writes and the reads that follow them are part of the history, so `kvjepsen.simulator.level_one` checks them.
     """
@@ -62,7 +62,7 @@ class CacheWorkload:
         if cause == "lease":
             stored = await self._operate(PUT, key, self._any_node(), "quorum", ttl_ms / 1000)
         else:
-            stored = await self._put_with_deadline(key, b"old", ttl_ms)
+            stored = await self._put_with_deadline(key, b"old.%d." % next(self._values), ttl_ms)
         if not stored:
             return
         name = self._any_node()
@@ -70,6 +70,12 @@ class CacheWorkload:
             await asyncio.sleep(0.1)  # every node learns of the old value
             filler = self._put_with_deadline(_FILLER_KEY, bytes(_DATABASE_BYTES_MAX), 2 * ttl_ms)
             await asyncio.gather(self._operate(PUT, key, name, "one"), filler)
+        elif cause == "renewal":
+            await asyncio.sleep(0.1)
+            renewal = commands.atomic_batch((), [steps.Expire((key,), ttl_ms, steps.ALWAYS)])
+            await asyncio.gather(
+                self._operate(PUT, key, name, "one"), try_write(self._cluster, self._any_node(), renewal)
+            )
         else:
             await asyncio.sleep(ttl_ms / 1000 - rng.uniform(0.0, rng.choice((_HANDOFF_S, 20 * _HANDOFF_S))))
             await self._operate(PUT, key, name, "one")

@@ -1,16 +1,18 @@
 """The history of one simulated run, and the check of that history against the committed log."""
 
+import math
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import Any, Final, NamedTuple
 
-from kvjepsen.simulator.level_one import LevelOneWrites
+from kvjepsen.simulator.level_one import Change, LevelOneWrites
 from kvstore import limits
 from kvstore.model import commands
 from kvstore.model.commands import KIND_CLOCK
 from kvstore.model.results import APPLIED, Receipt, Record
 from kvstore.state.machine import Machine
+from kvstore.state.records import record_of
 from kvstore.storage.entry import LogEntry
 
 # The log orders all writes, so no search is needed: it is replayed on a fresh state machine, and every response is
@@ -116,11 +118,11 @@ class RecordedOperation:
 class History:
     """The operations of a run. `floor` is the highest revision that any client has observed."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock_error_s: float = math.inf) -> None:
         self.operations: list[RecordedOperation] = []
         self.floor = 0
         self.floor_all = 0
-        self.level_one = LevelOneWrites()
+        self.level_one = LevelOneWrites(clock_error_s)
         self._all_began_s = float("-inf")
         self._floors: list[tuple[float, int]] = [(float("-inf"), 0)]
         self._last_read_revision: dict[tuple[str, int], int] = {}
@@ -152,7 +154,7 @@ class History:
         """
         self.check_acknowledged(committed)
         common = self._replay(committed[: start - 2], [])[0]
-        attempts, self.level_one = self.level_one.attempts, LevelOneWrites()
+        attempts, self.level_one = self.level_one.attempts, LevelOneWrites(self.level_one.clock_error_s)
         self.level_one.attempts = attempts  # they may still be pending, and visible to reads
         self._archived += self.operations
         for operation in self.operations:
@@ -267,9 +269,9 @@ class History:
                 machine.skip(index, term)
                 continue
             decoded = commands.decode(command[1:])
-            before = machine.revision
+            before, feature_level = machine.revision, machine.feature_level
             results = machine.apply(index, term, decoded)
-            self.level_one.record_entry(decoded, results, index, machine)
+            self.level_one.record_entry(index, decoded, results, _changes_after(machine, before), feature_level)
             for op, result in zip((*decoded.ops, *decoded.hints), results, strict=True):
                 if result.status != APPLIED or not before < result.revision <= machine.revision:
                     continue
@@ -299,7 +301,7 @@ class History:
             record = operation.shown[key]
             expected: Any = machine.get(key)
             if operation.level == "one":
-                why = self.level_one.check_read(operation, key, record, expected, machine)
+                why = self.level_one.check_read(operation, key, record, expected)
             else:
                 why = None if record == expected else "the log says something else"
             if why is not None:
@@ -317,6 +319,13 @@ class History:
             if operation.outcome == "ok" and operation.kind in ("put", "delete"):
                 counts["acknowledged"] += 1
         return dict(counts)
+
+
+def _changes_after(machine: Machine, revision: int) -> list[Change]:
+    return [
+        Change(changed, key, record_of(before) if before else None, record_of(after) if after else None)
+        for changed, key, after, before, _ in machine.changes(revision, limits.REVISION_MAX)
+    ]
 
 
 def _keys_shown(reads: list[RecordedOperation]) -> list[tuple[RecordedOperation, bytes]]:

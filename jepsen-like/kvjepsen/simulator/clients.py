@@ -173,7 +173,9 @@ class Clients:
         send = self._request(operation, recorded, condition, idempotency_token)
 
         def request(node: SimNode) -> Any:
-            recorded.node_revision = min(recorded.node_revision, node.machine.revision)
+            # The revisions of a node that holds lost entries say nothing about the present log.
+            applied = 0 if name in self._history.astray else node.machine.revision
+            recorded.node_revision = min(recorded.node_revision, applied)
             if recorded.outcome != "ok":  # keep the incarnation that first acknowledged it
                 recorded.incarnation = incarnation
             return send(node)

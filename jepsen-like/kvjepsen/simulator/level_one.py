@@ -1,13 +1,15 @@
-"""Rules for writes at level ONE. (A hint is such a write while it is pending at the node that accepted it.)
+"""Checks the contract of level ONE: an acknowledged write takes effect, unless a later request sets, changes or deletes
+that key's value.
+
+It sees the clients' history, the changes that a watch would report, and the result of each write in the log. It shares
+no code with the rules that it judges. Clients never write one value twice, so a change that keeps the value is no
+write.
 
 1. An acknowledged write is in the log exactly once, with its result, unless the accepting node lost its disk. The write
-   may have a new receipt if that node's data directory was restored from a copy. The node issues new receipts when it
-   learns that the epoch in its old receipts is outdated.
-2. An acknowledged write W is either applied, or superseded by another write X. X may supersede W only if the accepting
-   node had not yet applied X when it acknowledged W. Several nodes may accept W under one idempotency key, and the
-   first copy in the log then decides the outcome. In that case, the rule is checked for the node that had applied the
-   fewest entries. From feature level 9 on, an expiry, an eviction or the end of a lease is no such write X: only the
-   write whose value it has removed is.
+   may have a new receipt if that node's data directory was restored from a copy.
+2. It is superseded only by a write of its key that may be later. That excludes what the accepting node had applied, and
+   what was acknowledged before it by more than the error of the clocks. If several nodes accept it under one
+   idempotency key, the one that had applied the least counts.
 3. A read at level ONE returns a pending write that the same process accepted, unless that write will be superseded.
    Once a write at level ALL is acknowledged, older writes are no longer pending on the nodes that were voters. (Older
    means acknowledged before the write at ALL began.) The read may find the key absent if a later delete was sent to the
@@ -15,53 +17,74 @@
    does not count if the node had already applied a write with the same idempotency key.
 4. A read at level ALL reflects every write at level ONE that was acknowledged before the read began.
 5. At the end, every receipt agrees with the log.
-6. The stamp of a key's record never decreases, except across a deletion or a step of log time.
+6. It undoes no write that began after it by more than the error of the clocks. The stamp of a key's value never
+   decreases, except across a deletion or a step of log time.
 """
 
-from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from kvstore.model.commands import KIND_CLOCK, Command, Delete, HintedDelete, HintedPut, Put
-from kvstore.model.features import EXPIRY_KEEPS_STAMP
-from kvstore.model.primitives import Stamp
+from kvstore.model.commands import KIND_CLOCK, Command, Delete, HintedDelete, HintedPut
 from kvstore.model.results import APPLIED, DUPLICATE, GAP, SUPERSEDED, WRONG_EPOCH, OpResult, Receipt, Record
-from kvstore.state.machine import Machine
 
 if TYPE_CHECKING:
     from kvjepsen.simulator.checks import RecordedOperation
 
+# The feature levels from which these changes no longer count as writes (docs/operations/upgrades.md).
+EXPIRY_IS_NO_WRITE: Final = 9
+RENEWAL_IS_NO_WRITE: Final = 11
 
-class _LogOutcome:
+
+class Change(NamedTuple):
+    """A change of a key, as a watch reports it. A record is None if the key is absent."""
+
+    revision: int
+    key: bytes
+    before: Record | None
+    after: Record | None
+
+
+class _Write(NamedTuple):
+    """A write of a key's value, or a deletion, in the log entry `log_index`."""
+
+    revision: int
+    log_index: int
+    record: Record | None
+
+
+class _LogOutcome(NamedTuple):
     """The outcome of one write at level ONE, according to the log.
 
-    If a newer write superseded it, `winner` is the revision of that write, and otherwise 0. `decided` is the log index
-    of the first write with the same idempotency key; any later copy has no effect.
+    `decided` is the log index of the first write with the same idempotency key; any later copy has no effect.
     """
 
-    __slots__ = ("decided", "index", "key", "result", "stamp", "value", "winner")
-
-    def __init__(
-        self, key: bytes, value: bytes | None, stamp: Stamp, result: OpResult, index: int, winner: int, decided: int
-    ) -> None:
-        self.key, self.value, self.stamp = key, value, stamp
-        self.result, self.index, self.winner, self.decided = result, index, winner, decided
+    key: bytes
+    value: bytes | None
+    result: OpResult
+    log_index: int
+    decided: int
 
 
 class LevelOneWrites:
-    """The acknowledged writes at level ONE, in order of acknowledgement. `attempts` holds all that were sent."""
+    """The acknowledged writes at level ONE, in order of acknowledgement. `attempts` holds all that were sent.
 
-    def __init__(self) -> None:
+    `clock_error_s` is the most by which any two clocks differ.
+    """
+
+    def __init__(self, clock_error_s: float = math.inf) -> None:
+        self.clock_error_s = clock_error_s
         self._acknowledged: list[RecordedOperation] = []
         self._by_receipt: dict[str, RecordedOperation] = {}
         self._outcomes: dict[str, _LogOutcome] = {}
         self._reported: list[tuple[RecordedOperation, Receipt]] = []
         self._violation: str | None = None
-        self._reads_missing_write: list[tuple[RecordedOperation, RecordedOperation, Stamp]] = []
-        self._stamps: dict[bytes, Stamp] = {}
-        self._stepped_at = 0  # the revision of the last step of log time
+        self._reads_missing_write: list[tuple[RecordedOperation, RecordedOperation]] = []
+        self._reads_showing_write: list[tuple[RecordedOperation, RecordedOperation]] = []
+        self._writes: defaultdict[bytes, list[_Write]] = defaultdict(list)
+        self._stepped_at = 0  # the log index of the last step of log time
         self._decided: dict[bytes, int] = {}
-        self._deletes: set[int] = set()  # the revisions of the tombstones that have a stamp of their own
-        self._feature_level, self._last_revision = 1, 0  # after the previous entry
         self.attempts: list[RecordedOperation] = []
 
     def __len__(self) -> int:
@@ -80,10 +103,25 @@ class LevelOneWrites:
         """Record the final state of a write's receipt."""
         self._reported.append((operation, receipt))
 
-    def record_entry(self, command: Command, results: list[OpResult], index: int, machine: Machine) -> None:
-        """Record a log entry and the results of applying it."""
-        self._check_stamps(command, machine)
-        self._record_deletes(command, results, machine)
+    def record_entry(
+        self, index: int, command: Command, results: list[OpResult], changes: Iterable[Change], feature_level: int
+    ) -> None:
+        """Record a log entry with its results and changes. `feature_level` is the level before it."""
+        if command.kind == KIND_CLOCK:
+            self._stepped_at = index
+        deletions = {
+            result.revision
+            for op, result in zip((*command.ops, *command.hints), results, strict=True)
+            if isinstance(op, Delete | HintedDelete) and result.status == APPLIED
+        }
+        for change in changes:
+            if change.revision in deletions or _counts_as_write(change, feature_level):
+                if change.after is not None and self._has_higher_stamp(change.key, change.after):
+                    self._violation = f"{change.key!r} went back to the stamp {change.after.stamp}"
+                self._writes[change.key].append(_Write(change.revision, index, change.after))
+        self._record_outcomes(index, command, results)
+
+    def _record_outcomes(self, index: int, command: Command, results: list[OpResult]) -> None:
         origin = command.origin
         if origin is None:
             return
@@ -93,51 +131,27 @@ class LevelOneWrites:
             receipt = f"{origin.node}.{origin.epoch:x}.{origin.first_sequence + position}"
             if receipt in self._outcomes:
                 self._violation = f"the hint {receipt} was applied twice"
-            winner = self._last_write(op.key, machine) if result.status == SUPERSEDED else 0
-            stamp = Stamp(op.ms, op.counter, origin.node, origin.first_sequence + position)
             decided = index if op.idempotency_key is None else self._decided.setdefault(op.idempotency_key, index)
             value = op.value if isinstance(op, HintedPut) else None
-            self._outcomes[receipt] = _LogOutcome(op.key, value, stamp, result, index, winner, decided)
+            self._outcomes[receipt] = _LogOutcome(op.key, value, result, index, decided)
 
-    def _record_deletes(self, command: Command, results: list[OpResult], machine: Machine) -> None:
-        self._deletes.update(
-            result.revision
-            for op, result in zip((*command.ops, *command.hints), results, strict=True)
-            if isinstance(op, Delete | HintedDelete) and result.status == APPLIED
-        )
-        if self._feature_level < EXPIRY_KEEPS_STAMP:
-            self._deletes.update(range(self._last_revision + 1, machine.revision + 1))
-        self._feature_level, self._last_revision = machine.feature_level, machine.revision
+    def _has_higher_stamp(self, key: bytes, record: Record) -> bool:
+        """Whether the last value of `key` so far has a higher stamp than `record`, with no step of log time since."""
+        if not self._writes[key]:
+            return False
+        last = self._writes[key][-1]
+        return last.record is not None and last.log_index > self._stepped_at and last.record.stamp > record.stamp
 
-    def _last_write(self, key: bytes, machine: Machine) -> int:
-        """The revision of the last write of `key` that can supersede a hint."""
-        revision = machine.inspect(key)[0]
-        removed = revision and revision not in self._deletes and machine.get(key) is None
-        expired = machine.get_at(key, revision - 1) if removed else None
-        return revision if expired is None else expired.mod_revision
-
-    def _check_stamps(self, command: Command, machine: Machine) -> None:
-        if command.kind == KIND_CLOCK:
-            self._stamps.clear()
-            self._stepped_at = machine.revision
-        for op in (*command.ops, *command.hints):
-            if not isinstance(op, Put | Delete | HintedPut | HintedDelete):
-                continue
-            key, record = op.key, machine.get(op.key)
-            before = self._stamps.pop(key, None)
-            if record is not None and record.mod_revision > self._stepped_at:
-                self._stamps[key] = record.stamp
-                if before is not None and record.stamp < before:
-                    self._violation = f"{key!r} went back from stamp {before} to {record.stamp}"
+    def _last_write(self, key: bytes, log_index: int) -> int:
+        """The revision of the last write of `key` up to the entry `log_index`; 0 if there is none."""
+        return max((write.revision for write in self._writes[key] if write.log_index <= log_index), default=0)
 
     def check_read(
-        self, read: "RecordedOperation", key: bytes, record: Record | None, expected: Record | None, machine: Machine
+        self, read: "RecordedOperation", key: bytes, record: Record | None, expected: Record | None
     ) -> str | None:
-        """Check a read at level ONE that returned `record`, where the log has `expected`. Return the violation, or
-        None.
+        """Return the violation of a read at level ONE that returned `record` where the log has `expected`, or None.
 
-        They may differ only because of a pending write on the read's own node that will not be superseded. `machine` is
-        the state at the read's revision.
+        Call it once the entries up to the read's revision are recorded.
         """
         own_writes = [each for each in self._acknowledged if (each.node, each.key) == (read.node, key)]
         if record != expected:
@@ -146,7 +160,7 @@ class LevelOneWrites:
             value = None if record is None else record.value
             if not any(_value_after(write) == value for write in self._writes_sent_to(read, key)):
                 return "and no client wrote it at this node"
-            if record is not None and record.stamp < machine.stamp_of(key):
+            if record is not None and self._has_higher_stamp(key, record):
                 return "and it would be superseded"
         for write in own_writes:
             shown = (
@@ -154,10 +168,12 @@ class LevelOneWrites:
             )
             if shown and write.at_s < read.all_began_s:
                 return f"which is older than a write at level all: {write}"
+            if shown:
+                self._reads_showing_write.append((read, write))
         earlier = [write for write in own_writes if write.incarnation == read.incarnation and write.at_s < read.began_s]
         same = bool(earlier) and (None if record is None else record.value) == _value_after(earlier[-1])
         if earlier and record == expected and not same:
-            self._reads_missing_write.append((read, earlier[-1], machine.stamp_of(key)))
+            self._reads_missing_write.append((read, earlier[-1]))
         return None
 
     def _writes_sent_to(self, read: "RecordedOperation", key: bytes) -> "list[RecordedOperation]":
@@ -165,15 +181,31 @@ class LevelOneWrites:
         return [each for each in self.attempts if each.key == key and read.node in dict(each.sent)]
 
     def _missed_pending_write(self) -> str | None:
-        """Describe a read that missed a pending write which the same process had acknowledged
-        earlier; or return None.
-        """
-        for read, write, shown_stamp in self._reads_missing_write:
+        """Describe a read that missed a pending write of the same process, or return None."""
+        for read, write in self._reads_missing_write:
             outcome = self._outcomes.get(write.receipt or "")
-            if outcome is None or outcome.decided <= read.applied_index or outcome.stamp <= shown_stamp:
+            if outcome is None or outcome.decided <= read.applied_index:
+                continue
+            # A write that was losing can still win through a step of log time, or through another node's copy.
+            may_have_been_losing = (
+                outcome.result.status == SUPERSEDED
+                or self._stepped_at > read.applied_index
+                or outcome.decided < outcome.log_index
+            )
+            if may_have_been_losing and self._last_write(write.key, read.applied_index) > write.node_revision:
                 continue
             if not (read.shown[write.key] is None and self._deleted_since(read, write)):
                 return f"a read at level one without a write of its own node: {read} / {write}"
+        return None
+
+    def _shown_superseded_write(self) -> str | None:
+        """Describe a read that returned a pending write although its node had applied the winner, or return None."""
+        for read, write in self._reads_showing_write:
+            outcome = self._outcomes.get(write.receipt or "")
+            if outcome is None or outcome.result.status != SUPERSEDED or len(write.sent) > 1:
+                continue
+            if self._last_write(write.key, outcome.log_index) <= read.revision:
+                return f"a read at level one returned a superseded write: {read} / {write}"
         return None
 
     def _deleted_since(self, read: "RecordedOperation", write: "RecordedOperation") -> bool:
@@ -200,9 +232,6 @@ class LevelOneWrites:
     ) -> str | None:
         """Check all writes at level ONE against the log, and return the first violation, or None.
 
-        An acknowledged write must be in the log, visible to later reads at level ALL, and consistent with its receipt.
-        It may be superseded only by a write that the accepting node had not yet seen.
-
         `lost` tells whether a write may have been lost with a disk. `renaming` is true if a disk was restored from a
         copy, after which nodes may have issued new receipts for their writes.
         """
@@ -212,38 +241,55 @@ class LevelOneWrites:
             self._find_renamed()
 
         def may_be_lost(write: "RecordedOperation") -> bool:
-            # Deletes carry no unique value, so a renamed one cannot be matched to its original.
-            return lost(write) or (renaming and write.kind == "delete" and write.receipt not in self._outcomes)
+            return lost(write) or (renaming and self._may_be_renamed_delete(write))
 
+        by_revision = self._requests_by_revision(operations)
         for write in self._acknowledged:
-            if may_be_lost(write):
+            if write.receipt not in self._outcomes and may_be_lost(write):
                 continue
-            violations = self._check_outcome(write, written, renaming)
-            if violations is not None:
-                return f"{violations}: {write}"
+            violation = self._check_outcome(write, written) or self._check_order(write, by_revision)
+            if violation is not None:
+                return f"{violation}: {write}"
         for read in operations:
             if read.level == "all" and read.kind == "get" and read.outcome == "ok":
                 for write in self._acknowledged[: read.level_one_count]:
                     outcome = self._outcomes.get(write.receipt or "")
-                    if not may_be_lost(write) and (outcome is None or outcome.index > read.applied_index):
+                    if not may_be_lost(write) and (outcome is None or outcome.log_index > read.applied_index):
                         return f"a read at level all without an earlier write at level one: {read} / {write}"
-        return self._missed_pending_write() or self._check_receipts()
+        return self._missed_pending_write() or self._shown_superseded_write() or self._check_receipts()
 
     def _find_renamed(self) -> None:
         """Find the log entries of puts that got a new receipt after a disk was restored, by matching their values."""
-        unreported = {
-            (receipt.partition(".")[0], outcome.key, outcome.value): outcome
-            for receipt, outcome in self._outcomes.items()
-            if receipt not in self._by_receipt and outcome.value is not None
-        }
+        unreported = self._unreported_outcomes()
         for write in self._acknowledged:
             outcome = unreported.get((write.node, write.key, write.value)) if write.kind == "put" else None
             if outcome is not None:
                 self._outcomes.setdefault(write.receipt or "", outcome)
 
-    def _check_outcome(
-        self, write: "RecordedOperation", written: dict[int, tuple[bytes, bytes | None]], renaming: bool
-    ) -> str | None:
+    def _may_be_renamed_delete(self, write: "RecordedOperation") -> bool:
+        """Deletes carry no unique value, so any of that node and key with an unreported receipt may be `write`."""
+        if write.kind != "delete" or write.receipt in self._outcomes:
+            return False
+        return (write.node, write.key, None) in self._unreported_outcomes()
+
+    def _unreported_outcomes(self) -> dict[tuple[str, bytes, bytes | None], _LogOutcome]:
+        """The outcomes whose receipts no client has received, by node, key and value."""
+        return {
+            (receipt.partition(".")[0], outcome.key, outcome.value): outcome
+            for receipt, outcome in self._outcomes.items()
+            if receipt not in self._by_receipt
+        }
+
+    def _requests_by_revision(self, operations: "list[RecordedOperation]") -> "dict[int, RecordedOperation]":
+        """The acknowledged writes of any level that took effect."""
+        requests = {each.revision: each for each in operations if each.kind in ("put", "delete") and each.revision}
+        for write in self._acknowledged:
+            outcome = self._outcomes.get(write.receipt or "")
+            if outcome is not None and outcome.result.status == APPLIED:
+                requests[outcome.result.revision] = write
+        return requests
+
+    def _check_outcome(self, write: "RecordedOperation", written: dict[int, tuple[bytes, bytes | None]]) -> str | None:
         outcome = self._outcomes.get(write.receipt or "")
         if outcome is None:
             return "an acknowledged write at level one was lost"
@@ -252,10 +298,33 @@ class LevelOneWrites:
             return "a receipt names another write"
         if outcome.result.status == APPLIED and written.get(outcome.result.revision) != (write.key, value):
             return "a write at level one is not where its result says"
-        # After a disk was restored, a node may have applied revisions of the lost log.
-        if outcome.result.status == SUPERSEDED and 0 < outcome.winner <= write.node_revision and not renaming:
-            return f"superseded by revision {outcome.winner}, which its node had applied"
         return None
+
+    def _check_order(self, write: "RecordedOperation", by_revision: "dict[int, RecordedOperation]") -> str | None:
+        """Rules 2 and 6."""
+        outcome = self._outcomes[write.receipt or ""]
+        if outcome.result.status == APPLIED:
+            for revision, _, _ in self._writes[write.key]:
+                if revision < outcome.result.revision and self._precedes(write, by_revision.get(revision)):
+                    return f"it has undone the later write of revision {revision}"
+            return None
+        # Its own entry has only writes of its own node, which cannot have superseded it.
+        winner = self._last_write(write.key, outcome.decided - 1)
+        if not winner:
+            return "superseded by no write of its key"
+        if winner <= write.node_revision:
+            return f"superseded by revision {winner}, which its node had applied"
+        if self._precedes(by_revision.get(winner), write):
+            return f"superseded by revision {winner}, which was acknowledged before it began"
+        return None
+
+    def _precedes(self, first: "RecordedOperation | None", second: "RecordedOperation | None") -> bool:
+        """Whether `first` was acknowledged before `second` began, by any clock."""
+        if first is None or second is None:
+            return False
+        if first.level == "one" and len(first.sent) > 1:
+            return False  # another node may have accepted its copy at any later time
+        return first.at_s + self.clock_error_s < second.began_s
 
     def _check_receipts(self) -> str | None:
         for write, receipt in self._reported:
@@ -265,6 +334,15 @@ class LevelOneWrites:
             if state is not None and (receipt.state, receipt.revision) != (state, revision):
                 return f"the receipt says {receipt}, the log {state} at {revision}: {write}"
         return None
+
+
+def _counts_as_write(change: Change, feature_level: int) -> bool:
+    """Whether a change other than a client's delete may supersede a write at level ONE."""
+    if change.after is None:
+        return feature_level < EXPIRY_IS_NO_WRITE
+    if change.before is not None and change.before.value == change.after.value:
+        return feature_level < RENEWAL_IS_NO_WRITE
+    return True
 
 
 def _value_after(write: "RecordedOperation") -> bytes | None:

@@ -13,6 +13,7 @@ from kvjepsen.checking.verdict import Findings
 from kvjepsen.records import Operation
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.plan import SET_CLOCK, STAYS_FULL, Schedule
+from kvjepsen.simulator.requests import try_request
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, NotFound, PreconditionFailed
 from kvstore.model.commands import MUST_BE_ABSENT
 from kvstore.model.primitives import ZERO_STAMP, Level, Stamp, successor
@@ -24,6 +25,8 @@ _UNTIL_S: Final = 7.0
 _TIMEOUT_S: Final = 2.0
 _RECOVERY_S: Final = 3.0  # for how long after its end a fault may keep a node from handing off its writes
 _REQUESTS_PER_KEY: Final = 6
+_PARTS: Final = 3
+_SHARE_OF_MARKERS: Final = 0.3
 _WEIGHTS: Final = {
     ("write", "one"): 6,
     ("delete", "one"): 2,
@@ -54,18 +57,48 @@ class OrderClient:
         """Send requests for as long as faults begin. Raises Violation."""
         while self._cluster.time.now < _UNTIL_S:
             await asyncio.sleep(self._rng.uniform(0.05, 0.6))
+            key = f"{self._name}/{next(self._numbers)}"
+            if self._rng.random() < _SHARE_OF_MARKERS:
+                await self._check_order_across_keys(key)
+                continue
+            kinds = self._rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()), k=_REQUESTS_PER_KEY)
+            # At one node, the order of one key needs no stamps.
+            operations = await self._send([(key, *kind) for kind in kinds], names_pending=self._moving)
             findings = Findings()
-            self.checked += compare(await self._use_key(f"{self._name}/{next(self._numbers)}"), findings)
+            self.checked += compare(operations, findings)
             if findings:
                 raise Violation(f"out of order: {findings[0].problem}")
 
-    async def _use_key(self, key: str) -> list[Operation]:
-        """Return the operations up to the first one that failed, or that an exception to the promise covers."""
+    async def _check_order_across_keys(self, marker: str) -> None:
+        """Write several keys at ONE, and then `marker` at QUORUM, which must get the highest revision."""
+        parts = [f"{marker}/{number}" for number in range(_PARTS)]
+        requests = [*((part, "write", "one") for part in parts), (marker, "write", "quorum")]
+        operations = await self._send(requests, names_pending=True)
+        if len(operations) < len(requests):
+            return
+        start, end = marker.encode(), successor(parts[-1].encode())
+        page = await try_request(
+            self._cluster,
+            str(operations[-1].node),
+            lambda node: node.range(start, end, level=Level.QUORUM, limit=len(requests), timeout_s=_TIMEOUT_S),
+        )
+        if page is None:
+            return
+        revisions = {key.decode(): record.mod_revision for key, record in page.records}
+        self.checked += 1
+        if len(revisions) < len(requests) or revisions[marker] != max(revisions.values()):
+            raise Violation(f"out of order: {marker} has overtaken its client's writes of other keys: {revisions}")
+
+    async def _send(self, requests: list[tuple[str, str, str]], *, names_pending: bool) -> list[Operation]:
+        """Send each (key, function, level).
+
+        Returns the operations up to the first one that failed, or that an exception to the promise covers.
+        """
         cluster, rng, nodes = self._cluster, self._rng, self._schedule.nodes
         operations: list[Operation] = []
         pending: dict[str, Stamp] = {}
         home = rng.choice(nodes)
-        for f, level in rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()), k=_REQUESTS_PER_KEY):
+        for key, f, level in requests:
             name, number, began_s = rng.choice(nodes) if self._moving else home, next(self._numbers), cluster.time.now
             value = {"write": number, "cas": [None, number]}.get(f)
             op = Operation(number, None, self._name, f, key, value, node=name, level=level)
@@ -78,7 +111,7 @@ class OrderClient:
             self._highest = max(self._highest, stamp)
             if self._is_exempt(op, operations, began_s):
                 break
-            if stamp.sequence and self._moving:
+            if stamp.sequence and names_pending:
                 pending[name] = stamp
             operations.append(op)
         return operations

@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import hashlib
+import math
 import multiprocessing
 import os
 import signal
@@ -52,6 +53,7 @@ from kvstore.util.plurals import plural
 # every fault and every answer.
 
 HEAL_S_MAX: Final = 30.0
+_CLOCK_DRIFT_S_MAX: Final = 1.0  # what the manual allows
 SLOW_LINK_KEEPALIVE_EVERY_BYTES: Final = 150  # scaled down with the entry sizes and link speeds
 
 
@@ -81,13 +83,16 @@ def _tight_bounds() -> Iterator[None]:
         yield
 
 
+def _has_wrong_clocks(schedule: Schedule) -> bool:
+    return any(fault.kind in (SET_CLOCK, "clock-jump") for fault in schedule.faults)
+
+
 def _expiry_limits(schedule: Schedule) -> AbstractContextManager[Any]:
     """Lower the limits of expiry, so that a short run has long leases and subtracts downtime from deadlines.
 
     Downtime is not subtracted in runs with wrong wall clocks, where that may legitimately expire keys early.
     """
-    wrong_clocks = any(fault.kind in (SET_CLOCK, "clock-jump") for fault in schedule.faults)
-    delay_ms = limits.DOWNTIME_CREDIT_DELAY_MS if wrong_clocks else CREDIT_DELAY_MS
+    delay_ms = limits.DOWNTIME_CREDIT_DELAY_MS if _has_wrong_clocks(schedule) else CREDIT_DELAY_MS
     return mock.patch.multiple(limits, LONG_LEASE_MS=LONG_LEASE_MS, DOWNTIME_CREDIT_DELAY_MS=delay_ms)
 
 
@@ -121,7 +126,7 @@ class Run:
         self._trace = trace
         self.cluster = self.CLUSTER(schedule.nodes, seed=schedule.seed, spares=schedule.spares, trace=self._trace_line)
         self.cluster.network.trace = self._on_delivery
-        self.history = History()
+        self.history = History(math.inf if _has_wrong_clocks(schedule) else _CLOCK_DRIFT_S_MAX)
         self.faults = SimNemesis(self.cluster, schedule.nodes)
         self.history.astray = self.cluster.invariants.astray
         self.cluster.invariants.losing = self._on_log_loss

@@ -14,6 +14,7 @@ CHANCES: Final[dict[str, float]] = {
     "departures": 0.3,
     "channels": 0.3,
     "limits": 0.3,
+    "one": 0.4,
     "logins": 0.15,  # the last one: it disconnects the others' clients
 }
 

@@ -14,6 +14,7 @@ from kvjepsen.simulator.redis.environment import deterministic
 from kvjepsen.simulator.redis.groups import GroupsWorkload
 from kvjepsen.simulator.redis.hosts import RedisHosts
 from kvjepsen.simulator.redis.jobs import JobsWorkload
+from kvjepsen.simulator.redis.level_one import LevelOneWorkload
 from kvjepsen.simulator.redis.limits import LimitsWorkload
 from kvjepsen.simulator.redis.linearizable import LinearizableWorkload
 from kvjepsen.simulator.redis.logins import LoginsWorkload
@@ -32,6 +33,7 @@ WORKLOADS: Final[dict[str, type[Workload]]] = {
     "departures": DeparturesWorkload,
     "channels": ChannelsWorkload,
     "limits": LimitsWorkload,
+    "one": LevelOneWorkload,
     "logins": LoginsWorkload,
 }
 
