@@ -6,7 +6,7 @@ with an unknown outcome.
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -26,10 +26,11 @@ from kvstore.model.primitives import Level
 from kvstore.model.settings import SESSION_WINDOW_MS
 from kvstore.model.steps import Guard, Step, StepResult, unpack_results, with_ttl_at_least
 from kvstore.node.store import NodeStore
+from kvstore.node.writes.refusals import SessionFull
 from kvstore.state.sessions import NODE_USER
 from kvstore.util.tasks import Tasks
 
-_TRANSIENT_ERRORS: Final = (NoLeader, NoQuorum, Discarded)
+_TRANSIENT_ERRORS: Final = (NoLeader, NoQuorum, Discarded, SessionFull)
 
 
 class _Session:
@@ -82,15 +83,17 @@ class AtomicBatchWriter:
         session = await self._usable_session(timeout_s / 2)
         if session is None:
             op = commands.checked(commands.atomic_batch(guards, steps), auth_revision)
-            return await self._write_with_retries(op, level, until)
+            return await self._write_with_retries(lambda: op, level, until)
         session.used_s = self._loop.time()
         sequence = session.last = session.last + 1
         session.in_flight[sequence] = None
-        op = commands.checked(
-            commands.atomic_batch(guards, steps, (session.number, sequence, session.lowest_unanswered)), auth_revision
-        )
+
+        def with_current_floor() -> Op:
+            token = session.number, sequence, session.lowest_unanswered
+            return commands.checked(commands.atomic_batch(guards, steps, token), auth_revision)
+
         try:
-            return await self._write_with_retries(op, level, until)
+            return await self._write_with_retries(with_current_floor, level, until)
         except (IdempotencyExpired, IdempotencyConflict):
             if self._session is session:
                 self._session = None
@@ -98,9 +101,12 @@ class AtomicBatchWriter:
         finally:
             del session.in_flight[sequence]
 
-    async def _write_with_retries(self, op: Op, level: Level, until: float) -> tuple[StepResult, ...] | None:
+    async def _write_with_retries(
+        self, build: Callable[[], Op], level: Level, until: float
+    ) -> tuple[StepResult, ...] | None:
         unknown: KvError | None = None
         while True:
+            op = build()
             try:
                 timeout_s = max(until - self._loop.time(), limits.RETRY_REMAINING_S_MIN)
                 result = (await self._store.write(op, level=level, timeout_s=timeout_s)).result

@@ -265,7 +265,8 @@ class HintLog:
         if value is not None and self._quota is not None:
             # This is the only chance: the leader's quota does not refuse a write that is acknowledged already.
             refusal = self._quota.level_one_put_refusal(key, self._bytes)
-            if refusal is not None:
+            # The repetition of an applied write adds no data, and must not be reported as not applied.
+            if refusal is not None and not self._state.machine.has_idempotency_key(idempotency_key or b""):
                 raise refusal
         sequence = self._sequence + 1
         stamp = self._clock.next(sequence)

@@ -96,7 +96,7 @@ class LeaderWrites:
 
         There is no wait if none of the writes changed anything. The writes stay committed even if the wait fails.
         """
-        effective = [_took_effect(op, attempt.result) for op, attempt in zip(ops, attempts, strict=True)]
+        effective = [took_effect(op, attempt.result) for op, attempt in zip(ops, attempts, strict=True)]
         if not any(effective):
             return list(attempts)
         voters = len(self._engine.configuration.voters)
@@ -106,8 +106,8 @@ class LeaderWrites:
         except KvError as error:
             missed = without_traceback(error)
         outcomes: list[Attempt] = []
-        for attempt, took_effect in zip(attempts, effective, strict=True):
-            if not took_effect:
+        for attempt, is_effective in zip(attempts, effective, strict=True):
+            if not is_effective:
                 # `missed` says "committed", which the client would take to mean that its condition had held.
                 outcomes.append(attempt)
             elif missed is not None:
@@ -141,7 +141,7 @@ class LeaderWrites:
             )
 
 
-def _took_effect(op: Op, result: OpResult) -> bool:
+def took_effect(op: Op, result: OpResult) -> bool:
     """False for a refused write, a batch whose guard failed, and a failed transaction without an else branch."""
     if result.status != APPLIED:
         return False

@@ -53,6 +53,10 @@ from kvstore.model.results import (
 )
 
 
+class SessionFull(Overloaded):
+    """The session holds too many answers. The write may succeed as soon as it is sent with a higher floor."""
+
+
 def refusal(result: OpResult, level: Level, leader: str | None, *, of: Op | None = None) -> KvError | None:
     """The client's error for `result`; None if the operation succeeded or had nothing to do.
 
@@ -101,6 +105,13 @@ def _describe_exceeded_limit(result: OpResult, fallback: str) -> str:
     return f"{message} ({setting})" if setting in settings.ALL_SETTING_BOUNDS else message
 
 
+def _table_full(result: OpResult) -> Overloaded:
+    detail = _describe_exceeded_limit(result, "leases, sessions, answers or idempotency keys")
+    if result.detail.decode() == settings.SESSION_ANSWERS_MAX:
+        return SessionFull(detail)
+    return Overloaded(detail, retry_after_s=5.0)
+
+
 _ERRORS_BY_STATUS: Final[dict[int, Callable[[OpResult], KvError]]] = {
     PRECONDITION_FAILED: lambda result: PreconditionFailed(
         f"the key's mod_revision is {result.revision}" if result.revision else "the key is absent"
@@ -114,9 +125,7 @@ _ERRORS_BY_STATUS: Final[dict[int, Callable[[OpResult], KvError]]] = {
     EXPIRED: lambda _: IdempotencyExpired(
         "the session has expired, or this write was already answered and its result is no longer kept"
     ),
-    FULL: lambda result: Overloaded(
-        _describe_exceeded_limit(result, "leases, sessions, answers or idempotency keys"), retry_after_s=5.0
-    ),
+    FULL: _table_full,
     TOO_LARGE: lambda result: TooLarge(
         f"one operation would change, attach or read too much ({result.version:,}); do it in smaller parts"
     ),

@@ -50,6 +50,7 @@ from kvstore.node.peer_api import (
 from kvstore.node.store import NO_ENTRY, Entry, Pending, Result, Written
 from kvstore.node.writes.awaited_writes import without_traceback
 from kvstore.node.writes.leader_writes import LeaderWrites
+from kvstore.node.writes.repetitions import first_outcome
 from kvstore.node.writes.write_forwarding import WriteForwarding, leader_lost_error
 from kvstore.util.request_context import RequestContext
 from kvstore.util.tasks import Tasks
@@ -180,8 +181,19 @@ class Writes:
 
     def _refuse(self, pending: Pending, error: KvError) -> None:
         pending.ended = True
-        pending.ops = ()  # the request may stay in a deadline bucket for a while; release its values
-        self._complete(pending, [error] * pending.count, NO_ENTRY)
+        outcomes = self._with_first_outcomes(pending.ops, pending.level, [error] * pending.count)
+        if Written not in map(type, outcomes):
+            pending.ops = ()  # the request may stay in a deadline bucket for a while; release its values
+        self._complete_with_outcomes(pending, outcomes)
+
+    def _with_first_outcomes(
+        self, ops: Sequence[Op], level: Level, attempts: Sequence[T]
+    ) -> list[T | Written | KvError]:
+        """`attempts`, in which the refusal of each repetition is replaced by the outcome of its first attempt."""
+        return [
+            first_outcome(self._context, op, level, attempt) if isinstance(attempt, KvError) else attempt
+            for op, attempt in zip(ops, attempts, strict=True)
+        ]
 
     def _complete(self, pending: Pending, results: Sequence[Result], entry: Entry) -> None:
         """Pass `results` to `pending`.
@@ -294,9 +306,10 @@ class Writes:
         if len(written) == len(attempts) and len(copies) == 1:
             self._complete_together(group, written)
             return
+        attempts = self._with_first_outcomes(ops, group[0].level, attempts)
         first = 0
         for pending in group:
-            self._complete_deferred(pending, attempts[first : first + pending.count])
+            self._complete_with_outcomes(pending, attempts[first : first + pending.count])
             first += pending.count
 
     def _complete_together(self, group: list[Pending], written: list[Written]) -> None:
@@ -312,7 +325,7 @@ class Writes:
                 log.exception("answer_failed")
             first += count
 
-    def _complete_deferred(self, pending: Pending, attempts: Sequence[Written | KvError]) -> None:
+    def _complete_with_outcomes(self, pending: Pending, attempts: Sequence[Written | KvError]) -> None:
         results: list[Result] = []
         entry = NO_ENTRY
         for attempt in attempts:
@@ -400,9 +413,15 @@ class Writes:
             raise self._overloaded_error(waiting)
         try:
             deadline = self._context.deadline_in(request.timeout_ms / 1000)
-            return await self._leader_writes.propose(request.ops, request.level, deadline)
+            attempts = await self._leader_writes.propose(request.ops, request.level, deadline)
+        except KvError as error:
+            attempts = [without_traceback(error)] * len(request.ops)
         finally:
             self._release(waiting)
+        if {*map(type, attempts)} == {Written}:
+            return attempts
+        # The follower looks too, but it may not have applied the first attempt yet.
+        return self._with_first_outcomes(request.ops, request.level, attempts)
 
 
 def _final_error(error: KvError, lost_leader: str | None) -> KvError:

@@ -1,0 +1,30 @@
+"""The response to a named write that is refused before the log, although an earlier attempt has been applied.
+
+"Not applied" would be true of this attempt only, and its client might send the write again under a new name.
+"""
+
+from kvstore import write_failures
+from kvstore.errors import BadRequest, KvError
+from kvstore.model.commands import Op
+from kvstore.model.membership import majority
+from kvstore.model.primitives import Level
+from kvstore.node.base.context import NodeContext
+from kvstore.node.store import Written
+from kvstore.node.writes.leader_writes import took_effect
+
+
+def first_outcome(context: NodeContext, op: Op, level: Level, error: KvError) -> Written | KvError:
+    """The outcome of an earlier attempt of `op` if this node has applied one; otherwise `error`."""
+    if error.outcome != "not_applied" or isinstance(error, BadRequest):  # an invalid operation may have no digest
+        return error
+    if context.fence.reason is not None:
+        return error  # this node's state may be wrong
+    result = context.state.machine.kept_result(op)
+    if result is None:
+        return error
+    voters = len(context.engine.configuration.voters)
+    if level is Level.ALL and took_effect(op, result):
+        return write_failures.error(
+            write_failures.LEVEL_NOT_MET, required=voters, acked=majority(voters), missing=error.missing
+        )
+    return Written(result, majority(voters), majority(voters))
