@@ -13,6 +13,11 @@
 #     $(for n in 0 1 2; do echo --from-file=certs/node-kvstore-$n.pem --from-file=certs/node-kvstore-$n-key.pem; done)
 #   kubectl apply -f cluster/deploy/kubernetes/statefulset.yml
 #
+# Once all pods are ready, make each later pod with an empty volume join this cluster. Otherwise, if the first three lost
+# their volumes, they would found a second, empty one. With auth, a joining pod needs a user of its name, as shown below.
+#
+#   kubectl set env statefulset/kvstore KV_JOIN=https://kvstore:8480
+#
 # A change of the template, such as a new image or variable, restarts no pod. After each one, run:
 #
 #   sh cluster/deploy/kubernetes/restart.sh
@@ -40,12 +45,10 @@
 # that Secret as the other one, with defaultMode 0440, at /keys, and set KV_ENCRYPTION_KEY_FILE to /keys/keys.
 #
 # Raising `replicas` alone does not add a member. To add kvstore-3, make its certificate as above, and add that to the
-# Secret. The new pod logs in with it to join, so it needs a user of its name. Leave KV_PEERS as it is, and run:
+# Secret. The new pod logs in with it to join, so it needs a user of its name. Set KV_JOIN, leave KV_PEERS, and run:
 #
 #   kv user add kvstore-3 --no-password
 #   kv member add kvstore-3 kvstore-3.kvstore-peers:8481
-#   kubectl set env statefulset/kvstore KV_JOIN=https://kvstore:8480
-#   sh cluster/deploy/kubernetes/restart.sh
 #   kubectl scale statefulset/kvstore --replicas=4
 #
 # tests/e2e/operations/test_named_nodes.py runs nodes with these certificates, variables, probes and `kv` commands.

@@ -5,6 +5,7 @@ import functools
 import io
 import json
 import re
+import shlex
 import shutil
 import stat
 import subprocess
@@ -297,6 +298,18 @@ def test_a_damaged_history_is_named(kv: Kv) -> None:
         Path("kv-production/history.json").write_bytes(content)
         kv("cluster", "renew", code=2)
         assert b"history.json cannot be read" in kv.output[-1]
+
+
+def test_service_does_not_start_on_an_emptied_disk(kv: Kv) -> None:
+    install(kv)
+    (drop_in,) = Path("host").rglob("*.service.d/*.conf")
+    line = next(line for line in drop_in.read_text().splitlines() if line.startswith("ExecStartPre="))
+    check = shlex.split(line.partition("=")[2].replace("$$", "$"))
+    subprocess.run(check, check=True)
+    shutil.rmtree("host/var/lib/kvstore")
+    refused = subprocess.run(check, check=False, capture_output=True, text=True)
+    assert refused.returncode == 1
+    assert "kv cluster replace kv1" in refused.stdout
 
 
 def test_a_host_takes_another_member_only_after_uninstalling(kv: Kv) -> None:

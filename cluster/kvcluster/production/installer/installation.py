@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvcluster import limits
-from kvcluster.production.installer.guards import WRITTEN_PATH_SETTINGS, check_free_space
+from kvcluster.production.installer.guards import WRITTEN_PATH_SETTINGS, check_free_space, lost_data_message
 from kvcluster.production.installer.manifest import (
     BACKUP_FILE,
     CA_FILE,
@@ -56,6 +56,9 @@ _CHECK_INTERPRETER: Final = (
     'read -r line < "$0"; test -x "${line#??}" && exit; '
     'echo "The Python of this node is gone. To install the node for the present one, run: kv cluster apply"; exit 1'
 )
+# Founders that all start empty would found a second cluster. `$0` is the installer's mark in the data directory, `$1`
+# the node's identity file, and `$2` the refusal.
+_CHECK_DATA: Final = 'test -e "$0" || test -e "$1" || { echo "$2"; exit 1; }'
 _NEW_DATA: Final = {
     "first": "start a new, empty cluster",
     "join": "join the cluster as a new member",
@@ -350,8 +353,14 @@ class Installation:
         command = " ".join(map(_quote_for_unit, self._command))
         writable = " ".join(_quote_for_unit(f"-{folder}") for folder in self._writable_folders())
         lines = ["[Service]", "EnvironmentFile=", "ExecStart=", f"ExecStart={command}", f"ReadWritePaths={writable}"]
+        node = self._node
+        scripts = [
+            [_CHECK_DATA, str(node.data_id_file), str(node.data / "identity.json"), lost_data_message(node.name)]
+        ]
         if self._release:
-            check = ["/bin/sh", "-c", _CHECK_INTERPRETER, str(self._node.releases.kv)]
+            scripts.append([_CHECK_INTERPRETER, str(node.releases.kv)])
+        for script in scripts:
+            check = ["/bin/sh", "-c", *script]
             lines.append(f"ExecStartPre={' '.join(map(_quote_for_unit, check)).replace('$', '$$')}")
         return "\n".join(lines) + "\n"
 
