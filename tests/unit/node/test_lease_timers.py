@@ -31,8 +31,8 @@ class ManualLoop:
         self.timers[handle] = self.now + seconds, call
         return handle
 
-    def create_task(self, work: Any) -> Any:
-        return asyncio.get_running_loop().create_task(work)
+    def create_task(self, work: Any, name: str) -> Any:
+        return asyncio.get_running_loop().create_task(work, name=name)
 
     def run_until(self, end: float) -> None:
         while (first := min(self.timers, key=lambda each: self.timers[each][0], default=None)) is not None:
