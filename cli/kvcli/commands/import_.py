@@ -14,7 +14,7 @@ import click
 from kvcli import limits, output
 from kvcli.exit_codes import Exit
 from kvcli.help.pages import Choice, command
-from kvcli.options import global_options, key_bytes, run_with_client
+from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.parsing.seconds import Seconds
 from kvstore import limits as store_limits
 from kvstore.errors import LocalError
@@ -251,7 +251,14 @@ async def _import(
     from kvcli.transfer.importer import Importer
 
     with Progress("imported", total) as progress:
-        importer = Importer(client, level=level, in_flight=in_flight, give_up_s=give_up_s, progress=progress)
+        importer = Importer(
+            client,
+            level=level,
+            in_flight=in_flight,
+            give_up_s=give_up_s,
+            progress=progress,
+            timeout_s=settings().timeout_s,
+        )
         try:
             return await importer.run(items)
         except asyncio.CancelledError:  # Ctrl-C

@@ -1,9 +1,8 @@
 """Write many keys in concurrent batches, surviving the loss of a leader.
 
-A string is an unconditional put of fixed bytes, so it is safe to repeat after an unknown outcome as long as no other
-client writes these keys. This is the only place where a write is repeated blindly. Other types, and keys with a
-deadline, are restored under an idempotency key, because their later parts append. Duplicate keys and the parts of a key
-are applied in order: each key has at most one write in flight.
+A write whose outcome is unknown is repeated only under its first name. Otherwise a stalled node could apply the
+abandoned copy after the import has ended. The client does that for strings, and `_Restore` for the other types and for
+keys with a deadline. Duplicate keys and the parts of a key are applied in order: each has at most one write in flight.
 
 A batch is sent when it is full or nothing else is in flight, so slow input is written as it arrives.
 """
@@ -25,12 +24,13 @@ from kvcli.transfer.data_files import Item, Problem
 from kvcli.transfer.records import now_ms
 from kvstore import limits as store_limits
 from kvstore.client import AsyncClient, KeyInfo, KeyPart, LevelName, Put
-from kvstore.errors import BadRequest, KvError, LocalError, StorageFull, WrongType
+from kvstore.errors import BadRequest, ConnectionLost, DeadlineExceeded, KvError, LocalError, StorageFull, WrongType
 from kvstore.util.tasks import Tasks
 
 _BACKOFF_S_MIN: Final = 0.025
 _BACKOFF_S_MAX: Final = 1.0
 _PATIENT_TRIES: Final = 8
+_PATIENT_S: Final = 5.0
 _LAST_S: Final = 2.0
 
 _Attempt = Callable[[list[Item]], Awaitable[Sequence[object]]]
@@ -119,12 +119,20 @@ class Summary:
 
 class Importer:
     """One import, with `in_flight` concurrent requests. It ends when a key still fails `give_up_s` after its first
-    failure.
+    attempt. `timeout_s` is the least time that an attempt gets.
     """
 
     def __init__(
-        self, client: AsyncClient, *, level: LevelName, in_flight: int, give_up_s: float, progress: Progress
+        self,
+        client: AsyncClient,
+        *,
+        level: LevelName,
+        in_flight: int,
+        give_up_s: float,
+        progress: Progress,
+        timeout_s: float = 5.0,
     ) -> None:
+        self._put_timeout_s = max(give_up_s, timeout_s)
         self._client = client
         self._level = level
         self._in_flight = in_flight
@@ -249,7 +257,7 @@ class Importer:
         typed = [item for item in batch if item.part is not None]
 
         async def put(items: list[Item]) -> Sequence[object]:
-            results = await self._client.batch([Put(item.key, item.value, self._level) for item in items])
+            results = await self._put(items)
             typed.extend(item for item, result in zip(items, results, strict=True) if isinstance(result, WrongType))
             return results
 
@@ -259,10 +267,24 @@ class Importer:
         finally:
             self._keys.difference_update([item.key for item in batch])
 
+    async def _put(self, items: list[Item]) -> Sequence[object]:
+        """Put strings. An outcome that stays unknown ends the import, because another call would use new names."""
+        stall = DeadlineExceeded("the cluster does not acknowledge writes")
+        report = asyncio.get_running_loop().call_later(_PATIENT_S, self._report_stall, stall, _PATIENT_TRIES)
+        try:
+            puts = [Put(item.key, item.value, self._level) for item in items]
+            results = await self._client.batch(puts, timeout_s=self._put_timeout_s)
+        finally:
+            report.cancel()
+        for result in results:
+            if isinstance(result, ConnectionLost) or (isinstance(result, KvError) and result.outcome == "unknown"):
+                self.summary.fatal = result
+        return results
+
     async def _retry(self, batch: list[Item], attempt: _Attempt) -> None:
         """Retry until each item is written or permanently refused."""
         left, tries, sent = batch, 0, False
-        failing: dict[bytes, float] = {}  # time of the first failure
+        give_up_at = time.monotonic() + self._give_up_s
         unknown: set[bytes] = set()
         try:
             while left and not self._is_finished:
@@ -270,7 +292,7 @@ class Importer:
                 results = await attempt(left)
                 sent = False
                 tries += 1
-                left = self._not_written(left, results, failing, unknown, tries)
+                left = self._not_written(left, results, give_up_at, unknown, tries)
                 if left and not self._is_finished:
                     self.summary.retries += len(left)
                     ceiling = min(_BACKOFF_S_MAX, _BACKOFF_S_MIN * 2.0 ** min(tries, 10))
@@ -282,7 +304,7 @@ class Importer:
         self,
         batch: list[Item],
         results: Sequence[object],
-        failing: dict[bytes, float],
+        give_up_at: float,
         unknown: set[bytes],
         tries: int,
     ) -> list[Item]:
@@ -303,7 +325,7 @@ class Importer:
                 again.append(item)
                 if result.exit_code == Exit.UNKNOWN:
                     unknown.add(item.key)
-                if result.exit_code == Exit.NOT_ALLOWED or now - failing.setdefault(item.key, now) >= self._give_up_s:
+                if result.exit_code == Exit.NOT_ALLOWED or now >= give_up_at:
                     self.summary.fatal = result
                 else:
                     self._report_stall(result, tries)

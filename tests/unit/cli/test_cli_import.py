@@ -46,7 +46,7 @@ class FakeClient:
         self.peak_requests = self.peak_writes = self._requests = 0
         self.overlapped = False
 
-    async def batch(self, ops: Sequence[Put]) -> list[WriteResult | Exception]:
+    async def batch(self, ops: Sequence[Put], timeout_s: float) -> list[WriteResult | Exception]:
         keys = [bytes(op.key) for op in ops]  # type: ignore[arg-type]
         self.overlapped |= len(set(keys)) < len(keys) or not self.running.isdisjoint(keys)
         self.running.update(keys)
@@ -123,8 +123,6 @@ async def test_slow_input_is_written_as_it_arrives() -> None:
 @pytest.mark.parametrize(
     "error",
     [
-        ConnectionLost("reset"),
-        DeadlineExceeded("late"),
         DeadlineExceeded("level not met", outcome="committed"),
         CannotConnect("refused"),
         NoQuorum("lost"),
@@ -137,9 +135,16 @@ async def test_failed_write_is_retried_until_it_is_acknowledged(error: Exception
     assert (summary.keys, summary.retries, summary.exit_code) == (10, 3, Exit.OK)
 
 
+@pytest.mark.parametrize("error", [ConnectionLost("reset"), DeadlineExceeded("no response")])
+async def test_write_with_an_unknown_outcome_is_not_repeated_under_a_new_name(error: Exception) -> None:
+    client = FakeClient(lambda key, number: error if key == b"k3" and number == 1 else None)
+    summary, _ = await run(client, *items(10))
+    assert (client.attempts[b"k3"], summary.unknown, summary.exit_code) == (1, 1, Exit.UNKNOWN)
+
+
 async def test_duplicate_key_keeps_its_last_value() -> None:
     lines = [Item(b"same", f"{number}".encode(), "f") for number in range(20)]
-    client = FakeClient(lambda key, number: ConnectionLost("reset") if number % 3 == 0 else None)
+    client = FakeClient(lambda key, number: NoQuorum("lost") if number % 3 == 0 else None)
     summary, _ = await run(client, *lines)
     assert client.stored == {b"same": b"19"}
     assert not client.overlapped
