@@ -62,6 +62,8 @@ def test_model_has_no_violation_in_any_state(tmp_path, model, bounds):
     [
         ("level_one", "STAMP_OF_ENTRY", "not_lost"),
         ("level_one", "STORED_STAMP", "not_lost"),
+        ("level_one", "STAMP_OF_RECORD", "not_lost"),
+        ("level_one", "FLOOR", "not_lost"),
         ("level_one", "NO_TOMBSTONE", "not_undone"),
         ("expiry_clock", "LOG_OVER_ESTIMATE", "loss_recorded"),
         ("expiry_clock", "ENTRY_OVER_READING", "not_set_back"),

@@ -85,6 +85,7 @@ class Model:
         self.last_stamp = ZERO_STAMP
         self.floor = ZERO_STAMP
         self.records: dict[bytes, Record] = {}
+        self.value_stamps: dict[bytes, tuple[Stamp, int]] = {}
         self.tombstones: dict[bytes, tuple[Stamp, int]] = {}
         self.sessions: list[dict[str, Any]] = []
         self.next_session = 1
@@ -179,7 +180,11 @@ class Model:
             if not holds:
                 return OpResult(PRECONDITION_FAILED, old.mod_revision if old else 0, old.version if old else 0)
         if kind == commands.OP_PUT:
-            return self._write(key, value, stamp)
+            kept = old and self.value_stamps.get(key, (old.stamp, old.mod_revision))
+            result = self._write(key, value, stamp)
+            if old and (condition, value) == (old.mod_revision, old.value):
+                self.value_stamps[key] = kept
+            return result
         if old is None:
             return OpResult(NOT_FOUND, self.revision, 0)
         return self._delete(key, stamp)
@@ -250,11 +255,13 @@ class Model:
         created, version = (old.create_revision, old.version + 1) if old else (self.revision, 1)
         self.records[key] = Record(value, created, self.revision, version, 0, stamp)
         self.tombstones.pop(key, None)
+        self.value_stamps.pop(key, None)
         return OpResult(APPLIED, self.revision, version)
 
     def _delete(self, key: bytes, stamp: Stamp) -> OpResult:
         self.revision += 1
         self.records.pop(key, None)
+        self.value_stamps.pop(key, None)
         self.tombstones[key] = (stamp, self.revision)
         if len(self.tombstones) > SMALL_LIMITS["tombstones_max"]:
             oldest = min(self.tombstones, key=lambda each: self.tombstones[each][1])
@@ -264,9 +271,11 @@ class Model:
     # To look at
 
     def stamp_of(self, key: bytes) -> Stamp:
+        if key in self.value_stamps:
+            return self.value_stamps[key][0]
         if key in self.records:
             return self.records[key].stamp
-        return self.tombstones[key][0] if key in self.tombstones else self.floor
+        return self.tombstones[key][0] if key in self.tombstones else ZERO_STAMP
 
     def stored_result_count(self) -> int:
         return sum(len(each["answers"]) for each in self.sessions)
@@ -285,6 +294,8 @@ class Model:
             total += record_packer(raw_stamp(stamp))(key, value, created, modified, version, lease)[1]
         for key, (stamp, revision) in self.tombstones.items():
             total += tombstone_hasher(raw_stamp(stamp))(key, revision)
+        for key, (stamp, revision) in self.value_stamps.items():
+            total += record_packer(raw_stamp(stamp))(key, b"", revision, revision, 1, 0)[1]
         return total % 2**64
 
 

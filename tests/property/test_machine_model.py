@@ -38,6 +38,7 @@ class Model:
 
     def __init__(self) -> None:
         self.records: dict[bytes, Record] = {}
+        self.value_stamps: dict[bytes, tuple[Stamp, int]] = {}
         self.tombstones: dict[bytes, tuple[Stamp, int]] = {}
         self.floor = ZERO_STAMP
         self.revision = 0
@@ -60,6 +61,10 @@ class Model:
         )
         if not holds:
             return OpResult(PRECONDITION_FAILED, old.mod_revision if old else 0, old.version if old else 0)
+        if isinstance(op, Put) and old and (condition, op.value) == (old.mod_revision, old.value):
+            self.value_stamps.setdefault(key, (old.stamp, old.mod_revision))
+        else:
+            self.value_stamps.pop(key, None)
         if isinstance(op, Put):
             self.revision += 1
             created, version = (old.create_revision, old.version + 1) if old else (self.revision, 1)
@@ -83,6 +88,8 @@ class Model:
             total += record_packer(raw_stamp(stamp))(key, value, created, modified, version, lease)[1]
         for key, (stamp, revision) in self.tombstones.items():
             total += tombstone_hasher(raw_stamp(stamp))(key, revision)
+        for key, (stamp, revision) in self.value_stamps.items():
+            total += record_packer(raw_stamp(stamp))(key, b"", revision, revision, 1, 0)[1]
         return total % 2**64
 
     def records_in_range(self, start: bytes, end: bytes | None) -> list[tuple[bytes, Record]]:

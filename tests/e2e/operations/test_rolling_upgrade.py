@@ -23,7 +23,14 @@ from kvcluster.supervisor import Cluster
 from kvcluster.topology import Topology
 from kvjepsen.run.ledger import Ledger, RecordingClient, audit
 from kvstore.client import AsyncClient, Client, txn
-from kvstore.errors import ConnectionLost, IdempotencyConflict, KvError, MembershipRefused, UpgradeIncomplete
+from kvstore.errors import (
+    ConnectionLost,
+    IdempotencyConflict,
+    KvError,
+    LocalError,
+    MembershipRefused,
+    UpgradeIncomplete,
+)
 from kvstore.limits import SEGMENT_BYTES, VALUE_BYTES_MAX
 from kvstore.model.features import DEADLINES, LEVEL
 from tests.support.commands import ROOT
@@ -572,5 +579,54 @@ def test_releases_with_and_without_an_end_marker_take_turns_on_a_directory(tmp_p
                 version.stop("n1")
             else:
                 version.kill("n1")
+    finally:
+        new.down()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("wheels", [RELEASE_0_14], indirect=True)
+def test_pending_writes_at_level_one_survive_an_upgrade(tmp_path, wheels):
+    """Each node is upgraded while it holds pending writes. The first hands them off to an old leader."""
+    topology = Topology.create(tmp_path / "cluster", 3)
+    topology.directory.mkdir()
+    topology.save()
+    old, new = (Cluster(topology, env={"PYTHONPATH": path}) for path in wheels)
+    versions = dict.fromkeys(topology.names, old)
+    expected = {}
+
+    def write_at_one(endpoint, prefix):
+        with Client([endpoint], timeout_s=60) as local:
+            for number in range(50):
+                local.put(f"one/{prefix}/{number}", "v", level="one")
+                expected[f"one/{prefix}/{number}".encode()] = 1
+            local.delete(f"one/{prefix}/0", level="one")
+            del expected[f"one/{prefix}/0".encode()]
+
+    def succeeds(level):
+        with contextlib.suppress(KvError, LocalError), Client(topology.endpoints, timeout_s=60) as client:
+            return client.put("barrier", "v", level=level)
+
+    try:
+        old.up()
+        wait_for(partial(succeeds, "all"))
+        for name, endpoint in zip(topology.names, topology.endpoints, strict=True):
+            others = [other for other in topology.names if other != name]
+            for other in others:
+                old.kill(other)
+            write_at_one(endpoint, f"pending/{name}")
+            old.kill(name)
+            for other in others:
+                versions[other].start(other)
+            wait_for(partial(succeeds, "quorum"))
+            versions[name] = new
+            new.start(name)
+            wait_for(partial(succeeds, "all"))
+            for number, each in enumerate(topology.endpoints):
+                write_at_one(each, f"mixed/{name}/{number}")
+            wait_for(partial(succeeds, "all"))
+        with Client(topology.endpoints, timeout_s=60) as client:
+            wait_for(lambda: client.settings()["feature_level"] == LEVEL)
+            assert {key: record.version for key, record in client.range(prefix="one/", limit=1_000).records} == expected
+            assert client.cluster().alarms == []
     finally:
         new.down()

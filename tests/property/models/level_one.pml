@@ -1,26 +1,29 @@
 /*
- * Writes at level ONE to one key: stamps, tombstones and expiry.
+ * Writes at level ONE to one key: stamps, tombstones, renewal and expiry.
  *
  * It describes
  *   kvstore/model/primitives.py      HybridClock                                     accept, catch_up
  *   kvstore/state/operations.py      apply_hints, _apply_hint, _delete               hand_off, quorum_write
  *   kvstore/state/changes.py         stamp_of, expire, _drop_tombstone               STAMP_OF, expire, drop_tombstone
+ *   kvstore/state/value_stamps.py    add, remove                                     renew, store
  *   kvstore/state/clock_steps.py     ClockSteps.effective                            EFFECTIVE, step_back
  *
  * Raft is taken as given: there is one state, of which each node has applied some earlier version. Any clock may be
- * ahead of the others. A deadline, an eviction and the end of a lease are all the step `expire`.
+ * ahead of the others. A deadline, an eviction, a rename and the end of a lease are all the step `expire`. Any change
+ * of the record that does not write the value is the step `renew`.
  *
  * Checked, whenever a hint (a write that a node has acknowledged) reaches the log:
- *   not_lost     It is superseded only by a client's write that its node had not applied when it acknowledged the hint,
- *                and that is no earlier hint of that node. The documented exception is the floor of other keys' dropped
- *                tombstones.
- *   not_undone   It is applied only if no client's write with a higher stamp came before, even if that has expired, or
- *                its tombstone is dropped.
+ *   not_lost     It is superseded only by a client's write with a higher stamp, that its node had not applied when it
+ *                acknowledged the hint, and that is no earlier hint of that node.
+ *   not_undone   It is applied only if no client's write with a higher stamp came before, even if that has expired.
+ *                The documented exception is a write whose tombstone is dropped.
  *
  * Variants that must fail:
  *   STAMP_OF_ENTRY   the tombstone of an expiry has the stamp of its own entry, as below feature level 9
  *   STORED_STAMP     it has the value's stored stamp, which ignores a step back of log time
  *   NO_TOMBSTONE     an expiry leaves no tombstone
+ *   STAMP_OF_RECORD  a renewal counts as a write of the value, as below feature level 11
+ *   FLOOR            the dropped tombstones of other keys count for an absent key, as below feature level 11
  */
 
 #define NODES 2         /* that accept writes at level ONE; the leader's name is 0, theirs are 1 and 2 */
@@ -28,6 +31,7 @@
 #define WRITES_MAX 3
 #endif
 #define PENDING_MAX 2
+#define RENEWALS_MAX 1
 
 /* A stamp is a time and a name in one number. A clock that is ahead skips AHEAD times. */
 #define STAMP(time, name) ((time) * 4 + (name))
@@ -40,13 +44,15 @@ mtype = { ABSENT, VALUE, TOMBSTONE };
 
 /* The replicated state. */
 mtype key = ABSENT;
-byte stamp;             /* of the value or the tombstone */
-bool before_step;       /* whether that is from before the step back */
+byte stamp;             /* of the record or the tombstone */
+byte value_stamp;       /* 0 unless the record is newer than its value */
+bool before_step;       /* whether the value or the tombstone is from before the step back */
 byte step_cap;          /* 0 until log time has stepped back */
-byte floor;
+byte floor;             /* 0 except with FLOOR */
 byte log_time = 2;
 
-#define EFFECTIVE (before_step -> MIN(stamp, step_cap) : stamp)
+#define WRITTEN (value_stamp -> value_stamp : stamp)
+#define EFFECTIVE (before_step -> MIN(WRITTEN, step_cap) : WRITTEN)
 #define STAMP_OF (key == ABSENT -> floor : EFFECTIVE)
 
 typedef Hint {
@@ -63,8 +69,8 @@ Node nodes[NODES];
 
 /* For the checks. */
 byte writes;
+byte renewals;
 byte last_written;      /* the effective stamp of the last write of a client that took effect */
-byte foreign_floor;     /* the part of the floor that other keys have caused */
 
 byte taken;
 hidden byte i, j, not_lost, not_undone;
@@ -72,6 +78,7 @@ hidden byte i, j, not_lost, not_undone;
 inline store(deletes_, stamp_, writer) {
     key = (deletes_ -> TOMBSTONE : VALUE);
     stamp = stamp_;
+    value_stamp = 0;
     before_step = false;
     last_written = stamp_;
     for (i : 0 .. NODES - 1) {
@@ -103,13 +110,27 @@ inline quorum_write(deletes_) {
     count_write()
 }
 
+inline renew() {
+    log_time = log_time + AHEAD;
+#ifdef STAMP_OF_RECORD
+    before_step = false;
+#else
+    value_stamp = WRITTEN;
+#endif
+    stamp = STAMP(log_time, 0);
+    renewals++
+}
+
 inline expire() {
     log_time = log_time + AHEAD;
 #if defined(STAMP_OF_ENTRY)
     stamp = STAMP(log_time, 0);
-#elif !defined(STORED_STAMP)
+#elif defined(STORED_STAMP)
+    stamp = WRITTEN;
+#else
     stamp = EFFECTIVE;
 #endif
+    value_stamp = 0;
     before_step = false;
 #ifdef NO_TOMBSTONE
     key = ABSENT
@@ -119,7 +140,7 @@ inline expire() {
 }
 
 inline drop_tombstone() {
-    floor = MAX(floor, EFFECTIVE);
+    last_written = 0;
     key = ABSENT; stamp = 0; before_step = false
 }
 
@@ -128,7 +149,6 @@ inline step_back() {
     step_cap = STAMP(log_time, 0);
     before_step = (key != ABSENT);
     floor = MIN(floor, step_cap);
-    foreign_floor = MIN(foreign_floor, step_cap);
     last_written = MIN(last_written, step_cap)
 }
 
@@ -161,7 +181,7 @@ inline hand_off(n) {
     fi;
     if
     :: taken < STAMP_OF ->
-        not_lost = !HEAD(n).saw_last || (key == ABSENT && taken < foreign_floor);
+        not_lost = !HEAD(n).saw_last && taken < last_written;
         assert(not_lost)
     :: else ->
         not_undone = taken >= last_written;
@@ -195,7 +215,10 @@ end:
     :: atomic { writes < WRITES_MAX && key == VALUE -> quorum_write(true) }     /* otherwise it finds nothing */
     :: atomic { key == VALUE -> expire() }
     :: atomic { key == TOMBSTONE -> drop_tombstone() }
-    :: atomic { key == ABSENT && !foreign_floor -> foreign_floor = STAMP(log_time, 0); floor = MAX(floor, foreign_floor) }
+    :: atomic { key == VALUE && renewals < RENEWALS_MAX -> renew() }
+#ifdef FLOOR
+    :: atomic { key == ABSENT -> floor = STAMP(log_time, 0) }
+#endif
     :: atomic { step_cap == 0 -> step_back() }
     od
 }

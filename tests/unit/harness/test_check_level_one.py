@@ -1,4 +1,6 @@
-"""The simulator's check of reads at level ONE: which pending writes a read may show, and which it must."""
+"""The simulator's check of level ONE: what may supersede a write, and which pending writes a read may or must show."""
+
+from unittest import mock
 
 import pytest
 
@@ -6,6 +8,7 @@ from kvjepsen.simulator.checks import History, RecordedOperation, Violation
 from kvstore.model.commands import Op, Origin, encode_hints
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import Record
+from kvstore.state import changes
 from tests.support.store.machines import hint_delete, hint_put
 
 KEY = b"k"
@@ -114,3 +117,43 @@ def test_write_applied_through_another_nodes_copy_need_not_be_visible(copied: bo
     else:
         with pytest.raises(Violation, match=MISSED_OWN_WRITE):
             history.check(log, frozenset())
+
+
+def test_write_that_nothing_has_superseded_must_take_effect() -> None:
+    history = History()
+    write(history, "put", 1.0, "n1", receipt="n1.1.1")
+    with (
+        mock.patch.object(changes, "stamp_of", return_value=(99, 0, "", 0)),
+        pytest.raises(Violation, match="no write"),
+    ):
+        history.check([entry(2, "n1", PUT)], frozenset())
+
+
+@pytest.mark.parametrize(
+    ("delete_s", "delete_ms", "applied_revision", "problem"),
+    [
+        (4.5, 20, 0, None),
+        (5.5, 5, 0, None),
+        (4.5, 20, 1, "which its node had applied"),
+        (3.0, 20, 0, "acknowledged before it began"),
+        (7.0, 5, 0, "undone the later write"),
+    ],
+)
+def test_stamps_decide_only_between_concurrent_writes(delete_s, delete_ms, applied_revision, problem) -> None:
+    history = History(clock_error_s=1.0)
+    write(history, "put", 5.0, "n1", receipt="n1.1.1").node_revision = applied_revision
+    write(history, "delete", delete_s, "n2", receipt="n2.1.1")
+    log = [entry(2, "n2", hint_delete(KEY, delete_ms)), entry(3, "n1", PUT)]
+    if problem is None:
+        history.check(log, frozenset())
+    else:
+        with pytest.raises(Violation, match=problem):
+            history.check(log, frozenset())
+
+
+def test_read_must_not_show_a_write_that_an_applied_delete_supersedes() -> None:
+    history = History()
+    write(history, "put", 1.0, "n1", receipt="n1.1.1").node_revision = 0
+    read(history, Record(b"mine", 0, 0, 0, 0, Stamp(10, 0, "n1", 1)), 3.0, 3.0, 1, 2)
+    with pytest.raises(Violation, match="returned a superseded write"):
+        history.check([entry(2, "n2", hint_delete(KEY, 20)), entry(3, "n1", PUT)], frozenset())
