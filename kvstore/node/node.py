@@ -36,7 +36,7 @@ from kvstore.node.base.request_timeouts import AppliedWaits, Expired, RequestTim
 from kvstore.node.clocks.log_clock import LogClock, SteadyClock
 from kvstore.node.clocks.monitor import ClockMonitor
 from kvstore.node.clocks.resume import resume_clock
-from kvstore.node.datatypes.streams import check_claim_bound
+from kvstore.node.datatypes.streams import check_claim_bound, check_group_names
 from kvstore.node.gossip.subscriber_reports import SubscriberReports
 from kvstore.node.gossip.token_gossip import TokenGossip
 from kvstore.node.health.commit_watchdog import CommitWatchdog
@@ -81,6 +81,7 @@ from kvstore.raft.interfaces import ProposalCallback
 from kvstore.raft.membership import with_learner, without_member
 from kvstore.raft.node import RaftNode
 from kvstore.state.machine import Machine
+from kvstore.state.operations import INVALID_RESULT
 from kvstore.storage.disk import DiskExecutor
 from kvstore.storage.entry import REGULAR_ENTRY, LogEntry
 from kvstore.storage.snapshots import SnapshotInfo
@@ -282,7 +283,7 @@ class Node(AppliedState):
             self._feature_level,
             LocalWrites(self.name, self._hints, self._status, self, deadlines),
             self._barrier,
-            lambda op: check_claim_bound(self.machine, op),
+            lambda op: check_group_names(self.machine, op) or check_claim_bound(self.machine, op),
         )
         self.submit = self._writes.submit
 
@@ -622,6 +623,8 @@ class Node(AppliedState):
         except Exception as error:
             shown = commands.redact_command(command)
             raise ApplyFailed(f"log index {index}, term {term}: {error!r}; the command is {shown}") from error
+        if INVALID_RESULT in results:
+            log.warning("invalid_operation_in_log", index=index, term=term)
         for subscriber in self._subscribers:
             subscriber.on_entry(index, term, command)
         self._notify_applied()

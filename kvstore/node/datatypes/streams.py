@@ -12,9 +12,9 @@ from functools import partial
 from typing import Final
 
 from kvstore import limits
-from kvstore.errors import KvError, NotAVoter, Overloaded, StreamFull, StreamNotFound
+from kvstore.errors import BadRequest, KvError, NotAVoter, Overloaded, StreamFull, StreamNotFound
 from kvstore.model import stream_actions
-from kvstore.model.commands import Consume, Op, consume, plain
+from kvstore.model.commands import ChangeStream, Consume, Op, consume, plain
 from kvstore.model.primitives import Level
 from kvstore.model.settings import stream_bound
 from kvstore.model.streams import (
@@ -32,6 +32,24 @@ from kvstore.state.machine import Machine, MachineOwner
 from kvstore.state.stream_types import Stream
 
 _WAKE_NEXT_CONSUMER_S: Final = 1.0
+
+
+def check_group_names(machine: Machine, op: Op) -> BadRequest | None:
+    """Return an error if `op` has too long a name for a group or a consumer.
+
+    Leaders before 0.15 accepted such names. Those that exist pass, so that they can be drained and deleted.
+    """
+    op = plain(op)
+    if type(op) is not Consume and type(op) is not ChangeStream:
+        return None
+    stream = machine.streams.get(op.stream)
+    group_name, consumer_name = getattr(op.action, "group", b""), getattr(op.action, "consumer", b"")
+    group = None if stream is None else stream.groups.get(group_name)
+    if len(group_name) > limits.GROUP_NAME_BYTES_MAX and group is None:
+        return BadRequest(f"a group name may have at most {limits.GROUP_NAME_BYTES_MAX} bytes")
+    if len(consumer_name) > limits.GROUP_NAME_BYTES_MAX and (group is None or consumer_name not in group.consumers):
+        return BadRequest(f"a consumer name may have at most {limits.GROUP_NAME_BYTES_MAX} bytes")
+    return None
 
 
 def check_claim_bound(machine: Machine, op: Op) -> StreamFull | None:

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from kvstore.errors import BadRequest
-from kvstore.model import commands, operations, steps
+from kvstore.model import commands, operations, steps, stream_actions
 from kvstore.model.auth import ROLE_ADD
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED
@@ -33,7 +33,7 @@ INVALID = (
 @pytest.fixture(autouse=True)
 def _stop_at_invalid_entries(monkeypatch):
     """As versions before 0.15 do, so that a refusal can come only from the gate."""
-    monkeypatch.setattr(machine, "InvalidOperation", (), raising=False)
+    monkeypatch.setattr(machine, "InvalidOperation", ())
 
 
 @pytest.fixture
@@ -86,6 +86,21 @@ def test_invalid_proposals_of_the_leader_itself_are_refused(cluster):
         return await node.write(VALID, timeout_s=5)
 
     assert cluster.run(cluster.call(cluster.leader(), propose)).result.status == APPLIED
+
+
+def test_long_group_name_is_refused_unless_an_earlier_version_has_stored_it(cluster):
+    create = commands.stream(b"s", stream_actions.CreateGroup(b"g" * 257, b"", -1, 1))
+
+    async def write(node):
+        with pytest.raises(BadRequest, match="group name may have at most 256"):
+            await node.write(create, timeout_s=5)
+        await node._proposals.add(create)
+        with pytest.raises(BadRequest, match="consumer name"):
+            await node.write(commands.stream(b"s", stream_actions.CreateConsumer(b"g" * 257, b"c" * 257)), timeout_s=5)
+        await node.write(commands.stream(b"s", stream_actions.DestroyGroup(b"g" * 257)), timeout_s=5)
+        assert not node.machine.streams.get(b"s").groups
+
+    cluster.run(cluster.call(cluster.leader(), write))
 
 
 def variants(part):

@@ -44,6 +44,8 @@ USUAL_KEYS = (
     "XGROUP CREATE x1 g 0",
     "XREADGROUP GROUP g g COUNT 1 STREAMS x1 >",
 )
+# The sweep does not prepare the logins, permissions, elections and leases that these need.
+NEED_OTHER_STATE = {name for name in WRITES if name.endswith(("revoke", "token", "authenticate", "enable", "leader"))}
 USUAL_OBJECTS = {
     "/v1/leases": {"ttl_seconds": 3_600},
     "/v1/sessions": None,
@@ -69,7 +71,8 @@ def _check_writes_as_if_forwarded(monkeypatch):
 
     def check_and_submit(writes, pending, ops, *arguments, submit=Writes.submit):
         for op in ops:
-            gate.refusal_to_forward(op)
+            if writes._admit(op) is None:
+                gate.refusal_to_forward(op)
         submit(writes, pending, ops, *arguments)
 
     monkeypatch.setattr(Writes, "submit", check_and_submit)
@@ -93,7 +96,7 @@ class Driver:
 
     def on_log(self, _logger, level, event):
         if level != "warning" or event["event"] == "invalid_write_refused":
-            self.faults.append(re.sub(r"(.{1,6})\1{20,}", r"\1...", f"{self._request}: {event}"))
+            self.faults.append(re.sub(r"(.{1,8}?)\1{20,}", r"\1...", f"{self._request}: {event}"))
         raise structlog.DropEvent
 
     def start(self, level):
@@ -232,4 +235,5 @@ def test_each_odd_value_in_requests_that_stopped_earlier_releases():
 def test_each_odd_value_in_each_field(level, part):
     with checked_run(part, level=level) as driver:
         never_accepted = driver.sweep(WRITES[part::8], tries=60)
-        print("NEVER", never_accepted)
+    if level == LEVEL:
+        assert never_accepted <= NEED_OTHER_STATE, "the generator needs their syntax, or their usual values"
