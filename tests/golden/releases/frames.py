@@ -49,6 +49,8 @@ if features.LEVEL >= 9:
         framing.ReporterHello("41c2d9", "n1", 3),
         framing.Refusal("another cluster", lineage=framing.Lineage("41c2d9", STAMP.ms, ("5e0b",), True)),
     )
+if features.LEVEL >= 11:
+    GREETINGS += (framing.Refusal("another data directory", unlisted_at=302),)
 
 EVENT = streams.event_id(1_795_472_243_071, 2)
 
