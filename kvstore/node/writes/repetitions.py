@@ -5,7 +5,7 @@
 
 from kvstore import write_failures
 from kvstore.errors import BadRequest, KvError
-from kvstore.model.commands import Op
+from kvstore.model.commands import ENCODE_ERRORS, Op
 from kvstore.model.membership import majority
 from kvstore.model.primitives import Level
 from kvstore.node.base.context import NodeContext
@@ -15,11 +15,14 @@ from kvstore.node.writes.leader_writes import took_effect
 
 def first_outcome(context: NodeContext, op: Op, level: Level, error: KvError) -> Written | KvError:
     """The outcome of an earlier attempt of `op` if this node has applied one; otherwise `error`."""
-    if error.outcome != "not_applied" or isinstance(error, BadRequest):  # an invalid operation may have no digest
+    if error.outcome != "not_applied" or isinstance(error, BadRequest):
         return error
     if context.fence.reason is not None:
         return error  # this node's state may be wrong
-    result = context.state.machine.kept_result(op)
+    try:
+        result = context.state.machine.kept_result(op)
+    except ENCODE_ERRORS:
+        return error  # it was refused before the gate, and is too malformed to have a digest
     if result is None:
         return error
     voters = len(context.engine.configuration.voters)
