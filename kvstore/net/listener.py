@@ -179,8 +179,10 @@ class Listener:
         address = client_address(transport)
         if len(self._open) + self._passed >= self._limit():
             detail = f"{self._limit()} connections are open already"
+            self._warn_of_refusal(reason=detail, address=address)
         elif self._of_address[address] >= self.per_address:
             detail = f"{self.per_address} connections of this address are open already"
+            self._warn_of_refusal(reason=detail, address=address)
         elif not descriptors.may_serve(transport):
             detail = self._report_open_files()
         else:
@@ -194,15 +196,14 @@ class Listener:
 
     def _report_open_files(self) -> str:
         """Warns in the log from time to time, and returns the reason for the client."""
+        limit = descriptors.current_limit()
+        self._warn_of_refusal(open_files_limit=limit, advice="raise it: ulimit -n, or LimitNOFILE of the systemd unit")
+        return f"the limit of {limit} open files leaves no room for another connection"
+
+    def _warn_of_refusal(self, **details: object) -> None:
         if (now_s := asyncio.get_running_loop().time()) >= self._warn_from_s:
             self._warn_from_s = now_s + _WARN_EVERY_S
-            log.warning(
-                "connections_refused",
-                protocol=self._protocol,
-                open_files_limit=descriptors.current_limit(),
-                advice="raise it: ulimit -n, or LimitNOFILE of the systemd unit",
-            )
-        return f"the limit of {descriptors.current_limit()} open files leaves no room for another connection"
+            log.warning("connections_refused", protocol=self._protocol, **details)
 
     def release(self, transport: asyncio.Transport) -> None:
         """An admitted connection has ended."""

@@ -23,7 +23,7 @@ from kvstore.redis import publisher_throttle
 from kvstore.redis.patterns import Glob, match_size
 from kvstore.redis.transactions import claims
 from kvstore.redis.wire.error_replies import LAGGED, CommandError
-from kvstore.redis.wire.replies import RESP2, Reply, bulk
+from kvstore.redis.wire.replies import RESP2, Error, bulk
 from kvstore.util import slices
 from kvstore.util.tasks import Tasks
 
@@ -68,8 +68,8 @@ class Subscriber(Protocol):
     def permit(self, need: Need) -> None:
         """Raises CommandError unless the client has the permission."""
 
-    def end(self, last: Reply | None = None) -> None:
-        """Send `last` and close the connection."""
+    def end(self, reason: Error | None = None) -> None:
+        """Close the connection, and log `reason`."""
 
 
 class _Feed(NamedTuple):
@@ -118,7 +118,7 @@ def _send(subscriber: Subscriber, feeds: list[_Feed]) -> None:
         subscriber.deliver(bytes(data))
 
 
-def _disconnect(table: dict[bytes, dict[Subscriber, _Subscription]], reason: Reply | None = None) -> None:
+def _disconnect(table: dict[bytes, dict[Subscriber, _Subscription]], reason: Error | None = None) -> None:
     for subscribers in list(table.values()):
         for subscriber in list(subscribers):
             subscriber.end(reason)
@@ -302,6 +302,5 @@ class Channels:
                     subscriber.end(error.reply)
 
     def _disconnect_all(self) -> None:
-        """Client libraries subscribe again after a lost connection, but not after an error."""
         _disconnect(self.by_channel)
         _disconnect(self.by_pattern)

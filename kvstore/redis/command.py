@@ -24,7 +24,7 @@ from kvstore.redis.transactions.batching import Batcher
 from kvstore.redis.transactions.executor import Executor, Watched
 from kvstore.redis.transactions.view import Call, Function, View
 from kvstore.redis.wire.error_replies import CommandError, too_large
-from kvstore.redis.wire.replies import RESP2, Reply
+from kvstore.redis.wire.replies import RESP2, Error, Reply
 from kvstore.service import Login, Service
 from kvstore.telemetry.meters import RedisMeter
 
@@ -84,8 +84,11 @@ class Client(Protocol):
         command needs only `level` ONE.
         """
 
-    def end(self, last: Reply | None = None) -> None:
-        """Answer the command that is running, send `last`, and close the connection. No further command begins."""
+    def end(self, reason: Error | None = None) -> None:
+        """Answer the command that is running, and close the connection. No further command begins.
+
+        `reason` is only logged: an error that answers no command crashes some client libraries.
+        """
 
 
 Local = Callable[[Client, list[bytes]], Reply]
@@ -251,10 +254,8 @@ class Session:
         self.database = 0
         self.prefix = b""
         """What the keys of the selected database begin with."""
-        self.uses_collections = False
-        """Whether it has used collections or channels; see `Connection._send`."""
         self.command_uses_collections = False
-        """The same for the current command, transaction or script."""
+        """Whether the current command, transaction or script uses collections or channels (`connections.retries`)."""
 
     @property
     def mode(self) -> str:

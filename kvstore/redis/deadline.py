@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from kvstore import limits
+from kvstore.errors import Overloaded
 from kvstore.redis.wire.error_replies import CommandError
 
 # A client may close right after sending, and still expect its command to run. Later it has given up, and may retry.
@@ -17,7 +18,9 @@ class QueueTimeout(CommandError):
     """A command was refused because it has queued for too long."""
 
     def __init__(self) -> None:
-        super().__init__("the command waited too long behind those of other clients; nothing was applied", "OVERLOADED")
+        super().__init__(
+            "the command waited too long behind those of other clients; nothing was applied", "OVERLOADED", Overloaded
+        )
 
 
 class Deadline:

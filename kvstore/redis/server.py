@@ -19,7 +19,8 @@ from kvstore.redis.connections.pipeline import SharedPipelines
 from kvstore.redis.connections.subscription_guard import SubscriptionGuard
 from kvstore.redis.metrics import requests_of
 from kvstore.redis.sentinel import DEFAULT_MASTER_NAMES, Consensus, Sentinel, SingleNode
-from kvstore.redis.wire.replies import RESP2, encode, error
+from kvstore.redis.wire.error_replies import TOO_MANY_CLIENTS
+from kvstore.redis.wire.replies import RESP2, Error, encode, error
 from kvstore.service import Service
 from kvstore.telemetry.meters import RedisMeter
 from kvstore.telemetry.metrics import Metrics
@@ -107,7 +108,7 @@ class RedisServer:
 
     def too_many_connections(self, detail: str) -> bytes:
         """See `kvstore.net.listener.Refusals`."""
-        return encode(error("OVERLOADED", detail), RESP2)
+        return encode(Error(TOO_MANY_CLIENTS.encode()), RESP2)
 
     def not_tls(self) -> bytes:
         """See `kvstore.net.listener.Refusals`."""

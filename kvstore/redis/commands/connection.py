@@ -150,7 +150,8 @@ async def hello(client: Client, arguments: list[bytes]) -> Reply:
 
 def quit_(client: Client, arguments: list[bytes]) -> Reply:
     """QUIT"""
-    client.end(OK)
+    client.push(OK)
+    client.end()
     return NO_REPLY
 
 

@@ -85,8 +85,9 @@ async def _memory(client: Client) -> _Section:
 
 
 async def _persistence(client: Client) -> _Section:
-    """A node listens only after it has loaded its data, and its journal is what Redis calls an append-only file."""
-    return {"loading": 0, "aof_enabled": 1}
+    """ioredis holds back its commands while `loading` is 1. The journal is what Redis calls an append-only file."""
+    can_serve = client.services.authenticator.not_ready() is None
+    return {"loading": 0 if can_serve else 1, "aof_enabled": 1}
 
 
 async def _stats(client: Client) -> _Section:

@@ -5,7 +5,7 @@
     __keyevent@N__:expired      the message is the key, of any type
 
 The first two are built on the store's watches. The state machine publishes the last, like any other message.
-Nothing is left out: a subscriber that is too slow gets LAGGED, and its connection is closed.
+Nothing is left out: a subscriber that is too slow is disconnected.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ from kvstore.model.results import Change
 from kvstore.redis.command import Client
 from kvstore.redis.patterns import Glob, match_size
 from kvstore.redis.wire.error_replies import LAGGED, CommandError, error_reply, too_large
-from kvstore.redis.wire.replies import Error, Push, error
+from kvstore.redis.wire.replies import Error, Push
 from kvstore.service.guards import GuardedWatch
 from kvstore.state.databases import database_of
 from kvstore.state.expiry import EXPIRED_CHANNELS
@@ -174,11 +174,10 @@ class Listener:
             client.end(error_reply(exc))
         except Exception as exc:
             _log.error("redis_subscription_failed", exc_info=exc)
-            client.end(error("INTERNAL", "the server failed; see its log"))
+            client.end()
         finally:
             self._watch.close()
 
 
 def _closing_error(why: str) -> Error | None:
-    """Client libraries subscribe again after a lost connection, but not after an error."""
     return None if why == "closed" else LAGGED

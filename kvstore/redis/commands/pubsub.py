@@ -121,7 +121,6 @@ async def _subscribe(
     for request in requests:
         client.permit(permissions.all_of(request.need or permissions.any_user, _need_of(request.topic)))
     if any(request.need is not None for request in requests):
-        session.uses_collections = True
         await services.executor.wait_until_fresh(Level.QUORUM, ())  # so that no earlier message is delivered
     for name, request in zip(names, requests, strict=True):
         await slices.take(_SUBSCRIPTION_ITEMS)

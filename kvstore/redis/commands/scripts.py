@@ -298,7 +298,7 @@ def _command_of(client: Client, words: list[bytes]) -> Command:
     if any(len(word) > limits.VALUE_BYTES_MAX for word in words):
         raise too_large(f"an argument may have at most {limits.VALUE_BYTES_MAX:,} bytes")
     if command.group in COLLECTION_GROUPS:
-        client.session.uses_collections = client.session.command_uses_collections = True
+        client.session.command_uses_collections = True
     return command
 
 

@@ -2,8 +2,10 @@
 
 connection.py           the dispatch of commands, and the batches of GET and SET
 checks.py               what refuses a command before it runs
+execution.py            runs one command that waits for the store
 pipeline.py             consecutive writes that share an atomic batch
 input.py, output.py     the bounded queues between the socket and the commands
+retries.py              which errors invite the client to retry
 refused_pipeline.py     the errors for a pipeline that does not fit into memory
 access.py               what a command needs of `kvstore.service`: its permission check and its audit record
 subscription_guard.py   ends the subscriptions of users who have lost their permission

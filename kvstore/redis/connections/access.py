@@ -80,8 +80,9 @@ class Access:
         try:
             self._login.check(need)
         except KvError as refused:
-            prefix, _, message = self._refusal(refused).partition(b" ")
-            raise CommandError(message.decode(), prefix.decode()) from None
+            reply = self._refusal(refused)
+            prefix, _, message = reply.partition(b" ")
+            raise CommandError(message.decode(), prefix.decode(), reply.cause) from None
 
     def _refusal(self, refused: KvError) -> Error:
         if not isinstance(refused, Unauthenticated):

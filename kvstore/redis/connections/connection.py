@@ -9,7 +9,7 @@ not read, nothing is executed, and after REDIS_WRITE_S_MAX it is disconnected.
 
 A client that retries takes a closed connection for "send it again". So whatever was executed is answered first:
 `retire` answers all commands that have arrived, and `end` the one that is running. Replies are dropped only if the
-client does not read them or the budget evicts them, and for an unknown outcome (see `_send`).
+client does not read them or the budget evicts them, and where `retries` closes in place of an error.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from typing import Any, Final, NoReturn, TypeVar, cast
 import structlog
 
 from kvstore import limits
-from kvstore.errors import InternalError, KvError, Overloaded, WrongType
+from kvstore.errors import KvError, Overloaded, Unavailable, WrongType
 from kvstore.model import permissions
 from kvstore.model.auth import READ, WRITE
 from kvstore.model.commands import ANY_TYPE, Op, Put, plain
@@ -33,19 +33,19 @@ from kvstore.node.store import Result
 from kvstore.redis.command import COLLECTION_GROUPS, Command, Services, Session
 from kvstore.redis.commands import BY_NAME, find
 from kvstore.redis.commands.scripts import run_script
-from kvstore.redis.commands.streams import check_are_streams
 from kvstore.redis.commands.transactions import enqueue
 from kvstore.redis.connections.access import Access, need_of
 from kvstore.redis.connections.checks import CONTROL, check_command
+from kvstore.redis.connections.execution import execute, fault_reply
 from kvstore.redis.connections.handouts import Deliveries
 from kvstore.redis.connections.input import EndOfInput, Input
 from kvstore.redis.connections.output import Output
 from kvstore.redis.connections.pipeline import Pipeline, SharedPipelines, may_pipeline
+from kvstore.redis.connections.retries import RetryPolicy
 from kvstore.redis.deadline import Deadline
 from kvstore.redis.transactions.view import Call, Context, View
 from kvstore.redis.wire.error_replies import (
     LAGGED,
-    UNKNOWN_OUTCOME,
     CommandError,
     code_of,
     error_reply,
@@ -72,9 +72,6 @@ from kvstore.util import slices
 from kvstore.util.tasks import Tasks
 
 T = TypeVar("T")
-
-_TRANSIENT: Final = (b"NOQUORUM ", b"NOLEADER ", b"DISCARDED ", b"TIMEOUT ", b"OVERLOADED ")
-
 
 _log = structlog.get_logger("kvstore.redis")
 
@@ -107,7 +104,6 @@ class Connection(asyncio.Protocol):
         self._busy = False  # a command is running; it ends with a call of `_resume`
         self._retiring = False  # no further input is accepted
         self._ending = False  # no further command begins
-        self._last_reply: Reply | None = None  # follows the reply of the running command
         self._lost = False  # the transport is gone
         self._batch_keys: list[bytes] = []
         self._batch_ops: list[Op] = []
@@ -129,6 +125,7 @@ class Connection(asyncio.Protocol):
         self.session = Session(login, address, local_address, self.services.loop.time())
         self.session.buffered_bytes = lambda: (self._input.queued_bytes, self._output.unsent_bytes)
         self._access = Access(self.services.service, self.session)
+        self._retries = RetryPolicy(self.session, self.services.loop.time)
         self._output = Output(self._transport, self.services.loop, self.services.store.budget, self._evict_output)
         self._input = Input(
             self._transport, self._output, self.session, self.services.store.budget, self._pump, self._on_peer_closed
@@ -150,6 +147,13 @@ class Connection(asyncio.Protocol):
             self._on_peer_closed()
             self.end()
             return
+        retries = self._retries
+        if retries.has_written or retries.refusal:
+            if not self._busy and not self._input.is_within_pipeline(now_s):
+                retries.begin_pipeline()
+            elif retries.is_refusal_overdue():
+                self.retire()
+                return
         self._input.feed(data)
 
     def eof_received(self) -> bool:
@@ -220,7 +224,9 @@ class Connection(asyncio.Protocol):
 
     def _end_blocked_command(self) -> NoReturn:
         """Close the connection without a reply, as Redis does. That is how BullMQ interrupts a blocked pop."""
-        self._end_now(self._last_reply)
+        if self._retries.has_written and not self._eof:  # the client would repeat that write
+            raise Unavailable("the node is closing this connection")
+        self._end_now()
         raise CommandError("the connection was closed while the command waited")  # only counted and audited
 
     def _may_block(self) -> bool:
@@ -246,24 +252,23 @@ class Connection(asyncio.Protocol):
             self._out.append(messages)
             self._flush()
 
-    def end(self, last: Reply | None = None) -> None:
+    def end(self, reason: Error | None = None) -> None:
         if self._ending:
             return
         self._ending = True
-        self._last_reply = last
+        if reason is not None:
+            _log.info("redis_client_disconnected", address=self.session.address, reason=reason.decode())
         self._interrupt_wait()
         self._input.close()
         if not self._busy:  # otherwise `_resume` does, after the reply of the running command
-            self._end_now(last)
+            self._end_now()
 
-    def _end_now(self, last: Reply | None = None) -> None:
-        """Close the connection after the replies so far and `last`. A command that is running gets none."""
+    def _end_now(self) -> None:
+        """Close the connection after the replies so far. A command that is running gets none."""
         if self._output.finished:
             return
         self._ending = True
         self._input.close()
-        if last is not None:
-            self._send(last)
         self._output.finish()
         self._deliveries.close_when_settled(partial(self._output.close, self._input.may_be_sending))
 
@@ -289,7 +294,6 @@ class Connection(asyncio.Protocol):
     # -- the queue of commands
 
     def _evict_output(self, _reason: Overloaded) -> None:
-        """After dropped replies an error would seem to answer a command that was executed: only subscribers get one."""
         self._deliveries.requeue_all()
         if self.session.listens_only and self._output.unsent_bytes <= limits.REDIS_WRITE_BUFFER_BYTES_MAX * 4:
             self.end(LAGGED)
@@ -323,13 +327,13 @@ class Connection(asyncio.Protocol):
                 if command is _GET and self._starts_read_batch(item):
                     self._read_batch(session.read_level)
                     break
-                if command is _SET and len(item) == 3 and self._can_batch(WRITE, item):
+                if command is _SET and len(item) == 3 and not self._retries.refusal and self._can_batch(WRITE, item):
                     self._write_batch(session.write_level)
                     break
             queue.popleft()
             reply = self._begin(command, item)
             if reply is not NO_REPLY:
-                out.append(encode(reply, session.protocol))
+                self._send(reply, command)
                 if len(out) >= _OUT_REPLIES_MAX:
                     self._flush()
             left -= 1
@@ -346,26 +350,21 @@ class Connection(asyncio.Protocol):
 
     def _refuse(self, item: ProtocolError | Refused | EndOfInput) -> None:
         if isinstance(item, EndOfInput):
-            self.end()
+            self.end(item.reason)
             return
         self._count(_UNKNOWN_COMMAND, item.reply)
-        if isinstance(item, ProtocolError):
-            self.end(item.reply)
-            return
         self.session.abort_transaction()
         self._send(item.reply)
+        if isinstance(item, ProtocolError):
+            self.end()
 
-    def _send(self, reply: Reply, *, of_collections: bool = False) -> None:
-        """Queue a reply. Job queue libraries survive a lost connection and LOADING, but stop at any other error. So a
-        connection that uses collections or channels gets LOADING for a transient error, and a command on them closes
-        the connection in place of an unknown outcome. Other commands must not: a client would silently repeat an INCR.
-        """
-        if type(reply) is Error and self.session.uses_collections:
-            if of_collections and reply.startswith(UNKNOWN_OUTCOME.encode()):
+    def _send(self, reply: Reply, command: Command | None = None) -> None:
+        """Queue a reply. Every error that may be transient takes this way."""
+        if type(reply) is Error:
+            reply = self._retries.reply_for(reply, command)
+            if reply is None:
                 self._end_now()
                 return
-            if reply.startswith(_TRANSIENT):
-                reply = Error(b"LOADING " + reply)
         self._out.append(encode(reply, self.session.protocol))
 
     # -- batches of GET and SET
@@ -431,7 +430,7 @@ class Connection(asyncio.Protocol):
         for position, key in enumerate(keys):
             failure = self._read_refusal(key) if auth_changed else None
             if failure is not None:
-                out.append(encode(failure, protocol))
+                self._send(failure)
             elif (record := read(key, level)) is not None:
                 room -= len(record.value)
                 if room < 0:
@@ -440,7 +439,7 @@ class Connection(asyncio.Protocol):
                 out.append(bulk(record.value))
             elif self._holds_other_type(key):
                 failure = _WRONG_TYPE
-                out.append(encode(failure, protocol))
+                self._send(failure)
             else:
                 out.append(NIL_BYTES[protocol])
             if audited:
@@ -524,6 +523,8 @@ class Connection(asyncio.Protocol):
             if isinstance(result, OpResult):
                 out.append(OK_BYTES)
             elif isinstance(result, KvError):
+                if not failed:  # a later SET of the batch may have been applied
+                    self._retries.has_written |= any(map(_may_be_applied, results))
                 failed += 1
                 meter.done(("SET", prefix_of(result)))
                 self._send(error_reply(result))
@@ -535,6 +536,7 @@ class Connection(asyncio.Protocol):
                 reply = error_reply(result) if isinstance(result, KvError) else None
                 self._access.audit(_SET, [b"SET", _put_of(op).key], reply)
         if failed < len(results):
+            self._retries.has_written = True
             meter.done(_SET_OK, len(results) - failed)
         self._batch_ops = []  # an idle connection must not keep their values
         self._resume()
@@ -546,7 +548,7 @@ class Connection(asyncio.Protocol):
         if self._queue:
             self._pump()
         elif self._ending:
-            self._end_now(self._last_reply)
+            self._end_now()
         else:
             self._drained()
 
@@ -604,16 +606,16 @@ class Connection(asyncio.Protocol):
         session = self.session
         if command is None and arguments[0].upper() in _HTTP:
             self._count(_UNKNOWN_COMMAND, _NO_HTTP)
-            self.end(_NO_HTTP)
+            self._send(_NO_HTTP)
+            self.end()
             return NO_REPLY
         try:
             check_command(self, command, arguments)
         except CommandError as exc:
-            session.abort_transaction()
-            self._count(_UNKNOWN_COMMAND if command is None else command.name, exc.reply)
-            self._access.audit(command, arguments, exc.reply)
-            return exc.reply
+            return self._reject(command, arguments, exc.reply)
         assert command is not None
+        if self._retries.refusal and command.writes:
+            return self._reject(command, arguments, self._retries.refusal)
         self._note_use_of_collections(command)
         if session.queue is not None and command.name not in CONTROL:
             enqueue(session, command, arguments)
@@ -625,11 +627,16 @@ class Connection(asyncio.Protocol):
         self._tasks.start(self._serve(command, arguments))
         return NO_REPLY
 
+    def _reject(self, command: Command | None, arguments: list[bytes], reply: Error) -> Error:
+        self.session.abort_transaction()
+        self._count(_UNKNOWN_COMMAND if command is None else command.name, reply)
+        self._access.audit(command, arguments, reply)
+        return reply
+
     def _note_use_of_collections(self, command: Command) -> None:
-        """See `_send`."""
         session = self.session
         if command.group in COLLECTION_GROUPS or command.name == "PUBLISH":
-            session.uses_collections = session.command_uses_collections = True
+            session.command_uses_collections = True
         elif session.queue is None:
             session.command_uses_collections = False
 
@@ -640,7 +647,7 @@ class Connection(asyncio.Protocol):
         except CommandError as exc:
             reply = exc.reply
         except Exception as exc:
-            reply = _fault(command, exc)
+            reply = fault_reply(command, exc)
         self._count(command.name, reply)
         return reply
 
@@ -673,13 +680,16 @@ class Connection(asyncio.Protocol):
         try:
             replies = await commit
         except Exception as exc:
-            replies = [_fault(command, exc)] * len(commands)
+            replies = [fault_reply(command, exc)] * len(commands)
         for position, (command, arguments) in enumerate(commands):
             self._note_use_of_collections(command)
             if replies is not None:
                 self._count(command.name, replies[position])
                 self._access.audit(command, arguments, replies[position])
-                self._send(replies[position], of_collections=self.session.command_uses_collections)
+                self._send(replies[position], command)
+                self._retries.record(command, replies[position])
+            elif self._retries.refusal:
+                self._send(self._reject(command, arguments, self._retries.refusal))
             elif not position or not self._ending:
                 # Nothing was applied, so each runs by itself. Only the first counts as begun if the connection ends.
                 await self._serve_alone(command, arguments)
@@ -697,7 +707,8 @@ class Connection(asyncio.Protocol):
         elif chunks:
             self._output.write_chunks(chunks)
         elif reply is not NO_REPLY:
-            self._send(reply, of_collections=self.session.command_uses_collections)
+            self._send(reply, command)
+        self._retries.record(command, reply)
         if self._deliveries.popped and not self._output.finished:
             self._flush()
             self._deliveries.on_reply_written()
@@ -707,7 +718,7 @@ class Connection(asyncio.Protocol):
 
         A read whose reply finds no room in the memory budget drops its copy of the data, waits, and is executed again.
         """
-        reply = await self._reply_to(command, arguments)
+        reply = await execute(self, self._access, command, arguments)
         if reply is NO_REPLY or type(reply) is Error:
             return reply, []
         protocol = self.session.protocol
@@ -726,7 +737,7 @@ class Connection(asyncio.Protocol):
                 if not await self._output.wait_to_send(awaited):
                     return NO_REPLY, []
                 account.add(size)
-                reply = await self._reply_to(command, arguments)
+                reply = await execute(self, self._access, command, arguments)
                 if type(reply) is Error:
                     return reply, []
                 size = estimate_bytes(reply)
@@ -735,42 +746,6 @@ class Connection(asyncio.Protocol):
                 return reply, await LargeReply(protocol, account, budget.admitted_bytes_max).encode(reply)
             except CommandError as exc:
                 return exc.reply, []
-
-    async def _reply_to(self, command: Command, arguments: list[bytes]) -> Reply:
-        """Authorize and execute a command. Any failure becomes its reply."""
-        queued = None
-        database = self.session.database
-        is_restricted = command.needs != "open"
-        try:
-            # `check_command` ran in an earlier turn of the loop, and permissions may have changed since.
-            if is_restricted and self.services.authenticator.enabled:
-                self.permit(need_of(command, arguments))
-            auth_revision = self.services.service.auth_revision
-            if command is _EXEC:
-                queued = self.session.queue
-            reply = await self._execute(command, arguments)
-            # A write is checked again when it is applied, and a read here.
-            auth_changed = self.services.service.auth_revision != auth_revision
-            if auth_changed and is_restricted and _only_reads(command, queued):
-                self.permit(need_of(command, arguments))
-        except CommandError as exc:
-            reply = exc.reply
-        except KvError as exc:
-            reply = error_reply(exc, read=command.only_reads)
-        except Exception as exc:
-            reply = _fault(command, exc)
-        if queued is not None:
-            self._access.audit_transaction(queued, reply, database)
-        return reply
-
-    async def _execute(self, command: Command, arguments: list[bytes]) -> Reply:
-        if command.group == "stream":
-            level = self.session.write_level if command.writes else self.session.read_level
-            await check_are_streams(self, command.keys_of(arguments), level)
-        if command.served is not None:
-            return await command.served(self, arguments)
-        call = self.call(command, arguments)
-        return await self.services.executor.execute(command, command.keys_of(arguments), call, self.session)
 
     def _count(self, name: str, reply: Reply) -> None:
         self.services.meter.done((name, code_of(reply) if type(reply) is Error else "ok"))
@@ -782,16 +757,8 @@ def _address(transport: asyncio.BaseTransport, end: str) -> str:
     return f"{address[0]}:{address[1]}" if isinstance(address, tuple) else ""
 
 
-def _only_reads(command: Command, queued: list[tuple[Command, list[bytes]]] | None) -> bool:
-    """`queued` has the commands of the transaction if `command` is EXEC."""
-    if queued is None:
-        return command.only_reads
-    return not any(each.writes for each, _ in queued)
-
-
-def _fault(command: Command, fault: Exception) -> Error:
-    _log.error("redis_command_failed", command=command.name, exc_info=fault)
-    return error_reply(InternalError("the server failed; see its log", read=command.only_reads))
+def _may_be_applied(result: Result) -> bool:
+    return not isinstance(result, KvError) or result.outcome in ("unknown", "committed")
 
 
 def _put_of(op: Op) -> Put:

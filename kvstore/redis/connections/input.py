@@ -8,6 +8,7 @@ budget evicts it, and the rest of its pipeline is refused (`refused_pipeline`).
 """
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final
@@ -20,7 +21,7 @@ from kvstore.redis.connections.output import Output
 from kvstore.redis.connections.refused_pipeline import RefusedPipeline
 from kvstore.redis.wire.error_replies import error_reply, too_large
 from kvstore.redis.wire.replies import Error
-from kvstore.redis.wire.requests import Item, ProtocolError, Requests, memory_of
+from kvstore.redis.wire.requests import Item, ProtocolError, Refused, Requests, memory_of
 from kvstore.util import slices
 from kvstore.util.memory_budget import MemoryBudget
 
@@ -36,13 +37,26 @@ _LINES_PER_ITEM: Final = 4
 _PARSE_ITEMS: Final = 32
 # Reading ahead leaves this share of the budget to the large requests and replies that must be admitted meanwhile.
 _HEADROOM_SHARE: Final = 0.125
+# Libraries send a long pipeline in parts of at least this size, and the node may answer one before the next arrives.
+_PIPELINE_PART_BYTES_MIN: Final = 4 << 10
+_PIPELINE_GAP_S_MAX: Final = 0.1
 _PIPELINE_TOO_LONG: Final = too_large(
     "not executed: the pipeline is too long for buffer_bytes_max; send it in parts"
 ).reply
 
 
 class EndOfInput:
-    """The client sends no more. It follows the last command in the queue."""
+    """It follows the last command in the queue. `reason`: why the node, and not the client, has ended the input."""
+
+    def __init__(self, reason: Error | None = None) -> None:
+        self.reason = reason
+
+
+def _may_be_part_of_pipeline(piece: bytes, commands: list[Item]) -> bool:
+    """Whether `piece` looks like a full send buffer. A transaction is usually sent by itself."""
+    if len(piece) < _PIPELINE_PART_BYTES_MIN or len(commands) < 2:
+        return False
+    return commands[-1] not in ([b"EXEC"], [b"exec"])
 
 
 def _pieces(data: bytes) -> Iterator[bytes]:
@@ -88,6 +102,7 @@ class Input:
         self.queued_bytes = 0
         """Of the commands since the queue was last drained."""
         self._blocked_since_s: float | None = None
+        self._next_part_due_s = -math.inf
         self._paused = False
         self._eof = False
 
@@ -95,6 +110,10 @@ class Input:
     def is_empty(self) -> bool:
         """Whether all commands that were received have been taken."""
         return not (self.queue or self._unparsed or self._refused)
+
+    def is_within_pipeline(self, now_s: float) -> bool:
+        """Whether input that arrives now may have been sent without waiting for the replies so far."""
+        return not self.is_empty or self._requests.waiting > 0 or now_s < self._next_part_due_s
 
     def feed(self, data: bytes) -> None:
         """Take bytes from the socket."""
@@ -192,6 +211,8 @@ class Input:
         if self._account.closed:
             return
         self._enqueue(commands)
+        if _may_be_part_of_pipeline(piece, commands):
+            self._next_part_due_s = asyncio.get_running_loop().time() + _PIPELINE_GAP_S_MAX
         if blocked := self._blocked_since_s is not None:
             self._retry_later()
         if self._eof and not self._unparsed and self._refused is None:
@@ -299,8 +320,11 @@ class Input:
             is_deadlocked = self._paused and self._output.paused and bool(self._unparsed)
             self._refuse_pipeline(_PIPELINE_TOO_LONG if is_deadlocked else error_reply(reason))
         else:  # no command is waiting, or there is not even the memory to count them
+            awaits_reply = not self.is_empty or self._requests.waiting > 0
             self.close()
-            self.queue.append(ProtocolError(reason.detail, "OVERLOADED"))
+            if awaits_reply:
+                self.queue.append(Refused(error_reply(reason)))
+            self.queue.append(EndOfInput(error_reply(reason)))
         asyncio.get_running_loop().call_soon(self._on_commands)
 
     def _reopen_account(self) -> None:

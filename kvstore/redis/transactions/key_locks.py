@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 
 from kvstore import limits
+from kvstore.errors import Overloaded
 from kvstore.redis.wire.error_replies import CommandError
 
 
@@ -39,7 +40,9 @@ class KeyLocks:
                     await self._take(key, until)
                     held.append(key)
             except TimeoutError:
-                raise CommandError("a key was busy for too long; nothing was applied", "CONTENDED") from None
+                raise CommandError(
+                    "a key was busy for too long; nothing was applied", "CONTENDED", Overloaded
+                ) from None
             yield
         finally:
             for key in held:

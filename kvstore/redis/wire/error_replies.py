@@ -1,4 +1,4 @@
-"""Error replies. The first word of each is stable, so that programs can branch on it.
+"""Error replies. The first word of each, after any LOADING, is stable, so that programs can branch on it.
 
 The outcome takes precedence over the cause. A write whose outcome is unknown is UNKNOWNOUTCOME, whatever went wrong,
 and one that is committed but missed its level is LEVELNOTMET. After any other error, the write was not applied.
@@ -54,6 +54,14 @@ from kvstore.state.steps import ELEMENTS_MAX, RENAMED_EVENTS_MAX, RESULTS_BYTES_
 
 UNKNOWN_OUTCOME: Final = "UNKNOWNOUTCOME"
 LEVEL_NOT_MET: Final = "LEVELNOTMET"
+LOADING: Final = "LOADING"
+TOO_MANY_CLIENTS: Final = "ERR max number of clients reached"
+"""Client libraries compare the whole text."""
+
+# These pass without an operator. TooManyTries is left out, because retries would prolong the lockout.
+_TRANSIENT: Final = frozenset(
+    (Unavailable, NoQuorum, NoLeader, NodeOutdated, Discarded, AuthChanged, DeadlineExceeded, Overloaded)
+)
 
 PREFIXES: Final[dict[type[KvError], str]] = {
     BadRequest: "ERR",
@@ -129,9 +137,8 @@ MEANINGS: Final = {
     "NOSCRIPT": "this node does not have the script: send it with `EVAL` or `SCRIPT LOAD`",
     "EXECABORT": "`EXEC` of a transaction in which a command was refused; nothing was applied",
     "NOPROTO": "`HELLO` with another protocol than 2 or 3",
-    "LAGGED": "a subscriber was too slow: the connection is closed instead of skipping a message",
-    "LOADING": "precedes a transient error on a connection that uses collections or channels, or from a node whose "
-    "users and roles may be out of date; nothing was applied",
+    "LAGGED": "sent to a slow subscriber before 0.15; later nodes just close the connection",
+    LOADING: "precedes a [transient error](redis.md#errors); nothing was applied",
     "SHUTTINGDOWN": "sent by a stopping node before 0.11, which did not execute the command; later ones just close "
     "the connection",
 }
@@ -149,16 +156,16 @@ _UNDERSTOOD: Final[dict[str, type[KvError]]] = {
     "NOPROTO": BadRequest,
     "LAGGED": Overloaded,
     "SHUTTINGDOWN": NoLeader,
-    "LOADING": NoLeader,
+    LOADING: NoLeader,
 }
 
 
 class CommandError(Exception):
     """A command that is refused by the Redis server itself: nothing was applied."""
 
-    def __init__(self, text: str, prefix: str = "ERR") -> None:
+    def __init__(self, text: str, prefix: str = "ERR", cause: type[Exception] | None = None) -> None:
         super().__init__(text)
-        self.reply = error(prefix, text)
+        self.reply = error(prefix, text, cause)
 
 
 def wrong_number(command: str) -> CommandError:
@@ -199,13 +206,20 @@ class TooMuchWork(CommandError):
 
 def code_of(reply: Error) -> str:
     """The first word of an error, for metrics and the audit log. ERR for one that a script has made up."""
+    if reply.cause is NodeOutdated:
+        return LOADING  # unlike NOLEADER, it counts as a refusal
     word = reply.split(b" ", 1)[0].decode("ascii", "replace")
     return word if word in MEANINGS else "ERR"
 
 
 def is_refusal(reply: Reply) -> bool:
     """Whether `reply` is an error for lack of credentials or of a permission."""
-    return type(reply) is Error and reply.startswith((b"NOAUTH ", b"NOPERM ", b"WRONGPASS ", b"LOADING "))
+    return type(reply) is Error and code_of(reply) in ("NOAUTH", "NOPERM", "WRONGPASS", LOADING)
+
+
+def is_transient(reply: Reply) -> bool:
+    """Whether `reply` refuses a command that had no effect, and may soon succeed here or at another node."""
+    return type(reply) is Error and reply.cause in _TRANSIENT
 
 
 def wrong_type() -> CommandError:
@@ -234,16 +248,14 @@ _STEP_ERRORS: Final = {
     ),
 }
 
-LAGGED: Final = error("LAGGED", "this subscriber was too slow and has missed messages; subscribe again")
+LAGGED: Final = error("LAGGED", "this subscriber was too slow and has missed messages")
 
 
 def error_reply(failure: KvError, *, read: bool = False) -> Error:
     """The reply for `failure`. `read`: it is known that nothing was to be changed."""
     failure.__traceback__ = None  # the frames that it came through may hold it, too, and what was to be written
-    reply = error(prefix_of(failure, read=read), _text(failure))
-    if isinstance(failure, NodeOutdated) and failure.retry_safe:
-        return Error(b"LOADING " + reply)  # client libraries retry that, also as the reply to AUTH
-    return reply
+    had_no_effect = read or failure.outcome in (None, "not_applied")
+    return error(prefix_of(failure, read=read), _text(failure), type(failure) if had_no_effect else None)
 
 
 def prefix_of(failure: KvError, *, read: bool = False) -> str:
@@ -282,7 +294,11 @@ def parse_error(text: str, *, read: bool = False) -> KvError:
 
     A prefix that is not known says nothing about what became of a write: its outcome is unknown.
     """
-    prefix = text.partition(" ")[0]
+    if text == TOO_MANY_CLIENTS:
+        return Overloaded(text, read=read)
+    prefix, _, rest = text.partition(" ")
+    if prefix == LOADING and (second_word := rest.partition(" ")[0]) in _UNDERSTOOD:
+        prefix = second_word
     kind = _UNDERSTOOD.get(prefix)
     if kind is None:
         return InternalError(text, read=read)

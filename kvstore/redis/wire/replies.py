@@ -36,7 +36,8 @@ class Simple(bytes):
 class Error(bytes):
     """An error: one line, whose first word is its prefix."""
 
-    __slots__ = ()
+    cause: type[Exception] | None = None
+    """Why the node refused a command that had no effect. The text cannot show that: a script may return any error."""
 
 
 class Text(str):
@@ -112,9 +113,12 @@ AGGREGATES: Final = frozenset(_ARRAY_MARKS)
 _LINE_ENDS: Final = bytes.maketrans(b"\r\n", b"  ")
 
 
-def error(prefix: str, text: str) -> Error:
+def error(prefix: str, text: str, cause: type[Exception] | None = None) -> Error:
     """The error whose first word is `prefix`; line ends in it become blanks."""
-    return Error(one_line(f"{prefix} {text}".encode(errors="backslashreplace")))
+    reply = Error(one_line(f"{prefix} {text}".encode(errors="backslashreplace")))
+    if cause is not None:
+        reply.cause = cause
+    return reply
 
 
 def one_line(text: bytes) -> bytes:

@@ -1,0 +1,72 @@
+"""The form of a transient refusal: one that clients retry, unless a retry would repeat a write.
+
+Client libraries retry only after LOADING or a closed connection, and many then send their whole pipeline again.
+
+1. A transient refusal gets the prefix LOADING. The later writes of its pipeline are refused too.
+2. A refused subscription closes the connection instead: libraries subscribe again only when they reconnect.
+3. So does an unknown outcome on a collection or channel. Job libraries would stop at that error, and they deliver at
+   least once anyway.
+4. None of this applies once a write of the pipeline may have been applied. The error is then sent as it is.
+
+The protocol does not mark the end of a pipeline: `Input.is_within_pipeline` estimates it.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from kvstore.redis.command import Command, Session
+from kvstore.redis.wire.error_replies import LEVEL_NOT_MET, LOADING, UNKNOWN_OUTCOME, code_of, is_transient
+from kvstore.redis.wire.replies import Error, Reply
+
+_SUBSCRIBE_COMMANDS: Final = ("SUBSCRIBE", "PSUBSCRIBE")
+_REFUSAL_S_MAX: Final = 1.0
+
+
+def _may_follow_write(error: Error, command: Command) -> bool:
+    if command.group == "scripting":
+        return error.cause is None  # a script that fails keeps its earlier writes
+    return code_of(error) in (UNKNOWN_OUTCOME, LEVEL_NOT_MET)
+
+
+class RetryPolicy:
+    """Tracks the current pipeline of one connection. `clock` returns the loop's time."""
+
+    __slots__ = ("_clock", "_refused_at_s", "_session", "has_written", "refusal")
+
+    def __init__(self, session: Session, clock: Callable[[], float]) -> None:
+        self._session = session
+        self._clock = clock
+        self._refused_at_s = 0.0
+        self.has_written = False
+        """Whether a write of the pipeline may have been applied."""
+        self.refusal: Error | None = None
+        """The error for the remaining writes of the pipeline (rule 1)."""
+
+    def begin_pipeline(self) -> None:
+        """The client has the replies to all earlier commands, so it will not repeat them."""
+        self.has_written = False
+        self.refusal = None
+
+    def record(self, command: Command, reply: Reply) -> None:
+        """Take note of a command that was executed and answered."""
+        if not self.has_written and not command.only_reads:
+            self.has_written = type(reply) is not Error or _may_follow_write(reply, command)
+
+    def is_refusal_overdue(self) -> bool:
+        """Whether to close the connection: a client that never pauses would have its writes refused for ever."""
+        return self.refusal is not None and self._clock() - self._refused_at_s > _REFUSAL_S_MAX
+
+    def reply_for(self, error: Error, command: Command | None) -> Error | None:
+        """What the client gets for `error`. None: the connection closes without a reply."""
+        if self.has_written:
+            return error
+        if is_transient(error):
+            if command is not None and command.name in _SUBSCRIBE_COMMANDS:
+                return None
+            if self.refusal is None:
+                self.refusal = error
+                self._refused_at_s = self._clock()
+            return Error(b"%b %b" % (LOADING.encode(), error))
+        if command is not None and code_of(error) == UNKNOWN_OUTCOME and self._session.command_uses_collections:
+            return None
+        return error
