@@ -78,8 +78,6 @@ class WrongReply(Exception):
 def is_refusal(error: BaseException) -> bool:
     """Whether the node has said that it lacks room for the request."""
     cause = error.__cause__ if isinstance(error, WrongReply) else error
-    if isinstance(cause, KvError) and cause.detail.startswith("LOADING OVERLOADED"):  # its form for job libraries
-        return True
     return isinstance(cause, StorageFull | Overloaded)
 
 

@@ -343,7 +343,7 @@ def test_lost_majority_gives_an_error_prefix_and_level_one_continues(cluster: Cl
         for _ in range(3):
             with pytest.raises(redis.RedisError) as refused:
                 call()
-            if isinstance(refused.value, redis.ConnectionError):
+            if type(refused.value) is redis.ConnectionError:  # LOADING raises a subclass
                 disconnects += 1
             else:
                 error_prefixes.add(str(refused.value).split()[0])

@@ -319,18 +319,6 @@ async def test_push_with_unknown_outcome_is_retried_and_applied_once(server, red
     assert [await redis("RPUSH q b"), await redis("LLEN q")] == [2, 2]
 
 
-async def test_queue_clients_get_errors_that_they_retry(server, redis, monkeypatch):
-    await redis("RPUSH q a")
-    monkeypatch.setattr(limits, "REDIS_COMMAND_S_MAX", 0.01)
-    server.store.fail = NoQuorum("no majority")
-    assert (await (await server.connect())("GET k")).startswith("-NOQUORUM")
-    for command in ("RPUSH q a", "GET k", "SET k v", "BLPOP empty 0"):
-        assert (await redis(command)).startswith("-LOADING NOQUORUM")
-    server.store.fail = DeadlineExceeded("the leader is gone")
-    with pytest.raises(EOFError):
-        await redis("RPUSH q a")
-
-
 # Scripts that need no interpreter.
 
 UNLOCK_SCRIPTS = [

@@ -291,7 +291,7 @@ async def test_open_transactions_share_the_budget_and_the_largest_is_refused(ser
         await client("MULTI")
         for _ in range(40 if number else 60):
             assert await client("SET", "k", "x" * 40_000) == "QUEUED"
-    assert (await clients[0].read()).startswith("-OVERLOADED the buffers of this node's clients are full (buffer_bytes")
+    assert await clients[0].closed()
     assert budget.peak <= budget.bytes_max
     assert await clients[-1]("EXEC") == ["OK"] * 40
 
@@ -308,7 +308,7 @@ async def test_large_argument_waits_for_memory_before_it_is_refused(redis, budge
                 await asyncio.wait([reply], timeout=limits.BUFFER_POLL_S)
             return reply.result()
 
-        assert (await refusal()).startswith("-OVERLOADED the buffers")
+        assert (await refusal()).startswith("-LOADING OVERLOADED the buffers")
         assert budget.now >= limits.BUFFER_WAIT_S_MAX
         redis.write("SET", "k", "y" * 100_000)
         await eventually(lambda: budget.used > other.size)
@@ -360,9 +360,9 @@ async def test_stuck_subscribers_are_evicted_and_a_reading_one_gets_every_messag
         assert len((await prompt.read())[2]) == 50_000
     assert budget.peak <= budget.bytes_max
     assert budget.evictions["responses"] >= 4
-    reasons = [asyncio.create_task(read_until_error(subscriber)) for subscriber in stuck]
-    assert (await next(asyncio.as_completed(reasons))).startswith("-LAGGED ")
-    for reading in reasons:
+    readers = [asyncio.create_task(subscriber.read_until_closed()) for subscriber in stuck]
+    assert {reply[0] for reply in await next(asyncio.as_completed(readers))} == {"message"}
+    for reading in readers:
         reading.cancel()
 
 
@@ -381,7 +381,7 @@ async def test_dropped_backlog_disconnects_only_subscribers_that_missed_a_messag
         publish_at_once(server, ["busy"], 1_000_000)
     assert budget.evictions["messages"] == 1
     publish_at_once(server, ["busy", "quiet"], 1)
-    served = [command for command, client in subscribers.items() if "LAGGED" not in await client.read()]
+    served = [command for command, client in subscribers.items() if not await client.closed()]
     # With too many channels to remember, any pattern may have missed a message.
     assert served == (["SUBSCRIBE quiet"] if other_channels else ["SUBSCRIBE quiet", "PSUBSCRIBE q*"])
 
@@ -405,12 +405,6 @@ async def test_quiet_subscriber_is_spared_unless_its_channels_crowd_the_budget(s
     budget.now += limits.BUFFER_STALLED_S + 1
     budget.admits(budget.admitted_bytes_max)
     assert budget.evictions["requests"] == (0 if is_spared else 1)
-
-
-async def read_until_error(client):
-    while type(reply := await client.read()) is list:
-        pass
-    return reply
 
 
 async def test_popped_element_returns_if_its_unread_reply_is_dropped(server, redis, budget):

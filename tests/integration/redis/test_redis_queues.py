@@ -175,8 +175,8 @@ async def test_deadline_of_a_script_counts_from_its_arrival(server, interpreter,
     async with interpreter._lock:
         commands = [("EVAL", INCREMENT, 0), *[("EVAL", INCREMENT, 1, "a")] * 3, ("SCRIPT", "LOAD", INCREMENT)]
         for client in [await queue_command(server, *words) for words in commands]:
-            assert (await client.read()).startswith("-OVERLOADED")
-        assert (await client.transaction("SET runs 1", "EVAL return(1) 0")).startswith("-OVERLOADED")
+            assert (await client.read()).startswith("-LOADING OVERLOADED")
+        assert (await client.transaction("SET runs 1", "EVAL return(1) 0")).startswith("-LOADING OVERLOADED")
     assert server.value(b"runs") is None
 
 

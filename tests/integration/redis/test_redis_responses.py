@@ -153,11 +153,11 @@ async def test_level_all_is_passed_to_the_store(node: RedisFixture) -> None:
 @pytest.mark.parametrize(
     ("error", "write", "read"),
     [
-        (NoQuorum("n"), "NOQUORUM", "NOQUORUM"),
+        (NoQuorum("n"), "LOADING NOQUORUM", "LOADING NOQUORUM"),
         (DeadlineExceeded("late"), "UNKNOWNOUTCOME", None),
         (DeadlineExceeded("late", outcome="committed", missing=("n3",)), "LEVELNOTMET", None),
-        (DeadlineExceeded("late", read=True), None, "TIMEOUT"),
-        (Overloaded("full"), "OVERLOADED", "OVERLOADED"),
+        (DeadlineExceeded("late", read=True), None, "LOADING TIMEOUT"),
+        (Overloaded("full"), "LOADING OVERLOADED", "LOADING OVERLOADED"),
         (MembersUnreachable("one\r\naway"), "MEMBERSUNREACHABLE", "MEMBERSUNREACHABLE"),
         (RuntimeError("a fault"), "UNKNOWNOUTCOME", "INTERNAL"),
     ],
@@ -171,10 +171,10 @@ async def test_store_errors_have_a_stable_prefix(
     with capture_logs():
         if write is not None:
             for words in (("SET", "k", 1), ("MSET", "k", 1), ("DEL", "k")):
-                assert error_text(await conn.call(*words)).split()[0] == write
+                assert error_text(await conn.call(*words)).startswith(f"{write} ")
         if read is not None:
             for words in (("GET", "k"), ("MGET", "k"), ("WATCH", "k")):
-                assert error_text(await conn.call(*words)).split()[0] == read
+                assert error_text(await conn.call(*words)).startswith(f"{read} ")
     node.store.fail = None
     assert await conn.call("SET", "k", 1) == b"OK"
 
@@ -185,7 +185,7 @@ async def test_refused_command_is_freed(node: RedisFixture, monkeypatch: pytest.
     conn, value = await node.connect(), bytes(500_000)
     with memory_grows_by_at_most(4 * len(value)):
         for _ in range(20):
-            assert error_text(await conn.call(command, "k", value)).startswith("OVERLOADED")
+            assert error_text(await conn.call(command, "k", value)).startswith("LOADING OVERLOADED")
 
 
 async def test_unsupported_redis_commands_are_refused_by_name(node: RedisFixture) -> None:

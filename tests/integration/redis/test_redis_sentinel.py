@@ -249,7 +249,7 @@ async def test_unpaused_member_executes_commands_of_a_disconnected_client(server
     await eventually(lambda: server.store.machine.get(b"k") is not None)
 
 
-async def test_stopping_node_answers_received_commands_without_errors(server, client):
+async def test_stopping_node_answers_received_commands(server, client):
     blocked, subscriber = await server.blocked("BLPOP queue 0"), await server.connect()
     await subscriber("SUBSCRIBE __keyspace@0__:other")
     server.store.gate = asyncio.Event()
@@ -260,6 +260,7 @@ async def test_stopping_node_answers_received_commands_without_errors(server, cl
     await eventually(lambda: len(server.server.sessions()) == 1)
     server.store.gate.set()
     assert [await client.read(), await client.read()] == ["OK", 2]
+    assert (await client.read()).startswith("-NOLEADER ")  # without a reply, the client would repeat its INCR
     for connection in (client, blocked, subscriber):
         with pytest.raises(EOFError):
             await connection.read()

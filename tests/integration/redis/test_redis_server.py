@@ -180,7 +180,7 @@ async def test_connection_over_the_limit_is_refused(node: RedisFixture, monkeypa
     conns = [await node.connect() for _ in range(3)]
     assert await conns[0].call("PING") == b"PONG"
     assert await conns[1].call("PING") == b"PONG"
-    assert error_text(await conns[2].read()).startswith("OVERLOADED ")
+    assert error_text(await conns[2].read()) == "ERR max number of clients reached"
     assert await conns[2].closed()
 
 
@@ -188,7 +188,7 @@ async def test_one_address_does_not_take_all_connections(node: RedisFixture) -> 
     node.server.listener.per_address = 2
     conns = [await node.connect() for _ in range(3)]
     assert await conns[0].call("PING") == b"PONG"
-    assert error_text(await conns[2].read()).startswith("OVERLOADED 2 connections of this address")
+    assert error_text(await conns[2].read()) == "ERR max number of clients reached"
     assert await conns[2].closed()
     conns[0].writer.close()
     conns[1].writer.close()

@@ -1,7 +1,7 @@
 """Subscriptions to keyspace channels, over a real socket with a store in memory."""
 
 import pytest
-from hiredis import ReplyError
+from structlog.testing import capture_logs
 
 from kvstore import limits
 from kvstore.model import commands
@@ -69,7 +69,7 @@ async def test_unsupported_channels_and_too_many_subscriptions_are_refused(node:
     assert await conn.call("GET", "k") is None
 
 
-async def test_subscriber_that_falls_behind_the_history_gets_a_lagged_error(node: RedisFixture) -> None:
+async def test_subscriber_that_falls_behind_the_history_is_disconnected(node: RedisFixture) -> None:
     conn, other = await node.connect(), await node.connect()
     await conn.call("SUBSCRIBE", "__keyspace@0__:k")
     (session,) = [each for each in node.server.sessions() if each.subscriptions]
@@ -79,11 +79,10 @@ async def test_subscriber_that_falls_behind_the_history_gets_a_lagged_error(node
         other.write("SET", "k", number)
         await other.read()
     node.store.apply(commands.compact(node.store.revision))
-    connection.resume_writing()
-    while not isinstance(found := await conn.read(), ReplyError):
-        assert found == [b"message", b"__keyspace@0__:k", b"set"]
-    assert error_text(found).startswith("LAGGED ")
-    assert await conn.closed()
+    with capture_logs() as logs:
+        connection.resume_writing()
+        assert all(reply == [b"message", b"__keyspace@0__:k", b"set"] for reply in await conn.read_until_closed())
+    assert [(entry["event"], entry["reason"].split()[0]) for entry in logs] == [("redis_client_disconnected", "LAGGED")]
 
 
 async def test_subscriptions_end_with_their_connection(node: RedisFixture) -> None:

@@ -269,9 +269,7 @@ def test_connection_over_the_limit_gets_its_error_over_tls(
     async def main() -> None:
         async with tls_server(protocol, pki.reloader("n1")) as address:
             reader, writer = await asyncio.open_connection(*address, ssl=pki.context())
-            assert (
-                b" 429 " in await reader.readline() if protocol == "http" else b"OVERLOADED" in await reader.readline()
-            )
+            assert (b" 429 " if protocol == "http" else b"max number of clients") in await reader.readline()
             await reader.read()
             writer.close()
 

@@ -19,6 +19,7 @@ from kvstore.node.health.health import UnavailableListeners
 from kvstore.redis import server
 from kvstore.redis.channels import Channels
 from kvstore.redis.command import Session
+from kvstore.redis.connections import execution
 from kvstore.redis.connections.connection import Connection
 from kvstore.redis.connections.input import Input
 from kvstore.redis.sentinel import Sentinel
@@ -121,7 +122,7 @@ FAULTY_SERVERS = {
     "pipeline stalls": ("limits", mock.patch.object(Input, "_schedule_parse"), "no reply"),
     "input is not resumed": ("limits", mock.patch.object(Input, "drained"), "'sockets'"),
     "no permission check": ("logins", mock.patch.object(Login, "check"), "under auth"),
-    "command raises": ("groups", mock.patch.object(Connection, "_execute", fail), "redis_command_failed"),
+    "command raises": ("groups", mock.patch.object(execution, "_run", fail), "redis_command_failed"),
 }
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+from contextlib import suppress
 from typing import Any
 
 from hiredis import Reader, ReplyError
@@ -37,6 +38,13 @@ class RedisConnection:
     async def call(self, *words: bytes | str | int) -> Any:
         self.write(*words)
         return await self.read()
+
+    async def read_until_closed(self) -> list[Any]:
+        replies = []
+        with suppress(EOFError):
+            while True:
+                replies.append(await self.read())
+        return replies
 
     async def closed(self) -> bool:
         return await asyncio.wait_for(self.reader.read(1), 10) == b""

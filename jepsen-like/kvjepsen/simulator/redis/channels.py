@@ -71,7 +71,7 @@ class _Subscription(NamedTuple):
 class ChannelsWorkload(Workload):
     """One publisher, and three subscribers that subscribe again when they are disconnected."""
 
-    EXPECTED_ERRORS = ("LAGGED",)
+    EXPECTED_ERRORS = ()
 
     def prepare(self) -> None:
         self._sent: list[_Sent] = []

@@ -28,7 +28,7 @@ def _fields(reply: Reply) -> dict[str, str]:
 class SentinelWorkload(Workload):
     """One client that polls, and one that subscribes to +switch-master."""
 
-    EXPECTED_ERRORS = ("LAGGED",)
+    EXPECTED_ERRORS = ()
 
     _subscriber: Connection
     _master: str | None = None

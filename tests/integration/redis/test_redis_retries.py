@@ -1,0 +1,147 @@
+"""A transient refusal is one that clients retry, unless a retry would repeat a write."""
+
+
+import pytest
+from redis.asyncio import Redis
+from redis.asyncio.retry import Retry
+from redis.backoff import NoBackoff
+
+from kvstore import limits
+from kvstore.errors import DeadlineExceeded, NoLeader, NoQuorum, Overloaded, TooManyTries, Unavailable
+from kvstore.redis.connections import execution
+from kvstore.redis.wire.error_replies import parse_error
+from tests.support.servers.redis_server import TextRedisFixture
+
+WRITES = ["SET k v", "INCR k", "APPEND k v", "RPUSH k a", "XADD k * f v", "MULTI; INCR k; EXEC"]
+LONG_PIPELINE = ";".join(["INCR a-counter-with-a-long-name"] * 200)
+
+
+@pytest.fixture
+async def server(monkeypatch):
+    monkeypatch.setattr(limits, "ATOMIC_BATCH_RETRY_S", 3_600.0)  # the node itself retries nothing
+    async with TextRedisFixture() as server:
+        yield server
+
+
+@pytest.fixture
+def failures(monkeypatch):
+    """Maps the name of a command to the error of its next execution. The first MGET is refused."""
+    failures, run = {"MGET": Overloaded("busy")}, execution._run
+
+    async def run_or_fail(client, command, arguments):
+        if command.name in failures:
+            raise failures.pop(command.name)
+        return await run(client, command, arguments)
+
+    monkeypatch.setattr(execution, "_run", run_or_fail)
+    return failures
+
+
+@pytest.mark.parametrize("commands", [*WRITES, "GET k", "WATCH k", "SET k v NX PX 100", "BLPOP k 0"])
+async def test_first_command_of_a_connection_gets_loading(server, redis, commands):
+    server.store.fail = NoQuorum("no majority")
+    assert (await redis.pipeline(commands))[-1].startswith("-LOADING NOQUORUM ")
+
+
+@pytest.mark.parametrize(
+    ("error", "reply"), [(Unavailable("why"), "-LOADING NOLEADER why"), (TooManyTries("why"), "-OVERLOADED why")]
+)
+async def test_login_is_retried_unless_that_prolongs_a_lockout(redis, failures, error, reply):
+    failures["AUTH"] = error
+    assert await redis("AUTH app password") == reply
+
+
+@pytest.mark.parametrize("write", WRITES)
+async def test_refusal_after_a_write_of_its_pipeline_is_not_retried(redis, failures, write):
+    assert (await redis.pipeline(f"{write}; PING; MGET k"))[-1] == "-OVERLOADED busy"
+    failures["MGET"] = Overloaded("busy")
+    assert (await redis.pipeline("EXISTS k; MGET k"))[-1] == "-LOADING OVERLOADED busy"
+
+
+@pytest.mark.parametrize("write", WRITES)
+async def test_writes_after_loading_are_refused_until_the_next_pipeline(redis, failures, write):
+    replies = await redis.pipeline(f"MGET k; {write}; EXISTS k")
+    assert (replies.count("-LOADING OVERLOADED busy"), replies[-1]) == (2, 0)
+    assert (await redis.pipeline(f"{write}; EXISTS k"))[-1] == 1
+
+
+@pytest.mark.parametrize("position", range(3))
+async def test_redis_py_applies_each_write_of_a_pipeline_once(server, failures, position):
+    commands = [("INCR", "a"), ("INCR", "b")]
+    commands.insert(position, ("MGET", "k"))
+    host, port = server.server.address
+    async with Redis(host=host, port=port, retry=Retry(NoBackoff(), 3)) as client:
+        pipeline = client.pipeline(transaction=False)
+        for command in commands:
+            pipeline.execute_command(*command)
+        await pipeline.execute(raise_on_error=False)
+    assert (server.value(b"a"), server.value(b"b"), failures) == (b"1", b"1", {})
+
+
+async def test_pipeline_continues_after_a_packet_that_ends_within_a_command(redis, failures):
+    redis.writer.write(b"INCR k\r\n*2\r\n$4\r\nMGET\r\n")
+    assert await redis.read() == 1
+    redis.writer.write(b"$1\r\nk\r\n")
+    assert await redis.read() == "-OVERLOADED busy"
+
+
+async def test_pipeline_continues_after_a_full_send_buffer(redis, failures, monkeypatch):
+    monkeypatch.setattr("kvstore.redis.connections.input._PIPELINE_GAP_S_MAX", 3_600)
+    await redis.pipeline(LONG_PIPELINE)
+    assert await redis("MGET k") == "-OVERLOADED busy"
+
+
+async def test_client_that_never_pauses_is_disconnected_instead_of_refused_for_ever(redis, failures, monkeypatch):
+    monkeypatch.setattr("kvstore.redis.connections.input._PIPELINE_GAP_S_MAX", 3_600)
+    assert set(await redis.pipeline(f"MGET k; {LONG_PIPELINE}")) == {"-LOADING OVERLOADED busy"}
+    monkeypatch.setattr("kvstore.redis.connections.retries._REFUSAL_S_MAX", -1)
+    redis.write("INCR k")
+    assert await redis.read_until_closed() == []
+
+
+async def test_error_of_a_script_is_never_made_retryable(redis):
+    pytest.importorskip("lupa")
+    script = "redis.call('RPUSH', 'q', 'job') return redis.error_reply('TIMEOUT of the job')"
+    assert await redis("EVAL", script, 0) == "-TIMEOUT of the job"
+
+
+@pytest.mark.parametrize(
+    ("command", "error", "reply"),
+    [
+        ("SUBSCRIBE news", NoQuorum("why"), "-NOQUORUM why"),
+        ("PSUBSCRIBE n*", NoQuorum("why"), "-NOQUORUM why"),
+        ("SPOP jobs", DeadlineExceeded("why"), "-UNKNOWNOUTCOME why"),
+    ],
+)
+async def test_connection_closes_in_place_of_an_error_only_before_a_write(redis, failures, command, error, reply):
+    failures[command.split()[0]] = error
+    assert await redis.pipeline(f"INCR k; {command}") == [1, reply]
+    failures[command.split()[0]] = error
+    redis.write(command)
+    assert await redis.read_until_closed() == []
+
+
+async def test_unknown_outcome_of_a_push_closes_the_connection(server, redis):
+    server.store.fail = DeadlineExceeded("the leader is gone")
+    redis.write("RPUSH q a")
+    assert await redis.read_until_closed() == []
+
+
+async def test_info_reports_loading_while_the_node_cannot_serve(server):
+    for reason, line in (("no quorum", "loading:1"), (None, "loading:0")):
+        server.store.not_ready = reason
+        server.server.sentinel.close()  # it would disconnect the clients at its next check
+        assert line in await (await server.connect())("INFO persistence")
+
+
+@pytest.mark.parametrize(
+    ("text", "kind"),
+    [
+        ("LOADING NOQUORUM why", NoQuorum),
+        ("LOADING Redis is loading the dataset in memory", NoLeader),
+        ("ERR max number of clients reached", Overloaded),
+    ],
+)
+def test_own_client_understands_retryable_errors(text, kind):
+    error = parse_error(text)
+    assert (type(error), error.outcome) == (kind, "not_applied")
