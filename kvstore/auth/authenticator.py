@@ -96,8 +96,10 @@ class Caller(NamedTuple):
     outlasts_rotations: bool = False
 
     def lasting(self) -> "Caller":
-        """This caller beyond the expiry of its token and rotations of the signing key. Revocations still apply."""
-        return self._replace(expires_s=_FOREVER, sliding_token=None, outlasts_rotations=True)
+        """This caller for an open stream, which counts as a use of a sliding token and outlasts rotations of the
+        signing key. A fixed lifetime and revocations still apply.
+        """
+        return self._replace(sliding_token=None, outlasts_rotations=True)
 
 
 def _caller_of(token: ShortToken) -> Caller:
@@ -323,7 +325,7 @@ class Authenticator:
             since, records = await self._check_password(user, password, self._wrong_guesses.get(guess))
             if since is None:
                 # The password may be a new one that this node has not applied yet.
-                is_current = await self._catch_up()
+                is_current = await self.catch_up()
                 since, records = await self._check_password(user, password, records)
         finally:
             if since is None and guess in self._wrong_guesses:
@@ -336,7 +338,7 @@ class Authenticator:
             del self._wrong_guesses[next(iter(self._wrong_guesses))]
         raise Unauthenticated("the user or the password is wrong") if is_current else NodeOutdated(_OUTDATED)
 
-    async def _catch_up(self) -> bool:
+    async def catch_up(self) -> bool:
         """Wait briefly until this node has applied every acknowledged change, and return whether it has."""
         if self.store.ready() is not None and self.store.may_be_outdated():
             return False  # waiting would only keep the client from a better node

@@ -108,6 +108,8 @@ class AuthService(Service):
 
     async def authenticate(self, request: AuthenticateRequest, call: Call) -> AuthenticateResponse:
         """A token for a password. It expires only when unused: some clients never log in again."""
+        # The client may be here because another node has just enabled auth or replaced the signing key.
+        await self.gate.catch_up()
         try:
             token, _ = await self.gate.login(request.name, request.password, call.address, call.left_s, sliding=True)
         except AuthRefused:

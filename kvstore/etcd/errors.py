@@ -91,6 +91,7 @@ NO_LEADER: Final = (Code.UNAVAILABLE, "etcdserver: no leader")
 LEADER_CHANGED: Final = (Code.UNAVAILABLE, "etcdserver: leader changed")
 NOT_CAPABLE: Final = (Code.FAILED_PRECONDITION, "etcdserver: not capable")
 OUTDATED: Final = (Code.UNAVAILABLE, "etcdserver: the users and roles of this member may be out of date")
+LOG_IN_AGAIN: Final = (Code.UNAVAILABLE, "etcdserver: the credentials of this stream are no longer valid; log in again")
 STOPPED: Final = (Code.UNAVAILABLE, "etcdserver: server stopped")
 TIMED_OUT: Final = (Code.UNAVAILABLE, "etcdserver: request timed out")
 CANCELLED: Final = (Code.CANCELLED, "etcdserver: request canceled")
@@ -136,6 +137,16 @@ def of_error(error: KvError | EtcdError) -> EtcdError:
         if kind in _WITH_DETAIL:
             return EtcdError(_WITH_DETAIL[kind], f"etcdserver: {error.detail}")
     return EtcdError(*INTERNAL)
+
+
+def of_stream_error(error: KvError | EtcdError) -> EtcdError:
+    """The same for a stream that began with valid credentials. If they have lapsed, it ends as Unavailable: only then
+    does Go's client log in again and resume. A client that cannot log in is refused on its next stream.
+    """
+    failed = of_error(error)
+    if (failed.code, failed.text) in (USER_EMPTY, INVALID_TOKEN, AUTH_OLD):
+        return EtcdError(*LOG_IN_AGAIN)
+    return failed
 
 
 def to_store_error(text: str, *, read: bool) -> KvError | None:

@@ -55,7 +55,7 @@ class Leases(Service):
         self, requests: AsyncIterator[LeaseKeepAliveRequest], call: Call
     ) -> AsyncIterator[LeaseKeepAliveResponse]:
         """Renews each requested lease. An expired one gets a TTL of 0, which is not an error."""
-        store = self.store(call, lasting=True)
+        store = self.store(self.lasting(call))
         async for request in requests:
             self.check_authenticated(store)
             call.deadline = None

@@ -1,18 +1,24 @@
 """The services Lock and Election, built from keys as in etcd's own clients: each waiter for NAME has a key NAME/LEASE,
 with the lease in hexadecimal, and the oldest key holds the lock. `kv lock` and `etcdctl lock` use the same queue.
 
-A call that waits for its turn leaves the queue when it fails, or when its client disconnects.
+A call that waits for its turn leaves the queue when it fails, or when its client disconnects. But the client may
+have repeated the call at another node, with the same lease and so the same key. To keep that call's lock safe:
+
+1. A call that finds its key writes it again. A failed call deletes the key only if the last write is its own.
+2. Unless it has created the key, it deletes it only while an older key exists. Calls can arrive out of order, so one
+   that wrote earlier may still be waiting, or may hold the lock.
 """
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from kvstore import limits
 from kvstore.errors import AuthChanged, Compacted, KvError, NotFound
-from kvstore.etcd.errors import LEASE_NOT_FOUND, STOPPED, Code, EtcdError
+from kvstore.etcd.errors import LEASE_NOT_FOUND, STOPPED, Code, EtcdError, of_stream_error
 from kvstore.etcd.kv import KeyValues
 from kvstore.etcd.lease import Leases
 from kvstore.etcd.proto.election_pb2 import (
@@ -46,6 +52,7 @@ from kvstore.model import commands, permissions
 from kvstore.model.auth import READ
 from kvstore.model.commands import MUST_BE_ABSENT, Op
 from kvstore.model.primitives import prefix_end
+from kvstore.node import queries
 from kvstore.node.local.watches import Event
 from kvstore.service import Store
 from kvstore.util import slices
@@ -109,22 +116,26 @@ class Locks(KeyValues, Leases):
 
     async def observe(self, request: LeaderRequest, call: Call) -> AsyncIterator[LeaderResponse]:
         """The current leader, and then every change of the leader or its value, in order."""
+        call = self.lasting(call)
         sent: KeyValue | None = None
         while True:
-            # An observer that has fallen behind the history continues with the current leader.
-            with suppress(Compacted):
+            try:
                 async with aclosing(self._leaders(request.name + b"/", call)) as leaders:
                     async for revision, leader in leaders:
                         if leader != sent:
                             sent = leader
                             await slices.take(slices.WRITE_ITEMS, len(leader.value))
                             yield LeaderResponse(header=self.header(revision - 1), kv=leader)
+            except Compacted:
+                pass  # an observer that has fallen behind the history continues with the current leader
+            except (EtcdError, KvError) as error:
+                raise of_stream_error(error) from None
 
     async def _leaders(self, prefix: bytes, call: Call) -> AsyncGenerator[tuple[int, KeyValue], None]:
         """Each state of the oldest key with `prefix` from now on, and its revision in etcd's numbering. A state may be
         repeated. Raises Compacted.
         """
-        store = self.store(call, lasting=True)
+        store = self.store(call)
         oldest = await self._oldest_waiter(prefix, call)
         revision = oldest.header.revision
         while True:
@@ -152,37 +163,45 @@ class Locks(KeyValues, Leases):
             lease = own_lease = (await self.lease_grant(LeaseGrantRequest(TTL=_TTL_S), _with_default_deadline(call))).ID
         prefix = name + b"/"
         key = prefix + b"%x" % lease
-        put = PutRequest(key=key, value=value, lease=lease)
-        enqueuing = self.tasks.start(self._enqueue(put, _with_default_deadline(call)), awaited=True)
-        waits = False
+        step = _with_default_deadline(call)
+        enqueue = partial(self._enqueue, PutRequest(key=key, value=value, lease=lease), step, keep_value=value is None)
+        enqueuing = self.tasks.start(self.retry_until_leader(step, enqueue), awaited=True)
         try:
-            own_key, _ = await asyncio.shield(enqueuing)
-            if value is not None and value != own_key.value:
-                proclamation = ProclaimRequest(leader=_leader_key(name, own_key), value=value)
-                await self.proclaim(proclamation, _with_default_deadline(call))
-            while before := await self._predecessor(prefix, own_key, call):
-                waits = True
-                await self._wait(before.kvs[0].key, before.header.revision, call)
-                # A key that was deleted and created again is at the end of the queue.
-                same_key = RangeRequest(key=key, max_create_revision=own_key.create_revision)
-                if not (await self.range(same_key, _with_default_deadline(call))).kvs:
-                    raise EtcdError(*LEASE_NOT_FOUND)
+            own_key = await asyncio.shield(enqueuing)
+            await self._wait_for_turn(prefix, own_key, call)
         except BaseException:
             # Also when the client has disconnected: its key would block all later waiters.
-            await asyncio.shield(self._dequeue(enqueuing, own_lease, call, waits=waits))
+            await asyncio.shield(self._dequeue(prefix, enqueuing, own_lease, call))
             raise
         return own_key
 
-    @retry_without_leader
-    async def _enqueue(self, put: PutRequest, call: Call) -> tuple[KeyValue, bool]:
-        """The waiter's key, and whether it is new: a repeated request finds the existing one."""
+    async def _enqueue(self, put: PutRequest, call: Call, *, keep_value: bool) -> KeyValue:
+        """Write the waiter's key, and return it with its revisions. One that exists keeps its place (rule 1)."""
         check_put(put)
-        self.store(call).check(permissions.on_key(READ, put.key))
-        while (revision := await self._write(put, put.value, MUST_BE_ABSENT, call)) is None:
-            if existing := (await self.range(RangeRequest(key=put.key), call)).kvs:
-                return existing[0], False
-        header = await self.written(revision, call)
-        return KeyValue(key=put.key, value=put.value, create_revision=header.revision, lease=put.lease), True
+        store = self.store(call)
+        store.check(permissions.on_key(READ, put.key))
+        existing = None
+        value, condition = put.value, MUST_BE_ABSENT
+        while (revision := await self._write(put, value, condition, call)) is None:
+            existing = (await store.view(queries.get(put.key), timeout_s=call.left_s)).record
+            value = existing.value if existing is not None and keep_value else put.value
+            condition = MUST_BE_ABSENT if existing is None else existing.mod_revision
+        written = (await self.written(revision, call)).revision
+        created = written if existing is None else key_value(put.key, existing).create_revision
+        return KeyValue(key=put.key, create_revision=created, mod_revision=written, lease=put.lease)
+
+    async def _wait_for_turn(self, prefix: bytes, own_key: KeyValue, call: Call) -> None:
+        """Wait until `own_key` is the oldest. Raises EtcdError if it is deleted, even if it is created again."""
+        same_key = RangeRequest(key=own_key.key, max_create_revision=own_key.create_revision, serializable=True)
+        while True:
+            # In this order: the key may be deleted for as long as it has a predecessor (rule 2).
+            before = await self._predecessor(prefix, own_key, call)
+            if not (await self.range(same_key, _with_default_deadline(call))).kvs:
+                raise EtcdError(*LEASE_NOT_FOUND)
+            if before is None:
+                return
+            await self._wait(before.kvs[0].key, before.header.revision, call)
+            same_key.serializable = False  # this node may have fallen behind during the wait
 
     async def _predecessor(self, prefix: bytes, own_key: KeyValue, call: Call) -> RangeResponse | None:
         """The waiter just before `own_key`; None if that is the oldest.
@@ -246,23 +265,45 @@ class Locks(KeyValues, Leases):
         if store.ready() is not None:
             raise unavailable_error(call)
 
-    async def _dequeue(
-        self, enqueuing: asyncio.Future[tuple[KeyValue, bool]], own_lease: int, call: Call, *, waits: bool
-    ) -> None:
+    async def _dequeue(self, prefix: bytes, enqueuing: asyncio.Future[KeyValue], own_lease: int, call: Call) -> None:
         """Delete the waiter's key, and revoke the lease that was granted for it, if any.
 
         Errors are ignored: the client gets the one that ended its call, and the key ends with its lease at the latest.
         """
         with suppress(EtcdError, KvError):
-            own_key, new = await enqueuing
-            # A key that existed before and was not waiting may hold the lock.
-            if new or waits:
-                delete = RequestOp(request_delete_range=DeleteRangeRequest(key=own_key.key))
-                plan = Plan(_if_created_at(own_key.key, own_key.create_revision, delete))
-                await self._clean_up(plan.transaction, _with_default_deadline(call))
+            await self._delete_own_key(prefix, await enqueuing, _with_default_deadline(call))
         if own_lease:
             with suppress(KvError):
                 await self._clean_up(commands.revoke(lease_of(own_lease)), _with_default_deadline(call))
+
+    async def _delete_own_key(self, prefix: bytes, own_key: KeyValue, call: Call) -> None:
+        """Rules 1 and 2."""
+        unchanged = Compare(key=own_key.key, target=Compare.MOD, mod_revision=own_key.mod_revision)
+        delete = RequestOp(request_delete_range=DeleteRangeRequest(key=own_key.key))
+        if own_key.create_revision == own_key.mod_revision:
+            await self._clean_up(Plan(TxnRequest(compare=[unchanged], success=[delete])).transaction, call)
+            return
+        # The older key may leave first, and then the next one has to serve.
+        while older := await self.retry_until_leader(call, partial(self._older_key, prefix, own_key, call)):
+            request = _if_created_at(older.key, older.create_revision, delete)
+            request.compare.append(unchanged)
+            await self._clean_up(Plan(request).transaction, call)
+
+    async def _older_key(self, prefix: bytes, own_key: KeyValue, call: Call) -> KeyValue | None:
+        """Any key that `own_key` waits for, or None if that has changed. Like `_clean_up`, it needs no permission."""
+        record = (await self.node.view(queries.get(own_key.key), timeout_s=call.left_s)).record
+        if record is None or key_value(own_key.key, record).mod_revision != own_key.mod_revision:
+            return None
+        after: bytes | None = None
+        while True:
+            query = queries.key_range(prefix, prefix_end(prefix), limit=limits.SLICE_ITEMS_MAX, after=after)
+            page = await self.node.view(query, timeout_s=call.left_s)
+            for key, other in page.records:
+                if other.create_revision < record.create_revision:
+                    return key_value(key, other)
+            after = page.next_key
+            if after is None:
+                return None
 
     @retry_without_leader
     async def _clean_up(self, op: Op, call: Call) -> None:

@@ -4,7 +4,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import wraps
 from typing import Any, Final, TypeVar
 
@@ -103,6 +103,8 @@ class Call:
     """Returns whether the client has disconnected, where that can be known."""
     parts: Parts | None = None
     """Receives a large response, except for its last part; None if the response must be in one piece."""
+    lasting_caller: Caller | None = None
+    """Takes the place of the credentials; see `Service.lasting`."""
 
     @property
     def cancelled(self) -> bool:
@@ -183,14 +185,30 @@ class Service:
             raise
         return call.caller
 
-    def store(self, call: Call, *, lasting: bool = False) -> Store:
-        """The store as the caller may use it. `lasting`: beyond the expiry of its token, as for etcd's watches;
-        revoking the token or a permission still ends it. Raises EtcdError, KvError.
-        """
+    def store(self, call: Call) -> Store:
+        """The store as the caller may use it. Raises EtcdError, KvError."""
+        return self.layer.store(call.lasting_caller or self.caller(call))
+
+    def lasting(self, call: Call) -> Call:
+        """A copy of `call` for all steps of a stream (`Caller.lasting`). Raises EtcdError, KvError."""
         caller = self.caller(call)
-        if lasting and caller is not None:
-            caller = caller.lasting()
-        return self.layer.store(caller)
+        return replace(call, lasting_caller=None if caller is None else caller.lasting())
+
+    async def admits(self, call: Call) -> bool:
+        """Whether the credentials of a new stream are valid. Its client may have logged in a moment ago at another
+        node, with a signing key that this one has yet to apply.
+        """
+        if call.token and not self._is_authenticated(call):
+            await self.gate.catch_up()
+        return self._is_authenticated(call)
+
+    def _is_authenticated(self, call: Call) -> bool:
+        try:
+            if self.gate.enabled:
+                self.gate.caller(authorization_of(call.token), call.certificate)
+        except KvError:
+            return False
+        return True
 
     @contextmanager
     def renewing_token(self, call: Call) -> Iterator[None]:

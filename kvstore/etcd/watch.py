@@ -10,6 +10,7 @@
 4. Starting a watch needs no majority: it starts at this node's applied revision.
 5. A node that cannot serve reports no progress, and ends the stream, so that the client resumes elsewhere.
 6. When the node stops, each watch that asked for progress notifications gets a last one, and resumes after it.
+7. A cancelled watch is final for clients. So if the credentials of a stream lapse, the whole stream ends instead.
 """
 
 import asyncio
@@ -22,7 +23,16 @@ import structlog
 
 from kvstore import limits, service
 from kvstore.errors import Compacted, KvError, Unavailable
-from kvstore.etcd.errors import COMPACTED, INTERNAL, PERMISSION_DENIED, STOPPED, Code, EtcdError, of_error
+from kvstore.etcd.errors import (
+    COMPACTED,
+    INTERNAL,
+    PERMISSION_DENIED,
+    STOPPED,
+    Code,
+    EtcdError,
+    of_error,
+    of_stream_error,
+)
 from kvstore.etcd.events import EventsResponse
 from kvstore.etcd.members import Members
 from kvstore.etcd.proto.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
@@ -68,7 +78,7 @@ class Watches(Service):
 
     async def watch(self, requests: AsyncIterator[WatchRequest], call: Call) -> AsyncIterator[_Response]:
         """Streams changes until the client disconnects. The end of its requests does not end the stream."""
-        stream = _Stream(self, call)
+        stream = _Stream(self, call, was_admitted=await self.admits(call))
         self._streams.add(stream)
         reader = self.tasks.start(stream.read(requests))
         try:
@@ -86,9 +96,10 @@ class Watches(Service):
 class _Stream:
     """The watches of one client."""
 
-    def __init__(self, service: Service, call: Call) -> None:
+    def __init__(self, service: Service, call: Call, *, was_admitted: bool) -> None:
         self.service = service
         self.call = call
+        self._was_admitted = was_admitted
         self._watches: dict[int, _Watch] = {}
         self._next_id = 0
         self.responses: asyncio.Queue[_Response | EtcdError] = asyncio.Queue(limits.ETCD_WATCH_RESPONSES_MAX)
@@ -173,8 +184,9 @@ class _Stream:
             await watch.begin()
         except (EtcdError, KvError) as error:
             failed = of_error(error)
-            if failed.code == Code.UNAVAILABLE:  # a watch that is refused is given up, one whose stream ends is not
-                return await self.put(failed)
+            ending = of_stream_error(failed) if self._was_admitted else failed
+            if ending.code == Code.UNAVAILABLE:  # a watch that is refused is given up, one whose stream ends is not
+                return await self.put(ending)
             return await self._refused(failed.status)
         finally:
             self.service.audit("Watch", "watch", self.call, keys=[request.key], failed=failed)
@@ -251,7 +263,7 @@ class _Watch:
         self._sends_puts = request.NOPUT not in request.filters
         self._sends_deletes = request.NODELETE not in request.filters
         self._id_field = WatchResponse(watch_id=number).SerializeToString()
-        self._store: Store = self._service.store(stream.call, lasting=True)
+        self._store: Store = self._service.store(self._service.lasting(stream.call))
         self._source: Watch
         self.task: asyncio.Task[None] | None = None
         self._first: list[Event] = []
@@ -339,7 +351,7 @@ class _Watch:
         try:
             await self._send_all()
         except (EtcdError, KvError) as error:
-            failed = of_error(error)
+            failed = of_stream_error(error)
             if failed.code == Code.UNAVAILABLE:
                 await self._stream.put(failed)
             else:
@@ -355,7 +367,7 @@ class _Watch:
             if self._first:
                 first, self._first = self._first, []
                 await self._send(first)
-            found = await self._source.changes(loop.time() + limits.ETCD_WATCH_PROGRESS_S)
+            found = await self._source.changes(loop.time() + self._wait_s())
             if isinstance(found, list):
                 sent = await self._send(found)
                 self.revision = self._source.revision
@@ -375,6 +387,13 @@ class _Watch:
                 raise refused if isinstance(refused, KvError) else EtcdError(*PERMISSION_DENIED)
             else:
                 await self._open(found.revision)
+
+    def _wait_s(self) -> float:
+        """How long to wait for changes. No event marks the expiry of a token, so the wait ends with it."""
+        caller, gate = self._store.caller, self._service.gate
+        if caller is None or not gate.enabled:
+            return limits.ETCD_WATCH_PROGRESS_S
+        return min(limits.ETCD_WATCH_PROGRESS_S, max(caller.expires_s - gate.now_s(), limits.WATCH_PROGRESS_S))
 
     async def _notify_progress(self, revision: int) -> None:
         node = self._service.node

@@ -30,6 +30,7 @@ from kvstore.errors import (
     InternalError,
     KvError,
     LeaseNotFound,
+    Overloaded,
     TooLarge,
     UpgradeIncomplete,
     WrongType,
@@ -470,7 +471,7 @@ def _spend(view: View) -> None:
 
 def contended() -> CommandError:
     """The error of a command that has lost too many conflicts."""
-    return CommandError("other clients kept changing the same keys; nothing was applied", "CONTENDED")
+    return CommandError("other clients kept changing the same keys; nothing was applied", "CONTENDED", Overloaded)
 
 
 def _failed(failed: Exception) -> Reply:

@@ -1,6 +1,5 @@
 """A transient refusal is one that clients retry, unless a retry would repeat a write."""
 
-
 import pytest
 from redis.asyncio import Redis
 from redis.asyncio.retry import Retry
