@@ -476,7 +476,7 @@ async def test_cancelled_watch_with_unread_responses_leaks_no_task(etcd: EtcdFix
         await put(etcd, "a")
     await etcd.post("kv/compaction", revision=4)
     before = asyncio.all_tasks()
-    stream = _Stream(etcd.server.services, Call("here"))
+    stream = _Stream(etcd.server.services, Call("here"), was_admitted=True)
     await stream._create(WatchCreateRequest(key=b"a", start_revision=1))  # its "created" response is never read
     await asyncio.sleep(0.01)
     assert len(asyncio.all_tasks() - before) == 1

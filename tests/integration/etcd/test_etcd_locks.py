@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from unittest import mock
 
 import grpc
 import pytest
@@ -94,6 +95,67 @@ async def test_waiter_that_lost_its_place_does_not_get_the_lock(endpoints: tuple
             await waiting
 
 
+class Waiter:
+    """One client, whose calls of `method` all have the same lease. The key job/holder is ahead of it."""
+
+    def __init__(self, etcd, method):
+        self.store = etcd.store
+        self.store.apply(commands.put(b"job/holder", b""))
+        lease = self.store.apply(commands.grant(600_000)).revision + LEASES_FROM
+        self.key = b"job/%x" % lease
+        self._request = {"lock": lock_pb2.LockRequest, "campaign": CampaignRequest}[method](name=b"job", lease=lease)
+        self._services = etcd.server.services
+        self._method = getattr(self._services, method)
+
+    def call(self):
+        return asyncio.create_task(self._method(self._request, Call("127.0.0.1")))
+
+    async def waiting_call(self):
+        watches, call = len(self.store.watches), self.call()
+        await eventually(lambda: len(self.store.watches) > watches)
+        return call
+
+    async def frozen_call(self):
+        """A waiting call that notices no change, as at a frozen node."""
+        with mock.patch.object(self._services, "_wait", mock.Mock(return_value=asyncio.Future())) as wait:
+            call = self.call()
+            await eventually(lambda: wait.called)
+        return call
+
+    async def is_queued_after_abandoning(self, call):
+        call.cancel()
+        await asyncio.wait([call])
+        return self.store.machine.get(self.key) is not None
+
+    def release_holder(self):
+        self.store.apply(commands.delete(b"job/holder"))
+
+
+@pytest.fixture(params=["lock", "campaign"])
+def waiter(etcd, request):
+    return Waiter(etcd, request.param)
+
+
+async def test_abandoned_call_leaves_the_lock_to_its_repetition(waiter):
+    abandoned = await waiter.frozen_call()
+    waiter.release_holder()
+    await waiter.call()
+    assert await waiter.is_queued_after_abandoning(abandoned)
+
+
+async def test_abandoned_call_that_arrives_after_its_repetition_leaves_the_lock(waiter):
+    repeated = await waiter.waiting_call()
+    abandoned = await waiter.frozen_call()
+    waiter.release_holder()
+    await repeated
+    assert await waiter.is_queued_after_abandoning(abandoned)
+
+
+async def test_waiter_keeps_its_place_until_it_abandons_its_last_call(waiter):
+    calls = [await waiter.waiting_call() for _ in range(3)]
+    assert [await waiter.is_queued_after_abandoning(call) for call in calls] == [True, True, False]
+
+
 async def test_only_the_current_leader_proclaims_or_resigns(endpoints: tuple[AsyncClient, str]) -> None:
     async with channel(endpoints[1]) as grpc_channel:
         stub, election = Stub(grpc_channel), LeaderRequest(name=b"e")
@@ -124,7 +186,7 @@ async def test_repeated_campaign_keeps_its_place_and_repeated_unlock_succeeds(
         first, repeated = [(await stub.Campaign(request)).leader for _ in range(2)]
         assert first == repeated
         for _ in range(2):
-            assert (await stub.Unlock(lock_pb2.UnlockRequest(key=first.key))).header.revision == first.rev + 1
+            assert (await stub.Unlock(lock_pb2.UnlockRequest(key=first.key))).header.revision == first.rev + 2
     assert not await is_held_by_another(client)
 
 

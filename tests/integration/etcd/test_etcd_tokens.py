@@ -12,7 +12,7 @@ from kvstore.etcd.proto import rpc_pb2
 from kvstore.etcd.proto.election_pb2 import LeaderRequest
 from kvstore.etcd.proto.lock_pb2 import LockRequest, UnlockRequest
 from kvstore.etcd.server import EtcdServer
-from kvstore.model.auth import KEY_ADD, USER_DELETE, USER_PASSWORD, USER_REVOKE
+from kvstore.model.auth import AUTH_DISABLE, AUTH_ENABLE, KEY_ADD, USER_DELETE, USER_PASSWORD, USER_REVOKE
 from kvstore.node.local import token_renewals
 from kvstore.telemetry.metrics import Metrics
 from tests.support.programs.etcd import Stub, channel
@@ -65,6 +65,17 @@ class Node(Accounts):
         assert not (await stream.read()).canceled
         return stream
 
+    async def idle_watch_stream(self, metadata):
+        stream = await self.watch(metadata)
+        await stream.write(rpc_pb2.WatchRequest(cancel_request={"watch_id": 0}))
+        assert (await stream.read()).canceled
+        return stream
+
+    async def observe(self, metadata):
+        stream = self.stub.Observe(LeaderRequest(name=b"a"), metadata=metadata, timeout=PATIENCE_S)
+        assert (await stream.read()).kv.key == b"a/1"
+        return stream
+
 
 @pytest.fixture
 async def node():
@@ -79,6 +90,12 @@ async def node():
 
 def refused():
     return pytest.raises(grpc.aio.AioRpcError, match=r"invalid auth token|permission denied")
+
+
+async def assert_ends_for_a_new_login(stream):
+    with pytest.raises(grpc.aio.AioRpcError, match="log in again") as ended:
+        await stream.read()
+    assert ended.value.code() == grpc.StatusCode.UNAVAILABLE
 
 
 async def test_token_expires_only_when_unused(node):
@@ -152,7 +169,11 @@ async def test_revocation_ends_a_renewed_token_and_its_watch(node, revocation):
         await node.read_after(0.9, token)
     stream = await node.watch(token)
     node.change(*REVOCATIONS[revocation])
-    assert (await stream.read()).canceled
+    if revocation == "role revoked":
+        assert (await stream.read()).canceled
+    else:
+        await assert_ends_for_a_new_login(stream)
+    assert (await node.stub.Watch(iter([WATCH]), metadata=token).read()).canceled  # so its client does not loop
     with refused():
         await node.read_after(0, token)
 
@@ -166,7 +187,54 @@ async def test_later_rotation_does_not_hide_a_forgotten_key_from_a_watch(node, a
         node.change(*REVOCATIONS["key forgotten"])
     node.change(KEY_ADD, b"k" * 32, 0)
     await node.stub.Put(rpc_pb2.PutRequest(key=b"a/1"), metadata=[("token", node.token("root"))])
-    assert (await stream.read()).canceled
+    await assert_ends_for_a_new_login(stream)
+
+
+@pytest.mark.parametrize("kind", ["watch", "observe", "idle_watch_stream"])
+@pytest.mark.parametrize("change", ["auth enabled", "key forgotten"])
+async def test_stream_of_a_valid_user_ends_so_that_it_can_resume(node, kind, change):
+    open_stream = getattr(node, kind)
+    if change == "auth enabled":
+        node.change(AUTH_DISABLE)
+        stream = await open_stream([])
+        node.change(AUTH_ENABLE, bytes(32), ROOT_PASSWORD_RECORD)
+    else:
+        stream = await open_stream(await node.log_in())
+        node.change(*REVOCATIONS[change])
+    if kind == "idle_watch_stream":
+        await stream.write(WATCH)
+    await assert_ends_for_a_new_login(stream)
+    await open_stream(await node.log_in())
+
+
+async def test_login_at_a_lagging_node_waits_for_auth_to_be_enabled(node):
+    node.change(AUTH_DISABLE)
+    node.store.gate = asyncio.Event()
+    node.store.entered.clear()
+    login = asyncio.create_task(node.log_in())
+    await eventually(lambda: login.done() or node.store.entered.is_set())
+    node.change(AUTH_ENABLE, bytes(32), ROOT_PASSWORD_RECORD)
+    node.store.gate.set()
+    await node.watch(await login)
+
+
+@pytest.mark.parametrize("kind", ["watch", "observe"])
+async def test_quiet_stream_ends_with_the_fixed_lifetime_of_its_token(node, kind, monkeypatch):
+    monkeypatch.setattr(limits, "WATCH_PROGRESS_S", 0.01)
+    monkeypatch.setattr(limits, "ETCD_WATCH_PROGRESS_S", 3_600)
+    stream = await getattr(node, kind)([("token", node.token("app", ttl_s=1))])
+    node.clock.s += 2
+    await assert_ends_for_a_new_login(stream)
+
+
+async def test_observer_outlasts_rotations_of_the_signing_key(node):
+    stream = await node.observe(await node.log_in())
+    for number in range(2):
+        node.change(KEY_ADD, bytes([number]) * 32, 0)
+    root = [("token", node.token("root"))]
+    await node.stub.Put(rpc_pb2.PutRequest(key=b"a/2"), metadata=root)
+    await node.stub.Unlock(UnlockRequest(key=b"a/1"), metadata=root)
+    assert (await stream.read()).kv.key == b"a/2"
 
 
 async def test_watch_outlasts_rotations_of_the_signing_key_but_its_token_does_not(node):
