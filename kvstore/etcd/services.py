@@ -67,7 +67,7 @@ class Services(AuthService, Maintenance, Watches, Locks):
             if call.has_leader:
                 await self.wait_for_leader(call)
             answer: Message = await self._handler_for(method)(request, call)
-            if self.gate.enabled and not auth_enabled and method.short != "AuthEnable":
+            if self.gate.enabled and not auth_enabled and method.short not in ("AuthEnable", "Authenticate"):
                 # Auth was enabled during the call, and this node may have been behind: withhold the result.
                 raise EtcdError(*TIMED_OUT)
             return answer
