@@ -19,6 +19,7 @@ from kvcli import main
 from kvstore.client import AsyncClient, KeyPart, txn
 from kvstore.client.retry import Pacing
 from kvstore.errors import KvError, LocalError
+from kvstore.http.routes import match_path
 from kvstore.model.dumps import StreamEvent
 from kvstore.model.features import LEVEL
 from kvstore.testing import SimCluster
@@ -46,6 +47,12 @@ def row_id(row):
     return str(row).removeprefix("call.").partition(" at 0x")[0][:100]
 
 
+def route_of(request):
+    """The route of a request's text: "PUT /v1/kv/{key}"."""
+    method, target, _ = request.split(" ", 2)
+    return f"{method} {match_path(target.partition('?')[0])[0]}"
+
+
 class Finished(NamedTuple):
     """The result of a command."""
 
@@ -63,13 +70,15 @@ def names_in(result):
 class TableStore:
     """A simulated cluster whose clients connect to its first leader, `leader`."""
 
-    def __init__(self, nodes=1):
+    def __init__(self, nodes=1, feature_level=LEVEL):
         silence_logs()
         names = [f"n{number + 1}" for number in range(nodes)]
         cluster = self.cluster = SimCluster(names, segment_bytes=1 << 16)
+        if feature_level < LEVEL:
+            cluster.feature_levels_max = dict.fromkeys(names, feature_level)
         cluster.loop.network = self.wiretap = Wiretap(HttpHosts(cluster))
         cluster.start_all()
-        while not cluster.leader() or cluster.node(cluster.leader()).machine.feature_level < LEVEL:
+        while not cluster.leader() or cluster.node(cluster.leader()).machine.feature_level < feature_level:
             assert cluster.time.now < 60, "the cluster did not start"
             cluster.run_for(0.05)
         self.leader = cluster.leader()
@@ -140,6 +149,11 @@ class TableStore:
     def keys(self):
         """The names of all keys, of all types, read from the state machine."""
         return sorted(name.decode() for name in self.cluster.node(self.leader).machine.names(b"", None))
+
+    def values(self):
+        """The value of each of `keys`; None if it is not a string."""
+        machine = self.cluster.node(self.leader).machine
+        return {key: getattr(machine.get(key.encode()), "value", None) for key in self.keys()}
 
     def _resolved(self, value):
         return self._variables.get(value, value) if isinstance(value, str) else value

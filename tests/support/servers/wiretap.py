@@ -10,11 +10,13 @@ class Wiretap:
     """Wraps the `dial` of `network`. `requests` has the text of each request that was sent.
 
     `on_response(request, socket)` is called when data for a client arrives. If it returns False, the data is lost.
+    `on_request(data, socket)` does the same for the data that a client sends.
     """
 
     def __init__(self, network):
         self._network = network
         self.requests = []
+        self.on_request = lambda _data, _socket: True
         self.on_response = lambda _request, _socket: True
 
     async def dial(self, loop, new_protocol, host, port):
@@ -37,7 +39,8 @@ class _Connection(asyncio.Protocol):
         if _REQUEST_LINE.match(data):
             self._request = bytes(data).decode(errors="replace")
             self._wiretap.requests.append(self._request)
-        self._write(data)
+        if self._wiretap.on_request(bytes(data), self._socket):
+            self._write(data)
 
     def data_received(self, data):
         if self._wiretap.on_response(self._request, self._socket):
