@@ -26,6 +26,7 @@ from kvstore.errors import (
 )
 from kvstore.model.primitives import Level
 from kvstore.model.results import Record
+from kvstore.util.tasks import Tasks
 
 # The operations of a batch, and their shapes on the wire.
 #
@@ -296,7 +297,7 @@ class AutoBatcher:
     def __init__(self, batches: Batches) -> None:
         self._batches = batches
         self._waiting: dict[float, _Calls] = {}
-        self._tasks: set[asyncio.Task[list[BatchResult]]] = set()
+        self._tasks = Tasks("client batches")
 
     async def call(self, op: BatchOp, timeout_s: float) -> Any:
         """The result of `op`; an error is raised."""
@@ -330,12 +331,10 @@ class AutoBatcher:
 
     def _send(self, calls: "_Calls", timeout_s: float) -> None:
         work = self._batches.send([op for op, _ in calls], timeout_s)
-        task = asyncio.get_running_loop().create_task(work)
-        self._tasks.add(task)
+        task = self._tasks.start(work, awaited=True)
         task.add_done_callback(functools.partial(self._ended, calls))
 
     def _ended(self, calls: "_Calls", task: asyncio.Task[list[BatchResult]]) -> None:
-        self._tasks.discard(task)
         failed = None if task.cancelled() else task.exception()
         for position, (_, future) in enumerate(calls):
             if future.done():
@@ -350,10 +349,7 @@ class AutoBatcher:
     async def close(self) -> None:
         """Cancels the calls in progress."""
         self._flush()
-        tasks = list(self._tasks)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._tasks.stop()
 
 
 async def _gather(work: list[Any]) -> list[list[BatchResult]]:

@@ -16,6 +16,7 @@ from kvstore.client._calls.base import JSON, bounds, key_path, query
 from kvstore.client._calls.cleanups import Cleanups
 from kvstore.client._calls.coordination import LeaseCalls, TransactionCalls
 from kvstore.client._calls.counters import Counters
+from kvstore.client._calls.lock_queue import LocalContenders
 from kvstore.client._calls.messages import name_key
 from kvstore.client._calls.paging import flattened
 from kvstore.client.arguments import (
@@ -40,6 +41,7 @@ from kvstore.client.transport import Request, Transport
 from kvstore.errors import CannotConnect, DeadlineExceeded, KvError, LocalError, NotFound, TooLarge, Unavailable
 from kvstore.model.results import Receipt, Record
 from kvstore.tls.certificates import Tls
+from kvstore.util.tasks import Tasks
 
 T = TypeVar("T")
 
@@ -131,21 +133,24 @@ class AsyncClient(
 
     async def close(self) -> None:
         """Stops mirrors, ends the loops over watches and `follow`, and closes the session and every connection. Leases
-        and locks that are still held are lost, and expire after their `ttl`.
+        and locks that are still held are lost, and expire after their `ttl`. Waiters leave their queues.
         """
         self._reopen_if_forked()
         await self._closings.run(self._close())
 
     async def _close(self) -> None:
         try:
+            contenders, self._contenders = self._contenders, LocalContenders()
+            for lease in contenders.close():
+                self._leases.revocations.start(lease.end())
             await self._leases.close(limits.CLIENT_CLOSE_S_MAX / 2)
-            for mirror in list(self._mirrors.values()):
+            mirrors, self._mirrors = self._mirrors, {}
+            for mirror in mirrors.values():
                 await mirror.close()
             for watch in list(self._watches):
                 watch.close()
-            polls, self._polls = self._polls, set()
-            for poll in polls:
-                poll.cancel()
+            polls, self._polls = self._polls, Tasks("client polls")
+            polls.cancel()
             if self._counters is not None:
                 await self._counters.close()
             await self._auto_batcher.close()

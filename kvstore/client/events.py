@@ -17,6 +17,7 @@ from kvstore.client.data import Data, as_bytes
 from kvstore.client.results import decode_json, foreign, parse_number
 from kvstore.client.transport import Request
 from kvstore.errors import GroupExists
+from kvstore.util.tasks import Tasks
 
 # A frozen node is noticed at the end of a poll, so about as soon as a watch notices it.
 _FOLLOW_S: Final = 10.0
@@ -117,7 +118,7 @@ class EventCalls(Calls):
     """Streams and their groups of consumers."""
 
     def _open(self) -> None:
-        self._polls: set[asyncio.Task[list[Event]]] = set()
+        self._polls = Tasks("client polls")
         super()._open()
 
     async def publish(
@@ -183,12 +184,10 @@ class EventCalls(Calls):
             last = await self.events(stream, limit=1, reverse=True, timeout_s=timeout_s)
             after = last[0].id if last else "0"
         while polls is self._polls:
-            poll = asyncio.create_task(self.events(stream, after=after, wait_s=_FOLLOW_S, timeout_s=timeout_s))
-            polls.add(poll)
+            poll = polls.start(self.events(stream, after=after, wait_s=_FOLLOW_S, timeout_s=timeout_s), awaited=True)
             try:
                 await asyncio.wait([poll])
             finally:
-                polls.discard(poll)
                 poll.cancel()
             if poll.cancelled():
                 return

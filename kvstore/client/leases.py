@@ -30,6 +30,7 @@ from kvstore.client.arguments import Duration, optional_seconds
 from kvstore.client.results import KeptAlive
 from kvstore.client.retry import Pacing
 from kvstore.errors import Forbidden, KvError, LeaseLost, LeaseNotFound, LocalError
+from kvstore.util.tasks import Tasks
 
 # Keepalives that become due within this time share one request.
 CLIENT_KEEPALIVE_GATHER_S: Final = 0.02
@@ -61,7 +62,7 @@ class KeepAliveBatch:
         self._ids: list[int] = []
         self._timeout_s = math.inf
         self._callers = 0
-        self._task = asyncio.create_task(self._send(client))
+        self._task = Tasks("client keepalives").start(self._send(client), awaited=True)
 
     async def is_gone(self, lease_id: int, timeout_s: float) -> bool:
         """Renews the lease, and returns whether it no longer exists. The shortest timeout of all callers applies."""
@@ -87,12 +88,15 @@ class LeaseGroup:
     """What the leases of one client share: requests for keepalives, and the revocations that `close` waits for."""
 
     def __init__(self) -> None:
+        self.tasks = Tasks("client leases")
         self.revocations = Cleanups()
         self.kept_alive: dict[int, AsyncLease] = {}
+        self.closings = 0
         self._batch: KeepAliveBatch | None = None
 
     async def close(self, timeout_s: float) -> None:
         """Rule 6. Waits for the revocations in progress, for at most `timeout_s`."""
+        self.closings += 1
         for lease in list(self.kept_alive.values()):
             lease._abandon()
         await self.revocations.wait(timeout_s)
@@ -131,7 +135,6 @@ class AsyncLease:
         self._revoked = False
         self._revoked_by_client = False
         self._keeping: asyncio.Task[None] | None = None
-        self._abandoned = False
         self._has_key: Callable[[float], Awaitable[bool]] | None = None  # set by a lock; takes a timeout (rule 5)
         self._pid = os.getpid()
 
@@ -144,6 +147,11 @@ class AsyncLease:
     def ttl(self) -> float:
         """The time to live, in seconds."""
         return self.ttl_seconds
+
+    @property
+    def held(self) -> bool:
+        """Whether it has been granted, and is neither ended nor lost."""
+        return self._keeping is not None and not self.lost
 
     @property
     def lost(self) -> bool:
@@ -174,9 +182,11 @@ class AsyncLease:
         return self.lost
 
     def check(self) -> None:
-        """Raises LeaseLost if it is lost."""
+        """Raises LeaseLost unless it is held."""
         if self.lost:
             raise LeaseLost(self._reason or self._expired())
+        if self._keeping is None:
+            raise LeaseLost("the lease is not held")
 
     async def __aenter__(self) -> Self:
         await self.begin()
@@ -186,20 +196,24 @@ class AsyncLease:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.end()
-        if error is None:
+        if error is None and self.lost:
             self.check()
 
     async def begin(self) -> None:
         """Requests the lease and starts to keep it alive."""
         if self._keeping is not None:
             raise RuntimeError("this lease is held already; end it before it begins again, or create another one")
-        started = self._pacing.now()
-        self._id = await self._client.grant(self.ttl_seconds, timeout_s=self._timeout_s)
+        started, closings = self._pacing.now(), self._group.closings
+        self._id = lease_id = await self._client.grant(self.ttl_seconds, timeout_s=self._timeout_s)
         self._expires_at = started + self.ttl_seconds
         self._lost.clear()
         self._reason, self._pid = "", os.getpid()
-        self._revoked = self._revoked_by_client = self._abandoned = False
-        self._keeping = asyncio.create_task(self._run(self._id))
+        self._revoked = self._revoked_by_client = False
+        self._keeping = self._group.tasks.start(self._run())
+        self._group.kept_alive[lease_id] = self
+        self._keeping.add_done_callback(lambda _: self._group.kept_alive.pop(lease_id, None))
+        if self._group.closings != closings:  # the client was closed during the grant
+            self._abandon()
 
     async def end(self) -> None:
         """Revokes it; if that fails, it expires by itself, and a warning is logged. Can be called repeatedly."""
@@ -247,16 +261,11 @@ class AsyncLease:
         """Rule 6."""
         if self._keeping is not None:
             self._keeping.cancel()
-            self._abandoned = True
             self._lose(f"lease {self._id} is no longer kept alive: its client was closed")
 
-    async def _run(self, lease_id: int) -> None:
+    async def _run(self) -> None:
         UNTRACED.set(True)
-        self._group.kept_alive[lease_id] = self
-        try:
-            await asyncio.gather(self._keep_alive(), self._expire())
-        finally:
-            self._group.kept_alive.pop(lease_id, None)
+        await asyncio.gather(self._keep_alive(), self._expire())
 
     async def _keep_alive(self) -> None:
         """Rule 1."""

@@ -12,13 +12,14 @@
    callers wait locally. So an object has at most one key.
 7. With `once`, a block that ends without an exception writes NAME.done/LABEL under the guard. That key is outside
    NAME/, where etcd's clients would take it for a contender.
+8. A waiter leaves the queue when it is cancelled or its client is closed. Otherwise it would win, and do no work.
 """
 
 import asyncio
 import copy
 import functools
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import ExitStack
 from datetime import UTC, datetime
 from types import TracebackType
@@ -40,7 +41,7 @@ from kvstore.client.data import Data, printable
 from kvstore.client.leases import AsyncLease
 from kvstore.client.results import WriteResult
 from kvstore.client.txn import Comparison, Step, TxnResult
-from kvstore.errors import Compacted, ConnectionLost, KvError, LeaseLost, LeaseNotFound, LocalError
+from kvstore.errors import Compacted, KvError, LeaseLost, LeaseNotFound, LocalError
 from kvstore.model.results import Record
 
 P = ParamSpec("P")
@@ -66,6 +67,8 @@ class LockClient(Reader, Protocol):
     ) -> TxnResult: ...
 
     def lease(self, ttl_seconds: float = ..., *, timeout_s: float | None = ...) -> AsyncLease: ...
+
+    def _reopen_if_forked(self) -> None: ...
 
     async def _in_batch(self, op: Get, timeout_s: float) -> object: ...
 
@@ -109,8 +112,8 @@ class AsyncLock:
     """A lock across processes, and an async context manager. Created by `AsyncClient.lock`. Like threading.Lock it can
     be acquired again after a release, and be shared by tasks.
 
-    `key`, `token`, `guard`, `lost` and `check` refer to the current or the last acquisition. If the lock was lost while
-    a block ran, the end of the block raises LeaseLost, unless the block itself raised.
+    `key`, `token`, `guard`, `held`, `lost` and `check` refer to the current or the last acquisition. If the lock was
+    lost while a block ran, the end of the block raises LeaseLost, unless the block itself raised.
     """
 
     _subject: ClassVar = "the lock"
@@ -171,6 +174,11 @@ class AsyncLock:
         return txn.create_revision(self.key) == self.token
 
     @property
+    def held(self) -> bool:
+        """Whether it has been acquired, and is neither released nor lost."""
+        return self._held and not self.lost
+
+    @property
     def lost(self) -> bool:
         """Whether the lock must be treated as lost."""
         return self._lease.lost
@@ -187,17 +195,13 @@ class AsyncLock:
         return await self._lease.wait_lost(timeout_s)
 
     def check(self) -> None:
-        """Raises LeaseLost if it is lost."""
+        """Raises LeaseLost unless it is held."""
+        if not self._held and not self.lost:
+            raise LeaseLost(f"{self._subject} '{printable(self.name)}' is not held")
         self._lease.check()
 
     async def __aenter__(self) -> Self:
         await self._acquire(self._wait_s)
-        if self._done_key is not None:
-            try:
-                await self._check_not_done(self._done_key)
-            except BaseException:
-                await self._release(strict=False)
-                raise
         return self
 
     async def __aexit__(
@@ -211,7 +215,7 @@ class AsyncLock:
             await self._release(strict=False)
             raise
         await self._release(strict=error is None)
-        if error is None:
+        if error is None and lease.lost:
             lease.check()
 
     async def acquire(self, wait_s: Duration | None = None) -> bool:
@@ -246,16 +250,19 @@ class AsyncLock:
 
     async def _acquire(self, wait_s: float | None) -> None:
         until = None if wait_s is None else asyncio.get_running_loop().time() + wait_s
+        self._client._reopen_if_forked()
+        local = self._client._contenders
         try:
             async with asyncio.timeout_at(until):
                 await self._local.acquire()
             try:
-                await self._contend(until)
+                await self._contend(local, until)
                 self._held = True
             finally:
                 if not self._held:
                     self._local.release()
         except TimeoutError:
+            local.check_open()
             raise await self._timeout_error() from None
 
     async def _check_not_done(self, key: bytes) -> None:
@@ -273,25 +280,14 @@ class AsyncLock:
         if not result.succeeded:
             raise LeaseLost(f"the lock '{printable(self.name)}' was lost, so this run was not recorded as done")
 
-    async def _contend(self, until: float | None) -> None:
-        """Joins the queue, and returns once it is the first."""
+    async def _contend(self, local: LocalContenders, until: float | None) -> None:
+        """Returns once it is the first in the queue. After any failure it leaves the queue."""
+        local.check_open()
         self.key, self.token = b"", 0
         lease = self._lease = self._client.lease(self._ttl_seconds, timeout_s=self._timeout_s)
-        local = self._client._contenders
+        local.leases[lease] = None
         try:
-            with ExitStack() as waiting:
-                async with local.joining(until):
-                    await lease.begin()
-                    self.key = contender_key(self.name, lease.id)
-                    waiting.enter_context(local.waiting(self.key))
-                    put = await self._client.put(
-                        self.key, self._value, if_absent=True, lease=lease.id, timeout_s=self._timeout_s
-                    )
-                    place = Place(self._client, self.name, self.key, put.revision or 0, self._timeout_s)
-                    await place.locate()
-                await self._unless_lost(place.wait_until_first(local, until))
-            self.check()
-            self.token = put.revision or 0
+            self.token = await _unless_stopped(self._queue_up(local, lease, until), local, lease)
             lease._has_key = functools.partial(_has_key, self._client, self.key, self.token)
         except LeaseNotFound:  # this process, or its network, stalled for longer than the lease lives
             await lease.end()
@@ -301,6 +297,26 @@ class AsyncLock:
         except BaseException:
             await lease.end()
             raise
+        finally:
+            del local.leases[lease]
+
+    async def _queue_up(self, local: LocalContenders, lease: AsyncLease, until: float | None) -> int:
+        """Joins the queue, and waits for its turn. Returns the fencing token."""
+        with ExitStack() as waiting:
+            async with local.joining(until):
+                await lease.begin()
+                self.key = contender_key(self.name, lease.id)
+                waiting.enter_context(local.waiting(self.key))
+                put = await self._client.put(
+                    self.key, self._value, if_absent=True, lease=lease.id, timeout_s=self._timeout_s
+                )
+                place = Place(self._client, self.name, self.key, put.revision or 0, self._timeout_s)
+                await place.locate()
+            await place.wait_until_first(local, until)
+        if self._done_key is not None:
+            await self._check_not_done(self._done_key)
+        lease.check()
+        return put.revision or 0
 
     async def _timeout_error(self) -> LockTimeout:
         current = await holder(self._client, self.name, min(self._timeout_s, _HOLDER_TIMEOUT_S))
@@ -310,21 +326,21 @@ class AsyncLock:
         error.holder, error.since = current
         return error
 
-    async def _unless_lost(self, work: Awaitable[T]) -> T:
-        """The result of `work`. Raises LeaseLost as soon as the lease is lost."""
-        task = asyncio.ensure_future(work)
-        lost = asyncio.ensure_future(self._lease.wait_lost())
-        try:
-            await asyncio.wait((task, lost), return_when=asyncio.FIRST_COMPLETED)
-            if self._lease._abandoned:
-                raise ConnectionLost("the client was closed while it waited for the lock")
-            if not task.done():
-                self.check()
-            return await task
-        finally:
-            for each in (task, lost):
-                each.cancel()
-            await asyncio.gather(task, lost, return_exceptions=True)
+
+async def _unless_stopped(work: Coroutine[Any, Any, T], local: LocalContenders, lease: AsyncLease) -> T:
+    """The result of `work`. Raises LeaseLost as soon as `lease` is lost, and ConnectionLost if the client is closed."""
+    task = local.tasks.start(work, awaited=True)
+    lost = local.tasks.start(lease.wait_lost())
+    try:
+        await asyncio.wait((task, lost), return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        task.cancel()
+        lost.cancel()
+        await asyncio.gather(task, lost, return_exceptions=True)
+    local.check_open()
+    if task.cancelled():
+        lease.check()
+    return task.result()
 
 
 class _Leadership(AsyncLock):
@@ -366,6 +382,11 @@ class AsyncElection:
         return self._lock.guard
 
     @property
+    def held(self) -> bool:
+        """Whether this candidate has won, and has neither resigned nor lost its leadership."""
+        return self._lock.held
+
+    @property
     def lost(self) -> bool:
         """Whether leadership must be treated as lost."""
         return self._lock.lost
@@ -382,7 +403,7 @@ class AsyncElection:
         return await self._lock.wait_lost(timeout_s)
 
     def check(self) -> None:
-        """Raises LeaseLost if leadership is lost."""
+        """Raises LeaseLost unless leadership is held."""
         self._lock.check()
 
     async def __aenter__(self) -> Self:

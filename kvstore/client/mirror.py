@@ -33,6 +33,7 @@ from kvstore.client.data import printable
 from kvstore.client.watch import AsyncWatch
 from kvstore.errors import CannotConnect, Compacted, DeadlineExceeded, KvError, LocalError, Unavailable
 from kvstore.model.results import Record
+from kvstore.util.tasks import Tasks
 
 if TYPE_CHECKING:
     from kvstore.client.client import AsyncClient
@@ -131,7 +132,7 @@ class AsyncMirror(MirrorMapping[V]):
         self._watch: AsyncWatch | None = None
         self._follower: asyncio.Task[None] | None = None
         self._loading = asyncio.Lock()
-        self._callback_tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks("client mirror")
 
     def _current(self) -> dict[str, V]:
         self._notice_fork()
@@ -183,8 +184,12 @@ class AsyncMirror(MirrorMapping[V]):
     async def begin(self) -> None:
         """Reads the prefix and starts to follow it. Raises as a read does; then it has not started."""
         self._notice_fork()
-        if self._follower is None:
-            await (self._load_from_any_node() if self._level == "one" else self._load())
+        if self._follower is not None:
+            return
+        self._client._reopen_if_forked()
+        mirrors = self._client._mirrors
+        await (self._load_from_any_node() if self._level == "one" else self._load())
+        if mirrors is self._client._mirrors:  # otherwise the client was closed during the read
             self._start()
 
     async def _load_from_any_node(self) -> None:
@@ -201,6 +206,12 @@ class AsyncMirror(MirrorMapping[V]):
             self._entries = self._inherited
             self._start()
 
+    def _resume_callbacks(self) -> None:
+        """In a forked child, resumes in the background if it has callbacks: such a mirror may never be read."""
+        if self._callbacks and self._follower is not None and self._pid != os.getpid():
+            self._notice_fork()
+            self._tasks.start(self._resume())
+
     async def close(self) -> None:
         """Stops following; the contents stay readable. Closing the client does this, too."""
         self._notice_fork()
@@ -212,7 +223,7 @@ class AsyncMirror(MirrorMapping[V]):
 
     def _start(self) -> None:
         if self._follower is None:
-            self._follower = asyncio.create_task(self._follow())
+            self._follower = self._tasks.start(self._follow())
             self._client._mirrors[id(self)] = self
 
     def _notice_fork(self) -> None:
@@ -319,9 +330,7 @@ class AsyncMirror(MirrorMapping[V]):
                 log.exception("A callback of the mirror of '%s' failed", printable(self._prefix))
                 continue
             if inspect.isawaitable(result):
-                task = asyncio.create_task(self._await_callback(result))
-                self._callback_tasks.add(task)
-                task.add_done_callback(self._callback_tasks.discard)
+                self._tasks.start(self._await_callback(result))
 
     async def _await_callback(self, result: Awaitable[object]) -> None:
         try:

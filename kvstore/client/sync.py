@@ -90,7 +90,8 @@ class Watch(Wrapper[AsyncWatch]):
 
 class Mirror(MirrorMapping[V]):
     """A live, read-only mapping of the keys under a prefix, by their names without the prefix. Created by
-    `Client.mirror`. Any thread may read it. In a forked child it reconnects when it is first read.
+    `Client.mirror`. Any thread may read it. In a forked child it reconnects with the first use of its client
+    if it has callbacks, and otherwise when it is first read.
     """
 
     def __init__(self, client: "Client", mirror: AsyncMirror[V]) -> None:
@@ -228,6 +229,12 @@ class _LeaseLike(Wrapper[L_co]):
     """What leases, locks and elections have in common."""
 
     @property
+    def held(self) -> bool:
+        """Whether it has been acquired, and is neither released nor lost."""
+        self._thread.check()
+        return self._wrapped.held
+
+    @property
     def lost(self) -> bool:
         """Whether it must be treated as lost."""
         self._thread.check()
@@ -251,7 +258,7 @@ class _LeaseLike(Wrapper[L_co]):
             return True
 
     def check(self) -> None:
-        """Raises LeaseLost if it is lost."""
+        """Raises LeaseLost unless it is held."""
         self._thread.check()
         self._wrapped.check()
 
@@ -284,7 +291,7 @@ class _LeaseLike(Wrapper[L_co]):
             return  # only the parent ends it
         if not self._thread.closed:
             self._thread.run(self._wrapped.__aexit__(kind, error, trace), cleanup=True)
-        elif error is None:
+        elif error is None and self._wrapped.lost:
             self._wrapped.check()
 
 
@@ -450,9 +457,15 @@ class Client(Wrapper[AsyncClient], Configurable):
             INHERITED.append(thread)
             thread = thread.successor()
             # In the loop, where neither another caller nor a signal handler can interrupt it.
-            thread.call(self._wrapped._reopen_if_forked)
+            thread.call(self._reopen)
             self._thread = thread
         return thread
+
+    def _reopen(self) -> None:
+        mirrors = list(self._wrapped._mirrors.values())
+        self._wrapped._reopen_if_forked()
+        for mirror in mirrors:
+            mirror._resume_callbacks()
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -475,6 +488,7 @@ class Client(Wrapper[AsyncClient], Configurable):
     def close(self) -> None:
         """Stops mirrors, ends the loops over watches and `follow`, cancels calls in progress, and closes the session,
         every connection and the thread. Leases and locks that are still held are lost, and expire after their `ttl`.
+        Waiters leave their queues.
         """
         self._runner().close(self._wrapped.close())
 

@@ -162,7 +162,7 @@ class AsyncWatch:
         self._empty_connections = 0
         self._closed = False
         self._received_at: float | None = None
-        self._finalizer = weakref.finalize(self, self._line.close)
+        weakref.finalize(self, self._line.close).atexit = False  # atexit handlers may still read it
 
     async def __aenter__(self) -> Self:
         if self._line.stream is None:
@@ -177,7 +177,7 @@ class AsyncWatch:
     def close(self) -> None:
         """Ends the watch and a loop over it. Can be called repeatedly."""
         self._closed = True
-        self._finalizer()
+        self._line.close()
 
     def silent_s(self) -> float | None:
         """Seconds since a node that can serve last sent a change or confirmed that there is none; later changes may be

@@ -7,12 +7,15 @@
 5. Under gevent and eventlet the thread is a greenlet (greenlets.py), and a waiting caller lets the others run.
 6. A signal handler may interrupt a call at any point, and make calls itself. So a caller never holds a lock that
    another call or the loop needs. That rules out concurrent.futures, threading.Event and threading.Condition.
+7. The thread serves atexit handlers. After them Python stops it, and only then finalizes generators and other objects.
+   To these the client is closed, because a call would wait for ever.
 """
 
 import asyncio
 import functools
 import inspect
 import os
+import sys
 import threading
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
@@ -26,6 +29,7 @@ from kvstore.client._calls.paging import pages_of
 from kvstore.client.transport import LoopBinding
 from kvstore.errors import ConnectionLost
 from kvstore.util.clock import monotonic_clock
+from kvstore.util.tasks import Tasks
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -64,9 +68,9 @@ class _Job(Generic[T]):
         self._error: BaseException | None = None
         self._done = Latch()
 
-    def start(self) -> None:
+    def start(self, tasks: Tasks) -> None:
         if not self._done.is_set:
-            self._task = asyncio.get_running_loop().create_task(self._run())
+            self._task = tasks.start(self._run())
 
     def cancel(self) -> None:
         if self._task is None:
@@ -114,6 +118,7 @@ class LoopThread:
         self._loop = loop = greenlets.new_event_loop() if green else asyncio.new_event_loop()
         _ignore_frozen_time(loop)
         self._binding = LoopBinding(loop)
+        self._tasks = Tasks("blocking client", loop)
         self._open: set[_Job[Any]] = set()
         self._successors: dict[int, LoopThread] = {}  # by process id
         self._first_close = threading.Lock()  # taken once, and never waited for
@@ -121,7 +126,7 @@ class LoopThread:
         # A daemon, so that a program that forgets to close can exit; its calls have all returned by then.
         self._thread = threading.Thread(target=_serve, args=(loop, green), name="kvstore-client", daemon=True)
         self._thread.start()
-        self._finalizer = weakref.finalize(self, _stop, self._binding)
+        weakref.finalize(self, _stop, self._binding).atexit = False  # rule 7
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(
@@ -130,8 +135,8 @@ class LoopThread:
 
     @property
     def closed(self) -> bool:
-        """Whether `close` was called."""
-        return self._closed
+        """Whether `close` was called, or Python has stopped the thread (rule 7)."""
+        return self._closed or sys.is_finalizing()
 
     @property
     def forked(self) -> bool:
@@ -173,9 +178,9 @@ class LoopThread:
     def _submit(self, job: _Job[Any]) -> None:
         # The job is listed before `_closed` is read, so a concurrent `close` either finds it or prevents its start.
         self._open.add(job)
-        if not self._closed and not self._binding.forked:
+        if not self.closed and not self._binding.forked:
             try:
-                self._loop.call_soon_threadsafe(job.start)
+                self._loop.call_soon_threadsafe(job.start, self._tasks)
                 return
             except RuntimeError:
                 pass  # `close` has closed the loop meanwhile
@@ -208,7 +213,7 @@ class LoopThread:
 
     def close(self, last: Coroutine[Any, Any, None]) -> None:
         """Cancels the operations in progress, runs `last`, and stops. A second call returns at once."""
-        if self.forked or not self._first_close.acquire(blocking=False):
+        if self.forked or self.closed or not self._first_close.acquire(blocking=False):
             last.close()
             return
         self._closed = True
@@ -216,10 +221,10 @@ class LoopThread:
             for job in self._open.copy():
                 self._loop.call_soon_threadsafe(job.cancel)
             closing = _Job(last)
-            self._loop.call_soon_threadsafe(closing.start)
+            self._loop.call_soon_threadsafe(closing.start, self._tasks)
             closing.result(limits.CLIENT_CLOSE_S_MAX)
         finally:
-            self._finalizer()
+            _stop(self._binding)
             self._thread.join(limits.CLIENT_CLOSE_S_MAX)
 
 

@@ -7,22 +7,26 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any
 
+from kvstore.util.tasks import Tasks
+
 
 class Cleanups:
     """Runs each cleanup in a task of its own."""
 
     def __init__(self) -> None:
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks("client cleanup")
+
+    def start(self, cleanup: Coroutine[Any, Any, None]) -> None:
+        """Runs `cleanup` in the background."""
+        self._tasks.start(cleanup)
 
     async def run(self, cleanup: Coroutine[Any, Any, None]) -> None:
         """Waits for `cleanup`. If the caller is cancelled, it continues in the background."""
-        task = asyncio.create_task(cleanup)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        await asyncio.shield(task)
+        await asyncio.shield(self._tasks.start(cleanup, awaited=True))
 
     async def wait(self, timeout_s: float) -> None:
-        """Waits for the cleanups in progress in this event loop, for at most `timeout_s`."""
+        """Waits until this event loop has no cleanup in progress, for at most `timeout_s`."""
         loop = asyncio.get_running_loop()
-        if tasks := [task for task in self._tasks if task.get_loop() is loop]:
-            await asyncio.wait(tasks, timeout=timeout_s)
+        ends = loop.time() + timeout_s
+        while loop.time() < ends and (tasks := [task for task in self._tasks if task.get_loop() is loop]):
+            await asyncio.wait(tasks, timeout=ends - loop.time())

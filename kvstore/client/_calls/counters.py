@@ -20,6 +20,7 @@ from kvstore.client.data import printable
 from kvstore.client.retry import Pacing
 from kvstore.errors import ConnectionLost, DeadlineExceeded, KvError, Overloaded, PreconditionFailed
 from kvstore.model.results import Record
+from kvstore.util.tasks import Tasks
 
 if TYPE_CHECKING:
     from kvstore.client.client import AsyncClient
@@ -48,16 +49,14 @@ class Counters:
         self._client = client
         self._pacing = pacing
         self._queues: dict[bytes, list[_Increment]] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks("client counters")
 
     async def increment(self, key: bytes, by: int, ttl: float | None, timeout_s: float) -> int:
         """The value after adding `by`."""
         call = _Increment(by, ttl, self._pacing.now() + timeout_s, asyncio.get_running_loop().create_future())
         if key not in self._queues:
             self._queues[key] = []
-            task = asyncio.create_task(self._drain(key, self._queues[key]))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._tasks.start(self._drain(key, self._queues[key]))
         self._queues[key].append(call)
         try:
             async with asyncio.timeout(timeout_s + _GRACE_S):
@@ -71,9 +70,7 @@ class Counters:
         queues, self._queues = self._queues, {}
         for queue in queues.values():
             _fail(queue, ConnectionLost("the client was closed before the response arrived"))
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.stop()
 
     async def _drain(self, key: bytes, queue: list[_Increment]) -> None:
         while _pending(queue):

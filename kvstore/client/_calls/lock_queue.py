@@ -14,14 +14,17 @@ from typing import Final, Protocol
 
 from kvstore import limits
 from kvstore.client.data import printable
+from kvstore.client.leases import AsyncLease
 from kvstore.client.results import RangePage
 from kvstore.client.watch import AsyncWatch
 from kvstore.errors import Compacted, ConnectionLost, LeaseLost
 from kvstore.model.results import Record
+from kvstore.util.tasks import Tasks
 
 CLIENT_LOCKS_JOINING_MAX: Final = 32
 
 _LEASE_ID: Final = re.compile(rb"[0-9a-f]{16}")
+_CLOSED: Final = "the client was closed while it waited for the lock"
 _DONE: Final = b".done/"
 _FIRST_PAGE_KEYS: Final = 4
 
@@ -83,6 +86,20 @@ class LocalContenders:
     def __init__(self) -> None:
         self._joining = asyncio.Semaphore(CLIENT_LOCKS_JOINING_MAX)
         self._waiting: dict[bytes, asyncio.Event] = {}
+        self.tasks = Tasks("client locks")
+        self.leases: dict[AsyncLease, None] = {}  # of those that do not hold their lock yet, in order of arrival
+        self._closed = False
+
+    def close(self) -> list[AsyncLease]:
+        """Stops all contenders. Returns their leases, which the caller must end."""
+        self._closed = True
+        self.tasks.cancel()
+        return list(self.leases)
+
+    def check_open(self) -> None:
+        """Raises ConnectionLost after `close`."""
+        if self._closed:
+            raise ConnectionLost(_CLOSED)
 
     @asynccontextmanager
     async def joining(self, until: float | None) -> AsyncIterator[None]:
@@ -153,7 +170,7 @@ class Place:
                 async for event in watch:
                     if event.kind == "delete":
                         return
-            raise ConnectionLost("the client was closed while it waited for the lock")
+            raise ConnectionLost(_CLOSED)
 
     async def _read(self, revision: int | None) -> None:
         """Finds an older contender. Pages may be of different revisions, because older contenders only disappear."""

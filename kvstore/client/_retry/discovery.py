@@ -27,6 +27,7 @@ from kvstore.client.results import decode_json, parse_cluster
 from kvstore.client.transport import AttemptFailed, Reply, Request, Stream, Transport
 from kvstore.errors import KvError, Unauthenticated
 from kvstore.model.results import ClusterView, MemberView
+from kvstore.util.tasks import Tasks
 
 _log: Final = logging.getLogger("kvstore.client")
 _MEMBERS: Final = Request("GET", "/v1/cluster", "", {"Accept": "application/json"}, None, write=False, timed=False)
@@ -168,7 +169,7 @@ class DiscoveringTransport:
         self._interval_s = limits.DISCOVERY_S_MIN
         self._refreshed_at = float("-inf")
         self._timer: asyncio.TimerHandle | None = None
-        self._task: asyncio.Task[None] | None = None
+        self._refreshes = Tasks("client discovery")
 
     async def send(self, endpoint: str, request: Request, *, total_s: float, idle_s: float) -> Reply:
         """See Transport.send."""
@@ -195,12 +196,12 @@ class DiscoveringTransport:
 
     async def close(self) -> None:
         """Stops the refreshes, and closes every connection."""
-        timer, task, self._timer, self._task = self._timer, self._task, None, None
-        if timer is not None:
-            timer.cancel()
-        if task is not None and task.get_loop() is asyncio.get_running_loop():
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        refreshes, self._refreshes = self._refreshes, Tasks("client discovery")
+        if all(task.get_loop() is asyncio.get_running_loop() for task in refreshes):
+            await refreshes.stop()
         await self._transport.close()
 
     async def refresh(self) -> None:
@@ -263,8 +264,8 @@ class DiscoveringTransport:
         wait = self._all_failing and not self._waited and bool(self._members.candidates)
         if wait or now - self._refreshed_at >= limits.DISCOVERY_S_MIN:
             self._start()
-        if wait and self._task is not None and ends > now:
-            await asyncio.wait([self._task], timeout=min((ends - now) / 2, 2 * limits.DISCOVERY_REQUEST_S_MAX))
+        if wait and ends > now:
+            await self._refreshes.wait(min((ends - now) / 2, 2 * limits.DISCOVERY_REQUEST_S_MAX))
             self._waited = True
 
     def _schedule(self) -> None:
@@ -275,10 +276,9 @@ class DiscoveringTransport:
         self._interval_s = min(2 * self._interval_s, limits.DISCOVERY_S_MAX)
 
     def _start(self) -> None:
-        if self._task is None or self._task.done():
-            loop = asyncio.get_running_loop()
-            self._refreshed_at = loop.time()
-            self._task = loop.create_task(self.refresh(), context=contextvars.Context())
+        if not self._refreshes:
+            self._refreshed_at = asyncio.get_running_loop().time()
+            contextvars.Context().run(self._refreshes.start, self.refresh())
 
 
 def _on_timer(reference: "weakref.ref[DiscoveringTransport]") -> None:

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from kvstore.client._retry.attempt import Attempt
 from kvstore.client.transport import QueueTimedOut
 from kvstore.errors import KvError, Unavailable
+from kvstore.util.tasks import Tasks
 
 
 class Unsendable(Exception):
@@ -46,11 +47,12 @@ class SingleFlight:
 
     def __init__(self) -> None:
         self._flights: dict[Hashable, Flight] = {}
+        self._tasks = Tasks("client's shared requests")
 
     def join(self, key: Hashable, attempt: Attempt, send: Callable[[Attempt], Coroutine[Any, Any, None]]) -> Flight:
         """The request in progress for `key`. If there is none, `send(attempt)` is started."""
         if key not in self._flights:
-            task = asyncio.create_task(send(attempt))
+            task = self._tasks.start(send(attempt), awaited=True)
             task.add_done_callback(lambda _: self._on_done(key))
             self._flights[key] = Flight(task, attempt.deadline)
         return self._flights[key]
@@ -63,7 +65,7 @@ class SingleFlight:
     async def cancel(self) -> None:
         """Cancels the requests in progress in this event loop."""
         loop = asyncio.get_running_loop()
-        tasks = [task for task, _ in self._flights.values() if task.get_loop() is loop]
+        tasks = [task for task in self._tasks if task.get_loop() is loop]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
