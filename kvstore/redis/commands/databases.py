@@ -9,6 +9,7 @@ from itertools import islice
 from typing import Final, NamedTuple, TypeVar
 
 from kvstore import limits
+from kvstore.errors import DeadlineExceeded
 from kvstore.model import permissions, steps
 from kvstore.model.auth import DELETE, READ
 from kvstore.model.footprints import prefix_range
@@ -76,7 +77,10 @@ async def _matching(client: Client, glob: Glob, names: list[bytes], deadline: fl
     """Those of the selected database that match, without its prefix. Raises KvError, CommandError."""
     database = client.session.prefix
     keys = [name.removeprefix(database) for name in glob.candidates(names) if _is_visible(name, database)]
-    matches = await slices.each(glob.matches, keys, size=match_size, until=deadline)
+    try:
+        matches = await slices.each(glob.matches, keys, size=match_size, until=deadline)
+    except DeadlineExceeded as late:
+        raise CommandError(late.detail, "TIMEOUT") from None  # not transient: a retry would take as long
     client.permit(permissions.on_prefix(READ, database + glob.prefix))
     return [key for key, match in zip(keys, matches, strict=True) if match]
 
