@@ -1,8 +1,10 @@
-"""Client libraries, with a password and their default settings, outlast three lifetimes of tokens and sessions.
+"""Client libraries, with a password and their default settings, outlast tokens, sessions and faults.
 
 Each protocol's module has a function `start(deployment, request)`. It starts one application for each library, and
 returns their functions `run_round(number)` by name. A round does some work on connections, watches and leases that the
-application has had since its start, and raises if any of it fails. Rounds may fail only during the failover.
+application has had since its start, and raises if any of it fails. Rounds may fail only during a fault.
+`start_reconnecting` does the same for libraries that reconnect, log in and subscribe again by themselves. Once one of
+those has exited or repeated a write, all its later rounds fail.
 """
 
 import time
@@ -39,8 +41,8 @@ class Application:
         while time.monotonic() < end:
             self._next_round()
 
-    def recover(self, failover):
-        """Run rounds until the future `failover` is done, and they succeed again."""
+    def recover(self, fault):
+        """Run rounds until the future `fault` is done, and they succeed again."""
         deadline = time.monotonic() + 2 * PATIENCE_S
         successes = 0
         while successes < ROUNDS_TO_RECOVER:
@@ -51,28 +53,54 @@ class Application:
                     raise
                 successes = 0
             else:
-                if failover.done():
+                if fault.done():
                     successes += 1
+
+
+class Phases:
+    """Takes all applications through one phase after the other."""
+
+    def __init__(self, threads, started):
+        self._threads = threads
+        self._apps = {library: Application(run_round) for library, run_round in started.items()}
+
+    def work(self, name, seconds):
+        self._run(name, lambda app: app.work(seconds))
+
+    def survive(self, name, cause_fault):
+        fault = self._threads.submit(cause_fault)
+        self._run(name, lambda app: app.recover(fault))
+        fault.result()
+
+    def _run(self, name, action):
+        running = {library: self._threads.submit(action, app) for library, app in self._apps.items()}
+        errors = {library: future.exception(4 * PATIENCE_S) for library, future in running.items()}
+        failures = [f"{library}, {name}: {error!r}" for library, error in errors.items() if error]
+        assert not failures, "\n".join(failures)
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 def test_libraries_outlast_tokens_sessions_and_a_failover(protocol, steady_cluster, tmp_path, request):
     # The deployment ends first, which interrupts the rounds that still run.
     with ThreadPoolExecutor(64) as threads, Deployment(steady_cluster, tmp_path) as deployment:
-        started = PROTOCOLS[protocol].start(deployment, request)
-        apps = {library: Application(run_round) for library, run_round in started.items()}
-
-        def run_phase(name, action):
-            running = {library: threads.submit(action, app) for library, app in apps.items()}
-            errors = {library: future.exception(4 * PATIENCE_S) for library, future in running.items()}
-            failures = [f"{library}, {name}: {error!r}" for library, error in errors.items() if error]
-            assert not failures, "\n".join(failures)
-
-        run_phase("at the start", lambda app: app.work(0))
-        run_phase("while busy", lambda app: app.work(SESSION_S + TOKEN_S))
+        deployment.kv("auth", "enable")
+        phases = Phases(threads, PROTOCOLS[protocol].start(deployment, request))
+        phases.work("at the start", 0)
+        phases.work("while busy", SESSION_S + TOKEN_S)
         time.sleep(SESSION_S + TOKEN_S)
-        run_phase("after being idle", lambda app: app.work(TOKEN_S))
-        failover = threads.submit(deployment.fail_over)
-        run_phase("during the failover", lambda app: app.recover(failover))
-        failover.result()
-        run_phase("after the failover", lambda app: app.work(3 * TOKEN_S))
+        phases.work("after being idle", TOKEN_S)
+        phases.survive("during the failover", deployment.fail_over)
+        phases.work("after the failover", 3 * TOKEN_S)
+
+
+def test_libraries_outlast_changes_of_auth_and_partitions(steady_cluster, tmp_path, request):
+    with ThreadPoolExecutor(64) as threads, Deployment(steady_cluster, tmp_path, proxy=True) as deployment:
+        started = {}
+        for protocol in PROTOCOLS.values():
+            started |= protocol.start_reconnecting(deployment, request)
+        phases = Phases(threads, started)
+        phases.work("at the start", 0)
+        phases.survive("while auth is enabled", lambda: deployment.kv("auth", "enable"))
+        phases.survive("while all tokens are revoked", lambda: deployment.kv("auth", "rotate", "--forget"))
+        phases.survive("while its node is cut off", deployment.cut_off_survivor)
+        phases.survive("without a quorum", deployment.lose_quorum)

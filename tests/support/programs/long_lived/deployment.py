@@ -3,16 +3,23 @@
 import queue
 import subprocess
 import threading
+import time
 from contextlib import ExitStack
 
+from kvcluster.faults import heal, partition
 from kvstore import limits
 from kvstore.client import Client
 from tests.support.commands import environment, kv
+from tests.support.programs.job_libraries import Fault
 from tests.support.steady import PATIENCE_S
 
 # The shortest lifetimes that the settings allow.
 TOKEN_S = limits.TOKEN_S_MIN
 SESSION_S = 60
+
+OUTAGE_S = 20
+LOCK_TTL_S = 120
+"""A holder gives its lock up if it cannot renew it for so long."""
 
 ROOT_PASSWORD = "a-password-for-the-test"
 
@@ -21,17 +28,18 @@ class Deployment(ExitStack):
     """Three nodes that serve every protocol. Leaving the context stops the applications.
 
     `nodes` begins with the leader, which `fail_over` kills. A library that takes only one address gets `survivor`.
+    Partitions need `proxy`, and are recorded in `faults`.
     """
 
-    def __init__(self, start_cluster, folder):
+    def __init__(self, start_cluster, folder, *, proxy=False):
         super().__init__()
         self.folder = folder
-        self.cluster = start_cluster(3, redis=True, etcd=True, env={"KV_TOKEN_SECONDS": str(TOKEN_S)})
+        self.cluster = start_cluster(3, redis=True, etcd=True, proxy=proxy, env={"KV_TOKEN_SECONDS": str(TOKEN_S)})
         leader = self.cluster.wait_leader()
         self.nodes = sorted(self.cluster.topology.nodes, key=lambda node: node.name != leader)
         self.survivor = self.nodes[-1]
         self.kv("settings", "set", "session_window_ms", str(1000 * SESSION_S))
-        self.kv("auth", "enable")
+        self.faults = []
 
     def kv(self, *arguments):
         """Run `kv` as root."""
@@ -54,6 +62,23 @@ class Deployment(ExitStack):
         program = Program(command, environment() | variables)
         self.callback(program.kill)
         return program
+
+    def cut_off_survivor(self):
+        """Separate `survivor` from the other members for OUTAGE_S. Its clients still reach it."""
+        others = ",".join(node.name for node in self.nodes if node is not self.survivor)
+        self._partition(f"{self.survivor.name}|{others}")
+
+    def lose_quorum(self):
+        """Separate all members for OUTAGE_S."""
+        self._partition("|".join(node.name for node in self.nodes))
+
+    def _partition(self, sides):
+        topology, start = self.cluster.topology, time.monotonic()
+        partition(topology, sides)
+        time.sleep(OUTAGE_S)
+        heal(topology)
+        self.cluster.wait_ready(topology.names, PATIENCE_S)
+        self.faults.append(Fault(sides, start, time.monotonic()))
 
     def fail_over(self):
         """Kill the leader, and wait until writes succeed again."""

@@ -30,13 +30,19 @@ from tests.support.steady import PATIENCE_S, wait_for
 DEFAULTS = Path(__file__).with_name("redis_defaults")
 
 
-def start(deployment, _request):
+def install(deployment):
+    """Returns the folder of all libraries, that of the Python programs, and that of the other languages."""
     pytest.importorskip("lupa")
     libraries = Path(os.environ.get("KV_TEST_JOBS") or deployment.folder / "libraries")
     programs = job_libraries.install(libraries)
     toolchains = install_other_languages(libraries / "sentinel-clients")
     if programs is None or toolchains is None:
         pytest.skip("needs cluster/install-extras.sh --jobs DIR, and --sentinel-clients DIR/sentinel-clients")
+    return libraries, programs, toolchains
+
+
+def start(deployment, _request):
+    libraries, programs, toolchains = install(deployment)
     try:
         install_extra("--events", libraries / "events", "bin/faststream")
     except MissingProgram as missing:
@@ -44,17 +50,67 @@ def start(deployment, _request):
 
     rounds = {"redis-py": start_redis_py(deployment)}
     for app in ledger_applications(deployment, programs, toolchains):
-        deployment.enter_context(closing(app))
-        app.stdin = subprocess.PIPE
-        app.produce(1_000_000, 0)
-        app.supervise()
+        start_jobs(deployment, app)
         rounds[app.library] = partial(run_job, app)
     for library, python in (("limits", programs / "python"), ("faststream", libraries / "events/bin/python")):
         url = admit(deployment, library)["JOBS_URL"]
         rounds[library] = deployment.spawn(python, DEFAULTS / "python_rounds.py", library, url).run_round
-    variables = admit(deployment, "bullmq") | {"NODE_PATH": str(libraries / "node_modules")}
-    rounds["bullmq"] = deployment.spawn("node", DEFAULTS / "bullmq_rounds.cjs", **variables).run_round
+    rounds["bullmq"] = start_bullmq(deployment, libraries)
     return rounds
+
+
+def start_reconnecting(deployment, _request):
+    libraries, programs, _ = install(deployment)
+    return {
+        "redis-py": start_redis_py(deployment),
+        "pipelines": start_pipelines(deployment),
+        "celery": start_celery(deployment, programs),
+        "bullmq": start_bullmq(deployment, libraries),
+        "ioredis": start_subscriber(deployment, "ioredis", libraries),
+        "node-redis": start_subscriber(deployment, "redis", libraries / "sentinel-clients"),
+        "node-redis 4": start_subscriber(deployment, "redis4", libraries / "sentinel-clients"),
+    }
+
+
+def start_bullmq(deployment, libraries):
+    variables = admit(deployment, "bullmq") | {"NODE_PATH": str(libraries / "node_modules")}
+    return deployment.spawn("node", DEFAULTS / "bullmq_rounds.cjs", **variables).run_round
+
+
+def start_celery(deployment, programs):
+    url = admit(deployment, "celery")["JOBS_URL"]
+    app = job_libraries.Application("celery", programs, url, deployment.folder / "celery")
+    start_jobs(deployment, app)
+
+    def run_round(number):
+        assert app.starts == 1, app.log("worker")[-2_000:]
+        run_job(app, number)
+        assert not job_libraries.unexplained_repetitions(app.events(), deployment.faults)
+
+    return run_round
+
+
+def start_subscriber(deployment, package, installed):
+    """A Node.js program that subscribes once, to the channel with the name of its package."""
+    password = deployment.admit(package, "--channels", package)
+    url = f"redis://{package}:{quote(password, safe='')}@{deployment.survivor.redis}"
+    script = DEFAULTS / "subscriber_rounds.cjs"
+    return deployment.spawn("node", script, package, url, NODE_PATH=str(installed / "node_modules")).run_round
+
+
+def start_pipelines(deployment):
+    """redis-py repeats a whole pipeline after LOADING. Each round checks the counters of all rounds so far."""
+    login = {"username": "pipelines", "password": deployment.admit("pipelines", "--redis-db", "12")}
+    client = deployment.enter_context(Redis(HOST, deployment.survivor.redis_port, db=12, **login))
+
+    def run_round(number):
+        pipeline = client.pipeline(transaction=False)
+        for position in range(10):
+            pipeline.llen("jobs").incr(f"count:{number}:{position}")
+        pipeline.execute()
+        assert set(client.mget(client.keys("count:*"))) == {b"1"}, "a write was repeated"
+
+    return run_round
 
 
 def admit(deployment, library):
@@ -79,6 +135,13 @@ def ledger_applications(deployment, programs, toolchains):
         yield SentinelApplication(library, programs, admit(deployment, library), folder / library, configure)
     for library in job_libraries.WORKERS:
         yield job_libraries.Application(library, programs, admit(deployment, library)["JOBS_URL"], folder / library)
+
+
+def start_jobs(deployment, app):
+    deployment.enter_context(closing(app))
+    app.stdin = subprocess.PIPE
+    app.produce(1_000_000, 0)
+    app.supervise()
 
 
 def run_job(app, _number):
@@ -113,7 +176,8 @@ def start_redis_py(deployment):
         with client.lock(f"lock:{number}", timeout=PATIENCE_S):
             count, _ = client.pipeline().incr(f"count:{number}").publish("rounds", number).execute()
         assert count == 1
-        while subscriber.get_message(timeout=PATIENCE_S)["data"] != b"%d" % number:
-            pass  # of a round that has failed
+        while (message := subscriber.get_message(timeout=PATIENCE_S))["data"] != b"%d" % number:
+            # Other messages are of rounds that have failed.
+            assert message["type"] != "subscribe", "the subscriber has reconnected, and may have missed the message"
 
     return run_round

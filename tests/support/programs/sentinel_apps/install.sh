@@ -9,7 +9,7 @@ done
 mkdir -p "$1" && cd "$1"
 conda=(micromamba create -y -q -c conda-forge --override-channels)
 
-npm install --prefix . --ignore-scripts --no-audit --no-fund redis
+npm install --prefix . --ignore-scripts --no-audit --no-fund redis redis4@npm:redis@4
 toolchains=(go-nocgo 'ruby=3.4')
 command -v javac >/dev/null 2>&1 || toolchains+=(openjdk)
 "${conda[@]}" -p "$PWD/toolchains" "${toolchains[@]}"
