@@ -13,7 +13,7 @@ from kvstore.client.arguments import Duration, LevelName, level_name, revision_n
 from kvstore.client.data import Data, as_bytes
 from kvstore.client.results import WriteResult, foreign, record_from_json, write_from_json
 from kvstore.client.retry import Pacing
-from kvstore.client.transport import Request
+from kvstore.client.transport import CANNOT_SERVE, Request
 from kvstore.errors import (
     BadRequest,
     ConnectionLost,
@@ -232,13 +232,15 @@ class _BatchCall(Call):
         import msgspec
 
         first = operations[0]
+        # The transport cannot see that a node has refused the last attempt: the response to a batch has status 200.
+        fresh = isinstance(first.result, KvError) and first.result.status in CANNOT_SERVE
         body: dict[str, Any] = {"ops": [item.shape() for item in operations]}
         if first.session is not None:
             body |= {"session": first.session.number, "floor": first.session.floor}
         data, named = msgspec.msgpack.encode(body), first.naming is not Naming.NONE
         try:
             reply = await attempt.send(
-                Request("POST", "/v1/batch", self._query, _HEADERS, data, self.write, named=named)
+                Request("POST", "/v1/batch", self._query, _HEADERS, data, self.write, named=named, fresh=fresh)
             )
         except KvError as error:
             if not self.write:

@@ -439,8 +439,12 @@ class AsyncElection:
     async def observe(self) -> AsyncIterator[Leader | None]:
         """The current leader, and then each change of the leader or its value, until the client is closed."""
         reported: list[Leader | None] = []
+        self._client._reopen_if_forked()
+        local = self._client._contenders
         while True:
             revision, queue = await contenders(self._client, self._lock.name, self._timeout_s)
+            if local.closed:
+                return
             candidates = dict(queue)
             try:
                 async with self._client.watch(prefix=self._lock.name + b"/", start=revision + 1) as watch:

@@ -18,6 +18,21 @@ from kvstore.util.request_context import traceparent as valid
 # The three failures differ in what may have happened at the server, which is all that a retry may depend on.
 
 
+CANNOT_SERVE: Final = frozenset({502, 503, 504, 507})
+"""The statuses after which another node may do better."""
+SUSPICIOUS_SILENCE_S: Final = 0.02
+"""A call that is cancelled after this long counts against its node: the caller's own timeout may have ended it."""
+
+
+class Hedge(Protocol):
+    """Sends copies of a request that has been unanswered for `delay_s`. Such a request has no idle timeout."""
+
+    delay_s: float
+
+    def send_copy(self, response: asyncio.Future[None]) -> None:
+        """Another node should get a copy now. If that wins, an exception is set on the awaited `response`."""
+
+
 class Request(NamedTuple):
     """One operation. `path` and `query` are already percent-encoded.
 
@@ -27,6 +42,9 @@ class Request(NamedTuple):
     keepalive, must not wait behind others. If `movable`, it will be repeated at another endpoint, so the attempt
     may be given up as soon as the node is found to be frozen. With `probe_s`, it is sent to a node that has been silent
     only if that node responds to a probe within this time.
+
+    `only_endpoint`: the client has no other, so it may stand for several nodes. `fresh`: the node that responded last
+    cannot serve, so the request should not use its connections. `is_copy`: it was sent by the `hedge` of another.
     """
 
     method: str
@@ -41,6 +59,14 @@ class Request(NamedTuple):
     urgent: bool = False
     movable: bool = False
     probe_s: float = 0.0
+    only_endpoint: bool = False
+    fresh: bool = False
+    hedge: Hedge | None = None
+    is_copy: bool = False
+
+    def with_headers(self, headers: Mapping[str, str]) -> "Request":
+        """Like `_replace`, which takes several times as long."""
+        return Request(self.method, self.path, self.query, headers, *self[4:])
 
     def with_name(self, header: str, name: str) -> "Request":
         """This write with its session sequence or idempotency key."""
@@ -157,7 +183,7 @@ class StampedTransport:
         headers = {**request.headers, _HEADER: self._text}
         if self._pending:
             headers[_PENDING_HEADER] = ",".join([text for _, text in self._pending.values()])
-        return request._replace(headers=headers)
+        return request.with_headers(headers)
 
     def _observe(self, request: Request, headers: Mapping[str, str]) -> None:
         if self._pending and (still_pending := headers.get(_PENDING_HEADER)) is not None:

@@ -88,17 +88,17 @@ class LocalContenders:
         self._waiting: dict[bytes, asyncio.Event] = {}
         self.tasks = Tasks("client locks")
         self.leases: dict[AsyncLease, None] = {}  # of those that do not hold their lock yet, in order of arrival
-        self._closed = False
+        self.closed = False
 
     def close(self) -> list[AsyncLease]:
         """Stops all contenders. Returns their leases, which the caller must end."""
-        self._closed = True
+        self.closed = True
         self.tasks.cancel()
         return list(self.leases)
 
     def check_open(self) -> None:
         """Raises ConnectionLost after `close`."""
-        if self._closed:
+        if self.closed:
             raise ConnectionLost(_CLOSED)
 
     @asynccontextmanager

@@ -2,23 +2,30 @@
 responses.
 """
 
-from collections.abc import Callable, Mapping
-from typing import Final, Protocol
+from collections.abc import Callable, Coroutine, Mapping
+from typing import Any, Final, Protocol
 
 from kvstore import limits
+from kvstore.client._retry.hedging import HedgedRequest, Superseded
 from kvstore.client.results import decode_json
-from kvstore.client.transport import Reply, Request, Stream, Transport
-from kvstore.errors import InternalError, KvError, Unauthenticated, from_problem
+from kvstore.client.transport import AttemptFailed, Reply, Request, Stream, Transport
+from kvstore.errors import InternalError, KvError, TooLarge, Unauthenticated, from_problem
 
 LOGIN_PATH: Final = "/v1/auth/token"
+SESSIONS_PATH: Final = "/v1/sessions"
 
 _HOW_TO_AUTHENTICATE: Final = (
     "A client takes user= and password=, or token=. Client.from_env() reads KV_USER, KV_PASSWORD, KV_TOKEN and all "
     "else that kv reads."
 )
+_TOO_LARGE_FOR_PROXY: Final = (
+    "a proxy refused the request as too large (HTTP 413); raise its limit, which in nginx is client_max_body_size"
+)
 _TIMEOUT_S_MIN: Final = 0.001
 # The node's timeout is a little shorter than the client's, because its error says more than a local timeout can.
 _NODE_TIMEOUT_SHARE: Final = 0.9
+# The client cannot see when an upload ends, because kernels and proxies buffer it. It assumes at least this rate.
+_UPLOAD_BYTES_PER_S_MIN: Final = 32 << 10
 
 
 class Credentials(Protocol):
@@ -41,10 +48,13 @@ class TokenRejected(Exception):
 
 class Attempt:
     """A call's turn at `endpoint`. `deadline` is that of the call, on the clock `now`. `rounds`: how often all
-    endpoints have failed so far. `can_move`: whether there is another endpoint.
+    endpoints have failed so far. `endpoints`: all of the client's, if the attempt may be followed by another.
+
+    `overtaken`: whether a copy of a request has won. `in_doubt`: whether a write may take effect whatever its response
+    says, because it was sent twice.
     """
 
-    __slots__ = ("_can_move", "_credentials", "_now", "_rounds", "deadline", "endpoint", "transport")
+    overtaken = in_doubt = False
 
     def __init__(
         self,
@@ -54,7 +64,7 @@ class Attempt:
         now: Callable[[], float],
         deadline: float,
         rounds: int = 0,
-        can_move: bool = False,
+        endpoints: tuple[str, ...] = (),
     ) -> None:
         self.transport = transport
         self.endpoint = endpoint
@@ -62,7 +72,8 @@ class Attempt:
         self._credentials = credentials
         self._now = now
         self._rounds = rounds
-        self._can_move = can_move
+        self._endpoints = endpoints
+        self._can_move = len(endpoints) > 1
 
     @property
     def remaining_s(self) -> float:
@@ -70,29 +81,80 @@ class Attempt:
         return max(self.deadline - self._now(), _TIMEOUT_S_MIN)
 
     async def send(self, request: Request) -> Reply:
-        """Sends `request` once, after a login if necessary. Raises KvError, AttemptFailed or TokenRejected."""
+        """Sends `request`, after a login if necessary. Raises KvError, AttemptFailed or TokenRejected."""
         token = None if self._credentials is None else await self._credentials.token(self, request)
+        if token is not None:
+            request = request.with_headers(_with_token(request.headers, token))
+        hedge = self._hedge(request)
+        try:
+            try:
+                reply = await self._exchange(request, hedge)
+            except (KvError, AttemptFailed, Superseded) as failure:
+                if hedge is None or not hedge.copies:
+                    raise
+                return await self._best(hedge, failure)
+            return reply if hedge is None or not hedge.copies else await self._best(hedge, reply)
+        except Unauthenticated as error:
+            raise self._rejection(request, error, token) from None
+        finally:
+            if hedge is not None and hedge.running:
+                hedge.running.cancel()
+
+    async def _best(self, hedge: HedgedRequest, original: Reply | Exception) -> Reply:
+        best = await hedge.best(original)
+        self.overtaken |= best is not original
+        if hedge.request.write and hedge.request.path not in (LOGIN_PATH, SESSIONS_PATH):  # these only precede a write
+            self.in_doubt |= not hedge.others_had_no_effect(best)
+        if isinstance(best, BaseException):
+            raise best
+        return best
+
+    def _hedge(self, request: Request) -> HedgedRequest | None:
+        if request.waits_s or (request.write and not request.named):
+            return None
+        if len(self._endpoints) == 1:
+            return HedgedRequest(request, limits.CLIENT_PROBE_S_MIN + _upload_s(request), self._copy)
+        if self._can_move and self._rounds == 0:
+            return HedgedRequest(request, self._limit_s(request), self._copy)
+        return None
+
+    def _copy(self, hedge: HedgedRequest) -> Coroutine[Any, Any, Reply] | None:
+        """With several endpoints, copies visit them one at a time, as retries do."""
+        if self.remaining_s < limits.RETRY_REMAINING_S_MIN or (self._can_move and hedge.running):
+            return None
+        request, endpoints = hedge.request._replace(is_copy=True), self._endpoints
+        if not self._can_move:
+            return self._exchange(request, hedge)
+        rounds, offset = divmod(hedge.copies + 1, len(endpoints))
+        endpoint = endpoints[(endpoints.index(self.endpoint) + offset) % len(endpoints)]
+        retry = Attempt(self.transport, None, endpoint, self._now, self.deadline, rounds, endpoints)
+        return retry._exchange(request, None)
+
+    async def _exchange(self, request: Request, hedge: HedgedRequest | None) -> Reply:
         total_s = self.remaining_s
-        response_s = max(total_s - request.waits_s, _TIMEOUT_S_MIN)  # not counting the wait of a long poll
+        node_s = response_s = max(total_s - request.waits_s, _TIMEOUT_S_MIN)  # not counting the wait of a long poll
         movable, probe_s = False, 0.0
-        if self._can_move:
-            limit_s = self._doubled(limits.WRITE_ATTEMPT_S_MAX if request.write else limits.READ_ATTEMPT_S_MAX)
-            if request.write and not request.named:
-                probe_s = self._probe_s()
-            elif request.waits_s:
-                probe_s = self._probe_s()
-                # A node that freezes during the wait is noticed only after it. The next one needs some time, too.
-                response_s = min(response_s / 2, limit_s)
-            else:
-                movable = self._rounds == 0
-                response_s = min(response_s, limit_s)
-        query = _with_timeout(request.query, response_s) if request.timed else request.query
+        if request.write and not request.named:
+            probe_s = self._probe_s() if self._can_move else 0.0
+        elif request.waits_s:
+            probe_s = self._probe_s()
+            # A node that freezes during the wait is noticed only after it. The next one needs some time, too.
+            node_s = response_s = min(response_s / 2, self._limit_s(request))
+        elif self._can_move:
+            movable = self._rounds == 0
+            node_s = response_s = min(response_s, self._limit_s(request))
+            if hedge is not None:
+                node_s = min(total_s, response_s + _upload_s(request))  # a node's timeout includes the upload
         request = request._replace(
-            query=query, headers=_with_token(request.headers, token), movable=movable, probe_s=probe_s
+            query=_with_timeout(request.query, node_s) if request.timed else request.query,
+            movable=movable,
+            probe_s=probe_s,
+            only_endpoint=not self._can_move,
+            hedge=hedge,
         )
         reply = await self.transport.send(self.endpoint, request, total_s=total_s, idle_s=response_s + request.waits_s)
         if reply.status >= 400:
-            raise self._error(request, reply, token)
+            raise _problem(reply, read=not request.write)
         return reply
 
     async def open(self, request: Request, *, begin_s: float, idle_s: float) -> Stream:
@@ -105,7 +167,8 @@ class Attempt:
             query=_with_timeout(request.query, begin_s) if request.timed else request.query,
             headers=_with_token(request.headers, token),
             movable=self._can_move and self._rounds == 0,
-            probe_s=self._probe_s() if self._can_move else 0.0,
+            probe_s=self._probe_s(),
+            only_endpoint=not self._can_move,
         )
         stream = await self.transport.open(self.endpoint, request, begin_s=begin_s, idle_s=idle_s)
         if stream.status == 200:
@@ -116,7 +179,11 @@ class Attempt:
                 body += part
         finally:
             stream.close()
-        raise self._error(request, Reply(max(stream.status, 400), stream.headers, body), token)
+        error = _problem(Reply(max(stream.status, 400), stream.headers, body), read=not request.write)
+        raise self._rejection(request, error, token)
+
+    def _limit_s(self, request: Request) -> float:
+        return self._doubled(limits.WRITE_ATTEMPT_S_MAX if request.write else limits.READ_ATTEMPT_S_MAX)
 
     def _probe_s(self) -> float:
         return self._doubled(2 * limits.CLIENT_PROBE_S_MIN)
@@ -124,11 +191,14 @@ class Attempt:
     def _doubled(self, first_round_s: float) -> float:
         return first_round_s * 2.0 ** min(self._rounds, 10)
 
-    def _error(self, request: Request, reply: Reply, token: str | None) -> KvError | TokenRejected:
-        error = _problem(reply, read=not request.write)
+    def _rejection(self, request: Request, error: KvError, token: str | None) -> KvError | TokenRejected:
         if not isinstance(error, Unauthenticated) or request.path == LOGIN_PATH or self._credentials is None:
             return error
         return TokenRejected(error) if self._credentials.discard(token) else error
+
+
+def _upload_s(request: Request) -> int:
+    return len(request.body or b"") // _UPLOAD_BYTES_PER_S_MIN
 
 
 def _with_token(headers: Mapping[str, str], token: str | None) -> Mapping[str, str]:
@@ -142,6 +212,8 @@ def _with_timeout(query: str, timeout_s: float) -> str:
 
 def _problem(reply: Reply, *, read: bool) -> KvError:
     """The error in a response with status 400 or more."""
+    if reply.status == 413 and b'"too_large"' not in reply.body:
+        return TooLarge(_TOO_LARGE_FOR_PROXY, read=read)
     if "json" not in reply.headers.get("Content-Type", ""):
         return InternalError(f"the endpoint responded with HTTP {reply.status}, and no error of kvstore", read=read)
     try:

@@ -9,7 +9,8 @@ its request needs first, at the same endpoint: a login (login.py), and the openi
    often it arrives. Both are also retried, at any endpoint, after a broken connection, a timeout, and an error whose
    outcome is unknown. A silent node (it may be paused) costs an attempt READ_ATTEMPT_S_MAX or WRITE_ATTEMPT_S_MAX,
    doubled each round, not the whole deadline. A single endpoint gets all of it. In the first round the transport
-   gives up sooner on a node that does not respond to a probe either.
+   gives up sooner on a node that does not respond to a probe either. In that round, and at a single endpoint, a
+   request at a node that may only be slow is hedged instead of given up (hedging.py).
 3. An unnamed write whose outcome is unknown is never retried. It raises ConnectionLost or DeadlineExceeded. So a node
    that has been silent must first respond to a probe, or else rule 1 applies. The same holds for a long poll and a
    stream, during which silence is normal.
@@ -19,7 +20,8 @@ its request needs first, at the same endpoint: a login (login.py), and the openi
    one: without a better response before the deadline, the outcome is unknown.
 5. "Expired" means: not executed now, and earlier attempts are no longer known. It ends the retries if an earlier
    attempt has an unknown outcome. Otherwise the write starts over, once, in a new session.
-6. A round visits every endpoint once, without a pause. A pause with jitter separates rounds.
+6. A round visits every endpoint once, and a single one three times, without a pause. A pause with jitter separates
+   rounds.
 7. Failures that waiting will not change (connection refused, no quorum, a member missing for ALL, storage full, a
    learner, a member of an older version, a response that is not from a node) are final once every endpoint has
    returned nothing else for RETRY_SETTLED_ROUNDS_MAX rounds. The client waits for an election, and for anything while
@@ -29,6 +31,7 @@ its request needs first, at the same endpoint: a login (login.py), and the openi
    one, under rule 3.
 """
 
+import asyncio
 import copy
 import enum
 import secrets
@@ -41,13 +44,13 @@ from typing import Any
 from kvstore import limits
 from kvstore.client._retry.attempt import Attempt, Credentials, TokenRejected
 from kvstore.client._retry.choice import Choice
-from kvstore.client._retry.history import History, names_are_full
+from kvstore.client._retry.history import History, names_are_full, round_length
 from kvstore.client._retry.sessions import Session, Sessions
 from kvstore.client._retry.single_flight import Unsendable
 from kvstore.client._retry.spans import span
 from kvstore.client.retry import Pacing
-from kvstore.client.transport import AttemptFailed, Reply, Request, Transport, WrongLoop
-from kvstore.errors import IdempotencyConflict, IdempotencyExpired, KvError, LocalError, Overloaded
+from kvstore.client.transport import SUSPICIOUS_SILENCE_S, AttemptFailed, Reply, Request, TimedOut, Transport, WrongLoop
+from kvstore.errors import IdempotencyConflict, IdempotencyExpired, KvError, LocalError, Overloaded, StreamFull
 
 Failure = KvError | AttemptFailed
 
@@ -156,6 +159,9 @@ class Failover:
         self._pacing = pacing
         self._sessions = Sessions(pacing.now)
         self._names_full_until = 0.0
+        self._round_length = round_length(self.endpoints)
+        self._calls = 0  # in progress
+        self._closing = False  # whether the last of them must close the connections
 
     async def send(self, request: Request, timeout_s: float, if_unnamed: Naming = Naming.NONE) -> Reply:
         """The first successful response. Raises KvError, CannotConnect or ConnectionLost.
@@ -189,22 +195,28 @@ class Failover:
 
     async def run(self, call: Call, operations: Sequence[Operation], timeout_s: float) -> None:
         """Retries until each of `operations` has its result."""
-        now, count = self._pacing.now, len(self.endpoints)
-        deadline = now() + timeout_s
+        now, count = self._pacing.now, self._round_length
+        started = now()
+        deadline = started + timeout_s
         failures = call.earlier_failures
         if failures and failures % count == 0:
             await self._pause(call, failures // count, 0.0, deadline)
-        index = self._choice.first(now())
+        index = self._choice.first(started)
         undecided = operations
         # These get another name (rules 5 and 9), so they cannot share a request with the others, and follow them.
         starting_over: list[Operation] = []
+        self._calls += 1
+        self._closing = False  # a closed client can be used again
         try:
             while undecided:
-                results = await self._send_once(call, undecided, index, deadline, failures // count)
-                undecided = self._record(call, undecided, results, index, starting_over)
+                attempt = self.attempt(index, deadline, failures // count)
+                results = await self._send_once(call, undecided, index, attempt)
+                undecided = self._record(call, undecided, results, index, attempt, starting_over)
                 if undecided:
                     failures += 1
-                    index = (index + 1) % count
+                    if len(self.endpoints) == 1 and any(map(_is_busy, results)):
+                        failures += -failures % count  # the same node would get the retry, so the round ends
+                    index = (index + 1) % len(self.endpoints)
                     if call.timeout_per_endpoint and failures < count:
                         deadline = now() + timeout_s
                     if failures % count == 0:
@@ -217,31 +229,41 @@ class Failover:
                     undecided, starting_over = starting_over, []
         except Unsendable as unsendable:
             _give_up(undecided, unsendable.error)
+        except asyncio.CancelledError:
+            # After a failed attempt, the client has moved on already.
+            if failures == call.earlier_failures and now() - started >= SUSPICIOUS_SILENCE_S:
+                self._choice.failed(index, now())
+            raise
         finally:
             for operation in undecided:
                 operation.leave_session()
+            self._calls -= 1
+            if self._closing and not self._calls:
+                await self._transport.close()
 
     def attempt(self, index: int, deadline: float, rounds: int = 0) -> Attempt:
         """An attempt at the endpoint `index`, after `rounds` failed rounds."""
-        endpoint, can_move = self.endpoints[index], len(self.endpoints) > 1
-        return Attempt(self._transport, self._credentials, endpoint, self._pacing.now, deadline, rounds, can_move)
+        endpoint = self.endpoints[index]
+        return Attempt(self._transport, self._credentials, endpoint, self._pacing.now, deadline, rounds, self.endpoints)
 
     def stream_failed(self, endpoint: str) -> None:
         """Records that a stream from `endpoint` has ended early, so that the next call starts elsewhere."""
         self._choice.failed(self.endpoints.index(endpoint), self._pacing.now())
 
     async def close_session(self) -> None:
-        """Closes the session if that is quick and no call needs it; otherwise it expires by itself."""
+        """Closes the session if that is quick and no call needs it; otherwise it expires by itself. Calls in
+        progress go on, and the last one closes the connections that they have opened meanwhile.
+        """
         request = await self._sessions.close()
         if request is not None:
             with suppress(KvError, LocalError, WrongLoop):
                 await self.send(request, limits.SESSION_CLOSE_S_MAX)
+        self._closing = True
 
     async def _send_once(
-        self, call: Call, operations: Sequence[Operation], index: int, deadline: float, rounds: int
+        self, call: Call, operations: Sequence[Operation], index: int, attempt: Attempt
     ) -> Sequence[object]:
         """The result or the failure of each operation, at the endpoint `index`."""
-        attempt = self.attempt(index, deadline, rounds)
         self._choice.begun(index)
         try:
             for _ in range(2):  # rule 4 of login.py
@@ -278,18 +300,23 @@ class Failover:
         operations: Sequence[Operation],
         results: Sequence[object],
         index: int,
+        attempt: Attempt,
         starting_over: list[Operation],
     ) -> list[Operation]:
         """Records the `results` of an attempt. Returns the operations to retry, and adds to `starting_over`."""
         undecided: list[Operation] = []
-        now, endpoint_failed = self._pacing.now(), False
+        now, endpoint_failed = self._pacing.now(), attempt.overtaken
         for operation, result in zip(operations, results, strict=True):
             operation.result = result
             if isinstance(result, (KvError, AttemptFailed)):
                 endpoint_failed = endpoint_failed or _blames_endpoint(result)
+                if attempt.in_doubt:
+                    self._history(call, operation).record(attempt.endpoint, TimedOut("no response in time"))
                 if self._starts_over(operation, result):
                     starting_over.append(operation)
-                elif self._may_retry(call, operation, result, self.endpoints[index]):
+                elif self._may_retry(call, operation, result, attempt.endpoint):
+                    if isinstance(result, StreamFull):
+                        self._unblock_session(call, operation)
                     undecided.append(operation)
                     continue
             elif operation.session is not None:
@@ -321,17 +348,30 @@ class Failover:
 
     def _may_retry(self, call: Call, operation: Operation, failure: Failure, endpoint: str) -> bool:
         """Rules 1 to 7. If the operation may not be retried, this sets its final error."""
-        if operation.history is None:
-            operation.history = History(self.endpoints, write=call.write, named=operation.naming is not Naming.NONE)
+        history = self._history(call, operation)
         try:
-            operation.history.record(endpoint, failure)
+            history.record(endpoint, failure)
         except (KvError, LocalError) as final:
             operation.result = final
             return False
-        if operation.history.settled(failure) and not call.persistent:
-            operation.result = operation.history.final_error()
+        if history.settled(failure) and not call.persistent:
+            operation.result = history.final_error()
             return False
         return True
+
+    def _history(self, call: Call, operation: Operation) -> History:
+        if operation.history is None:
+            operation.history = History(self.endpoints, write=call.write, named=operation.naming is not Naming.NONE)
+        return operation.history
+
+    def _unblock_session(self, call: Call, operation: Operation) -> None:
+        """A write may wait long for room in a stream. Its sequence would hold back the session's floor, and so all
+        writes, including the acknowledgement that makes room.
+        """
+        if operation.session is not None and self._history(call, operation).outcome_unknown:
+            self._sessions.abandon(operation.session)  # it must keep its name, so the others get a new session
+        else:
+            operation.leave_session()
 
     async def _pause(self, call: Call, rounds: int, retry_after_s: float, deadline: float) -> None:
         """The pause between two rounds (rule 6), at most until the deadline."""
@@ -348,6 +388,10 @@ def _blames_endpoint(failure: Failure) -> bool:
     if isinstance(failure, AttemptFailed):
         return True
     return failure.status >= 500 or (isinstance(failure, Overloaded) and not failure.names_full)
+
+
+def _is_busy(result: object) -> bool:
+    return isinstance(result, KvError) and result.status == 429
 
 
 def _retry_after_s(results: Sequence[object]) -> float:

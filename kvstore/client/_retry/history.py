@@ -8,26 +8,22 @@ from kvstore.errors import (
     CannotConnect,
     ConnectionLost,
     DeadlineExceeded,
-    IdempotencyConflict,
     IdempotencyExpired,
     InternalError,
     KvError,
-    LeaseNotFound,
     LocalError,
     MembersUnreachable,
     NoQuorum,
     NotAVoter,
-    NotFound,
     Overloaded,
-    PreconditionFailed,
+    RouteNotFound,
     StorageFull,
     UpgradeIncomplete,
 )
 
 _SETTLED: Final = (NotSent, NoQuorum, MembersUnreachable, StorageFull, NotAVoter, UpgradeIncomplete)
 _FOREIGN: Final = (InternalError,)
-# Results of the state machine: every attempt of a named write gets the same one.
-_RESULTS: Final = (NotFound, LeaseNotFound, PreconditionFailed, IdempotencyConflict)
+_ONLY_ENDPOINT_TRIES: Final = 3
 
 
 class History:
@@ -79,7 +75,7 @@ class History:
             self._unknown = failure
             if self._named:
                 return
-        elif self._unknown is not None and failure.outcome != "committed" and not isinstance(failure, _RESULTS):
+        elif self._unknown is not None and failure.outcome != "committed" and not _is_result(failure):
             raise self._unknown from failure
         raise failure
 
@@ -92,7 +88,7 @@ class History:
         final = _FOREIGN if self.outcome_unknown else _SETTLED + _FOREIGN
         is_final = isinstance(failure, final) and not isinstance(failure, QueueTimedOut)
         self._settled = self._settled + 1 if is_final else 0
-        return self._settled >= limits.RETRY_SETTLED_ROUNDS_MAX * len(self._endpoints)
+        return self._settled >= limits.RETRY_SETTLED_ROUNDS_MAX * round_length(self._endpoints)
 
     def final_error(self) -> KvError | LocalError:
         """The error to raise when no further attempt is allowed: a node's error, or else the connection failures."""
@@ -107,6 +103,18 @@ class History:
         if all(isinstance(failure, NotSent) for failure in self._seen.values()):
             return CannotConnect(reasons)
         return DeadlineExceeded(f"no endpoint responded before the deadline ({reasons})", read=True)
+
+
+def round_length(endpoints: tuple[str, ...]) -> int:
+    """The attempts of one round (rule 6). Behind an only endpoint, each new connection may reach another node."""
+    return len(endpoints) if len(endpoints) > 1 else _ONLY_ENDPOINT_TRIES
+
+
+def _is_result(error: KvError) -> bool:
+    """Whether `error` is about the stored data: absent, conflicting, gone, or not as the condition requires. It then
+    comes from the state machine, which gives every attempt of a named write the same result (rule 4).
+    """
+    return error.status in (404, 409, 410, 412) and not isinstance(error, RouteNotFound)
 
 
 def names_are_full(failure: object) -> bool:

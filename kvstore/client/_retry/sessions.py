@@ -18,7 +18,7 @@ from collections.abc import Callable
 from typing import Final
 
 from kvstore import limits
-from kvstore.client._retry.attempt import Attempt
+from kvstore.client._retry.attempt import SESSIONS_PATH, Attempt
 from kvstore.client._retry.single_flight import SingleFlight, Unsendable
 from kvstore.client.results import parse_session
 from kvstore.client.transport import Broken, QueueTimedOut, Request, TimedOut
@@ -29,10 +29,9 @@ from kvstore.errors import (
     Unavailable,
 )
 
-_PATH: Final = "/v1/sessions"
 _HEADERS: Final = {"Accept": "application/json"}
 # Opening can be repeated: a lost response only leaves an unused session, until it expires.
-_OPEN: Final = Request("POST", _PATH, "", _HEADERS, None, write=True, named=True)
+_OPEN: Final = Request("POST", SESSIONS_PATH, "", _HEADERS, None, write=True, named=True)
 # A cluster keeps an idle session for `session_window_ms`, which is at least a minute.
 _IDLE_S_MAX: Final = 50.0
 
@@ -139,7 +138,7 @@ class Sessions:
         session, self._session = self._session, None
         if session is None or session.outstanding:
             return None
-        return Request("DELETE", f"{_PATH}/{session.number}", "", _HEADERS, None, write=True, named=True)
+        return Request("DELETE", f"{SESSIONS_PATH}/{session.number}", "", _HEADERS, None, write=True, named=True)
 
     async def _wait_for_opening(self, attempt: Attempt) -> None:
         try:

@@ -6,6 +6,7 @@ from contextlib import suppress
 import pytest
 
 from kvstore.client._http import pool
+from kvstore.client._http.dialer import Dialer
 from kvstore.client._http.dials import CLIENT_DIALS_MAX, DialQueue
 from kvstore.client._retry.history import History
 from kvstore.client.transport import NotSent, QueueTimedOut, Request
@@ -24,7 +25,7 @@ class HeldDials:
         self.endpoint, self.transport = endpoint, pool.HttpTransport()
         self.dials, self.tasks = [], []
 
-    async def connect(self, *arguments, connect=pool._connect):
+    async def connect(self, *arguments, connect=Dialer.dial):
         self.dials.append(asyncio.get_running_loop().create_future())
         await self.dials[-1]
         return await connect(*arguments)
@@ -45,7 +46,7 @@ async def held(monkeypatch):
     node = HttpFixture()
     await node.server.start()
     held = HeldDials("http://{}:{}".format(*node.server.address))
-    monkeypatch.setattr(pool, "_connect", held.connect)
+    monkeypatch.setattr(Dialer, "dial", lambda *arguments: held.connect(*arguments))
     yield held
     for task in held.tasks:
         task.cancel()

@@ -8,7 +8,8 @@ from collections.abc import AsyncIterator
 import pytest
 
 from kvstore import limits
-from kvstore.client._http.pool import HttpTransport, _distrust
+from kvstore.client._http.pool import HttpTransport
+from kvstore.client._http.reasons import distrust_reason
 from kvstore.client.transport import AttemptFailed, Broken, NotSent, Reply, Request, TimedOut
 
 GET = Request("GET", "/v1/kv/a", "level=one", {"Accept": "*/*"}, None, write=False)
@@ -186,4 +187,4 @@ async def test_the_next_address_of_a_host_is_tried(monkeypatch: pytest.MonkeyPat
 def test_advice_fits_the_reason_why_a_certificate_is_not_trusted(code, message, advice) -> None:
     error = ssl.SSLCertVerificationError()
     error.verify_code, error.verify_message = code, message
-    assert advice in _distrust(error)
+    assert advice in distrust_reason(error)

@@ -292,13 +292,13 @@ async def test_restore_ends_older_streams_and_each_new_connection_is_checked_onc
         await pool.sockets[2].deliver(response(b"", "KV-Began: 4"))
         await assert_fails(refused, NotSent, "older cluster")
         await pool.send()
-        await pool.sockets[2].deliver(response(b"", "KV-Began: 5", "Connection: close"))
-        await pool.sockets[3].deliver(response(b"", "KV-Restored: 5"))
+        await pool.sockets[3].deliver(response(b"", "KV-Began: 5", "Connection: close"))
+        await pool.sockets[4].deliver(response(b"", "KV-Restored: 5"))
         await pool.exchange("KV-Restored: 5", "X-Request-Id: 1")
-        assert [socket.closed for socket in pool.sockets] == [True, False, True, False]
+        assert [socket.closed for socket in pool.sockets] == [True, False, True, True, False]
         await assert_fails(pool.exchange("X-Request-Id: 2"), Broken, "older cluster")
         await pool.send()
-        assert pool.sockets[3].sent.count(b"/livez") == 1
+        assert pool.sockets[4].sent.count(b"/livez") == 1
 
 
 @on_virtual_time

@@ -65,6 +65,8 @@ async def test_stream_that_is_not_from_a_node_is_closed_and_reported(method, con
     async with AsyncClient(A, pacing=PACING) as kv:
         reading = await started(kv.backup(io.BytesIO()) if method == "backup" else anext(kv.watch("k")))
         while not reading.done():
+            if network.sockets[-1].sent.rpartition(b"GET ")[2].startswith(b"/livez"):
+                await network.sockets[-1].deliver(response())
             await network.sockets[-1].deliver(b"HTTP/1.1 200 OK\r\nContent-Type: %s\r\n\r\n" % content_type)
             await asyncio.sleep(0.3)
         assert all(socket.closed for socket in network.sockets)

@@ -4,7 +4,7 @@ import asyncio
 import itertools
 import random
 from collections.abc import Callable, Iterable
-from contextlib import closing
+from contextlib import ExitStack, closing
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -13,6 +13,7 @@ from kvstore.raft.context import RaftSettings
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import SimNode
 from tests.support.client.activities import ACTIVITIES
+from tests.support.client.fronts import NAME, SERVICE, Service, fronts
 from tests.support.client.trial import APPLICATION, END_S, ROOT, Scenario, Trial, enable_auth
 from tests.support.servers.simulated_http import HttpHosts
 
@@ -20,6 +21,7 @@ _NODES: Final = ("n1", "n2", "n3")
 _SEGMENT_BYTES: Final = 128 << 10
 _DISK_BYTES: Final = 1 << 40
 _SETUP_S: Final = 1.0  # for what activities prepare before their first call
+_SLOW_DROP_S: Final = 12.0
 _SESSION_WINDOW_S: Final = 60
 
 
@@ -95,6 +97,10 @@ MOMENTS: Final = {
 }
 
 
+FRONTS: Final = {"list": None, "service": SERVICE, "slow-service": SERVICE, "name": NAME}
+"""The clients' only host, unless they list all nodes. A slow Service drops a failed node after _SLOW_DROP_S."""
+
+
 class Combination(NamedTuple):
     """One run. `credentials` is "anonymous" or "password"."""
 
@@ -102,11 +108,14 @@ class Combination(NamedTuple):
     fault: str
     target: str
     moment: str
+    front: str = "list"
 
 
 COMBINATIONS: Final = [
     each
-    for each in itertools.starmap(Combination, itertools.product(("anonymous", "password"), FAULTS, TARGETS, MOMENTS))
+    for each in itertools.starmap(
+        Combination, itertools.product(("anonymous", "password"), FAULTS, TARGETS, MOMENTS, FRONTS)
+    )
     if (each.credentials, each.moment) != ("anonymous", "token-renewal")
 ]
 
@@ -114,7 +123,8 @@ COMBINATIONS: Final = [
 def simulate(combination: Combination, names: Iterable[str] = ACTIVITIES) -> dict[str, Trial]:
     """The finished trials of the activities `names`."""
     seed, moment = " ".join(combination), MOMENTS[combination.moment]
-    with closing(SimCluster(_NODES, seed=seed, settings=RaftSettings(), segment_bytes=_SEGMENT_BYTES)) as cluster:
+    cluster = SimCluster(_NODES, seed=seed, settings=RaftSettings(), segment_bytes=_SEGMENT_BYTES)
+    with closing(cluster), ExitStack() as stack:
         hosts = HttpHosts(cluster, token_s=moment.token_s)
         cluster.start_all()
         cluster.run_for(3)
@@ -128,6 +138,11 @@ def simulate(combination: Combination, names: Iterable[str] = ACTIVITIES) -> dic
         cluster.run(other.change_setting("session_window_ms", _SESSION_WINDOW_S * 1000))
         if root:
             cluster.run(enable_auth(other))
+
+        service = Service(endpoints, random.Random(seed))
+        stack.enter_context(fronts(cluster.loop, hosts, service))
+        if host := FRONTS[combination.front]:
+            endpoints = [host]
 
         fault_at = cluster.time.now + _SETUP_S - moment.begin_s
         scenario = Scenario(
@@ -151,6 +166,12 @@ def simulate(combination: Combination, names: Iterable[str] = ACTIVITIES) -> dic
         cluster.run_for(-scenario.now())
         assert cluster.leader() == leader
         FAULTS[combination.fault](cluster, failing)
+        service.spread = True
+        if combination.fault == "rolling-restart":  # no node is away for as long as a slow Service needs
+            service.dropped = lambda node: combination.front == "service" and not hosts.is_listening(node)
+        else:
+            drop_s = _SLOW_DROP_S if combination.front == "slow-service" else 0.0
+            service.dropped = lambda node: node == failing and scenario.now() >= drop_s
         cluster.run_for(END_S + 1)
         _heal(cluster, failing)
         cluster.loop.call_later(5, scenario.healed.set)

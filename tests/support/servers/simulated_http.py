@@ -71,16 +71,33 @@ class HttpHosts:
     async def dial(
         self, loop: SimLoop, new_protocol: Callable[[], asyncio.Protocol], host: str, port: int
     ) -> tuple[SimSocket, asyncio.Protocol]:
-        """What `loop.create_connection` calls. The kernel of a frozen node still accepts connections."""
+        """What `loop.create_connection` calls."""
+        await self.handshake(host)
+        return self.connect(loop, new_protocol, host)
+
+    def open_client_sockets(self) -> int:
+        """The number of connections to running nodes that their clients have not closed."""
+        return sum(not socket.other.is_closing() for sockets in self._sockets.values() for socket in sockets)
+
+    def is_listening(self, host: str) -> bool:
+        """The kernel of a frozen node still accepts connections."""
+        return host in self._servers and self._servers[host].listener.started
+
+    async def handshake(self, host: str) -> None:
+        """Takes as long as that of TCP. Raises ConnectionRefusedError."""
         await asyncio.sleep(self._rng.uniform(*_DIAL_S))
         while host in self._powered_off:
             await asyncio.sleep(_SYN_RETRY_S)
-        server = self._servers.get(host)
-        if server is None or not server.listener.started:
+        if not self.is_listening(host):
             raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
-        node_loop = self._cluster.processes[host].loop
+
+    def connect(
+        self, loop: SimLoop, new_protocol: Callable[[], asyncio.Protocol], host: str
+    ) -> tuple[SimSocket, asyncio.Protocol]:
+        """The connection that follows a handshake."""
+        server, node_loop = self._servers[host], self._cluster.processes[host].loop
         near = SimSocket(loop, self._wire, self._rng, ("client", 1))
-        far = _ServerSocket(node_loop, self._wire, self._rng, (host, port))
+        far = _ServerSocket(node_loop, self._wire, self._rng, (host, PORT))
         near.other, far.other = far, near
         self._sockets[host].append(far)
         node_loop.call_soon(server.listener.adopt, far, lambda: None)

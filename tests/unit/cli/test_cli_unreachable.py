@@ -20,7 +20,7 @@ from kvcli.help.connection_help import advice, advise, remedy_for
 from kvcluster import processes
 from kvcluster.topology import FILE_NAME, Topology, free_ports
 from kvstore import errors
-from kvstore.client._http.pool import _distrust
+from kvstore.client._http.reasons import distrust_reason
 
 DEFAULT_ENDPOINTS = ("http://127.0.0.1:8480",)
 
@@ -165,7 +165,7 @@ def test_responding_node_is_not_advised_to_start() -> None:
     assert "--user" in remedy_for(errors.Unauthenticated("auth is enabled", read=True), url)
     ssl_error = ssl.SSLError("x")
     ssl_error.reason = "CERTIFICATE_VERIFY_FAILED"
-    distrust = errors.CannotConnect(_distrust(ssl_error))
+    distrust = errors.CannotConnect(distrust_reason(ssl_error))
     assert remedy_for(distrust, url) == remedy_for(errors.BadRequest("this port requires TLS"), url) == ""
     advise(distrust, [url])
     assert diagnosis_of(distrust) == []

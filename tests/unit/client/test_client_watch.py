@@ -227,7 +227,7 @@ async def test_pauses_between_connections_grow_to_the_limit_for_watches() -> Non
         pauses.append(seconds)
 
     pauses: list[float] = []
-    net = WatchTransport([], *[NotSent("connection refused")] * 8, BadRequest("the end", read=True))
+    net = WatchTransport([], *[NotSent("connection refused")] * 24, BadRequest("the end", read=True))
     kv = AsyncClient([A], transport=net, pacing=Pacing(lambda: net.clock_s, sleep=sleep, uniform=max))
     with pytest.raises(BadRequest):
         await anext(kv.watch("k"))

@@ -7,7 +7,7 @@ import pytest
 from tests.support.commands import ROOT
 
 SOURCES = ("kvstore", "cli", "cluster", "jepsen-like/kvjepsen")
-EXEMPT = ("kvstore/util/tasks.py", "kvstore/testing/loop.py", "kvstore/client/")
+EXEMPT = ("kvstore/util/tasks.py", "kvstore/testing/loop.py")
 BARE_CALLS = ("create_task", "ensure_future")
 
 

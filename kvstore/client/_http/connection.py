@@ -1,0 +1,364 @@
+"""One HTTP/1.1 connection: it writes a request, parses the response, and times the wait."""
+
+import asyncio
+import math
+import re
+import ssl
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final, cast
+
+import httptools
+
+from kvstore import limits
+from kvstore.client._http.reasons import os_reason, tls_reason
+from kvstore.client.transport import (
+    AttemptFailed,
+    Broken,
+    Hedge,
+    NotSent,
+    Reply,
+    Request,
+    TimedOut,
+    with_trace_context,
+)
+from kvstore.tls.reasons import is_rejection
+
+# The ids that a node gives to requests begin with a stem that identifies its process.
+_REQUEST_ID: Final = re.compile(r"([0-9a-f]{12})-[0-9a-f]+")
+
+
+class Contact:
+    """When an endpoint last sent anything, and how long its last response took (at first: connecting to it)."""
+
+    def __init__(self) -> None:
+        self.received_at = float("-inf")
+        self.response_s = 0.0
+        self.probing = False
+        self.searches: list[Connection] = []  # whose probes look for another node
+        self.searched_at = -math.inf
+        self.nodes: set[str] = set()  # that recent searches have found behind it; "" stands for a silent one
+
+    @property
+    def patience_s(self) -> float:
+        """How long silence is normal. A distant or busy node gets more time."""
+        return limits.CLIENT_PROBE_S_MIN + 2 * self.response_s
+
+
+class _Headers(Mapping[str, str]):
+    """Headers with case-insensitive lookup. Most are never read, so they are decoded on demand."""
+
+    __slots__ = ("raw",)
+
+    def __init__(self) -> None:
+        self.raw: dict[bytes, bytes] = {}  # by lower-case name
+
+    def get(self, name: str, default: str | None = None) -> str | None:  # type: ignore[override]
+        value = self.raw.get(name.lower().encode())
+        return default if value is None else value.decode("utf-8", "surrogateescape")
+
+    def __getitem__(self, name: str) -> str:
+        value = self.get(name)
+        if value is None:
+            raise KeyError(name)
+        return value
+
+    def __iter__(self) -> Iterator[str]:
+        return (name.decode("latin-1") for name in self.raw)
+
+    def __len__(self) -> int:
+        return len(self.raw)
+
+
+class Connection(asyncio.Protocol):
+    """One connection, with at most one request in progress. `_parts` holds the body received so far."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        endpoint: str,
+        authority: str,
+        context: ssl.SSLContext | None,
+        buffer: memoryview,
+    ) -> None:
+        self.loop = loop
+        self.endpoint = endpoint
+        self.context = context
+        self.contact = Contact()
+        self.address = ""  # the one of its host's addresses that accepted it
+        self.idle_since = -math.inf
+        self.hedge: Hedge | None = None  # of the request that waits for its response
+        self.began_ms = 0  # of the cluster at the other end, once that has been checked
+        self.status = 0
+        self.headers = _Headers()
+        self._authority = authority
+        self._buffer = buffer
+        self._transport: asyncio.Transport | None = None
+        self._parser = httptools.HttpResponseParser(self)
+        self._parts: deque[bytes] = deque()
+        self._size = 0
+        self._whole = True
+        self._head_received = False  # the head of the response has been received
+        self._done = True
+        self._keep_alive = True
+        self._failure: AttemptFailed | None = None
+        self._waiter: asyncio.Future[None] | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = self._check_at = math.inf
+        self._on_silence: Callable[[Connection], None] | None = None
+        self.movable = False
+        self._ends = self._idle_s = self.silent_since = 0.0
+
+    @property
+    def reusable(self) -> bool:
+        """Whether another request may follow: the last response was complete, and the connection is still open."""
+        return self._done and self._keep_alive and self._failure is None
+
+    @property
+    def is_streaming(self) -> bool:
+        """Whether a streamed response is in progress."""
+        return self._head_received and not self._whole and not self._done
+
+    @property
+    def silent_s(self) -> float:
+        """How long it has waited without receiving anything."""
+        return self.loop.time() - self.silent_since
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether its request is hedged, and has waited for long enough to get a copy."""
+        if self.hedge is None or self._waiter is None or self._waiter.done():
+            return False
+        return self.loop.time() >= self.silent_since + self.hedge.delay_s
+
+    @property
+    def node(self) -> str:
+        """Identifies the process that sent the last response; empty if that is unknown."""
+        match = _REQUEST_ID.fullmatch(self.headers.get("X-Request-Id") or "")
+        return match[1] if match else ""
+
+    def reply(self) -> Reply:
+        """The complete response."""
+        parts = self._parts
+        return Reply(self.status, self.headers, parts[0] if len(parts) == 1 else b"".join(parts))
+
+    async def exchange(
+        self,
+        request: Request,
+        ends: float,
+        idle_s: float,
+        *,
+        whole: bool,
+        on_silence: "Callable[[Connection], None] | None" = None,
+    ) -> None:
+        """Sends `request` and waits for the `whole` response, or only its head. Raises AttemptFailed: TimedOut at
+        `ends`, and after being idle for `idle_s`. `on_silence` is called at intervals while a movable or hedged
+        request waits.
+        """
+        head = _head(request, self._authority)
+        self._parts = deque()
+        self._size = 0
+        self._whole = whole
+        self.movable, self.hedge = request.movable, request.hedge
+        self._on_silence = on_silence if request.movable or request.hedge else None
+        if request.hedge:
+            idle_s = math.inf
+        self._head_received = self._done = False
+        assert self._transport is not None
+        if request.body is None or len(request.body) > limits.CLIENT_JOINED_BYTES_MAX:
+            self._transport.write(head)
+            if request.body is not None:
+                self._transport.write(request.body)
+        else:
+            self._transport.write(head + request.body)
+        try:
+            await self._wait(ends, idle_s)
+        finally:
+            self._on_silence = self.hedge = None
+            self.movable = False
+
+    async def read(self, idle_s: float) -> bytes:
+        """The body received since the last call, b"" at its end. Raises AttemptFailed."""
+        if not self._parts and not self._done:
+            await self._wait(float("inf"), idle_s)
+        data = b"".join(self._parts)
+        self._parts.clear()
+        if self._size >= limits.CLIENT_STREAM_BYTES_MAX and self._transport is not None:
+            self._transport.resume_reading()
+        self._size = 0
+        return data
+
+    def abort(self, reason: str = "closed on this side") -> None:
+        """Closes the connection and fails its waiter."""
+        self._end(Broken(reason))
+        if self._transport is not None:
+            self._transport.abort()
+
+    def send_copy_if_overdue(self) -> None:
+        """See Hedge."""
+        if self.hedge is not None and self._waiter is not None and self.is_overdue:
+            self.hedge.send_copy(self._waiter)
+
+    def give_up_if_movable(self) -> None:
+        """The node is frozen."""
+        if self.movable:
+            self._wake(TimedOut("no response, not even to a probe"))
+
+    async def _wait(self, ends: float, idle_s: float) -> None:
+        if self._failure is not None:
+            raise self._failure
+        self._ends, self._idle_s, self.silent_since = ends, idle_s, self.loop.time()
+        self._waiter = self.loop.create_future()
+        self._schedule_check(self.silent_since)
+        try:
+            await self._waiter
+        finally:
+            self._waiter = None
+
+    def _schedule_check(self, now: float) -> None:
+        self._check_at = min(self._ends, self.silent_since + self._idle_s)
+        if self._on_silence is not None:
+            self._check_at = min(self._check_at, now + self.contact.patience_s)
+        if self.hedge is not None and now < (overdue_at := self.silent_since + self.hedge.delay_s):
+            self._check_at = min(self._check_at, overdue_at)
+        # The timer of an earlier request is kept unless it is too late, so most requests need none of their own.
+        if self._check_at < self._timer_at:
+            self._start_timer()
+
+    def _start_timer(self) -> None:
+        self._stop_timer()
+        self._timer = self.loop.call_at(self._check_at, self._on_timer)
+        self._timer_at = self._check_at
+
+    def _stop_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._timer_at = None, math.inf
+
+    def _on_timer(self) -> None:
+        of_earlier_request = self._timer_at < self._check_at
+        self._timer, self._timer_at = None, math.inf
+        if self._waiter is None:
+            return
+        now = self.loop.time()
+        if of_earlier_request:
+            self._start_timer()
+        elif now >= min(self._ends, self.silent_since + self._idle_s):
+            self._wake(TimedOut("no response in time"))
+        else:
+            if self._on_silence is not None:
+                self._on_silence(self)
+            self._schedule_check(now)
+
+    def _wake(self, failure: AttemptFailed | None = None) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            if failure is None:
+                self._waiter.set_result(None)
+            else:
+                self._waiter.set_exception(failure)
+
+    def _end(self, failure: AttemptFailed) -> None:
+        self._stop_timer()
+        if self._failure is None:
+            self._failure = failure
+        self._wake(None if self._done else self._failure)
+
+    # -- called by the loop
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)  # that of uvloop is no instance of it
+
+    def data_received(self, data: bytes | memoryview) -> None:
+        self.silent_since = self.contact.received_at = self.loop.time()
+        if self._done:
+            self.abort("the server sent an unsolicited response")
+            return
+        try:
+            self._parser.feed_data(data)
+        except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
+            self.abort(f"the response is not HTTP ({error})")
+
+    def connection_lost(self, error: Exception | None) -> None:
+        if self._head_received and not self._done and error is None and self._until_end():
+            self._done = True
+        if isinstance(error, ssl.SSLError) and is_rejection(error):
+            # In TLS 1.3 the server checks the certificate after the client's handshake, and before it reads a request.
+            self._end(NotSent(tls_reason(error)))
+        elif error is not None:
+            self._end(Broken(os_reason(error)))
+        elif self._head_received:
+            self._end(Broken("the connection ended in the middle of the response"))
+        else:
+            self._end(Broken("the other side closed the connection"))
+
+    def _until_end(self) -> bool:
+        """Whether the body of this response ends with the connection, as in HTTP/1.0."""
+        return "content-length" not in self.headers and "transfer-encoding" not in self.headers
+
+    # -- called by the parser
+
+    def on_message_begin(self) -> None:
+        if self._done:
+            self._keep_alive = False  # an unsolicited response
+        else:
+            self.headers = _Headers()
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        if self._done:
+            return
+        raw, name = self.headers.raw, name.lower()
+        raw[name] = raw[name] + b", " + value if name in raw else value
+
+    def on_headers_complete(self) -> None:
+        if self._done or self._parser.get_status_code() < 200:
+            return  # an interim response; the final one follows
+        self.status = self._parser.get_status_code()
+        self._head_received = True
+        if not self._whole:
+            self._wake()
+
+    def on_body(self, body: bytes) -> None:
+        if self._done:
+            return
+        self._parts.append(body)
+        self._size += len(body)
+        if not self._whole:
+            if self._size >= limits.CLIENT_STREAM_BYTES_MAX and self._transport is not None:
+                self._transport.pause_reading()
+            self._wake()
+        elif self._size > limits.CLIENT_ANSWER_BYTES_MAX:
+            self.abort("the response is longer than any response of a node")
+
+    def on_message_complete(self) -> None:
+        if self._head_received and not self._done:
+            self._done = True
+            self._keep_alive = self._parser.should_keep_alive()
+            self._wake()
+
+
+class PlainConnection(Connection, asyncio.BufferedProtocol):
+    """Reads into a shared buffer. With TLS that would lose data: asyncio fills the buffer once per iteration of the
+    loop, and drops what it has not decrypted when the connection ends.
+    """
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self.data_received(self._buffer[:nbytes])
+
+
+def _head(request: Request, authority: str) -> bytes:
+    """The request line and the headers. Raises NotSent if one of them holds a line break."""
+    headers = with_trace_context(request.headers)
+    target = f"{request.path}?{request.query}" if request.query else request.path
+    lines = [f"{request.method} {target} HTTP/1.1", f"Host: {authority}"]
+    lines += [f"{name}: {value}" for name, value in headers.items()]
+    if request.body is not None:
+        lines.append(f"Content-Length: {len(request.body)}")
+    elif request.method in ("POST", "PUT"):
+        lines.append("Content-Length: 0")
+    text = "\r\n".join(lines) + "\r\n\r\n"
+    if text.count("\r") != len(lines) + 1 or text.count("\n") != len(lines) + 1 or "\0" in text:
+        raise NotSent("a header holds a line end")
+    return text.encode("utf-8", "surrogateescape")

@@ -1,0 +1,133 @@
+"""Opens connections to one endpoint, whose host may have several addresses."""
+
+import asyncio
+import re
+import socket
+import ssl
+import threading
+from concurrent.futures import Future
+from typing import Any, Final
+
+from kvstore import limits
+from kvstore.client._http.connection import Connection, PlainConnection
+from kvstore.client._http.reasons import distrust_reason, os_reason, tls_reason
+from kvstore.client.transport import (
+    NotSent,
+)
+from kvstore.tls.expiry import explain_server
+from kvstore.tls.reasons import EXPIRED, reason_of
+
+# The delay before the next address of a host is tried in parallel (RFC 8305).
+_NEXT_S: Final = 0.25
+_ENDPOINT: Final = re.compile(r"(https?)://(\[([^\]]+)\]|([^:/]+))(?::([0-9]+))?")
+
+
+class Dialer:
+    """Raises NotSent if `endpoint` is not an address."""
+
+    def __init__(self, endpoint: str) -> None:
+        match = _ENDPOINT.fullmatch(endpoint)
+        if match is None:
+            raise NotSent(f"not an address ({endpoint!r})")
+        self.tls = match[1] == "https"
+        self._endpoint = endpoint
+        self._host = match[3] or match[4]
+        self._port = int(match[5] or (443 if self.tls else 80))
+        self._failed: list[str] = []  # addresses, with the latest failure last
+        self._lookup: Future[list[Any]] | None = None
+
+    def dial_last(self, address: str) -> None:
+        """Prefers the other addresses of the host from now on."""
+        self._failed = [*(each for each in self._failed if each != address), address]
+
+    async def dial(self, context: ssl.SSLContext | None, buffer: memoryview, within_s: float) -> Connection:
+        """A new connection to the first address that accepts one. Raises NotSent."""
+        loop = asyncio.get_running_loop()
+        ends = loop.time() + within_s
+        try:
+            # Resolving a name may take longer than connecting.
+            async with asyncio.timeout_at(ends):
+                addresses = [] if _is_address(self._host) else await self._resolve(loop)
+            async with asyncio.timeout_at(min(ends, loop.time() + limits.CONNECT_S_MAX)):
+                return await self._connect(addresses, context, buffer)
+        except TimeoutError as error:
+            raise NotSent("no connection in time") from error
+        except ssl.SSLCertVerificationError as error:
+            if reason_of(error) == EXPIRED and (reason := await explain_server(self._host, self._port)):
+                raise NotSent(f"no TLS: {reason}") from error
+            raise NotSent(distrust_reason(error)) from error
+        except ssl.SSLError as error:
+            raise NotSent(tls_reason(error)) from error
+        except (OSError, UnicodeError) as error:
+            raise NotSent(os_reason(error)) from error
+
+    async def _connect(self, addresses: list[Any], context: ssl.SSLContext | None, buffer: memoryview) -> Connection:
+        loop = asyncio.get_running_loop()
+        options: dict[str, Any] = {} if context is None else {"ssl": context, "server_hostname": self._host}
+        kind = PlainConnection if context is None else Connection
+        connection = kind(loop, self._endpoint, self._endpoint.partition("://")[2], context, buffer)
+        # The addresses of a simulated network have no family, and no socket can be created for them.
+        if any(family for family, *_ in addresses):
+            options["sock"], connection.address = await self._open_socket(addresses)
+        else:
+            options |= {"host": self._host, "port": self._port}
+        try:
+            await loop.create_connection(lambda: connection, **options)
+        except BaseException:
+            self.dial_last(connection.address)  # the kernel of a frozen node accepts, but no handshake follows
+            raise
+        return connection
+
+    async def _open_socket(self, addresses: list[Any]) -> tuple[socket.socket, str]:
+        """A connected socket, and the address of its peer."""
+        from aiohappyeyeballs import start_connection
+
+        by_host = {address[4][0]: address for address in addresses}
+        self._failed = [host for host in self._failed if host in by_host]
+        hosts = [host for host in by_host if host not in self._failed] + self._failed
+        if len(hosts) == 1:
+            hosts *= int(limits.CONNECT_S_MAX / _NEXT_S)  # a Service passes each try to any node, even a dead one
+        try:
+            sock = await start_connection([by_host[host] for host in hosts], happy_eyeballs_delay=_NEXT_S)
+        except BaseException:
+            self.dial_last(hosts[0])
+            raise
+        try:
+            peer = sock.getpeername()[0]
+        except OSError:
+            sock.close()
+            raise
+        if peer != hosts[0]:
+            self.dial_last(hosts[0])
+        return sock, peer
+
+    async def _resolve(self, loop: asyncio.AbstractEventLoop) -> list[Any]:
+        """asyncio would use its default executor, which the application may fill, and which ends with the main thread.
+        Other loops, such as uvloop, have their own resolver. Concurrent dials share a lookup.
+        """
+        if getattr(loop.getaddrinfo, "__func__", None) is not asyncio.BaseEventLoop.getaddrinfo:
+            return await loop.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM)
+        if self._lookup is None or self._lookup.done():
+            self._lookup = Future()
+            self._lookup.set_running_or_notify_cancel()  # so that no dial can cancel it
+            try:
+                threading.Thread(target=self._look_up, args=[self._lookup], name="kvstore-lookup", daemon=True).start()
+            except RuntimeError:  # Python 3.12 starts no thread while it exits
+                self._look_up(self._lookup)
+        return await asyncio.wrap_future(self._lookup)
+
+    def _look_up(self, lookup: Future[list[Any]]) -> None:
+        try:
+            lookup.set_result(socket.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM))
+        except Exception as error:
+            lookup.set_exception(error)
+
+
+def _is_address(host: str) -> bool:
+    for family in (socket.AF_INET, socket.AF_INET6):
+        try:
+            socket.inet_pton(family, host)
+            return True
+        except OSError:
+            continue
+    return False

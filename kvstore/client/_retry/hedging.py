@@ -1,0 +1,76 @@
+"""Hedged requests (Dean and Barroso, "The Tail at Scale"): an overdue request stays open, and another node gets a copy.
+
+Silence does not show whether a node is slow or will never respond. Giving the request up would fail every slow call,
+and waiting would fail every call at a frozen node behind a load balancer. Only reads and named writes are hedged.
+
+1. The transport decides when a copy is due.
+2. The first response that a retry could not improve wins. The other requests are cancelled.
+3. Without such a response, the attempt fails once all of its requests have failed.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
+
+from kvstore.client.transport import AttemptFailed, NotSent, Reply, Request
+from kvstore.errors import InternalError, KvError
+from kvstore.util.tasks import Tasks
+
+# In progress at a time. A load balancer may pass several in a row to the node that has failed.
+_COPIES_MAX: Final = 8
+
+CopySender = Callable[["HedgedRequest"], Coroutine[Any, Any, Reply] | None]
+
+
+class Superseded(Exception):
+    """Ends the wait of the original request, because a copy has won."""
+
+
+class HedgedRequest:
+    """`request` and its copies; see Hedge. `sender` returns the coroutine that sends one, or None to send none now."""
+
+    copies = 0  # how many have been started
+    running: Tasks | None = None
+
+    def __init__(self, request: Request, delay_s: float, sender: CopySender) -> None:
+        self.request = request
+        self.delay_s = delay_s
+        self._sender = sender
+
+    def send_copy(self, response: asyncio.Future[None]) -> None:
+        """See Hedge."""
+        if self.running is None:  # few requests get this far, so the others do not pay for the rest
+            self.running = Tasks("hedged request")
+            self._original = response
+            self._results: list[Reply | BaseException] = []
+        if len(self.running) < _COPIES_MAX and (copy := self._sender(self)) is not None:
+            self.copies += 1
+            self.running.start(copy, awaited=True).add_done_callback(self._on_copy_done)
+
+    async def best(self, original: Reply | Exception) -> Reply | BaseException:
+        """Rules 2 and 3, given the result of the original request."""
+        if not isinstance(original, Superseded):
+            self._results.append(original)
+        while self.running and not any(map(_wins, self._results)):
+            await asyncio.wait(self.running, return_when=asyncio.FIRST_COMPLETED)
+        return max(self._results, key=lambda each: (_wins(each), not _had_no_effect(each), isinstance(each, KvError)))
+
+    def others_had_no_effect(self, best: Reply | BaseException) -> bool:
+        """Whether that is certain of all requests but the one whose result is `best`."""
+        return sum(_had_no_effect(each) for each in self._results if each is not best) == self.copies
+
+    def _on_copy_done(self, copy: asyncio.Task[Reply]) -> None:
+        if not copy.cancelled():
+            self._results.append(copy.exception() or copy.result())
+            if _wins(self._results[-1]) and not self._original.done():
+                self._original.set_exception(Superseded())
+
+
+def _wins(result: Reply | BaseException) -> bool:
+    if isinstance(result, KvError):
+        return not (result.retry_safe or result.outcome == "unknown" or isinstance(result, InternalError))
+    return not isinstance(result, AttemptFailed)
+
+
+def _had_no_effect(result: Reply | BaseException) -> bool:
+    return isinstance(result, NotSent) or (isinstance(result, KvError) and result.outcome in (None, "not_applied"))

@@ -1,0 +1,114 @@
+"""An application may stop at any step of any call. No waiter's key, task or socket is left of its client."""
+
+import asyncio
+import io
+import itertools
+from contextlib import closing
+
+import pytest
+
+from kvstore.client import Get, Put
+from kvstore.errors import KvError, LocalError
+from kvstore.testing import SimCluster
+from tests.support.client.trial import ROOT, enable_auth
+from tests.support.servers.simulated_http import HttpHosts
+
+WAIT_S = 0.2
+
+
+async def drain(items):
+    async for _ in items:
+        pass
+
+
+async def hold(context):
+    async with context:
+        await asyncio.sleep(WAIT_S)
+
+
+async def share(lock):
+    await asyncio.gather(lock.acquire(), lock.acquire(), return_exceptions=True)
+
+
+# Another client holds the lock "taken".
+CALLS = {
+    "campaign": lambda kv: kv.elect("taken").campaign(),
+    "lock-once": lambda kv: hold(kv.lock("taken", once="today")),
+    "lock-timeout": lambda kv: kv.lock("taken").acquire(wait_s=0),
+    "shared-lock": lambda kv: share(kv.lock("taken")),
+    "observe": lambda kv: drain(kv.elect("taken").observe()),
+    "lease": lambda kv: kv.lease().begin(),  # to end it afterwards would use the client again
+    "put": lambda kv: kv.put("k", "v"),
+    "get": lambda kv: kv.get("k"),
+    "batch": lambda kv: kv.batch([Put("k", "v"), Get("k")]),
+    "increment": lambda kv: kv.increment("n"),
+    "watch": lambda kv: drain(kv.watch("k")),
+    "mirror": lambda kv: hold(kv.mirror("k")),
+    "follow": lambda kv: drain(kv.follow("s")),
+    "long-poll": lambda kv: kv.events("s", wait_s=WAIT_S),
+    "backup": lambda kv: kv.backup(io.BytesIO()),
+}
+DEFAULT_RUN = [("campaign", "cancel", "anonymous"), ("campaign", "close", "anonymous"), ("put", "close", "anonymous")]
+CASES = [
+    pytest.param(*case, marks=[] if case in DEFAULT_RUN else [pytest.mark.long])
+    for case in itertools.product(CALLS, ("cancel", "close"), ("anonymous", "password"))
+]
+
+
+async def run_steps(count):
+    """Waits until the loop has scheduled `count` callbacks. Returns False if it runs out of them."""
+    loop, steps = asyncio.get_running_loop(), itertools.count(1)
+    call_soon, reached = loop.call_soon, loop.create_future()
+
+    def counting(*arguments, **options):
+        handle = call_soon(*arguments, **options)
+        if next(steps) == count and not reached.done():
+            reached.set_result(True)
+        return handle
+
+    timer = loop.call_later(2 * WAIT_S, lambda: reached.done() or reached.set_result(False))
+    loop.call_soon = counting
+    try:
+        return await reached
+    finally:
+        timer.cancel()
+        del loop.call_soon
+
+
+@pytest.mark.parametrize(("name", "ending", "credentials"), CASES)
+def test_nothing_is_left_after_an_ending_at_any_step(name, ending, credentials):
+    login = ROOT if credentials == "password" else {}
+
+    async def queue_length():
+        async with hosts.client(["n1"], **login) as other:
+            return len((await other.range("taken/")).records)
+
+    async def end_at_each_step():
+        async with hosts.client(["n1"], **login) as holder:
+            if login:
+                await enable_auth(holder)
+            await holder.lock("taken", ttl=3600).acquire()
+        for step in itertools.count(1):
+            kv, tasks = hosts.client(["n1"], **login), asyncio.all_tasks()
+            call = asyncio.create_task(CALLS[name](kv))
+            reached = await run_steps(step)
+            if ending == "cancel":
+                call.cancel()
+            await kv.close()
+            if ending == "cancel":
+                assert hosts.open_client_sockets() == 0, step
+            assert await queue_length() == 1, step
+            await asyncio.wait([call], timeout=2)
+            assert call.done(), step
+            assert call.cancelled() or isinstance(call.exception(), KvError | LocalError | TimeoutError | None), step
+            assert asyncio.all_tasks() - tasks == set(), step
+            assert hosts.open_client_sockets() == 0, step
+            if not reached:
+                break
+        return step
+
+    with closing(SimCluster(["n1"], seed=name)) as cluster:
+        hosts = HttpHosts(cluster)
+        cluster.start_all()
+        cluster.run_for(3)
+        assert cluster.run(end_at_each_step()) > 3

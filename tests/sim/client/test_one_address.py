@@ -1,0 +1,142 @@
+"""An endpoint is not a node, and a slow node has not failed. The test plays the nodes, on virtual time."""
+
+import asyncio
+import itertools
+import json
+import re
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+import pytest
+
+from kvstore.client import AsyncClient, traced
+from kvstore.client.retry import Pacing
+from kvstore.errors import DeadlineExceeded, EventNotPending, Forbidden, KvError, NoQuorum, Overloaded
+from tests.support.client.scripted_network import ScriptedSocket, response
+from tests.support.fakes.scripted_transport import RECORD, WRITTEN
+from tests.support.virtual_time import now, on_virtual_time
+
+
+@dataclass
+class Node:
+    """Takes `work_s` for a request, and no time for a probe. Before `frozen_until` it responds to neither."""
+
+    name: str  # a hexadecimal digit
+    work_s: float = 0.001
+    frozen_until: float = 0.0
+    error: KvError | None = None
+    requests: list[bytes] = field(default_factory=list)
+
+    def respond(self, head):
+        """The time of the response, and its bytes."""
+        given_id = re.search(r"X-Request-Id: \S+", head.decode())
+        headers = given_id[0] if given_id else f"X-Request-Id: {self.name * 12}-1", "Content-Type: application/json"
+        begins = max(now(), self.frozen_until)
+        if b"/livez" in head:
+            return begins, response(b"", *headers)
+        self.requests.append(head)
+        error, work_s, timeout_s = self.error, self.work_s, int(re.search(rb"timeout_ms=(\d+)", head)[1]) / 1000
+        if head.startswith(b"PUT") and work_s > timeout_s:
+            error, work_s = Overloaded("the upload was too slow"), timeout_s
+        if error:
+            return begins + work_s, response(json.dumps(error.to_problem()).encode(), *headers, status=error.status)
+        return begins + work_s, response((WRITTEN if head.startswith(b"PUT") else RECORD).body, *headers)
+
+
+class NodeSocket(ScriptedSocket):
+    def write(self, data):
+        if data.startswith((b"GET", b"PUT")):
+            moment, reply = self.address.respond(data)
+            asyncio.get_running_loop().call_at(moment, lambda: self.closed or self._protocol.data_received(reply))
+
+
+class Network:
+    """Each node is a host. The host "balancer" passes connections to them in turn."""
+
+    def __init__(self, **options):
+        self.nodes = {name: Node(name, **options) for name in "abc"}
+        self._turns = itertools.cycle(self.nodes.values())
+        asyncio.get_running_loop().network = self
+
+    async def dial(self, _loop, new_protocol, host, _port):
+        protocol = new_protocol()
+        protocol.connection_made(socket := NodeSocket(protocol, self.nodes.get(host) or next(self._turns)))
+        return socket, protocol
+
+
+def client(endpoints):
+    return AsyncClient(endpoints, pacing=Pacing(now, uniform=max), discover=False)
+
+
+@pytest.mark.parametrize("endpoints", ["a", "balancer", "a,b,c"])
+@on_virtual_time
+async def test_slow_read_and_slow_upload_succeed(endpoints):
+    Network(work_s=4.0)
+    async with client(endpoints) as kv:
+        assert (await kv.get("k")).value == b"v"
+    async with client(endpoints) as kv:
+        assert (await kv.put("k", bytes(900_000), idempotency_key="once")).revision == 7
+    assert now() == pytest.approx(8.0)
+
+
+@pytest.mark.parametrize("delay", ["work_s", "frozen_until"])
+@on_virtual_time
+async def test_single_node_that_is_slow_or_stalled_gets_no_copy(delay):
+    network = Network(**{delay: 4.0})
+    async with client("a") as kv:
+        await kv.get("k")
+    assert len(network.nodes["a"].requests) == 1
+
+
+@pytest.mark.parametrize("request_id", ["", "order-7"])
+@on_virtual_time
+async def test_call_at_a_frozen_node_is_served_by_another_behind_the_same_endpoint(request_id):
+    Network().nodes["a"].frozen_until = 100
+    async with client("balancer") as kv:
+        with traced(request_id=request_id):
+            await kv.get("k")
+    assert now() < 1
+
+
+@pytest.mark.parametrize(("error", "raised"), [(Forbidden, DeadlineExceeded), (EventNotPending, EventNotPending)])
+@on_virtual_time
+async def test_only_a_result_of_the_copy_decides_a_write_that_a_frozen_node_still_has(error, raised):
+    Network(error=error("no")).nodes["a"].frozen_until = 100
+    async with client("balancer") as kv:
+        with pytest.raises(raised) as caught:
+            await kv.put("k", "v", idempotency_key="once")
+    assert caught.value.outcome == raised.default_outcome
+    assert now() < 1
+
+
+@pytest.mark.parametrize(("frozen_until", "outcome"), [(0, "not_applied"), (100, "unknown")])
+@on_virtual_time
+async def test_refused_write_was_not_applied_only_if_every_node_that_got_it_has_refused(frozen_until, outcome):
+    Network(work_s=0.7, error=NoQuorum("no")).nodes["a"].frozen_until = frozen_until
+    async with client("balancer") as kv:
+        with pytest.raises(KvError) as caught:
+            await kv.put("k", "v", idempotency_key="once")
+    assert caught.value.outcome == outcome
+
+
+@on_virtual_time
+async def test_connection_to_a_node_that_cannot_serve_is_not_reused():
+    network = Network()
+    async with client("balancer") as kv:
+        await kv.get("k")
+        network.nodes["a"].error = NoQuorum("cut off", read=True)
+        await kv.get("k")
+        assert kv.retries == 1
+
+
+@pytest.mark.parametrize("endpoints", ["balancer", "a,b,c"])
+@on_virtual_time
+async def test_cancelled_calls_leave_a_frozen_node(endpoints):
+    Network().nodes["a"].frozen_until = 100
+    served = []
+    async with client(endpoints) as kv:
+        for number in range(3):
+            with suppress(TimeoutError):
+                await asyncio.wait_for(kv.get("k"), 0.2)
+                served.append(number)
+    assert served == [1, 2]
