@@ -264,10 +264,16 @@ class Compacted(KvError):
 
 
 class PreconditionFailed(KvError):
-    """The condition of a write (if_revision, if_absent, if_exists; If-Match, If-None-Match) did not hold."""
+    """The condition of a write (if_revision, if_absent, if_exists; If-Match, If-None-Match) did not hold.
+    `revision`: the key's mod_revision, or 0 if it is absent; None if the node did not send it.
+    """
 
     code, status, exit_code, title = "precondition_failed", 412, 1, "Precondition failed"
     default_outcome = "not_applied"
+    revision: int | None = None
+
+    def to_problem(self) -> dict[str, Any]:
+        return super().to_problem() | ({} if self.revision is None else {"revision": self.revision})
 
 
 class TooLarge(KvError):
@@ -481,7 +487,7 @@ def from_problem(body: dict[str, Any]) -> KvError:
         request_id=body.get("request_id"),
     )
     error.outcome = outcome if outcome in ("not_applied", "unknown", "committed") else None
-    if isinstance(error, Compacted) and isinstance(revision := body.get("revision"), int):
+    if isinstance(error, (Compacted, PreconditionFailed)) and isinstance(revision := body.get("revision"), int):
         error.revision = revision
     if isinstance(error, Overloaded):
         error.names_full = body.get("names_full") is True

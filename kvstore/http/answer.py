@@ -278,8 +278,9 @@ _CONTENT_TYPE = content_type(PROBLEM)
 
 
 class ProblemBody(msgspec.Struct):
-    """An error. `revision`: after a compaction, the oldest one that is left, if known. `names_full`: a write at level
-    ONE would be accepted without its idempotency key.
+    """An error. `revision`: after a compaction, the oldest one that is left, if known; after a write's failed
+    condition, the key's mod_revision, or 0. `names_full`: a write at level ONE would be accepted without its
+    idempotency key.
     """
 
     type: str

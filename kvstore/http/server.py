@@ -423,6 +423,8 @@ class HttpServer:
             answer.headers += _RESTORED_LINE % restored_ms
         # After a refusal the rest of the body may still arrive, and must not be read as a request.
         answer.keep_alive = request.keep_alive and not self._closing and (ok or request.content.is_eof())
+        if answer.status >= 500 and self._node.ready() is not None:
+            answer.keep_alive = False  # a load balancer gives the client's next connection to a node that is ready
 
     def _log_slow(self, meter: HttpMeter, request: Request, answer: Answer, took_s: float) -> None:
         fields = _log_fields(request, answer.request_id.decode())

@@ -3,7 +3,6 @@
 `detail` holds the fact, for `kv` and other front ends. `str(error)` adds the remedy for a Python program.
 """
 
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -15,14 +14,14 @@ def name_key(error: KvError, key: Data, *, if_revision: int | None = None, if_ab
     """Rewords the error of a put or delete of `key`."""
     if not isinstance(error, (NotFound, PreconditionFailed)):
         return
-    current = re.search(r"revision (?:is )?([0-9]+)", error.detail)
-    if current is not None:
-        fact = f"already exists (revision {current[1]})" if if_absent else f"is at revision {current[1]}"
+    revision = 0 if isinstance(error, NotFound) else error.revision
+    if revision is None:  # nodes up to 0.14.0 have it only in the text
+        fact = f"does not meet the condition: {error.detail}"
+    elif revision:
+        fact = f"already exists (revision {revision})" if if_absent else f"is at revision {revision}"
         fact += "" if if_revision is None else f", not {if_revision}"
-    elif isinstance(error, NotFound) or "absent" in error.detail:
-        fact = "does not exist"
     else:
-        return
+        fact = "does not exist"
     _reword(error, f"'{printable(key)}' {fact}", "Nothing was changed.")
 
 

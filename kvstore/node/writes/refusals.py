@@ -112,10 +112,16 @@ def _table_full(result: OpResult) -> Overloaded:
     return Overloaded(detail, retry_after_s=5.0)
 
 
+def _precondition_failed(result: OpResult) -> PreconditionFailed:
+    # Clients up to 0.14.0 parse these texts.
+    detail = f"the key's mod_revision is {result.revision}" if result.revision else "the key is absent"
+    error = PreconditionFailed(detail)
+    error.revision = result.revision
+    return error
+
+
 _ERRORS_BY_STATUS: Final[dict[int, Callable[[OpResult], KvError]]] = {
-    PRECONDITION_FAILED: lambda result: PreconditionFailed(
-        f"the key's mod_revision is {result.revision}" if result.revision else "the key is absent"
-    ),
+    PRECONDITION_FAILED: _precondition_failed,
     SUPERSEDED: lambda _: IdempotencyConflict(
         "this idempotency key belongs to a write at level one that was superseded and changed nothing; use a new key"
     ),

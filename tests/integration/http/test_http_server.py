@@ -438,17 +438,16 @@ async def test_request_ids_are_echoed_or_generated(node: HttpFixture) -> None:
 
 
 async def test_health_and_readiness_are_reported(node: HttpFixture) -> None:
-    conn = await node.connect()
-    assert (await conn.request("GET", "/livez")).body == b"ok\n"
-    assert (await conn.request("GET", "/readyz")).status == 200
+    assert (await node.request("GET", "/livez")).body == b"ok\n"
+    assert (await node.request("GET", "/readyz")).status == 200
     node.store.why_unhealthy = lambda: "its disk is full"
-    reply = await conn.request("GET", "/readyz")
+    reply = await node.request("GET", "/readyz")
     assert (reply.status, reply.headers["KV-Unhealthy"]) == (200, "its disk is full")
     node.store.not_ready = "no leader is known yet"
-    reply = await conn.request("GET", "/readyz")
+    reply = await node.request("GET", "/readyz")
     assert (reply.status, reply.json["detail"]) == (503, "no leader is known yet")
-    assert (await conn.request("HEAD", "/readyz")).body == b""
-    assert (await conn.request("GET", "/livez")).status == 200
+    assert (await node.request("HEAD", "/readyz")).body == b""
+    assert (await node.request("GET", "/livez")).status == 200
 
 
 async def test_metrics_count_by_route_not_by_key(node: HttpFixture) -> None:
