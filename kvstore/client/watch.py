@@ -291,6 +291,8 @@ class AsyncWatch:
         )
         timeout_s = self._timeout_s if self._endpoint else attempt.remaining_s
         begin_s = min(timeout_s, limits.READ_ATTEMPT_S_MAX + limits.CONNECT_S_MAX)
+        if len(self._failover.endpoints) == 1:
+            begin_s = min(timeout_s, 2 * begin_s)  # half of it may be spent on finding a node that responds
         stream = await attempt.open(request, begin_s=begin_s, idle_s=limits.CLIENT_WATCH_SILENCE_S_MAX)
         try:
             self._check(stream)

@@ -87,6 +87,12 @@ def _combinations(name: str, commit: str, *options: str) -> Stage:
     return Stage(f"combinations-{name}", command, long=True, detail=f"seed {seed}")
 
 
+def _client_combinations(commit: str) -> Stage:
+    quarter = f"quarter{_seed_of(commit) % 4}"
+    stage = _long_tests("client", _CLIENT_FAULTS, f"-k{quarter}", processes=2)
+    return replace(stage, name="combinations-client", detail=quarter)
+
+
 def _seeds(number: int, commit: str) -> Stage:
     """A range of simulator seeds that depends on the commit, so that repeating a failed stage repeats its failure."""
     first = _seed_of(commit) + (number - 1) * SEEDS_PER_STAGE
@@ -140,7 +146,7 @@ def all_stages(commit: str) -> list[Stage]:
         _fuzzing("fuzz-tls", "--tls", "--frames=20000", "--requests=5000", "--api-requests=0", "--commands=5000",
                  "--calls=100000"),
         Stage("audit", _module("tests.tools.lock_audit"), long=True, skip_status=3, downloads=True),
-        replace(_long_tests("client", _CLIENT_FAULTS, processes=2), name="combinations-client"),
+        _client_combinations(commit),
         _combinations("three", commit, "--nodes=3", "--combinations=3"),
         _combinations("five-pairs", commit, "--nodes=5", "--combinations=2"),
         _combinations("five-triples", commit, "--nodes=5", "--combinations=3", "--trials=1000"),

@@ -185,26 +185,12 @@ class HttpTransport:
         self, connection: Connection, request: Request, ends: float, idle_s: float
     ) -> Connection:
         """Rules 6 and 7, before `request` is sent. Returns the connection to send it on. Raises NotSent."""
-        probe, now = _PROBE._replace(movable=request.movable), connection.loop.time
-        # An only endpoint cannot be given up. Redials get half of the time, and the last connection gets the rest.
-        redial_until = (now() + ends - request.waits_s) / 2 if request.only_endpoint else -math.inf
-        while True:
-            may_redial = now() < redial_until
-            if request.only_endpoint:
-                probe_s = connection.contact.patience_s if may_redial else idle_s
-            else:
-                probe_s = request.probe_s or idle_s
-            try:
-                await connection.exchange(probe, ends, probe_s, whole=True, on_silence=self._on_silence)
-                break
-            except asyncio.CancelledError:
-                self._abandon(connection)
-                raise
-            except AttemptFailed as error:
-                self._abandon(connection)
-                if not (may_redial and isinstance(error, TimedOut)):
-                    raise NotSent(str(error)) from error
-            connection = await self._connection(connection.endpoint, request, ends, idle_s)
+        if request.only_endpoint and request.probe_s:
+            connection = await self._responsive(connection, request, ends, idle_s)
+            request = request._replace(probe_s=0.0)
+            if not self._needs_check(connection, request):
+                return connection
+        await self._probe_on(connection, ends, request.probe_s or idle_s, movable=request.movable)
         # A proxy may not serve /livez. Then only the responses are checked.
         began_ms = header_ms(connection.headers, "KV-Began") if connection.status == 200 else self._last_restore.ms
         if began_ms < self._last_restore.ms:
@@ -216,6 +202,36 @@ class HttpTransport:
             connection = await self._connection(connection.endpoint, request, ends, idle_s)
         connection.began_ms = began_ms
         return connection
+
+    async def _responsive(self, connection: Connection, request: Request, ends: float, idle_s: float) -> Connection:
+        """Rule 6 for an only endpoint: tries connections until one responds to a probe. The endpoint may just be slow,
+        so after half of the time any connection will do. Raises NotSent.
+        """
+        now = connection.loop.time
+        until = (now() + ends - request.waits_s) / 2
+        responded = False
+        while not responded and now() < until:
+            try:
+                await self._probe_on(connection, until, connection.contact.patience_s)
+                responded = True
+            except NotSent as error:
+                if not isinstance(error.__cause__, TimedOut):
+                    raise
+            if not connection.reusable:
+                self._discard(connection)
+                connection = await self._connection(connection.endpoint, request, ends, idle_s)
+        return connection
+
+    async def _probe_on(self, connection: Connection, ends: float, idle_s: float, *, movable: bool = False) -> None:
+        """Without a response, it closes `connection` and raises NotSent."""
+        probe = _PROBE._replace(movable=movable)
+        try:
+            await connection.exchange(probe, ends, idle_s, whole=True, on_silence=self._on_silence)
+        except BaseException as error:
+            self._abandon(connection)
+            if isinstance(error, AttemptFailed):
+                raise NotSent(str(error)) from error
+            raise
 
     def _check_response(self, connection: Connection) -> None:
         """Rules 7 and 9, after the head of a response. Raises Broken."""

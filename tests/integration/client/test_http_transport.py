@@ -2,8 +2,11 @@
 
 import asyncio
 import contextlib
+import socket
 import ssl
+import threading
 from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -11,6 +14,7 @@ from kvstore import limits
 from kvstore.client._http.pool import HttpTransport
 from kvstore.client._http.reasons import distrust_reason
 from kvstore.client.transport import AttemptFailed, Broken, NotSent, Reply, Request, TimedOut
+from tests.support.security.pki import Pki
 
 GET = Request("GET", "/v1/kv/a", "level=one", {"Accept": "*/*"}, None, write=False)
 
@@ -188,3 +192,42 @@ def test_advice_fits_the_reason_why_a_certificate_is_not_trusted(code, message, 
     error = ssl.SSLCertVerificationError()
     error.verify_code, error.verify_message = code, message
     assert advice in distrust_reason(error)
+
+
+def test_names_are_resolved_while_the_default_executor_is_busy() -> None:
+    async def run():
+        loop, done = asyncio.get_running_loop(), threading.Event()
+        async with serving(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok") as (server, transport):
+            server.endpoint = server.endpoint.replace("127.0.0.1", "localhost")
+            loop.set_default_executor(ThreadPoolExecutor(1))
+            loop.run_in_executor(None, done.wait)
+            try:
+                return await send(server, transport)
+            finally:
+                done.set()
+
+    assert asyncio.run(run()).body == b"ok"
+
+
+def test_response_is_complete_although_a_tls_proxy_closes_at_once(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("kvstore.client._http.pool._READ_BYTES", 64)  # so that any body needs many reads
+    pki, body = Pki(tmp_path), bytes(50_000)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(*pki.node("n1"))
+
+    def serve():
+        with context.wrap_socket(listener.accept()[0], server_side=True) as connection:
+            connection.recv(4096)
+            connection.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
+
+    async def run():
+        transport = HttpTransport(pki.tls())
+        try:
+            return await transport.send(f"https://127.0.0.1:{listener.getsockname()[1]}", GET, total_s=60, idle_s=60)
+        finally:
+            await transport.close()
+
+    monkeypatch.setattr(limits, "CONNECT_S_MAX", 60)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=serve, daemon=True).start()
+        assert asyncio.run(run()).body == body

@@ -1,6 +1,7 @@
 """While a majority works, the application works: every activity of the Python client, under every single fault.
 
-A slice of the combinations runs in every change, and all of them with `./tests/run.sh combinations-client`.
+A slice of the combinations runs in every change, and a quarter, which depends on the commit, with
+`./tests/run.sh combinations-client`. `pytest -m long` on this file runs them all.
 """
 
 import inspect
@@ -12,7 +13,7 @@ from kvstore import limits
 from kvstore.client import AsyncClient, AsyncElection, AsyncLease, AsyncLock
 from kvstore.testing import sockets
 from tests.support.client import activities
-from tests.support.client.simulation import COMBINATIONS, Combination, simulate
+from tests.support.client.simulation import COMBINATIONS, Combination, quarter, simulate
 
 
 @pytest.fixture(autouse=True)
@@ -26,7 +27,7 @@ def problems(trials):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("combination", COMBINATIONS, ids=" ".join)
+@pytest.mark.parametrize("combination", COMBINATIONS, ids=lambda each: " ".join((*each, f"quarter{quarter(each)}")))
 def test_every_activity_works(combination):
     assert problems(simulate(combination)) == {}
 
@@ -37,6 +38,8 @@ def test_every_activity_works(combination):
         ("password frozen own-follower before-first-call", "many-gets many-puts"),
         ("anonymous frozen other-leader mid-call", "first-put first-put-one-endpoint"),
         ("anonymous powered-off own-follower after-idleness", "put backup"),
+        ("password frozen own-follower before-first-call name", "put watch"),
+        ("anonymous frozen own-follower mid-call service", "put lock-held"),
     ],
 )
 def test_failover_takes_about_a_second(combination, names):

@@ -282,6 +282,19 @@ async def test_request_that_needs_a_probe_is_not_sent_to_a_silent_node(start):
         assert b"/write" not in pool.sockets[0].sent
 
 
+@pytest.mark.parametrize("responds", [True, False])
+@on_virtual_time
+async def test_only_endpoint_is_redialed_until_a_node_responds_or_half_of_the_time_is_over(responds):
+    async with Pool() as pool:
+        opening = await pool.open(probe_s=1, only_endpoint=True)
+        await asyncio.sleep(1.5 * PROBE_S)
+        await (pool.sockets[1].deliver(response()) if responds else asyncio.sleep(2.5))
+        *silent, last = pool.sockets
+        await last.deliver(STREAM_HEAD)
+        assert opening.result().status == 200
+        assert {(socket.closed, b"GET /a" in socket.sent) for socket in silent} == {(True, False)}
+
+
 @on_virtual_time
 async def test_restore_ends_older_streams_and_each_new_connection_is_checked_once():
     async with Pool() as pool:

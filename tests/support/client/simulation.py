@@ -120,6 +120,15 @@ COMBINATIONS: Final = [
 ]
 
 
+def quarter(combination: Combination) -> int:
+    """Splits the combinations in four. Each part has every combination of the other dimensions behind one front, and
+    every fault at every target behind each front.
+    """
+    others, front = divmod(COMBINATIONS.index(combination), len(FRONTS))
+    fault = list(FAULTS).index(combination.fault)
+    return (others + front + fault + TARGETS.index(combination.target)) % len(FRONTS)
+
+
 def simulate(combination: Combination, names: Iterable[str] = ACTIVITIES) -> dict[str, Trial]:
     """The finished trials of the activities `names`."""
     seed, moment = " ".join(combination), MOMENTS[combination.moment]
