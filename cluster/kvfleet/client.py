@@ -24,9 +24,9 @@ import msgspec
 from kvfleet import limits
 from kvfleet.registry.rows import Check, ServiceInstance
 from kvstore.client._calls.base import JSON, Calls, query
-from kvstore.client.transport import AttemptFailed, Request, Stream
+from kvstore.client.transport import AttemptFailed, RepeatableRequest, Request, Stream
 from kvstore.client.watch import Parser
-from kvstore.errors import CannotConnect, InternalError, KvError, LocalError, NotFound
+from kvstore.errors import CannotConnect, ConnectionLost, InternalError, KvError, LocalError, NotFound
 from kvstore.util.tasks import Tasks
 
 DEFAULT_AGENT: Final = "http://127.0.0.1:8490"
@@ -74,8 +74,10 @@ class AgentClient(Calls):
         headers = JSON if body is None else {**JSON, "Content-Type": "application/json"}
         content = None if body is None else msgspec.json.encode(body)
         query_string = query((parameters or {}).items())
-        write = method != "GET"  # all of these writes are idempotent
-        message = Request(method, path, query_string, headers, content, write=write, timed=False, named=True)
+        write = method != "GET"
+        # An agent takes no names, and a late copy could undo a later change. A heartbeat counts only until the next.
+        request_type = RepeatableRequest if method == "POST" and path.endswith("/heartbeat") else Request
+        message = request_type(method, path, query_string, headers, content, write=write, timed=False)
         try:
             return msgspec.json.decode((await self._send(message, None)).body)
         except CannotConnect as error:
@@ -259,7 +261,8 @@ class Fleet:
         finally:
             renewal.cancel()
             await asyncio.gather(renewal, return_exceptions=True)
-            with suppress(NoAgent, NotFound):  # either its health check will fail, or it is already deregistered
+            # Either its health check will fail, or it is already deregistered.
+            with suppress(NoAgent, ConnectionLost, NotFound):
                 await self.agent.deregister(name)
 
     async def beat(self, instance_id: str, problem: str | None = None) -> None:

@@ -13,7 +13,7 @@ from kvstore.client.arguments import Duration, LevelName, level_name, revision_n
 from kvstore.client.data import Data, as_bytes
 from kvstore.client.results import WriteResult, foreign, record_from_json, write_from_json
 from kvstore.client.retry import Pacing
-from kvstore.client.transport import CANNOT_SERVE, Request
+from kvstore.client.transport import CANNOT_SERVE, RepeatableRequest, Request
 from kvstore.errors import (
     BadRequest,
     ConnectionLost,
@@ -237,10 +237,11 @@ class _BatchCall(Call):
         body: dict[str, Any] = {"ops": [item.shape() for item in operations]}
         if first.session is not None:
             body |= {"session": first.session.number, "floor": first.session.floor}
-        data, named = msgspec.msgpack.encode(body), first.naming is not Naming.NONE
+        has_names = first.session is not None or "idempotency_key" in body["ops"][0]
+        request_type, data = RepeatableRequest if has_names else Request, msgspec.msgpack.encode(body)
         try:
             reply = await attempt.send(
-                Request("POST", "/v1/batch", self._query, _HEADERS, data, self.write, named=named, fresh=fresh)
+                request_type("POST", "/v1/batch", self._query, _HEADERS, data, self.write, fresh=fresh)
             )
         except KvError as error:
             if not self.write:

@@ -15,7 +15,7 @@ from kvstore.client._calls.paging import flattened
 from kvstore.client.arguments import Duration, InvalidArgument, LevelName, milliseconds, seconds
 from kvstore.client.data import Data, as_bytes
 from kvstore.client.results import decode_json, foreign, parse_number
-from kvstore.client.transport import Request
+from kvstore.client.transport import DeliveryRequest, Request
 from kvstore.errors import GroupExists
 from kvstore.util.tasks import Tasks
 
@@ -240,9 +240,9 @@ class EventCalls(Calls):
         published from now on. Raises StreamNotFound.
         """
         body = json.dumps({"group": _text("group", group), "after": _position(after)}).encode()
-        request = Request("PUT", _path(stream, "/groups"), "", JSON_BODY, body, write=True, named=True)
+        request = Request("PUT", _path(stream, "/groups"), "", JSON_BODY, body, write=True)
         with naming_stream(stream, group):
-            await self._send(request, timeout_s)
+            await self._administer(request, timeout_s)
 
     async def delete_group(self, stream: Data, group: str, *, timeout_s: Duration | None = None) -> bool:
         """Deletes a group and its list of pending events. Returns whether it existed."""
@@ -274,13 +274,16 @@ class EventCalls(Calls):
         options: dict[str, Any] = {"group": _text("group", group), "consumer": _text("consumer", consumer)}
         options |= {"limit": limit, "ids": event_ids("ids", ids)}
         options |= {} if idle_s is None else {"idle_seconds": seconds("idle_s", idle_s)}
+        path = _path(stream, "/consume")
 
         def request(wait_s: float) -> Request:
-            path, body = _path(stream, "/consume"), json.dumps(options | {"wait_seconds": wait_s}).encode()
-            # A retry returns other events: those of the lost response are pending, and will be delivered again.
-            return Request("POST", path, "", JSON_BODY, body, write=True, named=True, waits_s=wait_s)
+            body = json.dumps(options | {"wait_seconds": wait_s}).encode()
+            return DeliveryRequest("POST", path, "", JSON_BODY, body, write=True, waits_s=wait_s)
 
         with naming_stream(stream, group):
+            if options["ids"]:  # it never waits, and a late copy would undo an acknowledgement
+                claim = Request("POST", path, "", JSON_BODY, json.dumps(options).encode(), write=True)
+                return _events((await self._administer(claim, timeout_s)).body, read=False)
             return _events(await self._poll(request, wait_s, timeout_s), read=False)
 
     async def acknowledge(
@@ -325,8 +328,8 @@ class EventCalls(Calls):
         events are deleted. While a group still needs the oldest, new events are refused instead, unless `discard`.
         """
         body = json.dumps({"events": events, "bytes": size, "seconds": seconds("age_s", age_s), "discard": discard})
-        request = Request("PUT", _path(stream, "/bounds"), "", JSON_BODY, body.encode(), write=True, named=True)
-        await self._send(request, timeout_s)
+        request = Request("PUT", _path(stream, "/bounds"), "", JSON_BODY, body.encode(), write=True)
+        await self._administer(request, timeout_s)
 
     async def delete_stream(
         self, stream: Data, *, idempotency_key: str | None = None, timeout_s: Duration | None = None

@@ -134,13 +134,11 @@ class KeyspaceCalls(Calls):
         level: LevelName = "quorum",
         timeout_s: Duration | None = None,
     ) -> KeysDeleted:
-        """Deletes the first few hundred keys of a range, of all types. Call it until none is `left`. Can be repeated
-        safely; keys that a lost attempt deleted are not counted.
-        """
+        """Deletes the first few hundred keys of a range, of all types. Call it until none is `left`."""
         parameters = query([*_range(prefix, key, start, end, read=False), ("level", level)])
-        request = Request("DELETE", "/v1/keys", parameters, JSON, None, write=True, named=True)
+        request = Request("DELETE", "/v1/keys", parameters, JSON, None, write=True)
         with _naming_version():
-            reply = await self._send(request, timeout_s)
+            reply = await self._administer(request, timeout_s)
         return KeysDeleted(*_numbers(reply.body, KeysDeleted._fields, read=False))
 
     async def usage(

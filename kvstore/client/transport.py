@@ -36,8 +36,7 @@ class Hedge(Protocol):
 class Request(NamedTuple):
     """One operation. `path` and `query` are already percent-encoded.
 
-    If `timed`, each attempt adds `timeout_ms` to the query. A write is `named` if it carries a session sequence or an
-    idempotency key, so that it is applied once however often it arrives, or if applying it twice is harmless.
+    If `timed`, each attempt adds `timeout_ms` to the query.
     `waits_s`: how long the request asks the node to wait before it responds. An `urgent` request, such as a
     keepalive, must not wait behind others. If `movable`, it will be repeated at another endpoint, so the attempt
     may be given up as soon as the node is found to be frozen. With `probe_s`, it is sent to a node that has been silent
@@ -54,7 +53,6 @@ class Request(NamedTuple):
     body: bytes | None
     write: bool
     timed: bool = True
-    named: bool = False
     waits_s: float = 0.0
     urgent: bool = False
     movable: bool = False
@@ -66,11 +64,35 @@ class Request(NamedTuple):
 
     def with_headers(self, headers: Mapping[str, str]) -> "Request":
         """Like `_replace`, which takes several times as long."""
-        return Request(self.method, self.path, self.query, headers, *self[4:])
+        return type(self)(self.method, self.path, self.query, headers, *self[4:])
 
     def with_name(self, header: str, name: str) -> "Request":
         """This write with its session sequence or idempotency key."""
-        return self._replace(headers={**self.headers, header: name}, named=True)
+        return self._replace(headers={**self.headers, header: name})
+
+    @property
+    def repeatable(self) -> bool:
+        """Whether this write may be sent again after an unknown outcome, which requires that it carries a name.
+
+        It is not enough that applying it twice in a row is harmless: a stalled node may execute the abandoned copy much
+        later, and undo another write.
+        """
+        return "KV-Session" in self.headers or "Idempotency-Key" in self.headers
+
+
+class RepeatableRequest(Request):
+    """A write that needs no name in its headers: it has names in its body, or a late copy of it can undo nothing."""
+
+    @property
+    def repeatable(self) -> bool:
+        """Always true."""
+        return True
+
+
+class DeliveryRequest(RepeatableRequest):
+    """A consumer's request for the next events. It has no name, because delivery is at least once: the events that an
+    abandoned attempt takes are pending, and are delivered again.
+    """
 
 
 class Reply(NamedTuple):

@@ -15,7 +15,7 @@ from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode, printable
 from kvcli.parsing.prefixes import PrefixOption, key_and_prefix
-from kvstore.errors import Forbidden, KvError, LocalError, NotFound, TooLarge
+from kvstore.errors import KvError, LocalError, NotFound, TooLarge
 from kvstore.util.plurals import plural
 
 if TYPE_CHECKING:
@@ -113,20 +113,12 @@ def _delete_string(key: bytes, level: "LevelName", if_revision: int | None, idem
 
 
 async def _delete_key_of_any_type(client: "AsyncClient", key: bytes, level: "LevelName") -> int:
-    # This request takes no idempotency key, so its retry cannot tell an absent key from one that it has just deleted.
-    was_absent = False
-    with suppress(Forbidden):  # deleting needs no permission to read
-        was_absent = not [info async for info in client.list_keys(key=key)]
-    retries_before = client.retries
     deleted, _ = await client.delete_keys(key=key, level=level)
     if deleted:
         _show(deleted, None, dry_run=False)
         return Exit.OK
-    if was_absent or client.retries == retries_before:
-        output.message(f"key '{printable(key, 200)}' does not exist.")
-        return Exit.ABSENT
-    output.message(f"key '{printable(key, 200)}' is gone. An attempt whose response was lost may have deleted it.")
-    return Exit.UNKNOWN
+    output.message(f"key '{printable(key, 200)}' does not exist.")
+    return Exit.ABSENT
 
 
 def _confirmed(all_types: bool) -> bool:
@@ -172,7 +164,6 @@ async def _delete_in_batches(client: "AsyncClient", bounds: _Range, level: "Leve
     if dry_run:
         _show(sum(await client.count_keys(prefix, start=start, end=end)), None, dry_run=True)
         return
-    retries_before = client.retries
     deleted, left = await client.delete_keys(prefix, start=start, end=end, level=level)
     total = deleted + left
     with Progress("deleted", total) as progress:
@@ -185,8 +176,6 @@ async def _delete_in_batches(client: "AsyncClient", bounds: _Range, level: "Leve
             progress.message(f"stopped after {progress.keys:,} of {plural(total, 'key')}; the command may be repeated")
             raise
     _show(progress.keys, None, dry_run=False)
-    if client.retries > retries_before:
-        output.message("a request was retried, so more keys may have been removed than were counted.")
     if left:
         output.message(f"{plural(left, 'key is', 'keys are')} left, because a client is still writing to this range.")
 

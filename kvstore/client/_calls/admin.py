@@ -43,7 +43,7 @@ class AuthCalls(Calls):
 
     async def rotate_keys(self, *, forget: bool = False, timeout_s: Duration | None = None) -> int:
         """Signs tokens with a new key. `forget`: earlier tokens become invalid at once."""
-        return await self._change_auth("POST", "/v1/auth/keys", {"forget": forget}, timeout_s, named=not forget)
+        return await self._change_auth("POST", "/v1/auth/keys", {"forget": forget}, timeout_s)
 
     async def get_token(self, user: str, password: str, *, timeout_s: Duration | None = None) -> tuple[str, float]:
         """A token, and its lifetime in seconds. Raises Unauthenticated, TooManyTries."""
@@ -78,12 +78,12 @@ class AuthCalls(Calls):
         body: dict[str, Any] = {"password": password}
         if keep_old:
             body["keep_old_seconds"] = seconds("keep_old", keep_old)
-        return await self._change_auth("PUT", path, body, timeout_s, named=not keep_old)
+        return await self._change_auth("PUT", path, body, timeout_s)
 
     async def grant_role(self, user: str, role: str, *, timeout_s: Duration | None = None) -> int:
-        """Grants a role to a user. Can be repeated safely."""
+        """Grants a role to a user."""
         path = f"/v1/auth/users/{quote(user, safe='')}/grant"
-        return await self._change_auth("POST", path, {"role": role}, timeout_s, named=True)
+        return await self._change_auth("POST", path, {"role": role}, timeout_s)
 
     async def revoke_role(self, user: str, role: str, *, timeout_s: Duration | None = None) -> int:
         """Revokes a role from a user."""
@@ -121,12 +121,10 @@ class AuthCalls(Calls):
         timeout_s: Duration | None = None,
     ) -> int:
         """Grants a role `verbs` (read, write, delete, watch, lease, admin) on a key, a prefix, or from `start` up to
-        but excluding `end`. Can be repeated safely.
+        but excluding `end`.
         """
         body = _permission(verbs, key=key, prefix=prefix, start=start, end=end)
-        return await self._change_auth(
-            "POST", f"/v1/auth/roles/{quote(role, safe='')}/grant", body, timeout_s, named=True
-        )
+        return await self._change_auth("POST", f"/v1/auth/roles/{quote(role, safe='')}/grant", body, timeout_s)
 
     async def revoke_permission(
         self,
@@ -148,11 +146,11 @@ class AuthCalls(Calls):
         return decode_json((await self._send(request, timeout_s)).body, read=True)
 
     async def _change_auth(
-        self, method: str, path: str, body: dict[str, Any] | None, timeout_s: Duration | None, *, named: bool = False
+        self, method: str, path: str, body: dict[str, Any] | None, timeout_s: Duration | None
     ) -> int:
         data = None if body is None else json.dumps(body).encode()
-        request = Request(method, path, "", JSON, data, write=True, named=named)
-        return int(decode_json((await self._send(request, timeout_s)).body, read=False)["auth_revision"])
+        request = Request(method, path, "", JSON, data, write=True)
+        return int(decode_json((await self._administer(request, timeout_s)).body, read=False)["auth_revision"])
 
 
 def _permission(verbs: Sequence[str], **keys: Data | None) -> dict[str, Any]:
@@ -228,12 +226,12 @@ class ClusterCalls(Calls):
 
     async def change_setting(self, name: str, value: int, *, timeout_s: Duration | None = None) -> dict[str, Any]:
         """Changes a replicated setting on all nodes, and returns all settings. Raises UpgradeIncomplete while a member
-        is too old to know it. Can be repeated safely.
+        is too old to know it.
         """
         body = json.dumps({"value": value}).encode()
         path = f"/v1/settings/{quote(name, safe='')}"
-        request = Request("PUT", path, "", JSON, body, write=True, named=True)
-        return decode_json((await self._send(request, timeout_s)).body, read=False)
+        request = Request("PUT", path, "", JSON, body, write=True)
+        return decode_json((await self._administer(request, timeout_s)).body, read=False)
 
     async def _change(
         self, method: str, path: str, body: dict[str, str] | None, timeout_s: Duration | None

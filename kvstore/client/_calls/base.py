@@ -14,7 +14,7 @@ from kvstore.client import config
 from kvstore.client._http.lineage import LastRestore
 from kvstore.client._retry.choice import Choice
 from kvstore.client._retry.discovery import DiscoveringTransport, Members
-from kvstore.client._retry.failover import Failover, automatic_naming
+from kvstore.client._retry.failover import Failover, Naming, automatic_naming
 from kvstore.client._retry.login import Login
 from kvstore.client.arguments import Duration, level_name, seconds
 from kvstore.client.batches import key_problem
@@ -179,6 +179,12 @@ class Calls:
         if idempotency_key is not None:
             request = request.with_name("Idempotency-Key", _checked(idempotency_key))
         naming = automatic_naming(level_name(level), sessions=self._use_sessions)
+        return await self._failover.send(request, self._timeout(timeout_s), if_unnamed=naming)
+
+    async def _administer(self, request: Request, timeout_s: Duration | None) -> Reply:
+        """Like `_write`, for a route whose names older clusters ignore (rule 10 of the retry loop)."""
+        self._reopen_if_forked()
+        naming = Naming.SESSION_IF_POSSIBLE if self._use_sessions else Naming.NONE
         return await self._failover.send(request, self._timeout(timeout_s), if_unnamed=naming)
 
     async def _send(self, request: Request, timeout_s: Duration | None) -> Reply:

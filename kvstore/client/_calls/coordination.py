@@ -104,8 +104,8 @@ class TransactionCalls(Calls):
         if it is already discarded, or `revision` has not been reached.
         """
         body = json.dumps({"revision": revision_number("revision", revision)}).encode()
-        request = Request("POST", "/v1/compact", "", JSON_BODY, body, write=True, named=True)
-        return parse_number((await self._send(request, timeout_s)).body, "revision", read=False)
+        request = Request("POST", "/v1/compact", "", JSON_BODY, body, write=True)
+        return parse_number((await self._administer(request, timeout_s)).body, "revision", read=False)
 
     def watch(
         self,

@@ -8,7 +8,7 @@ from typing import Any, Final, Protocol
 from kvstore import limits
 from kvstore.client._retry.hedging import HedgedRequest, Superseded
 from kvstore.client.results import decode_json
-from kvstore.client.transport import AttemptFailed, Reply, Request, Stream, Transport
+from kvstore.client.transport import AttemptFailed, DeliveryRequest, Reply, Request, Stream, Transport
 from kvstore.errors import InternalError, KvError, TooLarge, Unauthenticated, from_problem
 
 LOGIN_PATH: Final = "/v1/auth/token"
@@ -110,8 +110,10 @@ class Attempt:
         return best
 
     def _hedge(self, request: Request) -> HedgedRequest | None:
-        if request.waits_s or (request.write and not request.named):
+        if request.waits_s or (request.write and not request.repeatable):
             return None
+        if isinstance(request, DeliveryRequest):
+            return None  # at a node that is only slow, both copies would take events
         if len(self._endpoints) == 1:
             return HedgedRequest(request, limits.CLIENT_PROBE_S_MIN + _upload_s(request), self._copy)
         if self._can_move and self._rounds == 0:
@@ -134,7 +136,7 @@ class Attempt:
         total_s = self.remaining_s
         node_s = response_s = max(total_s - request.waits_s, _TIMEOUT_S_MIN)  # not counting the wait of a long poll
         movable, probe_s = False, 0.0
-        if request.write and not request.named:
+        if request.write and not request.repeatable:
             probe_s = self._probe_s() if self._can_move else 0.0
         elif request.waits_s:
             probe_s = self._probe_s()
@@ -193,6 +195,9 @@ class Attempt:
 
     def _rejection(self, request: Request, error: KvError, token: str | None) -> KvError | TokenRejected:
         if not isinstance(error, Unauthenticated) or request.path == LOGIN_PATH or self._credentials is None:
+            return error
+        if request.path.startswith(f"{SESSIONS_PATH}/"):
+            # Closing a session is not worth a login, which would count as a failed one after a change of the password.
             return error
         return TokenRejected(error) if self._credentials.discard(token) else error
 

@@ -29,6 +29,8 @@ its request needs first, at the same endpoint: a login (login.py), and the openi
 8. No attempt starts with less than RETRY_REMAINING_S_MIN left: it would turn "not applied" into "unknown".
 9. A write at ONE gets a random idempotency key. While the cluster has no room for more of them, it is sent without
    one, under rule 3.
+10. Some routes ignore a name below the feature level NAMED_ADMINISTRATION. Their writes are then sent without one,
+    under rule 3. The same holds while there is no room for sessions, because an operator needs them to make room.
 """
 
 import asyncio
@@ -39,7 +41,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 from kvstore import limits
 from kvstore.client._retry.attempt import Attempt, Credentials, TokenRejected
@@ -50,17 +52,28 @@ from kvstore.client._retry.single_flight import Unsendable
 from kvstore.client._retry.spans import span
 from kvstore.client.retry import Pacing
 from kvstore.client.transport import SUSPICIOUS_SILENCE_S, AttemptFailed, Reply, Request, TimedOut, Transport, WrongLoop
-from kvstore.errors import IdempotencyConflict, IdempotencyExpired, KvError, LocalError, Overloaded, StreamFull
+from kvstore.errors import (
+    IdempotencyConflict,
+    IdempotencyExpired,
+    KvError,
+    LocalError,
+    Overloaded,
+    StorageFull,
+    StreamFull,
+)
 
 Failure = KvError | AttemptFailed
+
+NAMED_ADMINISTRATION: Final = 11  # as in `kvstore.model.features`, which is slow to import
 
 
 class Naming(enum.Enum):
     """What makes a write safe to repeat (rule 2)."""
 
     NONE = enum.auto()
-    GIVEN = enum.auto()  # the caller's idempotency key; or applying the write twice is harmless
+    GIVEN = enum.auto()  # the caller's idempotency key; see `Request.repeatable`
     SESSION = enum.auto()
+    SESSION_IF_POSSIBLE = enum.auto()  # rule 10
     RANDOM_KEY = enum.auto()
 
 
@@ -166,9 +179,9 @@ class Failover:
     async def send(self, request: Request, timeout_s: float, if_unnamed: Naming = Naming.NONE) -> Reply:
         """The first successful response. Raises KvError, CannotConnect or ConnectionLost.
 
-        `if_unnamed` says how the loop names a write that is not `named` already.
+        `if_unnamed` says how the loop names a write that is not `repeatable` already.
         """
-        naming = Naming.GIVEN if request.named else if_unnamed
+        naming = Naming.GIVEN if request.repeatable else if_unnamed
         with span(request.method, request.path):
             reply: Reply = await self.call(_SingleRequest(request), timeout_s, naming)
             return reply
@@ -182,7 +195,8 @@ class Failover:
             return await self.send(request, timeout_s)
         with span(request.method, request.path):
             call = _LongPoll(build, timeout_s, write=request.write)
-            reply: Reply = await self.call(call, wait_s + timeout_s, Naming.GIVEN)
+            naming = Naming.GIVEN if request.repeatable else Naming.NONE
+            reply: Reply = await self.call(call, wait_s + timeout_s, naming)
             return reply
 
     async def call(self, call: Call, timeout_s: float, naming: Naming = Naming.NONE) -> Any:
@@ -286,6 +300,11 @@ class Failover:
             session, sequence = await self._sessions.take(attempt, len(operations))
             for offset, operation in enumerate(operations):
                 operation.session, operation.sequence = session, sequence + offset
+        elif first.naming is Naming.SESSION_IF_POSSIBLE and first.session is None:
+            first.session, first.sequence = await self._sessions.take(attempt, 1)
+            if first.session.feature_level < NAMED_ADMINISTRATION:
+                first.leave_session()
+                first.naming, first.history = Naming.NONE, None
         elif first.naming is Naming.RANDOM_KEY and first.random_key is None:
             names_full = self._pacing.now() < self._names_full_until
             for operation in operations:
@@ -329,8 +348,8 @@ class Failover:
         return undecided
 
     def _starts_over(self, operation: Operation, failure: Failure) -> bool:
-        """Rules 5 and 9. If `failure` rejects the name of a write, later writes avoid it. Returns whether this write
-        can do so too, and prepares it for that.
+        """Rules 5, 9 and 10. If `failure` rejects the name of a write, later writes avoid it. Returns whether this
+        write can do so too, and prepares it for that.
         """
         had_no_effect = operation.history is None or not operation.history.outcome_unknown
         if operation.session is not None and isinstance(failure, (IdempotencyExpired, IdempotencyConflict)):
@@ -338,6 +357,10 @@ class Failover:
             if isinstance(failure, IdempotencyExpired) and had_no_effect and not operation.started_over:
                 failure.outcome = "not_applied"
                 operation.started_over, operation.history = True, None
+                return True
+        elif operation.naming is Naming.SESSION_IF_POSSIBLE:
+            if isinstance(failure, (Overloaded, StorageFull)) and had_no_effect:
+                operation.naming, operation.history = Naming.NONE, None
                 return True
         elif names_are_full(failure):
             self._names_full_until = self._pacing.now() + limits.RETRY_NAMES_S

@@ -20,7 +20,7 @@ from kvstore.client._retry.attempt import LOGIN_PATH, Attempt
 from kvstore.client._retry.single_flight import SingleFlight
 from kvstore.client.config import changed_password
 from kvstore.client.results import foreign
-from kvstore.client.transport import AttemptFailed, NotSent, QueueTimedOut, Reply, Request
+from kvstore.client.transport import AttemptFailed, NotSent, QueueTimedOut, RepeatableRequest, Reply, Request
 from kvstore.errors import AuthRefused, DeadlineExceeded, KvError, Unauthenticated
 
 _HEADERS: Final = {"Accept": "application/json", "Content-Type": "application/json"}
@@ -83,7 +83,7 @@ class Login:
         password = self._password
         body = json.dumps({"user": self._user, "password": password}).encode()
         # Hashing a password is slow, so a login gets as much time as a write.
-        request = Request("POST", LOGIN_PATH, "", _HEADERS, body, write=True, timed=False, named=True, urgent=urgent)
+        request = RepeatableRequest("POST", LOGIN_PATH, "", _HEADERS, body, write=True, timed=False, urgent=urgent)
         try:
             self._use(*_parse_token(await attempt.send(request)))
         except AuthRefused:

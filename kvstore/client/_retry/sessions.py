@@ -21,7 +21,7 @@ from kvstore import limits
 from kvstore.client._retry.attempt import SESSIONS_PATH, Attempt
 from kvstore.client._retry.single_flight import SingleFlight, Unsendable
 from kvstore.client.results import parse_session
-from kvstore.client.transport import Broken, QueueTimedOut, Request, TimedOut
+from kvstore.client.transport import Broken, QueueTimedOut, RepeatableRequest, Request, TimedOut
 from kvstore.errors import (
     DeadlineExceeded,
     KvError,
@@ -31,7 +31,7 @@ from kvstore.errors import (
 
 _HEADERS: Final = {"Accept": "application/json"}
 # Opening can be repeated: a lost response only leaves an unused session, until it expires.
-_OPEN: Final = Request("POST", SESSIONS_PATH, "", _HEADERS, None, write=True, named=True)
+_OPEN: Final = RepeatableRequest("POST", SESSIONS_PATH, "", _HEADERS, None, write=True)
 # A cluster keeps an idle session for `session_window_ms`, which is at least a minute.
 _IDLE_S_MAX: Final = 50.0
 
@@ -39,7 +39,8 @@ _IDLE_S_MAX: Final = 50.0
 class Session:
     """The sequences of one session, for one event loop."""
 
-    def __init__(self, number: int, opened_at: float = 0.0) -> None:
+    def __init__(self, number: int, opened_at: float = 0.0, feature_level: int = 0) -> None:
+        self.feature_level = feature_level  # of the cluster; 0 if the node is too old to report it
         self.number = number
         self.used_at = opened_at  # when the cluster last confirmed that it exists
         self.floor = 1
@@ -138,7 +139,7 @@ class Sessions:
         session, self._session = self._session, None
         if session is None or session.outstanding:
             return None
-        return Request("DELETE", f"{SESSIONS_PATH}/{session.number}", "", _HEADERS, None, write=True, named=True)
+        return RepeatableRequest("DELETE", f"{SESSIONS_PATH}/{session.number}", "", _HEADERS, None, write=True)
 
     async def _wait_for_opening(self, attempt: Attempt) -> None:
         try:
@@ -152,6 +153,7 @@ class Sessions:
             raise
 
     async def _open(self, attempt: Attempt) -> None:
-        number = parse_session((await attempt.send(_OPEN)).body)
+        reply = await attempt.send(_OPEN)
+        number, level = parse_session(reply.body), reply.headers.get("KV-Feature-Level", "")
         if self._session is None:  # an opening at another endpoint may have been faster
-            self._session = Session(number, self._now())
+            self._session = Session(number, self._now(), int(level) if level.isdecimal() else 0)

@@ -363,7 +363,7 @@ async def test_serializable_read_needs_no_majority(etcd: EtcdFixture) -> None:
     for revision, value in ((0, "2"), (2, "v")):
         found = await etcd.post("kv/range", key=b64("a"), serializable=True, revision=revision)
         assert found["kvs"][0]["value"] == b64(value)
-    assert [(call[0], call[2]) for call in etcd.store.calls] == [("get", Level.ONE)] * 2
+    assert [(call[0], call[2]) for call in etcd.store.calls] == [("revision", Level.ONE), ("get", Level.ONE)] * 2
 
 
 async def test_creating_a_watch_needs_no_majority(etcd: EtcdFixture) -> None:

@@ -263,17 +263,17 @@ def test_increment_that_times_out_before_the_request_that_it_shares(lost, outcom
 @pytest.mark.parametrize(
     ("row", "exit_code", "message"),
     [
-        ("kv delete s --all-types", Exit.UNKNOWN, "may have deleted it"),
+        ("kv delete s --all-types", Exit.OK, "1"),
         ("kv delete absent --all-types", Exit.ABSENT, "does not exist"),
-        ("kv delete --prefix k/ --all-types", Exit.OK, "more keys may have been removed"),
+        ("kv delete --prefix k/ --all-types", Exit.OK, "3"),
     ],
 )
-def test_retried_delete_of_all_types_says_what_it_could_not_count(row, exit_code, message):
+def test_retried_delete_of_all_types_reports_what_its_first_attempt_deleted(row, exit_code, message):
     with TableStore().with_samples() as store:
         lose_response(store, 0, connection_resets)
         finished = store.run(row)
     assert finished.exit_code == exit_code
-    assert message in finished.messages
+    assert message in finished.output + finished.messages
 
 
 def test_retried_delete_of_a_group_says_that_it_existed():
