@@ -45,11 +45,10 @@ _SEND_ERRORS: Final = (*CALL_ERRORS, NotProposed)
 
 
 class _CommittedBatch(NamedTuple):
-    """The index of a batch in the Raft log, and its last hint. `is_confirmed`: the leader has applied that hint."""
+    """The index of a batch in the Raft log, and its last hint."""
 
     log_index: int
     last: Hint
-    is_confirmed: bool = False
 
 
 class Forwarder:
@@ -77,6 +76,7 @@ class Forwarder:
         self._gathered = asyncio.Event()
         self._tasks = Tasks("hinted handoff", context.loop, essential=True)
         self._task: asyncio.Task[None] | None = None
+        self._confirmed: _CommittedBatch | None = None  # the last one that the leader has reported as applied
         self.batches_total = 0
         self.leader_is_full = False
         """Whether the leader has refused the last batch for lack of disk space."""
@@ -130,14 +130,19 @@ class Forwarder:
 
         A node that lags sends its further hints meanwhile, because their clients may wait for them at other nodes.
         """
-        unapplied = deque([await self._commit(batch)])
+        if self._confirmed is not None and self._confirmed.last.position >= batch[0].position:
+            # A response has timed out, as it can behind the log that this node is receiving.
+            unapplied = deque([self._confirmed])
+        else:
+            unapplied = deque([await self._commit(batch)])
         while unapplied:
-            index, last, _ = unapplied[0]
+            index, last = unapplied[0]
             if last.position <= self._hints.drained_position:
                 unapplied.popleft()
             elif index <= self._context.engine.applied_index:
                 # If the cluster has refused their numbers, it would do so forever unless they get new ones.
                 self._hints.on_refused()
+                self._confirmed = None
                 await self._context.leaders.sleep_before_retry()
                 return
             else:
@@ -152,7 +157,7 @@ class Forwarder:
             return []  # this node does not lag, so the next batch may gather
         batch = self._hints.batch(after=sent.last)
         # Within an epoch, the cluster refuses all that follows a refused hint (O2). A new epoch would skip it (O3).
-        return batch if batch and (sent.is_confirmed or batch[0].epoch == sent.last.epoch) else []
+        return batch if batch and (sent is self._confirmed or batch[0].epoch == sent.last.epoch) else []
 
     async def _commit(self, batch: list[Hint], after_epoch: int = 0) -> _CommittedBatch:
         """Get `batch` into the log, or as much of it as need not wait for other nodes."""
@@ -165,7 +170,8 @@ class Forwarder:
         # After a restart or a lost response, the cluster may be far beyond this batch.
         confirmed = self._hints.pending_hint(response.epoch, response.mark)
         if confirmed is not None and confirmed.position >= batch[-1].position:
-            return _CommittedBatch(response.index, confirmed, is_confirmed=True)
+            self._confirmed = _CommittedBatch(response.index, confirmed)
+            return self._confirmed
         return _CommittedBatch(response.index, batch[-1])
 
     async def _send(self, epoch: int, sequence: int, ops: Sequence[HintedWrite], after_epoch: int) -> HandoffResponse:

@@ -13,6 +13,7 @@ from kvjepsen.simulator.redis.environment import deterministic
 from kvstore import limits
 from kvstore.client import batches, txn
 from kvstore.errors import DeadlineExceeded, NoQuorum, NotFound, Overloaded, PreconditionFailed, StorageFull
+from kvstore.node import peer_api
 from kvstore.node.hinted.barrier import UNCONFIRMED_S_MAX
 from kvstore.node.hinted.handoff import Forwarder
 from kvstore.testing import SimCluster
@@ -428,17 +429,38 @@ def test_holder_that_cannot_apply_the_log_keeps_handing_off(site, monkeypatch, h
     assert (holder.hints_pending, holder.forwarder.batches_total) == (3, 3)
 
 
+def restart_without_commits(site):
+    site.cluster.kill(site.holder)
+    site.cluster.start(site.holder)
+    run_until(site.cluster, lambda: site.cluster.node(site.holder) is not None)
+    hide_commits(site.cluster.node(site.holder))
+    site.cluster.run_for(1.0)
+
+
 def test_holder_that_restarts_while_it_lags_keeps_handing_off(site):
     site.delay_s = 0
     for key in "abcd":
-        site.cluster.kill(site.holder)
-        site.cluster.start(site.holder)
-        run_until(site.cluster, lambda: site.cluster.node(site.holder) is not None)
-        hide_commits(site.cluster.node(site.holder))
-        site.cluster.run_for(1.0)
+        restart_without_commits(site)
         site.put_at_one(key)
         assert site.seconds(site.client.at(site.leader).delete(key)) < AT_ONCE_S
     assert site.cluster.node(site.holder).hints_pending == 4
+
+
+def test_restarted_holder_keeps_handing_off_although_responses_are_late(site):
+    async def respond_late(peer, request):
+        response = await leader.forwarder._serve_handoff_call(peer, request)
+        await asyncio.sleep(60)
+        return response
+
+    site.delay_s = 0
+    hide_commits(site.cluster.node(site.holder))
+    site.put_at_one("earlier")
+    restart_without_commits(site)
+    leader = site.cluster.node(site.leader)
+    leader._calls.serve(peer_api.HANDOFF, respond_late)
+    for key in "abc":
+        site.put_at_one(key)
+        site.run(site.client.at(site.leader).delete(key, timeout_s=20))
 
 
 def test_holder_that_neither_confirms_nor_hands_off_is_abandoned(site):
