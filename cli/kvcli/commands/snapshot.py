@@ -64,7 +64,7 @@ def snapshot() -> None:
 def save(file: str, level: "LevelName", config_path: str | None, **flags: Any) -> None:
     """Save a consistent backup of the running store to FILE (- is standard output).
 
-    FILE is created or replaced only when the backup is complete and its checksums match. Standard output, pipes and
+    FILE is created or replaced only when the backup is complete and verified. Standard output, pipes and
     devices get an unchecked stream: verify it at its destination. Pending writes at level one are not included. If the
     node uses encryption at rest, the backup is encrypted; the keys are needed only to show its contents. A backup of
     a cluster that is newer than this kv is saved, but may not be verified.

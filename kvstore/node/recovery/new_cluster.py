@@ -17,10 +17,10 @@ import os
 import random
 import shutil
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from kvstore import limits
 from kvstore.encryption.envelope import NO_KEYS, Vault
@@ -43,11 +43,12 @@ from kvstore.node.base.directory import (
 from kvstore.node.hinted.hints import count_unapplied_hints
 from kvstore.node.hinted.records import DIRECTORY as HINTS_DIRECTORY
 from kvstore.node.recovery.log_replay import apply_whole_log, close_directory
-from kvstore.state.machine import Machine, MachineLoader
+from kvstore.state.machine import Machine
 from kvstore.state.snapshot import CorruptSnapshot, is_from_newer_version
+from kvstore.state.snapshot_verifier import verify_frames
 from kvstore.storage.backup_files import BackupDisk
 from kvstore.storage.disk import Disk, write_file_atomically
-from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, check_snapshot, read_snapshot, read_snapshot_header
+from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, read_snapshot, read_snapshot_header
 from kvstore.util import foreign_files
 
 _CORRUPT_BACKUP_ADVICE: Final = "This backup cannot be used. Take an older one, or save it again."
@@ -104,14 +105,9 @@ class SurvivorSummary(NamedTuple):
 
 
 def inspect(disk: Disk, path: str, vault: Vault = NO_KEYS) -> BackupSummary:
-    """The summary in a backup's header, after verifying all checksums. Raises CorruptData and WrongKey."""
+    """The summary in a backup's header, after checking that it can be loaded. Raises CorruptData and WrongKey."""
     with _reraise_as_backup_errors(disk, path, vault):
-        info = check_snapshot(disk, path, vault)
-        loader = Machine.loader()
-        for frame in read_snapshot(disk, path, vault):
-            loader.add(frame)
-            return _summary(info, loader)
-        raise CorruptSnapshot("the backup is empty")
+        return _summary(read_snapshot_header(disk, path, vault), verify_frames(read_snapshot(disk, path, vault)))
 
 
 def verify(disk: Disk, path: str, vault: Vault = NO_KEYS) -> tuple[BackupSummary, Machine]:
@@ -125,7 +121,7 @@ def verify(disk: Disk, path: str, vault: Vault = NO_KEYS) -> tuple[BackupSummary
         for frame in read_snapshot(disk, path, vault):
             loader.add(frame)
         machine = loader.finish()
-        return _summary(info, loader), machine
+        return _summary(info, loader.header), machine
 
 
 def restore(
@@ -231,8 +227,7 @@ def _reraise_as_backup_errors(disk: Disk, path: str, vault: Vault) -> Iterator[N
         raise CorruptData(path, 0, str(error), _CORRUPT_BACKUP_ADVICE) from error
 
 
-def _summary(info: SnapshotInfo, loader: MachineLoader) -> BackupSummary:
-    header = loader.header
+def _summary(info: SnapshotInfo, header: Mapping[str, Any]) -> BackupSummary:
     collections, streams = header.get("collections", (0, 0, 0))[2], header.get("streams", (0,))[0]
     return BackupSummary(
         info,
@@ -284,6 +279,12 @@ def _write_directory(
         )
         for frame in machine.snapshot():
             writer.add(frame)
+        try:
+            verify_frames(writer.read_back())
+        except CorruptSnapshot as error:
+            writer.abort()
+            problem = f"the new snapshot cannot be read back: {error}"
+            raise CorruptData(directory, 0, problem, "Keep the original data, and restore an older backup.") from error
         writer.commit()
         write_identity(disk, directory, identity, configuration, journal_exists=False)
         disk.remove(os.path.join(directory, UNFINISHED_MARKER_FILE))

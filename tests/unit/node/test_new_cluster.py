@@ -55,8 +55,10 @@ from kvstore.state.new_cluster import REVISIONS_SKIPPED
 from kvstore.storage.backup_files import BackupDisk, BackupTrailer
 from kvstore.storage.disk import OsDisk, OsFile
 from kvstore.storage.entry import NOOP, REGULAR_ENTRY
+from kvstore.storage.snapshots import SnapshotStore
 from tests.support.store.backups import busy_machine, write_backup
 from tests.support.store.machines import apply, hint_put, load, new_machine
+from tests.support.store.snapshot_files import save
 
 MEMBERS = {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2", "n3": "127.0.0.1:3"}
 
@@ -403,3 +405,10 @@ def test_interrupted_restore_can_be_repeated_and_keeps_nothing_of_the_earlier_at
     restore_into(earlier, target)
     restored = open_restored(target, "n1").machine
     assert (len(restored), restored.get(b"later")) == (len(machine) - 1, None)
+
+
+def test_backup_with_right_checksums_and_a_missing_frame_fails_its_inspection(tmp_path):
+    frames = list(busy_machine().snapshot())
+    path = save(SnapshotStore(OsDisk(), str(tmp_path)), 7, frames[:-1]).path
+    with pytest.raises(CorruptData, match="history"):
+        inspect(OsDisk(), path)
