@@ -55,20 +55,28 @@ class Request(NamedTuple):
     timed: bool = True
     waits_s: float = 0.0
     urgent: bool = False
+    fresh: bool = False
+    is_copy: bool = False
+    # Each attempt sets these four.
     movable: bool = False
     probe_s: float = 0.0
     only_endpoint: bool = False
-    fresh: bool = False
     hedge: Hedge | None = None
-    is_copy: bool = False
+
+    def for_attempt(
+        self, query: str, *, movable: bool, probe_s: float, only_endpoint: bool, hedge: Hedge | None
+    ) -> "Request":
+        """Like `_replace`, which is slower."""
+        fields = (self.method, self.path, query, *self[3:-4], movable, probe_s, only_endpoint, hedge)
+        return tuple.__new__(type(self), fields)
 
     def with_headers(self, headers: Mapping[str, str]) -> "Request":
-        """Like `_replace`, which takes several times as long."""
-        return type(self)(self.method, self.path, self.query, headers, *self[4:])
+        """Like `_replace`, which is slower."""
+        return tuple.__new__(type(self), (self.method, self.path, self.query, headers, *self[4:]))
 
     def with_name(self, header: str, name: str) -> "Request":
         """This write with its session sequence or idempotency key."""
-        return self._replace(headers={**self.headers, header: name})
+        return self.with_headers({**self.headers, header: name})
 
     @property
     def repeatable(self) -> bool:

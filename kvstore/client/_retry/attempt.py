@@ -136,7 +136,7 @@ class Attempt:
         total_s = self.remaining_s
         node_s = response_s = max(total_s - request.waits_s, _TIMEOUT_S_MIN)  # not counting the wait of a long poll
         movable, probe_s = False, 0.0
-        if request.write and not request.repeatable:
+        if hedge is None and request.write and not request.repeatable:
             probe_s = self._probe_s() if self._can_move else 0.0
         elif request.waits_s:
             probe_s = self._probe_s()
@@ -147,8 +147,10 @@ class Attempt:
             node_s = response_s = min(response_s, self._limit_s(request))
             if hedge is not None:
                 node_s = min(total_s, response_s + _upload_s(request))  # a node's timeout includes the upload
-        request = request._replace(
-            query=_with_timeout(request.query, node_s) if request.timed else request.query,
+        elif isinstance(request, DeliveryRequest):
+            probe_s = self._probe_s()  # it has no hedge that could leave a frozen node
+        request = request.for_attempt(
+            _with_timeout(request.query, node_s) if request.timed else request.query,
             movable=movable,
             probe_s=probe_s,
             only_endpoint=not self._can_move,
