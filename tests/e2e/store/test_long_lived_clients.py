@@ -60,9 +60,13 @@ class Application:
 class Phases:
     """Takes all applications through one phase after the other."""
 
-    def __init__(self, threads, started):
+    def __init__(self, threads):
         self._threads = threads
-        self._apps = {library: Application(run_round) for library, run_round in started.items()}
+        self._apps = {}
+
+    def add(self, started):
+        self._apps |= {library: Application(run_round) for library, run_round in started.items()}
+        self.work("at the start", 0)
 
     def work(self, name, seconds):
         self._run(name, lambda app: app.work(seconds))
@@ -84,8 +88,8 @@ def test_libraries_outlast_tokens_sessions_and_a_failover(protocol, steady_clust
     # The deployment ends first, which interrupts the rounds that still run.
     with ThreadPoolExecutor(64) as threads, Deployment(steady_cluster, tmp_path) as deployment:
         deployment.kv("auth", "enable")
-        phases = Phases(threads, PROTOCOLS[protocol].start(deployment, request))
-        phases.work("at the start", 0)
+        phases = Phases(threads)
+        phases.add(PROTOCOLS[protocol].start(deployment, request))
         phases.work("while busy", SESSION_S + TOKEN_S)
         time.sleep(SESSION_S + TOKEN_S)
         phases.work("after being idle", TOKEN_S)
@@ -95,12 +99,12 @@ def test_libraries_outlast_tokens_sessions_and_a_failover(protocol, steady_clust
 
 def test_libraries_outlast_changes_of_auth_and_partitions(steady_cluster, tmp_path, request):
     with ThreadPoolExecutor(64) as threads, Deployment(steady_cluster, tmp_path, proxy=True) as deployment:
-        started = {}
+        phases = Phases(threads)
         for protocol in PROTOCOLS.values():
-            started |= protocol.start_reconnecting(deployment, request)
-        phases = Phases(threads, started)
-        phases.work("at the start", 0)
+            phases.add(protocol.start_reconnecting(deployment, request))
         phases.survive("while auth is enabled", lambda: deployment.kv("auth", "enable"))
+        # Only now: etcdctl 3.4 never sends a token if auth was disabled at its start, also to etcd.
+        phases.add(etcd_apps.start_reconnecting_etcdctl(deployment))
         phases.survive("while all tokens are revoked", lambda: deployment.kv("auth", "rotate", "--forget"))
         phases.survive("while its node is cut off", deployment.cut_off_survivor)
         phases.survive("without a quorum", deployment.lose_quorum)

@@ -64,9 +64,9 @@ async def test_writes_after_loading_are_refused_until_the_next_pipeline(redis, f
     assert (await redis.pipeline(f"{write}; EXISTS k"))[-1] == 1
 
 
-@pytest.mark.parametrize("position", range(3))
+@pytest.mark.parametrize("position", [1, 2, 3])
 async def test_redis_py_applies_each_write_of_a_pipeline_once(server, failures, position):
-    commands = [("INCR", "a"), ("INCR", "b")]
+    commands = [("LLEN", "q"), ("INCR", "a"), ("INCR", "b")]
     commands.insert(position, ("MGET", "k"))
     host, port = server.server.address
     async with Redis(host=host, port=port, retry=Retry(NoBackoff(), 3)) as client:

@@ -35,16 +35,16 @@ def start(deployment, request):
 
 
 def start_reconnecting(deployment, request):
-    """The other libraries leave it to the application to log in or to watch again. `etcdctl watch` requires a leader,
-    and so ends without a quorum, as on etcd. An observer takes its place.
-    """
+    """The other Python libraries leave it to the application to log in or to watch again."""
     python = request.getfixturevalue("etcd_clients").python / "python"
     endpoints = ",".join(node.etcd for node in deployment.nodes)
     password = deployment.admit("patroni", "--keys", "/patroni/")
-    return {
-        "etcdctl": _start_etcdctl(deployment, ["elect", "--listen", ELECTION], ["--ttl", str(LOCK_TTL_S)]),
-        "patroni": deployment.spawn(python, PROGRAMS / "patroni_app.py", endpoints, password).run_round,
-    }
+    return {"patroni": deployment.spawn(python, PROGRAMS / "patroni_app.py", endpoints, password).run_round}
+
+
+def start_reconnecting_etcdctl(deployment):
+    """`etcdctl watch` requires a leader, and so ends without a quorum. An observer takes its place."""
+    return {"etcdctl": _start_etcdctl(deployment, ["elect", "--listen", ELECTION], ["--ttl", str(LOCK_TTL_S)])}
 
 
 def _start_etcdctl(deployment, watch_arguments, lock_options=()):
