@@ -37,7 +37,7 @@ _REFUSALS: Final = tuple(
         Error,
         (
             "NOQUORUM", "NOLEADER", "MEMBERSUNREACHABLE", "DISCARDED", "TIMEOUT", "CONTENDED", "OVERLOADED",
-            "STORAGEFULL", "UPGRADEINCOMPLETE", "EXECABORT",
+            "STORAGEFULL", "UPGRADEINCOMPLETE", "EXECABORT", "READONLY",
         ),
     )
 )  # fmt: skip
