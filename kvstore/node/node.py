@@ -616,7 +616,7 @@ class Node(AppliedState):
         if self._proposals.has_long_entry and (lead := self.engine.leadership) is not None:
             lead.flush_commit()  # so that the followers apply it at the same time, and not afterwards
         try:
-            decoded = commands.decode(command)
+            decoded = self._proposals.decode(command)
             results = self.machine.apply(index, term, decoded)
         except UnknownFeatureLevel:
             raise

@@ -10,7 +10,7 @@ import structlog
 
 from kvstore.errors import BadRequest, UnknownFeatureLevel
 from kvstore.model import commands
-from kvstore.model.commands import Op, UnknownCommand
+from kvstore.model.commands import Command, Op, UnknownCommand
 from kvstore.model.operations import OPERATIONS, check_command, within_limits
 from kvstore.model.primitives import ZERO_STAMP
 
@@ -20,16 +20,17 @@ ERRORS: Final = (UnknownCommand, UnknownFeatureLevel, *commands.ENCODE_ERRORS)
 """What encoding and checking an invalid entry may raise."""
 
 
-def checked(entry: bytes) -> bytes:
-    """Return `entry` if every replica can apply all of it. Otherwise raise one of ERRORS."""
-    check_command(commands.decode(entry))
-    return entry
+def check(entry: bytes) -> Command:
+    """Decode `entry`. Raises one of ERRORS unless every replica can apply all of it."""
+    command = commands.decode(entry)
+    check_command(command)
+    return command
 
 
 def refusal(op: Op) -> BadRequest | None:
     """The error for `op` if it must not enter the log, otherwise None."""
     try:
-        checked(commands.encode([op], ZERO_STAMP))
+        check(commands.encode([op], ZERO_STAMP))
     except ERRORS:
         return invalid_write(op)
     return None

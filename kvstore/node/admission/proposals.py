@@ -22,6 +22,7 @@ from kvstore.model import commands
 from kvstore.model.commands import (
     PUT_AND_DELETE,
     ClockReading,
+    Command,
     HintedWrite,
     Op,
     Origin,
@@ -133,6 +134,7 @@ class Proposals:
         """The size of a majority of `_members`."""
         self._entries_in_flight = 0
         """The number of entries whose outcome is not known yet."""
+        self._last_checked: tuple[bytes, Command] | None = None
         self.open = 0
         self.open_bytes = 0
 
@@ -268,12 +270,12 @@ class Proposals:
         began, backlog = self._monotonic(), self._backlog
         stamp, clock = self._next_stamp(), self._expiry_clock(ops)
         try:
-            command = gate.checked(commands.encode(ops, stamp, clock))
+            command = self._checked(commands.encode(ops, stamp, clock))
         except gate.ERRORS:
             requests = self._without_invalid(requests)
             ops = [op for pending in requests for op in pending.ops]
             # If this fails too, the envelope is at fault. The node then stops, and its log stays intact.
-            command = gate.checked(commands.encode(ops, stamp, clock))
+            command = self._checked(commands.encode(ops, stamp, clock))
         if revoked := [op.lease for op in map(commands.plain, ops) if type(op) is Revoke]:
             backlog.unapplied_revocations.update(revoked)
         self._entries_in_flight += 1
@@ -313,6 +315,18 @@ class Proposals:
 
         return command, done
 
+    def _checked(self, entry: bytes) -> bytes:
+        self._last_checked = entry, gate.check(entry)
+        return entry
+
+    def decode(self, entry: bytes) -> Command:
+        """Like `commands.decode`, but an entry that the gate has just decoded is not decoded again."""
+        last = self._last_checked
+        if last is None or last[0] != entry:
+            return commands.decode(entry)
+        self._last_checked = None
+        return last[1]
+
     @staticmethod
     def _without_invalid(requests: list[Pending]) -> list[Pending]:
         """Refuse the requests that have an invalid operation, and return the others."""
@@ -335,7 +349,7 @@ class Proposals:
 
         origin = batch.origin._replace(wall_ms=self._wall_ms())
         try:
-            return gate.checked(commands.encode_hints(batch.ops, self._next_stamp(), origin)), done
+            return self._checked(commands.encode_hints(batch.ops, self._next_stamp(), origin)), done
         except gate.ERRORS:
             log.error("invalid_hints_refused", origin=origin.node)
             batch.future.set_exception(BadRequest("a write at level one is invalid"))
@@ -346,6 +360,7 @@ class Proposals:
         queue, self._queue = [*self._backlog.withdraw_all(), *self._queue], {}
         self._backlog = Backlog(self._loop)  # the outcome of the appended entries may stay open for long
         self._released = []
+        self._last_checked = None
         batches, self._batches = self._batches, []
         for pending in queue:
             if not pending.ended:

@@ -213,7 +213,9 @@ class LogClock:
             if not step.done():
                 step.set_result(to_ms if error is None else None)
 
-        return [(gate.checked(commands.encode_clock_step(Stamp(to_ms, 0, self._context.engine.name, 0))), done)]
+        entry = commands.encode_clock_step(Stamp(to_ms, 0, self._context.engine.name, 0))
+        gate.check(entry)
+        return [(entry, done)]
 
     @property
     def _is_log_time_final(self) -> bool:
