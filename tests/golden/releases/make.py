@@ -14,7 +14,7 @@ runs with the Python of KV. Each data set NAME has these files:
     NAME.json       what a node reported before it stopped (`contents`), and when; requests that must get the same
                     response again (`repeats`); writes that no leader had yet (`pending`); Redis commands with their
                     replies (`redis`); remaining times to live (`pttls`); the arguments and the result of
-                    `level_9.observe` (`level_9`); the result of `level_10.observe` (`level_10`)
+                    `level_9.observe` (`level_9`); the result of a later level's `observe` (`level_10`, `level_11`)
     NAME.kvsnap     a backup; NAME.kvsnap.json has its contents
 
 `encrypted-*` are encrypted with the keys in keys-of-tests, which protect nothing.
@@ -34,13 +34,15 @@ from contextlib import ExitStack
 from pathlib import Path
 from urllib.parse import quote
 
-from tests.golden.releases import level_9, level_10
+from tests.golden.releases import level_9, level_10, level_11
 from tests.golden.releases.clients import LONG_S, PASSWORD, TIMEOUT_S, HttpClient, redis, redis_connection, wait_until
 
 KEYS = "keys-of-tests"
 TEXT_CHARS_MAX = 120
 AGE_S = 4  # how long times to live have run when they are stored
 STEP_S = 32  # a downtime after which log time steps
+LATER_LEVELS = {"evicted": ("level_10", level_10), "named": ("level_11", level_11)}
+"""For each data set of a level above 9: its field in NAME.json, and the module that writes and observes it."""
 
 
 def b64(data: bytes) -> str:
@@ -525,13 +527,14 @@ class DataSetWriter:
         for name in names:
             self.archive(name, expected)
 
-    def features_of_level_10(self) -> None:
-        """Write two data sets of one node with the evictions of level 10: in its journal, and in a snapshot."""
+    def features_of_later_level(self, data_set: str) -> None:
+        """Write two data sets of one node with the features of a level: in its journal, and in a snapshot."""
+        field, level = LATER_LEVELS[data_set]
         (port, _) = free_ports(["n1"])["n1"]
         with ExitStack() as stack:
-            (node,) = self.nodes(stack, "evicted", 1, [f"--listen-redis=127.0.0.1:{port}"])
-            level_10.write(node.client, port)
-            expected = {"now_ms": time.time_ns() // 1_000_000, "level_10": level_10.observe(node.client, port)}
+            (node,) = self.nodes(stack, data_set, 1, [f"--listen-redis=127.0.0.1:{port}"])
+            level.write(node.client, port)
+            expected = {"now_ms": time.time_ns() // 1_000_000, field: level.observe(node.client, port)}
             names = self.copy_with_and_without_snapshot(node)
         for name in names:
             self.archive(name, expected)
@@ -628,7 +631,8 @@ def main(kv: str, folder: Path) -> None:
         data_sets.expiring()
         for origin in ("founded", "upgraded", "restored"):
             data_sets.features_of_level_9(origin)
-        data_sets.features_of_level_10()
+        for data_set in LATER_LEVELS:
+            data_sets.features_of_later_level(data_set)
         data_sets.popped()
     (folder / KEYS).write_text(key_line(2) + key_line(1))
 

@@ -23,14 +23,14 @@ from kvstore.model.features import COLLECTIONS
 from kvstore.server import Server
 from kvstore.testing.cluster import silence_logs
 from kvstore.util.clock import SystemClock
-from tests.golden.releases import level_9, level_10
+from tests.golden.releases import level_9
 from tests.golden.releases.clients import LONG_S, HttpClient, redis, wait_until
-from tests.golden.releases.make import AGE_S, KEYS, contents
+from tests.golden.releases.make import AGE_S, KEYS, LATER_LEVELS, contents
 
 RELEASES = Path(__file__).parents[2] / "golden" / "releases"
 DIRECTORIES = sorted(path.with_name(path.name.removesuffix(".tar.xz")) for path in RELEASES.glob("*/*.tar.xz"))
 POPPED = [path for path in DIRECTORIES if path.name.startswith("popped")]
-EVICTED = [path for path in DIRECTORIES if path.name.startswith("evicted")]
+OF_LATER_LEVELS = [path for path in DIRECTORIES if path.name.startswith(tuple(LATER_LEVELS))]
 BACKUPS = sorted(RELEASES.glob("*/*.kvsnap"))
 TEN_YEARS_MS = 10 * 366 * 86_400_000
 
@@ -170,7 +170,7 @@ def as_param(stored: Path, *, is_variant: bool = False) -> Any:
 
 
 @pytest.mark.parametrize(
-    "stored", [as_param(path) for path in DIRECTORIES if path not in POPPED + EVICTED], ids=case_id
+    "stored", [as_param(path) for path in DIRECTORIES if path not in POPPED + OF_LATER_LEVELS], ids=case_id
 )
 async def test_old_data_directory_keeps_its_contents(
     stored: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -314,10 +314,11 @@ async def test_unconfirmed_pop_returns_with_the_deadline_of_its_list(stored, tmp
         await asyncio.to_thread(check)
 
 
-@pytest.mark.parametrize("stored", EVICTED, ids=case_id)
-async def test_the_same_consumers_and_oversized_keys_stay_evicted(stored, tmp_path, monkeypatch):
+@pytest.mark.parametrize("stored", OF_LATER_LEVELS, ids=case_id)
+async def test_results_that_depend_on_a_feature_level_stay_the_same(stored, tmp_path, monkeypatch):
+    field, level = LATER_LEVELS[stored.name.partition("-")[0]]
     recorded = recorded_contents(stored)
     set_wall_clock(recorded["now_ms"], monkeypatch)
     (port,) = free_ports(1)
     async with running_nodes(unpack(stored, tmp_path), listen_redis=f"127.0.0.1:{port}") as (server,):
-        assert await asyncio.to_thread(level_10.observe, server, port) == recorded["level_10"]
+        assert await asyncio.to_thread(level.observe, server, port) == recorded[field]
