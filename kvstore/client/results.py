@@ -18,6 +18,7 @@ from kvstore.model.results import ClusterView, MemberView, Receipt, Record
 
 T = TypeVar("T")
 
+_JSON = json.JSONDecoder()
 _LEVELS: Final = {level.value: level for level in Level}
 
 
@@ -98,7 +99,7 @@ class KeptAlive(NamedTuple):
 def decode_json(body: bytes, *, read: bool) -> dict[str, Any]:
     """The JSON object in `body`. Raises InternalError for anything else."""
     try:
-        document = json.loads(body.decode())
+        document = _JSON.decode(body.decode())
     except ValueError as error:
         raise foreign(f"not JSON ({error})", read) from error
     if not isinstance(document, dict):

@@ -216,11 +216,11 @@ class Connection(asyncio.Protocol):
             self._waiter = None
 
     def _schedule_check(self, now: float) -> None:
-        self._check_at = min(self._ends, self.silent_since + self._idle_s)
-        if self._on_silence is not None:
-            self._check_at = min(self._check_at, now + self.contact.patience_s)
+        check_at = self.silent_since + self._idle_s
         if self.hedge is not None and now < (overdue_at := self.silent_since + self.hedge.delay_s):
-            self._check_at = min(self._check_at, overdue_at)
+            check_at = overdue_at
+        probe_at = math.inf if self._on_silence is None else now + self.contact.patience_s
+        self._check_at = min(self._ends, check_at, probe_at)
         # The timer of an earlier request is kept unless it is too late, so most requests need none of their own.
         if self._check_at < self._timer_at:
             self._start_timer()

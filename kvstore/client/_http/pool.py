@@ -95,7 +95,7 @@ class HttpTransport:
         slots = self._free_urgent if request.urgent else self._free
         if request.waits_s or request.is_copy:  # overdue requests may hold all slots of their own kind
             slots = self._free_streams
-        await _acquire(slots, total_s)
+        await (_acquire(slots, total_s) if slots.locked() else slots.acquire())
         try:
             connection = await self._connection(endpoint, request, ends, idle_s)
             if self._needs_check(connection, request):
@@ -452,9 +452,6 @@ class _HttpStream:
 
 
 async def _acquire(slots: asyncio.Semaphore, within_s: float) -> None:
-    if not slots.locked():
-        await slots.acquire()  # returns at once
-        return
     try:
         async with asyncio.timeout(within_s):
             await slots.acquire()
