@@ -78,39 +78,53 @@ def _request(path: str) -> Any:
 
 
 def _remote_logs(names: tuple[str, ...], lines: int) -> dict[str, list[str]]:
-    """Return the last lines of the instances on other hosts, by instance id. Hosts that do not respond are named in a
-    message.
-    """
+    """Return the last lines of the named services and instances on other hosts, by instance id."""
+    return {
+        task_id: task_lines
+        for service in sorted({OF_RELEASE.sub("", name) for name in names})
+        for task_id, task_lines in _remote_logs_of_service(service, lines).items()
+        if service in names or task_id in names
+    }
+
+
+def _remote_logs_of_service(service: str, lines: int) -> dict[str, list[str]]:
     from kvfleet.client import NoAgent
+
+    try:
+        this_host = _request("/v1/agent")["name"]
+        instances = _request(f"/v1/services/{quote(service, safe='')}")["instances"]
+    except NoAgent:
+        return _read_through_store(service, lines, expected_hosts=set())
+    other_hosts = {instance["host_name"] for instance in instances} - {this_host}
+    if not other_hosts:
+        return {}  # so the logs of a local service can be read while the store is down
+    return _read_through_store(service, lines, expected_hosts=other_hosts, exclude_host=this_host)
+
+
+def _read_through_store(
+    service: str, lines: int, *, expected_hosts: set[str], exclude_host: str = ""
+) -> dict[str, list[str]]:
+    """Request the logs of `service` from its hosts, and name those that do not respond in a message."""
     from kvfleet.deploy.remote_logs import read_logs
     from kvstore.errors import KvError, LocalError
 
-    services = {OF_RELEASE.sub("", name) for name in names}
     try:
-        here = _request("/v1/agent")["name"]
-        # From the agent's memory: for what runs on this host alone the store is not needed.
-        hosts = {
-            name: {each["host_name"] for each in _request(f"/v1/services/{quote(name, safe='')}")["instances"]} - {here}
-            for name in services
-        }
-    except NoAgent:
-        here, hosts = "", {name: {""} for name in services}
+        responses = run_with_client(partial(read_logs, name=service, lines=lines, exclude_host=exclude_host))
+    except (KvError, LocalError) as error:
+        if not expected_hosts:
+            raise
+        output.message(f"{_advice(service, expected_hosts)} ({error})")
+        return {}
     logs_by_id: dict[str, list[str]] = {}
-    for name in sorted(services):
-        if not hosts[name]:
-            continue
-        silent, why = hosts[name] - {""}, ""
-        try:
-            responses = run_with_client(partial(read_logs, name=name, lines=lines, exclude_host=here))
-            silent = (silent - responses.keys()) | {host for host, response in responses.items() if response is None}
-            for response in responses.values():
-                logs_by_id |= {
-                    task_id: each for task_id, each in (response or {}).items() if {name, task_id} & {*names}
-                }
-        except (KvError, LocalError) as error:
-            if not silent:
-                raise
-            why = f" ({error})"
-        if silent:
-            output.message(f"{name} also runs on {', '.join(sorted(silent))}; read it there: kv logs {name}{why}")
+    silent_hosts = expected_hosts | responses.keys()
+    for host, response in responses.items():
+        if response is not None:
+            logs_by_id |= response
+            silent_hosts.remove(host)
+    if silent_hosts:
+        output.message(_advice(service, silent_hosts))
     return logs_by_id
+
+
+def _advice(service: str, hosts: set[str]) -> str:
+    return f"{service} also runs on {', '.join(sorted(hosts))}; read it there: kv logs {service}"

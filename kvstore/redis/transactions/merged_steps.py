@@ -25,39 +25,53 @@ def is_mergeable(step: Step) -> TypeGuard[_Mergeable]:
 
 
 class MergedSteps:
-    """The elements that were moved into earlier steps of one growing list."""
+    """Follows a list of steps as a script appends to it.
+
+    A *target* is a step that takes the elements of later ones. Steps are immutable, and copying a target for each
+    element would take quadratic time. So its elements are collected here, until `complete`.
+    """
 
     def __init__(self) -> None:
-        self._elements: dict[int, list[Any]] = {}
-        self._open: dict[bytes, int] = {}  # for each name, its last step if that can take more elements
-        self._seen = 0
+        self._elements_at: dict[int, list[Any]] = {}  # by the position of their target
+        self._target_of: dict[bytes, int] = {}  # for each key, the position of its last step, if that is a target
+        self._next_position = 0  # of the first step that has not been examined
 
-    def absorb(self, listed: Sequence[Step]) -> bool:
-        """Move the elements of the last step into the previous step on its name, if they are alike; the caller then
-        removes it. Only for a step that has succeeded in a draft, and whose result no reply needs any more.
+    def absorb(self, batch: Sequence[Step]) -> bool:
+        """Try to merge the last step of `batch` into the previous step on its key. If True, the caller removes it.
+
+        Only for a step that has succeeded in a draft, and whose result no reply needs any more.
         """
-        last = len(listed) - 1
-        for other in listed[self._seen : last]:
-            for name in other.names:
-                self._open.pop(name, None)
-        self._seen = last
-        step = listed[last]
+        last = len(batch) - 1
+        self._close_targets(batch[self._next_position : last])
+        self._next_position = last
+        step = batch[last]
         if not is_mergeable(step):
             return False
-        position = self._open.get(step.name)
-        if position is not None and _without_elements(listed[position]) == _without_elements(step):
-            elements = self._elements[position]
+
+        target = self._target_of.get(step.name)
+        if target is not None and _without_elements(batch[target]) == _without_elements(step):
+            elements = self._elements_at[target]
             if len(elements) + len(step.elements) <= limits.REDIS_ARGUMENTS_MAX:
                 elements += step.elements
                 return True
-        self._open[step.name], self._elements[last], self._seen = last, list(step.elements), last + 1
+
+        # The step stays, and becomes the target for its key.
+        self._target_of[step.name] = last
+        self._elements_at[last] = list(step.elements)
+        self._next_position = last + 1
         return False
 
-    def complete(self, listed: Sequence[Step]) -> list[Step]:
-        """The steps, each with all of its elements."""
-        completed = list(listed)
-        for position, elements in self._elements.items():
-            completed[position] = replace(listed[position], elements=tuple(elements))
+    def _close_targets(self, unmerged: Sequence[Step]) -> None:
+        """Later elements must not move ahead of these steps, so the earlier steps on their keys take no more."""
+        for step in unmerged:
+            for name in step.names:
+                self._target_of.pop(name, None)
+
+    def complete(self, batch: Sequence[Step]) -> list[Step]:
+        """The steps of `batch`, each with all of its elements."""
+        completed = list(batch)
+        for position, elements in self._elements_at.items():
+            completed[position] = replace(batch[position], elements=tuple(elements))
         return completed
 
 

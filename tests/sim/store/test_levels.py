@@ -236,15 +236,15 @@ def test_level_all_read_finds_corrupt_replica_and_raises_alarm_everywhere(cluste
 
 @pytest.mark.parametrize("jump_ms", [5_000, -5_000])
 def test_leader_with_wrong_clock_hands_over_and_raises_alarm(cluster, jump_ms) -> None:
-    mismatches = cluster.leader()
+    skewed = cluster.leader()
     elections = cluster.invariants.elections_total
-    cluster.processes[mismatches].clock.jump_ms = jump_ms
+    cluster.processes[skewed].clock.jump_ms = jump_ms
     cluster.run_for(4.0)
-    assert cluster.leader() != mismatches
+    assert cluster.leader() != skewed
     assert cluster.invariants.elections_total == elections + 1
-    assert [alarms(cluster, name) for name in NODES] == [{(CLOCK_DRIFT, mismatches)}] * 3
-    write(cluster, mismatches, b"k", b"v", ALL)
-    cluster.processes[mismatches].clock.jump_ms = 0
+    assert [alarms(cluster, name) for name in NODES] == [{(CLOCK_DRIFT, skewed)}] * 3
+    write(cluster, skewed, b"k", b"v", ALL)
+    cluster.processes[skewed].clock.jump_ms = 0
     cluster.run_for(4.0)
     assert [alarms(cluster, name) for name in NODES] == [set()] * 3
 
