@@ -1,6 +1,6 @@
 """Rules that check and correct the messages to and from PySyncObj, as pure functions without state or I/O.
 
-PySyncObj owns role, term, vote, log, indices and elections. Every message and reply, and the election deadline, pass
+PySyncObj owns role, term and vote (docs/internals/raft.md). Every message and reply, and the election deadline, pass
 these rules on the way into and out of it. Each rule says what it requires, where Raft says so ("Raft" is Ongaro and
 Ousterhout 2014, "dissertation" Ongaro 2014), and what unmodified PySyncObj does instead. Each "fact" is a numbered
 defect of PySyncObj that a test in jepsen-like/regressions reproduces.
