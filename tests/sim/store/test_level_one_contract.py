@@ -112,7 +112,7 @@ async def contents(target):
 
 
 def string(keys):
-    return "".join(keys["K", "string"][0]) if ("K", "string") in keys else None
+    return "".join(map(str, keys["K", "string"][0])) if ("K", "string") in keys else None
 
 
 def has_collection(keys):

@@ -230,7 +230,8 @@ ON_ONE_KEY = {
         *("ZPOPMIN K", "ZPOPMAX K", "ZMPOP 1 K MIN", "BZPOPMIN K 0.1", "BZPOPMAX K 0.1", "BZMPOP 0.1 1 K MIN"),
         *("XADD K 2-1 f 2", "XDEL K 1-1", "XTRIM K MAXLEN 0", "XGROUP CREATE K g 0 MKSTREAM", "XACK K g 1-1"),
         *("DEL K; XADD K 2-1 f 2", "MULTI; DEL K; XADD K 2-1 f 2; EXEC"),
-        *("XGROUP CREATE K g 0; XREADGROUP GROUP g c STREAMS K >", "XCLAIM K g c 0 1-1", "XAUTOCLAIM K g c 0 0"),
+        "XGROUP CREATE K g 0; XREADGROUP GROUP g c STREAMS K >; XGROUP DESTROY K g",  # its times differ in each twin
+        *("XCLAIM K g c 0 1-1", "XAUTOCLAIM K g c 0 0"),
     ),
     "put": http("PUT", "6"),
     "put with a time to live": http("PUT", "6", "?ttl_seconds=600"),
