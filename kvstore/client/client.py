@@ -194,9 +194,10 @@ class AsyncClient(
             headers = _condition(if_revision, if_absent, if_exists)
             lease = None if lease is None else lease_number("lease", lease)
             ttl = None if ttl is None else round(lifetime(ttl), 3)
-            parameters = f"level={level}"  # `_write` checks it
-            if lease is not None or ttl is not None:
-                parameters += "&" + query([("lease", lease), ("ttl_seconds", ttl)])
+            if level == "quorum" and lease is None and ttl is None:
+                parameters = "level=quorum"  # most puts, which need no encoding
+            else:
+                parameters = query([("level", level), ("lease", lease), ("ttl_seconds", ttl)])
             request = Request("PUT", key_path(key), parameters, headers, value, write=True)
             return parse_write(key, (await self._write(request, level, idempotency_key, timeout_s)).body)
         except KvError as error:

@@ -353,7 +353,7 @@ def _head(request: Request, authority: str) -> bytes:
     headers = with_trace_context(request.headers)
     target = f"{request.path}?{request.query}" if request.query else request.path
     lines = [f"{request.method} {target} HTTP/1.1", f"Host: {authority}"]
-    lines += [f"{name}: {value}" for name, value in headers.items()]
+    lines += map(": ".join, headers.items())
     if request.body is not None:
         lines.append(f"Content-Length: {len(request.body)}")
     elif request.method in ("POST", "PUT"):

@@ -237,7 +237,10 @@ class HttpTransport:
         """Rules 7 and 9, after the head of a response. Raises Broken."""
         if connection.status in CANNOT_SERVE:
             self.leave_node(connection)
-        restored_ms, last = header_ms(connection.headers, "KV-Restored"), self._last_restore
+        last = self._last_restore
+        if not last.ms and b"kv-restored" not in connection.headers.raw:
+            return  # most clusters were never restored
+        restored_ms = header_ms(connection.headers, "KV-Restored")
         if restored_ms > last.ms:
             connection.began_ms = last.ms = restored_ms
             for other in self._open:
@@ -343,7 +346,7 @@ class HttpTransport:
     def _release(self, connection: Connection) -> None:
         current = connection.context is None or connection.context is self._context
         if current and connection.reusable and connection.status not in CANNOT_SERVE and connection in self._open:
-            connection.idle_since = connection.loop.time()
+            connection.idle_since = connection.silent_since
             if not self._dial_queues[connection.endpoint].offer(connection):
                 self._idle.setdefault(connection.endpoint, []).append(connection)
         else:
