@@ -366,6 +366,19 @@ async def test_serializable_read_needs_no_majority(etcd: EtcdFixture) -> None:
     assert [(call[0], call[2]) for call in etcd.store.calls] == [("revision", Level.ONE), ("get", Level.ONE)] * 2
 
 
+async def test_watch_from_now_begins_after_the_replay(etcd: EtcdFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def finish_replay(*_arguments, **_options):
+        monkeypatch.undo()
+        await put(etcd, "a", "replayed")
+
+    monkeypatch.setattr(etcd.store, "ready", lambda: "the node is catching up")
+    monkeypatch.setattr(etcd.store, "view", finish_replay)
+    conn = await open_watch(etcd, key=b64("a"))
+    await put(etcd, "a", "new")
+    (event,) = (await next_response(conn))["events"]
+    assert (event["kv"]["value"], event["kv"]["version"]) == (b64("new"), "2")
+
+
 async def test_creating_a_watch_needs_no_majority(etcd: EtcdFixture) -> None:
     await put(etcd, "a")
     conn = await open_watch(etcd, key=b64("a"))

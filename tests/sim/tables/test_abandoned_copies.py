@@ -188,7 +188,8 @@ def test_events_that_the_copy_of_a_delivery_takes_are_delivered_again():
 @pytest.mark.parametrize("options", [{}, {"token": "ignored-without-auth"}], ids=str)
 def test_delivery_is_not_sent_twice_to_a_slow_node(options):
     with TableStore().with_samples() as store:
-        store.cluster.slow_disk(store.leader, 2.0, delay_s=1.5)
+        store.cluster.pause(store.leader)
+        store.cluster.loop.call_later(3.0, store.cluster.resume, store.leader)
         assert len(store.run(call.consume("s", "g", "c", limit=1), **options)) == 1
         store.cluster.run_for(5.0)
         assert store.run(call.stream("s"))["groups"][0]["pending"] == 1

@@ -8,6 +8,7 @@ from kvstore.client.client import AsyncClient
 from kvstore.client.retry import Pacing
 from kvstore.client.transport import AttemptFailed, Reply, Request, TimedOut
 from kvstore.errors import KvError
+from kvstore.model.features import LEVEL
 
 A, B, C = "http://a:1", "http://b:1", "http://c:1"
 
@@ -78,7 +79,8 @@ class ScriptedTransport:
 
     def _new_session(self) -> Reply:
         self.opened += 1
-        return Reply(201, {"Content-Type": "application/json"}, b'{"session":%d}' % self.opened)
+        headers = {"Content-Type": "application/json", "KV-Feature-Level": str(LEVEL)}
+        return Reply(201, headers, b'{"session":%d}' % self.opened)
 
     async def close(self) -> None:
         pass

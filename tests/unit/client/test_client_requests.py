@@ -31,23 +31,23 @@ LOCAL_READS = [  # a node responds without waiting for others, so they carry no 
     (call.cluster(), "GET /v1/cluster"),
     (call.metrics(), "GET /metrics"),
 ]
-IDEMPOTENT_WRITES = [
-    (call.compact(2), 'POST /v1/compact {"revision": 2}'),
-    (call.delete_keys("p"), "DELETE /v1/keys?prefix=p&level=quorum"),
-    (call.move_group("s", "g"), 'PUT /v1/streams/s/groups {"group": "g", "after": null}'),
+DELIVERIES = [
     (
         call.consume("s", "g", "c", idle_s=2.0),
         'POST /v1/streams/s/consume {"group": "g", "consumer": "c", "limit": 10, "ids": [], "idle_seconds": 2.0, '
         '"wait_seconds": 0.0}',
     ),
+]
+SESSION_WRITES = [
+    (call.compact(2), 'POST /v1/compact {"revision": 2}'),
+    (call.delete_keys("p"), "DELETE /v1/keys?prefix=p&level=quorum"),
+    (call.move_group("s", "g"), 'PUT /v1/streams/s/groups {"group": "g", "after": null}'),
     (call.bound_stream("s"), 'PUT /v1/streams/s/bounds {"events": 0, "bytes": 0, "seconds": 0.0, "discard": false}'),
     (call.change_setting("a/b", 1), 'PUT /v1/settings/a%2Fb {"value": 1}'),
     (call.rotate_keys(), 'POST /v1/auth/keys {"forget": false}'),
     (call.set_password("a/b", "p"), 'PUT /v1/auth/users/a%2Fb/password {"password": "p"}'),
     (call.grant_role("a/b", "r"), 'POST /v1/auth/users/a%2Fb/grant {"role": "r"}'),
     (call.grant_permission("a/b", "read", key="k"), 'POST /v1/auth/roles/a%2Fb/grant {"verbs": ["read"], "key": "k"}'),
-]
-SESSION_WRITES = [
     (call.put("k", "v"), "PUT /v1/kv/k?level=quorum v"),
     (call.delete("k"), "DELETE /v1/kv/k?level=quorum"),
     (
@@ -65,8 +65,6 @@ SESSION_WRITES = [
     (call.delete_group("s", "g"), "DELETE /v1/streams/s/groups?group=g"),
     (call.acknowledge("s", "g", [b"1-0"]), 'POST /v1/streams/s/acknowledge {"group": "g", "ids": ["1-0"]}'),
     (call.delete_stream("s"), "DELETE /v1/streams/s"),
-]
-UNREPEATABLE_WRITES = [
     (call.enable_auth(), "POST /v1/auth/enable {}"),
     (call.rotate_keys(forget=True), 'POST /v1/auth/keys {"forget": true}'),
     (
@@ -80,6 +78,8 @@ UNREPEATABLE_WRITES = [
         call.revoke_permission("a/b", "read", key="k"),
         'POST /v1/auth/roles/a%2Fb/revoke {"verbs": ["read"], "key": "k"}',
     ),
+]
+UNREPEATABLE_WRITES = [
     (call.remove_member("a/b", force=True), "DELETE /v1/cluster/members/a%2Fb?force=true"),
     (call.transfer_leader(), "POST /v1/cluster/leader {}"),
     (call.transfer_leader("n2"), 'POST /v1/cluster/leader {"name": "n2"}'),
@@ -115,7 +115,7 @@ async def test_read_is_repeated_and_reports_the_last_response(rows, timed):
 
 @pytest.mark.parametrize(
     ("rows", "repeated", "in_session"),
-    [(IDEMPOTENT_WRITES, True, False), (SESSION_WRITES, True, True), (UNREPEATABLE_WRITES, False, False)],
+    [(DELIVERIES, True, False), (SESSION_WRITES, True, True), (UNREPEATABLE_WRITES, False, False)],
 )
 @on_virtual_time
 async def test_write_is_repeated_only_if_that_is_safe_and_its_outcome_stays_unknown(rows, repeated, in_session):
