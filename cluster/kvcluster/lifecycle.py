@@ -137,8 +137,8 @@ def _open_or_create(
         topology = Topology.create(directory, count, proxy=proxy, redis=redis, etcd=etcd, tls=tls)
         for path in (*map(topology.home, topology.processes), *topology.certificate_files):
             if os.path.lexists(path):
-                name = path.relative_to(topology.directory)
-                raise BadClusterDirectory(f"{directory} holds {name} but no {FILE_NAME}; move it away first")
+                existing_file = path.relative_to(topology.directory)
+                raise BadClusterDirectory(f"{directory} holds {existing_file} but no {FILE_NAME}; move it away first")
         secret_files.mark_new_folder(directory)
         for name in (FILE_NAME, *topology.names):
             secret_files.mark_secret(directory / name)

@@ -341,7 +341,7 @@ class Node(AppliedState):
         syncs = OverdueSyncs(context, logs, self.clock.monotonic, self.alarms, self._overview)
         self.health: Health = Health(context, engine, settings, reads.catch_up, self.unavailable.on_check, syncs)
         digests = self._overview.digests
-        self.divergence = DivergenceCheck(context, opened, digests, self.health, self._retirement, self.failed)
+        self.divergence = DivergenceCheck(context, engine, opened, digests, self.health, self._retirement, self.failed)
         self.commit_watchdog = CommitWatchdog(loop, engine, settings, self.trace.note, self._overview.writable_from)
 
         # Snapshots, and what is built on them.

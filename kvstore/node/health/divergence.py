@@ -24,6 +24,7 @@ from kvstore.node.health.health import Health
 from kvstore.node.hinted.retirement import Retirement
 from kvstore.node.membership.overview import Digests
 from kvstore.raft.follower import Diverged
+from kvstore.raft.node import RaftNode
 
 log = structlog.get_logger()
 
@@ -61,6 +62,7 @@ class DivergenceCheck:
     def __init__(
         self,
         context: NodeContext,
+        engine: RaftNode,
         opened: DataDirectory,
         digests: Digests,
         health: Health,
@@ -68,7 +70,7 @@ class DivergenceCheck:
         on_diverged: Callable[[Diverged], None],
     ) -> None:
         self._context = context
-        self._engine = context.engine
+        self._engine = engine
         self._disk, self._directory = opened.disk, opened.path
         self._digests = digests
         self._health = health
