@@ -9,6 +9,7 @@ from click.testing import CliRunner
 from kvcli import main
 from kvjepsen import crashloop, directed
 from kvjepsen.run.plan import read_scenario
+from kvjepsen.simulator.run import write_report
 
 ODDS = "odds --nodes 1 --simulate --jobs 1"
 RUN_FOLDER = f"split-{read_scenario('split', {}).seed}"
@@ -59,3 +60,11 @@ def test_suite_replaces_its_own_summary_and_interrupted_run():
         log = create(f"{RUN_FOLDER}/cluster/n1/log")
         assert main.run(["chaos", "suite", "split", "--out", "out"]) == 5
         assert not log.exists()
+
+
+@pytest.mark.long
+def test_trace_of_a_simulation_gets_another_name():
+    path = create("seed-0.txt")
+    for _ in range(2):
+        assert write_report(0, path.parent, runs_max=1).name == "seed-0-trace.txt"
+    assert path.read_text() == "mine"
