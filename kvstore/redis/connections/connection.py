@@ -361,8 +361,10 @@ class Connection(asyncio.Protocol):
     def _send(self, reply: Reply, command: Command | None = None) -> None:
         """Queue a reply. Every error that may be transient takes this way."""
         if type(reply) is Error:
-            reply = self._retries.reply_for(reply, command)
+            failure = reply
+            reply = self._retries.reply_for(failure, command)
             if reply is None:
+                self.end(failure)
                 self._end_now()
                 return
         self._out.append(encode(reply, self.session.protocol))
