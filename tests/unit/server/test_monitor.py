@@ -50,6 +50,7 @@ def test_peer_checks_do_not_overlap() -> None:
     node: Any = SimpleNamespace(
         quota=SimpleNamespace(update_alarms=lambda: None), name="n1", alarms=Alarms(), machine=new_machine()
     )
+    node.clock = SimpleNamespace(wall_ms=lambda: 0)
     node.peer_poll = SimpleNamespace(run_once=AsyncMock())
     node.divergence = SimpleNamespace(run_once=AsyncMock())
     monitor = Monitor(node, loop)  # type: ignore[arg-type]
