@@ -48,7 +48,7 @@ from kvstore.state.snapshot import CorruptSnapshot, is_from_newer_version
 from kvstore.state.snapshot_verifier import verify_frames
 from kvstore.storage.backup_files import BackupDisk
 from kvstore.storage.disk import Disk, write_file_atomically
-from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, read_snapshot, read_snapshot_header
+from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, check_snapshot, read_snapshot, read_snapshot_header
 from kvstore.util import foreign_files
 
 _CORRUPT_BACKUP_ADVICE: Final = "This backup cannot be used. Take an older one, or save it again."
@@ -107,7 +107,8 @@ class SurvivorSummary(NamedTuple):
 def inspect(disk: Disk, path: str, vault: Vault = NO_KEYS) -> BackupSummary:
     """The summary in a backup's header, after checking that it can be loaded. Raises CorruptData and WrongKey."""
     with _reraise_as_backup_errors(disk, path, vault):
-        return _summary(read_snapshot_header(disk, path, vault), verify_frames(read_snapshot(disk, path, vault)))
+        info = check_snapshot(disk, path, vault)  # first, so that damage is found in a backup of a newer format too
+        return _summary(info, verify_frames(read_snapshot(disk, path, vault)))
 
 
 def verify(disk: Disk, path: str, vault: Vault = NO_KEYS) -> tuple[BackupSummary, Machine]:
