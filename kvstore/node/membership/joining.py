@@ -21,7 +21,7 @@ async def poll_members(engine: RaftNode, join: str, fetch: Callable[[], Awaitabl
         await asyncio.sleep(POLL_EVERY_S)
         try:
             bootstrap = await fetch()
-        except (KvError, LocalError) as error:
+        except (KvError, LocalError, OSError) as error:  # each fetch reads the token file again
             log.warning("join_waits", join=join, error=str(error))
             continue
         if bootstrap.joins is None:
