@@ -9,6 +9,7 @@ from kvstore.errors import (
     BadRequest,
     KvError,
     NotAVoter,
+    Unavailable,
     UpgradeIncomplete,
     WrongType,
 )
@@ -131,6 +132,9 @@ class LocalWrites:
         value = op.value if isinstance(op, commands.Put) else None
         has_collection = self._state.machine.collections.get(op.key) is not None
         if has_collection and value is not None and not self._is_retry(idempotency_token):
+            if self._state.machine.applied_index < self._status.replay_end:
+                # A later entry may delete the collection.
+                raise Unavailable(f"{self._name} is replaying its log", level=level)
             raise WrongType(WRONG_TYPE_DETAIL, level=level)
         try:
             return self._hints.append_write(op.key, value, idempotency_token)

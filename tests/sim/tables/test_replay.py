@@ -9,7 +9,8 @@ from unittest.mock import call, patch
 import pytest
 
 from kvjepsen.simulator.redis.environment import deterministic
-from kvstore.client import Get, txn
+from kvstore.client import Get, KeyPart, txn
+from kvstore.errors import WrongType
 from kvstore.http.routes import ROUTES
 from kvstore.node.recovery import new_cluster
 from kvstore.raft.applier import Applier
@@ -90,6 +91,19 @@ def outcome(row, pause_s):
 @pytest.mark.parametrize("row", READS_AT_ONE + [pytest.param(row, marks=pytest.mark.long) for row in ROWS], ids=row_id)
 def test_call_waits_for_the_replay(row):
     assert outcome(row, pause_s=0) == outcome(row, pause_s=2.0)
+
+
+@pytest.mark.parametrize("is_deleted", [True, False])
+def test_put_at_level_one_is_refused_only_for_a_collection_that_outlasts_the_replay(is_deleted):
+    with TableStore().with_samples() as store:
+        store.run(call.restore([KeyPart(b"jobs", "list", [b"x"])]))
+        store.run_with_client(fill_log, sessions=False)
+        if is_deleted:
+            store.run(call.delete_keys(key="jobs", level="all"), sessions=False)
+        with replaying(store.cluster, store.leader):
+            result = store.run(call.put("jobs", "v", level="one"))
+        assert isinstance(result, WrongType) != is_deleted
+        assert (store.run(call.get_text("jobs")) == "v") == is_deleted
 
 
 K, KEY_RANGE = {"key": b64(b"k")}, {"key": b64(b"a"), "range_end": b64(b"z")}
