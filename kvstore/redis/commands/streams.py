@@ -31,6 +31,7 @@ from kvstore.model.streams import (
     show_id,
 )
 from kvstore.node import queries
+from kvstore.node.datatypes.streams import check_group_names
 from kvstore.node.writes.refusals import refusal
 from kvstore.redis.command import Client, Command, Queued, integer, upper
 from kvstore.redis.transactions.view import Deferred, Function, View
@@ -93,6 +94,8 @@ async def change(client: Client, op: ChangeStream) -> OpResult:
         result = await _write(client, commands.stream(name, replace(action, must_exist=1)))
         if result.status != NOT_FOUND:
             return result
+    if (error := check_group_names(machine, op)) is not None:
+        raise error  # the node checks only plain operations for this
     return await _write_as_step(client, name, action)
 
 
