@@ -1,6 +1,6 @@
 """Handlers of users, roles, tokens and passwords."""
 
-from typing import Annotated, Final, Literal
+from typing import Annotated, Final, Literal, NamedTuple
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
@@ -12,6 +12,7 @@ from kvstore.errors import (
     AuthRefused,
     BadRequest,
     Forbidden,
+    IdempotencyConflict,
     KeyTooLong,
     TooManyTries,
     Unauthenticated,
@@ -164,7 +165,8 @@ async def enable_auth(services: Services, request: Request, raw_key: str, query:
     timeout_s = parse.timeout_option(query)
     body, took_s = await read_body_as(services, request, EnableBody, timeout_s=timeout_s)
     record = await new_record(services, request, ROOT, body.password)
-    return await changed(services, request, AUTH_ENABLE, (signing_key(), record), timeout_s - took_s)
+    new = _NewPassword(ROOT, body.password, record) if record else None
+    return await changed(services, request, AUTH_ENABLE, (signing_key(), record), timeout_s - took_s, new)
 
 
 DISABLE_AUTH: Final = _change()
@@ -204,12 +206,37 @@ async def get_token(services: Services, request: Request, raw_key: str, query: s
     return structured_answer(services, request, 200, TokenBody(token, body.user, expires_s))
 
 
+class _NewPassword(NamedTuple):
+    user: str
+    password: str | None
+    record: bytes
+
+
+async def _check_same_password(services: Services, new: _NewPassword, auth_revision: int) -> None:
+    """Raises IdempotencyConflict if an earlier request of the same name set another password, at `auth_revision`.
+
+    The state machine cannot compare passwords, because each attempt has its own salt.
+    """
+    user = services.gate.store.auth.users.get(new.user)
+    if user is None or user.since != auth_revision or user.password == new.record:
+        return  # that password has been replaced since, or this request has set it
+    if new.password is None or not await services.gate.current_record(new.user, new.password):
+        raise IdempotencyConflict("this idempotency key was already used with a different password")
+
+
 async def changed(
-    services: Services, request: Request, action: int, arguments: tuple[object, ...], timeout_s: float
+    services: Services,
+    request: Request,
+    action: int,
+    arguments: tuple[object, ...],
+    timeout_s: float,
+    new_password: _NewPassword | None = None,
 ) -> Answer:
     """Changes users, roles or keys, and responds once this node has applied the change."""
     op = commands.ChangeAuth(action, arguments, await supported_token_of(services, request, timeout_s))
     written = await services.store.write_and_catch_up(op, timeout_s=timeout_s)
+    if new_password is not None and isinstance(op.token, bytes):
+        await _check_same_password(services, new_password, written.result.revision)
     return structured_answer(services, request, 200, AuthChangedBody(written.result.revision))
 
 
@@ -379,7 +406,8 @@ async def add_user(services: Services, request: Request, raw_key: str, query: st
     timeout_s = parse.timeout_option(query)
     body, took_s = await read_body_as(services, request, NewUserBody, timeout_s=timeout_s)
     record = await new_record(services, request, check_name(body.name, "user"), body.password)
-    return await changed(services, request, USER_ADD, (body.name, record), timeout_s - took_s)
+    new = _NewPassword(body.name, body.password, record)
+    return await changed(services, request, USER_ADD, (body.name, record), timeout_s - took_s, new)
 
 
 DELETE_USER: Final = _change(given=_USER)
@@ -400,15 +428,16 @@ async def set_password(services: Services, request: Request, raw_key: str, query
     name = name_of(raw_key, "user")
     body, took_s = await read_body_as(services, request, PasswordBody, timeout_s=timeout_s)
     record = await new_record(services, request, name, body.password)
+    new = _NewPassword(name, body.password, record)
     if not body.keep_old_seconds:
-        return await changed(services, request, USER_PASSWORD, (name, record), timeout_s - took_s)
+        return await changed(services, request, USER_PASSWORD, (name, record), timeout_s - took_s, new)
     if body.password is not None:  # a repeated request must not make the new password the old one
         record = await services.gate.current_record(name, body.password) or record
     now_s, user = services.gate.now_s(), services.gate.store.auth.users.get(name)
     until_ms = int((now_s + body.keep_old_seconds) * 1000)
     if user and user.password == record and user.old and not user.old_password_at(now_s):
         until_ms = user.old.until_ms  # a repeated request must not revive an expired password
-    return await changed(services, request, USER_ROTATE, (name, record, until_ms), timeout_s - took_s)
+    return await changed(services, request, USER_ROTATE, (name, record, until_ms), timeout_s - took_s, new)
 
 
 GRANT_ROLE_TO_USER: Final = _change(RoleNameBody, _USER)

@@ -5,7 +5,8 @@ from unittest.mock import call
 
 import pytest
 
-from kvstore.errors import KvError, Overloaded, PreconditionFailed, StorageFull
+from kvstore.client.transport import Request
+from kvstore.errors import IdempotencyConflict, KvError, Overloaded, PreconditionFailed, StorageFull
 from kvstore.model import commands, steps
 from kvstore.model.auth import USER_PASSWORD
 from kvstore.model.primitives import ZERO_STAMP
@@ -100,3 +101,16 @@ def test_named_change_of_a_password_is_recognized_with_any_salt_and_awaited_afte
     )
     assert commands.op_digest(first) == commands.op_digest(retry) != commands.op_digest(other)
     assert commands.changes_auth(commands.encode([first], ZERO_STAMP))
+
+
+@pytest.mark.parametrize("other", [b'"another-password"', b"null"])
+def test_idempotency_key_with_another_password_is_a_conflict(other):
+    def set_password(password):
+        body, headers = b'{"password": %b}' % password, {"Idempotency-Key": "name"}
+        request = Request("PUT", "/v1/auth/users/u/password", "", headers, body, write=True)
+        return store.run_with_client(lambda kv: kv._send(request, None)).body
+
+    with TableStore().with_samples() as store:
+        assert set_password(b'"a-long-password"') == set_password(b'"a-long-password"')
+        with pytest.raises(IdempotencyConflict):
+            set_password(other)
