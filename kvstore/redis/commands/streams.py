@@ -135,7 +135,7 @@ async def check_are_streams(client: Client, names: Sequence[bytes], level: Level
     store = client.services.store
     if all(store.machine.streams.get(name) is not None for name in names):
         return
-    await client.services.batcher.wait_until_fresh(Level.ONE if level is Level.ONE else Level.QUORUM, names)
+    await client.services.executor.wait_until_fresh(level, names)
     for name in names:
         if store.machine.streams.get(name) is None and store.machine.kind_of(name) is not None:
             raise wrong_type()

@@ -140,7 +140,9 @@ async def watch(client: Client, arguments: list[bytes]) -> Reply:
     keys = [key for key in dict.fromkeys(arguments[1:]) if key not in session.watched]
     if len(session.watched) + len(keys) > limits.REDIS_WATCHED_KEYS_MAX:
         raise too_large(f"{limits.REDIS_WATCHED_KEYS_MAX:,} keys at most are watched")
-    await services.executor.wait_until_fresh(Level.QUORUM, keys)
+    # At level ALL, EXEC drains the voters. An earlier write at level ONE would then abort the transaction.
+    level = Level.ALL if client.session.write_level is Level.ALL else Level.QUORUM
+    await services.executor.wait_until_fresh(level, keys)
     client.permit(permissions.all_of(*(permissions.on_key(READ, key) for key in keys)))
     await slices.take(2 * len(keys))
     machine = services.store.machine
