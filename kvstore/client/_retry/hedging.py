@@ -53,7 +53,11 @@ class HedgedRequest:
             self._results.append(original)
         while self.running and not any(map(_wins, self._results)):
             await asyncio.wait(self.running, return_when=asyncio.FIRST_COMPLETED)
-        return max(self._results, key=lambda each: (_wins(each), not _had_no_effect(each), isinstance(each, KvError)))
+        return max(self._results, key=self._rank)
+
+    def _rank(self, result: Reply | BaseException) -> tuple[bool, bool, bool]:
+        """Among failures, one that leaves a write in doubt comes first. Then a node's error says more than silence."""
+        return _wins(result), self.request.write and not _had_no_effect(result), isinstance(result, KvError)
 
     def others_had_no_effect(self, best: Reply | BaseException) -> bool:
         """Whether that is certain of all requests but the one whose result is `best`."""

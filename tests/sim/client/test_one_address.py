@@ -120,6 +120,14 @@ async def test_refused_write_was_not_applied_only_if_every_node_that_got_it_has_
 
 
 @on_virtual_time
+async def test_read_ends_with_the_error_of_its_copy_rather_than_a_timeout():
+    Network(error=NoQuorum("no", read=True)).nodes["a"].frozen_until = 100
+    async with client("balancer") as kv:
+        with pytest.raises(NoQuorum):
+            await kv.get("k")
+
+
+@on_virtual_time
 async def test_connection_to_a_node_that_cannot_serve_is_not_reused():
     network = Network()
     async with client("balancer") as kv:
