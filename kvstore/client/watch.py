@@ -289,6 +289,8 @@ class AsyncWatch:
         request = Request(
             "GET", "/v1/watch", query([*self._parameters, ("from", start)]), _HEADERS, None, write=False, timed=False
         )
+        if self._endpoint == attempt.endpoint:
+            request = request._replace(fresh=True)  # a node that cannot serve would accept it, and end it again
         timeout_s = self._timeout_s if self._endpoint else attempt.remaining_s
         begin_s = min(timeout_s, limits.READ_ATTEMPT_S_MAX + limits.CONNECT_S_MAX)
         if len(self._failover.endpoints) == 1:

@@ -34,6 +34,7 @@ class Contact:
     def __init__(self) -> None:
         self.received_at = float("-inf")
         self.response_s = 0.0
+        self.last_stream: Connection | None = None  # the one that was closed last
         self.probing = False
         self.searches: list[Connection] = []  # whose probes look for another node
         self.searched_at = -math.inf

@@ -95,6 +95,8 @@ class HttpTransport:
         slots = self._free_urgent if request.urgent else self._free
         if request.waits_s or request.is_copy:  # overdue requests may hold all slots of their own kind
             slots = self._free_streams
+        if request.fresh and (idle := self._idle.get(endpoint)):
+            self.leave_node(idle[-1])
         await (_acquire(slots, total_s) if slots.locked() else slots.acquire())
         try:
             connection = await self._connection(endpoint, request, ends, idle_s)
@@ -120,6 +122,8 @@ class HttpTransport:
         binding = self._bind()
         loop = binding.loop
         ends = loop.time() + begin_s
+        if request.fresh and (contact := self._contacts.get(endpoint)) and contact.last_stream:
+            self.leave_node(contact.last_stream)
         await _acquire(self._free_streams, begin_s)
         try:
             connection = await self._connection(endpoint, request, ends, begin_s, stream=True)
@@ -360,8 +364,6 @@ class HttpTransport:
         self, endpoint: str, request: Request, ends: float, dial_s: float, *, stream: bool = False
     ) -> Connection:
         """A pooled connection that is still open, or a new one, whose dial may take `dial_s`. Raises NotSent."""
-        if request.fresh and (idle := self._idle.get(endpoint)):
-            self.leave_node(idle[-1])
         if (connection := self._idle_connection(endpoint)) is not None:
             return connection
         now = asyncio.get_running_loop().time
@@ -449,6 +451,7 @@ class _HttpStream:
             raise
 
     def close(self) -> None:
+        self._connection.contact.last_stream = self._connection
         loop = self._binding.loop
         if not self._binding.forked and not loop.is_closed():
             loop.call_soon_threadsafe(self._transport.stream_ended, self._connection)

@@ -39,6 +39,7 @@ def test_every_activity_works(combination):
         ("anonymous frozen other-leader mid-call", "first-put first-put-one-endpoint"),
         ("anonymous powered-off own-follower after-idleness", "put backup"),
         ("password frozen own-follower before-first-call name", "put watch"),
+        ("anonymous cut-off own-follower mid-call name", "watch mirror"),
         ("anonymous frozen own-follower mid-call service", "put lock-held"),
     ],
 )
