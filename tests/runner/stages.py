@@ -87,10 +87,9 @@ def _combinations(name: str, commit: str, *options: str) -> Stage:
     return Stage(f"combinations-{name}", command, long=True, detail=f"seed {seed}")
 
 
-def _client_combinations(commit: str) -> Stage:
-    quarter = f"quarter{_seed_of(commit) % 4}"
-    stage = _long_tests("client", _CLIENT_FAULTS, f"-k{quarter}", processes=2)
-    return replace(stage, name="combinations-client", detail=quarter)
+def _client_combinations(quarter: int) -> Stage:
+    stage = _long_tests("client", _CLIENT_FAULTS, f"-kquarter{quarter}", processes=2)
+    return replace(stage, name=f"combinations-client-{quarter + 1}")
 
 
 def _seeds(number: int, commit: str) -> Stage:
@@ -146,7 +145,7 @@ def all_stages(commit: str) -> list[Stage]:
         _fuzzing("fuzz-tls", "--tls", "--frames=20000", "--requests=5000", "--api-requests=0", "--commands=5000",
                  "--calls=100000"),
         Stage("audit", _module("tests.tools.lock_audit"), long=True, skip_status=3, downloads=True),
-        _client_combinations(commit),
+        *map(_client_combinations, range(4)),
         _combinations("three", commit, "--nodes=3", "--combinations=3"),
         _combinations("five-pairs", commit, "--nodes=5", "--combinations=2"),
         _combinations("five-triples", commit, "--nodes=5", "--combinations=3", "--trials=1000"),

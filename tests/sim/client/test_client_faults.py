@@ -1,7 +1,6 @@
 """While a majority works, the application works: every activity of the Python client, under every single fault.
 
-A slice of the combinations runs in every change, and a quarter, which depends on the commit, with
-`./tests/run.sh combinations-client`. `pytest -m long` on this file runs them all.
+A slice of the combinations runs in every change, and all of them with `./tests/run.sh combinations-client`.
 """
 
 import inspect
