@@ -176,7 +176,7 @@ class HintLogCrashMachine(RuleBasedStateMachine):
     def observe_higher_epoch(self, ahead: int, mark: int) -> None:
         """Simulate that another process has run as this node.
 
-        This process's writes are renumbered in order, and older ones are dropped.
+        This process's writes are renumbered in order, and the other process has handed off the older ones.
         """
         self._settle(self.log.epoch + ahead, mark)
 
@@ -340,6 +340,7 @@ class HintLogCrashMachine(RuleBasedStateMachine):
             applied_epoch=self.recovered[0] if self.starts > 1 else 0,
             segment_bytes=self.segment_bytes,
         )
+        self.opened.machine.last_hint = lambda _node, _epoch: UNLIMITED  # see `observe_higher_epoch`
 
     def _restart(self, disk: Any, data: st.DataObject) -> None:
         """Restart. The recovered state may be older than before, and catches up later."""

@@ -426,8 +426,11 @@ class HintLog:
             return 0  # this log has led there, and it hands off in order
         for hint in takewhile(lambda hint: hint.epoch < epoch, self._pending):
             last_applied = self._state.machine.last_hint(self._node, hint.epoch)
-            # An unknown epoch never began, unless this node has applied its first hint. Then it has expired (O4).
-            is_unapplied = hint.sequence == 1 if last_applied is None else hint.sequence > last_applied
+            if last_applied is not None:
+                is_unapplied = hint.sequence > last_applied
+            else:
+                # The epoch never began, unless this node has applied its first hint. Then it has expired (O4).
+                is_unapplied = hint.sequence == 1 or (hint.epoch, 1) in self._moved
             if is_unapplied:
                 return hint.epoch
         # Another directory's epoch with the same counter would share its hint numbers with this one.
@@ -524,6 +527,7 @@ class HintLog:
             for hint in self._pending
             if hint.epoch >= since and applied(self._node, hint.epoch, hint.sequence) is None
         ]
+        own.sort(key=attrgetter("stamp"))  # a power loss during an earlier move leaves its first hints last
         log.error("writes_get_a_new_epoch", above=f"{above:x}", mine=f"{self.epoch:x}", moved=len(own))
         self.epoch = self._new_epoch(above)
         self._sequence = 0

@@ -11,6 +11,7 @@ from kvstore.model.commands import OP_PUT, user_scoped_key
 from kvstore.model.operations import hint_bytes
 from kvstore.model.primitives import Stamp
 from kvstore.node.hinted.hints import count_unapplied_hints, hint_number
+from kvstore.node.hinted.records import WriteRecord
 from kvstore.storage.journal import Journal, JournalFailed
 from kvstore.testing.disk import KEPT, LOST, SimDisk
 from tests.support.store.hint_logs import (
@@ -421,6 +422,22 @@ def test_overtaken_hints_of_an_earlier_start_are_renumbered(applied) -> None:
     copy.machine.applied = {(hint.epoch, hint.sequence) for hint in before[:applied]}
     copy.settle(foreign, 3)
     assert [hint.op for hint in copy.pending()] == [hint.op for hint in before[applied:] + after]
+
+
+@pytest.mark.parametrize("durable", [0, 1, 2])
+def test_renumbering_that_a_power_loss_interrupts_is_completed_in_order(durable) -> None:
+    disk = node_disk()
+    first = HintLogFixture(disk)
+    hints = [first.add(b"k", b"%d" % number) for number in range(3)]
+    foreign = first.log.epoch + (5 << 32)
+    for hint in hints[:durable]:
+        moved = WriteRecord(foreign + (1 << 32), hint.sequence, hint.op)
+        first.journal.append(moved.encode(), first.journal.last_index + 1, 1)
+    first.journal.sync()
+    first.close()
+    restarted = HintLogFixture(disk, incarnation=2)
+    restarted.settle(foreign, 3)
+    assert [hint.op for hint in restarted.pending()] == [hint.op for hint in hints]
 
 
 def test_hints_whose_results_have_expired_are_not_renumbered() -> None:
