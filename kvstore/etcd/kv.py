@@ -36,7 +36,7 @@ from kvstore.model import commands, txn_steps
 from kvstore.model.commands import KEEP_LEASE, MUST_EXIST, NO_LEASE
 from kvstore.model.primitives import Level
 from kvstore.model.results import RangeAnswer, Record
-from kvstore.model.transactions import EQUAL, TARGET_EXISTS, TARGET_MOD_REVISION, large_transaction
+from kvstore.model.transactions import EQUAL, TARGET_EXISTS, TARGET_MOD_REVISION, large_transaction, transaction
 from kvstore.node import queries
 from kvstore.node.writes.awaited_writes import transact
 from kvstore.service import Store
@@ -94,8 +94,10 @@ class KeyValues(Service):
     async def put(self, request: PutRequest, call: Call) -> PutResponse:
         """Writes one key."""
         check_put(request)
-        if request.ignore_value or (request.ignore_lease and request.prev_kv):
-            return await self._put_over(request, call)
+        if request.ignore_value:
+            return await self._put_keeping_value(request, call)
+        if request.ignore_lease and request.prev_kv:
+            return await self._swap_keeping_lease(request, call)
         if request.prev_kv:
             response = await self.txn(TxnRequest(success=[RequestOp(request_put=request)]), call)
             written_over = response.responses[0].response_put
@@ -119,8 +121,18 @@ class KeyValues(Service):
             return None
         return written.result.revision
 
-    async def _put_over(self, request: PutRequest, call: Call) -> PutResponse:
-        """A put that keeps something of the record that is there: it is read first, and must not have changed since."""
+    async def _swap_keeping_lease(self, request: PutRequest, call: Call) -> PutResponse:
+        """Sets the value of an existing key, and returns its previous record."""
+        key = request.key
+        swap: list[txn_steps.Step] = [txn_steps.Get(key), txn_steps.Put(key, request.value, KEEP_LEASE)]
+        build = large_transaction if len(request.value) > limits.VALUE_BYTES_MAX else transaction
+        done = await transact(self.store(call), build(_comparisons(key, MUST_EXIST), swap, []), timeout_s=call.left_s)
+        if not done.succeeded:
+            raise EtcdError(*KEY_NOT_FOUND)
+        return PutResponse(header=await self.written(done.revision, call), prev_kv=key_value(key, done.answers[0]))
+
+    async def _put_keeping_value(self, request: PutRequest, call: Call) -> PutResponse:
+        """Changes only the lease. The value is read first, and must not have changed since."""
         store = self.store(call)
         while True:
             read = await store.view(queries.get(request.key), timeout_s=call.left_s)
@@ -128,8 +140,7 @@ class KeyValues(Service):
                 if request.lease:  # etcd checks the lease first
                     await store.lease(lease_of(request.lease), timeout_s=call.left_s)
                 raise EtcdError(*KEY_NOT_FOUND)
-            value = read.record.value if request.ignore_value else request.value
-            revision = await self._write(request, value, read.record.mod_revision, call)
+            revision = await self._write(request, read.record.value, read.record.mod_revision, call)
             if revision is not None:
                 before = key_value(request.key, read.record) if request.prev_kv else None
                 return PutResponse(header=await self.written(revision, call), prev_kv=before)

@@ -108,7 +108,10 @@ class _OnTwoNames(Tagged, frozen=True):
 
 @final
 class Put(_OnOneName, frozen=True, tag=0):
-    """Sets a string. `ttl_ms` is 0 for none, or KEEP_TTL. Value: 1."""
+    """Sets a string. `ttl_ms` is 0 for none, or KEEP_TTL. Value: 1.
+
+    With KEEP_TTL it is an edit, such as APPEND: if it changes nothing, it supersedes no write at level ONE.
+    """
 
     value: bytes
     ttl_ms: CountOrMinusOne
@@ -116,7 +119,7 @@ class Put(_OnOneName, frozen=True, tag=0):
 
 @final
 class Replace(_OnOneName, frozen=True, tag=24):
-    """Like `Put`, but also replaces a stream. Value: 1."""
+    """Like `Put`, but also replaces a stream, and is never an edit. Value: 1."""
 
     value: bytes
     ttl_ms: CountOrMinusOne

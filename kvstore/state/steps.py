@@ -322,8 +322,7 @@ class _BatchExecutor:
         (name,) = step.names
         pinned = name in self._guarded and self._may_be_lock(name)
         self._collections.delete(name)
-        # A guarded put that keeps the time to live is an edit, such as APPEND or SETBIT, and may change nothing.
-        if step.ttl_ms != steps.KEEP_TTL or name not in self._guarded:
+        if step.ttl_ms != steps.KEEP_TTL or type(step) is steps.Replace:  # otherwise it is an edit
             self._overwritten.add(name)
         if step.ttl_ms == steps.KEEP_TTL:
             old = self._string(name) or _PendingString(b"")

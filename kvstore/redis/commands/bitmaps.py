@@ -134,7 +134,7 @@ def bitop(view: View, arguments: list[bytes]) -> Reply:
         numbers = (int.from_bytes(value, "little") for value in values)
         result = reduce(_OPERATORS[name], numbers).to_bytes(len(values[-1]), "little")
     if result and target in keys:
-        view.put(target, result)  # an edit: if it changes nothing, a pending write at level ONE still applies
+        view.edit(target, result)
         if view.has_ttl(target):
             view.set_ttl(target, 0)
     elif result:
@@ -212,7 +212,7 @@ def _apply_fields(view: View, key: bytes, fields: Sequence[_Field]) -> list[int 
     view.charge(len(fields), work.CHANGE_COST)
     replies = [field.apply(value) for field in fields]
     if value != old:
-        view.put(key, bytes(value))
+        view.edit(key, bytes(value))
     return replies
 
 

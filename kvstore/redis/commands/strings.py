@@ -194,7 +194,7 @@ def append(view: View, arguments: list[bytes]) -> Reply:
     """APPEND key value"""
     _, key, value = arguments
     whole = (view.string(key) or b"") + value
-    view.put(key, whole)
+    view.edit(key, whole)
     return len(whole)
 
 
@@ -234,7 +234,7 @@ def setrange(view: View, arguments: list[bytes]) -> Reply:
         return len(old)
     value = padded(old, offset + len(part))
     value[offset : offset + len(part)] = part
-    view.put(key, bytes(value))
+    view.edit(key, bytes(value))
     return len(value)
 
 
@@ -248,7 +248,7 @@ def increment(view: View, key: bytes, amount: int, *, only_if_present: bool = Fa
     value = amount + (0 if present is None else integer(present))
     if not INTEGER_MIN <= value <= INTEGER_MAX:
         raise CommandError("increment or decrement would overflow")
-    view.put(key, b"%d" % value)
+    view.edit(key, b"%d" % value)
     return value
 
 
@@ -260,7 +260,7 @@ def incrbyfloat(view: View, arguments: list[bytes]) -> Reply:
     number(present)
     number(amount)
     total = add_decimals(present, amount)
-    view.put(key, total)
+    view.edit(key, total)
     return total
 
 

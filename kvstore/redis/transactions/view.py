@@ -66,10 +66,11 @@ _STEPS_THAT_PUT: Final = frozenset({steps.Put, steps.Replace, steps.Rename, step
 
 
 class Put(NamedTuple):
-    """The new value of a string."""
+    """The new value of a string. `is_edit`: see `View.edit`."""
 
     value: bytes
     ttl: Ttl
+    is_edit: bool = False
 
 
 class Context(NamedTuple):
@@ -480,19 +481,27 @@ class View:
 
     # -- changes
 
-    def put(self, key: bytes, value: bytes, ttl: Ttl = KEEP_LEASE) -> None:
+    def edit(self, key: bytes, value: bytes) -> None:
+        """Store a `value` that was computed from the present one, and keep the time to live.
+
+        If that changes nothing, a pending write at level ONE still applies.
+        """
+        self.put(key, value, KEEP_LEASE, is_edit=True)
+
+    def put(self, key: bytes, value: bytes, ttl: Ttl, *, is_edit: bool = False) -> None:
         """Set a string, whatever the name holds. Raises CommandError if the value is too large."""
         if len(value) > limits.VALUE_BYTES_MAX:
             raise too_large(f"a value may have at most {limits.VALUE_BYTES_MAX:,} bytes")
         if key in self._undrafted or self._machine.kind_of(key) not in (None, STRING):
             if self.kind(key) == EVENTS and self._put_step is steps.Put:
                 self.delete(key)
-            self._add(self._as_step(key, Put(value, ttl)))
+            self._add(self._as_step(key, Put(value, ttl, is_edit)))
             return
         if ttl == KEEP_LEASE and key in self.writes:
             before = self.writes[key]
             ttl = NO_LEASE if before is None else before.ttl
-        self._write(key, Put(value, ttl))
+            is_edit = is_edit and before is not None and before.is_edit
+        self._write(key, Put(value, ttl, is_edit))
 
     def delete(self, name: bytes) -> None:
         """Delete a name of any type."""
@@ -539,6 +548,8 @@ class View:
     def _as_step(self, key: bytes, put: Put | None) -> Step:
         if put is None:
             return steps.Delete((key,))
+        if put.is_edit:
+            return steps.Put((key,), put.value, steps.KEEP_TTL)
         if isinstance(put.ttl, NewTtl):
             return self._put_step((key,), put.value, put.ttl.ttl_ms)
         return self._put_step((key,), put.value, steps.KEEP_TTL if put.ttl == KEEP_LEASE else 0)

@@ -182,6 +182,7 @@ SET_THE_OLD_VALUE = {
     **redis_rows(
         *("SET K 5", "SET K 5 XX", "SET K 5 KEEPTTL", "GETSET K 5", "SET T 5; RENAME T K"),
         *("MULTI; SET K 5; EXPIRE K 900; EXEC", "MULTI; GET K; SETEX K 600 5; EXEC"),
+        *("SET K 5 XX KEEPTTL", "SET K 5 GET KEEPTTL", "MULTI; SET K 5 KEEPTTL; SETRANGE K 0 5; EXEC"),
     ),
     "put of the old value": http("PUT", OLD),
     "put of the old value with a time to live": http("PUT", OLD, "?ttl_seconds=600"),
@@ -189,6 +190,7 @@ SET_THE_OLD_VALUE = {
     "put of the old value if present": http("PUT", OLD, headers={"If-Match": "*"}),
     "txn: if present, put the old value": transaction(_EXISTS, op="put", key="K", value=OLD),
     "etcd: put of the old value with ignore_lease": etcd("put", value=b64(OLD), ignore_lease=True),
+    "etcd: the same with prev_kv": etcd("put", value=b64(OLD), ignore_lease=True, prev_kv=True),
 }
 """These write the value, although it may look unchanged."""
 
