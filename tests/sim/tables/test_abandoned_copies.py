@@ -10,7 +10,7 @@ from kvstore.client import KeyPart, Put, txn
 from kvstore.errors import ConnectionLost
 from kvstore.http.routes import ROUTES
 from kvstore.model.features import NAMED_ADMINISTRATION
-from tests.sim.tables.test_lost_responses import WRITES
+from tests.support.client.calls import WRITES
 from tests.support.table_store import FOLLOWER, LEASE, PASSWORD, TableStore, name_of, route_of, row_id
 
 PUT_A = call.put("a", "later")

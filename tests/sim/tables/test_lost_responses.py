@@ -1,7 +1,6 @@
 """When a response is lost, no write reports that it was not applied, and every call ends by its deadline."""
 
 import asyncio
-import io
 import itertools
 import re
 from functools import partial
@@ -11,69 +10,21 @@ import pytest
 
 from kvcli.catalog import CHANGES
 from kvcli.exit_codes import Exit
-from kvstore.client import Delete, Get, KeyPart, Put, txn
+from kvstore.client import Delete
 from kvstore.client.transport import Reply
 from kvstore.errors import ConnectionLost, DeadlineExceeded, InternalError, KvError
+from tests.support.client.calls import KEY_WRITES, READS, WRITES
 from tests.support.table_store import (
     FOLLOWER,
     LEASE,
     METHODS,
-    NOW,
     PASSWORD,
-    RECEIPT,
     Finished,
     TableStore,
     name_of,
     row_id,
 )
 
-KEY_WRITES = [
-    call.put("a", "2", if_revision=1),
-    call.put("a", "2", level="one"),
-    call.put("new", "2", level="all", if_absent=True, idempotency_key="mine"),
-    call.delete("a"),
-]
-WRITES = [
-    *KEY_WRITES,
-    call.put_json("new", 2, if_absent=True),
-    call.increment("a"),
-    call.increment("new", ttl=60),
-    call.batch([Put("new", "2", if_absent=True), Delete("a")]),
-    call.txn(then=txn.Delete("a")),
-    call.delete_range(prefix="k/"),
-    call.delete_keys("k/"),
-    call.restore([KeyPart(b"new", "list", [b"x"])]),
-    call.compact(2),
-    call.grant(60),
-    call.revoke(LEASE),
-    call.lease(),
-    call.lock("job", once="today"),
-    call.elect("leader"),
-    call.publish("s", {"f": "v"}, event_id="4-0"),
-    call.add_group("s", "new"),
-    call.move_group("s", "g"),
-    call.delete_group("s", "g"),
-    call.consume("s", "g", "c"),
-    call.acknowledge("s", "g", "1-0"),
-    call.bound_stream("s", events=5),
-    call.delete_stream("s"),
-    call.change_setting("history_revisions_max", 2_000),
-    call.add_member("n4", "n4:7000"),
-    call.enable_auth(PASSWORD),
-    call.disable_auth(),
-    call.rotate_keys(),
-    call.add_user("new"),
-    call.delete_user("u"),
-    call.set_password("u", PASSWORD),
-    call.grant_role("u", "r"),
-    call.revoke_role("u", "r"),
-    call.add_role("new"),
-    call.delete_role("r"),
-    call.grant_permission("r", ["write"], key="a"),
-    call.revoke_permission("r", ["read"], start="b", end="c"),
-    call.remove_member(FOLLOWER),
-    call.transfer_leader(FOLLOWER),
-]
 COMMANDS = [
     "kv put new 2 --if-absent",
     "kv put a 2 --level one",
@@ -115,44 +66,6 @@ OTHER_COMMANDS = re.compile(
     "cert|cluster|keyring|snapshot restore|member recover|member unfence"
     "|agent|config|deploy|events webhook|restart|scale|schedule|service|start|stop"
 )
-READS = [
-    call.get("a"),
-    call.get_value("a"),
-    call.get_text("a"),
-    call.get_json("a"),
-    call.batch([Get("a")]),
-    call.range("k/"),
-    call.pages("k/"),
-    call.scan("k/"),
-    call.list_keys("k/"),
-    call.count_keys("k/"),
-    call.dump("k/"),
-    call.usage(),
-    call.delete_range(prefix="k/", dry_run=True),
-    call.revision_at(NOW),
-    call.watch("a", start=1),
-    call.receipt(RECEIPT),
-    call.wait_receipt(RECEIPT),
-    call.keep_alive(LEASE),
-    call.lease_status(LEASE),
-    call.leases(),
-    call.events("s"),
-    call.follow("s"),
-    call.stream("s"),
-    call.streams(),
-    call.cluster(),
-    call.cluster_document(),
-    call.metrics(),
-    call.settings(),
-    call.job_queues(),
-    call.backup(io.BytesIO()),
-    call.auth_status(),
-    call.get_token("u", PASSWORD),
-    call.user("u"),
-    call.users(),
-    call.role("r"),
-    call.roles(),
-]
 TIMEOUT_S = 1.0
 CLIENT_TIMEOUT_S = 100.0
 _WRITE_REQUEST = re.compile(r"(PUT|POST|DELETE) (?!/v1/(sessions|auth/token|leases/keepalive))")

@@ -15,7 +15,7 @@ from kvstore.http.routes import ROUTES
 from kvstore.model.features import LEVEL, NAMED_ADMINISTRATION
 from kvstore.node.hinted.handoff import Forwarder
 from kvstore.testing import SimCluster
-from tests.sim.store.test_client_order import REDIS_REQUESTS, Site
+from tests.support.servers.simulated_site import REDIS_REQUESTS, Site
 from tests.support.store.sim_levels import NODES, write_one
 from tests.support.table_store import METHODS, TableStore, name_of, route_of, row_id
 

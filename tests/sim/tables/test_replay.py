@@ -16,9 +16,9 @@ from kvstore.node.recovery import new_cluster
 from kvstore.raft.applier import Applier
 from kvstore.storage.disk import OsDisk
 from kvstore.testing import SimCluster
-from tests.sim.store.test_client_order import Site
-from tests.sim.tables.test_lost_responses import READS, WRITES
+from tests.support.client.calls import READS, WRITES
 from tests.support.servers.etcd_server import b64
+from tests.support.servers.simulated_site import Site
 from tests.support.store.sim_levels import ALL, NODES, write
 from tests.support.table_store import KEYS, METHODS, TableStore, name_of, route_of, row_id
 
