@@ -32,9 +32,9 @@ def project(kv, tmp_path, monkeypatch):
     kv("user", "admit", "blog", "--keys", "blog/", "--out", ".")
     kv("cert", "ca", "--dir", "tls")
     kv("keyring", "add", "keys [1]")
-    for name in ("kvcluster.supervisor.Cluster.up", "kvstore.server.run", "kvcli.process.stop_signals.exit_at_once"):
+    for name in ("kvstore.server.run", "kvcli.process.stop_signals.exit_at_once"):
         monkeypatch.setattr(name, Mock())
-    bring_up(Path("kv-cluster"))
+    bring_up(Path("kv-cluster"), start=Mock())
     kv("serve")
     with _lock_data_dir(Path("kv-agent")):
         return write(Path.cwd(), {"kv-agent/key": "", "kv-data/journal": ""})
