@@ -6,10 +6,8 @@ from kvstore.client import Client
 from kvstore.client.txn import Put
 
 with Client() as kv, kv.elect("scheduler", socket.gethostname(), ttl=10) as leadership:
-    step = 0
-    while leadership.held and step < 3:
+    for step in range(3):
         # The guard refuses the write of a leader that has been replaced and does not know it yet.
-        if not kv.txn(leadership.guard, Put("scheduler-step", str(step))).succeeded:
+        if not leadership.held or not kv.txn(leadership.guard, Put("scheduler-step", str(step))).succeeded:
             break
         print("leading, step", step)
-        step += 1
