@@ -216,7 +216,7 @@ async def test_request_that_waits_for_pending_writes_keeps_its_permissions(node:
     responses = [await node.request_as(user, "GET", target, pending) for user in ("r-read", "r-write")]
     responses.append(await node.request("GET", target, pending))
     seen = [(response.status, response.headers.get("KV-Pending")) for response in responses]
-    assert seen == [(200, "1.0.n1.5"), (403, None), (401, None)]
+    assert seen == [(200, "none"), (403, None), (401, None)]
 
 
 async def put_once(

@@ -19,7 +19,7 @@ from kvcli.main import run
 from kvcluster.topology import free_ports
 from kvstore.config import load
 from kvstore.encryption.envelope import WrongKey
-from kvstore.model.features import COLLECTIONS
+from kvstore.model.features import COLLECTIONS, VALUE_STAMPS
 from kvstore.server import Server
 from kvstore.testing.cluster import silence_logs
 from kvstore.util.clock import SystemClock
@@ -37,6 +37,10 @@ TEN_YEARS_MS = 10 * 366 * 86_400_000
 
 def case_id(path: Path) -> str:
     return f"{path.parent.name}-{path.name}"
+
+
+def version_of(release: Path) -> tuple[int, ...]:
+    return tuple(map(int, release.name.split(".")))
 
 
 def recorded_contents(path: Path) -> dict[str, Any]:
@@ -161,7 +165,7 @@ def as_param(stored: Path, *, is_variant: bool = False) -> Any:
     `founded-*` and `restored-*`, which add only their lineage to what `upgraded-*` has. A test that `is_variant` of
     another one takes only the first and last release.
     """
-    releases = sorted({path.parent for path in DIRECTORIES}, key=lambda folder: [*map(int, folder.name.split("."))])
+    releases = sorted({path.parent for path in DIRECTORIES}, key=version_of)
     cluster = stored.name.endswith(("cluster", "hinted"))
     slow = cluster or stored.name.startswith("encrypted")
     similar = stored.name.startswith(("encrypted-cluster", "founded", "restored"))
@@ -198,6 +202,9 @@ async def test_old_data_directory_keeps_its_contents(
 
     # A higher level would turn the recorded leases of Redis keys into deadlines, at some point during the comparison.
     hold = {"feature_level_max": COLLECTIONS} if "redis" in recorded else {}
+    if "level_9" in recorded and version_of(stored.parent) < (0, 15):
+        # The EXPIRE that `observe` sends would add a value stamp, which the recorded sizes do not include.
+        hold = {"feature_level_max": VALUE_STAMPS - 1}
     async with running_nodes(home, **key_settings(stored, tmp_path), **listen, **hold) as servers:
         await asyncio.to_thread(compare, servers)
 

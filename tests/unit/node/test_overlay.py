@@ -60,8 +60,9 @@ def test_pending_write_older_than_a_tombstone_is_hidden() -> None:
     assert overlay.visible_entry(machine, b"k") is None
 
 
-def test_pending_write_below_the_tombstone_floor_is_hidden() -> None:
-    overlay, machine = Overlay(), small_machine(tombstones_max=1)
+@pytest.mark.parametrize(("level", "visible"), [(10, False), (11, True)])
+def test_pending_write_below_the_tombstone_floor_is_visible_from_level_11(level: int, visible: bool) -> None:
+    overlay, machine = Overlay(), small_machine(level, tombstones_max=1)
     apply(machine, put(b"a", b"1"), put(b"b", b"1"), at=50)
     apply(machine, delete(b"a"), at=60)
     apply(machine, delete(b"b"), at=70)
@@ -70,8 +71,8 @@ def test_pending_write_below_the_tombstone_floor_is_hidden() -> None:
     overlay.add(b"never there", pending_write(3, 55))
     overlay.add(b"later", pending_write(4, 65))
     assert [overlay.visible_entry(machine, key) is not None for key in (b"a", b"never there", b"later")] == [
-        False,
-        False,
+        visible,
+        visible,
         True,
     ]
 

@@ -74,7 +74,7 @@ async def test_read_error_in_a_snapshot_load_is_raised_when_it_finishes(machine)
         partial(keys.listing, b"", None, FIRST, COUNT),
         partial(keys.dump, b"", None, Cursor(FIRST), COUNT, {}),
         partial(keys.usage, b"", None, FIRST, 1, 1),
-        partial(keys.next_to_delete, b"", None),
+        partial(keys.next_to_delete, commands.DeleteKeys(b"", None, COUNT, COUNT * SNAPSHOT_LOAD_SLICE_BYTES)),
         partial(queries.key_range, b"", None, limit=COUNT),
         partial(queries.key_names, b"", None, limit=COUNT, after=None, revision=None),
         partial(queries.leases),

@@ -13,7 +13,7 @@ from kvstore.node.hinted.voter_status import VoterStatus
 @pytest.mark.parametrize("role", ["voter", "learner", "absent"])
 def test_only_a_voter_with_its_own_directory_serves(role, identity, is_founder):
     member = Member("n2" if role == "absent" else "n1", "", "", role != "learner", identity)
-    configuration, opened = Configuration(1, (member,)), Mock()
+    configuration, opened = Configuration(1, (member,)), Mock(journal=Mock(commit_index=1))
     opened.identity.name, opened.identity.identity, opened.journal.configuration = "n1", "own", configuration
     context = Mock(engine=Mock(configuration=configuration, is_founder=is_founder))
     status = VoterStatus(context, opened, Mock(retired=False), configuration)

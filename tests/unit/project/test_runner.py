@@ -13,9 +13,11 @@ from tests.runner.changes import TESTS_BY_FOLDER, changed_files, related_tests
 from tests.runner.record import FILE_NAME, Record
 from tests.runner.run import Run
 from tests.runner.stages import Stage, all_stages, select
+from tests.support.client.simulation import COMBINATIONS, quarter
 from tests.support.releases import source_archive
 
 ROOT = Path(__file__).parents[3]
+CLIENT_FAULTS = Path("tests/sim/client/test_client_faults.py")
 
 
 def runs_file(stage, path):
@@ -28,7 +30,16 @@ def test_every_test_file_is_in_one_default_and_one_long_stage():
     for folder in ("tests", "jepsen-like"):
         for path in (each.relative_to(ROOT) for each in (ROOT / folder).rglob("test_*.py")):
             kinds = sorted(stage.long for stage in stages if runs_file(stage, path))
-            assert kinds == ([True] if path.is_relative_to("tests/bench") else [False, True]), path
+            default = [] if path.is_relative_to("tests/bench") else [False]
+            assert kinds == default + [True] * (4 if path == CLIENT_FAULTS else 1), path
+
+
+def test_long_stages_of_the_client_cover_each_combination_once():
+    stages = [stage for stage in all_stages("abc") if stage.long and runs_file(stage, CLIENT_FAULTS)]
+    filters = [argument for stage in stages for argument in stage.command if argument.startswith("-k")]
+    assert filters == sorted({f"-kquarter{quarter(each)}" for each in COMBINATIONS})
+    source = (ROOT / CLIENT_FAULTS).read_text(encoding="utf-8")
+    assert source.count("mark.long") == 1, "no stage runs a long test without a quarter in its id"
 
 
 def seeds_of(commit):

@@ -58,6 +58,7 @@ def test_compacted_history_releases_its_values():
     references = sys.getrefcount(value)
     history = History()
     history.append(1, b"key", None, (value, 1, 1, 1, 0, (0, 0, "n1", 0), 0), 0)
+    history.revision_before_entry = 1  # a later entry compacts it
     history.append(2, b"other", None, None, 0)
     history.compact(1)
     assert sys.getrefcount(value) == references

@@ -26,6 +26,7 @@ BOUNDED = {
     "Auth._rights": "a cache with one entry for each user, emptied by every change",
     "Collections.filled": "emptied after each entry",
     "Collections.published": "emptied after each entry",
+    "History.set_aside": "emptied after each entry",
     "Streams.appended": "emptied after each entry",
     "DatabaseSizes.changed": "emptied after each entry",
     "Streams._changed": "emptied whenever the digest is read",

@@ -4,6 +4,7 @@ import random
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from kvstore.errors import StreamFull
 from kvstore.model import stream_actions
@@ -321,12 +322,18 @@ def test_missing_stream_or_group_and_duplicate_group_are_reported() -> None:
         (16, -1, STREAM, ()),
         (16, 3, "text", ()),
         (17, 0, STREAM, (b"g", b"c", -1, 0, 0)),
-        (17, 0, STREAM, (b"g", b"c", 1, 0, 0), b"once"),
+        (17, 0, STREAM, (b"g", b"c", 1, 0, 0), "text"),
+        (17, 0, STREAM, (b"g", b"c", 1, 0, 0), b"once", 0),
         (17, 2, STREAM, (b"g", b"c", 0, (), (0, 0), 0)),
     ],
 )
 def test_malformed_stream_operations_are_rejected(op: Any) -> None:
     assert not wire.is_accepted(op)
+
+
+def test_consume_takes_an_idempotency_key_from_level_11() -> None:
+    op = consume(STREAM, stream_actions.ReadNew(b"g", b"c", 1, 0, 0))
+    assert (required_level(op), required_level(replace(op, token=b"once"))) == (6, 11)
 
 
 def random_op(rng: random.Random) -> Op:
