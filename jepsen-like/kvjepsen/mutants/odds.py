@@ -61,6 +61,7 @@ def level_one_needs_a_leader() -> Iterator[None]:
             try:
                 await context.leaders.wait(context.deadline_in(_LEADER_WAIT_S), read=False)
             except KvError as error:
+                pending.count = len(ops)
                 pending.on_result([error] * len(ops), 0, NO_ENTRY)
             else:
                 original(self, pending, ops, deadline)
