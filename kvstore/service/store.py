@@ -71,6 +71,7 @@ class Store:
 
     async def has_feature_level(self, level: int, *, timeout_s: float) -> bool:
         """Whether the cluster has reached this feature level."""
+        self.check(permissions.any_user)
         if self._node.machine.feature_level < level:  # this node may be behind, or replaying its log
             await self._node.view(queries.revision(), timeout_s=timeout_s)
         return self._node.machine.feature_level >= level
