@@ -273,6 +273,7 @@ class SnapshotCalls(Calls):
         """Writes a backup of the whole store to `file`, and returns its size in bytes. At level quorum it has every
         write that was acknowledged before; at level one, what the responding node has applied. `timeout_s`: how long an
         endpoint may take to start sending; at least 30 s, because a node may have to write a snapshot first.
+        A single endpoint is tried three times.
 
         If an endpoint fails halfway, the file is rewritten from the next one. `kv snapshot verify` checks its
         checksums.

@@ -207,7 +207,8 @@ def test_read_ends_by_its_deadline_and_has_no_outcome(frozen_store, row):
     started = frozen_store.cluster.time.now
     error = frozen_store.run(with_timeout(row), timeout_s=CLIENT_TIMEOUT_S)
     assert (type(error), error.outcome) == (DeadlineExceeded, None)
-    allowed_s = 30 if name_of(row) == "backup" else TIMEOUT_S  # a node may have to write a snapshot first
+    # A node gets 30 s to write a snapshot. A single address is tried three times, since it may lead to several nodes.
+    allowed_s = 3 * 30 if name_of(row) == "backup" else TIMEOUT_S
     assert frozen_store.cluster.time.now - started == pytest.approx(allowed_s, abs=0.25)
 
 
