@@ -34,6 +34,7 @@ from kvstore.etcd.service import Call, Parts, Service, retry_without_leader
 from kvstore.etcd.transactions import Plan, check_put
 from kvstore.model import commands, txn_steps
 from kvstore.model.commands import KEEP_LEASE, MUST_EXIST, NO_LEASE
+from kvstore.model.features import LARGE_TRANSACTIONS
 from kvstore.model.primitives import Level
 from kvstore.model.results import RangeAnswer, Record
 from kvstore.model.transactions import EQUAL, TARGET_EXISTS, TARGET_MOD_REVISION, large_transaction, transaction
@@ -125,7 +126,8 @@ class KeyValues(Service):
         """Sets the value of an existing key, and returns its previous record."""
         key = request.key
         swap: list[txn_steps.Step] = [txn_steps.Get(key), txn_steps.Put(key, request.value, KEEP_LEASE)]
-        build = large_transaction if len(request.value) > limits.VALUE_BYTES_MAX else transaction
+        # The previous value alone may exceed what an ordinary transaction returns.
+        build = large_transaction if self.node.machine.feature_level >= LARGE_TRANSACTIONS else transaction
         done = await transact(self.store(call), build(_comparisons(key, MUST_EXIST), swap, []), timeout_s=call.left_s)
         if not done.succeeded:
             raise EtcdError(*KEY_NOT_FOUND)

@@ -365,6 +365,8 @@ async def test_every_write_kind_accepts_and_returns_the_largest_value(stub: Stub
     assert (conflict.succeeded, present.value, present.version, present.lease) == (False, first, 4, lease)
     deleted = await stub.DeleteRange(rpc_pb2.DeleteRangeRequest(key=b"k", prev_kv=True))
     assert [kv.value for kv in deleted.prev_kvs] == [first]
+    await stub.put(b"k", first)
+    assert (await stub.put(b"k", b"small", ignore_lease=True, prev_kv=True)).prev_kv.value == first
 
 
 async def test_compare_and_swap_responds_as_any_transaction_does(monkeypatch: pytest.MonkeyPatch) -> None:
