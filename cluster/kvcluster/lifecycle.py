@@ -1,9 +1,11 @@
 """The lifecycle of a cluster directory: creation with its ports, later starts, and removal."""
 
+import hashlib
 import os
 import shutil
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -79,7 +81,7 @@ def purge(cluster: Cluster) -> bool:
 
 def destroy(directory: Path, *, keep: bool = False) -> None:
     """Kill the processes of the cluster in `directory`, if there is one. Unless `keep` is set, then delete its files
-    as `purge` does, and also what the caller has put into the folders of its processes.
+    as `purge` does, and also replaced certificates, and what the caller has put into the folders of its processes.
     """
     if (directory / FILE_NAME).exists():
         cluster = Cluster.open(directory)
@@ -87,6 +89,7 @@ def destroy(directory: Path, *, keep: bool = False) -> None:
             cluster.kill(name)
         if not keep:
             _delete_homes(cluster.topology)
+            _delete_certificates(cluster.topology, even_if_replaced=True)
             purge(cluster)
     else:
         _remove_if_empty(directory)
@@ -148,6 +151,7 @@ def _open_or_create(
             except BaseException:
                 _delete_certificates(topology)  # the next attempt would take them for the user's
                 raise
+            topology = replace(topology, certificate_digests=tuple(map(_digest, topology.certificate_files)))
         topology.save()
         return Cluster(topology, progress, env, program), True
 
@@ -160,10 +164,16 @@ def _make_certificates(tls: Certificates, names: list[str]) -> None:
     authority.make_client(tls.directory, CLIENT_CERT_NAME)
 
 
-def _delete_certificates(topology: Topology) -> None:
+def _digest(path: Path) -> str:
+    return hashlib.sha256(path.read_bytes()).hexdigest()
+
+
+def _delete_certificates(topology: Topology, *, even_if_replaced: bool = False) -> None:
+    digests = topology.certificate_digests
     for path in topology.certificate_files:
         with suppress(FileNotFoundError, NotADirectoryError):
-            path.unlink()
+            if even_if_replaced or not digests or _digest(path) in digests:
+                path.unlink()
     if topology.tls is not None:
         _remove_if_empty(topology.tls.directory)
 

@@ -139,12 +139,14 @@ class Topology:
     different clusters from talking to each other when a port is reused.
 
     `links` has one link for each directed pair of nodes; if it is empty, the nodes dial each other directly.
+    `certificate_digests` identifies the TLS files that were made with the cluster; up to 0.14.0 it is empty.
     """
 
     directory: Path
     token: str
     nodes: tuple[NodeSpec, ...]
     links: tuple[LinkSpec, ...] = ()
+    certificate_digests: tuple[str, ...] = ()
 
     @classmethod
     def create(
@@ -190,7 +192,7 @@ class Topology:
             raise BadClusterDirectory(f"{directory} holds no cluster (no {FILE_NAME} in it)") from None
         except (OSError, ValueError) as error:
             raise BadClusterDirectory(f"{path} cannot be read: {error}") from error
-        return cls(directory.absolute(), *_parse_topology(document, path, directory.absolute() / _TLS_DIR_NAME))
+        return _parse_topology(document, path)
 
     def save(self) -> None:
         """Write cluster.json atomically."""
@@ -204,6 +206,7 @@ class Topology:
         document: dict[str, Any] = {"version": _FORMAT_VERSION, "token": self.token, "nodes": nodes, "links": links}
         if self.tls is not None:
             document["tls"] = True
+            document["certificate_digests"] = self.certificate_digests
         write_atomically(self.directory / FILE_NAME, json.dumps(document, indent=2) + "\n", mode=0o600)
         reserve_ports((port for name in self.processes for port in self.ports(name)), self.directory / FILE_NAME)
 
@@ -363,11 +366,12 @@ def _parse_node(stored: Any, tls: Certificates | None) -> NodeSpec:
     return NodeSpec(str(stored["name"]), int(stored["http_port"]), int(stored["peer_port"]), redis, tls, etcd)
 
 
-def _parse_topology(document: Any, path: Path, tls_dir: Path) -> tuple[str, tuple[NodeSpec, ...], tuple[LinkSpec, ...]]:
+def _parse_topology(document: Any, path: Path) -> Topology:
+    directory = path.parent.absolute()
     try:
         if document["version"] != _FORMAT_VERSION:
             raise ValueError(f"version {document['version']!r} is not known to this build")
-        tls = Certificates(tls_dir) if document.get("tls") else None
+        tls = Certificates(directory / _TLS_DIR_NAME) if document.get("tls") else None
         nodes = tuple(_parse_node(n, tls) for n in document["nodes"])
         if not nodes:
             raise ValueError("it names no node")
@@ -375,6 +379,6 @@ def _parse_topology(document: Any, path: Path, tls_dir: Path) -> tuple[str, tupl
         names = [node.name for node in nodes]
         if links and sorted((link.source, link.target) for link in links) != sorted(itertools.permutations(names, 2)):
             raise ValueError("its links are not those of its nodes")
-        return str(document["token"]), nodes, links
+        return Topology(directory, str(document["token"]), nodes, links, tuple(document.get("certificate_digests", [])))
     except (AttributeError, KeyError, TypeError, ValueError) as error:
         raise BadClusterDirectory(f"{path} is not a cluster file of this build: {error}") from error

@@ -207,9 +207,12 @@ def down(directory: Path, purge: bool) -> None:
     argument = shlex.quote(str(directory))
     if purge:
         output.message("stopped, data deleted" if ran else "was not running; data deleted")
-        for name in opened.topology.processes:
-            if opened.topology.home(name).exists():
-                output.message(f"{directory / name} is kept, because it holds other files")
+        folders = [opened.topology.home(name) for name in opened.topology.processes]
+        if opened.topology.tls is not None:
+            folders.append(opened.topology.tls.directory)
+        for folder in folders:
+            if folder.exists():
+                output.message(f"{directory / folder.name} is kept, because it holds other files")
     else:
         kept = f"the data is kept in {argument}: kv cluster up --dir {argument} starts it again"
         output.message(f"{'stopped' if ran else 'was not running'}; {kept}")

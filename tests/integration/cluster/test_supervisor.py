@@ -319,13 +319,23 @@ def test_new_cluster_replaces_no_file(directory, name):
     assert [path.read_text() for path in directory.rglob("*") if path.is_file()] == ["mine"]
 
 
-@pytest.mark.parametrize("name", ["tls/shop.key", "n1/notes.txt"])
+@pytest.mark.parametrize("name", ["tls/shop.key", "tls/ca-key.pem", "tls/node-n1.pem", "n1/notes.txt"])
 def test_purge_keeps_other_files_in_the_folders_of_the_cluster(directory, name):
     with mock.patch.object(Cluster, "wait_ready"):  # the stand-in has no TLS
-        cluster = bring_up(directory, 1, tls=True)
+        bring_up(directory, 1, tls=True).down()
     (directory / name).write_text("mine")
-    lifecycle.purge(cluster)
+    lifecycle.purge(Cluster.open(directory))
     assert set(directory.rglob("[!.]*")) == {directory / name, (directory / name).parent}
+
+
+def test_purge_deletes_the_certificates_of_an_older_release(directory):
+    with mock.patch.object(Cluster, "wait_ready"):
+        bring_up(directory, 1, tls=True).down()
+    document = json.loads((directory / FILE_NAME).read_text())
+    del document["certificate_digests"]
+    (directory / FILE_NAME).write_text(json.dumps(document))
+    lifecycle.purge(Cluster.open(directory))
+    assert not directory.exists()
 
 
 def test_interrupted_creation_leaves_no_certificates(directory):
