@@ -218,9 +218,11 @@ class Connection(asyncio.Protocol):
 
     def _schedule_check(self, now: float) -> None:
         check_at = self.silent_since + self._idle_s
+        probe_at = math.inf if self._on_silence is None else now + self.contact.patience_s
         if self.hedge is not None and now < (overdue_at := self.silent_since + self.hedge.delay_s):
             check_at = overdue_at
-        probe_at = math.inf if self._on_silence is None else now + self.contact.patience_s
+            if not self.movable:
+                probe_at = math.inf  # nothing is due before then, and thousands of long polls may be waiting
         self._check_at = min(self._ends, check_at, probe_at)
         # The timer of an earlier request is kept unless it is too late, so most requests need none of their own.
         if self._check_at < self._timer_at:

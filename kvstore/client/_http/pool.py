@@ -62,7 +62,7 @@ _FORGOTTEN: Final = (
 
 _READ_BYTES: Final = 64 << 10
 _TIMER_SLACK_S: Final = 0.01
-_SEARCH_BACKOFF: Final = 0.1  # the least time between two searches, as a share of the time that a request has waited
+_SEARCH_BACKOFF: Final = 0.1  # the least time between two searches, as a share of the time that a request is overdue
 _PROBE: Final = Request("GET", "/livez", "", {}, None, write=False, timed=False, urgent=True)
 
 
@@ -263,8 +263,9 @@ class HttpTransport:
                 contact.probing = True
                 self._probes.start(self._probe(connection.endpoint, contact))
             connection.send_copy_if_overdue()
-        elif connection.is_overdue:
-            interval_s = max(limits.CLIENT_PROBE_S_MIN - _TIMER_SLACK_S, _SEARCH_BACKOFF * connection.silent_s)
+        elif connection.hedge is not None and connection.is_overdue:
+            overdue_s = connection.silent_s - connection.hedge.delay_s
+            interval_s = max(limits.CLIENT_PROBE_S_MIN - _TIMER_SLACK_S, _SEARCH_BACKOFF * overdue_s)
             if now - contact.searched_at > limits.CLIENT_KEEP_ALIVE_S_MAX:
                 contact.nodes.clear()
             if now - contact.searched_at >= interval_s:

@@ -6,9 +6,9 @@ from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final, Protocol
 
 from kvstore import limits
-from kvstore.client._retry.hedging import HedgedRequest, Superseded
+from kvstore.client._retry.hedging import HedgedRequest, LongPollHedge, Superseded
 from kvstore.client.results import decode_json
-from kvstore.client.transport import AttemptFailed, DeliveryRequest, Reply, Request, Stream, Transport
+from kvstore.client.transport import AttemptFailed, DeliveryRequest, Hedge, Reply, Request, Stream, Transport
 from kvstore.errors import InternalError, KvError, TooLarge, Unauthenticated, from_problem
 
 LOGIN_PATH: Final = "/v1/auth/token"
@@ -132,7 +132,7 @@ class Attempt:
         retry = Attempt(self.transport, None, endpoint, self._now, self.deadline, rounds, endpoints)
         return retry._exchange(request, None)
 
-    async def _exchange(self, request: Request, hedge: HedgedRequest | None) -> Reply:
+    async def _exchange(self, request: Request, hedge: Hedge | None) -> Reply:
         total_s = self.remaining_s
         node_s = response_s = max(total_s - request.waits_s, _TIMEOUT_S_MIN)  # not counting the wait of a long poll
         movable, probe_s = False, 0.0
@@ -141,7 +141,11 @@ class Attempt:
         elif request.waits_s:
             probe_s = self._probe_s()
             # A node that freezes during the wait is noticed only after it. The next one needs some time, too.
-            node_s = response_s = min(response_s / 2, self._limit_s(request))
+            response_s = min(response_s / 2, self._limit_s(request))
+            if self._can_move:
+                node_s = response_s
+            else:
+                hedge = LongPollHedge(request.waits_s + response_s)
         elif self._can_move:
             movable = self._rounds == 0
             node_s = response_s = min(response_s, self._limit_s(request))

@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from kvstore.client.transport import AttemptFailed, NotSent, Reply, Request
+from kvstore.client.transport import AttemptFailed, NotSent, Reply, Request, TimedOut
 from kvstore.errors import InternalError, KvError
 from kvstore.util.tasks import Tasks
 
@@ -68,6 +68,19 @@ class HedgedRequest:
             self._results.append(copy.exception() or copy.result())
             if _wins(self._results[-1]) and not self._original.done():
                 self._original.set_exception(Superseded())
+
+
+class LongPollHedge:
+    """The Hedge of a long poll at a single endpoint. A copy would wait anew, so the attempt ends instead, and is
+    retried. Unlike a timeout, that happens only if the endpoint has another node.
+    """
+
+    def __init__(self, delay_s: float) -> None:
+        self.delay_s = delay_s
+
+    def send_copy(self, response: asyncio.Future[None]) -> None:
+        """See Hedge."""
+        response.set_exception(TimedOut("no response in time"))
 
 
 def _wins(result: Reply | BaseException) -> bool:

@@ -40,12 +40,14 @@ class Node:
             error, work_s = Overloaded("the upload was too slow"), timeout_s
         if error:
             return begins + work_s, response(json.dumps(error.to_problem()).encode(), *headers, status=error.status)
+        if b"/v1/streams/" in head:
+            return begins + work_s, response(b'{"events": []}', *headers)
         return begins + work_s, response((WRITTEN if head.startswith(b"PUT") else RECORD).body, *headers)
 
 
 class NodeSocket(ScriptedSocket):
     def write(self, data):
-        if data.startswith((b"GET", b"PUT")):
+        if data.startswith((b"GET", b"PUT", b"POST")):
             moment, reply = self.address.respond(data)
             asyncio.get_running_loop().call_at(moment, lambda: self.closed or self._protocol.data_received(reply))
 
@@ -86,6 +88,24 @@ async def test_single_node_that_is_slow_or_stalled_gets_no_copy(delay):
     async with client("a") as kv:
         await kv.get("k")
     assert len(network.nodes["a"].requests) == 1
+
+
+@on_virtual_time
+async def test_long_poll_stays_with_a_single_node_that_is_slow():
+    network = Network(work_s=4.5)
+    async with client("a") as kv:
+        assert await kv.events("s", wait_s=1) == []
+        assert await kv.consume("s", "group", "consumer", wait_s=1) == []
+    assert len(network.nodes["a"].requests) == 2
+
+
+@on_virtual_time
+async def test_overdue_long_poll_moves_to_another_node_behind_the_same_endpoint():
+    network = Network()
+    network.nodes["a"].work_s = network.nodes["b"].frozen_until = 100
+    async with client("balancer") as kv:
+        assert await kv.events("s", wait_s=60) == []
+    assert 61 < now() < 62
 
 
 @pytest.mark.parametrize("request_id", ["", "order-7"])
