@@ -292,6 +292,9 @@ class Failover:
             return [failure, *(copy.copy(failure) for _ in operations[1:])]
         finally:
             self._choice.ended(index)
+            if attempt.in_doubt:
+                for operation in operations:
+                    self._history(call, operation).record(attempt.endpoint, TimedOut("no response in time"))
 
     async def _name(self, operations: Sequence[Operation], attempt: Attempt) -> None:
         """Gives writes their sequences or random keys, unless an earlier attempt has done so."""
@@ -329,8 +332,6 @@ class Failover:
             operation.result = result
             if isinstance(result, (KvError, AttemptFailed)):
                 endpoint_failed = endpoint_failed or _blames_endpoint(result)
-                if attempt.in_doubt:
-                    self._history(call, operation).record(attempt.endpoint, TimedOut("no response in time"))
                 if self._starts_over(operation, result):
                     starting_over.append(operation)
                 elif self._may_retry(call, operation, result, attempt.endpoint):

@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.client import AsyncClient, traced
 from kvstore.client.retry import Pacing
-from kvstore.errors import DeadlineExceeded, EventNotPending, Forbidden, KvError, NoQuorum, Overloaded
+from kvstore.errors import DeadlineExceeded, EventNotPending, Forbidden, KvError, NoQuorum, Overloaded, Unauthenticated
 from tests.support.client.scripted_network import ScriptedSocket, response
 from tests.support.fakes.scripted_transport import RECORD, WRITTEN
 from tests.support.virtual_time import now, on_virtual_time
@@ -34,6 +34,8 @@ class Node:
         begins = max(now(), self.frozen_until)
         if b"/livez" in head:
             return begins, response(b"", *headers)
+        if b"/v1/auth/token" in head:
+            return begins + self.work_s, response(b'{"token": "t", "user": "u", "expires_seconds": 900}', *headers)
         self.requests.append(head)
         error, work_s, timeout_s = self.error, self.work_s, int(re.search(rb"timeout_ms=(\d+)", head)[1]) / 1000
         if head.startswith(b"PUT") and work_s > timeout_s:
@@ -66,8 +68,8 @@ class Network:
         return socket, protocol
 
 
-def client(endpoints):
-    return AsyncClient(endpoints, pacing=Pacing(now, uniform=max), discover=False)
+def client(endpoints, **options):
+    return AsyncClient(endpoints, pacing=Pacing(now, uniform=max), discover=False, **options)
 
 
 @pytest.mark.parametrize("endpoints", ["a", "balancer", "a,b,c"])
@@ -137,6 +139,21 @@ async def test_refused_write_was_not_applied_only_if_every_node_that_got_it_has_
         with pytest.raises(KvError) as caught:
             await kv.put("k", "v", idempotency_key="once")
     assert caught.value.outcome == outcome
+
+
+@on_virtual_time
+async def test_write_at_a_frozen_node_stays_unknown_if_the_client_closes_during_a_new_login():
+    nodes = Network().nodes
+    async with client("balancer", user="u", password="password") as kv:
+        await kv.get("k")
+        await asyncio.sleep(5)
+        nodes["a"].frozen_until = 100
+        nodes["b"].error, nodes["b"].work_s = Unauthenticated("expired"), 0.2
+        put = asyncio.create_task(kv.put("k", "v", idempotency_key="once"))
+        await asyncio.sleep(0.55)  # the copy was sent after 0.25 s, and refused after 0.45 s
+    with pytest.raises(KvError) as caught:
+        await put
+    assert caught.value.outcome == "unknown"
 
 
 @on_virtual_time
