@@ -103,6 +103,7 @@ class Input:
         """Of the commands since the queue was last drained."""
         self._blocked_since_s: float | None = None
         self._next_part_due_s = -math.inf
+        self._output_paused_at_s = math.inf
         self._paused = False
         self._eof = False
 
@@ -156,6 +157,7 @@ class Input:
     def on_output_paused(self) -> None:
         """The client does not read its replies, perhaps because it is still sending."""
         self._account.touch()  # its stall begins now: until here it has waited for this node
+        self._output_paused_at_s = self._account.progress_at
         if self._paused:
             asyncio.get_running_loop().call_soon(self._pause_or_resume)  # it may evict, so not in the middle of a write
 
@@ -317,8 +319,7 @@ class Input:
         self._session.end_transaction()
         if self._refused is None and not self.is_empty:
             # Without a deadlock, the pipeline may fit once other clients need less memory.
-            is_deadlocked = self._paused and self._output.paused and bool(self._unparsed)
-            self._refuse_pipeline(_PIPELINE_TOO_LONG if is_deadlocked else error_reply(reason))
+            self._refuse_pipeline(_PIPELINE_TOO_LONG if self._is_deadlocked() else error_reply(reason))
         else:  # no command is waiting, or there is not even the memory to count them
             awaits_reply = not self.is_empty or self._requests.waiting > 0
             self.close()
@@ -326,6 +327,12 @@ class Input:
                 self.queue.append(Refused(error_reply(reason)))
             self.queue.append(EndOfInput(error_reply(reason)))
         asyncio.get_running_loop().call_soon(self._on_commands)
+
+    def _is_deadlocked(self) -> bool:
+        """Whether each side waits for the other to read. The output also pauses briefly for a client that reads."""
+        if not (self._paused and self._output.paused and self._unparsed):
+            return False
+        return self._budget.clock() - self._output_paused_at_s >= limits.BUFFER_STALLED_S
 
     def _reopen_account(self) -> None:
         self.queued_bytes = 0

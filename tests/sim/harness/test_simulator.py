@@ -395,3 +395,8 @@ def test_keyboard_interrupt_is_not_a_node_failure():
     with pytest.raises(KeyboardInterrupt):
         cluster.run(begin())
     cluster.close()
+
+
+@pytest.mark.long
+def test_evicted_client_that_reads_its_replies_gets_a_transient_error() -> None:
+    assert problems([simulate(1045712219047, members=True)]) == {}
