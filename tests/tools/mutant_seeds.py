@@ -15,8 +15,9 @@ from typing import NamedTuple
 from kvjepsen.mutants.events import EVENT_MUTANTS
 from kvjepsen.mutants.expiry import EXPIRY_MUTANTS
 from kvjepsen.mutants.levels import LEVEL_MUTANTS
-from kvjepsen.simulator.plan import HOLD, LONG_TURN, OUTAGE, Schedule, make_schedule
+from kvjepsen.simulator.plan import HOLD, LONG_TURN, OUTAGE, Schedule
 from kvjepsen.simulator.run import deferred_gc, run
+from tests.support.harness.pinned_plans import pinned_plan
 
 PINNED = Path(__file__).parents[1] / "golden" / "mutant_seeds.json"
 _NEW_RANGE_LENGTH = 60
@@ -25,7 +26,7 @@ _NEW_RANGE_LENGTH = 60
 class Search(NamedTuple):
     """How to look for a mutant.
 
-    - `features`: the flags of `make_schedule`.
+    - `features`: the flags of `pinned_plan`.
     - `problems`: how the message of a run that finds it begins.
     - `may_find`: whether a plan is worth running.
     - `seeds_max`: it must be found by a lower seed.
@@ -99,7 +100,7 @@ def first_detecting_seed(mutant: str, seeds: Iterable[int]) -> int | None:
     """The first of `seeds` that finds `mutant`, or None."""
     search = _search_for(mutant)
     for seed in seeds:
-        plan = make_schedule(seed, **search.features)
+        plan = pinned_plan(seed, **search.features)
         if seed < search.seeds_max and search.may_find(plan):
             with deferred_gc():
                 problem = run(plan, mutant).problem

@@ -13,7 +13,7 @@ import pytest
 
 from kvjepsen.mutants.rules import MUTANTS, TRIGGERS
 from kvjepsen.simulator.faults import SimNemesis
-from kvjepsen.simulator.plan import CUT_LINK, PUT, SLOW_SYNC, Fault, Operation, Schedule, make_schedule
+from kvjepsen.simulator.plan import CUT_LINK, PUT, SLOW_SYNC, Fault, Operation, Schedule
 from kvjepsen.simulator.run import Result, Run, campaign, run, simulate, write_report
 from kvjepsen.simulator.shrink import shrink
 from kvstore.errors import MembersUnreachable
@@ -24,6 +24,7 @@ from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.invariants import NodeMonitor
 from tests.support.commands import SOURCES, environment
+from tests.support.harness.pinned_plans import pinned_plan, simulate_pinned
 from tests.tools.mutant_seeds import first_detecting_seed, pinned_seeds
 
 # Enough for the default tier: each mutant has known seeds below, and the long tier runs more.
@@ -102,7 +103,7 @@ def test_all_checks_pass_under_membership_changes(seeds: range) -> None:
 
 
 # Seeds whose plans found a fault, and still draw the same plan without the features that came later.
-simulate_earlier_plan = partial(simulate, redis=False, gray=False, cache=False, order=False)
+simulate_earlier_plan = partial(simulate_pinned, redis=False, gray=False, cache=False, order=False)
 REGRESSION_SEEDS = [301630, 305700, 504055, 505552, 506993, 902344, 903919]
 REGRESSION_SEEDS_WITH_COPIES = [20582, 282214348, 282215170, 215443764, 215446403, 215444565, 215444614, 864150300]
 REGRESSION_SEEDS_WITH_MEMBERS = [600087, 600170, 600258, 600386, 600477, 600568, 601004, 601241, 800283, 1401097]
@@ -129,8 +130,10 @@ def test_regression_seeds_pass() -> None:
     replay = partial(simulate_earlier_plan, members=True)
     assert problems([replay(seed, expiry=False) for seed in REGRESSION_SEEDS_WITH_EVERYTHING]) == {}
     assert problems([replay(seed) for seed in REGRESSION_SEEDS_WITH_EXPIRY]) == {}
-    assert problems([simulate(seed, members=True, order=False) for seed in REGRESSION_SEEDS_WITH_GRAY_FAULTS]) == {}
-    assert problems([simulate(seed, members=True, order=False) for seed in REGRESSION_SEEDS_WITH_HOLDS]) == {}
+    assert (
+        problems([simulate_pinned(seed, members=True, order=False) for seed in REGRESSION_SEEDS_WITH_GRAY_FAULTS]) == {}
+    )
+    assert problems([simulate_pinned(seed, members=True, order=False) for seed in REGRESSION_SEEDS_WITH_HOLDS]) == {}
 
 
 def test_slow_syncs_of_a_starting_node_end_with_their_fault() -> None:
@@ -247,7 +250,7 @@ def test_responses_are_checked_if_a_run_ends_early(cause) -> None:
 
 def test_divergence_without_a_disk_copy_is_a_violation() -> None:
     silence_logs()
-    simulation = Run(make_schedule(0, copies=False, expiry=False)._replace(faults=()))
+    simulation = Run(pinned_plan(0, copies=False, expiry=False)._replace(faults=()))
     cluster = simulation.cluster
     cluster.loop.call_later(2.0, lambda: cluster.node("n1").fence.on_diverged("a false alarm"))
     assert simulation.execute().problem == "Violation: n1 reports a divergence, but no data directory was copied"
@@ -271,7 +274,7 @@ def test_fault_settings_of_a_mutant_break_nothing_without_the_mutant(trigger):
 
 @pytest.mark.long
 def test_failing_plan_shrinks_and_still_fails():
-    schedule = make_schedule(0)
+    schedule = pinned_plan(0)
     shorter = shrink(schedule, lambda plan: run(plan, "vote-forgotten").problem, runs_max=60)
     assert len(shorter.faults) < len(schedule.faults)
     assert sum(map(len, shorter.clients)) < sum(map(len, schedule.clients)) / 4
@@ -324,7 +327,7 @@ def test_a_campaign_that_is_killed_leaves_no_process() -> None:
 
 
 def test_whole_plan_of_a_seed_is_executed():
-    carried_out = Run(make_schedule(5, queues=False))
+    carried_out = Run(pinned_plan(5, queues=False))
     assert carried_out.execute().problem is None
     assert carried_out.faults.total == len(carried_out.schedule.faults)
     requests = len(carried_out.history.operations)
@@ -360,7 +363,7 @@ def test_entry_on_a_lost_disk_counts_only_for_that_disks_member_identity():
 
 def test_receipt_query_is_retried_until_its_node_is_reachable() -> None:
     """Two followers converge without a connection between them, so that link may recover last."""
-    checked = Run(make_schedule(5))
+    checked = Run(pinned_plan(5))
     cluster, history, names = checked.cluster, checked.history, checked.schedule.nodes
     cluster.start_all()
     cluster.run_for(2.0)
@@ -399,4 +402,4 @@ def test_keyboard_interrupt_is_not_a_node_failure():
 
 @pytest.mark.long
 def test_evicted_client_that_reads_its_replies_gets_a_transient_error() -> None:
-    assert problems([simulate(1045712219047, members=True)]) == {}
+    assert problems([simulate_pinned(1045712219047, members=True)]) == {}

@@ -27,13 +27,14 @@ from kvstore.service import Login
 from kvstore.state import steps
 from kvstore.testing.cluster import silence_logs
 from tests.support.commands import SOURCES
+from tests.support.harness.pinned_plans import pinned_plan
 
 APPLY_BATCH, PUT_BACK, DELIVER = steps.apply_batch, steps._BatchExecutor._put_back, Connection.deliver
 
 
 def without_faults(seed, *workloads):
     """A plan that has nothing but these Redis clients."""
-    return make_schedule(seed, copies=False, expiry=False, gray=False, cache=False, order=False)._replace(
+    return pinned_plan(seed, copies=False, expiry=False, gray=False, cache=False, order=False)._replace(
         redis=workloads, faults=(), clients=()
     )
 

@@ -3,14 +3,15 @@
 import pytest
 
 from kvjepsen import limits
-from kvjepsen.simulator.plan import Fault, make_schedule
+from kvjepsen.simulator.plan import Fault
 from kvjepsen.simulator.run import run
 from kvstore.redis.transactions.executor import Executor
 from kvstore.redis.transactions.view import View
+from tests.support.harness.pinned_plans import pinned_plan
 
 
 def problem_of(seed):
-    plan = make_schedule(seed, copies=False, gray=False, cache=False, order=False, expiry=False)
+    plan = pinned_plan(seed, copies=False, gray=False, cache=False, order=False, expiry=False)
     cut_off = Fault(1.0, 5.0, "isolate", plan.nodes[:1])
     return run(plan._replace(redis=("linearizable",), clients=plan.clients[:1], faults=(cut_off,))).problem
 

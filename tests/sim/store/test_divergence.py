@@ -7,13 +7,13 @@ from unittest import mock
 
 import pytest
 
-from kvjepsen.simulator.plan import make_schedule
 from kvjepsen.simulator.run import Run
 from kvstore.errors import MembershipRefused, NotAVoter
 from kvstore.model import commands
 from kvstore.node.health import divergence
 from kvstore.node.health.divergence import Disagreement, find_disagreement
 from kvstore.testing.cluster import SimNode, silence_logs
+from tests.support.harness.pinned_plans import pinned_plan
 from tests.support.store.sim_levels import (
     ALL,
     NODES,
@@ -200,5 +200,5 @@ def test_faults_and_membership_changes_fence_no_member(seed, monkeypatch):
     silence_logs()
     monkeypatch.setattr(SimNode, "start", start)
     monkeypatch.setattr(divergence, "find_disagreement", record)
-    assert Run(make_schedule(seed, members=True, copies=False)).execute().problem is None
+    assert Run(pinned_plan(seed, members=True, copies=False)).execute().problem is None
     assert set(verdicts) == {None}
