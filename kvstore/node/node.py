@@ -73,7 +73,7 @@ from kvstore.node.recovery.snapshot_load import IncrementalSnapshotLoad
 from kvstore.node.recovery.snapshot_repair import SnapshotRepair
 from kvstore.node.recovery.snapshots import Compaction, Offload
 from kvstore.node.store import Written
-from kvstore.node.writes.awaited_writes import write_one
+from kvstore.node.writes.awaited_writes import write_through_log
 from kvstore.node.writes.writes import Writes
 from kvstore.raft.context import RaftSettings
 from kvstore.raft.follower import Diverged
@@ -462,7 +462,7 @@ class Node(AppliedState):
 
     async def write(self, op: Op, *, level: Level = Level.QUORUM, timeout_s: float) -> Written:
         """See NodeStore."""
-        return await write_one(self._writes, op, level, timeout_s)
+        return await write_through_log(self._writes, op, level, timeout_s)
 
     async def receipt(self, text: str, *, timeout_s: float) -> Receipt:
         """See NodeStore."""

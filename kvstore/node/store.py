@@ -28,28 +28,35 @@ T = TypeVar("T")
 
 
 @dataclass(slots=True)
-class Entry:
-    """Metadata shared by the writes of one log entry.
-
-    `at_index` is the entry's log index. `required` is the number of voters that had to acknowledge it, and `acked` the
-    number that did. A protocol handler may use `shared` to cache the common part of the writes' responses.
-    """
+class Acks:
+    """How a group of writes was acknowledged. Writes that complete together share one instance."""
 
     at_index: int
+    """The index of their log entry if they come straight from this node's proposal, otherwise 0."""
     required: int
+    """The number of voters that had to acknowledge them."""
     acked: int
+    """The number of voters that did."""
     leader: str | None = None
     shared: Any = None
-    """The part of the response that is the same for all writes of this entry, cached by a protocol handler."""
+    """The part of the response that is the same for all of them, cached by a protocol handler."""
 
 
-NO_ENTRY = Entry(0, 0, 0)
-"""The `Entry` of writes that were refused, or whose outcome is unknown."""
+NO_ACKS = Acks(0, 0, 0)
+"""The `Acks` of writes that were refused, or whose outcome is unknown."""
 
-Result = OpResult | KvError | str
+ReceiptText = str
+"""The id of a write that was accepted at level ONE, with which its client can look up the outcome."""
+
+SubmitResult = OpResult | KvError | ReceiptText
 """The outcome of one operation: what the state machine returned, why it was not (known to be) applied, or, at level
 ONE, its receipt.
 """
+
+# The names up to 0.14.0.
+Entry = Acks
+NO_ENTRY = NO_ACKS
+Result = SubmitResult
 
 
 class Written(NamedTuple):
@@ -100,7 +107,7 @@ class Pending:
     size: int
     """The bytes of `ops` as submitted, which count against the limit on waiting writes until it completes."""
 
-    def on_result(self, results: Sequence[Result], first: int, entry: Entry) -> None:
+    def on_result(self, results: Sequence[SubmitResult], first: int, acks: Acks) -> None:
         """Called with the outcomes of this request's writes, which are `results[first : first + count]`."""
         raise NotImplementedError
 

@@ -30,7 +30,7 @@ from kvstore.model.permissions import Need
 from kvstore.model.primitives import Level
 from kvstore.model.results import AUTH_OLD, OpResult, ReadAnswer
 from kvstore.node import queries
-from kvstore.node.store import NO_ENTRY, Entry, NodeStore, Pending, Result
+from kvstore.node.store import NO_ACKS, Acks, NodeStore, Pending, SubmitResult
 from kvstore.node.writes.awaited_writes import submit_future
 from kvstore.state.auth import Auth
 from kvstore.util.request_context import REQUEST, RequestContext
@@ -161,16 +161,16 @@ class AuthorizedWrite(Pending):
         except NotCaughtUp:
             self._start_rounds()
         except KvError as error:
-            request.on_result([error], 0, NO_ENTRY)
+            request.on_result([error], 0, NO_ACKS)
         else:
             authorizer.node.submit(self, (op,), level, deadline)
 
-    def on_result(self, results: Sequence[Result], first: int, entry: Entry) -> None:
+    def on_result(self, results: Sequence[SubmitResult], first: int, acks: Acks) -> None:
         result = results[first]
         if result.status == AUTH_OLD if type(result) is OpResult else isinstance(result, UpgradeIncomplete):
             self._start_rounds()
         else:
-            self._request.on_result(results, first, entry)
+            self._request.on_result(results, first, acks)
 
     def context(self) -> RequestContext | None:
         return self._request.context()
@@ -182,23 +182,23 @@ class AuthorizedWrite(Pending):
         request = self._request
         REQUEST.set(request.context())
         try:
-            results, entry = await write_in_rounds(self._authorizer, request.ops, request.level, request.deadline)
+            results, acks = await write_in_rounds(self._authorizer, request.ops, request.level, request.deadline)
         except Exception:
             _log.exception("write_failed")
-            results, entry = [write_failures.error(write_failures.FAULT) for _ in request.ops], NO_ENTRY
-        request.on_result(results, 0, entry)
+            results, acks = [write_failures.error(write_failures.FAULT) for _ in request.ops], NO_ACKS
+        request.on_result(results, 0, acks)
 
 
 async def write_in_rounds(
     authorizer: Authorizer, ops: Sequence[Op], level: Level, deadline: float
-) -> tuple[list[Result], Entry]:
+) -> tuple[list[SubmitResult], Acks]:
     """Authorizes and submits `ops`. One that was not applied gets another round, up to AUTH_ROUNDS_MAX, in two cases:
     users or roles changed between its check and its turn in the log; or a member is too old for idempotency keys and
     sessions that belong to a user, and then it uses those that all users share.
     """
     node, now = authorizer.node, asyncio.get_running_loop().time
-    results: dict[int, Result] = {}
-    entry = NO_ENTRY
+    results: dict[int, SubmitResult] = {}
+    acks = NO_ACKS
     unscoped: set[int] = set()
     again = list(range(len(ops)))
     caught_up = False
@@ -217,8 +217,8 @@ async def write_in_rounds(
                 results[position] = error.with_traceback(None)  # this frame holds the values
         if not authorized:
             break
-        outcomes, last_entry = await submit_future(node, list(authorized.values()), level, deadline)
-        entry = entry if last_entry is NO_ENTRY else last_entry
+        outcomes, last_acks = await submit_future(node, list(authorized.values()), level, deadline)
+        acks = acks if last_acks is NO_ACKS else last_acks
         again, auth_revision = [], 0
         for (position, op), result in zip(authorized.items(), outcomes, strict=True):
             results[position] = result
@@ -232,7 +232,7 @@ async def write_in_rounds(
             await node.wait_for_auth_revision(auth_revision, timeout_s=max(deadline - now(), 0.001))
         except KvError:
             break  # the results of this round stand
-    return [results[position] for position in range(len(ops))], entry
+    return [results[position] for position in range(len(ops))], acks
 
 
 class AuthorizedRead(Pending):

@@ -22,7 +22,7 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import Record, WriteAnswer
 from kvstore.node import queries
 from kvstore.node.queries import Query, State
-from kvstore.node.store import Entry, Result
+from kvstore.node.store import Acks, SubmitResult
 from kvstore.node.writes.awaited_writes import submit_future, write_answer
 from kvstore.node.writes.writes import parts
 from kvstore.service.store import Store
@@ -75,7 +75,7 @@ class _Batch:
 
     async def write(self, level: Level, positions: list[int]) -> None:
         ops = [op for position in positions if (op := self._items[position].op) is not None]
-        futures: list[asyncio.Future[tuple[Sequence[Result], Entry]]] = []
+        futures: list[asyncio.Future[tuple[Sequence[SubmitResult], Acks]]] = []
         submitted_keys: set[bytes] = set()
         for part in parts(ops, lambda op: (1, op_bytes(op))):
             keys = set(map(attrgetter("key"), part))
@@ -86,10 +86,10 @@ class _Batch:
             futures.append(submit_future(self._store, part, level, self._at))
         submitted = zip(positions, ops, strict=True)
         for future in futures:
-            results, entry = await future
+            results, acks = await future
             await slices.take(len(results))
             for result, (position, op) in zip(results, submitted, strict=False):
-                self.results[position] = write_answer(op, level, result, entry)
+                self.results[position] = write_answer(op, level, result, acks)
 
     async def read(self, level: Level, positions: list[int]) -> None:
         if level is Level.ALL:

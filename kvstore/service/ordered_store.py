@@ -12,7 +12,7 @@ from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import LeaseAnswer
 from kvstore.node.hinted.barrier import is_applied, write_refusal
 from kvstore.node.queries import Query
-from kvstore.node.store import NO_ENTRY, Backup, NodeStore, Pending, Watch
+from kvstore.node.store import NO_ACKS, Backup, NodeStore, Pending, Watch
 from kvstore.service.store import Store
 from kvstore.util.tasks import Tasks
 
@@ -68,7 +68,7 @@ class OrderedStore(Store):
     def submit(self, pending: Pending, ops: Sequence[Op], level: Level, deadline: float) -> None:
         def refuse(error: KvError) -> None:
             pending.count = len(ops)
-            pending.on_result([write_refusal(error)] * len(ops), 0, NO_ENTRY)
+            pending.on_result([write_refusal(error)] * len(ops), 0, NO_ACKS)
 
         self._after_wait(level, deadline, partial(super().submit, pending, ops, level, deadline), refuse)
 

@@ -18,7 +18,7 @@ from kvstore.node import queries
 from kvstore.node.base.alarms import DIVERGENCE
 from kvstore.node.queries import Query
 from kvstore.node.store import Backup, NodeStore, Pending, Watch, Written
-from kvstore.node.writes.awaited_writes import write_one
+from kvstore.node.writes.awaited_writes import write_through_log
 from kvstore.service.authorization import AuthorizedRead, AuthorizedWrite, Authorizer, NotCaughtUp
 from kvstore.service.guards import GuardedBackup, GuardedWatch
 
@@ -52,7 +52,7 @@ class Store:
 
     async def write(self, op: Op, *, level: Level = Level.QUORUM, timeout_s: float) -> Written:
         """Executes one operation at level QUORUM or ALL."""
-        return await write_one(self, op, level, timeout_s)
+        return await write_through_log(self, op, level, timeout_s)
 
     async def write_and_catch_up(self, op: Op, *, timeout_s: float) -> Written:
         """Like `write`, but returns only once this node has applied `op` too."""

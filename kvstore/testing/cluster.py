@@ -60,8 +60,8 @@ async def write_key(
     store: DataStore, op: commands.AnyPut | commands.Delete, level: Level, timeout_s: float
 ) -> WriteAnswer:
     """Submits a put or a delete at any level. Raises KvError."""
-    (result,), entry = await submit_future(store, (op,), level, asyncio.get_running_loop().time() + timeout_s)
-    response = write_answer(op, level, result, entry)
+    (result,), acks = await submit_future(store, (op,), level, asyncio.get_running_loop().time() + timeout_s)
+    response = write_answer(op, level, result, acks)
     if isinstance(response, KvError):
         raise response
     return response

@@ -15,7 +15,7 @@ from kvstore.http.request import Request
 from kvstore.http.server import HttpServer
 from kvstore.model.commands import Op
 from kvstore.model.primitives import Level
-from kvstore.node.store import NO_ENTRY, NodeStore, Pending
+from kvstore.node.store import NO_ACKS, NodeStore, Pending
 
 # Background requests of the client, whose timing a test does not control.
 _BACKGROUND_PATHS: Final = ("/v1/sessions", "/v1/auth/token", "/v1/leases/keepalive")
@@ -98,6 +98,6 @@ class _FaultyNode:
             taken.append(self._faults.popleft())
         if taken and not taken[0].applied:
             pending.count = len(ops)
-            pending.on_result([copy.copy(taken[0].error)] * len(ops), 0, NO_ENTRY)
+            pending.on_result([copy.copy(taken[0].error)] * len(ops), 0, NO_ACKS)
         else:
             self._node.submit(pending, ops, level, deadline)

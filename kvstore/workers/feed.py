@@ -22,7 +22,7 @@ from kvstore.node.local.subscriber_counts import THIS_PROCESS, Row, Source
 from kvstore.node.local.token_renewals import Renewal
 from kvstore.node.node import Node
 from kvstore.node.queries import Query
-from kvstore.node.store import NO_ENTRY, Backup, Entry, Pending, Result
+from kvstore.node.store import NO_ACKS, Acks, Backup, Pending, SubmitResult
 from kvstore.raft.interfaces import Status
 from kvstore.transport.interfaces import Peer
 from kvstore.util.request_context import RequestContext
@@ -58,8 +58,8 @@ class _Writes(Pending):
         self._respond = respond
         self._context = context
 
-    def on_result(self, results: Sequence[Result], first: int, entry: Entry) -> None:
-        shared = None if entry is NO_ENTRY else (entry.at_index, entry.required, entry.acked, entry.leader)
+    def on_result(self, results: Sequence[SubmitResult], first: int, acks: Acks) -> None:
+        shared = None if acks is NO_ACKS else (acks.at_index, acks.required, acks.acked, acks.leader)
         self._respond((results[first : first + self.count], shared))
 
     def context(self) -> RequestContext | None:

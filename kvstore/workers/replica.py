@@ -29,8 +29,8 @@ from kvstore.node.local.subscriber_counts import THIS_PROCESS, Row, Source
 from kvstore.node.local.watches import Watch, WatchTarget
 from kvstore.node.queries import Query, State, execute
 from kvstore.node.reads.reads import AwaitedFreshness
-from kvstore.node.store import NO_ENTRY, Entry, Pending, Result, Written
-from kvstore.node.writes.awaited_writes import write_one
+from kvstore.node.store import NO_ACKS, Acks, Pending, ReceiptText, SubmitResult, Written
+from kvstore.node.writes.awaited_writes import write_through_log
 from kvstore.node.writes.writes import DEADLINE_TOLERANCE_S, parts
 from kvstore.raft.interfaces import Status
 from kvstore.state.machine import Machine, MachineLoader
@@ -230,7 +230,7 @@ class Replica(AppliedState):
 
     async def write(self, op: Op, *, level: Level = Level.QUORUM, timeout_s: float) -> Written:
         """See NodeStore."""
-        return await write_one(self, op, level, timeout_s)
+        return await write_through_log(self, op, level, timeout_s)
 
     def _send_requests(self) -> None:
         while self._writes or self._reads:  # a request that is refused at once may cause the next
@@ -250,19 +250,19 @@ class Replica(AppliedState):
         )
 
     def _written(self, group: list[Pending], outcome: Any) -> None:
-        results: list[Result]
+        results: list[SubmitResult]
         if isinstance(outcome, KvError):
             outcome.level = group[0].level
-            results, entry = [copy.copy(outcome) for pending in group for _ in pending.ops], NO_ENTRY
+            results, acks = [copy.copy(outcome) for pending in group for _ in pending.ops], NO_ACKS
         else:
             results = [_new(OpResult, each) if type(each) is tuple else _other_result(each) for each in outcome[0]]
-            entry = NO_ENTRY if outcome[1] is None else Entry(*outcome[1])
-        if entry is NO_ENTRY:
+            acks = NO_ACKS if outcome[1] is None else Acks(*outcome[1])
+        if acks is NO_ACKS:
             self.failed_write_bytes += sum(pending.size for pending in group)
         first = 0
         for pending in group:
             try:
-                pending.on_result(results, first, entry)
+                pending.on_result(results, first, acks)
             except Exception:  # a fault in one response must not delay the others
                 log.exception("answer_failed")
             first += pending.count
@@ -468,6 +468,6 @@ def _parse(wire: Any, shape: type[T]) -> T:
     return msgspec.convert(wire, shape, builtin_types=(bytes,))
 
 
-def _other_result(wire: str | dict[str, Any]) -> Result:
+def _other_result(wire: ReceiptText | dict[str, Any]) -> SubmitResult:
     """A receipt, or an error."""
-    return wire if isinstance(wire, str) else error_from_wire(wire)
+    return wire if isinstance(wire, ReceiptText) else error_from_wire(wire)

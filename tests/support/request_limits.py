@@ -5,7 +5,7 @@ import tracemalloc
 from contextlib import contextmanager
 
 from kvstore.errors import Overloaded
-from kvstore.node.store import NO_ENTRY
+from kvstore.node.store import NO_ACKS
 
 
 @contextmanager
@@ -27,4 +27,4 @@ def memory_grows_by_at_most(size: int):
 
 def refuse_all(pending, ops, level, at) -> None:
     pending.count = len(ops)
-    pending.on_result([Overloaded("full")] * len(ops), 0, NO_ENTRY)
+    pending.on_result([Overloaded("full")] * len(ops), 0, NO_ACKS)

@@ -20,7 +20,7 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult
 from kvstore.node.admission.feature_level import Announcements, FeatureLevel
 from kvstore.node.hinted.local_writes import LocalWrites
-from kvstore.node.store import NO_ENTRY, Pending, Written
+from kvstore.node.store import NO_ACKS, Pending, Written
 from kvstore.node.writes.writes import Writes
 from kvstore.util.tasks import Tasks
 
@@ -62,7 +62,7 @@ def level_one_needs_a_leader() -> Iterator[None]:
                 await context.leaders.wait(context.deadline_in(_LEADER_WAIT_S), read=False)
             except KvError as error:
                 pending.count = len(ops)
-                pending.on_result([error] * len(ops), 0, NO_ENTRY)
+                pending.on_result([error] * len(ops), 0, NO_ACKS)
             else:
                 original(self, pending, ops, deadline)
 

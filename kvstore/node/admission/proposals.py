@@ -35,7 +35,7 @@ from kvstore.model.results import OpResult
 from kvstore.node.admission import gate
 from kvstore.node.admission.backlog import Backlog, is_expensive
 from kvstore.node.admission.quota import Quota
-from kvstore.node.store import Entry, Pending, Result
+from kvstore.node.store import Acks, Pending, SubmitResult
 from kvstore.raft.interfaces import Engine, ProposalCallback
 
 log = structlog.get_logger()
@@ -61,7 +61,7 @@ class PartlyRefused(Exception):
 class AwaitedProposal(Pending):
     """A proposal that a coroutine of this node can await.
 
-    `future` yields the operations' results and the metadata of their log entry. It may instead raise an error such as
+    `future` yields the operations' results and their `Acks`. It may instead raise an error such as
     NotProposed.
     """
 
@@ -69,16 +69,16 @@ class AwaitedProposal(Pending):
 
     def __init__(self, loop: asyncio.AbstractEventLoop, ops: Sequence[Op], deadline: float = math.inf) -> None:
         self.deadline = deadline
-        self.future: asyncio.Future[tuple[Sequence[Any], Entry]] = loop.create_future()
+        self.future: asyncio.Future[tuple[Sequence[Any], Acks]] = loop.create_future()
         self.deadline_bucket = None
         self.ended = False
         self.ops = ops
         self.count = len(ops)
         self.size = sum(map(op_bytes, ops))
 
-    def on_result(self, results: Sequence[Result], first: int, entry: Entry) -> None:
+    def on_result(self, results: Sequence[SubmitResult], first: int, acks: Acks) -> None:
         if not self.future.done():
-            self.future.set_result((results[first : first + self.count], entry))
+            self.future.set_result((results[first : first + self.count], acks))
 
     def set_exception(self, error: Exception) -> None:
         self.ended = True
@@ -175,8 +175,8 @@ class Proposals:
         elif queued:
             self._engine.notify_proposals()
 
-    def add(self, op: Op) -> "asyncio.Future[tuple[Sequence[Any], Entry]]":
-        """Queue an operation that the node itself issues. The future yields its results and the entry's metadata."""
+    def add(self, op: Op) -> "asyncio.Future[tuple[Sequence[Any], Acks]]":
+        """Queue an operation that the node itself issues. The future yields its results and their `Acks`."""
         waiting = AwaitedProposal(self._loop, (op,))
         self.enqueue(waiting, may_wait=False)
         return waiting.future
@@ -298,7 +298,7 @@ class Proposals:
             if self._members is not engine.configuration:
                 self._members = engine.configuration
                 self._required = majority(len(self._members.voters))
-            entry = Entry(index, self._required, engine.count_voters_holding(index), engine.name)
+            acks = Acks(index, self._required, engine.count_voters_holding(index), engine.name)
             first = 0
             for pending in requests:
                 if not pending.ended:
@@ -308,7 +308,7 @@ class Proposals:
                         self.open -= pending.count
                         self.open_bytes -= pending.size
                     try:
-                        pending.on_result(results, first, entry)
+                        pending.on_result(results, first, acks)
                     except Exception:  # a fault in one response must not stop the node or delay the others
                         log.exception("answer_failed")
                 first += pending.count

@@ -24,10 +24,10 @@ from kvstore.node.base.request_timeouts import RequestTimeouts
 from kvstore.node.hinted.hints import Hint, HintLog
 from kvstore.node.hinted.receipts import receipt_id
 from kvstore.node.hinted.voter_status import VoterStatus
-from kvstore.node.store import NO_ENTRY, Entry, Pending, Result
+from kvstore.node.store import NO_ACKS, Acks, Pending, SubmitResult
 from kvstore.state.machine import MachineOwner
 
-_LEVEL_ONE_ENTRY_METADATA: Final = Entry(at_index=0, required=1, acked=1)
+_LEVEL_ONE_ACKS: Final = Acks(at_index=0, required=1, acked=1)
 
 
 class _SyncWait:
@@ -41,7 +41,7 @@ class _SyncWait:
 
     deadline_bucket: dict[object, None]
 
-    def __init__(self, pending: Pending, results: list[Result], unsynced: list[int]) -> None:
+    def __init__(self, pending: Pending, results: list[SubmitResult], unsynced: list[int]) -> None:
         self.pending = pending
         self.results = results
         self.unsynced = unsynced
@@ -65,7 +65,7 @@ class _SyncWait:
                 own.level = Level.ONE
         self.unsynced.clear()
         del self.deadline_bucket[self]
-        self.pending.on_result(self.results, 0, _LEVEL_ONE_ENTRY_METADATA)
+        self.pending.on_result(self.results, 0, _LEVEL_ONE_ACKS)
 
 
 class LocalWrites:
@@ -88,16 +88,16 @@ class LocalWrites:
         pending.level = Level.ONE
         pending.count = len(ops)
         pending.ended = True  # only `_SyncWait` completes it
-        results: list[Result] = []
+        results: list[SubmitResult] = []
         unsynced: list[int] = []
-        entry, position = NO_ENTRY, 0
+        acks, position = NO_ACKS, 0
         for op in ops:
             try:
                 hint = self._accept(op)
             except KvError as error:
                 results.append(error)
                 continue
-            entry = _LEVEL_ONE_ENTRY_METADATA
+            acks = _LEVEL_ONE_ACKS
             if hint.position > self._hints.synced_position:  # otherwise it is a retry
                 position = hint.position
                 unsynced.append(len(results))
@@ -107,7 +107,7 @@ class LocalWrites:
             wait.deadline_bucket = self._deadlines.add_waiter(wait, deadline)
             self._hints.sync_waiters.add(position, wait.on_synced)
         else:
-            pending.on_result(results, 0, entry)
+            pending.on_result(results, 0, acks)
 
     def _accept(self, op: Op) -> Hint:
         level = Level.ONE

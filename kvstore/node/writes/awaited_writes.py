@@ -17,7 +17,7 @@ from kvstore.model.results import (
     WriteAnswer,
 )
 from kvstore.model.transactions import unpack_results
-from kvstore.node.store import DataStore, Entry, Pending, Result, Writer, Written
+from kvstore.node.store import Acks, DataStore, Pending, ReceiptText, SubmitResult, Writer, Written
 from kvstore.node.writes.refusals import refusal
 from kvstore.util.request_context import REQUEST, RequestContext, context_of
 from kvstore.util.tuples import new_tuple
@@ -26,18 +26,18 @@ from kvstore.util.tuples import new_tuple
 class _AwaitedWrite(Pending):
     """Lets a coroutine await a write.
 
-    `future` yields a pair: each operation's result or error, and the metadata of the log entry.
+    `future` yields a pair: each operation's result or error, and their `Acks`.
     """
 
     __slots__ = ("_request", "future")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.future: asyncio.Future[tuple[Sequence[Any], Entry]] = loop.create_future()
+        self.future: asyncio.Future[tuple[Sequence[Any], Acks]] = loop.create_future()
         self._request = REQUEST.get()
 
-    def on_result(self, results: Sequence[Result], first: int, entry: Entry) -> None:
+    def on_result(self, results: Sequence[SubmitResult], first: int, acks: Acks) -> None:
         if not self.future.done():
-            self.future.set_result((results[first : first + self.count], entry))
+            self.future.set_result((results[first : first + self.count], acks))
 
     def context(self) -> RequestContext | None:
         return None if self._request is None else context_of(*self._request)
@@ -45,39 +45,42 @@ class _AwaitedWrite(Pending):
 
 def submit_future(
     writer: Writer, ops: Sequence[Op], level: Level, deadline: float
-) -> "asyncio.Future[tuple[Sequence[Result], Entry]]":
+) -> "asyncio.Future[tuple[Sequence[SubmitResult], Acks]]":
     """Submit `ops` with their `deadline`, and return a future for their outcome.
 
-    The future yields a pair: each operation's result or error, and the metadata of the log entry.
+    The future yields a pair: each operation's result or error, and their `Acks`.
     """
     waiting = _AwaitedWrite(asyncio.get_running_loop())
     writer.submit(waiting, ops, level, deadline)
     return waiting.future
 
 
-async def write_one(writer: Writer, op: Op, level: Level, timeout_s: float) -> Written:
-    """Submit one operation and wait for its result; implements `DataStore.write`. Raises KvError."""
+async def write_through_log(writer: Writer, op: Op, level: Level, timeout_s: float) -> Written:
+    """Submit one operation at QUORUM or ALL and wait for its result; implements `DataStore.write`. Raises KvError."""
     if level is Level.ONE:
         raise BadRequest(
             f"a {OPERATIONS[type(op)].name} must be ordered by the log, so it cannot use level one; use quorum"
         )
-    (result,), entry = await submit_future(writer, (op,), level, asyncio.get_running_loop().time() + timeout_s)
-    assert not isinstance(result, str)
+    (result,), acks = await submit_future(writer, (op,), level, asyncio.get_running_loop().time() + timeout_s)
+    assert not isinstance(result, ReceiptText)
     if isinstance(result, KvError):
         raise without_traceback(result)
-    if (refused := refusal(result, level, entry.leader, of=op)) is not None:
+    if (refused := refusal(result, level, acks.leader, of=op)) is not None:
         raise without_traceback(refused)
-    return new_tuple(Written, (result, entry.required, entry.acked))
+    return new_tuple(Written, (result, acks.required, acks.acked))
 
 
-def write_answer(op: AnyPut | Delete, level: Level, result: Result, entry: Entry) -> WriteAnswer | KvError:
+write_one = write_through_log  # its name up to 0.14.0
+
+
+def write_answer(op: AnyPut | Delete, level: Level, result: SubmitResult, acks: Acks) -> WriteAnswer | KvError:
     """The result of a put or a delete, as a client sees it."""
     if isinstance(result, KvError):
         return result
-    if isinstance(result, str):
+    if isinstance(result, ReceiptText):
         return WriteAnswer(op.key, None, None, level, 1, 1, "pending", result)
-    return refusal(result, level, entry.leader, of=op) or WriteAnswer(
-        op.key, result.revision, result.version, level, entry.required, entry.acked, "committed", None
+    return refusal(result, level, acks.leader, of=op) or WriteAnswer(
+        op.key, result.revision, result.version, level, acks.required, acks.acked, "committed", None
     )
 
 

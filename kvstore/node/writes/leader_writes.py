@@ -67,16 +67,16 @@ class LeaderWrites:
         waiting = AwaitedProposal(self._context.loop, ops, deadline)
         self._proposals.enqueue(waiting)
         try:
-            results, entry = await self._context.deadlines.wait(waiting.future, deadline)
+            results, acks = await self._context.deadlines.wait(waiting.future, deadline)
         except PartlyRefused as partly:
             return partly.errors  # those without an error are proposed again
         except Expired:
             return [self.expire(waiting)] * len(ops)
         except KvError as error:
             return [without_traceback(error)] * len(ops)
-        written = [new_tuple(Written, (result, entry.required, entry.acked)) for result in results]
+        written = [new_tuple(Written, (result, acks.required, acks.acked)) for result in results]
         if level is Level.ALL:
-            return await self._wait_for_all_voters(ops, written, entry.at_index, deadline)
+            return await self._wait_for_all_voters(ops, written, acks.at_index, deadline)
         return written
 
     def expire(self, pending: Pending) -> KvError:

@@ -47,7 +47,7 @@ from kvstore.node.peer_api import (
     WritesRequest,
     WritesResponse,
 )
-from kvstore.node.store import NO_ENTRY, Entry, Pending, Result, Written
+from kvstore.node.store import NO_ACKS, Acks, Pending, SubmitResult, Written
 from kvstore.node.writes.awaited_writes import without_traceback
 from kvstore.node.writes.leader_writes import LeaderWrites
 from kvstore.node.writes.repetitions import first_outcome
@@ -195,7 +195,7 @@ class Writes:
             for op, attempt in zip(ops, attempts, strict=True)
         ]
 
-    def _complete(self, pending: Pending, results: Sequence[Result], entry: Entry) -> None:
+    def _complete(self, pending: Pending, results: Sequence[SubmitResult], acks: Acks) -> None:
         """Pass `results` to `pending`.
 
         Each error gets the request's level and the current leader. It is copied first, because many writes may share
@@ -204,10 +204,10 @@ class Writes:
         outcomes = [
             self._with_level_and_leader(each, pending.level) if isinstance(each, KvError) else each for each in results
         ]
-        if entry is NO_ENTRY:
+        if acks is NO_ACKS:
             self.failed_bytes_total += pending.size
         try:
-            pending.on_result(outcomes, 0, entry)
+            pending.on_result(outcomes, 0, acks)
         except Exception:
             log.exception("answer_failed")
 
@@ -313,32 +313,32 @@ class Writes:
             first += pending.count
 
     def _complete_together(self, group: list[Pending], written: list[Written]) -> None:
-        """Complete writes that have the same number of copies with one `Entry`, so that their responses share work."""
+        """Complete writes that have the same number of copies with one `Acks`, so that their responses share work."""
         results = [each.result for each in written]
-        entry = Entry(0, written[0].required, written[0].acked, self._engine.leader)
+        acks = Acks(0, written[0].required, written[0].acked, self._engine.leader)
         first = 0
         for pending in group:
             count = pending.count  # the callback may reuse `pending`
             try:
-                pending.on_result(results, first, entry)
+                pending.on_result(results, first, acks)
             except Exception:
                 log.exception("answer_failed")
             first += count
 
     def _complete_with_outcomes(self, pending: Pending, attempts: Sequence[Written | KvError]) -> None:
-        results: list[Result] = []
-        entry = NO_ENTRY
+        results: list[SubmitResult] = []
+        acks = NO_ACKS
         for attempt in attempts:
             if isinstance(attempt, KvError):
                 results.append(attempt)
                 continue
             results.append(attempt.result)
-            if entry is NO_ENTRY:
-                entry = Entry(0, attempt.required, attempt.acked, self._engine.leader)
+            if acks is NO_ACKS:
+                acks = Acks(0, attempt.required, attempt.acked, self._engine.leader)
             else:
                 # The operations may be in several log entries. Claim no more copies than each of them has.
-                entry.acked = min(entry.acked, attempt.acked)
-        self._complete(pending, results, entry)
+                acks.acked = min(acks.acked, attempt.acked)
+        self._complete(pending, results, acks)
 
     async def execute_ops(
         self, ops: Sequence[Op], level: Level, deadline: float, request: RequestContext | None, expensive: bool

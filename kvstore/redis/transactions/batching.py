@@ -19,7 +19,7 @@ from kvstore.model.footprints import Footprint
 from kvstore.model.operations import op_bytes
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, OpResult
-from kvstore.node.store import Entry, Pending, Result
+from kvstore.node.store import Acks, Pending, SubmitResult
 from kvstore.node.writes.refusals import refusal
 from kvstore.redis.wire.error_replies import too_large
 from kvstore.service import Service
@@ -28,7 +28,7 @@ from kvstore.telemetry.meters import RedisMeter
 _log = structlog.get_logger("kvstore.redis")
 
 Fresh = Callable[[KvError | None], None]
-Done = Callable[[Sequence[Result]], None]
+Done = Callable[[Sequence[SubmitResult]], None]
 
 
 class _Waiting(Pending):
@@ -45,12 +45,12 @@ class _Waiting(Pending):
         self.began_s = batcher.loop.time()
         self.submitting = True
 
-    def on_result(self, results: Sequence[Result], first: int, entry: Entry) -> None:
+    def on_result(self, results: Sequence[SubmitResult], first: int, acks: Acks) -> None:
         outcome = results[first : first + self.count]
         for each in outcome:
             if type(each) is OpResult and each.status != APPLIED:
                 outcome = [
-                    each if not isinstance(each, OpResult) else refusal(each, self.level, entry.leader, of=op) or each
+                    each if not isinstance(each, OpResult) else refusal(each, self.level, acks.leader, of=op) or each
                     for op, each in zip(self.ops, outcome, strict=True)
                 ]
                 break
@@ -129,13 +129,13 @@ class Batcher:
         if (failed := await future) is not None:
             raise failed
 
-    async def write(self, level: Level, ops: Sequence[Op]) -> Sequence[Result]:
+    async def write(self, level: Level, ops: Sequence[Op]) -> Sequence[SubmitResult]:
         """The awaitable form of `submit`. A failed operation is returned, not raised."""
-        future: asyncio.Future[Sequence[Result]] = self.loop.create_future()
+        future: asyncio.Future[Sequence[SubmitResult]] = self.loop.create_future()
         self.submit(level, ops, future.set_result)
         return await future
 
-    async def write_one(self, level: Level, op: Op) -> OpResult:
+    async def write_through_log(self, level: Level, op: Op) -> OpResult:
         """One write at QUORUM or ALL. Raises KvError."""
         (result,) = await self.write(level, (op,))
         if isinstance(result, KvError):

@@ -54,7 +54,7 @@ class TransactionWriter:
         leases = await self._leases.grant(view.new_ttls_ms)
         try:
             op = _operation(view.writes, view.reads, leases, since, _stream_operations(view))
-            result = await self._batcher.write_one(
+            result = await self._batcher.write_through_log(
                 level, op if level is Level.ONE else commands.checked(op, auth_revision)
             )
         except (CommandError, KvError) as error:
@@ -110,14 +110,14 @@ async def delete_strings(batcher: Batcher, level: Level, keys: list[bytes]) -> t
     """Delete strings without reading them. Returns how many existed, and the keys that held none. Raises KvError."""
     if len(keys) == 1:
         try:
-            await batcher.write_one(level, batcher.with_auth_revision(level, commands.delete(keys[0])))
+            await batcher.write_through_log(level, batcher.with_auth_revision(level, commands.delete(keys[0])))
         except NotFound:
             return 0, keys
         deleted: Sequence[int] = (1,)
     else:
         op = transactions.transaction((), [txn_steps.Delete(key) for key in keys], ())
         deleted = transactions.unpack_results(
-            (await batcher.write_one(level, batcher.with_auth_revision(level, op))).detail
+            (await batcher.write_through_log(level, batcher.with_auth_revision(level, op))).detail
         )[1]
     return sum(deleted), [key for key, existed in zip(keys, deleted, strict=True) if not existed]
 

@@ -39,8 +39,8 @@ from kvstore.node.hinted.receipts import ReceiptId, _receipt_of_result, parse_re
 from kvstore.node.local.overlay import Overlay, OverlayEntry
 from kvstore.node.local.watches import Watch, WatchTarget
 from kvstore.node.queries import Query, State
-from kvstore.node.store import Entry, Pending, Result, Written
-from kvstore.node.writes.awaited_writes import write_one
+from kvstore.node.store import Acks, Pending, SubmitResult, Written
+from kvstore.node.writes.awaited_writes import write_through_log
 from kvstore.state.machine import Machine
 from kvstore.telemetry.protocol_trace import ProtocolTrace
 from kvstore.util.clock import SystemClock
@@ -181,11 +181,11 @@ class MemoryStore(AppliedState):
 
         async def run() -> None:
             results = [await self._execute(op, level, timeout_s) for op in ops]
-            pending.on_result(results, 0, Entry(0, 1, 1, self.name))
+            pending.on_result(results, 0, Acks(0, 1, 1, self.name))
 
         self._start(run())
 
-    async def _execute(self, op: Op, level: Level, timeout_s: float) -> Result:
+    async def _execute(self, op: Op, level: Level, timeout_s: float) -> SubmitResult:
         body = commands.plain(op)
         idempotency_token = body.token
         try:
@@ -204,7 +204,7 @@ class MemoryStore(AppliedState):
             return write_failures.error(write_failures.FAULT)
 
     async def write(self, op: Op, *, level: Level = Level.QUORUM, timeout_s: float) -> Written:
-        return await write_one(self, op, level, timeout_s)
+        return await write_through_log(self, op, level, timeout_s)
 
     async def view(self, query: Query[Any], *, level: Level = Level.QUORUM, timeout_s: float) -> Any:
         if self.tasks:

@@ -11,7 +11,7 @@ from kvstore.model.results import APPLIED, OpResult
 from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.leases.lease_timers import LeaseTimers
 from kvstore.node.leases.leases import LeaseKeeper
-from kvstore.node.store import NO_ENTRY
+from kvstore.node.store import NO_ACKS
 from kvstore.state.machine import Machine
 from tests.support.store.machines import apply, new_machine
 
@@ -133,7 +133,7 @@ async def test_keepalive_yields_to_the_expiry_it_waited_for() -> None:
     keeper.leadership_changed()
     await asyncio.sleep(0)
     keeper._expire([1])
-    proposal.set_result(([OpResult(APPLIED, 1, 1)], NO_ENTRY))  # its callbacks run in a later iteration
+    proposal.set_result(([OpResult(APPLIED, 1, 1)], NO_ACKS))  # its callbacks run in a later iteration
     apply(machine, revoke(1))
     assert await keeper._query_locally([1], 0.0, renew=True) == [(0, 0)]
     keeper.close()

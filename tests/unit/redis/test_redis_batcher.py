@@ -13,7 +13,7 @@ from kvstore.model import commands
 from kvstore.model.commands import Delete, Op
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, NOT_FOUND, OpResult
-from kvstore.node.store import Entry, Pending
+from kvstore.node.store import Acks, Pending
 from kvstore.redis.transactions.batching import Batcher
 from kvstore.telemetry.meters import RedisMeter
 from kvstore.telemetry.metrics import Metrics
@@ -43,7 +43,7 @@ class FakeNode:
             else OpResult(NOT_FOUND if isinstance(op, Delete) else APPLIED, index, 1)
             for index, op in enumerate(ops)
         ]
-        pending.on_result([OpResult(APPLIED, 7, 7), *results], 1, Entry(1, 2, 2))
+        pending.on_result([OpResult(APPLIED, 7, 7), *results], 1, Acks(1, 2, 2))
 
 
 def new_batcher() -> tuple[FakeNode, Batcher]:

@@ -18,7 +18,7 @@ from kvstore.model.auth import AUTH_ENABLE, ROLE_ADD, ROLE_GRANT, USER_ADD, USER
 from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, AUTH_OLD, OpResult
 from kvstore.node import queries
-from kvstore.node.store import NO_ENTRY, Entry
+from kvstore.node.store import NO_ACKS, Acks
 from kvstore.node.writes.awaited_writes import submit_future
 from kvstore.service import Service, Store
 from kvstore.service.authorization import write_in_rounds
@@ -160,8 +160,8 @@ async def test_watch_that_loses_its_permission_names_the_first_undelivered_revis
 
 
 async def test_batch_reports_its_committed_entry_although_a_later_round_is_refused():
-    applied, refused, entry = OpResult(APPLIED, 1, 1), NoQuorum("no leader"), Entry(7, 2, 2, "n1")
-    rounds = [([applied, OpResult(AUTH_OLD, 0, 0)], 0, entry), ([refused], 0, NO_ENTRY)]
+    applied, refused, acks = OpResult(APPLIED, 1, 1), NoQuorum("no leader"), Acks(7, 2, 2, "n1")
+    rounds = [([applied, OpResult(AUTH_OLD, 0, 0)], 0, acks), ([refused], 0, NO_ACKS)]
 
     class Node(MemoryStore):
         def submit(self, pending, ops, level, at):
@@ -173,4 +173,4 @@ async def test_batch_reports_its_committed_entry_although_a_later_round_is_refus
 
     authorizer = Mock(node=Node(), authorize=lambda op, **_: op)
     ops = [commands.put(key, b"v") for key in (b"a", b"b")]
-    assert await write_in_rounds(authorizer, ops, Level.QUORUM, deadline_in(PATIENCE_S)) == ([applied, refused], entry)
+    assert await write_in_rounds(authorizer, ops, Level.QUORUM, deadline_in(PATIENCE_S)) == ([applied, refused], acks)
