@@ -15,8 +15,9 @@ from typing import NamedTuple
 from kvjepsen.mutants.events import EVENT_MUTANTS
 from kvjepsen.mutants.expiry import EXPIRY_MUTANTS
 from kvjepsen.mutants.levels import LEVEL_MUTANTS
+from kvjepsen.simulator.campaigns import deferred_gc
 from kvjepsen.simulator.plan import HOLD, LONG_TURN, OUTAGE, Schedule
-from kvjepsen.simulator.run import deferred_gc, run
+from kvjepsen.simulator.run import run
 from tests.support.harness.pinned_plans import pinned_plan
 
 PINNED = Path(__file__).parents[1] / "golden" / "mutant_seeds.json"

@@ -23,7 +23,8 @@ from kvjepsen import limits
 from kvstore.util.install_hints import install_command
 
 if TYPE_CHECKING:
-    from kvjepsen.simulator.run import Result, Totals
+    from kvjepsen.simulator.campaigns import Totals
+    from kvjepsen.simulator.run import Result
 
 VIOLATED: Final = 1
 
@@ -97,7 +98,7 @@ def simulate(
     Exit code 0 if all guarantees held, otherwise 1. After Ctrl-C the results so far are printed.
     """
     from kvjepsen.mutants.rules import MUTANTS
-    from kvjepsen.simulator.run import Totals, campaign
+    from kvjepsen.simulator.campaigns import Totals, campaign
     from kvstore.redis import lua
 
     one = None
@@ -202,6 +203,8 @@ def _watch(results: "Iterable[Result]", totals: "Totals", seeds: int) -> None:
 
 
 def _print_totals(totals: "Totals", seconds: float, *, interrupted: bool = False) -> None:
+    from kvjepsen.simulator.excuses import Excuse
+
     mode = output_mode()
     document = {**totals.to_json(), "wall_seconds": round(seconds, 1)}
     if mode in (Mode.JSON, Mode.RAW):
@@ -216,11 +219,14 @@ def _print_totals(totals: "Totals", seconds: float, *, interrupted: bool = False
         output.write_line(f"Passed: every guarantee held in {runs}")
     rows = [[label, f"{document[name]:,}"] for name, label in _COUNTERS.items() if document.get(name)]
     output.write_rows(["what was simulated", "amount"], rows, mode)
+    if totals.excuses:
+        rows = [[Excuse[name.upper()].label, f"{uses:,}"] for name, uses in totals.excuses.most_common()]
+        output.write_rows(["accepted, because the manual allows it", "times"], rows, mode)
 
 
 def _explain(totals: "Totals", directory: Path, members: bool, mutant: str | None) -> None:
     """Write a report for the first failed seed, and list the others."""
-    from kvjepsen.simulator.run import write_report
+    from kvjepsen.simulator.campaigns import write_report
 
     first = min(totals.failures, key=lambda result: result.seed)
     path = write_report(first.seed, directory, members=members, mutant=mutant)
@@ -230,7 +236,7 @@ def _explain(totals: "Totals", directory: Path, members: bool, mutant: str | Non
 
 def _print_replay_commands(totals: "Totals", members: bool, mutant: str | None) -> None:
     """Print the commands that reproduce the failures."""
-    from kvjepsen.simulator.run import replay_command
+    from kvjepsen.simulator.campaigns import replay_command
 
     for result in sorted(totals.failures, key=lambda result: result.seed)[:10]:
         output.message(replay_command(result.seed, members=members, mutant=mutant))

@@ -204,7 +204,7 @@ ELSEWHERE: Final[dict[str, str]] = {
     "chaos report": "{report}",
     "chaos simulate": (
         "{seeds, failed: [], simulated_hours, acknowledged, reads, events, expired, unknown, entries, elections, "
-        "faults, crashes, delivered, lost, cut_short, redis_replies, wall_seconds}"
+        "faults, crashes, delivered, lost, cut_short, redis_replies, excuses: {}, wall_seconds}"
     ),
     "chaos check": "{verdict, model, keys, ops, witness: {key, ops: []}}",
     "chaos odds": "the contents of odds.json (docs/internals/availability.md)",

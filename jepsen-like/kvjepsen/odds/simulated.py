@@ -22,7 +22,7 @@ from kvjepsen.odds.results import Observation, Results
 from kvjepsen.odds.trials import Health, NoResponse, assess_health, remaining_trials, run_trial, wait_healthy
 from kvjepsen.odds.write import ATTEMPT_ERRORS, Attempt, failed_attempt
 from kvjepsen.run.setup import SetupFailed, setting_up
-from kvjepsen.simulator.run import deferred_gc, end_with_parent
+from kvjepsen.simulator.campaigns import deferred_gc, end_with_parent
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, LocalError
 from kvstore.model import commands, permissions, steps, stream_actions, transactions, txn_steps
 from kvstore.model.commands import NO_LEASE, IdempotencyToken, Op

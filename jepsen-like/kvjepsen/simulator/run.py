@@ -1,31 +1,23 @@
-"""Executes and checks simulated runs, one seed at a time or as a campaign in several processes."""
+"""Executes and checks one simulated run."""
 
 import asyncio
-import gc
 import hashlib
+import importlib
 import math
-import multiprocessing
-import os
-import signal
-import threading
 from collections import Counter
-from collections.abc import Callable, Generator, Iterable, Iterator
-from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
-from functools import partial
-from itertools import islice
-from pathlib import Path
-from typing import Any, ClassVar, Final, NoReturn
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn
 from unittest import mock
 
-from kvjepsen.folders import is_own_output
 from kvjepsen.mutants.rules import MUTANTS, TRIGGERS
 from kvjepsen.simulator.cache import CacheWorkload, EvictionWorkload
 from kvjepsen.simulator.checks import History, RecordedOperation, Violation
 from kvjepsen.simulator.clients import Clients
 from kvjepsen.simulator.clocks import JUMP_ACCEPTED_S
 from kvjepsen.simulator.events import StreamCall
+from kvjepsen.simulator.excuses import counting_excuses
 from kvjepsen.simulator.expiry import CREDIT_DELAY_MS, LONG_LEASE_MS, ExpiryWorkload
 from kvjepsen.simulator.faults import SimNemesis
 from kvjepsen.simulator.liveness import LivenessChecks
@@ -34,7 +26,6 @@ from kvjepsen.simulator.order import OrderClient
 from kvjepsen.simulator.plan import LONG_TURN, PUT, SET_CLOCK, SLOW_LINK, Operation, Schedule, make_schedule
 from kvjepsen.simulator.redis.linearizable import outlives_run
 from kvjepsen.simulator.redis.run import RedisRun
-from kvjepsen.simulator.shrink import shrink
 from kvstore import limits
 from kvstore.errors import KvError
 from kvstore.model.features import LEVEL
@@ -45,7 +36,6 @@ from kvstore.testing import InvariantBroken, NodeFailed, NothingLeft, OutOfTime,
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.invariants import ONE_VOTE, LostEntries
 from kvstore.testing.network import short_hash
-from kvstore.util.plurals import plural
 
 # One run on a simulated cluster: seed -> plan -> faults and operations -> everything heals -> checks.
 #
@@ -113,6 +103,7 @@ class Result:
     trace_hash: str
     simulated_s: float
     counts: dict[str, int] = field(default_factory=dict)
+    excuses: dict[str, int] = field(default_factory=dict)
 
 
 class Run:
@@ -192,10 +183,12 @@ class Run:
         """Execute the plan and run all checks."""
         problem = None
         counts: Counter[str] = Counter()
+        excuses: dict[str, int] = {}
         slow_link = any(fault.kind == SLOW_LINK for fault in self.schedule.faults)
         keepalive_bytes = SLOW_LINK_KEEPALIVE_EVERY_BYTES if slow_link else limits.KEEPALIVE_EVERY_BYTES
         try:
             with (
+                counting_excuses(excuses),
                 mock.patch.object(limits, "KEEPALIVE_EVERY_BYTES", keepalive_bytes),
                 _tight_bounds() if self.schedule.tight else nullcontext(),
                 _expiry_limits(self.schedule) if self.schedule.expiry else nullcontext(),
@@ -228,7 +221,7 @@ class Run:
         if problem is not None:
             self._trace_line(f"problem: {problem}")
         self.cluster.close()
-        return Result(self.schedule.seed, problem, self._hash.hexdigest(), self.cluster.time.now, counts)
+        return Result(self.schedule.seed, problem, self._hash.hexdigest(), self.cluster.time.now, counts, excuses)
 
     def _execute_plan(self) -> None:
         cluster = self.cluster
@@ -407,151 +400,10 @@ def simulate(
     return run(make_schedule(seed, **features), mutant, trace)
 
 
-# Many seeds, one after another or in several processes, with a readable trace and a shorter plan for what failed.
+if not TYPE_CHECKING:  # type checkers would accept any misspelt name
 
-
-@contextmanager
-def deferred_gc() -> Iterator[None]:
-    """Disable garbage collection during the block, and collect once at its end.
-
-    A run leaves many reference cycles, and one collection is far cheaper than many. Older objects stay frozen until
-    after it, so that only the run's objects are scanned.
-    """
-    enabled = gc.isenabled()
-    gc.disable()
-    gc.freeze()
-    try:
-        yield
-    finally:
-        gc.collect()
-        gc.unfreeze()
-        if enabled:
-            gc.enable()
-
-
-def _simulate_with_deferred_gc(seed: int, members: bool, mutant: str | None) -> Result:
-    with deferred_gc():
-        return simulate(seed, members=members, mutant=mutant)
-
-
-def end_with_parent() -> None:
-    """Make this worker exit when its parent does, so that a killed parent leaves no orphans."""
-
-    def exit_after_parent() -> None:
-        parent = multiprocessing.parent_process()
-        if parent is not None:
-            parent.join()
-            os._exit(1)
-
-    threading.Thread(target=exit_after_parent, daemon=True).start()
-
-
-def _init_worker() -> None:
-    """Set up a worker. It ignores Ctrl-C, which a terminal sends to all processes, because its parent stops it."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
-    end_with_parent()
-
-
-def campaign(
-    seeds: Iterable[int],
-    *,
-    jobs: int = 1,
-    members: bool = False,
-    mutant: str | None = None,
-    run_seed: Callable[[int], Result] | None = None,
-) -> Generator[Result, None, None]:
-    """Simulate many seeds, and yield each result as it completes; in any order if `jobs` is more than 1.
-
-    `run_seed` is the function that simulates one seed. The default is `simulate`.
-    """
-    run_seed = run_seed or partial(_simulate_with_deferred_gc, members=members, mutant=mutant)
-    if jobs == 1:
-        yield from map(run_seed, seeds)
-        return
-    rest = iter(seeds)
-    context = multiprocessing.get_context("spawn")
-    with ProcessPoolExecutor(jobs, mp_context=context, initializer=_init_worker) as pool:
-        pending: set[Future[Result]] = {pool.submit(run_seed, seed) for seed in islice(rest, 2 * jobs)}
-        try:
-            while pending:
-                done, pending = wait(pending, return_when=FIRST_COMPLETED)
-                pending |= {pool.submit(run_seed, seed) for seed in islice(rest, len(done))}
-                for future in done:
-                    yield future.result()
-        finally:
-            pool.shutdown(wait=True, cancel_futures=True)
-
-
-class Totals:
-    """Sums over the results of a campaign."""
-
-    def __init__(self) -> None:
-        self.seeds = 0
-        self.simulated_s = 0.0
-        self.counts: Counter[str] = Counter()
-        self.failures: list[Result] = []
-
-    def add(self, result: Result) -> None:
-        """Add a result to the totals."""
-        self.seeds += 1
-        self.simulated_s += result.simulated_s
-        self.counts.update(result.counts)
-        if result.problem is not None:
-            self.failures.append(result)
-
-    def to_json(self) -> dict[str, Any]:
-        """The totals as a JSON object."""
-        return {
-            "seeds": self.seeds,
-            "failed": sorted(result.seed for result in self.failures),
-            "simulated_hours": round(self.simulated_s / 3600, 3),
-            **{name: self.counts[name] for name in _REPORTED_COUNTS},
-        }
-
-
-_REPORTED_COUNTS: Final = (
-    "acknowledged", "reads", "events", "expired", "unknown", "entries", "elections", "faults", "crashes", "delivered",
-    "lost", "cut_short", "redis_replies",
-)  # fmt: skip
-
-
-def write_report(
-    seed: int, directory: Path, *, members: bool = False, mutant: str | None = None, runs_max: int = 200
-) -> Path:
-    """Rerun a failing seed, and write a report.
-
-    The report has the seed's plan, a smaller plan that fails in the same way, and the trace of the smaller plan.
-    """
-
-    def verdict(schedule: Schedule) -> str | None:
-        return run(schedule, mutant).problem
-
-    schedule = make_schedule(seed, members=members)
-    shorter = shrink(schedule, verdict, runs_max)
-    lines: list[str] = []
-    result = run(shorter, mutant, lines.append)
-    path = directory / f"seed-{seed}.txt"
-    while path.exists() and not is_own_output(path, "replay: kv "):
-        path = path.with_stem(f"{path.stem}-trace")
-    operations = sum(map(len, shorter.clients))
-    text = [
-        f"replay: {replay_command(seed, members=members, mutant=mutant)}",
-        *schedule.lines(),
-        "",
-        f"shortened to {plural(len(shorter.faults), 'fault')} and {plural(operations, 'operation')}:",
-        *shorter.lines(),
-        *(f"client {number}: {operation}" for number, plan in enumerate(shorter.clients) for operation in plan),
-        "",
-        f"breaks: {result.problem}",
-        "",
-        *lines,
-    ]
-    directory.mkdir(parents=True, exist_ok=True)
-    path.write_text("\n".join(text) + "\n", encoding="utf-8")
-    return path
-
-
-def replay_command(seed: int, *, members: bool = False, mutant: str | None = None) -> str:
-    """The command that runs `seed` again."""
-    options = (" --members" if members else "") + (f" --mutant {mutant}" if mutant else "")
-    return f"kv chaos simulate --seeds 1 --seed {seed}{options}"
+    def __getattr__(name: str) -> object:
+        """Provide the names that this module had up to 0.14."""
+        if name in ("Totals", "campaign", "deferred_gc", "end_with_parent", "replay_command", "write_report"):
+            return getattr(importlib.import_module("kvjepsen.simulator.campaigns"), name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

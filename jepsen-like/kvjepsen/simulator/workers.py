@@ -14,9 +14,10 @@ from functools import partial
 from typing import Any, Final
 
 from kvjepsen.mutants.workers import WORKER_MUTANTS
+from kvjepsen.simulator.campaigns import deferred_gc
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.plan import make_schedule
-from kvjepsen.simulator.run import HEAL_S_MAX, Result, Run, deferred_gc
+from kvjepsen.simulator.run import HEAL_S_MAX, Result, Run
 from kvstore import limits
 from kvstore.auth import Caller
 from kvstore.errors import CannotConnect, ConnectionLost, Forbidden, KvError

@@ -12,9 +12,10 @@ from types import SimpleNamespace
 import pytest
 
 from kvjepsen.mutants.rules import MUTANTS, TRIGGERS
+from kvjepsen.simulator.campaigns import campaign, write_report
 from kvjepsen.simulator.faults import SimNemesis
 from kvjepsen.simulator.plan import CUT_LINK, PUT, SLOW_SYNC, Fault, Operation, Schedule
-from kvjepsen.simulator.run import Result, Run, campaign, run, simulate, write_report
+from kvjepsen.simulator.run import Result, Run, run, simulate
 from kvjepsen.simulator.shrink import shrink
 from kvstore.errors import MembersUnreachable
 from kvstore.model.membership import Configuration, Member
