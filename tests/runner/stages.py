@@ -149,6 +149,7 @@ def all_stages(commit: str) -> list[Stage]:
         _combinations("three", commit, "--nodes=3", "--combinations=3"),
         _combinations("five-pairs", commit, "--nodes=5", "--combinations=2"),
         _combinations("five-triples", commit, "--nodes=5", "--combinations=3", "--trials=1000"),
+        Stage("simulator-coverage", _module("tests.tools.simulator_coverage"), long=True),
         *(_seeds(number, commit) for number in range(1, SEED_STAGES + 1)),
     ]  # fmt: skip
 

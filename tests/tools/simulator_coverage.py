@@ -1,105 +1,130 @@
-"""Measures which lines of the store the simulator's seeds reach, and lists the functions that none enters.
+"""Measures which branches of the store the simulator executes, and lists the functions that no seed enters.
 
-    python -m tests.tools.simulator_coverage [--seeds 500] [--seed 0] [--jobs 2] [--lines]
+    python -m tests.tools.simulator_coverage [--seeds 250] [--seed 0] [--jobs 2] [--lines] [--only 7,12] [PATH ...]
 
-The exit code is 1 if a seed fails, or if less than 80% of the lines of the Redis server's core are reached: that is
-kvstore/redis without its commands, Lua, and the client that imports use.
+Three of five seeds run with `--members`, as do all that `--only` names. The exit code is 1 if a seed fails, or if 250
+seeds or more miss a goal.
 """
 
 import argparse
-import ast
+import json
 import multiprocessing
 import sys
-from collections.abc import Iterator
+import tempfile
+from collections.abc import Iterable, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from coverage import Coverage
 
 _STORE: Final = Path(__file__).resolve().parents[2] / "kvstore"
-_PACKAGES: Final = ("node", "state", "redis")
-_CORE_PERCENT_MIN: Final = 80
+_SEEDS: Final = 250
 
 
-class _Module(NamedTuple):
-    path: Path
-    statements: set[int]
-    missed: set[int]
+class _Goal(NamedTuple):
+    """The share of the branches, or lines, in `folders` that the seeds must execute."""
+
+    folders: tuple[str, ...]
+    percent: int
+    unit: str = "branches"
+    without: tuple[str, ...] = ()
 
 
-def _coverage() -> Coverage:
-    return Coverage(data_file=None, config_file=False, include=[f"{_STORE / package}/*" for package in _PACKAGES])
+_GOALS: Final = (
+    _Goal(("raft/",), 95),
+    _Goal(("node/",), 85),
+    _Goal(("node/recovery/",), 75),
+    _Goal(("state/",), 80),
+    _Goal(("storage/",), 75),
+    _Goal(("auth/", "service/"), 60),
+    _Goal(("redis/",), 80, "lines", without=("redis/commands/", "redis/lua/", "redis/client.py")),
+)
+_FOLDERS: Final = tuple(folder for goal in _GOALS for folder in goal.folders)
 
 
-def _measure(seeds: range) -> tuple[dict[str, list[int]], list[str]]:
-    """The lines that `seeds` execute, by file, and their failures. Needs a process that has not imported the store."""
-    coverage = _coverage()
+def _coverage(paths: Sequence[str]) -> Coverage:
+    patterns = [f"{_STORE}/{path}{'*' * path.endswith('/')}" for path in paths]
+    return Coverage(data_file=None, config_file=False, branch=True, include=patterns)
+
+
+def _measure(runs: list[tuple[int, bool]], paths: Sequence[str]) -> tuple[dict[str, Any], list[str]]:
+    """The arcs that `runs` execute, by file, and their failures. Needs a process that has not imported the store."""
+    coverage, failures = _coverage(paths), []
     with coverage.collect():
-        from kvjepsen.simulator.run import campaign
+        from kvjepsen.simulator.campaigns import campaign, replay_command
 
-        failures = [f"seed {each.seed}: {each.problem}" for each in campaign(seeds, members=True) if each.problem]
+        for seed, members in runs:
+            (result,) = campaign([seed], members=members)
+            if result.problem:
+                failures.append(f"{replay_command(seed, members=members)}: {result.problem}")
     data = coverage.get_data()
-    return {name: data.lines(name) or [] for name in data.measured_files()}, failures
+    return {name: data.arcs(name) or [] for name in data.measured_files()}, failures
 
 
-def _functions(tree: ast.AST, prefix: str = "") -> Iterator[tuple[str, range]]:
-    """Each function and method, with the lines of its body."""
-    for node in ast.iter_child_nodes(tree):
-        if isinstance(node, ast.ClassDef):
-            yield from _functions(node, f"{prefix}{node.name}.")
-        elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            yield prefix + node.name, range(node.body[0].lineno, (node.end_lineno or 0) + 1)
+def _modules(coverage: Coverage, paths: tuple[str, ...]) -> dict[str, Any]:
+    """The entries of coverage's JSON report by their path in the store, with modules that were never imported."""
+    files = [str(file) for file in _STORE.rglob("*.py") if str(file.relative_to(_STORE)).startswith(paths)]
+    with tempfile.NamedTemporaryFile() as report:
+        coverage.json_report(files, outfile=report.name)
+        entries = json.load(report)["files"]
+    return {str(Path(name).resolve().relative_to(_STORE)): entry for name, entry in entries.items()}
 
 
-def _unreached_functions(module: _Module) -> list[str]:
-    bodies = _functions(ast.parse(module.path.read_text(encoding="utf-8")))
-    return [name for name, body in bodies if (own := module.statements.intersection(body)) and own <= module.missed]
+def _percent(modules: Iterable[Any], unit: str = "branches") -> float:
+    summaries = [module["summary"] for module in modules]
+    covered: int = sum(each[f"covered_{unit}"] for each in summaries)
+    total: int = covered + sum(each[f"missing_{unit}"] for each in summaries)
+    return 100 * covered / total if total else 100.0
 
 
-def _percent(modules: list[_Module]) -> float:
-    return 100 - 100 * sum(len(each.missed) for each in modules) / sum(len(each.statements) for each in modules)
+def _print_gaps(path: str, module: Any, *, lines: bool) -> None:
+    functions = module["functions"].items()
+    gaps = [name for name, each in functions if name and each["missing_lines"] and not each["executed_lines"]]
+    if lines:
+        gaps += [f"{source}>{target if target > 0 else 'exit'}" for source, target in module["missing_branches"]]
+    if gaps or module["missing_branches"]:
+        print(f"{_percent([module]):3.0f}% {len(module['missing_branches']):4} missed  {path}  {', '.join(gaps)}")
 
 
-def _is_redis_core(path: Path) -> bool:
-    package, part, *_ = path.relative_to(_STORE).parts
-    return package == "redis" and part not in ("commands", "lua", "client.py")
-
-
-def _report(coverage: Coverage, *, lines: bool) -> float:
-    """Print what was not reached. Returns the percentage of the Redis server's core that was."""
-    modules = []
-    for path in (path for package in _PACKAGES for path in sorted((_STORE / package).rglob("*.py"))):
-        _, statements, _, missed, missed_text = coverage.analysis2(str(path))
-        modules.append(module := _Module(path, set(statements), set(missed)))
-        if missed:
-            detail = missed_text if lines else ", ".join(_unreached_functions(module))
-            print(f"{_percent([module]):3.0f}% {path.relative_to(_STORE)}  {detail}".rstrip())
-    for package in _PACKAGES:
-        print(f"{package}/: {_percent([each for each in modules if each.path.is_relative_to(_STORE / package)]):.1f}%")
-    return _percent([each for each in modules if _is_redis_core(each.path)])
+def _print_goal(goal: _Goal, modules: dict[str, Any]) -> bool:
+    """Print the row of `goal`, and return whether it is met."""
+    paths = [path for path in modules if path.startswith(goal.folders) and not path.startswith(goal.without)]
+    percent = _percent((modules[path] for path in paths), goal.unit)
+    without = f" (without {', '.join(goal.without)})" if goal.without else ""
+    print(f"{', '.join(goal.folders):16}{percent:5.1f}% of the {goal.unit}, goal {goal.percent}%{without}")
+    return percent >= goal.percent
 
 
 def main() -> int:
     """Run the seeds and print the report. Returns the exit code."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seeds", type=int, default=500, help="number of runs")
+    parser.add_argument("--seeds", type=int, default=_SEEDS, help="number of runs")
     parser.add_argument("--seed", type=int, default=0, help="seed of the first run")
+    parser.add_argument("--only", metavar="SEED,...", help="run these seeds instead")
     parser.add_argument("--jobs", type=int, default=2, help="number of processes")
-    parser.add_argument("--lines", action="store_true", help="list the missed lines in place of the functions")
+    parser.add_argument("--lines", action="store_true", help="also list the missed branches by their lines")
+    parser.add_argument("paths", nargs="*", metavar="PATH", help="measure only this, such as raft/ or node/node.py")
     options = parser.parse_args()
-    shares = [range(options.seed + job, options.seed + options.seeds, options.jobs) for job in range(options.jobs)]
-    coverage, failures = _coverage(), list[str]()
+    if options.only:
+        runs = [(int(seed), True) for seed in options.only.split(",")]
+    else:
+        runs = [(options.seed + number, number < options.seeds * 3 / 5) for number in range(options.seeds)]
+    paths = tuple(options.paths) or _FOLDERS
+    coverage, failures = _coverage(paths), list[str]()
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(options.jobs, mp_context=context, max_tasks_per_child=1) as pool:
-        for executed, failed in pool.map(_measure, shares):
-            coverage.get_data().add_lines(executed)
+        for job in [pool.submit(_measure, runs[first :: options.jobs], paths) for first in range(options.jobs)]:
+            arcs, failed = job.result()
+            coverage.get_data().add_arcs(arcs)
             failures += failed
-    core_percent = _report(coverage, lines=options.lines)
-    print(f"core of redis/: {core_percent:.1f}% in {options.seeds} seeds; {_CORE_PERCENT_MIN}% are required")
+    modules = _modules(coverage, paths)
+    for path, module in sorted(modules.items()):
+        _print_gaps(path, module, lines=options.lines)
+    met = [_print_goal(goal, modules) for goal in _GOALS if all(folder.startswith(paths) for folder in goal.folders)]
     for failure in failures:
         print(failure)
-    return int(bool(failures) or core_percent < _CORE_PERCENT_MIN)
+    return int(bool(failures) or (len(runs) >= _SEEDS and not all(met)))
 
 
 if __name__ == "__main__":
