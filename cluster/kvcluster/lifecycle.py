@@ -149,7 +149,8 @@ def _open_or_create(
             try:
                 _make_certificates(topology.tls, topology.names)
             except BaseException:
-                _delete_certificates(topology)  # the next attempt would take them for the user's
+                # The next attempt would take them for the user's.
+                _delete_certificates(topology, even_if_replaced=True)
                 raise
             topology = replace(topology, certificate_digests=tuple(map(_digest, topology.certificate_files)))
         topology.save()
@@ -169,10 +170,9 @@ def _digest(path: Path) -> str:
 
 
 def _delete_certificates(topology: Topology, *, even_if_replaced: bool = False) -> None:
-    digests = topology.certificate_digests
     for path in topology.certificate_files:
         with suppress(FileNotFoundError, NotADirectoryError):
-            if even_if_replaced or not digests or _digest(path) in digests:
+            if even_if_replaced or _digest(path) in topology.certificate_digests:
                 path.unlink()
     if topology.tls is not None:
         _remove_if_empty(topology.tls.directory)

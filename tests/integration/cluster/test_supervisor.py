@@ -328,14 +328,16 @@ def test_purge_keeps_other_files_in_the_folders_of_the_cluster(directory, name):
     assert set(directory.rglob("[!.]*")) == {directory / name, (directory / name).parent}
 
 
-def test_purge_deletes_the_certificates_of_an_older_release(directory):
+def test_purge_keeps_the_certificates_of_an_older_release(directory):
+    """Nothing shows whether the user has replaced them."""
     with mock.patch.object(Cluster, "wait_ready"):
         bring_up(directory, 1, tls=True).down()
     document = json.loads((directory / FILE_NAME).read_text())
     del document["certificate_digests"]
     (directory / FILE_NAME).write_text(json.dumps(document))
+    certificates = set((directory / "tls").glob("[!.]*"))
     lifecycle.purge(Cluster.open(directory))
-    assert not directory.exists()
+    assert set(directory.rglob("[!.]*")) == {directory / "tls", *certificates}
 
 
 def test_interrupted_creation_leaves_no_certificates(directory):
