@@ -13,19 +13,24 @@ These waits form no cycle: each node hands off its hints in the order of their s
 
 import math
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Final
 
 from kvstore.errors import NoLeader, NoQuorum
 from kvstore.model.primitives import Stamp
 from kvstore.node import peer_api
+from kvstore.node.base.calls import CALL_ERRORS
 from kvstore.node.base.context import NodeContext
 from kvstore.node.hinted.hints import Hint, HintLog, hint_number
 from kvstore.node.peer_api import DuplicateRequest, DuplicateResponse
 from kvstore.transport.messages import DUPLICATE_CALLS
+from kvstore.util.tasks import Tasks
 
 # For this long after an interruption, abandoned requests may still arrive from socket buffers and retransmissions.
 LATE_ARRIVAL_S_MAX: Final = 2.0
 _RESPONSE_S_MAX: Final = 0.5
+# Below `barrier.UNCONFIRMED_S_MAX`, after which clients of other nodes no longer wait for this node's hints.
+_LAG_S_MAX: Final = 3.0
 _WAIT_S_MAX: Final = 5.0
 
 
@@ -93,7 +98,7 @@ class DuplicateCheck:
         ]
         request = DuplicateRequest([(hint.idempotency_key or b"", hint.op.ms, hint.op.counter) for hint in suspects])
         began = context.loop.time()
-        responses = await context.calls.call_each(queried, peer_api.DUPLICATE, request, began + _RESPONSE_S_MAX)
+        responses = await self._query_voters(queried, request)
         silent = set(queried) - set(responses)
         if silent and context.leaders.interrupted_at >= began and not responses:
             raise NoQuorum("this node is out of contact")  # so the silence is not the fault of those voters
@@ -104,6 +109,31 @@ class DuplicateCheck:
             if response.place < len(suspects)
         ]
         return min(copies, default=None)
+
+    async def _query_voters(self, voters: list[str], request: DuplicateRequest) -> dict[str, DuplicateResponse]:
+        """The responses that arrive up to `_RESPONSE_S_MAX` after the leader's.
+
+        A node that lags receives every response late. The leader's shows how much of the delay is this node's own.
+        """
+        context = self._context
+        leader = context.engine.leader
+        deadline = context.deadline_in(_LAG_S_MAX)
+        responses = {}
+
+        async def query(name: str) -> None:
+            with suppress(*CALL_ERRORS):
+                responses[name] = await context.calls.call(
+                    name, peer_api.DUPLICATE, request, deadline, while_leading=name == leader
+                )
+
+        with Tasks("duplicate check", context.loop) as tasks:
+            queries = {name: tasks.start(query(name)) for name in voters}
+            if leader in queries:
+                await queries[leader]
+            await tasks.wait(_RESPONSE_S_MAX)
+        if context.engine.leader != leader:
+            raise NoLeader("the leader has changed")
+        return responses
 
     async def _serve_duplicate_call(self, _peer: str, request: DuplicateRequest) -> DuplicateResponse:
         for place, (idempotency_key, ms, counter) in enumerate(request.writes):

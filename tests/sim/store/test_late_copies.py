@@ -75,3 +75,18 @@ def test_frozen_voter_delays_the_handoff_once(cluster):
     for key, timeout_s in ((b"a", 0.8), (b"b", 0.1)):
         write_one(cluster, leader, key, b"v", key)
         assert value(cluster, leader, key, timeout_s=timeout_s) == b"v"
+
+
+@pytest.mark.parametrize("lag_s", [0.7, 1.2])
+def test_lagging_node_waits_for_the_responses_of_the_other_voters(cluster, lag_s):
+    leader, holder, lagging = leader_and_followers(cluster)
+    cluster.network.extra_s |= {(leader, lagging): lag_s, (holder, lagging): lag_s}
+    cluster.run_for(lag_s)
+    cluster.network.extra_s[holder, leader] = 1.5  # so the acknowledged copy loses its head start
+    write_one(cluster, holder, b"k", b"first", b"name")
+    write_one(cluster, holder, b"k", b"second")
+    cluster.run_for(OUTAGE_S)
+    write_one(cluster, lagging, b"k", b"first", b"name")
+    cluster.run_for(5.0)
+    cluster.network.extra_s.clear()
+    assert value(cluster, leader, b"k", ALL, timeout_s=10) == b"second"
