@@ -20,7 +20,7 @@ written again.
 import copy
 import errno
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import lru_cache
 from pathlib import PurePosixPath
 from typing import Final
@@ -51,18 +51,17 @@ class _Inode:
         self.data = bytearray()
         self._durable = bytearray()
         self._sizes = [0]
-        self._states: dict[int, list[bytes]] = {}
+        self._states: dict[int, list[bytearray]] = {}
         self._dirty: set[int] = set()
 
     def write(self, data: bytes, offset: int) -> None:
         end = offset + len(data)
-        self.resize(max(end, len(self.data)))
-        first, last = offset // SECTOR_BYTES, (end + SECTOR_BYTES - 1) // SECTOR_BYTES
-        for sector in range(first, last):
-            self._states.setdefault(sector, [self._sector(self._durable, sector)])
+        if end > len(self.data):
+            self.resize(end)
         self.data[offset:end] = data
-        for sector in range(first, last):
-            self._states[sector].append(self._sector(self.data, sector))
+        for sector in range(offset // SECTOR_BYTES, (end + SECTOR_BYTES - 1) // SECTOR_BYTES):
+            start = sector * SECTOR_BYTES
+            self._states.setdefault(sector, []).append(self.data[start : start + SECTOR_BYTES])
             self._dirty.add(sector)
 
     def resize(self, size: int) -> None:
@@ -93,13 +92,15 @@ class _Inode:
         size = self._sizes[fate(len(self._sizes))]
         result = bytearray(self._durable[:size])
         result += bytes(size - len(result))
-        for sector, states in sorted(self._states.items()):
+        for sector, unsynced in sorted(self._states.items()):
+            start = sector * SECTOR_BYTES
+            durable = self._durable[start : start + SECTOR_BYTES]
+            states = [state.ljust(SECTOR_BYTES, b"\0") for state in (durable, *unsynced)]
             chosen = fate(len(states))
             content = states[chosen]
             if chosen and fate(9) == 4:
                 torn = 1 + fate(SECTOR_BYTES - 1)
                 content = content[:torn] + states[chosen - 1][torn:]
-            start = sector * SECTOR_BYTES
             result[start : start + SECTOR_BYTES] = content[: max(size - start, 0)]
         inode = _Inode()
         inode.data, inode._durable, inode._sizes = result, bytearray(result), [size]
@@ -111,11 +112,6 @@ class _Inode:
         change(self.data)
         self._durable[:] = self.data
         self._sizes = [len(self.data)]
-
-    @staticmethod
-    def _sector(data: bytearray, sector: int) -> bytes:
-        start = sector * SECTOR_BYTES
-        return bytes(data[start : start + SECTOR_BYTES]).ljust(SECTOR_BYTES, b"\0")
 
 
 class _Directory:
@@ -136,6 +132,13 @@ class _Directory:
     def sync(self) -> None:
         self._durable = dict(self.names)
         self._changes.clear()
+
+    def used_bytes(self) -> int:
+        """The total size of the files in this directory and below it."""
+        total = 0
+        for entry in self.names.values():
+            total += len(entry.data) if isinstance(entry, _Inode) else entry.used_bytes()
+        return total
 
     def after_crash(self, fate: Fate) -> "_Directory":
         names = dict(self._durable)
@@ -284,7 +287,7 @@ class SimDisk:
         result.sync()
 
     def free_bytes(self, directory: str) -> int:
-        return max(self.capacity_bytes - sum(len(inode.data) for inode in self._inodes(self._root)), 0)
+        return max(self.capacity_bytes - self._root.used_bytes(), 0)
 
     # -- faults and inspection
 
@@ -376,10 +379,3 @@ class SimDisk:
 
     def _parent(self, path: str) -> tuple[_Directory, str]:
         return self._directory(os.path.dirname(path)), os.path.basename(path)
-
-    def _inodes(self, directory: _Directory) -> Iterator[_Inode]:
-        for entry in directory.names.values():
-            if isinstance(entry, _Inode):
-                yield entry
-            else:
-                yield from self._inodes(entry)

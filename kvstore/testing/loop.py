@@ -103,9 +103,9 @@ class VirtualTime:
             while not done():
                 if not ready:
                     self._advance(until)
-                for _ in range(len(ready)):
-                    if not ready:
-                        break
+                left = len(ready)  # callbacks that these schedule belong to the next turn
+                while left and ready:
+                    left -= 1
                     handle = ready.popleft()
                     callback, loop = handle.callback, handle.loop
                     if callback is None:
@@ -141,7 +141,8 @@ class VirtualTime:
             if when > until:
                 self.now = until
                 raise OutOfTime(f"it is {until:.3f} s")
-            self.now = max(self.now, when)
+            if when > self.now:
+                self.now = when
             while timers and timers[0][0] <= when:
                 ready.append(heapq.heappop(timers)[2])
             return
@@ -247,7 +248,8 @@ class SimLoop(asyncio.AbstractEventLoop):
 
     def time(self) -> float:
         """Return the time of this loop's monotonic clock, in seconds."""
-        return self._offset_s + self._rate * self.now
+        now = self._time.now  # `self.now` is inlined, because no method is called more often
+        return self._offset_s + self._rate * (now if now > self.blocked_until else self.blocked_until)
 
     def local(self, now: float) -> float:
         """Convert the virtual time `now` to this loop's clock."""
@@ -260,7 +262,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     ) -> SimHandle:
         """Schedule `callback` after all callbacks that are ready now."""
         handle = SimHandle(self, callback, args, context, self._time.now)
-        self._time.soon(handle)
+        self._time._ready.append(handle)
         return handle
 
     call_soon_threadsafe = call_soon  # type: ignore[assignment]
@@ -269,7 +271,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self, delay: float, callback: Callable[..., object], *args: Any, context: contextvars.Context | None = None
     ) -> SimHandle:
         """Schedule `callback` in `delay` seconds of this loop's clock."""
-        at = self.now + max(delay, 0.0) / self._rate
+        at = self.now + delay / self._rate if delay > 0.0 else self.now
         handle = SimHandle(self, callback, args, context, at)
         self._time.at(at, handle)
         return handle
@@ -406,11 +408,13 @@ _DISK_WORK_S_MAX: Final = 0.005
 
 
 def _error_of(loop: SimLoop, work: Callable[[], None]) -> OSError | None:
+    loop.in_thread = True  # like `loop.thread()`, which costs as much as a simulated sync
     try:
-        with loop.thread():
-            work()
+        work()
     except OSError as error:
         return error
+    finally:
+        loop.in_thread = False
     return None
 
 
