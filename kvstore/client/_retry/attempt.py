@@ -2,6 +2,7 @@
 responses.
 """
 
+import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final, Protocol
 
@@ -9,10 +10,11 @@ from kvstore import limits
 from kvstore.client._retry.hedging import HedgedRequest, LongPollHedge, Superseded
 from kvstore.client.results import decode_json
 from kvstore.client.transport import AttemptFailed, DeliveryRequest, Hedge, Reply, Request, Stream, Transport
-from kvstore.errors import InternalError, KvError, TooLarge, Unauthenticated, from_problem
+from kvstore.errors import Forbidden, InternalError, KvError, TooLarge, Unauthenticated, from_problem
 
 LOGIN_PATH: Final = "/v1/auth/token"
 SESSIONS_PATH: Final = "/v1/sessions"
+_AUTH_PREFIX: Final = "/v1/auth/"
 
 _HOW_TO_AUTHENTICATE: Final = (
     "A client takes user= and password=, or token=. Client.from_env() reads KV_USER, KV_PASSWORD, KV_TOKEN and all "
@@ -126,11 +128,20 @@ class Attempt:
             return None
         request, endpoints = hedge.request._replace(is_copy=True), self._endpoints
         if not self._can_move:
-            return self._exchange(request, hedge)
+            return self._exchange_copy(request, hedge)
         rounds, offset = divmod(hedge.copies + 1, len(endpoints))
         endpoint = endpoints[(endpoints.index(self.endpoint) + offset) % len(endpoints)]
         retry = Attempt(self.transport, None, endpoint, self._now, self.deadline, rounds, endpoints)
-        return retry._exchange(request, None)
+        return retry._exchange_copy(request, None)
+
+    async def _exchange_copy(self, request: Request, hedge: Hedge | None) -> Reply:
+        try:
+            return await self._exchange(request, hedge)
+        except (Unauthenticated, Forbidden):
+            if request.write and request.path.startswith(_AUTH_PREFIX) and request.path != LOGIN_PATH:
+                # The original may have revoked this client's access. Then only its response can report the success.
+                await asyncio.sleep(self.remaining_s / 2)
+            raise
 
     async def _exchange(self, request: Request, hedge: Hedge | None) -> Reply:
         total_s = self.remaining_s

@@ -36,12 +36,16 @@ class Node:
             return begins, response(b"", *headers)
         if b"/v1/auth/token" in head:
             return begins + self.work_s, response(b'{"token": "t", "user": "u", "expires_seconds": 900}', *headers)
+        if b"/v1/sessions" in head:
+            return begins, response(b'{"session": 5}', "KV-Feature-Level: 11", *headers)
         self.requests.append(head)
         error, work_s, timeout_s = self.error, self.work_s, int(re.search(rb"timeout_ms=(\d+)", head)[1]) / 1000
         if head.startswith(b"PUT") and work_s > timeout_s:
             error, work_s = Overloaded("the upload was too slow"), timeout_s
         if error:
             return begins + work_s, response(json.dumps(error.to_problem()).encode(), *headers, status=error.status)
+        if b"/v1/auth/" in head:
+            return begins + work_s, response(b'{"auth_revision": 3}', *headers)
         if b"/v1/streams/" in head:
             return begins + work_s, response(b'{"events": []}', *headers)
         return begins + work_s, response((WRITTEN if head.startswith(b"PUT") else RECORD).body, *headers)
@@ -154,6 +158,16 @@ async def test_write_at_a_frozen_node_stays_unknown_if_the_client_closes_during_
     with pytest.raises(KvError) as caught:
         await put
     assert caught.value.outcome == "unknown"
+
+
+@pytest.mark.parametrize("error", [Unauthenticated, Forbidden])
+@on_virtual_time
+async def test_slow_change_of_auth_succeeds_although_it_locks_its_copy_out(error):
+    nodes = Network(error=error("no")).nodes
+    nodes["a"].error, nodes["a"].work_s = None, 1.5
+    async with client("balancer") as kv:
+        assert await kv.enable_auth("password") == 3
+    assert nodes["b"].requests
 
 
 @on_virtual_time
