@@ -10,7 +10,8 @@ Where each level is implemented:
 From the top down; each part imports only those below it:
 
     lineage.py    fences the former members of a restored cluster
-    node.py       puts the services together
+    node.py       passes requests, log entries and the events of peers to the services
+    services.py   creates and connects the services
     applied.py    the applied state, and what is notified when it changes
     datatypes/    streams, queues and collections
     health/       whether the node can serve

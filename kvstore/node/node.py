@@ -1,7 +1,7 @@
 """One node: a member of the Raft group, its state machine, and the services around them.
 
-`Node` wires the services together. It implements `NodeStore` for the service layer, is the host of the Raft engine
-(every committed entry goes through `apply`), and receives the events of the peer transport.
+`Node` implements `NodeStore` for the service layer, is the host of the Raft engine (every committed entry goes through
+`apply`), and receives the events of the peer transport. `kvstore.node.services` creates the services that it calls.
 """
 
 import asyncio
@@ -19,62 +19,22 @@ from kvstore.model.commands import Op
 from kvstore.model.footprints import ALL_KEYS, Footprint
 from kvstore.model.member_health import why_unhealthy
 from kvstore.model.membership import Configuration
-from kvstore.model.primitives import HybridClock, Level
+from kvstore.model.primitives import Level
 from kvstore.model.results import ClusterView, LeaseAnswer, Receipt
-from kvstore.node.admission.feature_level import Announcements, FeatureLevel
-from kvstore.node.admission.proposals import Proposals
-from kvstore.node.admission.quota import Quota
-from kvstore.node.admission.revision_base import RevisionBase
-from kvstore.node.applied import AppliedState
-from kvstore.node.base.alarms import DIVERGENCE, FORMER_MEMBER, Alarms
-from kvstore.node.base.calls import Calls
-from kvstore.node.base.context import NodeContext
+from kvstore.node.base.alarms import DIVERGENCE, FORMER_MEMBER
 from kvstore.node.base.directory import DataDirectory, record_join
-from kvstore.node.base.fence import Fence
-from kvstore.node.base.leader_tracker import LeaderTracker
-from kvstore.node.base.request_timeouts import AppliedWaits, Expired, RequestTimeouts
-from kvstore.node.clocks.log_clock import LogClock, SteadyClock
-from kvstore.node.clocks.monitor import ClockMonitor
-from kvstore.node.clocks.resume import resume_clock
-from kvstore.node.datatypes.streams import check_claim_bound, check_group_names
-from kvstore.node.gossip.subscriber_reports import SubscriberReports
-from kvstore.node.gossip.token_gossip import TokenGossip
-from kvstore.node.health.commit_watchdog import CommitWatchdog
-from kvstore.node.health.divergence import DivergenceCheck
-from kvstore.node.health.health import Health, join_instructions
-from kvstore.node.health.low_memory import LowMemory
-from kvstore.node.health.overdue_syncs import OverdueSyncs
-from kvstore.node.hinted.barrier import HintBarrier
-from kvstore.node.hinted.drains import Drains
-from kvstore.node.hinted.duplicates import DuplicateCheck
-from kvstore.node.hinted.handoff import Forwarder
-from kvstore.node.hinted.hints import HintLog
-from kvstore.node.hinted.local_writes import LocalWrites
-from kvstore.node.hinted.receipts import Receipts
-from kvstore.node.hinted.retirement import Retirement
-from kvstore.node.hinted.voter_status import VoterStatus
-from kvstore.node.leases.expiry import KeyExpiry
-from kvstore.node.leases.leases import LeaseKeeper
+from kvstore.node.base.request_timeouts import Expired, RequestTimeouts
+from kvstore.node.health.health import join_instructions
 from kvstore.node.local.overlay import OverlayEntry, OverlaySubscriber
 from kvstore.node.local.watches import Watch, WatchTarget
-from kvstore.node.membership.members import Membership
-from kvstore.node.membership.overview import DIGEST_EVERY_ENTRIES, Overview
-from kvstore.node.membership.preflight import Preflight
-from kvstore.node.membership.priority import PriorityHandover
-from kvstore.node.membership.removal import RemovalCheck
-from kvstore.node.reads.all_reads import ReplicaComparison
-from kvstore.node.reads.read_index import QuorumReads
-from kvstore.node.reads.reads import Reads
+from kvstore.node.membership.overview import DIGEST_EVERY_ENTRIES
 from kvstore.node.recovery.auth_replay import last_auth_change
-from kvstore.node.recovery.backups import Backup, Backups
-from kvstore.node.recovery.disk_recovery import DiskRecovery
-from kvstore.node.recovery.key_rotation import KeyRotation
+from kvstore.node.recovery.backups import Backup
 from kvstore.node.recovery.snapshot_load import IncrementalSnapshotLoad
-from kvstore.node.recovery.snapshot_repair import SnapshotRepair
-from kvstore.node.recovery.snapshots import Compaction, Offload
+from kvstore.node.recovery.snapshots import Offload
+from kvstore.node.services import NodeServices
 from kvstore.node.store import Written
 from kvstore.node.writes.awaited_writes import write_through_log
-from kvstore.node.writes.writes import Writes
 from kvstore.raft.context import RaftSettings
 from kvstore.raft.follower import Diverged
 from kvstore.raft.interfaces import ProposalCallback
@@ -84,11 +44,10 @@ from kvstore.state.machine import Machine
 from kvstore.state.operations import INVALID_RESULT
 from kvstore.storage.disk import DiskExecutor
 from kvstore.storage.entry import REGULAR_ENTRY, LogEntry
-from kvstore.storage.snapshots import SnapshotInfo
 from kvstore.telemetry.protocol_trace import ProtocolTrace
 from kvstore.telemetry.slow_requests import SlowRequests
 from kvstore.transport.interfaces import Peer, Transport
-from kvstore.transport.messages import TRACED_CALLS, Busy, Call, Message, Return
+from kvstore.transport.messages import Busy, Call, Message, Return
 from kvstore.util.clock import Clock
 
 log = structlog.get_logger()
@@ -128,13 +87,12 @@ def _state_machine_command(entry: LogEntry) -> bytes | None:
     return entry.command[1:] if entry.command[:1] == REGULAR_ENTRY else None
 
 
-class Node(AppliedState):
+class Node(NodeServices):
     """One member of the cluster: connects the Raft engine, the state machine and the node's services.
 
     It implements `NodeStore`, `kvstore.raft.interfaces.Host` and `TransportEvents`.
     """
 
-    reads: Reads
     _next_lease_id: int
 
     def __init__(
@@ -169,12 +127,9 @@ class Node(AppliedState):
         self._on_failure = on_failure
         self._stops_gracefully = self._has_failed = False
         self._on_members = on_members
-        self._applied_waits = AppliedWaits()
-        self._revision_waits = AppliedWaits()
-        self._drained_waits = AppliedWaits()
         self._subscribers: tuple[Subscriber, ...] = ()
+        self._compaction_step_bytes = self._bytes_applied = settings.snapshot_log_bytes // 64
 
-        # Consensus. From here on, each paragraph builds on those above it.
         self.engine = RaftNode(
             name=self.name,
             settings=settings,
@@ -199,181 +154,16 @@ class Node(AppliedState):
         # After a crash the node then knows that the change is committed, and can admit clients without a leader.
         self.on_auth_changed(opened.journal.save_commit_soon)
 
-        # What all services share.
-        deadlines, engine = self.deadlines, self.engine
-        self._calls = Calls(
-            loop, deadlines, engine.send, first_id=rng.getrandbits(60), traces=self._peer_accepts_traces, slow=slow
-        )
-        self.alarms = Alarms()
-        self.fence = Fence(self.name, loop, self.alarms)
-        self._leaders = LeaderTracker(
-            loop,
-            deadlines,
-            engine,
-            self.fence,
-            patience_s=2 * settings.election_s_max,
-            heartbeat_s=settings.heartbeat_s,
-        )
-        self._context = context = NodeContext(loop, deadlines, engine, self._calls, self._leaders, self.fence, self)
-        self.low_memory = LowMemory(context, self.alarms)
-        self.quota = Quota(self.name, self, self.alarms, self.low_memory.member)
-        self.announcements = Announcements(context, feature_level_max)
-
-        # Clocks, which stamp every write.
-        self.clock = SteadyClock(clock, lambda: self.machine.clock_drift_ms_max)
-        self._clock = HybridClock(self.clock, self.name, self.clock.drift_ms_max)
-        resume_clock(self._clock, opened)
-        self._log_clock = LogClock(context, self.clock, self._clock, self.announcements, opened.journal.log)
-        self.stamp = self._clock.highest
-        self.observe_stamp = self._clock.observe
-
-        # Level ONE: the writes that this node has acknowledged, and not yet handed to the log.
-        self._hints = HintLog(
-            journal=opened.hints,
-            node=self.name,
-            incarnation=opened.identity.incarnation,
-            rng=rng,
-            loop=loop,
-            clock=self._clock,
-            state=self,
-            wake=lambda: self.forwarder.wake(),  # created with the writes
-            on_failure=self.failed,
-            monotonic=self.clock.monotonic,
-            synced=hints_synced,
-            executor=hints_executor,
-            quota=self.quota,
-        )
-
-        # Writes through the log. They wait at the barrier for earlier writes at level ONE.
-        self._proposals = Proposals(
-            loop,
-            engine,
-            self._log_clock.next_stamp,
-            self._log_clock.now_ms,
-            self.clock.monotonic,
-            committed,
-            self.expiry_clock.reading,
-            lambda op: self.machine.estimate_changes(op),
-        )
-        self._revision_base = RevisionBase(context, self.announcements, self._proposals, self.host_clock.wall_ms)
-        self._feature_level = FeatureLevel(
-            context, self.announcements, self._proposals, self._revision_base.propose_if_due
-        )
-        duplicates = DuplicateCheck(context, self._hints, lambda *wait: self._barrier.wait_for_stamp(*wait))
-        self.forwarder: Forwarder = Forwarder(
-            context, self._proposals, self._hints, duplicates, self._applied_waits, self._drained_waits
-        )
-        self._hints.settle(self.machine.applied_index, opened.journal.durable_commit)  # may wake the forwarder
-        self._drains = Drains(context, self._hints, self.forwarder)
-        self._retirement = Retirement(context, self._drains, self._hints)
-        committed_members = engine.configuration_at(opened.journal.commit_index)
-        self._status = VoterStatus(context, opened, self._retirement, committed_members)
-        self._barrier: HintBarrier = HintBarrier(
-            context,
-            self._hints,
-            self.forwarder,
-            lambda deadline: self.reads.catch_up(deadline),  # created with the reads
-        )
-        self.wait_for_stamps = self._barrier.wait_for_stamps
-        self._writes = Writes(
-            context,
-            self._proposals,
-            self._drains,
-            self._clock,
-            self._feature_level,
-            LocalWrites(self.name, self._hints, self._status, self, deadlines),
-            self._barrier,
-            lambda op: check_group_names(self.machine, op) or check_claim_bound(self.machine, op),
-        )
-        self.submit = self._writes.submit
-
-        # Reads, which wait at the same barrier.
-        self.read_index = QuorumReads(context, self._revision_base)
-        self.reads = reads = Reads(
-            context,
-            self._barrier,
-            self._status,
-            self.read_index,
-            ReplicaComparison(context, self._drains, self.read_index, self._applied_waits, self.alarms),
-            self._clock,
-            self._applied_waits,
-            self._revision_waits,
-            self.clock_ms,
-        )
-        self._receipts = Receipts(context, self._hints, reads.catch_up)
-        self.view, self.read, self.ensure_fresh = reads.view, reads.read, reads.wait
-        self.read_now, self.record_now, self.pending_keys = reads.read_now, reads.record_now, reads.pending_keys
-
-        # Leases and expiry, which both read and write.
-        self.leases = leases = LeaseKeeper(context, self._proposals, self.expiry_clock, reads.catch_up)
-        self.keep_alive, self.remaining_ms = leases.keep_alive, leases.remaining_ms
-        self.expiry = KeyExpiry(context, self._proposals, self.expiry_clock)
-        self.clock_monitor = ClockMonitor(
-            context, clock, self.clock, self._clock, self._log_clock, self.expiry_clock, self._hints, self.alarms
-        )
-
-        # Members and health.
-        identity = opened.identity
-        self._subscriber_reports = SubscriberReports(context, self.subscriber_counts)
-        self.refresh_subscriber_counts = self._subscriber_reports.refresh
-        self._token_gossip = TokenGossip(context, self.token_renewals, self.clock)
-        self.removal = RemovalCheck(context, self._hints)
-        own = self.announcements.own._replace(priority=settings.priority)
-        self._overview = Overview(
-            context,
-            identity.cluster_id,
-            self._hints,
-            self.alarms,
-            own,
-            lambda: self.health.report(),  # created below
-        )
-        self.membership = Membership(
-            context,
-            self._applied_waits,
-            self._retirement,
-            self._feature_level,
-            identity.identity,
-            Preflight(context, self._overview.query_health),
-        )
-        self.peer_poll = self._overview.peer_poll
-        self._priority_handover = PriorityHandover(loop, engine, self.alarms, self.peer_poll, settings.priority)
-        logs = (engine.syncs, self._hints.syncs)
-        syncs = OverdueSyncs(context, logs, self.clock.monotonic, self.alarms, self._overview)
-        self.health: Health = Health(context, engine, settings, reads.catch_up, self.unavailable.on_check, syncs)
-        digests = self._overview.digests
-        self.divergence = DivergenceCheck(context, engine, opened, digests, self.health, self._retirement, self.failed)
-        self.commit_watchdog = CommitWatchdog(loop, engine, settings, self.trace.note, self._overview.writable_from)
-
-        # Snapshots, and what is built on them.
-        self.compaction = Compaction(
-            loop=loop,
-            deadlines=deadlines,
-            journal=opened.journal,
-            snapshots=opened.snapshots,
-            settings=settings,
-            state_bytes=self.machine.size_bytes,
-            offload=offload,
-            configuration_at=engine.configuration_at,
-            done=self._on_compacted,
-            resume_writes=engine.notify_proposals,
-            alarms=self.alarms,
-            node=engine.name,
-        )
-        self._compaction_step_bytes = self._bytes_applied = settings.snapshot_log_bytes // 64
-        self.renewal = KeyRotation(
-            loop=loop,
-            vault=opened.vault,
-            journal=opened.journal,
-            hints=self._hints,
-            snapshots=opened.snapshots,
-            compaction=self.compaction,
-            state=self,
-        )
-        self._disk_recovery = DiskRecovery(loop, engine, self._proposals, opened.snapshots, self.compaction, self)
-        self._snapshot_repair = SnapshotRepair(context, opened.snapshots, self.compaction, offload, self.alarms)
-        self.backups = Backups(
-            context, self.compaction, self._snapshot_repair, offload, reads.catch_up, reads.wait_for_replay
-        )
+        # Each step builds on those before it.
+        self._create_context(settings, rng, slow, feature_level_max)
+        self._create_clocks(opened)
+        self._create_admission(committed)
+        self._create_level_one(opened, rng, hints_executor, hints_synced)
+        self._create_writes_and_reads()
+        self._create_expiry()
+        self._create_membership(opened, settings)
+        self._create_health(opened, settings)
+        self._create_recovery(opened, settings, offload)
 
     # -- start and stop
 
@@ -591,10 +381,6 @@ class Node(AppliedState):
         """The size in bytes of the journal's segment files that are in use."""
         return len(self._journal.segments) * self._journal.segment_bytes
 
-    def _peer_accepts_traces(self, name: str) -> bool:
-        peer = self.engine.peer(name)
-        return peer is not None and peer.calls >= TRACED_CALLS
-
     def unreachable(self) -> list[str]:
         """Voters that cannot be reached, as far as this node can tell now."""
         return self._leaders.unreachable()
@@ -752,11 +538,6 @@ class Node(AppliedState):
         else:
             log.error("stopped", error=repr(error), exc_info=error)
         self._on_failure(error)
-
-    def _on_compacted(self, info: SnapshotInfo) -> None:
-        self.engine.compact(info)
-        self.trace.note("snapshot_taken", index=info.index, bytes=info.size)
-        log.info("snapshot", index=info.index, bytes=info.size)
 
     # -- events of the transport
 

@@ -18,7 +18,7 @@ from kvstore.errors import (
 from kvstore.node.admission.revision_base import RevisionBase
 from kvstore.node.base.calls import NotSent, PeerGone
 from kvstore.node.base.context import NodeContext
-from kvstore.node.base.request_timeouts import Expired
+from kvstore.node.base.request_timeouts import AppliedWaits, Expired
 from kvstore.node.peer_api import EMPTY, READ_INDEX, Empty, LogIndex
 from kvstore.raft.interfaces import ReadCallback
 from kvstore.util.tasks import Tasks
@@ -34,7 +34,8 @@ NODE_FAULT_DETAIL: Final = "the node has failed; see its log"
 class QuorumReads:
     """Finds the index that a linearizable read must wait for."""
 
-    def __init__(self, context: NodeContext, revision_base: RevisionBase) -> None:
+    def __init__(self, context: NodeContext, revision_base: RevisionBase, applied: AppliedWaits) -> None:
+        self._applied = applied
         self._revision_base = revision_base
         self._context = context
         self._engine = context.engine
@@ -75,6 +76,13 @@ class QuorumReads:
         if not self.request(partial(_complete_future, future)):
             future.set_exception(NoLeader("no leader is known", read=True))
         return future
+
+    async def catch_up(self, deadline: float) -> None:
+        """Returns once everything acknowledged before this call has been applied."""
+        index = await self.index(deadline)
+        await self._applied.catch_up(
+            self._context.deadlines, index, self._context.state.machine.applied_index, deadline
+        )
 
     async def index(self, deadline: float) -> int:
         """The read index, with retries until `deadline`. Raises KvError."""

@@ -281,11 +281,6 @@ class Reads:
         applied_index = self._state.machine.applied_index
         await self._applied.catch_up(self._context.deadlines, self._status.replay_end, applied_index, deadline)
 
-    async def catch_up(self, deadline: float) -> None:
-        """Returns once everything acknowledged before this call has been applied."""
-        index = await self._read_index.index(deadline)
-        await self._applied.catch_up(self._context.deadlines, index, self._state.machine.applied_index, deadline)
-
     async def view(self, query: Query[T], *, level: Level = Level.QUORUM, timeout_s: float) -> T:
         """See `kvstore.node.store.DataStore`."""
         deadline = self._context.deadline_in(timeout_s)
@@ -346,11 +341,11 @@ class Reads:
 
     async def _wait_for_freshness(self, level: Level, deadline: float, staleness_s_max: float | None = None) -> None:
         if level is Level.QUORUM:
-            await self.catch_up(deadline)
+            await self._read_index.catch_up(deadline)
             return
         if not self._status.serves_level_one:
             # Writes at level ALL do not wait for a learner or a removed member, so its own state could lack one.
-            await self.catch_up(deadline)
+            await self._read_index.catch_up(deadline)
             return
         # After a restart or a promotion, the state may not have every write acknowledged at level ALL yet.
         await self._applied.catch_up(
@@ -360,7 +355,7 @@ class Reads:
             await self._catch_up_from_stale_state(deadline)
 
     async def _catch_up_from_stale_state(self, deadline: float) -> None:
-        """Like `catch_up`, but waits for a leader until `deadline`, and then fails with the staleness of this node.
+        """Catch up, waiting for a leader until `deadline`, and then fail with the staleness of this node.
 
         Waiting for heartbeats would not do: they prove only a staleness of one to three of their intervals.
         """
@@ -368,7 +363,7 @@ class Reads:
         try:
             while True:
                 try:
-                    return await self.catch_up(deadline)
+                    return await self._read_index.catch_up(deadline)
                 except (NoLeader, NoQuorum):
                     await self._context.leaders.wait_change(deadline, read=True)
         except (NoLeader, NoQuorum, DeadlineExceeded):

@@ -58,7 +58,7 @@ async def reads() -> Reads:
         context,
         SimpleNamespace(overlay=Overlay()),
         cast(Any, status),
-        QuorumReads(context, SimpleNamespace(proposal=None)),
+        QuorumReads(context, SimpleNamespace(proposal=None), AppliedWaits()),
         unused,
         unused,
         AppliedWaits(),
