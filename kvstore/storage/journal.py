@@ -123,7 +123,6 @@ class WriteBatch:
 
 
 _CLOSED_REASON: Final = "it is closed"
-_ENTRIES_FREED_PER_CALL_MAX: Final = limits.JOURNAL_FREED_ENTRIES_MAX
 
 
 class JournalFailed(LocalError):
@@ -635,7 +634,7 @@ class Journal:
 
     def _free_dropped_entries(self) -> None:
         """Do a bounded part of the compaction work: free some dropped entries, and remove at most one segment."""
-        del self._dropped[-_ENTRIES_FREED_PER_CALL_MAX:]
+        del self._dropped[-limits.JOURNAL_FREED_ENTRIES_MAX :]
         if self._drop_below:
             self._drop_segment()
 

@@ -318,6 +318,10 @@ class SimDisk:
 
         self._inode(path).corrupt(change)
 
+    def flip_cached(self, path: str, offset: int) -> None:
+        """Flip one bit of a synced file in the page cache. After a crash the file is intact again."""
+        self._inode(path).data[offset] ^= 1
+
     def cut(self, path: str, size: int) -> None:
         """Truncate a synced file to `size` bytes."""
 

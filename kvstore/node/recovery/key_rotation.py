@@ -39,7 +39,6 @@ class KeyRotation:
         snapshots: SnapshotStore,
         compaction: Compaction,
         state: MachineOwner,
-        settle_s: float = limits.ENCRYPTION_SETTLE_S,
     ) -> None:
         self._loop = loop
         self._vault = vault
@@ -48,7 +47,6 @@ class KeyRotation:
         self._snapshots = snapshots
         self._compaction = compaction
         self._state = state
-        self._settle_s = settle_s
         self._rotated = asyncio.Event()
         self._since_s = 0.0
         self._tasks = Tasks("key rotation", loop, essential=True)
@@ -113,5 +111,5 @@ class KeyRotation:
             deadline = self._loop.time() + limits.TIMEOUT_MS_MAX / 1000
             newest, file = await self._compaction.open_current_snapshot(self._state, deadline)
             file.close()
-        if old_key_index and newest is not None and self._loop.time() >= self._since_s + self._settle_s:
+        if old_key_index and newest is not None and self._loop.time() >= self._since_s + limits.ENCRYPTION_SETTLE_S:
             self._journal.compact(min(old_key_index, newest.index, machine.applied_index), 0)
