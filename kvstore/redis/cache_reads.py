@@ -30,7 +30,6 @@ class CacheReads:
         self._store = store
         self._keys: dict[bytes, None] = {}
         self._tasks = Tasks("cache reads", loop)
-        self._reporting: asyncio.Task[None] | None = None
 
     def reader(self) -> Callable[[bytes, Level], Record | None]:
         """`NodeStore.record_now`, or, while any database evicts, a version of it that notes each read."""
@@ -44,18 +43,14 @@ class CacheReads:
         cache = self._store.machine.caches.get(database_of(key))
         if cache is not None and cache.is_cold(key) and len(self._keys) < REDIS_TOUCHED_KEYS_MAX:
             self._keys[key] = None
-            if self._reporting is None:
-                self._reporting = self._tasks.start(self._report())
+            self._tasks.start_unless_running(self._report)
         return self._store.record_now(key, level)
 
     async def _report(self) -> None:
-        try:
-            while self._keys:
-                await asyncio.sleep(REDIS_TOUCH_DELAY_S)
-                keys, self._keys, auth = tuple(self._keys), {}, self._store.auth
-                batch = commands.atomic_batch((), [steps.Touch(keys)])
-                op = commands.checked(batch, auth.revision if auth.enabled else 0)
-                with suppress(KvError):
-                    await self._store.write(op, timeout_s=limits.REDIS_COMMAND_S_MAX)
-        finally:
-            self._reporting = None
+        while self._keys:
+            await asyncio.sleep(REDIS_TOUCH_DELAY_S)
+            keys, self._keys, auth = tuple(self._keys), {}, self._store.auth
+            batch = commands.atomic_batch((), [steps.Touch(keys)])
+            op = commands.checked(batch, auth.revision if auth.enabled else 0)
+            with suppress(KvError):
+                await self._store.write(op, timeout_s=limits.REDIS_COMMAND_S_MAX)

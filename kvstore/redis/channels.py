@@ -143,7 +143,6 @@ class Channels:
         self._dropped: dict[bytes, _Message] = {}
         """The last dropped message of each channel, without its body, until its subscribers are disconnected."""
         self._tasks = Tasks("Redis channels", loop)
-        self._delivering: asyncio.Task[None] | None = None
         store.on_collections_changed(self._on_applied)
         self._listening = ExitStack()  # to the node's health, while there are subscribers
 
@@ -204,8 +203,8 @@ class Channels:
                 self._published += 1
                 self._backlog.append(message)
                 self._charge(message.size)
-        if (self._backlog or self._dropped) and self._delivering is None:
-            self._delivering = self._tasks.start(self._deliver_backlog())
+        if self._backlog or self._dropped:
+            self._tasks.start_unless_running(self._deliver_backlog)
 
     def _charge(self, size: int) -> None:
         is_protected = self._account.size + size <= self._store.budget.bytes_max * _PROTECTED_SHARE
@@ -213,14 +212,11 @@ class Channels:
         self._account.add(size)
 
     async def _deliver_backlog(self) -> None:
-        try:
-            while self._backlog or self._dropped:
-                if self._dropped:  # first, so that no subscriber gets a message after a gap
-                    await self._disconnect_subscribers_of_dropped()
-                else:
-                    await self._deliver_next_batch()
-        finally:
-            self._delivering = None
+        while self._backlog or self._dropped:
+            if self._dropped:  # first, so that no subscriber gets a message after a gap
+                await self._disconnect_subscribers_of_dropped()
+            else:
+                await self._deliver_next_batch()
 
     async def _deliver_next_batch(self) -> None:
         batch, account = [self._backlog.popleft()], self._account

@@ -1,6 +1,5 @@
 """Sentinel's events. Each process sends them to its own subscribers, so they need no leader and no log."""
 
-import asyncio
 from collections import deque
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -51,7 +50,6 @@ class SentinelEvents:
         self._subscriptions: dict[_Subscription, None] = {}
         self._backlog: deque[tuple[bytes, Messages]] = deque()
         self._tasks = Tasks("Sentinel events")
-        self._delivering: asyncio.Task[None] | None = None
 
     def subscribe(
         self, subscriber: Subscriber, channels: frozenset[bytes], pattern: bytes | None
@@ -68,8 +66,7 @@ class SentinelEvents:
         """Send an event, after the earlier ones."""
         if self._subscriptions:
             self._backlog.append((channel, messages_for))
-            if self._delivering is None or self._delivering.done():
-                self._delivering = self._tasks.start(self._deliver_backlog())
+            self._tasks.start_unless_running(self._deliver_backlog)
 
     async def _deliver_backlog(self) -> None:
         while self._backlog:

@@ -53,6 +53,14 @@ class Tasks:
         task.add_done_callback(self._running.pop if awaited else self._on_done)
         return task
 
+    def start_unless_running(self, work: Callable[[], Coroutine[Any, Any, object]]) -> bool:
+        """Start `work()` unless any of these tasks is running, and return whether it was started."""
+        for task in self._running:
+            if not task.done():  # one that has ended stays listed until the next turn of the loop
+                return False
+        self.start(work())
+        return True
+
     def cancel(self) -> None:
         """Cancel the running tasks. New ones can still be started."""
         for task in self._running:

@@ -71,7 +71,6 @@ class Health:
         self._failed_checks = 0
         self._timer: asyncio.TimerHandle | None = None
         self._tasks = Tasks("readiness probe", context.loop)
-        self._probe: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         """Begin the checks."""
@@ -81,9 +80,9 @@ class Health:
     def close(self) -> None:
         """Stop the checks."""
         self._syncs.close()
-        for running in (self._timer, self._probe):
-            if running is not None:
-                running.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
+        self._tasks.cancel()
 
     def reason(self) -> str | None:
         """None if the node can serve, otherwise the reason why it cannot."""
@@ -125,8 +124,8 @@ class Health:
             self._failed_checks += 1
             if self._failed_checks * limits.HEALTH_CHECK_S >= self._patience_s:
                 self._on_stuck()
-            if self._probe is None and self._engine.leader is not None:
-                self._probe = self._tasks.start(self._try_quorum_read())
+            if self._engine.leader is not None:
+                self._tasks.start_unless_running(self._try_quorum_read)
         self._on_check(self.reason())
 
     def _is_fresh(self) -> bool:
@@ -150,8 +149,6 @@ class Health:
             await self._quorum_read(began_s + self._patience_s)
         except KvError:
             return
-        finally:
-            self._probe = None
         if self._serving or self._loop.time() - began_s <= self._patience_s / 2:
             self._on_progress()
 

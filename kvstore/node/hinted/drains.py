@@ -36,7 +36,6 @@ class Drains:
         self._forwarder = forwarder
         self._waiting: list[asyncio.Future[tuple[str, ...]]] = []
         self._tasks = Tasks("drains", context.loop)
-        self._round: asyncio.Task[None] | None = None
         self._outstanding: set[str] = set()
         context.calls.serve(peer_api.DRAIN, self._serve_drain_call)
 
@@ -52,8 +51,7 @@ class Drains:
             voters = self._context.engine.configuration.voters
             future: asyncio.Future[tuple[str, ...]] = self._context.loop.create_future()
             self._waiting.append(future)
-            if self._round is None:
-                self._round = self._tasks.start(self._run_drain_rounds())
+            self._tasks.start_unless_running(self._run_drain_rounds)
             try:
                 missing: tuple[str, ...] = await self._context.deadlines.wait(future, deadline)
             except Expired:
@@ -72,20 +70,17 @@ class Drains:
         return write_failures.error(write_failures.NOT_DRAINED, detail, read=read, required=voters, missing=missing)
 
     async def _run_drain_rounds(self) -> None:
-        try:
-            while self._waiting:
-                # Later requests wait for the next round: this one may miss writes acknowledged just before them.
-                waiters, self._waiting = self._waiting, []
-                deadline = self._context.deadline_in(DRAIN_ROUND_S_MAX)
-                voters = self._context.engine.configuration.voters
-                self._outstanding = set(voters)
-                answers = await asyncio.gather(*(self._drain_member(name, deadline) for name in voters))
-                missing = tuple(name for name, drained in zip(voters, answers, strict=True) if not drained)
-                for future in waiters:
-                    if not future.done():
-                        future.set_result(missing)
-        finally:
-            self._round = None
+        while self._waiting:
+            # Later requests wait for the next round: this one may miss writes acknowledged just before them.
+            waiters, self._waiting = self._waiting, []
+            deadline = self._context.deadline_in(DRAIN_ROUND_S_MAX)
+            voters = self._context.engine.configuration.voters
+            self._outstanding = set(voters)
+            answers = await asyncio.gather(*(self._drain_member(name, deadline) for name in voters))
+            missing = tuple(name for name, drained in zip(voters, answers, strict=True) if not drained)
+            for future in waiters:
+                if not future.done():
+                    future.set_result(missing)
 
     async def _drain_member(self, name: str, deadline: float) -> bool:
         try:

@@ -75,7 +75,6 @@ class Forwarder:
         self._drained = drained
         self._gathered = asyncio.Event()
         self._tasks = Tasks("hinted handoff", context.loop, essential=True)
-        self._task: asyncio.Task[None] | None = None
         self._confirmed: _CommittedBatch | None = None  # the last one that the leader has reported as applied
         self.batches_total = 0
         self.leader_is_full = False
@@ -85,9 +84,8 @@ class Forwarder:
 
     def wake(self) -> None:
         """Start forwarding, unless it is running."""
-        if self._task is None:
+        if self._tasks.start_unless_running(self._run):
             self._duplicates.on_handoff_started()
-            self._task = self._tasks.start(self._run())
 
     async def wait_until_drained(self, position: int, deadline: float) -> None:
         """Wait until this node has applied its hints up to `position`, which is pending. Raises Expired."""
@@ -95,22 +93,19 @@ class Forwarder:
         await self._drained.wait(self._context.deadlines, position, deadline)
 
     async def _run(self) -> None:
-        try:
-            while batch := self._hints.batch():
-                next_batch_at = self._context.deadline_in(GATHER_S)
-                try:
-                    await self._hand_off(batch)
-                except _SEND_ERRORS as error:
-                    self.leader_is_full = isinstance(error, StorageFull)
-                    log.debug("intents_wait", pending=len(self._hints), why=repr(error))
-                    await self._context.leaders.sleep_before_retry()
-                except Exception:
-                    log.exception("intents_wait", pending=len(self._hints))  # forwarding must survive any failure
-                    await self._context.leaders.sleep_before_retry()
-                else:
-                    await self._gather_until(next_batch_at)
-        finally:
-            self._task = None
+        while batch := self._hints.batch():
+            next_batch_at = self._context.deadline_in(GATHER_S)
+            try:
+                await self._hand_off(batch)
+            except _SEND_ERRORS as error:
+                self.leader_is_full = isinstance(error, StorageFull)
+                log.debug("intents_wait", pending=len(self._hints), why=repr(error))
+                await self._context.leaders.sleep_before_retry()
+            except Exception:
+                log.exception("intents_wait", pending=len(self._hints))  # forwarding must survive any failure
+                await self._context.leaders.sleep_before_retry()
+            else:
+                await self._gather_until(next_batch_at)
 
     async def _gather_until(self, deadline: float) -> None:
         """Let more hints arrive for the next batch, if that is worth a delay."""

@@ -434,7 +434,6 @@ class Watches:
         # Weak references: a client may disconnect before its watch is first read.
         self._all: WeakKeyDictionary[Watch, None] = WeakKeyDictionary()
         self._tasks = Tasks("watches", self._loop, essential=True)
-        self._task: asyncio.Task[None] | None = None
 
         self._synced = _WatchIndex()
         self.dispatched = 0
@@ -479,7 +478,7 @@ class Watches:
         """Capture the changes that were applied since the last call, and have them dispatched."""
         if self.active and self._captured < self.state.machine.revision:
             self._copy_changes_to_backlog()
-            self._start()
+            self._tasks.start_unless_running(self._run)
 
     def close(self) -> None:
         """End all watches. Their clients resume after the revision that this node has reached, however quiet."""
@@ -525,7 +524,7 @@ class Watches:
         else:
             watch.state = "unsynced"
             self._unsynced.add(watch)
-            self._start()
+            self._tasks.start_unless_running(self._run)
 
     def _remove(self, watch: Watch) -> None:
         (self._synced if watch.state == "synced" else self._unsynced).remove(watch)
@@ -533,10 +532,6 @@ class Watches:
         watch.position, watch.state = watch.offered_revision, "paused"
 
     # -- dispatching
-
-    def _start(self) -> None:
-        if self._task is None:
-            self._task = self._tasks.start(self._run())
 
     async def _run(self) -> None:
         try:
@@ -547,7 +542,7 @@ class Watches:
                 if self.awaiting_progress:
                     await self._report_progress()
         finally:
-            self._task, self._scanned = None, limits.REVISION_MAX
+            self._scanned = limits.REVISION_MAX
 
     def _skip_to_current_revision(self) -> None:
         self.dispatched = self._dispatching = self._captured = self.state.machine.revision

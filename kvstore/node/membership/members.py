@@ -62,7 +62,6 @@ class Membership:
         self.identity = identity
         self._preflight = preflight
         self._tasks = Tasks("promotion of learners", context.loop)
-        self._promotion: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         context.calls.serve(peer_api.CHANGE_MEMBERS, self._serve_change_call)
 
@@ -295,9 +294,9 @@ class Membership:
 
     def close(self) -> None:
         """Stop the periodic check."""
-        for running in (self._timer, self._promotion):
-            if running is not None:
-                running.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
+        self._tasks.cancel()
 
     def _check_members(self) -> None:
         self.start()
@@ -318,8 +317,8 @@ class Membership:
             wanted = membership.with_addresses(present, addresses)
         if wanted != present.members:
             self._engine.change(wanted, _log_membership_change)
-        elif (self._promotion is None or self._promotion.done()) and any(map(self._is_promotable, present.members)):
-            self._promotion = self._tasks.start(self._promote_a_learner(present))
+        elif any(map(self._is_promotable, present.members)):
+            self._tasks.start_unless_running(lambda: self._promote_a_learner(present))
 
     def _is_promotable(self, member: Member) -> bool:
         """Whether `member` is a registered learner that responds to this leader, and has stored nearly all its log."""

@@ -41,7 +41,6 @@ class QuorumReads:
         self._engine = context.engine
         self._waiting: list[ReadCallback] = []
         self._tasks = Tasks("read index", context.loop)
-        self._requesting: asyncio.Task[None] | None = None
         self.requests_total = 0
         self.forwarded_total = 0
         context.calls.serve(READ_INDEX, self._serve_read_index_call)
@@ -57,8 +56,7 @@ class QuorumReads:
         elif self._engine.leader not in (None, self._engine.name):
             self._waiting.append(done)
             self.forwarded_total += count
-            if self._requesting is None:
-                self._requesting = self._tasks.start(self._request_from_leader())
+            self._tasks.start_unless_running(self._request_from_leader)
         else:
             return False
         return True
@@ -106,30 +104,27 @@ class QuorumReads:
 
     async def _request_from_leader(self) -> None:
         """Request one read index from the leader for all waiting reads, and repeat while more reads are waiting."""
-        try:
-            while self._waiting:
-                waiting, self._waiting = self._waiting, []
-                self.requests_total += 1
-                leader = self._engine.leader
-                index = 0
-                failure: KvError | None = None
-                try:
-                    if leader is None or leader == self._engine.name:
-                        raise NoLeader("the leader changed", read=True)
-                    deadline = self._context.deadline_in(RETRY_S)
-                    response = await self._context.calls.call(leader, READ_INDEX, EMPTY, deadline, while_leading=True)
-                    index = response.index
-                except Expired:
-                    failure = NoLeader(f"the leader {leader} did not answer", read=True)
-                except (KvError, NotSent, PeerGone) as error:
-                    failure = error if isinstance(error, NoLeader) else NoLeader(str(error), read=True)
-                except Exception:
-                    log.exception("read_index_failed")
-                    failure = InternalError(NODE_FAULT_DETAIL, read=True)
-                for done in waiting:
-                    done(index, failure)
-        finally:
-            self._requesting = None
+        while self._waiting:
+            waiting, self._waiting = self._waiting, []
+            self.requests_total += 1
+            leader = self._engine.leader
+            index = 0
+            failure: KvError | None = None
+            try:
+                if leader is None or leader == self._engine.name:
+                    raise NoLeader("the leader changed", read=True)
+                deadline = self._context.deadline_in(RETRY_S)
+                response = await self._context.calls.call(leader, READ_INDEX, EMPTY, deadline, while_leading=True)
+                index = response.index
+            except Expired:
+                failure = NoLeader(f"the leader {leader} did not answer", read=True)
+            except (KvError, NotSent, PeerGone) as error:
+                failure = error if isinstance(error, NoLeader) else NoLeader(str(error), read=True)
+            except Exception:
+                log.exception("read_index_failed")
+                failure = InternalError(NODE_FAULT_DETAIL, read=True)
+            for done in waiting:
+                done(index, failure)
 
     async def _serve_read_index_call(self, _peer: str, _request: Empty) -> LogIndex:
         if self._revision_base.proposal is not None:  # the follower retries

@@ -46,9 +46,7 @@ class SnapshotRepair:
 
     def close(self) -> None:
         """Stop verifying and repairing."""
-        for task in (self._verifying, self._repairing):
-            if task is not None:
-                task.cancel()
+        self._tasks.cancel()
 
     def _start_verification(self) -> asyncio.Task[None]:
         if self._verifying is None or self._verifying.done():

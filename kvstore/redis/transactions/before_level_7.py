@@ -131,7 +131,6 @@ class KeyLeases:
         self._of_key: dict[bytes, int] = {}
         self._unneeded: list[int] = []
         self._tasks = Tasks("unneeded leases", loop)
-        self._revoking: asyncio.Task[None] | None = None
 
     async def grant(self, ttls_ms: Mapping[bytes, int]) -> dict[bytes, int]:
         """A new lease for each key. Raises KvError."""
@@ -160,18 +159,15 @@ class KeyLeases:
         """Revoke these leases in the background, unless they have keys. No put with them may be in flight."""
         if len(self._unneeded) < limits.REDIS_LEASES_KEPT_MAX:
             self._unneeded += leases
-        if self._unneeded and self._revoking is None:
-            self._revoking = self._tasks.start(self._revoke())
+        if self._unneeded:
+            self._tasks.start_unless_running(self._revoke)
 
     async def _revoke(self) -> None:
-        try:
-            while self._unneeded:
-                some = self._unneeded[: limits.REDIS_RUN_COMMANDS_MAX]
-                del self._unneeded[: len(some)]
-                with suppress(KvError):
-                    await self._batcher.wait_until_fresh(Level.QUORUM)
-                    revokes = (commands.revoke(lease) for lease in some if not self._has_keys(lease))
-                    if ops := [self._batcher.with_auth_revision(Level.QUORUM, op) for op in revokes]:
-                        await self._batcher.write(Level.QUORUM, ops)
-        finally:
-            self._revoking = None
+        while self._unneeded:
+            some = self._unneeded[: limits.REDIS_RUN_COMMANDS_MAX]
+            del self._unneeded[: len(some)]
+            with suppress(KvError):
+                await self._batcher.wait_until_fresh(Level.QUORUM)
+                revokes = (commands.revoke(lease) for lease in some if not self._has_keys(lease))
+                if ops := [self._batcher.with_auth_revision(Level.QUORUM, op) for op in revokes]:
+                    await self._batcher.write(Level.QUORUM, ops)

@@ -60,3 +60,18 @@ async def test_stop_waits_for_the_cleanup_and_reports_its_failure(caplog):
     await started.wait()
     await tasks.stop()
     assert "planted bug" in caplog.text
+
+
+async def test_start_unless_running_starts_again_in_the_turn_in_which_the_task_ends():
+    tasks, runs = Tasks("expiry"), []
+
+    async def work():
+        runs.append(len(runs))
+
+    assert tasks.start_unless_running(work)
+    assert not tasks.start_unless_running(work)
+    await asyncio.sleep(0)
+    assert (runs, len(tasks)) == ([0], 1)
+    assert tasks.start_unless_running(work)
+    await tasks.wait()
+    assert runs == [0, 1]
