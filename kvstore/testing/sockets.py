@@ -40,6 +40,7 @@ class SimSocket(asyncio.Transport):
     """
 
     other: "SimSocket"
+    family = None  # aiohttp sets TCP options only for the internet families
 
     def __init__(self, loop: SimLoop, wire: SimLoop, rng: random.Random, address: tuple[str, int]) -> None:
         super().__init__()

@@ -3,7 +3,7 @@
 import random
 from typing import Any, Final, NamedTuple
 
-from kvjepsen.simulator.redis.plan import draw_workloads
+from kvjepsen.simulator.redis.plan import RANDOM_REQUESTS, draw_workloads
 from kvstore.model.features import CLOCK_STEPS, DEADLINES, LEVEL
 
 # A plan lists the faults and client operations of one run.
@@ -82,6 +82,11 @@ class Schedule(NamedTuple):
     redis: tuple[str, ...] = ()
     cache: bool = False
     order: bool = False
+
+    @property
+    def has_random_requests(self) -> bool:
+        """Whether its clients may delete any key, set any time to live, and lock other clients out."""
+        return any(name in RANDOM_REQUESTS for name in self.redis)
 
     def lines(self) -> list[str]:
         """The plan as human-readable lines."""
@@ -201,6 +206,7 @@ def make_schedule(
     gray: bool = True,
     cache: bool = True,
     order: bool = True,
+    requests: bool = False,
 ) -> Schedule:
     """Generate the plan for `seed`. Faults start within `seconds`, and each client sends `operations` requests.
 
@@ -219,6 +225,7 @@ def make_schedule(
       with `expiry` and no downtime).
     - `cache`: a cache is filled, and writes at level ONE go to keys that expire or are evicted (a quarter).
     - `order`: two more clients mix levels on keys of their own (half of those without copies).
+    - `requests`: random requests of all protocols replace the other clients (a fifth of those without copies).
     """
     rng = random.Random(f"{seed} schedule")
     nodes = tuple(f"n{number + 1}" for number in range(rng.choice((3, 3, 3, 5))))
@@ -274,6 +281,9 @@ def make_schedule(
     cache = cache and random.Random(f"{seed} cache").random() < 0.25
     order = order and random.Random(f"{seed} order").random() < 0.5 and not has_copies
     workloads = draw_workloads(seed, jobs=queues) if redis and not has_copies else ()
+    rng = random.Random(f"{seed} requests")
+    if requests and redis and not has_copies and rng.random() < 0.2:
+        workloads, clients, expiry, cache, order = (rng.choice(RANDOM_REQUESTS),), (), False, False, False
     return Schedule(
         seed, tight, nodes, spares, tuple(sorted(faults)), clients, sessions, expiry, workloads, cache, order
     )

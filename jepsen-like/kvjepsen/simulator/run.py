@@ -231,7 +231,9 @@ class Run:
         preparing = cluster.tasks.start(self.faults.clocks.prepare()) if sets_clocks else None
         expiring = cluster.tasks.start(self.expiry.run()) if self.schedule.expiry else None
         self.redis.start()
-        workloads = [self.clients.run(), self.liveness.run()]
+        workloads = [self.clients.run()]
+        if not self.schedule.has_random_requests:
+            workloads.append(self.liveness.run())
         eviction = EvictionWorkload(cluster, self.schedule.seed)
         if self.schedule.cache:
             workloads += [CacheWorkload(cluster, self.clients, self.schedule.seed).run(), eviction.run()]
@@ -281,7 +283,7 @@ class Run:
         """Return the leases and the keys with a time to live that have not yet expired on the leader."""
         leader = self.cluster.leader()
         node = None if leader is None else self.cluster.node(leader)
-        if node is None:
+        if node is None or self.schedule.has_random_requests:
             return []
         leases, now_ms = node.machine.leases, node.clock_ms()
         return [
@@ -376,7 +378,7 @@ class Run:
             await asyncio.sleep(0.05)
         await self.clients.query_receipts(voters)
         await self.clients.events.drain(voters)
-        if not self.faults.rollbacks:  # a restored data directory may have lost the preparatory write
+        if not (self.faults.rollbacks or self.schedule.has_random_requests):  # either may undo the preparatory write
             await self.faults.clocks.check(voters[0], until)
         await self.redis.finish(voters)
         while not cluster.converged(voters):

@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from kvjepsen.simulator.plan import Fault, make_schedule
-from kvjepsen.simulator.redis.plan import CHANCES
+from kvjepsen.simulator.redis.plan import CHANCES, RANDOM_REQUESTS
 from kvjepsen.simulator.redis.run import WORKLOADS
 from kvjepsen.simulator.run import run
 from kvjepsen.simulator.shrink import shrink
@@ -45,8 +45,8 @@ def python(code, **variables):
 
 
 def test_default_plans_have_every_workload():
-    drawn = {name for seed in range(100) for name in make_schedule(seed).redis}
-    assert drawn == set(CHANCES) == set(WORKLOADS)
+    drawn = {name for seed in range(100) for name in make_schedule(seed, requests=True).redis}
+    assert drawn == {*CHANCES, *RANDOM_REQUESTS} == set(WORKLOADS)
 
 
 @pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 13), marks=pytest.mark.long)], ids=str)
@@ -61,13 +61,13 @@ def test_a_seed_gives_one_trace_in_every_process(seeds):
     )
     assert python(code, PYTHONHASHSEED="7").stdout.split()[::-1] == [result.trace_hash for result in results]
     assert [result.problem for result in results] == [None] * len(seeds)
-    for counted in ("jobs", "departures", "messages", "replies_at_limits", "replies_under_auth", "sentinel_replies"):
+    for counted in ("jobs", "departures", "messages", "replies_at_limits", "sentinel_replies"):
         assert sum(result.counts[counted] for result in results) > 0, counted
 
 
 def test_workers_serve_redis_clients_too():
     silence_logs()
-    simulation = WorkersRun(without_faults(1, "jobs", "channels", "logins"))
+    simulation = WorkersRun(without_faults(1, "jobs", "channels"))
     assert simulation.execute().problem is None
     assert any(host.sockets for loop, host in simulation.redis.hosts.running.items() if loop.name.endswith("worker"))
 
@@ -122,7 +122,7 @@ FAULTY_SERVERS = {
     "wrong master": ("sentinel", mock.patch.object(Sentinel, "master", lambda self: self.myself), "a wrong master"),
     "pipeline stalls": ("limits", mock.patch.object(Input, "_schedule_parse"), "no reply"),
     "input is not resumed": ("limits", mock.patch.object(Input, "drained"), "'sockets'"),
-    "no permission check": ("logins", mock.patch.object(Login, "check"), "under auth"),
+    "no permission check": ("auth", mock.patch.object(Login, "check"), "a permission was exceeded"),
     "command raises": ("groups", mock.patch.object(execution, "_run", fail), "redis_command_failed"),
 }
 

@@ -3,7 +3,6 @@
 No invalid one reaches the gate before the log: its handler must refuse it first, with an error that names the field.
 """
 
-import asyncio
 import json
 import logging
 import random
@@ -13,7 +12,8 @@ from contextlib import closing, contextmanager
 import pytest
 import structlog
 
-from kvjepsen.simulator.odd_requests import SOURCES, WRITES, Draw, HttpRequest
+from kvjepsen.simulator.odd_requests import SOURCES, USUAL_DATA, WRITES, Draw, HttpRequest
+from kvjepsen.simulator.odd_requests.http import post
 from kvjepsen.simulator.redis.client import Failure
 from kvjepsen.simulator.redis.environment import deterministic
 from kvstore.auth import passwords
@@ -32,23 +32,13 @@ from tests.support.store.replay import check_replays_agree
 PASSWORD = "root's password"
 WAIT_S = 0.3
 KEEP_WHOLE_LOG = RaftSettings(snapshot_log_bytes=1 << 30)
-USUAL_KEYS = (
-    "DEL k1 l1 h1 s1 z1 x1",
-    "SET k1 1",
-    "RPUSH l1 1 2 a",
-    "HSET h1 1 1",
-    "SADD s1 1 2",
-    "ZADD z1 1 1 2 2",
-    "XADD x1 1-1 f v",
-    "XADD x1 2-1 f v",
-    "XGROUP CREATE x1 g 0",
-    "XREADGROUP GROUP g g COUNT 1 STREAMS x1 >",
-)
 # The sweep does not prepare the logins, permissions, elections and leases that these need.
-NEED_OTHER_STATE = {name for name in WRITES if name.endswith(("revoke", "token", "authenticate", "enable", "leader"))}
+NEED_OTHER_STATE = {
+    name for name in WRITES if name.endswith(("revoke", "token", "authenticate", "enable", "leader", "observe"))
+}
 USUAL_OBJECTS = {
     "/v1/leases": {"ttl_seconds": 3_600},
-    "/v1/sessions": None,
+    "/v1/sessions": {},
     "/v1/auth/users": {"name": "app"},
     "/v1/auth/roles": {"name": "app"},
     "/v1/auth/users/app/grant": {"role": "app"},
@@ -56,12 +46,7 @@ USUAL_OBJECTS = {
 
 
 @pytest.fixture(autouse=True)
-def _cheap_passwords_and_small_frames(monkeypatch):
-    async def run_without_thread(_self, work):
-        return work()
-
-    monkeypatch.setattr(passwords.Passwords, "_run", run_without_thread)
-    monkeypatch.setattr(passwords, "_LOG2_N", 4)
+def _small_frames(monkeypatch):
     monkeypatch.setattr(snapshot, "SNAPSHOT_FRAME_RECORDS", 8)
 
 
@@ -76,10 +61,6 @@ def _check_writes_as_if_forwarded(monkeypatch):
         submit(writes, pending, ops, *arguments)
 
     monkeypatch.setattr(Writes, "submit", check_and_submit)
-
-
-def post(path, body):
-    return HttpRequest("POST", path, {}, b"" if body is None else json.dumps(body).encode())
 
 
 class Driver:
@@ -114,9 +95,9 @@ class Driver:
         return self.cluster.node(self.cluster.leader())
 
     def create_usual_data(self):
-        self.send([tuple(command.split()) for command in USUAL_KEYS])
+        self.send(USUAL_DATA)
         for path, body in USUAL_OBJECTS.items():
-            self.send(post(path, body))
+            self.send(post(path, **body))
 
     def send(self, request):
         """Returns whether the request was accepted."""
@@ -129,11 +110,10 @@ class Driver:
         return accepted
 
     async def _http(self, name, request):
-        request = request._replace(headers=request.headers | self._credentials)
-        try:
-            return (await asyncio.wait_for(self.protocols.http(name, *request), WAIT_S)).status < 300
-        except TimeoutError:
-            return False  # it waits for a lock, an event or a revision
+        headers = request.headers | self._credentials
+        reply = await self.protocols.http(name, request.method, request.target, headers, request.body, WAIT_S)
+        assert reply is None or request.documents(reply.status, reply.body), (request, reply)
+        return reply is not None and reply.status < 300  # without a reply, it waits for a lock, an event or a revision
 
     async def _redis(self, name, pipeline):
         with closing(await self.protocols.connect(name)) as connection:
@@ -145,7 +125,7 @@ class Driver:
         reset = commands.auth(USER_PASSWORD, ROOT, passwords.hash_password(PASSWORD))
         reset = commands.checked(reset, leader.auth.revision)
         await self.cluster.call(leader.name, lambda node: node.write(reset, timeout_s=5))
-        reply = await self.protocols.http(leader.name, *post("/v1/auth/token", {"user": ROOT, "password": PASSWORD}))
+        reply = await self.protocols.http(leader.name, *post("/v1/auth/token", user=ROOT, password=PASSWORD)[:4])
         return {"Authorization": f"Bearer {json.loads(reply.body)['token']}"}
 
     def send_random(self, count):

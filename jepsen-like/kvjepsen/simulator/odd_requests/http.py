@@ -13,8 +13,14 @@ from kvstore.etcd import gateway
 from kvstore.http import openapi
 
 _DOCUMENT: Final = json.loads(openapi.encoded())
-# Changes of members are a nemesis's job. The others stream their response, or do not use the store.
-_LEFT_OUT: Final = re.compile(r"/v1/(cluster/|watch|snapshot|odds|reports|metrics)|/v3/(cluster|maintenance)/")
+_OPERATIONS: Final[dict[str, dict[str, Any]]] = {
+    f"{method.upper()} {path}": operation
+    for path, operations in _DOCUMENT["paths"].items()
+    for method, operation in operations.items()
+    if path.startswith("/v1/") and method != "head"
+}
+# Changes of members are a nemesis's job. The others describe the process, not the store.
+_LEFT_OUT: Final = re.compile(r"/v1/(cluster/|odds|reports|metrics)|/v3/(cluster|maintenance)/")
 _KIND_OF_FIELD: Final = {
     **dict.fromkeys(("start", "prefix"), "key"),
     **dict.fromkeys(("ids", "after", "last_id", "pending"), "id"),
@@ -24,6 +30,7 @@ _KIND_OF_FIELD: Final = {
 }
 # Most requests are refused without these fields, although their schemas call them optional.
 _USUAL_FIELDS: Final = frozenset({"key", "value", "name", "user", "role", "perm", "to", "then", "success", "fields"})
+_PARAMETER_SHARES: Final = {"prefix": 0.6, "revision": 0.4, "from": 0.5, "level": 0.4, "timeout_ms": 0.0}
 # The elements of an exported stream (`kvstore.model.dumps`), for which the document has no schema.
 _STREAM_ELEMENTS: Final = (
     {"id": "", "fields": [["", ""]]},
@@ -42,42 +49,70 @@ class HttpRequest(NamedTuple):
     target: str
     headers: dict[str, str]
     body: bytes
+    route: str
+
+    @property
+    def permission(self) -> str | None:
+        """The permission that the OpenAPI document states."""
+        return _OPERATIONS.get(self.route, {}).get("x-permission")
+
+    def takes(self, name: str) -> bool:
+        """Whether its route has this parameter or header."""
+        return any(each["name"] == name for each in _OPERATIONS.get(self.route, {}).get("parameters", ()))
+
+    def with_parameter(self, name: str, value: object) -> "HttpRequest":
+        """A copy with this query parameter added or replaced."""
+        path, _, query = self.target.partition("?")
+        others = [each for each in query.split("&") if each and not each.startswith(f"{name}=")]
+        return self._replace(target=path + "?" + "&".join([*others, f"{name}={value}"]))
+
+    def documents(self, status: int, body: bytes) -> bool:
+        """Whether a correct server may give this response."""
+        if status == 500:
+            return b'"election: ' in body  # as in etcd, whose errors of elections have no gRPC code
+        if self.route not in _OPERATIONS:
+            return True
+        response = _OPERATIONS[self.route]["responses"].get(str(status))
+        return response is not None and (status < 400 or json.loads(body)["code"] in response["$ref"].split("."))
+
+
+def post(path: str, argument: str = "", /, **body: object) -> HttpRequest:
+    """A request with a JSON body. `argument` replaces the {name} in `path`."""
+    encoded = json.dumps(body).encode() if body else b""
+    return HttpRequest("POST", path.format(name=argument), {}, encoded, f"POST {path}")
 
 
 def sources() -> dict[str, Callable[[Draw], HttpRequest]]:
     """The function that draws a request, for each method and path."""
-    found: dict[str, Callable[[Draw], HttpRequest]] = {}
-    for path, operations in _DOCUMENT["paths"].items():
-        for method, operation in operations.items():
-            if path.startswith("/v1/") and method != "head":
-                found[f"{method.upper()} {path}"] = partial(_api_request, method.upper(), path, operation)
+    found = {route: partial(_api_request, route) for route in _OPERATIONS}
     for path, call in gateway.ROUTES.items():
-        if not call.server_streams:
-            found[f"POST {path}"] = partial(_etcd_request, path, call.request.DESCRIPTOR)
+        found[f"POST {path}"] = partial(_etcd_request, path, call.request.DESCRIPTOR)
     return {name: source for name, source in found.items() if not _LEFT_OUT.search(name)}
 
 
-def _api_request(method: str, path: str, operation: dict[str, Any], draw: Draw) -> HttpRequest:
+def _api_request(route: str, draw: Draw) -> HttpRequest:
+    (method, path), operation = route.split(), _OPERATIONS[route]
     query, headers = {}, {}
     for parameter in operation["parameters"]:
         name, place, schema = parameter["name"], parameter["in"], parameter["schema"]
         if place == "path":
-            path = path.replace(f"{{{name}}}", quote(to_bytes(_from_schema(draw, name, schema)), safe=""))
-        elif place == "query" and name != "timeout_ms" and draw.chance(0.3):
+            value = _from_schema(draw, f"{path.split('/')[2]}.{name}", schema)
+            path = path.replace(f"{{{name}}}", quote(to_bytes(value), safe=""))
+        elif place == "query" and draw.chance(_PARAMETER_SHARES.get(name, draw.option_share)):
             value = _from_schema(draw, name, schema)
             query[name] = to_bytes(json.dumps(value) if isinstance(value, bool) else value)
-        elif place == "header" and draw.chance(0.15):
+        elif place == "header" and draw.chance(draw.option_share / 2):
             headers[name] = re.sub(r"[\0\n\udcff]", "", _header(draw, name, schema))  # HTTP cannot carry these
     content = operation.get("requestBody", {}).get("content", {})
     if "application/json" in content:
         body = json.dumps(_from_schema(draw, "body", content["application/json"]["schema"])).encode()
     else:
         body = to_bytes(draw.value("body", "text")) if content else b""
-    return HttpRequest(method, f"{path}?{urlencode(query, quote_via=quote)}", headers, body)
+    return HttpRequest(method, f"{path}?{urlencode(query, quote_via=quote)}", headers, body, route)
 
 
 def _header(draw: Draw, name: str, schema: dict[str, Any]) -> str:
-    if "pattern" not in schema:
+    if "pattern" not in schema or draw.usual.get(name):
         return str(_from_schema(draw, name, schema))
     example: str = schema["examples"][0]
     return re.sub(r"\b\d+", lambda number: str(draw.value(f"{name}.{number.start()}", "number")), example)
@@ -129,7 +164,7 @@ def _like(draw: Draw, field: str, sample: object) -> Any:
 
 
 def _etcd_request(path: str, message: Any, draw: Draw) -> HttpRequest:
-    return HttpRequest("POST", path, {}, json.dumps(_from_message(draw, message, depth=0)).encode())
+    return HttpRequest("POST", path, {}, json.dumps(_from_message(draw, message, depth=0)).encode(), f"POST {path}")
 
 
 def _from_message(draw: Draw, message: Any, depth: int) -> dict[str, Any]:
@@ -162,7 +197,7 @@ def _includes(draw: Draw, name: str) -> bool:
     """Whether a request gets the optional field `name`."""
     if name.endswith("_base64"):
         return draw.chance(0.03)  # it excludes its plain form
-    return draw.chance(0.9 if name in _USUAL_FIELDS else 0.3)
+    return draw.chance(0.9 if name in _USUAL_FIELDS else draw.option_share)
 
 
 def _text(draw: Draw, field: str) -> str:

@@ -12,6 +12,13 @@ from kvstore.redis.commands import COMMANDS
 Pipeline = list[tuple[bytes, ...]]
 """Commands for a new connection."""
 
+_USUAL_DATA: Final = (
+    b"DEL k1 l1 h1 s1 z1 x1; SET k1 1; RPUSH l1 1 2 a; HSET h1 1 1; SADD s1 1 2; ZADD z1 1 1 2 2; "
+    b"XADD x1 1-1 f v; XADD x1 2-1 f v; XGROUP CREATE x1 g 0; XREADGROUP GROUP g g COUNT 1 STREAMS x1 >"
+)
+USUAL_DATA: Final[Pipeline] = [tuple(command.split()) for command in _USUAL_DATA.split(b";")]
+"""Creates a usual key of each type."""
+
 READS: Final = frozenset(command.name for command in COMMANDS if not command.writes)
 _WRITES: Final = tuple(command for command in COMMANDS if command.writes)
 

@@ -39,15 +39,28 @@ KINDS: Final[Mapping[str, tuple[Sequence[Any], Sequence[Any]]]] = {
 
 
 class Draw(random.Random):
-    """The random choices for one request. `odd_share` of its values are odd.
+    """The random choices for one request. `odd_share` of its values are odd, and it has `option_share` of its options.
+
+    `usual` replaces usual values. Its keys are a field ("PutOp.value"), a kind and a name ("text value"), a name or a
+    kind; the first match counts.
 
     `fields` collects the name and the odd values of each field. The same seed with `replace`, which maps positions in
     that list to values, gives the same request with those values.
     """
 
-    def __init__(self, seed: int, *, odd_share: float = 0.0, replace: Mapping[int, Any] | None = None) -> None:
+    def __init__(
+        self,
+        seed: int,
+        *,
+        odd_share: float = 0.0,
+        option_share: float = 0.3,
+        usual: Mapping[str, Sequence[Any]] | None = None,
+        replace: Mapping[int, Any] | None = None,
+    ) -> None:
         super().__init__(seed)
         self.fields: list[tuple[str, Sequence[Any]]] = []
+        self.option_share = option_share
+        self.usual = usual or {}
         self._odd_share = odd_share
         self._replace = replace or {}
 
@@ -58,6 +71,8 @@ class Draw(random.Random):
     def value(self, field: str, kind: str, *, usual: Sequence[Any] = (), bounds: Sequence[Any] = ()) -> Any:
         """A value for a field of one of KINDS. `usual` replaces its usual values, and `bounds` adds odd ones."""
         usual_of_kind, odd_of_kind = KINDS[kind]
+        name = field.rpartition(".")[2]
+        usual = next(filter(None, map(self.usual.get, (field, f"{kind} {name}", name, kind))), usual)
         odd = (*odd_of_kind, *bounds)
         value = self.choice(odd if self.chance(self._odd_share) else usual or usual_of_kind)
         self.fields.append((field, odd))

@@ -9,7 +9,10 @@ from typing import Any, Final, cast
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.redis.client import Connection
 from kvstore import redis
-from kvstore.auth import Authenticator
+from kvstore.auth import Authenticator, first_start
+from kvstore.etcd.server import EtcdServer
+from kvstore.http.server import HttpServer
+from kvstore.net.listener import Listener
 from kvstore.node import datatypes
 from kvstore.redis import RedisServer, lua
 from kvstore.redis.command import Services
@@ -31,11 +34,13 @@ _SERVER_SOURCES: Final = (str(Path(redis.__file__).parent), str(Path(datatypes._
 
 @dataclass(slots=True)
 class Host:
-    """The Redis server of one process. `sockets` has its end of every connection that it has ever had."""
+    """The servers of one process. `sockets` has its end of every connection that it has ever had."""
 
     process: SimProcess
     node: SimNode | Replica
     server: RedisServer
+    gate: Authenticator
+    apis: dict[str, HttpServer | EtcdServer] = field(default_factory=dict)
     sockets: list[SimSocket] = field(default_factory=list)
     stopping: bool = False
 
@@ -77,6 +82,7 @@ class RedisHosts:
         self.connections: list[Connection] = []
         self.has_lua = lua.is_installed()
         self.audit: AuditSink | None = None
+        self.root_password: str | None = None  # if set, the nodes have `auth_required`
         self._rng = random.Random(f"{cluster.seed} redis sockets")
         self._wire = SimLoop(cluster.time, name="redis sockets")  # type: ignore[abstract]
 
@@ -86,19 +92,25 @@ class RedisHosts:
         connection = Connection(f"c{number}", node, self.cluster.note)
         self.connections.append(connection)
         await asyncio.sleep(self._rng.uniform(*_HANDSHAKE_S))
+        if host := self._accepting_host(node, address):
+            self._open_socket(host, host.server.listener, (address or connection.name, number)).attach(connection)
+        return connection
+
+    def _accepting_host(self, node: str, address: str | None = None) -> Host | None:
         hosts = [host for host in self._hosts_of(node) if host.server.listener.started]
         # A node's main process accepts the connections, and passes some of them to its workers.
         if node not in self.cluster.processes or not hosts or any(host.stopping for host in hosts):
-            return connection
+            return None
         # It also counts them by address, which is not simulated, so it keeps those of a shared address.
-        host = hosts[0] if address or len(hosts) == 1 else self._rng.choice(hosts)
-        near = SimSocket(self.cluster.loop, self._wire, self._rng, (address or connection.name, number))
-        far = SimSocket(host.process.loop, self._wire, self._rng, (node, PORT))
+        return hosts[0] if address or len(hosts) == 1 else self._rng.choice(hosts)
+
+    def _open_socket(self, host: Host, listener: Listener, client: tuple[str, int]) -> SimSocket:
+        near = SimSocket(self.cluster.loop, self._wire, self._rng, client)
+        far = SimSocket(host.process.loop, self._wire, self._rng, listener.address)
         near.other, far.other = far, near
         host.sockets.append(far)
-        host.process.loop.call_soon(host.server.listener.adopt, cast(Any, far), lambda: None)
-        near.attach(connection)
-        return connection
+        host.process.loop.call_soon(listener.adopt, cast(Any, far), lambda: None)
+        return near
 
     def has_waiter(self, node: str, key: bytes) -> bool:
         """Whether a client of `node` is blocked on the queue or the stream `key`."""
@@ -130,13 +142,15 @@ class RedisHosts:
     def start(self, process: SimProcess, node: SimNode | Replica) -> str:
         """Start the server of a process, and return its address."""
         address = (process.name, PORT)
-        gate = Authenticator(node, clock=process.clock, audit=self.audit)
+        gate = Authenticator(node, clock=process.clock, audit=self.audit, required=bool(self.root_password))
+        if self.root_password and isinstance(node, SimNode):
+            process.tasks.start(first_start.enable_auth(gate, lambda: node.engine.leads, self.root_password, ()))
         consensus = node.consensus if isinstance(node, Replica) else node.engine
         server = RedisServer(
             node, Metrics(), listen=address, gate=gate, consensus=consensus, per_address=CONNECTIONS_PER_ADDRESS_MAX
         )
         server.listener.listens_elsewhere(address)
-        self.running[process.loop] = Host(process, node, server)
+        self.running[process.loop] = Host(process, node, server, gate)
         process.tasks.start(server.start())
         return f"{process.name}:{PORT}"
 
@@ -144,6 +158,8 @@ class RedisHosts:
         """Shut the server of a process down gracefully."""
         host = self.running[process.loop]
         host.stopping = True
+        for server in host.apis.values():
+            await server.close()
         await host.server.close()
 
     def on_exit(self, process: SimProcess, *, power_lost: bool) -> None:

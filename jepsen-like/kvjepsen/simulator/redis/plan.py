@@ -15,8 +15,9 @@ CHANCES: Final[dict[str, float]] = {
     "channels": 0.3,
     "limits": 0.3,
     "one": 0.4,
-    "logins": 0.15,  # the last one: it disconnects the others' clients
 }
+RANDOM_REQUESTS: Final = ("requests", "auth")
+"""Workloads of all protocols that run alone (`kvjepsen.simulator.odd_requests`)."""
 
 
 def draw_workloads(seed: int, *, jobs: bool = True) -> tuple[str, ...]:

@@ -8,6 +8,9 @@ from contextlib import contextmanager
 from typing import Any, Final
 from unittest import mock
 
+from kvjepsen.simulator.odd_requests.auth import AuthWorkload
+from kvjepsen.simulator.odd_requests.workload import RequestsWorkload
+from kvjepsen.simulator.protocols import ProtocolHosts
 from kvjepsen.simulator.redis.channels import ChannelsWorkload
 from kvjepsen.simulator.redis.departures import DeparturesWorkload
 from kvjepsen.simulator.redis.environment import deterministic
@@ -17,7 +20,7 @@ from kvjepsen.simulator.redis.jobs import JobsWorkload
 from kvjepsen.simulator.redis.level_one import LevelOneWorkload
 from kvjepsen.simulator.redis.limits import LimitsWorkload
 from kvjepsen.simulator.redis.linearizable import LinearizableWorkload
-from kvjepsen.simulator.redis.logins import LoginsWorkload
+from kvjepsen.simulator.redis.plan import RANDOM_REQUESTS
 from kvjepsen.simulator.redis.sentinel import SentinelWorkload
 from kvjepsen.simulator.redis.workload import Workload
 from kvstore import limits
@@ -34,7 +37,8 @@ WORKLOADS: Final[dict[str, type[Workload]]] = {
     "channels": ChannelsWorkload,
     "limits": LimitsWorkload,
     "one": LevelOneWorkload,
-    "logins": LoginsWorkload,
+    "requests": RequestsWorkload,
+    "auth": AuthWorkload,
 }
 
 # Scaled down, so that a short run sees hand-outs end, and a few messages fill a subscriber's buffer.
@@ -52,7 +56,7 @@ class RedisRun:
 
     def __init__(self, cluster: SimCluster, names: Sequence[str]) -> None:
         self._cluster = cluster
-        self.hosts = RedisHosts(cluster)
+        self.hosts = RedisHosts(cluster) if set(names).isdisjoint(RANDOM_REQUESTS) else ProtocolHosts(cluster)
         self.workloads = [WORKLOADS[name](self.hosts, random.Random(f"{cluster.seed} redis {name}")) for name in names]
         self._tasks = Tasks("Redis clients", cluster.loop)
         if names:
@@ -73,6 +77,8 @@ class RedisRun:
     async def wait(self) -> None:
         """Wait until the clients have ended, and no server is shutting down any more."""
         await self._tasks.wait()
+        for workload in self.workloads:
+            await workload.clean_up()
         while any(host.stopping for host in self.hosts.running.values()):
             await asyncio.sleep(_POLL_S)
 

@@ -45,6 +45,9 @@ class Workload:
     async def run(self) -> None:
         """Send commands while faults are injected, as long as `active`."""
 
+    async def clean_up(self) -> None:
+        """Undo what would block the last writes of the run. All faults have healed."""
+
     async def finish(self, voters: Sequence[str]) -> None:
         """Send the last commands, after all faults have healed. Workloads finish one after the other."""
 

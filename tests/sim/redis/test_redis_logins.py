@@ -1,4 +1,4 @@
-"""Clients that log in, after the faults: auth would lock the run's other clients out. It is disabled again at the end.
+"""Redis clients that log in, at simulated nodes and their workers.
 
 1. A client is served only after it has logged in, and only on its own keys and channels. Every refusal is audited.
 2. Once a role has been revoked, nothing is read or written under it, even at a node that was paused meanwhile, and the
@@ -6,20 +6,25 @@
 """
 
 from collections.abc import Sequence
-from types import SimpleNamespace
 from typing import Any, Final
 from unittest import mock
 
+import pytest
+
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.redis.client import Command, Connection, Failure, Reply
+from kvjepsen.simulator.redis.run import WORKLOADS
 from kvjepsen.simulator.redis.workload import Workload
+from kvjepsen.simulator.run import Run
+from kvjepsen.simulator.workers import WorkersRun
 from kvstore import limits
 from kvstore.auth import passwords
 from kvstore.errors import KvError
 from kvstore.model import auth, commands
 from kvstore.node import queries
 from kvstore.telemetry.audit import AuditSink
-from kvstore.testing.cluster import SimNode
+from kvstore.testing.cluster import SimNode, silence_logs
+from tests.support.harness.pinned_plans import pinned_plan
 
 _PASSWORD: Final = "correct horse"
 _OWN: Final = b"g:own"
@@ -59,7 +64,6 @@ class LoginsWorkload(Workload):
         self.redis.audit = self._audit = _AuditEntries()
 
     async def finish(self, voters: Sequence[str]) -> None:
-        await self.redis.disconnect_all()  # enabling auth ends the other workloads' subscriptions in any order
         self._voters = voters
         try:
             await self._enable_auth()
@@ -80,8 +84,7 @@ class LoginsWorkload(Workload):
         await self.redis.cluster.call(self.redis.cluster.leader() or self._voters[0], write)
 
     async def _enable_auth(self) -> None:
-        with mock.patch.multiple(passwords, _LOG2_N=4, secrets=SimpleNamespace(token_bytes=bytes)):
-            record = passwords.hash_password(_PASSWORD)  # cheap to verify, and the same in every run
+        record = passwords.hash_password(_PASSWORD)
         await self._change((auth.ROLE_ADD, "app"))
         await self._change((auth.ROLE_GRANT, "app", auth.ALL_VERBS & ~(auth.ADMIN | auth.LEASE), b"g:", b"g;"))
         for user in ("carol", "dave"):
@@ -137,3 +140,15 @@ class LoginsWorkload(Workload):
         message: Reply = await subscriber.read(0.2)
         if not isinstance(message, Failure):
             raise Violation(f"a revoked role was honoured: a subscriber at {node} received {message}")
+
+
+@pytest.mark.parametrize("kind", [Run, WorkersRun])
+@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 20), marks=pytest.mark.long)], ids=str)
+def test_permissions_and_revocations_hold(kind, seeds):
+    silence_logs()
+    for seed in seeds:
+        plan = pinned_plan(seed, expiry=False, cache=False, order=False)
+        with mock.patch.dict(WORKLOADS, logins=LoginsWorkload):
+            result = kind(plan._replace(redis=("logins",), faults=(), clients=())).execute()
+        assert result.problem is None
+        assert result.counts["replies_under_auth"]

@@ -1,0 +1,132 @@
+"""Random requests by several users, while auth is enabled amid the faults. At a node that has issued a token:
+
+1. A request without credentials is refused, unless its route is public.
+2. The tenant may use all keys but a private one. It can neither use nor see that one, nor administer the cluster.
+3. Once its role is revoked, the tenant reads and writes no key at QUORUM or ALL.
+"""
+
+import asyncio
+import json
+from base64 import b64encode
+from typing import Any, Final
+
+from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.odd_requests import HttpRequest, Pipeline
+from kvjepsen.simulator.odd_requests.http import post
+from kvjepsen.simulator.odd_requests.values import KINDS
+from kvjepsen.simulator.odd_requests.workload import RequestsWorkload
+from kvjepsen.simulator.redis.client import Failure
+
+_PASSWORD: Final = KINDS["password"][0][0]
+_USERS: Final = ("root",) * 4 + ("tenant",) * 3 + ("app",)  # random requests create and change "app"
+_PRIVATE: Final = b"private"
+_SECRET: Final = b"top secret"
+_TENANT_KEYS: Final = {kind: (*KINDS[kind][0], "private") for kind in ("key", "list", "hash", "set", "zset", "stream")}
+_VERBS: Final = ["read", "write", "delete", "watch", "lease"]
+_SETUP: Final = (
+    post("/v1/auth/roles", name="tenant"),
+    post("/v1/auth/roles/{name}/grant", "tenant", verbs=_VERBS, start="", end="p"),
+    post("/v1/auth/roles/{name}/grant", "tenant", verbs=_VERBS, start="q"),
+    post("/v1/auth/users", name="tenant", password=_PASSWORD),
+    post("/v1/auth/enable", password=_PASSWORD),
+)
+_LATE_COPIES_S: Final = 2.0
+
+
+class AuthWorkload(RequestsWorkload):
+    """Auth is enabled by a request, or by the nodes at their first start."""
+
+    def prepare(self) -> None:
+        super().prepare()
+        self.redis.root_password = self.rng.choice((None, _PASSWORD))
+        self._tokens: dict[str, str] = {}
+        self._issuers: set[tuple[str, int]] = set()
+        self._is_revoked = False
+
+    async def run(self) -> None:
+        await asyncio.gather(super().run(), self._administer())
+
+    async def _administer(self) -> None:
+        for request in _SETUP:
+            await self._insist_as_root(request)
+        attempts = await self._insist_as_root(post("/v1/auth/users/{name}/grant", "tenant", role="tenant"))
+        while self.active:
+            await self._send_pipeline(self._any_node(), self._tokens.get("root"), [(b"SET", _PRIVATE, _SECRET)])
+            await self.pause(0.3)
+            if attempts == 1 and self.rng.random() < 0.04:  # a late copy of the grant would undo the revocation
+                await self._insist_as_root(post("/v1/auth/users/{name}/revoke", "tenant", role="tenant"))
+                self._is_revoked = True
+
+    async def clean_up(self) -> None:
+        await asyncio.sleep(_LATE_COPIES_S)
+        await self._insist_as_root(post("/v1/auth/disable"))
+
+    async def _insist_as_root(self, request: HttpRequest) -> int:
+        """Repeat a change until it succeeds, or has been made already. Returns the number of attempts."""
+        attempts = 0
+        while True:
+            node, attempts = self._any_node(), attempts + 1
+            reply = await self._send(node, await self._token("root", node), request)
+            if reply and reply.status in (200, 201, 404, 409):
+                return attempts
+            await self.pause(0.1)
+
+    async def _token(self, user: str, node: str) -> str | None:
+        """The last token of `user`, from any node. It is often replaced, because a random request may revoke it."""
+        process = self._process(node)
+        if user not in self._tokens or process not in self._issuers or self.rng.random() < 0.15:
+            logins = (
+                post("/v1/auth/token", user=user, password=_PASSWORD),
+                post("/v3/auth/authenticate", name=user, password=_PASSWORD),
+            )
+            if (reply := await self._send(node, None, self.rng.choice(logins))) and reply.status == 200:
+                self._tokens[user] = json.loads(reply.body)["token"]
+                self._issuers.add(process)
+        return self._tokens.get(user)
+
+    def _process(self, node: str) -> tuple[str, int]:
+        return node, self.redis.cluster.starts[node]
+
+    async def _take_turn(self, node: str) -> None:
+        user = self.rng.choice(_USERS)
+        token = await self._token(user, node)
+        is_enforced, is_revoked = self._process(node) in self._issuers, self._is_revoked
+        if not is_enforced or (token and user != "tenant"):
+            await self._send_random(node, token)
+            return
+        request, response = await self._send_random(node, token, **_TENANT_KEYS)
+        if isinstance(request, HttpRequest):
+            is_forbidden = _is_forbidden(request, is_revoked) if token else not _is_login(request)
+            is_breach = is_forbidden and response and response.status < 300
+        else:
+            is_breach = any(_PRIVATE in words or not token for words in _executed(request, response))
+        self.counts["restricted_requests"] += 1
+        if is_breach or _contains(repr(response).encode(), _SECRET):
+            raise Violation(f"a permission was exceeded by {user} at {node}: {request!r:.500} gave {response!r:.900}")
+
+
+def _is_login(request: HttpRequest) -> bool:
+    return request.route.endswith(("/token", "/authenticate"))
+
+
+def _is_forbidden(request: HttpRequest, is_revoked: bool) -> bool:
+    """Whether the tenant must get an error."""
+    if is_revoked and " /v1/kv/" in request.route and "level=one" not in request.target:
+        return True
+    if request.route in ("POST /v1/batch", "POST /v3/watch"):  # their refusals are inside a response with status 200
+        return False
+    return request.permission == "admin" or _contains(request.target.encode() + request.body, _PRIVATE)
+
+
+def _executed(pipeline: Pipeline, replies: list[Any]) -> Pipeline:
+    """The commands that succeeded in database 0."""
+    if (b"SELECT", b"1") in pipeline:
+        return []
+    if (b"MULTI",) in pipeline:
+        pipeline = pipeline[pipeline.index((b"MULTI",)) + 1 :]
+        replies = replies[-1] if isinstance(replies[-1], list) else []
+    return [words for words, reply in zip(pipeline, replies, strict=False) if not isinstance(reply, Failure)]
+
+
+def _contains(data: bytes, word: bytes) -> bool:
+    return word in data or b64encode(word) in data

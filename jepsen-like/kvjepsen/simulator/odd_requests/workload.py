@@ -1,0 +1,205 @@
+"""Clients that send random requests amid the faults. They may delete any key, so a run has no other clients.
+
+1. Every error is documented for its route, and none is internal.
+2. The value of a refused write appears nowhere.
+3. All repetitions of a named write, at any level, report one revision.
+4. Reads, watches and puts agree with the log (`kvjepsen.checking.responses`).
+"""
+
+import asyncio
+import json
+import re
+from base64 import b64encode
+from collections import defaultdict
+from collections.abc import Sequence
+from contextlib import closing
+from typing import Any, Final
+
+from kvjepsen.checking.responses import Change, Exchange, contradiction
+from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.odd_requests import SOURCES, USUAL_DATA, Draw, HttpRequest, Pipeline
+from kvjepsen.simulator.protocols import ProtocolHosts
+from kvjepsen.simulator.redis.client import outcome_of
+from kvjepsen.simulator.redis.replay import replay
+from kvjepsen.simulator.redis.workload import Workload
+from kvstore.client.transport import Reply
+from kvstore.etcd.records import LEASES_FROM
+from kvstore.model.settings import ALL_SETTING_BOUNDS
+from kvstore.state.machine import Machine
+from kvstore.state.records import record_of
+from kvstore.storage.entry import LogEntry
+from kvstore.testing.loop import EPOCH_MS
+
+_CLIENTS: Final = 8
+_WAIT_S: Final = 0.6
+_NUMBERS: Final = re.compile(rb'"(revision|id|session)":(\d+)')
+_TEXTS: Final = re.compile(rb'"(receipt|cursor)":("[^"]+")')
+# Auth with an odd password would lock all clients out.
+_NAMES: Final = [name for name in SOURCES if not name.endswith(("/enable", "/disable"))]
+# A run sends mostly requests of a few topics, so that they build on each other.
+_TOPICS: Final = (
+    "/v1/(kv|watch|revision|compact|receipts)",
+    "/v3/(kv|watch)|txn",
+    "lease|lock|election|txn",
+    "batch|sessions|settings|txn",
+    "/v1/(keys|dump|restore|usage|jobs|snapshot)",
+    "/v1/auth",
+    "/auth",
+    "streams|txn",
+    "^X",
+    "^B?[LRZ]",
+    "^[A-Z]+$",
+)
+
+
+class RequestsWorkload(Workload):
+    """Random requests without auth."""
+
+    redis: ProtocolHosts
+
+    def prepare(self) -> None:
+        topics = ("", "(GET|PUT) /v1/(kv|watch)", *self.rng.sample(_TOPICS, 3))
+        self._topics = [[name for name in _NAMES if re.search(topic, name)] for topic in topics]
+        self._seen: defaultdict[str, list[Any]] = defaultdict(list)
+        """The values that responses have had, by the name of their field."""
+        self._exchanges: list[Exchange] = []
+        self._refused_values: list[bytes] = []
+        self._shown = bytearray()
+
+    async def run(self) -> None:
+        await asyncio.gather(*(self._run_client() for _ in range(_CLIENTS)))
+
+    async def _run_client(self) -> None:
+        while self.active:
+            await self.pause(0.05)
+            await self._take_turn(self._any_node())
+
+    def _any_node(self) -> str:
+        return self.rng.choice(sorted(self.redis.cluster.processes) or self.nodes)
+
+    async def _take_turn(self, node: str) -> None:
+        await self._send_random(node, None)
+
+    async def _send_random(self, node: str, token: str | None, **keys: Sequence[str]) -> tuple[Any, Any]:
+        """Returns the request and its first response. `keys` replaces the usual keys of each kind."""
+        rng = self.rng
+        if rng.random() < 0.02:
+            await self._send_pipeline(node, token, USUAL_DATA)
+        self.counts["requests"] += 1
+        source, value = rng.choice(rng.choice(self._topics)), b"v%04d." % self.counts["requests"]
+        draw = Draw(
+            rng.getrandbits(32),
+            odd_share=rng.choice((0.0, 0.0, 0.1, 0.5)),
+            option_share=rng.choice((0.05, 0.15, 0.3)),
+            usual=self._related_values(value.decode()) | keys,
+        )
+        request = SOURCES[source](draw)
+        response: Any
+        if isinstance(request, HttpRequest):
+            attempts = await self._send_and_repeat(node, token, request, name=value.decode())
+            response, is_refused = attempts[0], all(map(_is_refusal, attempts))
+        else:
+            response = await self._send_pipeline(node, token, request)
+            deciding = [reply for words, reply in zip(request, response, strict=True) if value in words]
+            deciding = response[-1:] if (b"EXEC",) in request and b"QUEUED" in deciding else deciding
+            is_refused = all(outcome_of(reply) == "not_applied" for reply in deciding)
+        if is_refused:
+            self._refused_values.append(value)
+        return request, response
+
+    def _related_values(self, value: str) -> dict[str, Sequence[Any]]:
+        """Usual values that refer to what exists. `value` is unique to the request."""
+        seen, leases = self._seen, self._seen["id"][-3:]
+        return {
+            **dict.fromkeys(("revision", "min_revision", "from", "If-Match.1"), seen["revision"][-20:]),
+            **dict.fromkeys(("session", "KV-Session.0"), seen["session"][-2:]),
+            **dict.fromkeys(("leases.id", "KeepAliveBody.ids", "number lease"), leases),
+            **dict.fromkeys(("body", "text value"), (value,)),
+            "etcd_lease": [LEASES_FROM + lease for lease in leases],
+            "receipts.id": seen["receipt"][-3:],
+            "cursor": seen["cursor"][-1:],
+            "KV-Stamp": seen["KV-Stamp"][-2:],
+            "KV-Pending": seen["KV-Stamp"][-2:],
+            "at_ms": (EPOCH_MS + int(1000 * self.rng.uniform(0, self.now)),),
+            "settings.name": [name for name in ALL_SETTING_BOUNDS if not re.match(r"db(?!1_)", name)],
+            "NewValue.value": (1, 2, 100, 1_000, 60_000, 1 << 20),
+            "prefix": ("", "k", "k1", "x"),
+            "key": ("k1", "k1", "k2", self.rng.choice(("l1", "h1", "s1", "z1", "x1"))),
+            "text": ("1", "2", value),
+        }
+
+    async def _send_pipeline(self, node: str, token: str | None, pipeline: Pipeline) -> list[Any]:
+        with closing(await self.connect(node)) as connection:
+            login = [("AUTH", token)] if token else []
+            replies = (await connection.request(*login, *pipeline, timeout_s=_WAIT_S))[len(login) :]
+        self._shown += repr([reply for reply in replies if isinstance(reply, bytes | list)]).encode()
+        return replies
+
+    async def _send_and_repeat(
+        self, node: str, token: str | None, request: HttpRequest, name: str
+    ) -> list[Reply | None]:
+        """Send a request. Some writes get a `name`, and are sent again to any node, at any level."""
+        if not (request.takes("Idempotency-Key") and self.rng.random() < 0.4):
+            return [await self._send(node, token, request)]
+        request.headers["Idempotency-Key"] = name
+        replies = [await self._send(node, token, request)]
+        if request.takes("level"):
+            request = request.with_parameter("level", self.rng.choice(("one", "quorum", "all")))
+        await self.pause(0.05)
+        replies.append(await self._send(self._any_node(), token, request))
+        if len({json.loads(each.body).get("revision") for each in replies if each and each.status == 200}) > 1:
+            raise Violation(f"a named write was applied twice: {request!r:.300} gave {replies}")
+        return replies
+
+    async def _send(self, node: str, token: str | None, request: HttpRequest) -> Reply | None:
+        if request.takes("timeout_ms"):
+            request = request.with_parameter("timeout_ms", self.rng.choice((20, 500, 500, 500, 1_000)))
+        headers = request.headers | ({"Authorization": f"Bearer {token}"} if token else {})
+        reply = await self.redis.http(node, request.method, request.target, headers, request.body, _WAIT_S)
+        described = f"{request!r:.500} at {node} gave {reply and (reply.status, reply.body[:500])}"
+        self.redis.cluster.note(described)
+        if reply is None:
+            return None
+        if not request.documents(reply.status, reply.body):
+            raise Violation(f"an internal or undocumented error: {described}")
+        self._exchanges.append(Exchange(request.route, request.target, request.body, *reply))
+        if reply.status < 300:
+            self._shown += reply.body
+            for field, found in _NUMBERS.findall(reply.body) + _TEXTS.findall(reply.body):
+                self._seen[field.decode()].append(json.loads(found))
+        if reply.status == 202:
+            self._seen["KV-Stamp"].append(reply.headers["KV-Stamp"])
+        return reply
+
+    async def _get(self, voters: Sequence[str], target: str) -> bytes:
+        """Repeat a read on the healed cluster until it succeeds."""
+        while not (reply := await self.redis.http(self.rng.choice(voters), "GET", target)) or reply.status != 200:
+            await self.pause(0.1)
+        return reply.body
+
+    async def finish(self, voters: Sequence[str]) -> None:
+        self._shown += await self._get(voters, "/v1/dump?prefix=")
+        for position, exchange in enumerate(self._exchanges):
+            if exchange.status == 202:
+                self._exchanges[position] = exchange._replace(
+                    body=await self._get(voters, exchange.headers["Location"])
+                )
+
+    def check(self, committed: Sequence[LogEntry]) -> None:
+        machine = Machine()
+        changes: list[Change] = []
+        before = 0
+        for _ in replay(machine, committed):
+            changes += [(r, k, record_of(a).value if a else None) for r, k, a, _, _ in machine.changes(before, 1 << 62)]
+            before = machine.revision
+        for exchange in self._exchanges:
+            if problem := contradiction(exchange, changes):
+                raise Violation(f"{problem}: {exchange.route} {exchange.target:.300}")
+        shown = self._shown + b" ".join(value for _, _, value in changes if value)
+        for value in self._refused_values:
+            if value in shown or b64encode(value) in shown:
+                raise Violation(f"a write that was refused took effect: its value is {value!r}")
+
+
+def _is_refusal(reply: Reply | None) -> bool:
+    return reply is not None and reply.status >= 400 and json.loads(reply.body).get("outcome") == "not_applied"
