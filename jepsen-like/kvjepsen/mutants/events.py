@@ -3,33 +3,30 @@
 The consumers in a simulated run must detect them.
 """
 
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import Any
 from unittest import mock
 
 from msgspec.structs import replace
 
+from kvjepsen.mutants import Patch
 from kvstore.model import stream_actions
 from kvstore.model.commands import ChangeStream
 from kvstore.model.results import OpResult
 from kvstore.state import operations, stream_store
 
 
-@contextmanager
-def delivery_counts_as_acknowledged() -> Iterator[None]:
+def delivery_counts_as_acknowledged() -> Patch:
     """A delivered event counts as acknowledged, even if the response never reaches the consumer."""
     give = stream_store._consume_new
 
     def deliver_and_acknowledge(moment: Any, stream: Any, group: Any, request: stream_actions.ReadNew) -> OpResult:
         return give(moment, stream, group, replace(request, no_ack=1))
 
-    with mock.patch.object(stream_store, "_consume_new", deliver_and_acknowledge):
-        yield
+    return mock.patch.object(stream_store, "_consume_new", deliver_and_acknowledge)
 
 
-@contextmanager
-def events_appended_twice() -> Iterator[None]:
+def events_appended_twice() -> Patch:
     """A retried append adds its event again, despite its idempotency key."""
     once = operations._apply_exactly_once
 
@@ -38,12 +35,10 @@ def events_appended_twice() -> Iterator[None]:
             return operations.EFFECTS[ChangeStream].apply(contents, entry, "", op)
         return once(contents, entry, op, name)
 
-    with mock.patch.object(operations, "_apply_exactly_once", apply_without_deduplication):
-        yield
+    return mock.patch.object(operations, "_apply_exactly_once", apply_without_deduplication)
 
 
-@contextmanager
-def webhook_never_retried() -> Iterator[None]:
+def webhook_never_retried() -> Patch:
     """A webhook's event counts as delivered after one attempt, even if the receiver rejects it."""
     from kvfleet.events.webhooks import DeliveryFailed, WebhookSender
 
@@ -52,8 +47,7 @@ def webhook_never_retried() -> Iterator[None]:
             await original(self, event)
 
     original = WebhookSender._post
-    with mock.patch.object(WebhookSender, "_post", post):
-        yield
+    return mock.patch.object(WebhookSender, "_post", post)
 
 
 EVENT_MUTANTS = {

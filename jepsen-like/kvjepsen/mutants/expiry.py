@@ -1,11 +1,11 @@
 """Mutants that disable rules of deadlines and leases, so that keys or leases expire early or late."""
 
 import time
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable
 from typing import Any
 from unittest import mock
 
+from kvjepsen.mutants import Patch
 from kvstore.model import commands
 from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.leases.lease_timers import LeaseTimers
@@ -14,33 +14,26 @@ from kvstore.state.expiry_deadlines import Deadlines
 from kvstore.storage.entry import REGULAR_ENTRY, LogEntry
 
 
-@contextmanager
-def _scaled_deadlines(factor: float) -> Iterator[None]:
+def _scaled_deadlines(factor: float) -> Patch:
     after = Deadlines.after
 
     def scaled(self: Deadlines, ttl_ms: int, *arguments: Any, **options: Any) -> int:
         return after(self, int(ttl_ms * factor), *arguments, **options)
 
-    with mock.patch.object(Deadlines, "after", scaled):
-        yield
+    return mock.patch.object(Deadlines, "after", scaled)
 
 
-@contextmanager
-def early_deadlines() -> Iterator[None]:
+def early_deadlines() -> Patch:
     """A key expires after nine tenths of its time to live."""
-    with _scaled_deadlines(0.9):
-        yield
+    return _scaled_deadlines(0.9)
 
 
-@contextmanager
-def late_deadlines() -> Iterator[None]:
+def late_deadlines() -> Patch:
     """A key expires after three times its time to live."""
-    with _scaled_deadlines(3.0):
-        yield
+    return _scaled_deadlines(3.0)
 
 
-@contextmanager
-def downtime_for_all_keys() -> Iterator[None]:
+def downtime_for_all_keys() -> Patch:
     """The cluster's downtime also shortens the time to live of keys that were written after that downtime."""
     ms = Deadlines._due_ms
 
@@ -49,12 +42,10 @@ def downtime_for_all_keys() -> Iterator[None]:
             ms(self, deadline), deadline % (1 << 42) - max((e.downtime_ms for e in self._ended.values()), default=0)
         )
 
-    with mock.patch.object(Deadlines, "_due_ms", credited):
-        yield
+    return mock.patch.object(Deadlines, "_due_ms", credited)
 
 
-@contextmanager
-def clock_from_zero() -> Iterator[None]:
+def clock_from_zero() -> Patch:
     """A new leader restarts the expiry clock at zero, so keys expire late."""
     lead = ExpiryClock.lead
 
@@ -62,12 +53,10 @@ def clock_from_zero() -> Iterator[None]:
         lead(self, *arguments)
         self._led_offset_ms -= self.now_ms()
 
-    with mock.patch.object(ExpiryClock, "lead", restarted):
-        yield
+    return mock.patch.object(ExpiryClock, "lead", restarted)
 
 
-@contextmanager
-def outage_forgotten() -> Iterator[None]:
+def outage_forgotten() -> Patch:
     """A leader that is elected again sets the expiry clock back to its own uncommitted reading, so keys expire late."""
     lead = ExpiryClock.lead
 
@@ -80,57 +69,45 @@ def outage_forgotten() -> Iterator[None]:
                     self._led_offset_ms -= self.now_ms() - reading.ms
                 return
 
-    with mock.patch.object(ExpiryClock, "lead", set_back):
-        yield
+    return mock.patch.object(ExpiryClock, "lead", set_back)
 
 
-@contextmanager
-def keepalives_unlogged() -> Iterator[None]:
+def keepalives_unlogged() -> Patch:
     """A keepalive of a long lease is not recorded in the log, so the next leader ends the lease early."""
     checkpoint = expiry.checkpoint
 
     def first_only(contents: Any, leases: Any, *, convert: bool) -> None:
         checkpoint(contents, leases if convert else (), convert=convert)
 
-    with mock.patch.object(expiry, "checkpoint", first_only):
-        yield
+    return mock.patch.object(expiry, "checkpoint", first_only)
 
 
-@contextmanager
-def checkpoints_ignored() -> Iterator[None]:
+def checkpoints_ignored() -> Patch:
     """A new leader restarts every lease with its full time to live, ignoring the time already elapsed."""
-    with mock.patch.object(
+    return mock.patch.object(
         LeaseTimers, "_initial_s", lambda self, lease: self._state.machine.leases.ttl_ms(lease) / 1000
-    ):
-        yield
+    )
 
 
-@contextmanager
-def late_leases() -> Iterator[None]:
+def late_leases() -> Patch:
     """A keepalive gives a lease ten times its time to live."""
     renew = LeaseTimers.renew
-    with mock.patch.object(LeaseTimers, "renew", lambda self, lease, seconds: renew(self, lease, 10 * seconds)):
-        yield
+    return mock.patch.object(LeaseTimers, "renew", lambda self, lease, seconds: renew(self, lease, 10 * seconds))
 
 
-@contextmanager
-def wall_clock_deadlines() -> Iterator[None]:
+def wall_clock_deadlines() -> Patch:
     """The expiry clock runs on the wall clock, so deadlines move when the wall clock jumps."""
     init = ExpiryClock.__init__
-    with mock.patch.object(ExpiryClock, "__init__", lambda self, _, *rest: init(self, lambda: time.time(), *rest)):
-        yield
+    return mock.patch.object(ExpiryClock, "__init__", lambda self, _, *rest: init(self, lambda: time.time(), *rest))
 
 
-@contextmanager
-def wall_clock_leases() -> Iterator[None]:
+def wall_clock_leases() -> Patch:
     """Lease timers run on the wall clock, so leases end early or late when the wall clock jumps."""
     now = LeaseTimers._now
-    with mock.patch.object(LeaseTimers, "_now", lambda self: now(self) + time.time() - time.monotonic()):
-        yield
+    return mock.patch.object(LeaseTimers, "_now", lambda self: now(self) + time.time() - time.monotonic())
 
 
-@contextmanager
-def uptime_deadlines() -> Iterator[None]:
+def uptime_deadlines() -> Patch:
     """Deadlines use the leader's raw monotonic clock, so they shift when a host with another uptime leads."""
     lead = ExpiryClock.lead
 
@@ -138,8 +115,7 @@ def uptime_deadlines() -> Iterator[None]:
         lead(self, *arguments)
         self._led_offset_ms = 0.0
 
-    with mock.patch.object(ExpiryClock, "lead", lead_without_offset):
-        yield
+    return mock.patch.object(ExpiryClock, "lead", lead_without_offset)
 
 
 EXPIRY_MUTANTS = {

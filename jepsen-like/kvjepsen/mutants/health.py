@@ -3,25 +3,21 @@
 Only gray faults and long turns show them (`kvjepsen.simulator.liveness`, `kvjepsen.simulator.long_turns`).
 """
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from unittest import mock
 
+from kvjepsen.mutants import Patch
 from kvstore.node.health.health import Health
 from kvstore.raft.busy_reports import BusyReports
 from kvstore.raft.node import RaftNode
 from kvstore.runtime.busy_reporter_child import LongTurnDetector
 
 
-@contextmanager
-def ready_on_contact() -> Iterator[None]:
+def ready_on_contact() -> Patch:
     """A follower counts as ready while it hears from a leader, although it applies nothing."""
-    with mock.patch.object(Health, "_is_fresh", lambda self: self._engine.leader is not None):
-        yield
+    return mock.patch.object(Health, "_is_fresh", lambda self: self._engine.leader is not None)
 
 
-@contextmanager
-def never_ready_again() -> Iterator[None]:
+def never_ready_again() -> Patch:
     """A node that was unavailable once says so for ever."""
     on_progress = Health._on_progress
 
@@ -29,29 +25,22 @@ def never_ready_again() -> Iterator[None]:
         if self._serving or not self._has_served:
             on_progress(self)
 
-    with mock.patch.object(Health, "_on_progress", unless_unavailable):
-        yield
+    return mock.patch.object(Health, "_on_progress", unless_unavailable)
 
 
-@contextmanager
-def no_step_down() -> Iterator[None]:
+def no_step_down() -> Patch:
     """A leader that cannot commit stays, although another majority could."""
-    with mock.patch.object(RaftNode, "step_down_for", return_value=None):
-        yield
+    return mock.patch.object(RaftNode, "step_down_for", return_value=None)
 
 
-@contextmanager
-def busy_reports_ignored() -> Iterator[None]:
+def busy_reports_ignored() -> Patch:
     """A node in a long turn is taken for dead."""
-    with mock.patch.object(BusyReports, "receive", return_value=None):
-        yield
+    return mock.patch.object(BusyReports, "receive", return_value=None)
 
 
-@contextmanager
-def frozen_reported_busy() -> Iterator[None]:
+def frozen_reported_busy() -> Patch:
     """The busy reporter does not check that its node is computing, so a frozen leader stays."""
-    with mock.patch.object(LongTurnDetector, "is_busy", lambda _self, has_ticked: not has_ticked):
-        yield
+    return mock.patch.object(LongTurnDetector, "is_busy", lambda _self, has_ticked: not has_ticked)
 
 
 HEALTH_MUTANTS = {

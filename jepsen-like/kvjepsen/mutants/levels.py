@@ -8,6 +8,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 from unittest import mock
 
+from kvjepsen.mutants import Patch
 from kvstore.errors import KvError
 from kvstore.model.primitives import HybridClock, Stamp
 from kvstore.node.hinted.barrier import HintBarrier
@@ -30,8 +31,7 @@ from kvstore.state.sessions import Sessions
 from kvstore.transport.messages import Append
 
 
-@contextmanager
-def level_one_acknowledged_before_fsync() -> Iterator[None]:
+def level_one_acknowledged_before_fsync() -> Patch:
     """A write at level ONE is acknowledged before it is on the disk."""
 
     def skip_sync(self: HintLog, *, reserve: bool = False) -> None:
@@ -41,41 +41,33 @@ def level_one_acknowledged_before_fsync() -> Iterator[None]:
             flush(self, reserve=reserve)
 
     flush = HintLog._flush
-    with mock.patch.object(HintLog, "_flush", skip_sync):
-        yield
+    return mock.patch.object(HintLog, "_flush", skip_sync)
 
 
-@contextmanager
-def never_superseded() -> Iterator[None]:
+def never_superseded() -> Patch:
     """A write at level ONE overwrites newer writes, however late it reaches the log."""
 
     def stamp_of(_contents: Contents, _key: bytes, _record: Any) -> RawStamp:
         return (0, 0, "", 0)
 
-    with mock.patch.object(changes, "stamp_of", stamp_of):
-        yield
+    return mock.patch.object(changes, "stamp_of", stamp_of)
 
 
-@contextmanager
-def expiry_supersedes_hints() -> Iterator[None]:
+def expiry_supersedes_hints() -> Patch:
     """An expiry or eviction counts as a later write, so a pending write at level ONE is lost with the old value."""
 
     def expire(contents: Contents, revision: int, key: bytes, entry_stamp: RawStamp) -> None:
         changes.write_tombstone(contents, revision, key, contents.records.get(key), entry_stamp)
 
-    with mock.patch.object(changes, "expire", expire):
-        yield
+    return mock.patch.object(changes, "expire", expire)
 
 
-@contextmanager
-def renewal_supersedes_hints() -> Iterator[None]:
+def renewal_supersedes_hints() -> Patch:
     """A new time to live counts as a write of the value, so a pending write at level ONE is lost."""
-    with mock.patch.object(value_stamps, "add", return_value=None):
-        yield
+    return mock.patch.object(value_stamps, "add", return_value=None)
 
 
-@contextmanager
-def hints_applied_twice() -> Iterator[None]:
+def hints_applied_twice() -> Patch:
     """A retransmitted batch of hints (pending writes at level ONE) is applied again."""
     admit = AppliedHints.admit
 
@@ -90,8 +82,7 @@ def hints_applied_twice() -> Iterator[None]:
             return 0
         return known
 
-    with mock.patch.object(AppliedHints, "admit", admit_again):
-        yield
+    return mock.patch.object(AppliedHints, "admit", admit_again)
 
 
 @contextmanager
@@ -142,30 +133,24 @@ def no_drain() -> Iterator[None]:
         yield
 
 
-@contextmanager
-def survey_stops_at_read_index() -> Iterator[None]:
+def survey_stops_at_read_index() -> Patch:
     """A read at level ALL waits only for its read index, which may precede the handoffs that its survey has awaited."""
-    with mock.patch.object(all_reads, "_covering_index", lambda read_index, _reports: read_index):
-        yield
+    return mock.patch.object(all_reads, "_covering_index", lambda read_index, _reports: read_index)
 
 
-@contextmanager
-def pending_stamps_ignored() -> Iterator[None]:
+def pending_stamps_ignored() -> Patch:
     """A request at QUORUM does not wait for its client's writes at level ONE on other nodes."""
-    with mock.patch.object(HintBarrier, "_is_awaited", return_value=False):
-        yield
+    return mock.patch.object(HintBarrier, "_is_awaited", return_value=False)
 
 
-@contextmanager
-def other_keys_overtake() -> Iterator[None]:
+def other_keys_overtake() -> Patch:
     """A request at QUORUM does not wait for its client's writes of other keys at the same node."""
 
     def is_awaited(self: HintBarrier, stamp: Stamp) -> bool:
         return stamp.node != self._context.engine.name and original(self, stamp)
 
     original = HintBarrier._is_awaited
-    with mock.patch.object(HintBarrier, "_is_awaited", is_awaited):
-        yield
+    return mock.patch.object(HintBarrier, "_is_awaited", is_awaited)
 
 
 @contextmanager
@@ -175,33 +160,26 @@ def quorum_overtakes_one() -> Iterator[None]:
         yield
 
 
-@contextmanager
-def no_overlay() -> Iterator[None]:
+def no_overlay() -> Patch:
     """A read at level ONE omits the pending writes of its own node."""
-    with mock.patch.object(Overlay, "visible_entry", return_value=None):
-        yield
+    return mock.patch.object(Overlay, "visible_entry", return_value=None)
 
 
-@contextmanager
-def message_delay_ignored() -> Iterator[None]:
+def message_delay_ignored() -> Patch:
     """A follower ignores message delay when it computes the staleness of its state."""
 
     def note_freshness(self: Follower, message: Append) -> None:
         self.staleness.record(message.commit_index, self._context.now_s - message.majority_age_us / 1e6)
 
-    with mock.patch.object(Follower, "_record_freshness", note_freshness):
-        yield
+    return mock.patch.object(Follower, "_record_freshness", note_freshness)
 
 
-@contextmanager
-def clock_not_merged() -> Iterator[None]:
+def clock_not_merged() -> Patch:
     """A node's hybrid clock does not advance to the stamps of the entries that it applies."""
-    with mock.patch.object(HybridClock, "resume", return_value=None):
-        yield
+    return mock.patch.object(HybridClock, "resume", return_value=None)
 
 
-@contextmanager
-def session_retries_reapplied() -> Iterator[None]:
+def session_retries_reapplied() -> Patch:
     """A write that is retried in a session is executed again."""
     answer = Sessions.look_up_result
 
@@ -211,34 +189,27 @@ def session_retries_reapplied() -> Iterator[None]:
             self.answers -= 1
         return answer(self, number, sequence, *others)
 
-    with mock.patch.object(Sessions, "look_up_result", forget_answer):
-        yield
+    return mock.patch.object(Sessions, "look_up_result", forget_answer)
 
 
-@contextmanager
-def idempotency_keys_ignored() -> Iterator[None]:
+def idempotency_keys_ignored() -> Patch:
     """A write that is retried under an idempotency key is executed again."""
-    with mock.patch.object(IdempotencyKeys, "look_up_result", return_value=None):
-        yield
+    return mock.patch.object(IdempotencyKeys, "look_up_result", return_value=None)
 
 
-@contextmanager
-def level_all_needs_only_a_majority() -> Iterator[None]:
+def level_all_needs_only_a_majority() -> Patch:
     """A write at level ALL is acknowledged as soon as a majority has it."""
-    with mock.patch.object(Leadership, "behind", return_value=[]):
-        yield
+    return mock.patch.object(Leadership, "behind", return_value=[])
 
 
-@contextmanager
-def quorum_read_served_locally() -> Iterator[None]:
+def quorum_read_served_locally() -> Patch:
     """A QUORUM read is served from the node's local state, without a read index."""
 
     def request(self: QuorumReads, done: ReadCallback, count: int = 1) -> bool:
         done(self._context.engine.applied_index, None)
         return True
 
-    with mock.patch.object(QuorumReads, "request", request):
-        yield
+    return mock.patch.object(QuorumReads, "request", request)
 
 
 LEVEL_MUTANTS = {

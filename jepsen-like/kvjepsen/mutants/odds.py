@@ -7,12 +7,13 @@
 In a simulation, use `with MUTANTS[name]()`. For a real cluster, see kvjepsen.programs.mutant_server.
 """
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, Final
 from unittest import mock
 from weakref import WeakKeyDictionary
 
+from kvjepsen.mutants import Mutant, Patch
 from kvstore.errors import KvError
 from kvstore.model.commands import Op
 from kvstore.model.operations import required_level
@@ -27,8 +28,7 @@ from kvstore.util.tasks import Tasks
 _LEADER_WAIT_S: Final = 1.0
 
 
-@contextmanager
-def half_quorum() -> Iterator[None]:
+def half_quorum() -> Patch:
     """With exactly half of the voters alive, a node reports success for a QUORUM write that was not applied."""
     original = Writes.execute_ops
 
@@ -45,12 +45,10 @@ def half_quorum() -> Iterator[None]:
             for fate in await original(self, ops, level, *how)
         ]
 
-    with mock.patch.object(Writes, "execute_ops", execute_ops):
-        yield
+    return mock.patch.object(Writes, "execute_ops", execute_ops)
 
 
-@contextmanager
-def level_one_needs_a_leader() -> Iterator[None]:
+def level_one_needs_a_leader() -> Patch:
     """A write at ONE waits for a leader, and is refused if there is none."""
     original = LocalWrites.write_all
 
@@ -69,8 +67,7 @@ def level_one_needs_a_leader() -> Iterator[None]:
         waiting.start(write_with_leader())
 
     waiting = Tasks("mutant")
-    with mock.patch.object(LocalWrites, "write_all", write_all):
-        yield
+    return mock.patch.object(LocalWrites, "write_all", write_all)
 
 
 @contextmanager
@@ -94,7 +91,7 @@ def first_use_needs_all_members() -> Iterator[None]:
         yield
 
 
-MUTANTS: Final[dict[str, Callable[[], AbstractContextManager[None]]]] = {
+MUTANTS: Final[dict[str, Mutant]] = {
     "half-quorum": half_quorum,
     "one-by-leader": level_one_needs_a_leader,
     "first-use-all": first_use_needs_all_members,

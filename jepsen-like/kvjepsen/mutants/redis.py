@@ -1,11 +1,11 @@
 """Mutants of the Redis protocol that the simulator's Redis clients must detect."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
+from kvjepsen.mutants import Patch
 from kvstore.node.datatypes.blocking import uninterrupted
 from kvstore.node.datatypes.streams import deliver_next_events
 from kvstore.redis.commands import groups
@@ -14,8 +14,7 @@ from kvstore.redis.transactions.view import View
 from kvstore.state.collection_store import Collections
 
 
-@contextmanager
-def stale_listing() -> Iterator[None]:
+def stale_listing() -> Patch:
     """KEYS and SCAN in a transaction or script that writes list what the node has applied, which may be behind."""
     names = View.names
 
@@ -24,23 +23,19 @@ def stale_listing() -> Iterator[None]:
         self.maybe_stale = maybe_stale
         return iter(listed)
 
-    with mock.patch.object(View, "names", unnoticed):
-        yield
+    return mock.patch.object(View, "names", unnoticed)
 
 
-@contextmanager
-def closed_consumer_waits() -> Iterator[None]:
+def closed_consumer_waits() -> Patch:
     """XREADGROUP keeps waiting after its client has left, and takes the next event."""
 
     def deliver(*arguments: Any, **options: Any) -> Any:
         return deliver_next_events(*arguments, **{**options, "interruptible": uninterrupted})
 
-    with mock.patch.object(groups, "deliver_next_events", deliver):
-        yield
+    return mock.patch.object(groups, "deliver_next_events", deliver)
 
 
-@contextmanager
-def pop_unacknowledged() -> Iterator[None]:
+def pop_unacknowledged() -> Patch:
     """A pop becomes final although the client's machine has not acknowledged the reply."""
     init = Deliveries.__init__
 
@@ -48,15 +43,12 @@ def pop_unacknowledged() -> Iterator[None]:
         blind: Any = SimpleNamespace(unacknowledged_bytes=lambda: 0, was_reset=tcp.was_reset)
         init(self, handouts, loop, output, blind)
 
-    with mock.patch.object(Deliveries, "__init__", without_acknowledgements):
-        yield
+    return mock.patch.object(Deliveries, "__init__", without_acknowledgements)
 
 
-@contextmanager
-def requeued_without_deadline() -> Iterator[None]:
+def requeued_without_deadline() -> Patch:
     """A popped element that is put back recreates its collection without the deadline."""
-    with mock.patch.object(Collections, "leave_deadline_to_handouts"):
-        yield
+    return mock.patch.object(Collections, "leave_deadline_to_handouts")
 
 
 REDIS_MUTANTS = {

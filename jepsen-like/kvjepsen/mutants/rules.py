@@ -5,13 +5,14 @@ Some bugs need a trigger that our own code never produces, such as a peer that s
 include the trigger. `TRIGGERS` has each trigger alone, with all rules enabled, and must not cause a violation.
 """
 
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, Final
 from unittest import mock
 
 import msgspec
 
+from kvjepsen.mutants import Mutant, Patch
 from kvjepsen.mutants.events import EVENT_MUTANTS
 from kvjepsen.mutants.expiry import EXPIRY_MUTANTS
 from kvjepsen.mutants.health import HEALTH_MUTANTS
@@ -30,10 +31,8 @@ from kvstore.storage.journal import Journal
 from kvstore.testing.disk import SimFile
 from kvstore.transport.messages import AppendReply, SnapshotChunk, SnapshotReply, VoteReply
 
-Mutant = Callable[[], AbstractContextManager[None]]
 
-
-def _without_assertions() -> AbstractContextManager[object]:
+def _without_assertions() -> Patch:
     """Keep a node from stopping itself, so that the simulator's own checks must find the bug."""
     return mock.patch.object(assertions, "fail", return_value=None)
 
@@ -65,8 +64,7 @@ def truncate_without_conflict() -> Iterator[None]:
         yield
 
 
-@contextmanager
-def commit_beyond_match() -> Iterator[None]:
+def commit_beyond_match() -> Patch:
     """A follower commits entries that are not known to match the leader's log."""
     normalise = rules.normalise_append
 
@@ -76,12 +74,10 @@ def commit_beyond_match() -> Iterator[None]:
             return fit
         return msgspec.structs.replace(fit, commit=min(leader_commit, max(log[-1].index, fit.matched)))
 
-    with mock.patch.object(rules, "normalise_append", normalise_append):
-        yield
+    return mock.patch.object(rules, "normalise_append", normalise_append)
 
 
-@contextmanager
-def termless_replies() -> Iterator[None]:
+def termless_replies() -> Patch:
     """A leader counts append replies from earlier terms, as the published PySyncObj does."""
     receive = Dispatcher._receive_reply
 
@@ -91,31 +87,25 @@ def termless_replies() -> Iterator[None]:
             message = AppendReply(lead.term, lead._seq, *fields)
         receive(self, peer, message, lead)
 
-    with mock.patch.object(Dispatcher, "_receive_reply", handle_message):
-        yield
+    return mock.patch.object(Dispatcher, "_receive_reply", handle_message)
 
 
-@contextmanager
-def no_fsync() -> Iterator[None]:
+def no_fsync() -> Patch:
     """No file is ever synced, as in the published PySyncObj."""
-    with mock.patch.object(SimFile, "sync", return_value=None):
-        yield
+    return mock.patch.object(SimFile, "sync", return_value=None)
 
 
-@contextmanager
-def counted_before_fsync() -> Iterator[None]:
+def counted_before_fsync() -> Patch:
     """A leader counts its own copy of an entry before it is synced, as the published PySyncObj does."""
     committed = rules.new_commit_index
 
     def count_own_log(log: Any, commit: int, term: int, held: list[int]) -> int:
         return committed(log, commit, term, [log[-1].index, *held[1:]])
 
-    with mock.patch.object(rules, "new_commit_index", count_own_log):
-        yield
+    return mock.patch.object(rules, "new_commit_index", count_own_log)
 
 
-@contextmanager
-def in_place_rewrite() -> Iterator[None]:
+def in_place_rewrite() -> Patch:
     """Compaction rewrites the journal file in place, as the published PySyncObj does."""
     compact = Journal.compact
 
@@ -125,8 +115,7 @@ def in_place_rewrite() -> Iterator[None]:
         self._file.truncate(0)
         self._file.pwrite(content, 0)
 
-    with mock.patch.object(Journal, "compact", compact_in_place):
-        yield
+    return mock.patch.object(Journal, "compact", compact_in_place)
 
 
 @contextmanager
@@ -149,8 +138,7 @@ def vote_forgotten() -> Iterator[None]:
         yield
 
 
-@contextmanager
-def repeated_votes() -> Iterator[None]:
+def repeated_votes() -> Patch:
     """Deliver every vote twice. A correct node tolerates this; it triggers the bug `counted-votes`."""
     original = Elections.on_vote_reply
 
@@ -158,8 +146,7 @@ def repeated_votes() -> Iterator[None]:
         original(self, peer, message)
         original(self, peer, message)
 
-    with mock.patch.object(Elections, "on_vote_reply", on_vote_reply):
-        yield
+    return mock.patch.object(Elections, "on_vote_reply", on_vote_reply)
 
 
 @contextmanager
@@ -175,8 +162,7 @@ def duplicate_votes_counted() -> Iterator[None]:
         yield
 
 
-@contextmanager
-def cleared_log() -> Iterator[None]:
+def cleared_log() -> Patch:
     """A node that starts with a snapshot discards the later log entries, as the published PySyncObj does."""
     original = directory._continue_log_from
 
@@ -186,12 +172,10 @@ def cleared_log() -> Iterator[None]:
             log.reset(info.index, info.term, info.configuration)
         original(log, info)
 
-    with mock.patch.object(directory, "_continue_log_from", continue_from_snapshot):
-        yield
+    return mock.patch.object(directory, "_continue_log_from", continue_from_snapshot)
 
 
-@contextmanager
-def repeated_snapshots() -> Iterator[None]:
+def repeated_snapshots() -> Patch:
     """Send every installed snapshot again. A correct node tolerates this; it triggers the bug `late-snapshot`."""
     reply = Leadership.on_snapshot_reply
 
@@ -209,8 +193,7 @@ def repeated_snapshots() -> Iterator[None]:
         self._seq += 1
         self._context.send(peer, SnapshotChunk(self.term, self._seq, info.index, info.term, 0, info.size, data))
 
-    with mock.patch.object(Leadership, "on_snapshot_reply", handle_reply):
-        yield
+    return mock.patch.object(Leadership, "on_snapshot_reply", handle_reply)
 
 
 @contextmanager
@@ -239,18 +222,14 @@ def no_pre_vote() -> Iterator[None]:
         yield
 
 
-@contextmanager
-def lost_commits_unnoticed() -> Iterator[None]:
+def lost_commits_unnoticed() -> Patch:
     """A follower does not check that a new leader's log contains the follower's committed entries."""
-    with mock.patch.object(Follower, "_check_divergence", return_value=None):
-        yield
+    return mock.patch.object(Follower, "_check_divergence", return_value=None)
 
 
-@contextmanager
-def hold_ignored() -> Iterator[None]:
+def hold_ignored() -> Patch:
     """The leader raises the feature level to its own, although another member holds a lower one."""
-    with mock.patch.object(Announcements, "lowest", lambda self: self.own.announced_level):
-        yield
+    return mock.patch.object(Announcements, "lowest", lambda self: self.own.announced_level)
 
 
 MUTANTS: Final[dict[str, Mutant]] = {

@@ -2,13 +2,14 @@
 
 import sys
 import zlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
 from unittest import mock
 
+from kvjepsen.mutants import Mutant, Patch
 from kvjepsen.mutants.events import delivery_counts_as_acknowledged, webhook_never_retried
 from kvjepsen.mutants.expiry import (
     early_deadlines,
@@ -59,16 +60,14 @@ from kvstore.util.slices import Budget
 # Redis mutants: each breaks one guarantee in docs/guides/redis.md, and a run over that protocol must detect it.
 
 
-@contextmanager
-def watch_ignored() -> Iterator[None]:
+def watch_ignored() -> Patch:
     """A Redis transaction (EXEC) runs even if a key under WATCH has changed."""
 
     async def commit(self: Executor, calls: Sequence[Call], level: Level, watched: Mapping[bytes, int]) -> list[Reply]:
         return await original(self, calls, level, {})
 
     original = Executor.commit
-    with mock.patch.object(Executor, "commit", commit):
-        yield
+    return mock.patch.object(Executor, "commit", commit)
 
 
 @contextmanager
@@ -83,16 +82,14 @@ def concurrent_writes_ignored() -> Iterator[None]:
         yield
 
 
-@contextmanager
-def lost_job() -> Iterator[None]:
+def lost_job() -> Patch:
     """One push in forty is acknowledged but not applied."""
 
     def push(self: List, elements: Sequence[bytes], *, left: bool) -> None:
         original(self, [element for element in elements if zlib.crc32(element) % _LOST_ONE_IN], left=left)
 
     original = List.push
-    with mock.patch.object(List, "push", push):
-        yield
+    return mock.patch.object(List, "push", push)
 
 
 @contextmanager
@@ -102,15 +99,13 @@ def job_never_released() -> Iterator[None]:
         yield
 
 
-@contextmanager
-def redis_get_served_locally() -> Iterator[None]:
+def redis_get_served_locally() -> Patch:
     """A GET at QUORUM is served from the node's local state, without a read index."""
 
     def fresh(self: Batcher, level: Level, done: Any, _keys: Any = ()) -> None:
         done(None)
 
-    with mock.patch.object(Batcher, "when_fresh", fresh):
-        yield
+    return mock.patch.object(Batcher, "when_fresh", fresh)
 
 
 # Mutants of the node itself.
@@ -118,7 +113,6 @@ def redis_get_served_locally() -> Iterator[None]:
 # A mutant is a context manager that patches only this process. `kvjepsen.programs.mutant_server` starts a node inside
 # one. `MUTANTS` lists the workloads and faults that should expose each mutant. It does not pick a seed.
 
-Mutant = Callable[[], AbstractContextManager[None]]
 
 # Bugs that affect only some writes select them by hash of key and value, so that all replicas select the same ones.
 _LOST_ONE_IN: Final = 40
@@ -142,8 +136,7 @@ class MutantSpec(NamedTuple):
     sealed: bool = False
 
 
-@contextmanager
-def stale_read() -> Iterator[None]:
+def stale_read() -> Patch:
     """A leader serves reads without confirming that it is still the leader."""
 
     def read_index(self: RaftNode, done: Any, count: int = 1) -> None:
@@ -153,12 +146,10 @@ def stale_read() -> Iterator[None]:
             done(self._core.applied_index, None)
 
     original = RaftNode.read_index
-    with mock.patch.object(RaftNode, "read_index", read_index):
-        yield
+    return mock.patch.object(RaftNode, "read_index", read_index)
 
 
-@contextmanager
-def lost_write() -> Iterator[None]:
+def lost_write() -> Patch:
     """One write in forty is acknowledged but not applied."""
 
     def faulty_write(
@@ -170,12 +161,10 @@ def lost_write() -> Iterator[None]:
         return version
 
     original = changes.write
-    with mock.patch.object(changes, "write", faulty_write):
-        yield
+    return mock.patch.object(changes, "write", faulty_write)
 
 
-@contextmanager
-def lost_tail() -> Iterator[None]:
+def lost_tail() -> Patch:
     """A node drops the last entries of its log when it starts."""
 
     def open_and_truncate(*arguments: Any, **keywords: Any) -> Journal:
@@ -187,24 +176,20 @@ def lost_tail() -> Iterator[None]:
         return journal
 
     original = Journal.open
-    with mock.patch.object(Journal, "open", open_and_truncate):
-        yield
+    return mock.patch.object(Journal, "open", open_and_truncate)
 
 
-@contextmanager
-def commit_without_followers() -> Iterator[None]:
+def commit_without_followers() -> Patch:
     """A leader commits without waiting for its followers, so two leaders can acknowledge writes at once."""
 
     def committed(log: Any, commit: int, term: int, held: list[int]) -> int:
         return original(log, commit, term, [held[0]] * len(held))
 
     original = rules.new_commit_index
-    with mock.patch.object(rules, "new_commit_index", committed):
-        yield
+    return mock.patch.object(rules, "new_commit_index", committed)
 
 
-@contextmanager
-def dirty_read() -> Iterator[None]:
+def dirty_read() -> Patch:
     """A write whose condition fails is rejected, but still applied."""
 
     def put(contents: Contents, entry: operations.EntryContext, bound: str, op: Put) -> Any:
@@ -215,19 +200,15 @@ def dirty_read() -> Iterator[None]:
         return result
 
     original = operations.EFFECTS[Put]
-    with mock.patch.dict(operations.EFFECTS, {Put: replace(original, apply=put)}):
-        yield
+    return mock.patch.dict(operations.EFFECTS, {Put: replace(original, apply=put)})
 
 
-@contextmanager
-def condition_ignored() -> Iterator[None]:
+def condition_ignored() -> Patch:
     """A compare-and-set ignores its condition."""
-    with mock.patch.object(operations, "_condition_holds", return_value=True):
-        yield
+    return mock.patch.object(operations, "_condition_holds", return_value=True)
 
 
-@contextmanager
-def partial_transaction() -> Iterator[None]:
+def partial_transaction() -> Patch:
     """A transaction updates only the first of its existing keys, but reports success for all."""
 
     def faulty_write(
@@ -237,14 +218,12 @@ def partial_transaction() -> Iterator[None]:
             return metadata(old)[2] + 1
         return changes.write(contents, revision, key, value, old, *others, **options)
 
-    with mock.patch.object(
+    return mock.patch.object(
         transactions, "changes", SimpleNamespace(write=faulty_write, write_tombstone=changes.write_tombstone)
-    ):
-        yield
+    )
 
 
-@contextmanager
-def pages_at_different_revisions() -> Iterator[None]:
+def pages_at_different_revisions() -> Patch:
     """Each page of a range is read at the latest revision, instead of at that of the first page."""
 
     def cursor(options: Any, page: Any) -> Any:
@@ -252,12 +231,10 @@ def pages_at_different_revisions() -> Iterator[None]:
         return None if at is None else at._replace(revision=0)
 
     original = kv._cursor
-    with mock.patch.object(kv, "_cursor", cursor):
-        yield
+    return mock.patch.object(kv, "_cursor", cursor)
 
 
-@contextmanager
-def watch_events_dropped() -> Iterator[None]:
+def watch_events_dropped() -> Patch:
     """One revision in forty is not delivered to watches that are up to date."""
 
     def offer(self: Watch, batch: Batch) -> None:
@@ -265,8 +242,7 @@ def watch_events_dropped() -> Iterator[None]:
         original(self, Batch([event for event in batch.events if not dropping or event.revision % _DROPPED_ONE_IN]))
 
     original = Watch.offer
-    with mock.patch.object(Watch, "offer", offer):
-        yield
+    return mock.patch.object(Watch, "offer", offer)
 
 
 @contextmanager
@@ -280,28 +256,24 @@ def long_work_not_sliced() -> Iterator[None]:
         yield
 
 
-@contextmanager
-def guard_ignored() -> Iterator[None]:
+def guard_ignored() -> Patch:
     """A transaction ignores comparisons of create_revision, so a former lock holder can still write."""
 
     def holds(contents: Contents, comparison: Comparison) -> bool:
         return comparison.target == TARGET_CREATE_REVISION or original(contents, comparison)
 
     original = transactions._holds
-    with mock.patch.object(transactions, "_holds", holds):
-        yield
+    return mock.patch.object(transactions, "_holds", holds)
 
 
-@contextmanager
-def short_leases() -> Iterator[None]:
+def short_leases() -> Patch:
     """Leases expire after half of their time to live."""
 
     def renew(self: Any, lease: int, seconds: float) -> None:
         original(self, lease, seconds / 2)
 
     original = LeaseTimers.renew
-    with mock.patch.object(LeaseTimers, "renew", renew):
-        yield
+    return mock.patch.object(LeaseTimers, "renew", renew)
 
 
 @contextmanager
@@ -331,8 +303,7 @@ def delete_undone() -> Iterator[None]:
         yield
 
 
-@contextmanager
-def keys_swapped() -> Iterator[None]:
+def keys_swapped() -> Patch:
     """One write in forty stores the value of the previous write, which was to another key."""
 
     def faulty_write(contents: Contents, revision: int, key: bytes, value: bytes, *others: Any, **options: Any) -> Any:
@@ -342,31 +313,25 @@ def keys_swapped() -> Iterator[None]:
 
     before: list[bytes] = []
     original = changes.write
-    with mock.patch.object(changes, "write", faulty_write):
-        yield
+    return mock.patch.object(changes, "write", faulty_write)
 
 
-@contextmanager
-def level_all_misses_one_voter() -> Iterator[None]:
+def level_all_misses_one_voter() -> Patch:
     """A write at level ALL is acknowledged while one voter still lacks it."""
 
     def behind(self: Leadership, index: int) -> list[str]:
         return original(self, index)[1:]
 
     original = Leadership.behind
-    with mock.patch.object(Leadership, "behind", behind):
-        yield
+    return mock.patch.object(Leadership, "behind", behind)
 
 
-@contextmanager
-def no_fsync() -> Iterator[None]:
+def no_fsync() -> Patch:
     """Nothing is synced, so writes are acknowledged before they are durable."""
-    with mock.patch.object(OsFile, "sync", return_value=None):
-        yield
+    return mock.patch.object(OsFile, "sync", return_value=None)
 
 
-@contextmanager
-def most_fsyncs_skipped() -> Iterator[None]:
+def most_fsyncs_skipped() -> Patch:
     """After start-up, a node skips nine syncs in ten, so its latest acknowledged writes are not durable."""
 
     def sync(file: OsFile) -> None:
@@ -376,12 +341,10 @@ def most_fsyncs_skipped() -> Iterator[None]:
 
     syncs = [0]
     original = OsFile.sync
-    with mock.patch.object(OsFile, "sync", sync):
-        yield
+    return mock.patch.object(OsFile, "sync", sync)
 
 
-@contextmanager
-def non_monotonic_reads() -> Iterator[None]:
+def non_monotonic_reads() -> Patch:
     """Every second QUORUM read is served from local state, which violates monotonic reads."""
 
     def request(self: QuorumReads, done: ReadCallback, count: int = 1) -> bool:
@@ -393,26 +356,21 @@ def non_monotonic_reads() -> Iterator[None]:
 
     reads = [0]
     original = QuorumReads.request
-    with mock.patch.object(QuorumReads, "request", request):
-        yield
+    return mock.patch.object(QuorumReads, "request", request)
 
 
-@contextmanager
-def diverging_replica() -> Iterator[None]:
+def diverging_replica() -> Patch:
     """Node n2 loses some writes, so its state diverges."""
-    with lost_write() if "n2" in sys.argv else nullcontext():
-        yield
+    return lost_write() if "n2" in sys.argv else nullcontext()
 
 
-@contextmanager
-def older_term_commit() -> Iterator[None]:
+def older_term_commit() -> Patch:
     """A leader commits an entry of an older term by counting replicas (figure 8 of the Raft paper)."""
 
     def committed(_log: Any, commit: int, _term: int, held: list[int]) -> int:
         return max(commit, sorted(held)[(len(held) - 1) // 2])
 
-    with mock.patch.object(rules, "new_commit_index", committed):
-        yield
+    return mock.patch.object(rules, "new_commit_index", committed)
 
 
 @contextmanager

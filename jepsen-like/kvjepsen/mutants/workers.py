@@ -1,10 +1,9 @@
 """Mutants that each introduce a bug into a node's worker processes. Both the simulator and real runs use them."""
 
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
 from typing import Final
 from unittest import mock
 
+from kvjepsen.mutants import Mutant, Patch
 from kvstore.auth import Authenticator, Caller
 from kvstore.model.auth import Rights
 from kvstore.model.primitives import Level
@@ -12,19 +11,16 @@ from kvstore.node.store import Pending
 from kvstore.workers.replica import Replica
 
 
-@contextmanager
-def worker_reads_early() -> Iterator[None]:
+def worker_reads_early() -> Patch:
     """A worker serves reads before it has reached the read index."""
 
     def send_reads(self: Replica, group: list[Pending], _level: Level) -> None:
         self._freshened(group, None)
 
-    with mock.patch.object(Replica, "_send_reads", send_reads):
-        yield
+    return mock.patch.object(Replica, "_send_reads", send_reads)
 
 
-@contextmanager
-def worker_keeps_role() -> Iterator[None]:
+def worker_keeps_role() -> Patch:
     """A worker keeps the permissions of a role that has been revoked."""
 
     def rights(self: Authenticator, caller: Caller) -> Rights:
@@ -37,11 +33,10 @@ def worker_keeps_role() -> Iterator[None]:
 
     kept: dict[tuple[Authenticator, str], Rights] = {}
     original = Authenticator.rights
-    with mock.patch.object(Authenticator, "rights", rights):
-        yield
+    return mock.patch.object(Authenticator, "rights", rights)
 
 
-WORKER_MUTANTS: Final[dict[str, Callable[[], AbstractContextManager[None]]]] = {
+WORKER_MUTANTS: Final[dict[str, Mutant]] = {
     "worker-reads-early": worker_reads_early,
     "worker-keeps-role": worker_keeps_role,
 }
