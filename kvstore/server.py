@@ -29,28 +29,25 @@ from kvstore.encryption.keys import KeySource
 from kvstore.encryption.reloader import KeyReloader, open_vault
 from kvstore.errors import CorruptData, KvError, LocalError, StorageFull, Unauthenticated, UnknownFeatureLevel
 from kvstore.http.server import HttpServer
+from kvstore.model.results import ClusterView
 from kvstore.node.base.alarms import CERTIFICATES, ENCRYPTION_KEYS, Alarm
 from kvstore.node.base.directory import (
-    Bootstrap,
     DataDirectory,
     Identity,
     bootstrap_of,
-    has_identity,
     lock_directory,
     open_directory,
 )
-from kvstore.node.lineage import LineageGuard
-from kvstore.node.membership.connections import Connections
-from kvstore.node.membership.joining import poll_members
+from kvstore.node.membership.joining import fetch_bootstrap, must_join
 from kvstore.node.node import Node
 from kvstore.node.recovery.backup_schedule import Schedule, ScheduledBackups
 from kvstore.node.recovery.foreign_data import refuse_foreign_data
-from kvstore.node.recovery.record_check import verify_records
 from kvstore.raft.context import RaftSettings
 from kvstore.redis import RedisServer
 from kvstore.runtime import garbage, memory, monitoring, protocols, reachability, systemd
 from kvstore.runtime.busy_reporter import BusyReporter
 from kvstore.runtime.loop_lag import LoopLag
+from kvstore.runtime.member import HAND_OVER_S_MAX, LocalMember, OnMembers
 from kvstore.runtime.memory_guard import MemoryGuard
 from kvstore.runtime.monitoring import Monitor
 from kvstore.runtime.open_files import raise_limit
@@ -60,7 +57,6 @@ from kvstore.telemetry.audit import AuditLog
 from kvstore.telemetry.logging import set_up as set_up_logging
 from kvstore.telemetry.metrics import Metrics, Recording
 from kvstore.tls.reloader import CertificateReloader
-from kvstore.transport.interfaces import Peer
 from kvstore.transport.peer_tls import PeerTls
 from kvstore.transport.peers import PeerTransport
 from kvstore.util.clock import SystemClock
@@ -74,7 +70,6 @@ log = structlog.get_logger("kvstore.server")
 EXIT_OK = 0
 EXIT_CANNOT_LISTEN = 3
 EXIT_INTERNAL = 8
-HAND_OVER_S_MAX = 1.0
 # How long the disk's thread waits for the interpreter when its fsync is done and the loop has work: 5 ms by default.
 SWITCH_S = 0.0005
 MISSING_AFTER_S = 2.0
@@ -175,7 +170,6 @@ class Server:
         self._protocols: dict[str, protocols.ProtocolServer] = {}
         self._workers: Pool | None = None
         self._node: Node
-        self._lineage: LineageGuard
         self._tasks = Tasks("server", self._loop, essential=True)
         self._optional_tasks = Tasks("server", self._loop)
 
@@ -189,30 +183,19 @@ class Server:
         loopback = await reachability.check(config)
         key_source = KeySource(config.encryption_key_file, config.encryption_key_command)
         vault, keys_digest = await asyncio.to_thread(open_vault, key_source) if key_source else (NO_KEYS, b"")
-        opened = open_directory(OsDisk(), config.data_dir, await _bootstrap(config), random.SystemRandom(), vault=vault)
-        journal = opened.journal  # a closure over `opened` would keep its state machine after a snapshot replaces it
-        peers = Connections(
-            loop=self._loop,
-            name=config.name,
-            own=dict(config.peers),
-            fixed=config.peers_fixed,
-            listen=config.listen_peer,
-            configuration=lambda: self._node.engine.configuration,
-            last_position=lambda: journal.last_term_and_index,
-            feature_level=lambda: self._node.machine.feature_level,
-            has_joined=opened.initial.index == 0,
-        )
-        self._create_node(opened, peers)
-        if (snapshot := opened.snapshots.latest()) is not None:
-            self._run_until_closed(verify_records(self._node, snapshot.path))
-        self._lineage = LineageGuard(self._node, opened.identity.cluster_id, config, OsDisk())
+        bootstrap = bootstrap_of(config)
+        if must_join(config, OsDisk()):
+            bootstrap = await fetch_bootstrap(config, partial(_fetch_cluster, config))
+        opened = open_directory(OsDisk(), config.data_dir, bootstrap, random.SystemRandom(), vault=vault)
+        member = LocalMember(config, opened, partial(self._create_node, opened), random.Random())
+        self._closers.append(member.close)
         authenticator = self._start_auth()
         if tls is not None:
             self._start_certificate_reloads(tls)
         if config.open_to_all and not authenticator.enabled and config.listeners.keys() - loopback - {"peer"}:
             log.warning("clients_need_no_certificate", advice=OPEN_ADVICE)
         etcd_url = await self._start_protocols(opened.identity, authenticator, tls)
-        await self._start_node(opened.identity, peers, tls, etcd_url)
+        await self._start_node(opened.identity, member, tls, etcd_url)
         if self._workers is not None:
             self._workers.start()
         if key_source:
@@ -239,7 +222,7 @@ class Server:
             keys=len(opened.machine),
         )
 
-    def _create_node(self, opened: DataDirectory, peers: Connections) -> None:
+    def _create_node(self, opened: DataDirectory, on_members: OnMembers) -> Node:
         loop, metrics = self._loop, self._metrics
         executor = ThreadPoolExecutor(1, thread_name_prefix="snapshot")
         self._closers.append(lambda: executor.shutdown(wait=False, cancel_futures=True))
@@ -258,7 +241,7 @@ class Server:
             synced=metrics.journal_sync_seconds.observe,
             hints_synced=metrics.hint_sync_seconds.observe,
             committed=metrics.commit_seconds.observe,
-            on_members=peers.follow,
+            on_members=on_members,
             on_failure=lambda error: self._stop(
                 error.exit_code if isinstance(error, UnknownFeatureLevel | CorruptData) else EXIT_INTERNAL
             ),
@@ -267,6 +250,7 @@ class Server:
         self._closers.append(self._node.close)
         on_essential_failure(loop, self._node.failed)
         metrics.watch("kv_slow_requests_total", lambda: self._slow.total)
+        return self._node
 
     def _start_auth(self) -> Authenticator:
         config = self._config
@@ -320,53 +304,26 @@ class Server:
         return etcd_url
 
     async def _start_node(
-        self, identity: Identity, peers: Connections, tls: CertificateReloader | None, etcd_url: str
+        self, identity: Identity, member: LocalMember, tls: CertificateReloader | None, etcd_url: str
     ) -> None:
         """Takes part in the cluster."""
         config, node = self._config, self._node
         http_address = config.advertised("http", self._protocols["http"].address[1])
         http_url = f"{'http' if tls is None else 'https'}://{http_address}"
-        hello = Peer(
-            identity.name,
-            identity.identity,
-            identity.incarnation,
-            http_url,
-            str(config.advertised("peer")),
-            etcd=etcd_url,
-            priority=config.leader_priority,
-            feature_level_max=node.announcements.own.feature_level_max,
-        )
+        hello = member.hello(http_url)._replace(etcd=etcd_url)
         if isinstance(redis := self._protocols.get("redis"), RedisServer):
             hello = hello._replace(
                 redis=str(redis.sentinel.address), sentinel=str(redis.sentinel.sentinel_address or "")
             )
-        transport = PeerTransport(
-            hello=hello,
-            cluster_id=identity.cluster_id,
-            events=node,
-            authorize=peers.authorize,
-            admits_unknown=peers.accept_non_member,
-            has_log=lambda: node.engine.has_log,
-            identity_position=node.membership.identity_position,
-            tls=None if tls is None else PeerTls(tls),
-            other_clusters=self._lineage,
-            on_incoming=peers.peer_connected,
-            supersedes=peers.supersedes,
-            unlisted_at=node.removal.unlisted_at,
-            keepalive=node.engine.keepalive,
-        )
+        transport = member.start(hello, None if tls is None else PeerTls(tls))
         monitoring.publish_node(self._metrics, node, transport, identity.cluster_id)
         monitoring.publish_settings(self._metrics, config)
         monitoring.publish_disk(self._metrics, node, config)
-        node.start(transport, http_url)
         if config.data_bytes_max:
             node.quota.bytes_max = config.data_bytes_max
         else:
             self._run_until_closed(memory.set_default_bound(node, OsDisk(), config.data_dir, self._memory_bytes()))
-        self._closers.append(transport.close)
-        await peers.start(transport)
-        self._closers.append(peers.close)
-        self._run_until_closed(self._lineage.run(transport.probe))
+        await member.connect(partial(_fetch_cluster, config))
         self._watch_event_loop(transport, tls)
 
     def _watch_event_loop(self, transport: PeerTransport, tls: CertificateReloader | None) -> None:
@@ -400,8 +357,6 @@ class Server:
             data_bytes_max = self._config.data_bytes_max or int(self._memory_bytes() * limits.DATA_MEMORY_SHARE)
             self._run_until_closed(raise_history_bounds(node, data_bytes_max), essential=False)
         if node.is_waiting_to_join:
-            fetch = partial(_bootstrap, self._config, joining=True)
-            self._run_until_closed(poll_members(node.engine, self._config.join, fetch))
             self._run_until_closed(self._log_join_instructions())
         if node.engine.waits_for:
             self._run_until_closed(self._log_missing_members(), essential=False)
@@ -467,11 +422,8 @@ class Server:
                 await done
 
 
-async def _bootstrap(config: ServerConfig, *, joining: bool = False) -> Bootstrap:
-    """The cluster of a new data directory. A node that joins fetches the cluster's id and members from a member."""
-    alone = bootstrap_of(config)
-    if not config.join or (has_identity(OsDisk(), config.data_dir) and not joining):
-        return alone
+async def _fetch_cluster(config: ServerConfig, endpoints: list[str]) -> ClusterView:
+    """The status of the cluster that this node joins."""
     token: str | None = None
     if config.join_token_file:
         with open(config.join_token_file, "rb") as file:
@@ -481,13 +433,8 @@ async def _bootstrap(config: ServerConfig, *, joining: bool = False) -> Bootstra
         except NotText as error:
             raise ConfigError(f"join_token_file: {config.join_token_file} {error}") from None
     tls = Tls(config.tls_ca, config.tls_cert, config.tls_key, config.tls_version_min) if config.tls else None
-    endpoints = config.join.split(",")
-    if joining:
-        random.shuffle(endpoints)  # the first may be so outdated that its members lack the leader
     async with AsyncClient(endpoints, tls=tls, token=token) as client:
-        view = await client.cluster()
-    others = {member.name: member.peer for member in view.members if member.name != config.name}
-    return alone._replace(members=alone.members | others, joins=view.cluster_id)
+        return await client.cluster()
 
 
 def _raft_settings(config: ServerConfig) -> RaftSettings:

@@ -27,6 +27,7 @@ from kvstore.node.base.alarms import FORMER_MEMBER, Alarm
 from kvstore.node.node import Node
 from kvstore.storage.disk import Disk
 from kvstore.transport.framing import Lineage
+from kvstore.util.tasks import Tasks
 
 # How often a restored cluster dials its former members, and how long after the last contact their alarm ends.
 FENCE_CHECK_S: Final = 1.0
@@ -99,9 +100,9 @@ class LineageGuard:
 
     async def run(self, probe: Probe) -> None:
         """Look for former members, clear the alarms of those that are gone, and notice a lifted fence. Never ends."""
-        async with asyncio.TaskGroup() as tasks:
+        with Tasks("fencing", essential=True) as tasks:
             for name, address in self._former_peers:
-                tasks.create_task(self._keep_probing(probe, name, address))
+                tasks.start(self._keep_probing(probe, name, address))
             while True:
                 await asyncio.sleep(FENCE_CHECK_S)
                 self._clear_old_alarms()

@@ -7,39 +7,41 @@
 Everything that can differ between two runs comes from the seed: the same calls with the same seed give the same
 history, to the byte. `invariants` are checked after every step of every node; `run` raises any violation.
 
-Each node is assembled as in `kvstore.server` (open_directory, Node, PeerTransport), without the HTTP server. The loop,
+Each node starts and joins with the code of `kv serve` (`kvstore.runtime.member`), without the HTTP server. The loop,
 clocks, sockets and disk are simulated, and work that the server offloads to a thread runs inline.
 """
 
 import asyncio
 import logging
+import math
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
 import structlog
 
-from kvstore.config import Address
+from kvstore.config import Address, ServerConfig, load
 from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.errors import CannotConnect, ConnectionLost, KvError
 from kvstore.model import commands
 from kvstore.model.primitives import Level
-from kvstore.model.results import RangeAnswer, ReadAnswer, WriteAnswer
+from kvstore.model.results import ClusterView, RangeAnswer, ReadAnswer, WriteAnswer
 from kvstore.node import queries
-from kvstore.node.base.directory import Bootstrap, DataDirectory, cluster_id_of, open_directory
-from kvstore.node.membership.connections import Connections
-from kvstore.node.membership.joining import poll_members
+from kvstore.node.base.directory import Bootstrap, DataDirectory, bootstrap_of, open_directory
+from kvstore.node.membership.joining import fetch_bootstrap, must_join
 from kvstore.node.node import Node
 from kvstore.node.store import DataStore
 from kvstore.node.writes.awaited_writes import submit_future, write_answer
 from kvstore.raft.context import RaftSettings
+from kvstore.runtime.member import HAND_OVER_S_MAX, LocalMember, OnMembers
 from kvstore.testing.disk import KEPT, Fate, PowerLoss, SimDisk
 from kvstore.testing.invariants import InvariantBroken, Invariants, NodeMonitor
 from kvstore.testing.loop import DEAD, PAUSED, SimClock, SimDiskExecutor, SimLoop, VirtualTime
 from kvstore.testing.network import SimNetwork
-from kvstore.transport.interfaces import Peer
+from kvstore.testing.peer_tls import SimPeerTls
 from kvstore.transport.peers import PeerTransport
 from kvstore.transport.resolver import DirectConnector
 from kvstore.util.tasks import Tasks
@@ -49,7 +51,9 @@ _T = TypeVar("_T")
 
 PORT: Final = 8481
 DATA_DIR: Final = "data"
-HAND_OVER_S_MAX: Final = 1.0
+_DEFAULT_CONFIG: Final = load({"data_dir": DATA_DIR, "insecure_bind": True})
+_RESTART_S: Final = 0.1
+_FETCH_S_MAX: Final = 1.0
 
 # Production timeouts, but sizes so small that segments roll and snapshots are taken and sent all the time.
 SIM_SETTINGS: Final = RaftSettings(snapshot_log_bytes=6_000, log_keep_bytes=2_000, snapshot_log_grows=True)
@@ -123,6 +127,8 @@ class SimProcess:
     monitor: NodeMonitor | None = None
     ended: list["asyncio.Future[None]"] = field(default_factory=list)  # resolved when the process exits
     waiting: dict["asyncio.Future[Any]", None] = field(default_factory=dict)  # client requests in flight
+    member: LocalMember | None = None
+    closers: list[Callable[[], object]] = field(default_factory=list)  # called at a graceful stop
     tasks: Tasks = field(init=False)
 
     def __post_init__(self) -> None:
@@ -189,11 +195,13 @@ class SimCluster:
         # Monitors of permanently lost disks: the entries they acknowledged were durable at the time.
         self.lost_disks: list[NodeMonitor] = []
         self.wiped: set[str] = set()
-        self._cluster_id: str | None = None  # known once a node has booted; that of a single node is random
+        self.flags: dict[str, dict[str, Any]] = {name: {} for name in self.names}  # overrides of `config`, by member
+        self.on_boot: list[Callable[[SimProcess, DataDirectory], None]] = []  # called once a node has started
         self._disk_bytes = disk_bytes
         self.vaults: dict[str, Vault] = {}  # for nodes with encryption at rest
         self.sync_s: dict[str, float] = {}  # hosts whose disk is slow, and how long each sync takes
-        self._sync_delays: dict[str, list[tuple[float, float]]] = {}  # host -> (delay, until when) of `slow_disk`
+        # When `sync_s` ends, if it does. A timer could not end it during a start-up, which is a single callback.
+        self.slow_until_s: dict[str, float] = {}
         self._hung_until_s: dict[str, float] = {}
         self.priorities: dict[str, int] = {}  # `leader_priority` by member, where it is not the default
         self.redis: ClientServer | None = None  # set it before the nodes start
@@ -261,8 +269,8 @@ class SimCluster:
     def start(self, name: str) -> None:
         """Start `name` from its disk, unless it is already running. Booting is the first callback on its loop.
 
-        A spare, or a member whose disk was wiped, starts as a joining node: its peers ignore it until it is added as a
-        member.
+        A spare, or a member whose disk was wiped, starts as a joining node. It boots once another node has sent it the
+        members, and its peers ignore it until it is added as a member.
         """
         if name in self.processes:
             return
@@ -281,40 +289,96 @@ class SimCluster:
         self.disks[name].power_lost = lambda: self.power_off(name)
         self.disks[name].syncing = partial(self._on_sync, process)
         self.note(f"{name} starts ({incarnation})")
-        loop.call_soon(self._boot, process)
+        config = self.config(name)
+        if must_join(config, self.disks[name]):
+            process.tasks.start(self._join(process, config))
+        else:
+            loop.call_soon(self._boot, process, config, bootstrap_of(config))
 
-    def _boot(self, process: SimProcess) -> None:
-        host = process.name
+    def peer_address(self, host: str) -> Address:
+        """Where `host` listens for its peers. To move it, set `network.ports` while it is stopped."""
+        return Address(host, self.network.ports.get(host, PORT))
+
+    def config(self, host: str) -> ServerConfig:
+        """The settings with which `host` starts next: `peers` for an initial member, and `join` for any other."""
         name = self._copies.get(host, host)
-        rng = self._rng(f"{host} {process.incarnation}")
+        founds = name in self.first_names and name not in self.wiped
+        flags: dict[str, Any] = {
+            "name": name,
+            "listen_peer": self.peer_address(host),
+            "peers": {each: Address(each, PORT) for each in self.first_names if founds and each != name},
+            "join": "" if founds else ",".join(each for each in self.disks if each != host),
+            "leader_priority": self.priorities.get(name, self.settings.priority),
+        }
+        return replace(_DEFAULT_CONFIG, **flags | self.flags[name])
+
+    async def _join(self, process: SimProcess, config: ServerConfig) -> None:
+        while True:
+            try:
+                bootstrap = await fetch_bootstrap(config, partial(self._fetch, process))
+                break
+            except CannotConnect:
+                await asyncio.sleep(_RESTART_S)  # a real process exits, and its supervisor restarts it
+        process.loop.call_soon(self._boot, process, config, bootstrap)
+
+    async def _fetch(self, process: SimProcess, hosts: list[str]) -> ClusterView:
+        """Stand-in for the HTTP client of a joining node."""
+        for host in hosts:
+            if self.network.blocked(process.name, host) or self.network.blocked(host, process.name):
+                continue
+            with suppress(KvError, CannotConnect, ConnectionLost, TimeoutError):
+                response = self._call_in(self.processes.get(host), host, SimNode.cluster, process.loop)
+                return await asyncio.wait_for(response, _FETCH_S_MAX)
+        raise CannotConnect("no member responds")
+
+    def _boot(self, process: SimProcess, config: ServerConfig, bootstrap: Bootstrap) -> None:
+        host, name = process.name, config.name
+        rng, vault = self._rng(f"{host} {process.incarnation}"), self.vaults.get(name, NO_KEYS)
         opened = open_directory(
-            self.disks[host],
-            DATA_DIR,
-            self._bootstrap(name),
-            rng,
-            segment_bytes=self._segment_bytes,
-            vault=self.vaults.get(name, NO_KEYS),
+            self.disks[host], DATA_DIR, bootstrap, rng, segment_bytes=self._segment_bytes, vault=vault
         )
-        self._cluster_id = self._cluster_id or opened.identity.cluster_id
         self._check_recovered(host, opened)
-        connections = Connections(
-            loop=process.loop,
-            name=name,
-            own={},
-            listen=Address(host, PORT),
-            configuration=lambda: node.engine.configuration,
-            last_position=lambda: opened.journal.last_term_and_index,
-            feature_level=lambda: node.machine.feature_level,
-            has_joined=opened.initial.index == 0,
+        member = process.member = LocalMember(
+            config, opened, partial(self._create_node, process, config, opened, rng), rng
         )
+        assert process.node is not None
+        hello = member.hello(f"http://{host}")
+        if self.redis is not None:
+            hello = hello._replace(redis=self.redis.start(process, process.node))
+        process.monitor = self.monitors[host] = NodeMonitor(
+            host,
+            name,
+            opened.identity.identity,
+            process.incarnation,
+            self.invariants,
+            process.node.engine,
+            opened.journal,
+            lambda: [*self.monitors.values(), *self.lost_disks],
+            lambda term: self.note(f"{host} leads term {term}"),
+        )
+        process.loop.after = process.monitor.check
+        process.transport = member.start(hello, SimPeerTls() if config.tls else None, DirectConnector)
+        process.tasks.start(member.connect(partial(self._fetch, process)))
+        for hook in self.on_boot:
+            hook(process, opened)
+
+    def _create_node(
+        self,
+        process: SimProcess,
+        config: ServerConfig,
+        opened: DataDirectory,
+        rng: random.Random,
+        on_members: OnMembers,
+    ) -> SimNode:
+        host = process.name
         executor = partial(
             SimDiskExecutor, process.loop, self._offload_rng, lambda: self._sync_duration_s(host, self.time.now)
         )
-        settings = self.settings._replace(priority=self.priorities.get(name, self.settings.priority))
-        node = SimNode(
+        # Some nodes run without Raft's fast path (lean steps); this must not change their behaviour.
+        lean_steps = self.settings.lean_steps and self._steps_rng.random() < 0.7
+        node = process.node = SimNode(
             opened=opened,
-            # Some nodes run without Raft's fast path (lean steps); this must not change their behaviour.
-            settings=settings._replace(lean_steps=settings.lean_steps and self._steps_rng.random() < 0.7),
+            settings=self.settings._replace(priority=config.leader_priority, lean_steps=lean_steps),
             clock=process.clock,
             rng=rng,
             loop=process.loop,
@@ -322,77 +386,12 @@ class SimCluster:
             executor=executor(),
             hints_executor=executor(),
             synced=lambda _seconds: None,
-            on_members=connections.follow,
+            on_members=on_members,
             on_failure=lambda error: self._process_error(process, error),
-            feature_level_max=self.feature_levels_max.get(name),
+            feature_level_max=self.feature_levels_max.get(config.name),
         )
         node.report_digest = lambda index, digest, term: self.invariants.check_digest(host, index, digest, term)
-        identity = opened.identity
-        process.node, process.transport = (
-            node,
-            PeerTransport(
-                hello=Peer(
-                    name,
-                    identity.identity,
-                    identity.incarnation,
-                    f"http://{host}",
-                    f"{host}:{PORT}",
-                    priority=settings.priority,
-                    redis="" if self.redis is None else self.redis.start(process, node),
-                    feature_level_max=node.announcements.own.feature_level_max,
-                ),
-                cluster_id=identity.cluster_id,
-                events=node,
-                authorize=connections.authorize,
-                admits_unknown=connections.accept_non_member,
-                has_log=lambda: node.engine.has_log,
-                identity_position=node.membership.identity_position,
-                on_incoming=connections.peer_connected,
-                supersedes=connections.supersedes,
-                unlisted_at=node.removal.unlisted_at,
-                rng=rng,
-                connector=DirectConnector,
-                keepalive=node.engine.keepalive,
-            ),
-        )
-        process.monitor = self.monitors[host] = NodeMonitor(
-            host,
-            name,
-            identity.identity,
-            process.incarnation,
-            self.invariants,
-            node.engine,
-            opened.journal,
-            lambda: [*self.monitors.values(), *self.lost_disks],
-            lambda term: self.note(f"{host} leads term {term}"),
-        )
-        process.loop.after = process.monitor.check
-        node.start(process.transport, f"http://{host}")
-        if node.is_waiting_to_join:
-            process.tasks.start(poll_members(node.engine, "the leader", partial(self._fetch_bootstrap, name)))
-        process.tasks.start(connections.start(process.transport))
-
-    def _bootstrap(self, name: str) -> Bootstrap:
-        """The settings of a founder, or what a joining node would fetch from the cluster."""
-        joins = self._cluster_id_to_join(name)
-        names = self.first_names if joins is None else (*self._known_members(), name)
-        return Bootstrap(name, {each: f"{each}:{PORT}" for each in names}, "", joins)
-
-    async def _fetch_bootstrap(self, name: str) -> Bootstrap:
-        return self._bootstrap(name)
-
-    def _known_members(self) -> tuple[str, ...]:
-        """Return the member list that a joining node would receive from the cluster."""
-        leader = self.leader()
-        node = None if leader is None else self.node(leader)
-        return self.first_names if node is None else node.engine.configuration.names
-
-    def _cluster_id_to_join(self, name: str) -> str | None:
-        """Return the cluster id if `name` must join the cluster, because it is a spare or was wiped. Otherwise None."""
-        if name in self.first_names and name not in self.wiped:
-            return None
-        first = {each: f"{each}:{PORT}" for each in self.first_names}
-        return self._cluster_id or cluster_id_of(Bootstrap(name, first, ""), random.Random(0))
+        return node
 
     def _check_recovered(self, name: str, opened: DataDirectory) -> None:
         before = self.monitors.get(name)
@@ -490,14 +489,16 @@ class SimCluster:
             return ended
         process.ended.append(ended)
         self.note(f"{name} is stopped")
-        node, transport = process.node, process.transport
+        node, member = process.node, process.member
 
         async def close() -> None:
-            assert transport is not None
+            assert member is not None
             await node.hand_over(HAND_OVER_S_MAX)
             if self.redis is not None:
                 await self.redis.stop(process)
-            await transport.close()
+            while process.closers:
+                process.closers.pop()()
+            await member.close()
             await node.close()
             self.kill(name)
 
@@ -515,13 +516,6 @@ class SimCluster:
         if name in self.processes and self.processes[name].loop.state == PAUSED:
             self.note(f"{name} goes on")
             self.processes[name].loop.resume()
-
-    def slow_disk(self, name: str, seconds: float, *, delay_s: float) -> None:
-        """Add `delay_s` to each sync that begins on the host `name` within the next `seconds`.
-
-        Resetting `sync_s` later is no substitute: a start-up is one callback, so all its syncs would stay slow.
-        """
-        self._sync_delays.setdefault(name, []).append((delay_s, self.time.now + seconds))
 
     def hang_disk(self, name: str, seconds: float) -> None:
         """Let no sync on the host `name` return within the next `seconds`, even after a restart.
@@ -541,9 +535,9 @@ class SimCluster:
         process.loop.block(self._sync_duration_s(process.name, process.loop.now))
 
     def _sync_duration_s(self, name: str, now_s: float) -> float:
-        delays_s = sum(delay_s for delay_s, until_s in self._sync_delays.get(name, ()) if now_s < until_s)
+        slow_s = self.sync_s.get(name, 0.0) if now_s < self.slow_until_s.get(name, math.inf) else 0.0
         hang_s = max(self._hung_until_s.get(name, 0.0) - now_s, 0.0)
-        return self.sync_s.get(name, 0.0) + delays_s + hang_s
+        return slow_s + hang_s
 
     def jump_clock(self, name: str, ms: int) -> None:
         """Shift the wall clock of the host `name` by `ms`, which may be negative. The shift survives restarts."""
@@ -676,9 +670,13 @@ class SimCluster:
         return self._call_in(self.processes.get(name), name, request)
 
     def _call_in(
-        self, process: SimProcess | None, name: str, request: Callable[[SimNode], Coroutine[Any, Any, _T]]
+        self,
+        process: SimProcess | None,
+        name: str,
+        request: Callable[[SimNode], Coroutine[Any, Any, _T]],
+        caller: SimLoop | None = None,
     ) -> "asyncio.Future[_T]":
-        response: asyncio.Future[_T] = self.loop.create_future()
+        response: asyncio.Future[_T] = (caller or self.loop).create_future()
         if process is None:
             response.set_exception(CannotConnect(f"{name} does not run"))
             return response

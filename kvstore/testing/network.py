@@ -182,6 +182,7 @@ class SimNetwork:
         self.time = time
         self.hosts: dict[str, SimLoop] = {}
         self.listeners: dict[str, Callable[[], asyncio.Protocol]] = {}
+        self.ports: dict[str, int] = {}  # hosts that accept connections only at this port; others ignore the port
         self.powered_off: set[str] = set()
         self.delay_s = (0.0002, 0.002)
         self.spike_s = (0.01, 0.15)
@@ -303,7 +304,7 @@ class SimNetwork:
         if self.blocked(loop.name, host) or self.blocked(host, loop.name) or host in self.powered_off:
             await loop.create_future()
         accept = self.listeners.get(host)
-        if accept is None:
+        if accept is None or self.ports.get(host, _port) != _port:
             raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
         near, far = SimStream(self, loop, loop.name), SimStream(self, self.hosts[host], host)
         near.other, far.other, near.dialed = far, near, True

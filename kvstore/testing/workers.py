@@ -13,6 +13,8 @@ from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 from kvstore import limits
+from kvstore.config import ServerConfig
+from kvstore.node.base.directory import Bootstrap
 from kvstore.testing.cluster import NodeFailed, RequestHelpers, SimCluster, SimNode, SimProcess
 from kvstore.testing.disk import Fate
 from kvstore.testing.loop import DEAD, SimLoop
@@ -107,8 +109,8 @@ class SimClusterWithWorkers(SimCluster):
         self.worker_requests_total = 0
         self._workers_rng = self._rng("workers")
 
-    def _boot(self, process: SimProcess) -> None:
-        super()._boot(process)
+    def _boot(self, process: SimProcess, config: ServerConfig, bootstrap: Bootstrap) -> None:
+        super()._boot(process, config, bootstrap)
         self._start_worker(process)
 
     def _start_worker(self, main: SimProcess) -> None:

@@ -186,7 +186,8 @@ class SimNemesis:
 
     def _slow_syncs(self, fault: Fault) -> None:
         for name in fault.nodes:
-            self.cluster.slow_disk(name, fault.until_s - fault.at_s, delay_s=fault.amount / 1000)
+            self.cluster.sync_s[name] = fault.amount / 1000
+            self.cluster.slow_until_s[name] = fault.until_s
 
     def _start_long_turns(self, fault: Fault) -> None:
         seconds = fault.until_s - fault.at_s

@@ -46,7 +46,7 @@ def known_levels(monkeypatch):
     """Maps names to the highest level that their handshakes claim to know, as those of an older version would."""
     known = {}
     monkeypatch.setattr(
-        "kvstore.testing.cluster.Peer",
+        "kvstore.runtime.member.Peer",
         lambda name, *more, **options: Peer(name, *more, features=known.get(name, LEVEL), **options),
     )
     return known

@@ -4,9 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from kvstore.config import Address
 from kvstore.model import commands
-from kvstore.node.membership.connections import Connections
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import PORT, silence_logs
 from kvstore.testing.disk import SimDisk
@@ -15,13 +13,8 @@ NAMES = ("n1", "n2", "n3", "n4", "n5")
 
 
 @pytest.fixture
-def cluster(monkeypatch):
+def cluster():
     """Five nodes, so that one can be replaced while another is down. Their settings list the peers."""
-
-    def connections(**arguments):
-        return Connections(**arguments | {"own": {name: Address(name, PORT) for name in NAMES}})
-
-    monkeypatch.setattr("kvstore.testing.cluster.Connections", connections)
     silence_logs()
     with closing(SimCluster(NAMES, seed=1)) as cluster:
         cluster.start_all()

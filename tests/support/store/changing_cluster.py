@@ -6,6 +6,7 @@ from unittest import mock
 
 from kvstore.errors import KvError
 from kvstore.model.primitives import Level
+from kvstore.node.base.directory import bootstrap_of
 from kvstore.node.recovery import new_cluster
 from kvstore.raft.context import RaftSettings
 from kvstore.testing import SimCluster, SimDisk
@@ -27,12 +28,6 @@ class ChangingCluster(SimCluster):
         self.members = list(self.first_names)
         self.hosts = {name: name for name in NAMES}
         self.keys = []
-
-    def _bootstrap(self, name):
-        bootstrap = super()._bootstrap(name)
-        if bootstrap.joins is None:
-            return bootstrap  # a founder's settings have the first addresses
-        return bootstrap._replace(members={each: self.address(each) for each in (*self.members, name)})
 
     # -- queries
 
@@ -131,7 +126,7 @@ class ChangingCluster(SimCluster):
         with mock.patch.object(new_cluster, "lock_directory", nullcontext):  # it would lock a real directory
             for name in self.members:
                 disk, rng = self.disks[name], random.Random(name)
-                new_cluster.restore(disk, str(backup_path), DATA_DIR, self._bootstrap(name), rng)
+                new_cluster.restore(disk, str(backup_path), DATA_DIR, bootstrap_of(self.config(name)), rng)
 
     def join(self, *names):
         for name in names:

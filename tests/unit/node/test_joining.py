@@ -2,10 +2,12 @@
 
 import asyncio
 import errno
-from unittest.mock import AsyncMock, Mock
+import random
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
+from kvstore.config import load
 from kvstore.errors import NoLeader
 from kvstore.node.membership import joining
 
@@ -19,3 +21,15 @@ def test_failed_fetch_is_retried(error, monkeypatch):
     fetch = AsyncMock(side_effect=[error, Mock(joins=None)])
     asyncio.run(joining.poll_members(engine, "n1", fetch))
     assert fetch.await_count == 2
+
+
+async def test_joining_node_tries_its_endpoints_in_random_order():
+    """Otherwise an outdated first endpoint would hide the leader for ever."""
+    endpoints = ["http://kv1:8480", "http://kv2:8480", "http://kv3:8480"]
+    config, rng = load({"name": "n4", "join": ",".join(endpoints)}), random.Random(1)
+    fetch_cluster = AsyncMock(return_value=MagicMock())
+    for _ in range(30):
+        await joining.fetch_bootstrap(config, fetch_cluster, rng)
+    orders = [call.args[0] for call in fetch_cluster.call_args_list]
+    assert {order[0] for order in orders} == set(endpoints)
+    assert all(sorted(order) == endpoints for order in orders)
