@@ -107,8 +107,11 @@ class SurvivorSummary(NamedTuple):
 def inspect(disk: Disk, path: str, vault: Vault = NO_KEYS) -> BackupSummary:
     """The summary in a backup's header, after checking that it can be loaded. Raises CorruptData and WrongKey."""
     with _reraise_as_backup_errors(disk, path, vault):
-        info = check_snapshot(disk, path, vault)  # first, so that damage is found in a backup of a newer format too
-        return _summary(info, verify_frames(read_snapshot(disk, path, vault)))
+        try:
+            return _summary(read_snapshot_header(disk, path, vault), verify_frames(read_snapshot(disk, path, vault)))
+        except (CorruptSnapshot, UnknownFeatureLevel):
+            check_snapshot(disk, path, vault)  # the rest is unread, and a backup of a newer format may be damaged too
+            raise
 
 
 def verify(disk: Disk, path: str, vault: Vault = NO_KEYS) -> tuple[BackupSummary, Machine]:
