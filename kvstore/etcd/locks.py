@@ -277,7 +277,7 @@ class Locks(KeyValues, Leases):
                 await self._clean_up(commands.revoke(lease_of(own_lease)), _with_default_deadline(call))
 
     async def _delete_own_key(self, prefix: bytes, own_key: KeyValue, call: Call) -> None:
-        """Rules 1 and 2."""
+        """Leave the queue after a failed call, unless another call may rely on the same key (rules 1 and 2 above)."""
         unchanged = Compare(key=own_key.key, target=Compare.MOD, mod_revision=own_key.mod_revision)
         delete = RequestOp(request_delete_range=DeleteRangeRequest(key=own_key.key))
         if own_key.create_revision == own_key.mod_revision:

@@ -240,13 +240,14 @@ class ScheduledBackups:
             self._disk.remove(partial_path)
 
     def _remove_oldest_backups(self, newest: _BackupFile) -> None:
-        others, days = self._list_backups(), self.schedule.keep_daily
-        from_the_future = [each for each in others if each.moment > newest.moment]
-        earlier = [each for each in others if each.moment <= newest.moment and each != newest]
+        listed = self._list_backups()
+        from_the_future = [each for each in listed if each.moment > newest.moment]
+        earlier = [each for each in listed if each.moment <= newest.moment and each != newest]
         backups = [*from_the_future, *earlier, newest]
         first_of_day: dict[str, str] = {}
         for moment, _, name in backups:
             first_of_day.setdefault(moment.partition("T")[0], name)
+        days = self.schedule.keep_daily
         # One more for the current day, so that the oldest is a full `days` old.
         daily = set([*first_of_day.values()][-days - 1 :] if days else ())
         for _, _, name in backups[: -self.schedule.keep]:
