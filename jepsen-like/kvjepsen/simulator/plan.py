@@ -1,8 +1,10 @@
 """The plan of a simulated run, generated from a seed as plain data."""
 
 import random
+from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
+from kvjepsen.simulator.knobs import draw_knobs
 from kvjepsen.simulator.redis.plan import RANDOM_REQUESTS, draw_workloads
 from kvstore.model.features import CLOCK_STEPS, DEADLINES, LEVEL
 
@@ -69,6 +71,8 @@ class Schedule(NamedTuple):
     - `redis`: the names of the workloads of Redis clients (`kvjepsen.simulator.redis`).
     - `cache`: also fill a cache, and write at level ONE to keys about to be removed (`kvjepsen.simulator.cache`).
     - `order`: also check that clients which mix levels keep their order (`kvjepsen.simulator.order`).
+    - `knobs`: sizes and settings that are very small (`kvjepsen.simulator.knobs`).
+    - `storage`: the features of `kvjepsen.simulator.storage`.
     """
 
     seed: int
@@ -82,6 +86,8 @@ class Schedule(NamedTuple):
     redis: tuple[str, ...] = ()
     cache: bool = False
     order: bool = False
+    knobs: Mapping[str, int] = {}
+    storage: tuple[str, ...] = ()
 
     @property
     def has_random_requests(self) -> bool:
@@ -102,7 +108,9 @@ class Schedule(NamedTuple):
             + (", times to live" if self.expiry else "")
             + (f", Redis clients ({', '.join(self.redis)})" if self.redis else "")
             + (", a cache" if self.cache else "")
-            + (", clients that mix levels" if self.order else ""),
+            + (", clients that mix levels" if self.order else "")
+            + "".join(f", {feature}" for feature in self.storage),
+            *(f"knob {name} = {value}" for name, value in self.knobs.items()),
             *faults,
         ]
 
@@ -156,6 +164,12 @@ HOLD: Final = "hold"
 OUTAGE: Final = "outage"
 SPARES: Final = ("n8", "n9")
 
+ENCRYPTION: Final = "encryption"
+ROTATION: Final = "key rotations"
+BACKUPS: Final = "scheduled backups"
+DATA_BOUND: Final = "a bound on data"
+DAMAGE: Final = "damaged snapshots"
+
 # Gray faults outlast all others, so that `kvjepsen.simulator.liveness` knows which nodes are healthy.
 HUNG_DISK: Final = "hung-disk"
 STAYS_FULL: Final = "disk-stays-full"  # another program takes whatever space the node frees
@@ -206,6 +220,8 @@ def make_schedule(
     gray: bool = True,
     cache: bool = True,
     order: bool = True,
+    knobs: bool = False,
+    storage: bool = False,
     requests: bool = False,
 ) -> Schedule:
     """Generate the plan for `seed`. Faults start within `seconds`, and each client sends `operations` requests.
@@ -225,6 +241,8 @@ def make_schedule(
       with `expiry` and no downtime).
     - `cache`: a cache is filled, and writes at level ONE go to keys that expire or are evicted (a quarter).
     - `order`: two more clients mix levels on keys of their own (half of those without copies).
+    - `knobs`: some sizes and settings are very small (half).
+    - `storage`: encryption, scheduled backups, a bound on data, and damaged snapshots (each in a seventh or more).
     - `requests`: random requests of all protocols replace the other clients (a fifth of those without copies).
     """
     rng = random.Random(f"{seed} schedule")
@@ -284,9 +302,22 @@ def make_schedule(
     rng = random.Random(f"{seed} requests")
     if requests and redis and not has_copies and rng.random() < 0.2:
         workloads, clients, expiry, cache, order = (rng.choice(RANDOM_REQUESTS),), (), False, False, False
-    return Schedule(
+    plan = Schedule(
         seed, tight, nodes, spares, tuple(sorted(faults)), clients, sessions, expiry, workloads, cache, order
     )
+    refusals = not any(fault.is_gray for fault in faults)  # under gray faults, every request must succeed in time
+    return plan._replace(
+        knobs=draw_knobs(seed, refusals=refusals) if knobs else {},
+        storage=_draw_storage(seed, refusals=refusals, has_copies=has_copies) if storage else (),
+    )
+
+
+def _draw_storage(seed: int, *, refusals: bool, has_copies: bool) -> tuple[str, ...]:
+    rng = random.Random(f"{seed} has storage")
+    chances = {ENCRYPTION: 0.25, BACKUPS: 0.15} | ({DATA_BOUND: 0.2, DAMAGE: 0.3} if refusals else {})
+    features = tuple(name for name, chance in chances.items() if rng.random() < chance)
+    # A copy of a data directory would need the keys that a rotation removes.
+    return (*features, ROTATION) if ENCRYPTION in features and not has_copies else features
 
 
 def _draw_holds(rng: random.Random, nodes: tuple[str, ...], seconds: float) -> list[Fault]:

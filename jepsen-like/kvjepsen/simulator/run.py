@@ -20,18 +20,20 @@ from kvjepsen.simulator.events import StreamCall
 from kvjepsen.simulator.excuses import counting_excuses
 from kvjepsen.simulator.expiry import CREDIT_DELAY_MS, LONG_LEASE_MS, ExpiryWorkload
 from kvjepsen.simulator.faults import SimNemesis
+from kvjepsen.simulator.knobs import TIGHT_LIMITS, knobs_set
 from kvjepsen.simulator.liveness import LivenessChecks
+from kvjepsen.simulator.logged_errors import failing_on_logged_exceptions
 from kvjepsen.simulator.long_turns import check_long_turns
 from kvjepsen.simulator.order import OrderClient
 from kvjepsen.simulator.plan import LONG_TURN, PUT, SET_CLOCK, SLOW_LINK, Operation, Schedule, make_schedule
 from kvjepsen.simulator.redis.linearizable import outlives_run
 from kvjepsen.simulator.redis.run import RedisRun
+from kvjepsen.simulator.storage import StorageRun
 from kvstore import limits
 from kvstore.errors import KvError
 from kvstore.model.features import LEVEL
 from kvstore.node.base.alarms import DIVERGENCE
-from kvstore.raft import membership, rules
-from kvstore.state import snapshot
+from kvstore.raft import rules
 from kvstore.testing import InvariantBroken, NodeFailed, NothingLeft, OutOfTime, SimCluster
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.invariants import ONE_VOTE, LostEntries
@@ -45,32 +47,6 @@ from kvstore.testing.network import short_hash
 HEAL_S_MAX: Final = 30.0
 _CLOCK_DRIFT_S_MAX: Final = 1.0  # what the manual allows
 SLOW_LINK_KEEPALIVE_EVERY_BYTES: Final = 150  # scaled down with the entry sizes and link speeds
-
-
-# Limits so small that a few entries reach them.
-TIGHT_LIMITS: Final[dict[str, Any]] = {
-    "SNAPSHOT_CHUNK_BYTES": 300,
-    "SNAPSHOT_CHUNKS_AHEAD_MAX": 2,
-    "APPEND_ENTRIES_MAX": 3,
-    "APPEND_BYTES_MAX": 500,
-    "IN_FLIGHT_MESSAGES_MAX": 3,
-    "APPLY_SLICE_ENTRIES_MAX": 2,
-    "INBOX_MESSAGES_MAX": 4,
-    "ENTRY_OPS_MAX": 2,
-    "LOG_UNSYNCED_BYTES_MAX": 2_000,
-    "SNAPSHOT_BATCH_FRAMES_MAX": 2,
-    "SNAPSHOT_LAG_SEGMENTS_MAX": 0,
-}
-
-
-@contextmanager
-def _tight_bounds() -> Iterator[None]:
-    with (
-        mock.patch.multiple(limits, **TIGHT_LIMITS),
-        mock.patch.object(snapshot, "SNAPSHOT_FRAME_RECORDS", 2),
-        mock.patch.object(membership, "PROMOTION_LAG_ENTRIES_MAX", 5),
-    ):
-        yield
 
 
 def _has_wrong_clocks(schedule: Schedule) -> bool:
@@ -124,6 +100,7 @@ class Run:
         self.clients = Clients(self.cluster, self.history, schedule, self._reliable_voters, self._trace_operation)
         self.expiry = ExpiryWorkload(self.cluster, schedule.seed)
         self.redis = RedisRun(self.cluster, schedule.redis)
+        self.storage = StorageRun(self.cluster, schedule)
         self.liveness = LivenessChecks(self.cluster, schedule, self.faults, self.clients)
         self._order_clients = [OrderClient(self.cluster, schedule, moving=moving) for moving in (False, True)]
         self._evicted = 0
@@ -190,7 +167,8 @@ class Run:
             with (
                 counting_excuses(excuses),
                 mock.patch.object(limits, "KEEPALIVE_EVERY_BYTES", keepalive_bytes),
-                _tight_bounds() if self.schedule.tight else nullcontext(),
+                knobs_set({**(TIGHT_LIMITS if self.schedule.tight else {}), **self.schedule.knobs}),
+                failing_on_logged_exceptions(self.cluster),
                 _expiry_limits(self.schedule) if self.schedule.expiry else nullcontext(),
                 mock.patch.object(limits, "CLOCK_JUMP_ACCEPTED_S", JUMP_ACCEPTED_S),
                 self.redis.environment(),
@@ -206,6 +184,7 @@ class Run:
             problem = f"{type(error).__name__}: {error}"
         counts.update(self.history.counts())
         counts.update(self.redis.counts())
+        counts.update(self.storage.counts)
         counts["events"] = self.clients.events.acknowledged
         counts["expired"] = self.expiry.expired
         counts["evicted"] = self._evicted
@@ -381,6 +360,7 @@ class Run:
         if not (self.faults.rollbacks or self.schedule.has_random_requests):  # either may undo the preparatory write
             await self.faults.clocks.check(voters[0], until)
         await self.redis.finish(voters)
+        await self.storage.finish(voters)
         while not cluster.converged(voters):
             await asyncio.sleep(0.05)
 

@@ -1,0 +1,201 @@
+"""Storage in a simulated run: what a node reports about its files is compared with its disk.
+
+1. Every snapshot and every backup loads, to the digest that the nodes had at its index. This is checked in all runs.
+2. A node that reports no file with an old key runs and restarts without that key. Every rotation ends.
+3. A backup that a node has reported survives a power loss.
+4. A node that has reported a damaged snapshot does not send it again.
+"""
+
+import asyncio
+import random
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, Final
+from unittest import mock
+
+from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.plan import BACKUPS, DAMAGE, DATA_BOUND, ENCRYPTION, ROTATION, Schedule
+from kvstore.encryption.envelope import Vault
+from kvstore.encryption.keys import PLAIN, KeyRing
+from kvstore.errors import LocalError, StorageFull
+from kvstore.node.base.alarms import SNAPSHOT_DAMAGED
+from kvstore.node.base.directory import Bootstrap, DataDirectory, open_directory
+from kvstore.node.node import Node
+from kvstore.node.recovery import backup_schedule
+from kvstore.state.machine import Machine
+from kvstore.state.snapshot import CorruptSnapshot
+from kvstore.storage.disk import Disk
+from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, read_snapshot
+from kvstore.testing.cluster import SIM_SEGMENT_BYTES, SimCluster, SimProcess
+from kvstore.testing.disk import LOST, SimDisk
+
+_UNTIL_S: Final = 6.0
+_POLL_S: Final = 0.1
+_ROTATION_S_MAX: Final = 15.0
+_BACKUP_DIR: Final = "backups"
+
+
+def _key_ring(active: int, *others: int) -> KeyRing:
+    return KeyRing(active, {number: number.to_bytes(32) for number in (active, *others) if number != PLAIN})
+
+
+class StorageRun:
+    """Adds the plan's `storage` features to every process of the cluster, and checks the rules above."""
+
+    def __init__(self, cluster: SimCluster, schedule: Schedule) -> None:
+        self._cluster = cluster
+        self._features = schedule.storage
+        self._rng = rng = random.Random(f"{schedule.seed} storage")
+        self._backup_disks: dict[str, SimDisk] = {}
+        self._newest_key = len(cluster.names)
+        self.counts: Counter[str] = Counter()
+        cluster.on_boot.append(self._on_boot)
+        if ENCRYPTION in self._features:
+            for number, name in enumerate(cluster.names, 1):
+                cluster.vaults[name] = Vault(_key_ring(rng.choice((PLAIN, number, number)), number), rng.randbytes)
+
+    def _on_boot(self, process: SimProcess, opened: DataDirectory) -> None:
+        assert process.node is not None
+        put = opened.snapshots.put
+
+        def check_and_put(temporary: str, info: SnapshotInfo) -> SnapshotInfo:
+            self._check_snapshot(process.name, opened.disk, temporary, opened.vault)
+            return put(temporary, info)
+
+        opened.snapshots.put = check_and_put  # type: ignore[method-assign]
+        if ROTATION in self._features:
+            process.tasks.start(self._rotate_keys(process, process.node, opened))
+        if BACKUPS in self._features:
+            process.tasks.start(self._back_up(process, process.node, opened))
+        if DATA_BOUND in self._features:
+            process.tasks.start(self._bound_data(process.node))
+        if DAMAGE in self._features:
+            self._damage_snapshots(process.name, process.node, opened.snapshots)
+
+    def _fail(self, problem: str) -> None:
+        """End the run. An exception would not do, because the node could catch it."""
+        self._cluster.error = self._cluster.error or Violation(problem)
+
+    def _check_snapshot(self, host: str, disk: Disk, path: str, vault: Vault) -> None:
+        loader = Machine.loader()
+        try:
+            for frame in read_snapshot(disk, path, vault):
+                loader.add(frame)
+            machine = loader.finish()
+            self._cluster.invariants.check_digest(path, machine.applied_index, machine.digest, machine.applied_term)
+        except (OSError, LocalError, CorruptSnapshot, AssertionError) as error:
+            self._fail(f"a snapshot does not load to the state of {host}: {error}")
+        self.counts["snapshots"] += 1
+
+    async def _rotate_keys(self, process: SimProcess, node: Node, opened: DataDirectory) -> None:
+        """Add keys at random times, and remove each as soon as the node reports no file with it."""
+        vault, rng = opened.vault, self._rng
+        while not process.ended:
+            if set(vault.numbers) - {vault.active, *node.renewal.in_use()}:
+                vault.replace(_key_ring(vault.active, *node.renewal.in_use()))
+                self._check_restart(process.name, opened)
+            if self._cluster.time.now < _UNTIL_S and rng.random() < 0.05:
+                self._newest_key += 1
+                vault.replace(_key_ring(PLAIN if rng.random() < 0.2 else self._newest_key, *vault.numbers))
+                node.renewal.on_key_rotated()
+            await asyncio.sleep(rng.uniform(0.0, 2 * _POLL_S))
+
+    def _check_restart(self, host: str, opened: DataDirectory) -> None:
+        """Open the data directory as it would be after a power loss now."""
+        disk = self._cluster.disks[host].after_crash(self._rng.choice((LOST, self._rng.randrange)))
+        disk.capacity_bytes = SimDisk().capacity_bytes
+        bootstrap = Bootstrap(opened.identity.name, {}, "")
+        try:
+            open_directory(disk, opened.path, bootstrap, self._rng, segment_bytes=SIM_SEGMENT_BYTES, vault=opened.vault)
+        except LocalError as error:
+            self._fail(f"a restart needs a key that {host} has reported as unused: {error}")
+        self.counts["rotations"] += 1
+
+    async def finish(self, voters: tuple[str, ...]) -> None:
+        """Wait until all files of `voters` have their active key. Raises Violation."""
+        cluster, until_s = self._cluster, self._cluster.time.now + _ROTATION_S_MAX
+        for name in voters if ROTATION in self._features else ():
+            while (node := cluster.node(name)) is not None and not node.renewal.done:
+                if cluster.time.now > until_s:
+                    raise Violation(f"a key rotation does not end: {name} has files with {node.renewal.in_use()}")
+                await asyncio.sleep(_POLL_S)
+
+    async def _back_up(self, process: SimProcess, node: Node, opened: DataDirectory) -> None:
+        """Run scheduled backups onto a second disk of the host, which is full now and then."""
+        host, rng = process.name, self._rng
+        disk = self._backup_disks[host] = self._backup_disks.get(host, SimDisk()).after_crash(rng.randrange)
+        schedule = backup_schedule.Schedule(_BACKUP_DIR, rng.choice((1, 3)), rng.randint(1, 2), rng.randint(0, 1))
+        no_thread = SimpleNamespace(submit=partial(process.loop.run_in_executor, None), close=lambda _timeout_s: None)
+        with mock.patch.object(backup_schedule, "_DaemonWorker", return_value=no_thread):
+            backups = backup_schedule.ScheduledBackups(
+                loop=process.loop,
+                disk=disk,
+                schedule=schedule,
+                cluster_id=opened.identity.cluster_id,
+                node=node.name,
+                backups=node.backups,
+                alarms=node.alarms,
+                wall_ms=node.clock.wall_ms,
+                not_ready=node.ready,
+                vault=opened.vault,
+            )
+        backups.start()
+        checked = 0
+        while not process.ended and self._cluster.time.now < _UNTIL_S:
+            disk.fill(rng.choice((500, 1 << 30, 1 << 30, 1 << 30)))
+            await asyncio.sleep(_POLL_S)
+            if backups.made_total > checked:
+                checked = backups.made_total
+                self._check_backups(host, disk)
+        await backups.close()
+
+    def _check_backups(self, host: str, disk: SimDisk) -> None:
+        paths = [f"{_BACKUP_DIR}/{name}" for name in disk.list(_BACKUP_DIR) if name.endswith(".kvsnap")]
+        if not paths:
+            self._fail(f"a backup is missing, although {host} has reported it")
+        for path in paths:
+            self._check_snapshot(host, disk.after_crash(LOST), path, Vault(_key_ring(*range(self._newest_key + 1))))
+        self.counts["backups"] += 1
+
+    async def _bound_data(self, node: Node) -> None:
+        """Move `data_bytes_max` around the size of the data, and let the node run low on memory."""
+        rng, unbounded = self._rng, node.quota.bytes_max
+        while self._cluster.time.now < _UNTIL_S:
+            node.quota.bytes_max = rng.choice((unbounded, int(node.machine.data_bytes * rng.uniform(0.8, 1.3))))
+            await node.low_memory.report("simulated" if rng.random() < 0.05 else None)
+            await asyncio.sleep(min(rng.uniform(0.2, 1.5), _UNTIL_S + _POLL_S - self._cluster.time.now))
+        node.quota.bytes_max = unbounded
+        await node.low_memory.report(None)
+
+    def _damage_snapshots(self, host: str, node: Node, snapshots: SnapshotStore) -> None:
+        """Damage some snapshots just before they are sent or backed up. Often there is no room for a new one.
+
+        Only the page cache is damaged, because a node rightly refuses to start from a damaged file.
+        """
+        cluster, rng, create_writer = self._cluster, self._rng, snapshots.writer
+        damaged, full_until_s = None, 0.0
+
+        def damage_and_open(open_latest: Callable[[], object]) -> object:
+            nonlocal damaged, full_until_s
+            newest = snapshots.latest()
+            if newest is not None and damaged is None and rng.random() < 0.7:
+                cluster.disks[host].flip_cached(newest.path, rng.randrange(newest.size))
+                damaged, full_until_s = newest, cluster.time.now + rng.choice((0.0, 2.5))
+                self.counts["damaged_snapshots"] += 1
+            opened = open_latest()
+            if opened and newest is damaged and any(alarm.code == SNAPSHOT_DAMAGED for alarm in node.alarms):
+                self._fail(f"a damaged snapshot is used again, although {host} has reported it")
+            return opened
+
+        def writer(*arguments: Any) -> object:
+            if cluster.time.now < full_until_s:
+                raise StorageFull("there is no room for a snapshot")
+            return create_writer(*arguments)
+
+        vars(snapshots).update(
+            open_latest=partial(damage_and_open, snapshots.open_latest),
+            open_latest_raw=partial(damage_and_open, snapshots.open_latest_raw),
+            writer=writer,
+        )
