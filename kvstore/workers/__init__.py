@@ -1,7 +1,8 @@
 """Workers: further processes of one node, which serve clients on other cores.
 
     link.py         the local socket between the main process and one worker: notifications and requests
-    feed.py         the main process's end of a link: sends the state and its changes, executes requests
+    feed.py         the main process's end of a link: sends the state and its changes
+    requests.py     executes a worker's requests in the main process
     replica.py      the worker's end: a copy of the state, behind the same `NodeStore` as a node
     dispatch.py     which process serves a new connection
     pool.py         starts, replaces and stops the processes

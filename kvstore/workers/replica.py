@@ -1,7 +1,7 @@
 """A worker's copy of the node's state, behind the interface of a node.
 
 Queries, watches and waits run on the copy. Writes, the wait for a level, and everything that is not replicated are
-requests to the main process (`kvstore.workers.feed`).
+requests to the main process (`kvstore.workers.requests`).
 """
 
 import asyncio
