@@ -6,6 +6,7 @@ import pytest
 from kvstore.model import commands
 from kvstore.model.commands import Origin
 from kvstore.model.features import FEATURE_LEVEL
+from kvstore.model.primitives import ZERO_STAMP
 from kvstore.state import records, snapshot
 from kvstore.state.machine import Machine
 from kvstore.state.snapshot import CorruptSnapshot
@@ -38,6 +39,15 @@ def test_loaded_state_equals_the_original(monkeypatch, rehash, frame_records):
     loaded = load(machine.snapshot(), rehash=rehash)
     assert described(loaded) == described(machine)
     assert all(map(loaded.matches_hash, loaded.string_names(b"", None)))
+
+
+def test_range_without_stamps_differs_only_in_them():
+    machine = machine_with_every_layout()
+    page, count, _ = machine.range(b"", None, limit=100, bytes_max=1 << 20)
+    assert len(page) == count
+    assert all(record.stamp != ZERO_STAMP for _, record in page)
+    expected = [(key, record._replace(stamp=ZERO_STAMP)) for key, record in page]
+    assert machine.range(b"", None, limit=count, bytes_max=1 << 20, needs_stamps=False) == (expected, count, None)
 
 
 def test_records_stay_rows_below_level_9_and_are_converted_with_the_level():
