@@ -57,6 +57,13 @@ def tombstone_hasher(stamp: RawStamp) -> TombstoneHash:
     return tombstone_hash
 
 
+def hash_bytes(data: bytes) -> int:
+    """The 64-bit hash of `data`."""
+    state = _EMPTY_HASHER.copy()  # faster than the constructor
+    state.update(data)
+    return int.from_bytes(state.digest(), "little")
+
+
 def hasher_for_stamp(stamp: RawStamp) -> blake2b:
     """A BLAKE2b object that has already hashed `stamp`. Callers copy it for each item with that stamp."""
     ms, counter, node, sequence = stamp

@@ -45,6 +45,16 @@ def test_bulk_changes_give_the_same_state_as_single_changes(kind, count):
     assert observable_state(bulk) == observable_state(singly)
 
 
+def test_overwritten_hash_equals_one_that_was_written_once():
+    overwritten, direct = Hash(), Hash()
+    overwritten.put_all({b"grows": b"", b"shrinks": b"long value", b"stays": b"1"})
+    for container in (overwritten, direct):
+        container.put_all({b"grows": b"abc", b"shrinks": b"", b"stays": b"1", b"new": b"2"})
+    assert observable_state(overwritten) == observable_state(direct)
+    overwritten.discard_all(list(direct.fields))
+    assert observable_state(overwritten) == observable_state(Hash())
+
+
 @pytest.mark.parametrize("ranks", [range(5, 9), range(700), range(100, 1_400), range(800), range(ITEM_COUNT)])
 def test_range_removal_matches_single_removals_and_hashes_only_the_smaller_part(ranks):
     bulk, singly = filled_collection(SortedSet), filled_collection(SortedSet)

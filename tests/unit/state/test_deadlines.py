@@ -276,6 +276,17 @@ def test_index_agrees_with_a_sorted_list(monkeypatch):
     assert index.digest == 0
 
 
+@pytest.mark.parametrize("first_ttl_ms", [0, 500])
+def test_new_deadline_replaces_the_old_one_and_shares_the_key_of_the_record(first_ttl_ms):
+    machine = new_machine()
+    for ttl_ms in (first_ttl_ms, HOUR_MS, 900):
+        key = bytes(bytearray(b"key"))  # a new object each time
+        apply(machine, batch_op(put_step(key, ttl_ms)), clock_ms=1_000)
+    ((_, indexed),) = machine.deadlines.strings.copy_entries()
+    assert indexed is next(machine.string_names(b"", None))
+    assert restore_copy(machine).remaining_ms(indexed) == 900
+
+
 def test_key_with_a_lease_of_its_own_can_be_rewritten_at_the_limit_of_leases() -> None:
     machine = small_machine(DEADLINES - 1, leases_max=1)
     results = apply(machine, *(commands.put(key, b"v", ttl_ms=5_000) for key in (b"a", b"a", b"b")))
