@@ -34,10 +34,12 @@ class FastPath(NamedTuple):
     replacement: str
     protocol: Literal["HTTP", "HTTPS", "gRPC"]
     workloads: tuple[str, ...] = ("get-64", "put-64")
+    level: str = ""
 
 
 FAST_PATHS: Final = {
     "http-reader": FastPath("short HTTP reader", "aiohttp", "HTTP"),
+    "local-reads": FastPath("grouped reads at ONE", "each at once", "HTTPS", ("get-1", "get-64"), level="one"),
     "http2": FastPath("HTTP/2", "`h2`", "gRPC"),
     "key-calls": FastPath("gRPC calls without a task", "the general path", "gRPC"),
     "tls-stream": FastPath("TLS stream", "uvloop's TLS", "HTTPS"),
@@ -70,11 +72,11 @@ class SwitchableCluster:
             wait_for("switching a fast path", lambda path=confirmation: path.exists() or None)
             confirmation.unlink()
 
-    def measure_cpu_us(self, protocol: str, workload: Workload, seconds: float) -> float:
+    def measure_cpu_us(self, path: FastPath, workload: Workload, seconds: float) -> float:
         """The CPU time of all nodes per request, under load at the leader. Raises NotAvailable."""
         leader = nodes.leader(self._cluster)
-        if protocol != "gRPC":
-            return http_load.measure(self._cluster, leader, workload, seconds).cpu_us
+        if path.protocol != "gRPC":
+            return http_load.measure(self._cluster, leader, workload, seconds, level=path.level).cpu_us
         command, meter = self._grpc_generator, Meter(nodes.pids(self._cluster))
         result = native.run(command, workload, [leader.etcd], seconds)
         if result.errors or not result.operations:
@@ -116,7 +118,7 @@ def main() -> None:
                 for number in range(options.rounds):
                     for disabled in (name, "") if number % 2 else ("", name):
                         clusters[tls].disable_only(disabled)
-                        cpu_us[disabled].append(clusters[tls].measure_cpu_us(path.protocol, workload, options.seconds))
+                        cpu_us[disabled].append(clusters[tls].measure_cpu_us(path, workload, options.seconds))
                 rows.append(_row(path, workload, cpu_us[""], cpu_us[name]))
                 print(", ".join(rows[-1]), file=sys.stderr)
     table = markdown.table(["written here", "instead", "load", "with it, us", "without, us", "ratio"], rows, 3)

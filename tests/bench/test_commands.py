@@ -22,7 +22,7 @@ COMMANDS = {
     "encryption": ("--directory {out} --rounds 3 --frames 1", r"check a snapshot of 1 MiB, ms \| \d"),
     "eviction": ("--keys 5000 --requests 1500 --exponents 1 --shares 0.1", r"\| [1-9]\d\.\d% \| [1-9]"),
     "fast_paths": (
-        "http-reader tls-stream lean-steps thrifty --rounds 1 --seconds 0.2",
+        "http-reader local-reads tls-stream lean-steps thrifty --rounds 1 --seconds 0.2",
         r"full steps \| HTTP PUT.* \| [1-9]",
     ),
     "fleet": ("--agents 3 --changes 2", r"15 at once.*: p50 \d"),

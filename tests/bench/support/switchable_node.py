@@ -16,12 +16,17 @@ from uvloop.loop import SSLProtocol
 
 from kvcluster.supervisor import PROGRAM as KV
 from kvstore.http import connection
+from kvstore.http.local_reads import LocalReads
 from kvstore.net.http2.server import Http2Server
 from kvstore.raft.step import Stepper
 from kvstore.tls.listener import TlsListener
 
 PROGRAM = "tests.bench.support.switchable_node"
 SWITCH_VARIABLE = "FAST_PATH_SWITCH"
+
+
+def _read_at_once(reads, call, timeout_s):
+    call.execute(b"", reads._loop.time() + timeout_s)
 
 
 def _serve_with_h2(server, transport, chunk, lost):
@@ -42,6 +47,7 @@ def _accept_with_uvloop_tls(listener):
 # For each fast path, the patch that replaces it.
 PATCHES = {
     "http-reader": patch.object(connection, "read_plain", lambda *_: None),
+    "local-reads": patch.object(LocalReads, "start", _read_at_once),
     "http2": patch.object(Http2Server, "take", _serve_with_h2),
     "key-calls": patch.object(Http2Server, "take", _serve_with_tasks),
     "tls-stream": patch.object(TlsListener, "__call__", _accept_with_uvloop_tls),
