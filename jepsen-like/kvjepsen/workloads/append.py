@@ -34,7 +34,6 @@ class Append(Workload):
     def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
         super().__init__(context, rate_hz)
         self._key_pool = KeyPool(self.name, _ACTIVE_KEYS, _OPS_PER_LIST)
-        self._elements = 0
 
     def keys(self) -> Iterable[str]:
         return self._key_pool.keys
@@ -43,12 +42,9 @@ class Append(Workload):
         key = self._key_pool.pick(worker.rng)
         raw = key.encode()
         if worker.rng.random() < 0.4:
-            await worker.read(
-                key, lambda: worker.client.get(raw, timeout_s=READ_S_MAX), self.history_value, level="quorum"
-            )
+            await worker.get(key)
             return
-        self._elements += 1
-        element = self._elements
+        element = next(self._values)
         await worker.write("append", key, element, lambda: _append(worker, raw, element), level="quorum")
 
     @staticmethod

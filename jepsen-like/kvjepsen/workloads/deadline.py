@@ -1,9 +1,9 @@
 """Deadlines: clients set keys with a time to live over the Redis protocol, and read each until it is gone."""
 
-import asyncio
 import time
 from collections.abc import Iterable
-from typing import Any, Final
+from functools import partial
+from typing import Final
 
 from kvjepsen.checking import leases
 from kvjepsen.records import History
@@ -20,11 +20,8 @@ from kvjepsen.workloads.workload import (
 )
 from kvstore.client import LevelName
 
-_PREFIX: Final = b"deadline/"
 _TTLS_MS: Final = (200, 1_000, 3_000, 6_000)
 _WRITES_SHARE: Final = 0.2
-_EXPIRY_WAIT_S_MAX: Final = 60.0
-_POLL_S: Final = 0.2
 
 
 class ExpiringKeys(Workload):
@@ -52,28 +49,16 @@ class ExpiringKeys(Workload):
             self._unexpired.remove(key)
 
     async def _set(self, worker: Worker) -> None:
-        key, ttl_ms = f"{_PREFIX.decode()}{len(self._keys)}", worker.rng.choice(_TTLS_MS)
+        key, ttl_ms = f"{self.name}/{len(self._keys)}", worker.rng.choice(_TTLS_MS)
         self._keys.append(key)
-
-        async def send() -> Any:
-            assert worker.redis is not None
-            command = (b"SET", key.encode(), b"1", b"PX", b"%d" % ttl_ms)
-            (reply,) = await worker.redis.request(command, timeout_s=WRITE_S_MAX)
-            if isinstance(reply, Exception):
-                raise reply
-
+        assert worker.redis is not None
+        send = partial(worker.redis.one, b"SET", key.encode(), b"1", b"PX", b"%d" % ttl_ms, timeout_s=WRITE_S_MAX)
         await worker.mutate("attach", key, time.monotonic_ns() + ttl_ms * 10**6, send)
         if worker.succeeded:
             self._unexpired.append(key)
 
     async def prepare_final_reads(self) -> None:
-        """Wait until all keys have expired, or have had more than enough time for it."""
-        until = time.monotonic() + _EXPIRY_WAIT_S_MAX
-        async with self.context.access.client(
-            list(self.context.nodes.values()), timeout_s=_EXPIRY_WAIT_S_MAX
-        ) as client:
-            while (await client.range(prefix=_PREFIX)).count and time.monotonic() < until:
-                await asyncio.sleep(_POLL_S)
+        await self.wait_until_keys_expire()
 
     async def final_read_over_redis(self, worker: Worker, key: str, level: LevelName) -> None:
         await RedisRegister(worker).read(key, level, READ_S_MAX)

@@ -6,6 +6,7 @@ Revisions and leases are recorded in the store's own numbering, so that both pro
 import json
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from kvjepsen.workloads.workload import READ_S_MAX, WRITE_S_MAX, ReadResult, Worker
@@ -42,16 +43,10 @@ class EtcdRegister:
 
     async def read(self, key: str, level: LevelName, timeout_s: float) -> ReadResult | None:
         """Read the key. Level `one` maps to etcd's serializable read."""
-        worker = self._worker
-        record = await worker.read(
-            key,
-            lambda: read_record(worker, key, timeout_s, serializable=level == "one"),
-            lambda record: json.loads(record.value),
-            level="one" if level == "one" else "quorum",
-        )
-        if not worker.succeeded:
-            return None
-        return ReadResult(None, 0) if record is None else ReadResult(json.loads(record.value), record.mod_revision)
+        recorded_level = "one" if level == "one" else "quorum"
+        send = partial(read_record, self._worker, key, timeout_s, serializable=level == "one")
+        record = await self._worker.read(key, send, level=recorded_level)
+        return ReadResult.of(record) if self._worker.succeeded else None
 
     async def write(self, key: str, value: int, level: LevelName) -> None:
         put = PutRequest(key=key.encode(), value=_encode(value))

@@ -60,7 +60,6 @@ class Streams(Workload):
         self._key_pool = KeyPool(self.name, _ACTIVE_KEYS, _OPS_PER_STREAM)
         self._webhook_pool = KeyPool(f"{self.name}/sent", 1, _OPS_PER_WEBHOOK_STREAM)
         self._with_group: set[str] = set()
-        self._events = 0
 
     def keys(self) -> Iterable[str]:
         return [*self._key_pool.keys, *self._webhook_keys]
@@ -85,12 +84,12 @@ class Streams(Workload):
                 await self._acknowledge(worker, key, taken, WRITE_S_MAX)
 
     async def _publish(self, worker: Worker, key: str) -> None:
-        self._events += 1
-        fields = {"n": str(self._events)}
+        number = next(self._values)
+        fields = {"n": str(number)}
         await worker.mutate(
             "publish",
             key,
-            self._events,
+            number,
             lambda: worker.client.publish(key, fields, timeout_s=WRITE_S_MAX),
             lambda event_id: event_id,
         )

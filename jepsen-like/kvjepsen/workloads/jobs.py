@@ -27,7 +27,6 @@ class Jobs(Workload):
 
     def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
         super().__init__(context, rate_hz)
-        self._last = 0
         self._acknowledged: set[int] = set()
         self._taken: set[int] = set()
 
@@ -38,7 +37,7 @@ class Jobs(Workload):
         if worker.rng.random() < 0.55:
             await self._take(worker)
             return
-        job = self._last = self._last + 1
+        job = next(self._values)
         await worker.mutate("enqueue", _QUEUE, job, lambda: _send(worker, "RPUSH", _QUEUE, job))
         if worker.succeeded:
             self._acknowledged.add(job)
@@ -79,7 +78,4 @@ class Jobs(Workload):
 
 async def _send(worker: Worker, *words: object) -> Any:
     assert worker.redis is not None
-    (reply,) = await worker.redis.request(tuple(str(word).encode() for word in words), timeout_s=_TIMEOUT_S)
-    if isinstance(reply, Exception):
-        raise reply
-    return reply
+    return await worker.redis.one(*(str(word).encode() for word in words), timeout_s=_TIMEOUT_S)

@@ -2,7 +2,6 @@
 renewing.
 """
 
-import asyncio
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -11,7 +10,6 @@ from typing import Final
 from kvjepsen.checking import leases
 from kvjepsen.records import History
 from kvjepsen.workloads.workload import (
-    FINAL_S_MAX,
     READ_S_MAX,
     WRITE_S_MAX,
     Check,
@@ -22,13 +20,10 @@ from kvjepsen.workloads.workload import (
 )
 from kvstore.errors import KvError, LocalError
 
-_PREFIX: Final = b"lease/"
 _TTL_CHOICES_S: Final = (1.0, 3.0)
 _ABANDONED_SHARE: Final = 0.03
 _KEEPALIVE_SHARE: Final = 0.15
 _ABANDONED_READ_SHARE: Final = 0.2
-_EXPIRY_WAIT_S_MAX: Final = 60.0
-_POLL_S: Final = 0.2
 
 
 @dataclass(frozen=True)
@@ -72,10 +67,7 @@ class LeasedKeys(Workload):
             await self._is_gone(worker, leased.key)
 
     async def _is_gone(self, worker: Worker, key: str) -> bool:
-        raw = key.encode()
-        record = await worker.read(
-            key, lambda: worker.client.get(raw, timeout_s=READ_S_MAX), self.history_value, level="quorum"
-        )
+        record = await worker.get(key)
         return worker.succeeded and record is None
 
     async def _create_leased_key(self, worker: Worker) -> None:
@@ -102,11 +94,7 @@ class LeasedKeys(Workload):
             del self._leased[worker]
 
     async def prepare_final_reads(self) -> None:
-        """Wait until all abandoned leases have expired, or have had more than enough time to."""
-        until = time.monotonic() + _EXPIRY_WAIT_S_MAX
-        async with self.context.access.client(list(self.context.nodes.values()), timeout_s=FINAL_S_MAX) as client:
-            while (await client.range(prefix=_PREFIX)).count and time.monotonic() < until:
-                await asyncio.sleep(_POLL_S)
+        await self.wait_until_keys_expire()
 
     @staticmethod
     def checks(history: History) -> list[Check]:

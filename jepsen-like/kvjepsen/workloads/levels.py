@@ -46,7 +46,6 @@ class Levels(Workload):
     def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
         super().__init__(context, rate_hz)
         self._key_pool = {level: KeyPool(f"{self.name}/{level}", _ACTIVE_KEYS, _OPS_PER_KEY) for level in _LEVELS}
-        self._values = 0
         self._readers: dict[str, AsyncClient] = {}
 
     async def run(self) -> None:
@@ -65,12 +64,12 @@ class Levels(Workload):
         key = self._key_pool[write_level].pick(rng)
         raw = key.encode()
         if rng.random() < 0.45:
-            self._values += 1
-            data = json.dumps(self._values).encode()
+            value = next(self._values)
+            data = json.dumps(value).encode()
             result = await worker.write(
                 "write",
                 key,
-                self._values,
+                value,
                 lambda: client.put(raw, data, level=write_level, timeout_s=WRITE_S_MAX),
                 level=write_level,
             )
@@ -83,7 +82,6 @@ class Levels(Workload):
         await worker.read(
             key,
             lambda: client.get(raw, level=level, max_staleness_ms=bound, timeout_s=READ_S_MAX),
-            self.history_value,
             level=level,
             max_staleness_ms=bound,
         )
@@ -94,13 +92,10 @@ class Levels(Workload):
         A read at ONE is served locally, so it is sent to each other node. A read at ALL is sent to one random node.
         """
         others = [name for name in self.context.nodes if name != worker.node] or [worker.node]
-        raw = key.encode()
 
         async def read_at(node: str) -> None:
             reader = Worker(self.context, f"{self.name}-at-{node}", node, self._readers[node], worker.rng)
-            await reader.read(
-                key, lambda: reader.client.get(raw, level=level, timeout_s=READ_S_MAX), self.history_value, level=level
-            )
+            await reader.get(key, level)
 
         await asyncio.gather(*map(read_at, others if level == "one" else [worker.rng.choice(others)]))
 

@@ -3,6 +3,7 @@
 import asyncio
 import json
 from collections.abc import Iterable
+from functools import partial
 from typing import Final
 
 from kvjepsen.records import History
@@ -15,6 +16,7 @@ from kvjepsen.workloads.workload import (
     WorkloadContext,
     check_linearizability,
 )
+from kvstore.model.results import Record
 from kvstore.util.tasks import Tasks
 
 _KEY_COUNT: Final = 60
@@ -31,7 +33,6 @@ class Mixed(Workload):
 
     def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
         super().__init__(context, rate_hz / 4)  # each call of `run_operation` runs several operations
-        self._values = 0
         self._generation = 0
         self._operations = 0
 
@@ -66,8 +67,7 @@ class Mixed(Workload):
         keys = self._shard_keys(generation, shard)
 
         async def write_key(key: str) -> None:
-            self._values += 1
-            value, raw = self._values, key.encode()
+            value, raw = next(self._values), key.encode()
             data = json.dumps(value).encode()
             writer = Worker(self.context, worker.name, worker.node, worker.client, worker.rng)
             await writer.write(
@@ -79,20 +79,19 @@ class Mixed(Workload):
     async def _read_shard(self, worker: Worker, generation: int, shard: int) -> None:
         """Read a shard with one range request, and record it as a read of each key."""
         prefix = f"{self.name}/{generation}/{shard:02d}/".encode()
-        readers = [
-            (Worker(self.context, worker.name, worker.node, worker.client, worker.rng), key)
-            for key in self._shard_keys(generation, shard)
-        ]
-        pending = Tasks("range read").start(worker.client.range(prefix=prefix, timeout_s=READ_S_MAX), awaited=True)
 
-        async def read_key(reader: Worker, key: str) -> None:
-            async def fetch() -> object:
-                page = await asyncio.shield(pending)
-                return dict(page.records).get(key.encode())
+        async def fetch(key: str) -> Record | None:
+            return dict((await page).records).get(key.encode())
 
-            await reader.read(key, fetch, self.history_value, level="quorum")  # type: ignore[arg-type]
+        async def read_key(key: str) -> None:
+            reader = Worker(self.context, worker.name, worker.node, worker.client, worker.rng)
+            await reader.read(key, partial(fetch, key), level="quorum")
 
-        await asyncio.gather(*(read_key(reader, key) for reader, key in readers))
+        with Tasks("range read") as tasks:
+            # The reads start first, so that the history has their invocations before the request is sent.
+            reads = asyncio.gather(*map(read_key, self._shard_keys(generation, shard)))
+            page = tasks.start(worker.client.range(prefix=prefix, timeout_s=READ_S_MAX), awaited=True)
+            await reads
 
     @staticmethod
     def checks(history: History) -> list[Check]:

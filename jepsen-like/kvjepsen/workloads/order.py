@@ -7,7 +7,7 @@ from typing import Final
 
 from kvjepsen.checking import order
 from kvjepsen.records import History
-from kvjepsen.workloads.workload import READ_S_MAX, WRITE_S_MAX, Check, Worker, Workload, WorkloadContext, make_check
+from kvjepsen.workloads.workload import WRITE_S_MAX, Check, Worker, Workload, WorkloadContext, make_check
 from kvstore.client import LevelName
 
 _PAIRS_PER_KEY: Final = 3
@@ -59,8 +59,7 @@ class Order(Workload):
     async def _request(self, worker: Worker, f: str, key: str, value: int, level: LevelName) -> None:
         client = worker.client
         if f == "read":
-            get = partial(client.get, key, level=level, timeout_s=READ_S_MAX)
-            await worker.read(key, get, self.history_value, level=level)
+            await worker.get(key, level)
             return
         if f == "delete":
             delete = partial(client.delete, key, level=level, timeout_s=WRITE_S_MAX)

@@ -47,7 +47,6 @@ class Register(Workload):
     def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
         super().__init__(context, rate_hz)
         self._key_pool = KeyPool(self.name, _ACTIVE_KEYS, _OPS_PER_KEY)
-        self._values = 0
 
     def keys(self) -> Iterable[str]:
         return self._key_pool.keys
@@ -69,20 +68,16 @@ class Register(Workload):
                 level = "one"
             await register.read(key, level, _random_read_timeout_s(worker))
         elif draw < 0.65:
-            await register.write(key, self._next_value(), level)
+            await register.write(key, next(self._values), level)
         elif draw < 0.92:
             seen = await register.read(key, "quorum", _random_read_timeout_s(worker))
             if seen is not None:
-                await register.cas(key, seen, self._next_value(), level)
+                await register.cas(key, seen, next(self._values), level)
         else:
             await register.delete(key, level)
 
     async def final_read_over_redis(self, worker: Worker, key: str, level: LevelName) -> None:
         await RedisRegister(worker).read(key, level, FINAL_S_MAX)
-
-    def _next_value(self) -> int:
-        self._values += 1
-        return self._values
 
     @staticmethod
     def checks(history: History) -> list[Check]:
@@ -105,16 +100,8 @@ class HttpRegister:
         self._worker = worker
 
     async def read(self, key: str, level: LevelName, timeout_s: float) -> ReadResult | None:
-        worker, raw = self._worker, key.encode()
-        record = await worker.read(
-            key,
-            lambda: worker.client.get(raw, level=level, timeout_s=timeout_s),
-            lambda record: json.loads(record.value),
-            level=level,
-        )
-        if not worker.succeeded:
-            return None
-        return ReadResult(None, 0) if record is None else ReadResult(json.loads(record.value), record.mod_revision)
+        record = await self._worker.get(key, level, timeout_s)
+        return ReadResult.of(record) if self._worker.succeeded else None
 
     async def write(self, key: str, value: int, level: LevelName) -> None:
         client, raw, data = self._worker.client, key.encode(), json.dumps(value).encode()

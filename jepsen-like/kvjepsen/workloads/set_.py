@@ -33,7 +33,6 @@ class Sets(Workload):
     def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
         super().__init__(context, rate_hz)
         self._key_pool = KeyPool(self.name, _ACTIVE_KEYS, _OPS_PER_SET)
-        self._elements = 0
 
     def keys(self) -> Iterable[str]:
         return self._key_pool.keys
@@ -43,8 +42,7 @@ class Sets(Workload):
         if rng.random() < 0.25:
             await self._read_members(worker, key, "quorum", READ_S_MAX)
             return
-        self._elements += 1
-        element = self._elements
+        element = next(self._values)
         raw = f"{key}/{element}".encode()
         level: LevelName = "all" if rng.random() < 0.1 else "quorum"
         await worker.write(

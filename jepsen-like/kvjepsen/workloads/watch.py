@@ -119,7 +119,6 @@ class Watchers(Workload):
 
     def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
         super().__init__(context, rate_hz)
-        self._changes = 0
         access = context.access
         self._watchers = [_Watcher(f"watch-at-{name}", [url], access) for name, url in context.nodes.items()]
         self._watchers.append(_Watcher("watch-at-all", list(context.nodes.values()), access))
@@ -158,9 +157,9 @@ class Watchers(Workload):
             await self._change(worker, [], [rng.choice(_KEYS)])
 
     async def _change(self, worker: Worker, put: list[str], delete: list[str], timeout_s: float = WRITE_S_MAX) -> None:
-        self._changes += 1
-        value = {"n": self._changes, "put": put, "delete": delete}
-        raw = b"%d" % self._changes
+        number = next(self._values)
+        value = {"n": number, "put": put, "delete": delete}
+        raw = b"%d" % number
         client = worker.client
         if len(put) + len(delete) > 1:
             steps: list[Step] = [*(Put(key.encode(), raw) for key in put), *(Delete(key.encode()) for key in delete)]

@@ -5,13 +5,16 @@ recognize the duplicate (sessions, idempotency keys), so the history shows what 
 """
 
 import asyncio
+import itertools
 import json
 import random
+import time
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Protocol
 
 from kvjepsen import checker
@@ -35,6 +38,8 @@ FINAL_S_MAX: Final = 20.0
 
 _REFUSED_PAUSE_S: Final = 0.05
 _IN_FLIGHT: Final = 16
+_EXPIRY_WAIT_S_MAX: Final = 60.0
+_EXPIRY_POLL_S: Final = 0.2
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,9 +127,11 @@ class Worker:
         self.etcd = etcd
         self._process = context.new_process()
 
-    async def read(
-        self, key: str, send: Callable[[], Awaitable[Record | None]], to_value: Callable[[Record], Any], **more: Any
-    ) -> Record | None:
+    async def get(self, key: str, level: LevelName = "quorum", timeout_s: float = READ_S_MAX) -> Record | None:
+        """Like `read`, with a plain request over HTTP."""
+        return await self.read(key, lambda: self.client.get(key, level=level, timeout_s=timeout_s), level=level)
+
+    async def read(self, key: str, send: Callable[[], Awaitable[Record | None]], **more: Any) -> Record | None:
         """Run and record a read of one key. Return None if the key is absent or the read failed (see `succeeded`)."""
         invocation = self._invoke("read", key, **more)
         record: Record | None = await self._send(invocation, send)
@@ -132,10 +139,11 @@ class Worker:
             if record is None:
                 self._count_outcome(self.context.recorder.ok(invocation))
             else:
+                value = json.loads(record.value)
                 mod_revision = record.mod_revision or None
                 version = None if mod_revision is None else record.version
                 self._count_outcome(
-                    self.context.recorder.ok(invocation, value=to_value(record), revision=mod_revision, version=version)
+                    self.context.recorder.ok(invocation, value=value, revision=mod_revision, version=version)
                 )
         return record
 
@@ -162,7 +170,7 @@ class Worker:
         if result is not None:
             if result.revision is None:
                 self.context.recorder.info(invocation, "pending")
-                self._count_as("accepted")
+                self.context.counts["accepted"] += 1
                 self._process = self.context.new_process()
             else:
                 self.context.last_revision = max(self.context.last_revision, result.revision)
@@ -247,17 +255,14 @@ class Worker:
             self._count_outcome(recorder.ok(invocation, error=code))
         elif invocation.f == "read" or not_applied:
             recorder.fail(invocation, code)
-            self._count_as("refused")
+            self.context.counts["refused"] += 1
         else:
             self._count_outcome(recorder.info(invocation, code))
             self._process = self.context.new_process()
         await asyncio.sleep(self.rng.uniform(0, 2 * _REFUSED_PAUSE_S))
 
     def _count_outcome(self, completion: Line) -> None:
-        self._count_as(completion.type)
-
-    def _count_as(self, what: str) -> None:
-        self.context.counts[what] += 1
+        self.context.counts[completion.type] += 1
 
 
 Operation = Callable[[Worker], Awaitable[None]]
@@ -282,6 +287,7 @@ class Workload(ABC):
         self.context = context
         self.protocols = [protocol for protocol in context.protocols if protocol in self.supported_protocols]
         self._pause_s = self.workers / rate_hz
+        self._values = itertools.count(1)  # for writes that must be unique
         self._receipts: list[tuple[Line, str]] = []
 
     async def run(self) -> None:
@@ -334,6 +340,13 @@ class Workload(ABC):
                 else:
                     self.context.counts[f"receipts {found.state} {found.reason or ''}".strip()] += 1
 
+    async def wait_until_keys_expire(self) -> None:
+        """Wait until all keys of the workload have expired, or have had more than enough time to."""
+        until = time.monotonic() + _EXPIRY_WAIT_S_MAX
+        async with self.context.access.client([*self.context.nodes.values()], timeout_s=_EXPIRY_WAIT_S_MAX) as client:
+            while (await client.range(prefix=f"{self.name}/")).count and time.monotonic() < until:
+                await asyncio.sleep(_EXPIRY_POLL_S)
+
     async def run_final_reads(self) -> None:
         """Read all keys as client `final`: once at QUORUM, and at ONE on every node.
 
@@ -373,14 +386,8 @@ class Workload(ABC):
 
     async def final_read(self, worker: Worker, key: str, level: LevelName, min_revision: int | None) -> None:
         """Read one key after all faults are healed."""
-        raw = key.encode()
-        await worker.read(
-            key,
-            lambda: worker.client.get(raw, level=level, min_revision=min_revision),
-            self.history_value,
-            level=level,
-            revision=min_revision,
-        )
+        get = partial(worker.client.get, key, level=level, min_revision=min_revision)
+        await worker.read(key, get, level=level, revision=min_revision)
 
     async def final_read_over_redis(self, worker: Worker, key: str, level: LevelName) -> None:
         """Like `final_read`, over the Redis protocol. Workloads that support Redis override it."""
@@ -391,10 +398,6 @@ class Workload(ABC):
         keys of the workload.
         """
         return self.keys()
-
-    def history_value(self, record: Record) -> Any:
-        """Return the value to store in the history for a record."""
-        return json.loads(record.value)
 
     @abstractmethod
     def keys(self) -> Iterable[str]:
@@ -498,6 +501,10 @@ class ReadResult(NamedTuple):
 
     value: Any
     revision: int | None = None
+
+    @classmethod
+    def of(cls, record: Record | None) -> "ReadResult":
+        return cls(None, 0) if record is None else cls(json.loads(record.value), record.mod_revision)
 
 
 class RegisterClient(Protocol):
