@@ -11,6 +11,7 @@ from typing import Final
 from kvjepsen.nemesis.fault import READY_S_MAX, EffectScope, FaultContext, Injection, ToggleFault
 from kvjepsen.programs import fault_agent
 from kvjepsen.run.capabilities import Requirement
+from kvjepsen.run.observer import in_thread
 
 _JUMP_MS_MAX: Final = 8_000
 _SET_OFFSETS_MS: Final = (660_000, 6 * 3_600_000, 400 * 86_400_000)
@@ -88,12 +89,12 @@ class Reboot(ClockSet):
     async def skew(self, context: FaultContext, names: list[str], offset_ms: float, rate: float) -> None:
         """Kill the nodes, and set the clocks of their next start."""
         for name in names:
-            await context.in_thread(context.cluster.kill, name)
+            await in_thread(context.cluster.kill, name)
             fault_agent.set_boot_clocks(context.cluster, name, offset_ms, context.rng.choice(_UPTIMES_S))
 
     async def stop(self, context: FaultContext, injection: Injection) -> None:
         for name in injection.nodes:
-            await context.in_thread(context.cluster.start, name)
-        await context.in_thread(context.cluster.wait_ready, injection.nodes, READY_S_MAX)
+            await in_thread(context.cluster.start, name)
+        await in_thread(context.cluster.wait_ready, injection.nodes, READY_S_MAX)
         await asyncio.sleep(context.rng.uniform(*_CORRECTED_AFTER_S))
         await super().stop(context, injection)

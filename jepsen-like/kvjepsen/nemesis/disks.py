@@ -1,7 +1,7 @@
 """Disk faults: corruption, a full disk, slow syncs, and torn writes."""
 
 import random
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -10,6 +10,7 @@ from kvcluster.supervisor import NodeCorrupt, NotReady
 from kvjepsen.nemesis import members
 from kvjepsen.nemesis.fault import FILLER_KEY, READY_S_MAX, EffectScope, Fault, FaultContext, Injection
 from kvjepsen.run.capabilities import Requirement
+from kvjepsen.run.observer import in_thread
 from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.encryption.cipher import NONCE_BYTES, Cipher
@@ -43,23 +44,23 @@ class DiskFull(Fault):
         try:
             await context.send_command(targets, full=True)
             yield injection
-            refused = await _write_until_full(context)
-            if refused:
-                injection.effects.append("507 storage_full")
+            values = (context.rng.randbytes(limits.VALUE_BYTES_MAX) for _ in range(_WRITES_MAX))
+            async with context.client(timeout_s=1.0) as client:
+                if await write_until_full(client, FILLER_KEY, values):
+                    injection.effects.append("507 storage_full")
         finally:
             await context.send_command(targets, full=False)
 
 
-async def _write_until_full(context: FaultContext) -> bool:
-    """Write large values until one is rejected as StorageFull, at most `_WRITES_MAX` times. Return whether one was."""
-    async with AsyncClient(context.cluster.topology.endpoints, timeout_s=1.0, tls=context.cluster.tls) as client:
-        for _ in range(_WRITES_MAX):
-            try:
-                await client.put(FILLER_KEY, context.rng.randbytes(limits.VALUE_BYTES_MAX))
-            except StorageFull:
-                return True
-            except (KvError, LocalError):
-                continue
+async def write_until_full(client: AsyncClient, key: bytes, values: Iterable[bytes]) -> bool:
+    """Put the values in turn until one is rejected as StorageFull. Return whether one was."""
+    for value in values:
+        try:
+            await client.put(key, value)
+        except StorageFull:
+            return True
+        except (KvError, LocalError):
+            continue
     return False
 
 
@@ -116,16 +117,15 @@ class BitFlip(Fault):
 
     name = "bit-flip"
     title = "a bit flips on a node's disk: the node refuses to start, and is replaced"
-    needs = frozenset({Requirement.PROCESSES})
     nodes_min = 3
     destroys_disk = True
 
     @asynccontextmanager
     async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
         target = context.random_node()
-        await context.in_thread(context.cluster.kill, target)
+        await in_thread(context.cluster.kill, target)
         data = context.cluster.topology.data_dir(target)
-        path, offset = await context.in_thread(flip_random_bit, data, context.rng, context.vault)
+        path, offset = await in_thread(flip_random_bit, data, context.rng, context.vault)
         injection = Injection([target], f"{path.relative_to(data)}:{offset}", duration_s=0.0)
         yield injection
         message = await self._expect_start_failure(context, target)
@@ -141,8 +141,8 @@ class BitFlip(Fault):
 
     async def _expect_start_failure(self, context: FaultContext, target: str) -> str:
         try:
-            await context.in_thread(context.cluster.start, target)
-            await context.in_thread(context.cluster.wait_ready, [target], READY_S_MAX)
+            await in_thread(context.cluster.start, target)
+            await in_thread(context.cluster.wait_ready, [target], READY_S_MAX)
         except NodeCorrupt as error:
             return str(error)
         except NotReady as error:
@@ -245,7 +245,6 @@ class TornTail(Fault):
 
     name = "torn-tail"
     title = "nodes die during a journal write, which reaches the disk only in part"
-    needs = frozenset({Requirement.PROCESSES})
     nodes_min = 1
 
     @asynccontextmanager
@@ -255,13 +254,13 @@ class TornTail(Fault):
         injection = Injection(targets)
         try:
             for target in targets:
-                await context.in_thread(context.cluster.kill, target)
-                torn[target] = await context.in_thread(_tear_journal, context, target)
+                await in_thread(context.cluster.kill, target)
+                torn[target] = await in_thread(_tear_journal, context, target)
             yield injection
         finally:
             for target in targets:
-                await context.in_thread(context.cluster.start, target)
-        await context.in_thread(context.cluster.wait_ready, targets, READY_S_MAX)
+                await in_thread(context.cluster.start, target)
+        await in_thread(context.cluster.wait_ready, targets, READY_S_MAX)
         for target, tail in torn.items():
             if tail.is_on_disk():
                 raise NotReady(f"{target} runs, but {len(tail.data)} torn bytes at {tail.path}:{tail.offset} are left")

@@ -21,6 +21,7 @@ from kvcluster import faults
 from kvcluster.faults import NoProxies
 from kvjepsen.nemesis.fault import READY_S_MAX, EffectScope, Fault, FaultContext, Injection
 from kvjepsen.nemesis.kinds import FAULTS
+from kvjepsen.run.observer import in_thread
 from kvstore.util.plurals import plural
 
 _LEADER_WAIT_S_MAX: Final = 5.0
@@ -122,7 +123,7 @@ class Nemesis:
                 with suppress(TimeoutError):
                     await asyncio.wait_for((stop or asyncio.Event()).wait(), duration_s - short_s)
             cluster = self._context.cluster
-            await self._context.in_thread(cluster.wait_ready, cluster.topology.names, READY_S_MAX)
+            await in_thread(cluster.wait_ready, cluster.topology.names, READY_S_MAX)
         finally:
             for record in records:
                 record.to_ns = time.monotonic_ns()
@@ -149,9 +150,9 @@ class Nemesis:
     async def _cluster_state(self) -> _ClusterState:
         cluster = self._context.cluster
         deadline = time.monotonic() + _LEADER_WAIT_S_MAX
-        views = await self._context.in_thread(cluster.views)
+        views = await in_thread(cluster.views)
         while not any(view and view["leader"] for view in views.values()) and time.monotonic() < deadline:
-            views = await self._context.in_thread(cluster.views)
+            views = await in_thread(cluster.views)
         newest = max(filter(None, views.values()), key=lambda view: int(view["term"]), default=None)
         pids = {}
         for name in cluster.topology.names:
@@ -160,7 +161,7 @@ class Nemesis:
         counts = {"resets_total": 0, "held_bytes_total": 0}
         if cluster.topology.links:
             with suppress(NoProxies):
-                counts = await self._context.in_thread(faults.link_counts, cluster.topology)
+                counts = await in_thread(faults.link_counts, cluster.topology)
         return _ClusterState(
             0 if newest is None else int(newest["term"]),
             None if newest is None else newest["leader"],

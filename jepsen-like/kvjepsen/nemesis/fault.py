@@ -3,11 +3,11 @@
 import asyncio
 import random
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Any, ClassVar, Final, ParamSpec, TypeVar
+from typing import Any, ClassVar, Final
 
 from kvcluster import privileged, probe
 from kvcluster.faults import Pair
@@ -18,10 +18,8 @@ from kvjepsen.programs.receiver import Receiver
 from kvjepsen.run.access import NO_CREDENTIALS
 from kvjepsen.run.capabilities import Requirement
 from kvjepsen.run.observer import Progress, in_thread
+from kvstore.client import AsyncClient
 from kvstore.encryption.envelope import NO_KEYS
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 # Followers wait for 300 to 500 ms of silence before an election. Most faults need not outlast one.
 DURATION_S: Final = (0.2, 1.4)
@@ -87,13 +85,13 @@ class FaultContext:
         """The names of all nodes."""
         return self.cluster.topology.names
 
-    async def in_thread(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run a blocking call, such as a method of the cluster's supervisor, in a thread."""
-        return await in_thread(function, *args, **kwargs)
+    def client(self, timeout_s: float, endpoints: Sequence[str] = ()) -> AsyncClient:
+        """A client for the fault's own requests, to all nodes unless `endpoints` names some."""
+        return AsyncClient(endpoints or self.cluster.topology.endpoints, timeout_s=timeout_s, tls=self.cluster.tls)
 
     async def leader(self) -> str | None:
         """Return the current leader, or None."""
-        return await self.in_thread(self.cluster.leader)
+        return await in_thread(self.cluster.leader)
 
     async def leader_or_random_node(self) -> str:
         """Return the current leader if it is eligible as a target, or else a random eligible node."""
@@ -132,12 +130,12 @@ class FaultContext:
     async def send_command(self, names: list[str], **what: Any) -> None:
         """Send a command to the fault agent in each of these nodes; see kvjepsen.programs.fault_agent."""
         for name in names:
-            await self.in_thread(fault_agent.send_command, self.cluster, name, **what)
+            await in_thread(fault_agent.send_command, self.cluster, name, **what)
 
     async def metric(self, name: str, sample: str) -> float:
         """Return the value of a node's metric, retrying while the node is busy; 0 if it never responds."""
         for _ in range(_METRICS_TRIES):
-            found = await self.in_thread(probe.metric, self.cluster.topology.node(name), sample)
+            found = await in_thread(probe.metric, self.cluster.topology.node(name), sample)
             if found is not None:
                 return found
             await asyncio.sleep(_METRICS_PAUSE_S)

@@ -12,6 +12,7 @@ from kvcluster import faults
 from kvcluster.supervisor import Cluster, NotReady
 from kvjepsen.nemesis.fault import FILLER_KEY, READY_S_MAX, Fault, FaultContext, Injection
 from kvjepsen.run.capabilities import Requirement
+from kvjepsen.run.observer import in_thread
 from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
@@ -46,7 +47,7 @@ class Membership(Fault):
         await remove_member(context, target, force=False)
         injection = Injection([target], effects=[f"{target} removed"])
         try:
-            await context.in_thread(context.cluster.kill, target)
+            await in_thread(context.cluster.kill, target)
             yield injection
         finally:
             await wipe_member(context, target)
@@ -58,18 +59,18 @@ class Membership(Fault):
         """Add `target`. Once it has its first entries, cut it off, and perhaps restart it. Returns what was done."""
         cluster, restarts = context.cluster, context.rng.random() < 0.5
         links = [pair for pair in context.links if target in pair]
-        await context.in_thread(faults.throttle, cluster.topology, links, _CATCH_UP_MBIT_PER_S)
+        await in_thread(faults.throttle, cluster.topology, links, _CATCH_UP_MBIT_PER_S)
         try:
             await _add_learner(context, target)
             await _wait_metric_above(context, target, _COMMIT_INDEX_METRIC, 1, "no entry arrived")
-            await context.in_thread(faults.stall, cluster.topology, links)
+            await in_thread(faults.stall, cluster.topology, links)
             if restarts:
-                await context.in_thread(cluster.kill, target)
-                await context.in_thread(cluster.start, target)
+                await in_thread(cluster.kill, target)
+                await in_thread(cluster.start, target)
                 await _wait_metric_above(context, target, _COMMIT_INDEX_METRIC, 0, "the restart did not finish")
             await asyncio.sleep(_INTERRUPTION_S)
         finally:
-            await context.in_thread(faults.heal, cluster.topology)
+            await in_thread(faults.heal, cluster.topology)
         return "restarted" if restarts else "cut off"
 
 
@@ -83,7 +84,7 @@ def grow_from_one_node(cluster: Cluster, timeout_s: float) -> None:
     cluster.restart(founder, timeout_s)  # now with the addresses of its link proxies
 
     async def grow() -> None:
-        async with AsyncClient(cluster.endpoints[:1], timeout_s=timeout_s, tls=cluster.tls) as client:
+        async with context.client(timeout_s, cluster.endpoints[:1]) as client:
             for _ in range(_FOUNDER_WRITES):
                 await client.put(FILLER_KEY, context.rng.randbytes(_FOUNDER_VALUE_BYTES))
             await client.delete(FILLER_KEY)
@@ -107,7 +108,7 @@ async def remove_member(context: FaultContext, target: str, *, force: bool) -> N
 
 async def wipe_member(context: FaultContext, target: str) -> None:
     """Empty the data directory of `target`, which must not be running."""
-    await context.in_thread(_empty_data_directory, context, target)
+    await in_thread(_empty_data_directory, context, target)
     context.observe(target, {"role": None, "wiped": True})
 
 
@@ -121,7 +122,7 @@ async def _add_learner(context: FaultContext, target: str) -> None:
     peer = context.cluster.topology.node(target).peer
     # If all nodes founded the cluster, the new one starts with its former settings, which give the same cluster id.
     join = _other_endpoints(context, target) if context.founder else []
-    await context.in_thread(context.cluster.start, target, join=join)
+    await in_thread(context.cluster.start, target, join=join)
     await _request_until(
         context,
         target,
@@ -151,7 +152,7 @@ async def _request_until(
     """Send `request` to the other nodes repeatedly, until member `target`, as they report it, meets `condition`."""
     others = _other_endpoints(context, target)
     deadline, problem = time.monotonic() + READY_S_MAX, ""
-    async with AsyncClient(others, timeout_s=_RESPONSE_S_MAX, tls=context.cluster.tls) as client:
+    async with context.client(_RESPONSE_S_MAX, others) as client:
         while True:
             with suppress(KvError, LocalError):
                 view = await client.cluster_document()
@@ -198,7 +199,6 @@ class Lag(Fault):
 
     name = "lag"
     title = "a follower stays down until the log is compacted, and then needs a snapshot"
-    needs = frozenset({Requirement.PROCESSES})
     nodes_min = 3
 
     @asynccontextmanager
@@ -206,20 +206,20 @@ class Lag(Fault):
         leader = await context.leader()
         target = context.rng.choice([name for name in context.names if name != leader])
         others = [name for name in context.names if name != target]
-        await context.in_thread(context.cluster.kill, target)
+        await in_thread(context.cluster.kill, target)
         injection = Injection([target], duration_s=0.0)
         try:
             yield injection
             await self._force_compaction(context, others)
         finally:
-            await context.in_thread(context.cluster.start, target)
-        await context.in_thread(context.cluster.wait_ready, [target], READY_S_MAX)
+            await in_thread(context.cluster.start, target)
+        await in_thread(context.cluster.wait_ready, [target], READY_S_MAX)
         await _wait_metric_above(context, target, _SNAPSHOTS_INSTALLED_METRIC, 0, "no snapshot was installed")
         injection.effects.append(f"{target} installed a snapshot")
 
     async def _force_compaction(self, context: FaultContext, others: list[str]) -> None:
         endpoints = [context.cluster.topology.node(name).http for name in others]
-        async with AsyncClient(endpoints, timeout_s=_LAG_S_MAX, tls=context.cluster.tls) as client:
+        async with context.client(_LAG_S_MAX, endpoints) as client:
             for _ in range(_FILLER_BYTES // limits.VALUE_BYTES_MAX):
                 await client.put(FILLER_KEY, context.rng.randbytes(limits.VALUE_BYTES_MAX))
             before = [await context.metric(name, _SNAPSHOTS_TAKEN_METRIC) for name in others]

@@ -4,10 +4,10 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
+from kvjepsen.nemesis.disks import write_until_full
 from kvjepsen.nemesis.fault import FILLER_KEY, EffectScope, Fault, FaultContext, Injection
 from kvjepsen.run.capabilities import Requirement
-from kvstore.client import AsyncClient
-from kvstore.errors import KvError, LocalError, StorageFull
+from kvstore.errors import KvError, LocalError
 
 _HEADROOM_BYTES: Final = (16 << 10, 128 << 10)
 _FILLER_BYTES: Final = 256 << 10
@@ -31,26 +31,15 @@ class MemoryFull(Fault):
     async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
         injection = Injection(context.names)
         key = FILLER_KEY + b"/memory"
-        async with AsyncClient(context.cluster.topology.endpoints, timeout_s=2.0, tls=context.cluster.tls) as client:
+        async with context.client(timeout_s=2.0) as client:
             try:
                 for name in context.names:
                     await context.send_command([name], data_room=context.rng.randint(*_HEADROOM_BYTES))
-                if await _write_until_full(client, key):
+                growing = (bytes(min(count, 4) * _FILLER_BYTES) for count in range(1, _PUTS_MAX + 1))
+                if await write_until_full(client, key, growing):
                     injection.effects.append("507 storage_full")
                 yield injection
             finally:
                 with suppress(KvError, LocalError):
                     await client.delete(key)
                 await context.send_command(context.names, data_room=None)
-
-
-async def _write_until_full(client: AsyncClient, key: bytes) -> bool:
-    """Put a growing value until it is rejected as StorageFull. Return whether it was."""
-    for count in range(1, _PUTS_MAX + 1):
-        try:
-            await client.put(key, bytes(min(count, 4) * _FILLER_BYTES))
-        except StorageFull:
-            return True
-        except (KvError, LocalError):
-            continue
-    return False

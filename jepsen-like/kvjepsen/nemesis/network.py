@@ -21,6 +21,7 @@ from kvjepsen.nemesis.fault import (
     ToggleFault,
 )
 from kvjepsen.run.capabilities import Requirement
+from kvjepsen.run.observer import in_thread
 
 
 class _LinkFault(ToggleFault):
@@ -30,7 +31,7 @@ class _LinkFault(ToggleFault):
     effect_scope = EffectScope.LINKS
 
     async def stop(self, context: FaultContext, injection: Injection) -> None:
-        await context.in_thread(faults.heal, context.cluster.topology)
+        await in_thread(faults.heal, context.cluster.topology)
 
 
 # Delay: everything between the nodes takes longer, up to about half of an election timeout.
@@ -51,7 +52,7 @@ class Delay(_LinkFault):
         milliseconds = context.rng.randint(*_DELAY_RANGE_MS)
         injection.detail = f"{milliseconds} ms"
         pairs = [pair for pair in context.links if {*pair} & {*injection.nodes}]
-        await context.in_thread(faults.delay, context.cluster.topology, pairs, milliseconds)
+        await in_thread(faults.delay, context.cluster.topology, pairs, milliseconds)
 
 
 # Packet loss between the nodes: nftables drops a share of the loopback packets to and from peer ports.
@@ -82,7 +83,7 @@ class Loss(ToggleFault):
 async def _start_dropping(context: FaultContext, ports: Sequence[int], percent: int) -> None:
     """Start dropping `percent` of the packets to and from these ports."""
     loss = privileged.PacketLoss(ports, percent)
-    await context.in_thread(loss.start)
+    await in_thread(loss.start)
     context.loss = loss
 
 
@@ -91,7 +92,7 @@ async def _stop_dropping(context: FaultContext, injection: Injection) -> None:
     if context.loss is None:
         return
     loss, context.loss = context.loss, None
-    if dropped := await context.in_thread(loss.stop):
+    if dropped := await in_thread(loss.stop):
         injection.effects.append(f"{dropped:,} packets dropped")
 
 
@@ -115,10 +116,8 @@ class Reset(Fault):
         times = rng.randint(*_RESET_COUNT)
         yield Injection(context.names, f"{times} times", duration_s=0.0)
         for _ in range(times):
-            await context.in_thread(
-                faults.reset, topology, rng.sample(context.links, rng.randint(1, len(context.links)))
-            )
-            await context.in_thread(faults.heal, topology)
+            await in_thread(faults.reset, topology, rng.sample(context.links, rng.randint(1, len(context.links))))
+            await in_thread(faults.heal, topology)
             await asyncio.sleep(rng.uniform(0, 2 * _PAUSE_S))
 
 
@@ -137,7 +136,7 @@ class Stall(_LinkFault):
     async def start(self, context: FaultContext, injection: Injection) -> None:
         chosen = context.rng.sample(context.links, max(1, len(context.links) // 2))
         injection.detail = f"{len(chosen)} of {len(context.links)} links"
-        await context.in_thread(faults.stall, context.cluster.topology, chosen)
+        await in_thread(faults.stall, context.cluster.topology, chosen)
 
 
 # Client connections are cut in the middle of requests and responses. A retried request must take effect only once.
@@ -220,7 +219,7 @@ class _Partition(_LinkFault):
                 context, [link.port for link in topology.links if (link.source, link.target) in pairs], 100
             )
         else:
-            await context.in_thread(faults.stall if method == "stall" else faults.reset, topology, pairs)
+            await in_thread(faults.stall if method == "stall" else faults.reset, topology, pairs)
 
     async def stop(self, context: FaultContext, injection: Injection) -> None:
         await _stop_dropping(context, injection)

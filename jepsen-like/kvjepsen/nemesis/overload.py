@@ -21,6 +21,7 @@ from kvjepsen.overload import OPERATIONS, Operation, Target
 from kvjepsen.overload.bystander import Bystander
 from kvjepsen.overload.operation import Job
 from kvjepsen.run.capabilities import Requirement
+from kvjepsen.run.observer import in_thread
 from kvstore.errors import KvError, LocalError
 from kvstore.util.tasks import Tasks
 
@@ -62,8 +63,8 @@ class Overload(Fault):
         yield injection  # so that the history records the operation before it starts
         async with AsyncExitStack() as stack:
             if operation.link_mbit and context.links:
-                stack.push_async_callback(context.in_thread, faults.heal, context.cluster.topology)
-                await context.in_thread(faults.throttle, context.cluster.topology, None, operation.link_mbit)
+                stack.push_async_callback(in_thread, faults.heal, context.cluster.topology)
+                await in_thread(faults.throttle, context.cluster.topology, None, operation.link_mbit)
             stack.enter_context(Tasks("overload")).start(_keep_lease_alive(context, node.name))
             target = Target(node.http, node.redis, node.etcd, context.access)
             bystander = Bystander(target, operation.wait_s_max)
@@ -79,7 +80,7 @@ class Overload(Fault):
         for name in context.names:
             if context.cluster.state(name) == "dead":
                 context.observe(name, {"role": None, EXITED: True})
-                await context.in_thread(context.cluster.start, name)
+                await in_thread(context.cluster.start, name)
         if context.memory_mib:
             peaks = {name: _peak_mib(each.pid) for name in context.names if (each := context.cluster.process(name))}
             injection.effects.append(f"peak so far {max(peaks.values(), default=0):,} MiB")

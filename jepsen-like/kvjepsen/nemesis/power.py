@@ -17,6 +17,7 @@ from typing import Final
 from kvcluster.privileged import DiskImage, copy_tree
 from kvjepsen.nemesis.fault import READY_S_MAX, Fault, FaultContext, Injection
 from kvjepsen.run.capabilities import Requirement
+from kvjepsen.run.observer import in_thread
 from kvstore.util.plurals import plural
 
 _IMAGE_BYTES: Final = 256 << 20
@@ -35,48 +36,33 @@ class PowerLoss(Fault):
     nodes_min = 1
 
     def __init__(self) -> None:
-        self._power_controls: dict[str, _HeldDiskPower | _DiskImagePower] = {}
+        self._images: dict[str, _DiskImagePower] = {}
 
     @asynccontextmanager
     async def prepare(self, context: FaultContext) -> AsyncIterator[None]:
-        self._power_controls = {
-            name: (_HeldDiskPower if context.held_disks else _DiskImagePower)(context, name) for name in context.names
-        }
+        self._images = {} if context.held_disks else {name: _DiskImagePower(context, name) for name in context.names}
         try:
-            await _gather_all(control.set_up() for control in self._power_controls.values())
-            await context.in_thread(context.cluster.wait_ready, context.names, READY_S_MAX)
+            await _gather_all(image.set_up() for image in self._images.values())
+            await in_thread(context.cluster.wait_ready, context.names, READY_S_MAX)
             yield
         finally:
-            await _gather_all(control.tear_down() for control in self._power_controls.values())
+            await _gather_all(image.tear_down() for image in self._images.values())
 
     @asynccontextmanager
     async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
         targets = context.names if context.rng.random() < _ALL_NODES_PROBABILITY else context.random_minority()
         injection = Injection(targets, "simulated disks" if context.held_disks else "", duration_s=0.0)
         yield injection
-        await asyncio.gather(*(context.in_thread(context.cluster.pause, name) for name in targets))
-        lost = await asyncio.gather(*(self._power_controls[name].cut_power() for name in targets))
-        injection.effects.append(f"{plural(sum(lost), 'node')} restarted on synced data only")
+        await asyncio.gather(*(in_thread(context.cluster.pause, name) for name in targets))
+        await asyncio.gather(*(self._cut_power(context, name) for name in targets))
+        injection.effects.append(f"{plural(len(targets), 'node')} restarted on synced data only")
 
-
-class _HeldDiskPower:
-    """Power control for a node that uses kvjepsen.held_disk, and so loses unsynced data when it is killed."""
-
-    def __init__(self, context: FaultContext, name: str) -> None:
-        self._context = context
-        self._name = name
-
-    async def set_up(self) -> None:
-        """Nothing to set up."""
-
-    async def cut_power(self) -> int:
-        """Kill the paused node and restart it on its synced data. Return 1, the number of nodes restarted."""
-        await self._context.in_thread(self._context.cluster.kill, self._name)
-        await self._context.in_thread(self._context.cluster.start, self._name)
-        return 1
-
-    async def tear_down(self) -> None:
-        """Nothing to clean up."""
+    async def _cut_power(self, context: FaultContext, name: str) -> None:
+        if context.held_disks:
+            await in_thread(context.cluster.kill, name)
+        else:
+            await self._images[name].cut_power()
+        await in_thread(context.cluster.start, name)
 
 
 class _DiskImagePower:
@@ -94,9 +80,9 @@ class _DiskImagePower:
 
     async def set_up(self) -> None:
         """Move the data directory onto an image."""
-        await self._context.in_thread(self._context.cluster.stop, self._name)
-        await self._context.in_thread(self._move_onto_image)
-        await self._context.in_thread(self._context.cluster.start, self._name)
+        await in_thread(self._context.cluster.stop, self._name)
+        await in_thread(self._move_onto_image)
+        await in_thread(self._context.cluster.start, self._name)
 
     def _move_onto_image(self) -> None:
         self._image.make()
@@ -113,25 +99,20 @@ class _DiskImagePower:
         self._image.unmount(self._data)
         self._mounted = False
 
-    async def cut_power(self) -> int:
-        """Copy the paused node's image, kill the node, and restart it on the copy.
-
-        Return the number of nodes restarted, which is always 1.
-        """
+    async def cut_power(self) -> None:
+        """Copy the paused node's image, kill the node, and mount the copy in its place."""
         before = self._image
-        copied = await self._context.in_thread(before.copy, self._spare_image)
-        await self._context.in_thread(self._context.cluster.kill, self._name)
-        await self._context.in_thread(self._unmount)
-        await self._context.in_thread(before.remove)
-        await self._context.in_thread(self._mount, copied)
+        copied = await in_thread(before.copy, self._spare_image)
+        await in_thread(self._context.cluster.kill, self._name)
+        await in_thread(self._unmount)
+        await in_thread(before.remove)
+        await in_thread(self._mount, copied)
         self._spare_image = before.path
-        await self._context.in_thread(self._context.cluster.start, self._name)
-        return 1
 
     async def tear_down(self) -> None:
         """Copy the image's contents back to a plain directory. The node stays stopped."""
-        await self._context.in_thread(self._context.cluster.stop, self._name)
-        await self._context.in_thread(self._move_off_image)
+        await in_thread(self._context.cluster.stop, self._name)
+        await in_thread(self._move_off_image)
 
     def _move_off_image(self) -> None:
         if self._mounted:

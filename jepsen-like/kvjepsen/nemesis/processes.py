@@ -18,7 +18,7 @@ from kvjepsen.nemesis.fault import (
 )
 from kvjepsen.run.capabilities import Requirement
 from kvjepsen.run.connection import Connection
-from kvstore.client import AsyncClient
+from kvjepsen.run.observer import in_thread
 from kvstore.errors import KvError, LocalError
 
 # SIGKILL for a minority, the leader or all nodes, followed by a restart.
@@ -36,11 +36,11 @@ class Kill(ToggleFault):
 
     async def start(self, context: FaultContext, injection: Injection) -> None:
         for target in injection.nodes:
-            await context.in_thread(context.cluster.kill, target)
+            await in_thread(context.cluster.kill, target)
 
     async def stop(self, context: FaultContext, injection: Injection) -> None:
         for target in injection.nodes:
-            await context.in_thread(context.cluster.start, target)
+            await in_thread(context.cluster.start, target)
 
 
 class KillLeader(LeaderFault, Kill):
@@ -85,13 +85,13 @@ class Pause(ToggleFault):
     effect_scope = EffectScope.NODES
 
     async def start(self, context: FaultContext, injection: Injection) -> None:
-        stopped = [target for target in injection.nodes if await context.in_thread(context.cluster.pause, target)]
+        stopped = [target for target in injection.nodes if await in_thread(context.cluster.pause, target)]
         if stopped:
             injection.effects.append(f"stopped: {', '.join(stopped)}")
 
     async def stop(self, context: FaultContext, injection: Injection) -> None:
         for target in injection.nodes:
-            await context.in_thread(context.cluster.resume, target)
+            await in_thread(context.cluster.resume, target)
 
 
 class PauseLeader(LeaderFault, Pause):
@@ -109,14 +109,13 @@ class RollingRestart(Fault):
 
     name = "rolling"
     title = "SIGTERM and a new start for every node, one after the other"
-    needs = frozenset({Requirement.PROCESSES})
 
     @asynccontextmanager
     async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
         order = context.rng.sample(context.names, len(context.names))
         yield Injection(order, duration_s=0.0)
         for name in order:
-            await context.in_thread(context.cluster.restart, name, READY_S_MAX)
+            await in_thread(context.cluster.restart, name, READY_S_MAX)
 
 
 # Leadership transfer on request: the only fault that leaves the processes alone.
@@ -138,9 +137,7 @@ class TransferLeadership(Fault):
         injection = Injection([target], duration_s=0.0)
         yield injection
         deadline = time.monotonic() + _TRANSFER_S_MAX
-        async with AsyncClient(
-            context.cluster.topology.endpoints, timeout_s=_TRANSFER_ATTEMPT_S_MAX, tls=context.cluster.tls
-        ) as client:
+        async with context.client(_TRANSFER_ATTEMPT_S_MAX) as client:
             while not injection.effects and time.monotonic() < deadline:
                 try:
                     view = await client.transfer_leader(target)
