@@ -128,8 +128,9 @@ class _Schedule:
 
     async def _replicate_to_one_follower(self, index: int) -> None:
         """Step (a): replicate a write to n2 only, then pause n2 and kill n1."""
-        async with AsyncClient([self._url(_FIRST_NODE)], sessions=False, timeout_s=_STEP_S_MAX) as client:
-            writing = Tasks("directed scenario").start(client.put(_KEY, self._write), awaited=True)
+        client = AsyncClient([self._url(_FIRST_NODE)], sessions=False, timeout_s=_STEP_S_MAX)
+        async with client, Tasks("directed scenario") as tasks:
+            writing = tasks.start(client.put(_KEY, self._write), awaited=True)
             await self._wait_for_view(
                 _FIRST_NODE,
                 lambda view: _has_replicated(view, _SECOND_NODE, index),

@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 class Tasks:
-    """The running tasks of one owner. As a context manager, it cancels them at the end of the block.
+    """The running tasks of one owner. The end of a `with` block cancels them; `async with` also waits for them.
 
     `owner` names it in the log. `loop` defaults to the loop that is running when a task starts. With `essential`, the
     process cannot keep its promises once one of the tasks has failed. Tasks that serve a request are never essential,
@@ -41,6 +41,12 @@ class Tasks:
 
     def __exit__(self, *_exception: object) -> None:
         self.cancel()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_exception: object) -> None:
+        await self.stop()
 
     def start(self, work: Coroutine[Any, Any, T], *, awaited: bool = False) -> asyncio.Task[T]:
         """Run `work` in a task that is named after its function. Any exception in it is reported as a bug.

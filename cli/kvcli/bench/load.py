@@ -89,13 +89,10 @@ class Run:
                 # Errors during the warm-up count too.
                 self.tally.errors.update(warm.errors)
                 self.warmed = warm.total
-            progress = Tasks("progress")
-            if shown is not None:
-                progress.start(shown(self.tally))
-            try:
+            async with Tasks("progress") as progress:
+                if shown is not None:
+                    progress.start(shown(self.tally))
                 await self._phase(callers, self.tally, self.plan.seconds)
-            finally:
-                await progress.stop()
 
     async def _phase(self, callers: Sequence[Caller], tally: Tally, seconds: float) -> None:
         self._on_phase_start(tally)

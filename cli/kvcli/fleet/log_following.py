@@ -60,13 +60,11 @@ async def follow(names: Collection[str], lines: int, *, timestamps: bool, checks
         sources = [_follow_others(service, names, lines, here, printer) for service in services]
         if here:
             sources.append(_follow_files(agent, names, lines, printer))
-        tasks = Tasks("logs")
         try:
-            await asyncio.gather(*(tasks.start(source, awaited=True) for source in sources))
+            async with Tasks("logs") as tasks:
+                await asyncio.gather(*(tasks.start(source, awaited=True) for source in sources))
         except NotFound as error:
             output.message(f"{error}, and {no_agent}" if no_agent else str(error))
-        finally:
-            await tasks.stop()
     return Exit.ABSENT
 
 

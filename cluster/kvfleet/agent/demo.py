@@ -75,14 +75,10 @@ class LoadGenerator:
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Run the clients while the block executes."""
-        async with aiohttp.ClientSession() as session:
-            clients = Tasks("demo clients")
+        async with aiohttp.ClientSession() as session, Tasks("demo clients") as clients:
             for _ in range(_CLIENT_COUNT):
                 clients.start(self._send_requests(session))
-            try:
-                yield
-            finally:
-                await clients.stop()
+            yield
 
 
 class _Addresses(NamedTuple):

@@ -102,11 +102,8 @@ async def run_over_time(
             for number in range(int(failure_model.seconds / probe_settings.interval_s))
         ]
         jobs.append(_probe_level(cluster, level, start_times, probe_settings, probes[level], begun))
-    tasks = Tasks("trial")
-    try:
+    async with Tasks("trial") as tasks:
         await asyncio.gather(*(tasks.start(job, awaited=True) for job in jobs))
-    finally:
-        await tasks.stop()
     for name in sorted({change.node for change in changes if _is_down(change.node, changes)}):
         await cluster.restart(name)
     await wait_healthy(cluster)

@@ -9,11 +9,12 @@ import multiprocessing
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
 from functools import partial
 from itertools import islice
 from typing import Final, TypeVar
 
+from kvjepsen.mutants import Patch
 from kvjepsen.mutants.odds import MUTANTS
 from kvjepsen.odds.kinds import READ, SETTING_NAME, TTL_S, Request, kind_of, setting_value
 from kvjepsen.odds.over_time import SIMULATED_PROBES, OverTimeRecord, ProbeSettings, run_over_time
@@ -187,7 +188,7 @@ class SimulatedCluster:
             raise NoResponse(repr(error)) from error
 
 
-def injected(mutant: str | None) -> AbstractContextManager[None]:
+def injected(mutant: str | None) -> Patch:
     """A context in which the simulated nodes of this process have the bug named `mutant`, if any."""
     return nullcontext() if mutant is None else MUTANTS[mutant]()
 

@@ -118,11 +118,10 @@ async def _try_each_node(
     begin: Callable[[str], Coroutine[None, None, Attempt]], names: Sequence[str], next_node_after_s: float
 ) -> list[Attempt]:
     """Try each node once, stopping at the first acknowledgement, which is then the last attempt in the list."""
-    attempts = Tasks("attempts")
     open_tasks: set[asyncio.Future[Attempt]] = set()
     ended: list[Attempt] = []
     waiting = list(names)
-    try:
+    async with Tasks("attempts") as attempts:
         while waiting or open_tasks:
             if waiting:
                 open_tasks.add(attempts.start(begin(waiting.pop(0)), awaited=True))
@@ -132,6 +131,4 @@ async def _try_each_node(
             ended += sorted((task.result() for task in done), key=lambda each: each.outcome == "acknowledged")
             if ended and ended[-1].outcome == "acknowledged":
                 break
-    finally:
-        await attempts.stop()
     return ended

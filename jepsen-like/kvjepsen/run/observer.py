@@ -5,6 +5,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
 
 from kvcluster import probe
@@ -14,7 +15,6 @@ from kvjepsen.records import Recorder
 from kvjepsen.run.access import NO_CREDENTIALS, Access
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
-from kvstore.util.tasks import Tasks
 
 Progress = Callable[[str], None]
 
@@ -168,10 +168,10 @@ T = TypeVar("T")
 
 async def in_thread(call: Callable[P, T], *arguments: P.args, **keywords: P.kwargs) -> T:
     """Like asyncio.to_thread, but waits for the call to finish even if cancelled."""
-    task = Tasks("thread").start(asyncio.to_thread(call, *arguments, **keywords), awaited=True)
+    result = asyncio.get_running_loop().run_in_executor(None, partial(call, *arguments, **keywords))
     try:
-        return await asyncio.shield(task)
+        return await asyncio.shield(result)
     except asyncio.CancelledError:
         with suppress(Exception):
-            await task
+            await result
         raise

@@ -137,13 +137,10 @@ class Watchers(Workload):
                 revision = (await client.range(prefix=_PREFIX, limit=1)).revision
                 for watcher in self._watchers:
                     watcher.start = revision + 1
-        following = Tasks("watchers")
-        for watcher in self._watchers:
-            following.start(watcher.follow())
-        try:
+        async with Tasks("watchers") as following:
+            for watcher in self._watchers:
+                following.start(watcher.follow())
             await super().run()
-        finally:
-            await following.stop()
 
     async def run_operation(self, worker: Worker) -> None:
         rng = worker.rng

@@ -75,3 +75,9 @@ async def test_start_unless_running_starts_again_in_the_turn_in_which_the_task_e
     assert tasks.start_unless_running(work)
     await tasks.wait()
     assert runs == [0, 1]
+
+
+async def test_async_block_ends_after_its_tasks():
+    async with Tasks("expiry") as tasks:
+        task = tasks.start(asyncio.Event().wait())
+    assert task.cancelled()
