@@ -8,9 +8,10 @@ import click
 
 from kvcli import output
 from kvcli.exit_codes import Exit
-from kvcli.fleet.log_lines import OF_RELEASE, directories, write
+from kvcli.fleet.agent_calls import run_with_agent
+from kvcli.fleet.log_lines import directories, service_of, write
 from kvcli.help.pages import command
-from kvcli.options import global_options, run_with_client, settings
+from kvcli.options import global_options, run_with_client
 
 
 @command(short_help="What services print.")
@@ -25,8 +26,6 @@ def logs(names: tuple[str, ...], follow: bool, lines: int, timestamps: bool, che
     the instances on other hosts are included. Files are read with your own permissions. Exit code 1 if there are no
     logs.
     """
-    from kvfleet.process.logs import last_lines
-
     if follow:
         import asyncio
 
@@ -38,50 +37,43 @@ def logs(names: tuple[str, ...], follow: bool, lines: int, timestamps: bool, che
             return Exit.INTERRUPTED
     if timestamps:
         raise click.UsageError("-t needs -f: only new lines get a time")
-    tasks, no_agent = _tasks(needed=not names)
-    last = {task_id: last_lines(home, lines) for task_id, home in directories(tasks, names).items()}
-    elsewhere = _remote_logs(names, lines) if names else {}
-    last |= {task_id: [line.encode() for line in each] for task_id, each in elsewhere.items()}
-    for task_id, each in sorted(last.items()):
-        write(task_id, each, len(last) > 1)
-    known = {*last, *(OF_RELEASE.sub("", task_id) for task_id in last), *(each["service"] for each in tasks)}
-    for name in names:
-        if name not in known:
-            output.message(f"no logs of {name!r} were found" + (f", and {no_agent}" if no_agent else ""))
-    return Exit.OK if last else Exit.ABSENT
+    return _print_last_lines(names, lines)
 
 
-def _tasks(*, needed: bool) -> tuple[list[dict[str, Any]], str]:
-    """Return the current and past tasks of this host. Without an agent, raise if `needed`, else return none and the
-    reason.
-    """
+def _print_last_lines(names: tuple[str, ...], lines: int) -> int:
     from kvfleet.client import NoAgent
+    from kvfleet.process.logs import last_lines
 
+    agent_error: NoAgent | None = None
     try:
-        return _request("/v1/tasks")["tasks"], ""
+        tasks = _request("/v1/tasks")["tasks"]
     except NoAgent as error:
-        if needed:
+        if not names:
             raise
-        return [], str(error)
+        tasks = []  # a named service may still run on other hosts
+        agent_error = error
+
+    logs_by_id = {task_id: last_lines(path, lines) for task_id, path in directories(tasks, names).items()}
+    logs_by_id |= _remote_logs(names, lines)
+    for task_id, task_lines in sorted(logs_by_id.items()):
+        write(task_id, task_lines, with_id=len(logs_by_id) > 1)
+
+    services = {task["service"] for task in tasks} | {service_of(task_id) for task_id in logs_by_id}
+    for name in names:
+        if name not in services and name not in logs_by_id:
+            output.message(f"no logs of {name!r} were found" + (f", and {agent_error}" if agent_error else ""))
+    return Exit.OK if logs_by_id else Exit.ABSENT
 
 
 def _request(path: str) -> Any:
-    import asyncio
-
-    from kvfleet.client import AgentClient
-
-    async def request() -> Any:
-        async with AgentClient(timeout_s=settings().timeout_s) as agent:
-            return await agent.request("GET", path)
-
-    return asyncio.run(request())
+    return run_with_agent(lambda agent: agent.request("GET", path))
 
 
-def _remote_logs(names: tuple[str, ...], lines: int) -> dict[str, list[str]]:
+def _remote_logs(names: tuple[str, ...], lines: int) -> dict[str, list[bytes]]:
     """Return the last lines of the named services and instances on other hosts, by instance id."""
     return {
-        task_id: task_lines
-        for service in sorted({OF_RELEASE.sub("", name) for name in names})
+        task_id: [line.encode() for line in task_lines]
+        for service in sorted({service_of(name) for name in names})
         for task_id, task_lines in _remote_logs_of_service(service, lines).items()
         if service in names or task_id in names
     }

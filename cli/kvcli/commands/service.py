@@ -1,36 +1,24 @@
 """`kv service`: what runs where, through the agent of this host."""
 
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from kvcli import output
 from kvcli.exit_codes import Exit
+from kvcli.fleet.agent_calls import run_with_agent
 from kvcli.help.pages import group
 from kvcli.options import global_options, run_with_client, settings
 from kvcli.output import Mode, visible
 from kvcli.parsing.seconds import Seconds
 
 if TYPE_CHECKING:
-    from kvfleet.client import AgentClient, FoundInstance
+    from kvfleet.client import FoundInstance
     from kvfleet.registry.rows import ServiceInstance
 
-T = TypeVar("T")
 
 _COLUMNS: Final = ("ID", "HOST", "ADDRESS", "STATE", "TAGS", "WHY")
-
-
-def _with_agent(action: "Callable[[AgentClient], Awaitable[T]]") -> T:
-    import asyncio
-
-    from kvfleet.client import AgentClient
-
-    async def run() -> T:
-        async with AgentClient(timeout_s=settings().timeout_s) as agent:
-            return await action(agent)
-
-    return asyncio.run(run())
 
 
 @group(short_help="List, register and resolve services.")
@@ -44,7 +32,7 @@ def service() -> None:
 @global_options
 def list_() -> None:
     """Print the name of every service, with its healthy and total instances."""
-    result = _with_agent(lambda agent: agent.request("GET", "/v1/services"))["services"]
+    result = run_with_agent(lambda agent: agent.request("GET", "/v1/services"))["services"]
     if settings().output is Mode.JSON:
         output.write_json(result)
         return
@@ -59,7 +47,7 @@ def show(name: str) -> int:
     """Print every instance of the service NAME: where it is, its state, and why a check fails. Exit code 1 if there is
     none.
     """
-    result = _with_agent(lambda agent: agent.service(name))
+    result = run_with_agent(lambda agent: agent.service(name))
     if settings().output is Mode.JSON:
         from kvfleet.registry.rows import row_to_dict
 
@@ -93,7 +81,7 @@ def _row(instance: "FoundInstance") -> list[str]:
 @global_options
 def resolve(name: str, tag: str | None) -> int:
     """Print the address of every healthy instance of NAME, HOST:PORT, one a line. Exit code 1 if there is none."""
-    result = [each for each in _with_agent(lambda agent: agent.service(name)) if each.usable]
+    result = [each for each in run_with_agent(lambda agent: agent.service(name)) if each.usable]
     chosen = [f"{each.host}:{each.port}" for each in result if tag is None or tag in each.tags]
     if settings().output is Mode.JSON:
         output.write_json(chosen)
@@ -129,7 +117,7 @@ def register(
     check = {"http": http, "tcp": tcp, "interval_s": interval}
     registration: dict[str, Any] = {"service_name": name, "port": port, "host": host, "tags": tags, "check": check}
     _print_result(
-        _with_agent(lambda agent: agent.register(instance_id or f"{name}-{port}", registration)), "registered"
+        run_with_agent(lambda agent: agent.register(instance_id or f"{name}-{port}", registration)), "registered"
     )
 
 
@@ -140,7 +128,7 @@ def register(
 def deregister(instance_id: str, host: str | None) -> None:
     """Deregister the instance ID of this host, or of another one. It stays so when that host's agent comes back."""
     if host is None:
-        _with_agent(lambda agent: agent.deregister(instance_id))
+        run_with_agent(lambda agent: agent.deregister(instance_id))
     else:
         _edit(host, instance_id, lambda _: None)
     output.write_result({"id": instance_id}, f"{visible(instance_id)} is deregistered", settings().output)
@@ -156,7 +144,7 @@ def maintenance(instance_id: str, reason: str, end: bool, host: str | None) -> N
     """Remove the instance ID from discovery and the proxy until --end. 'kv service show' prints the REASON."""
     wanted = "" if end else reason
     if host is None:
-        changed = _with_agent(lambda agent: agent.maintain(instance_id, wanted))
+        changed = run_with_agent(lambda agent: agent.maintain(instance_id, wanted))
     else:
         import msgspec
 

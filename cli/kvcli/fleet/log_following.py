@@ -5,11 +5,11 @@ import re
 from collections.abc import Collection
 from contextlib import suppress
 from datetime import datetime
-from typing import Any, Final
+from typing import Final
 
 from kvcli import output
 from kvcli.exit_codes import Exit
-from kvcli.fleet.log_lines import OF_RELEASE, directories, write
+from kvcli.fleet.log_lines import directories, service_of, write
 from kvcli.options import settings
 from kvfleet.client import AgentClient, NoAgent
 from kvfleet.deploy.deployments import Deployments
@@ -41,7 +41,7 @@ class Printer:
         check, time = self._checks.get(service), ""
         if self._timestamps and at_ms:
             time = datetime.fromtimestamp(at_ms / 1000).astimezone().isoformat(timespec="seconds")
-        write(task_id, [line for line in lines if check is None or not check.search(line)], True, time)
+        write(task_id, [line for line in lines if check is None or not check.search(line)], with_id=True, time=time)
         output.flush()
 
 
@@ -49,34 +49,34 @@ async def follow(names: Collection[str], lines: int, *, timestamps: bool, checks
     """Runs until it is cancelled; returns an exit code if there is nothing to follow. Raises NoAgent."""
     printer = Printer(timestamps=timestamps, checks=checks)
     async with AgentClient(timeout_s=settings().timeout_s) as agent:
-        here, no_agent = "", ""
+        this_host: str | None = None  # known only if it has an agent
+        agent_error: NoAgent | None = None
         try:
-            here = str((await agent.request("GET", "/v1/agent"))["name"])
-        except NoAgent as failed:
+            this_host = str((await agent.request("GET", "/v1/agent"))["name"])
+        except NoAgent as error:
             if not names:
                 raise
-            no_agent = str(failed)
-        services = sorted({OF_RELEASE.sub("", name) for name in names})
-        sources = [_follow_others(service, names, lines, here, printer) for service in services]
-        if here:
+            agent_error = error
+        services = sorted({service_of(name) for name in names})
+        sources = [_follow_others(service, names, lines, this_host, printer) for service in services]
+        if this_host is not None:
             sources.append(_follow_files(agent, names, lines, printer))
         try:
             async with Tasks("logs") as tasks:
                 await asyncio.gather(*(tasks.start(source, awaited=True) for source in sources))
         except NotFound as error:
-            output.message(f"{error}, and {no_agent}" if no_agent else str(error))
+            output.message(f"{error}, and {agent_error}" if agent_error else str(error))
     return Exit.ABSENT
 
 
 async def _follow_files(agent: AgentClient, names: Collection[str], lines: int, printer: Printer) -> None:
     """Instances that start meanwhile are followed from their first line."""
     readers: dict[str, tuple[str, LogReader]] = {}
-    tasks: list[dict[str, Any]] = []
     first = True
     while True:
         with suppress(NoAgent):  # it may be restarting, and the files go on without it
             tasks = (await agent.request("GET", "/v1/tasks"))["tasks"]
-            for task_id, home in sorted(directories(tasks, tuple(names)).items()):
+            for task_id, home in sorted(directories(tasks, names).items()):
                 if task_id not in readers:
                     service = next(each["service"] for each in tasks if each["id"] == task_id)
                     for instance in (await agent.service(service))[:1]:
@@ -90,20 +90,22 @@ async def _follow_files(agent: AgentClient, names: Collection[str], lines: int, 
                 printer.print(service, task_id, reader.lines(), wall_ms())
 
 
-async def _follow_others(service: str, names: Collection[str], lines: int, here: str, printer: Printer) -> None:
+async def _follow_others(
+    service: str, names: Collection[str], lines: int, this_host: str | None, printer: Printer
+) -> None:
     """Returns for a service that is not deployed. Without an agent on this host, errors are raised."""
     try:
         async with settings().client(credentials=settings().credentials) as client:
             check = (await Deployments(client).spec(service)).wanted_check
             printer.hide_check(service, "" if check is None else check.http)
-            async for host, batch, gap in follow_logs(client, service, lines, exclude_host=here):
+            async for host, batch, gap in follow_logs(client, service, lines, exclude_host=this_host or ""):
                 if gap or batch.dropped:
                     output.message(f"{batch.dropped or 'some'} lines of {host} are left out; read them on that host")
                 for task_id, each in batch.lines.items():
                     if service in names or task_id in names:
                         printer.print(service, task_id, [line.encode() for line in each], batch.at_ms)
     except (KvError, LocalError) as error:
-        if not here:
+        if this_host is None:
             raise
         if not isinstance(error, NotFound):
             output.message(f"other hosts are not followed: {error}")

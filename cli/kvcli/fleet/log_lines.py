@@ -1,37 +1,41 @@
 """Which logs `kv logs` reads, and how it prints their lines."""
 
 import re
+from collections.abc import Collection
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from kvcli import output
 from kvcli.options import settings
 from kvcli.output import Mode, visible
 
-# The end of an instance's id: its release and its number.
-OF_RELEASE: Final = re.compile(r"-\d+-\d+$")
+
+def service_of(name: str) -> str:
+    """The service of an instance id, which ends with its release and its number. Other names stay as they are."""
+    return re.sub(r"-\d+-\d+$", "", name)
 
 
-def directories(every: list[dict[str, Any]], names: tuple[str, ...]) -> dict[str, Path]:
-    """The log directories of running tasks, and of ended ones that are named, by task id."""
-    running = {each["service"] for each in every if each["state"] != "ended"}
-    return {
-        each["id"]: Path(each["directory"])
-        for each in every
-        if each["id"] in names
-        or ((each["service"] in names or not names) and (each["state"] != "ended" or each["service"] not in running))
-    }
+def directories(tasks: list[dict[str, Any]], names: Collection[str]) -> dict[str, Path]:
+    """The log directories of the named tasks and services, or else of all services, by task id."""
+    running = {task["service"] for task in tasks if task["state"] != "ended"}
+    found = {}
+    for task in tasks:
+        is_of_wanted_service = not names or task["service"] in names
+        is_replaced = task["state"] == "ended" and task["service"] in running
+        if task["id"] in names or (is_of_wanted_service and not is_replaced):
+            found[task["id"]] = Path(task["directory"])
+    return found
 
 
-def write(task_id: str, lines: list[bytes], named: bool, time: str = "") -> None:
-    """Prints lines of one instance; `named`: with its id."""
+def write(task_id: str, lines: list[bytes], *, with_id: bool, time: str = "") -> None:
+    """Print lines of one instance."""
     for line in lines:
         if settings().output is Mode.JSON:
             text = line.decode("utf-8", "backslashreplace")
             output.write_json({"id": task_id, "line": text} | ({"time": time} if time else {}))
         elif settings().output is Mode.RAW:
             output.write_bytes(line + b"\n")
-        elif not named:
+        elif not with_id:
             output.write_line(line.decode("utf-8", "surrogateescape"))
         else:
             output.write_line(f"{time} {task_id} | ".lstrip() + visible(line.decode("utf-8", "backslashreplace")))
