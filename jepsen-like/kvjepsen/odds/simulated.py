@@ -5,10 +5,8 @@ virtual.
 """
 
 import asyncio
-import multiprocessing
 import time
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from contextlib import nullcontext
 from functools import partial
 from itertools import islice
@@ -23,7 +21,7 @@ from kvjepsen.odds.results import Observation, Results
 from kvjepsen.odds.trials import Health, NoResponse, assess_health, remaining_trials, run_trial, wait_healthy
 from kvjepsen.odds.write import ATTEMPT_ERRORS, Attempt, failed_attempt
 from kvjepsen.run.setup import SetupFailed, setting_up
-from kvjepsen.simulator.campaigns import deferred_gc, end_with_parent
+from kvjepsen.simulator.campaigns import deferred_gc, map_in_processes
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, LocalError
 from kvstore.model import commands, permissions, steps, stream_actions, transactions, txn_steps
 from kvstore.model.commands import NO_LEASE, IdempotencyToken, Op
@@ -276,21 +274,8 @@ def map_simulations(
     rest = iter(trials)
     batches = iter(lambda: list(islice(rest, batch_size)), [])
     run_batch: Callable[[list[_T]], list[_R]] = partial(_run_batch, run, mutant)
-    if jobs == 1:
-        for batch in batches:
-            yield from run_batch(batch)
-        return
-    context = multiprocessing.get_context("spawn")
-    with ProcessPoolExecutor(jobs, mp_context=context, initializer=end_with_parent) as pool:
-        pending: set[Future[list[_R]]] = {pool.submit(run_batch, each) for each in islice(batches, 2 * jobs)}
-        try:
-            while pending:
-                done, pending = wait(pending, return_when=FIRST_COMPLETED)
-                pending |= {pool.submit(run_batch, each) for each in islice(batches, len(done))}
-                for future in done:
-                    yield from future.result()
-        finally:
-            pool.shutdown(wait=True, cancel_futures=True)
+    for results in map_in_processes(run_batch, batches, jobs):
+        yield from results
 
 
 def _run_batch(run: Callable[[_T], _R], mutant: str | None, trials: list[_T]) -> list[_R]:

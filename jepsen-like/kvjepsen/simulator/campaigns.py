@@ -12,13 +12,16 @@ from contextlib import contextmanager
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from kvjepsen.folders import is_own_output
 from kvjepsen.simulator.plan import Schedule, make_schedule
 from kvjepsen.simulator.run import Result, run, simulate
 from kvjepsen.simulator.shrink import shrink
 from kvstore.util.plurals import plural
+
+T = TypeVar("T")
+R = TypeVar("R")
 
 
 @contextmanager
@@ -76,17 +79,22 @@ def campaign(
     `run_seed` is the function that simulates one seed. The default is `simulate`.
     """
     run_seed = run_seed or partial(_simulate_with_deferred_gc, members=members, mutant=mutant)
+    yield from map_in_processes(run_seed, seeds, jobs)
+
+
+def map_in_processes(function: Callable[[T], R], items: Iterable[T], jobs: int) -> Generator[R, None, None]:
+    """Yield `function(item)` for each item as it completes, from `jobs` processes. `items` is read only as needed."""
     if jobs == 1:
-        yield from map(run_seed, seeds)
+        yield from map(function, items)
         return
-    rest = iter(seeds)
+    rest = iter(items)
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(jobs, mp_context=context, initializer=_init_worker) as pool:
-        pending: set[Future[Result]] = {pool.submit(run_seed, seed) for seed in islice(rest, 2 * jobs)}
+        pending: set[Future[R]] = {pool.submit(function, item) for item in islice(rest, 2 * jobs)}
         try:
             while pending:
                 done, pending = wait(pending, return_when=FIRST_COMPLETED)
-                pending |= {pool.submit(run_seed, seed) for seed in islice(rest, len(done))}
+                pending |= {pool.submit(function, item) for item in islice(rest, len(done))}
                 for future in done:
                     yield future.result()
         finally:
