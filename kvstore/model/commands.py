@@ -10,7 +10,7 @@ From feature level 8 on, the envelope has a seventh member: a `ClockReading` (`k
 
 `lease`: an id, 0 for none, -1 to keep the one that the key has. A plain put gives the key none. `condition`: None for
 none; 0, the key must be absent; -1, it must exist; n > 0, its mod_revision must be n. The idempotency `token`
-identifies a retry. It is an opaque idempotency key (bytes; that of a user is made by `user_scoped_key`), or (session,
+identifies a retry. It is an opaque idempotency key (bytes; see `kvstore.model.idempotency`), or (session,
 sequence, floor), where `floor` is the lowest sequence that the session's owner still waits for.
 
 From feature level 9 on, OP_PUT also takes the condition -2 (ANY_TYPE). It always holds, and the put then replaces a
@@ -26,14 +26,12 @@ The envelope's `session` stays None: many clients share an envelope, so each ope
 """
 
 from collections.abc import Callable, Sequence
-from hashlib import blake2b
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, NamedTuple, final, get_args
 
 import msgspec
 from msgspec import Meta
 from msgspec.structs import astuple
 
-from kvstore.limits import AUTH_NAME_CHARS_MAX, IDEMPOTENCY_KEY_BYTES_MAX
 from kvstore.model import auth_actions, stream_actions, txn_steps
 from kvstore.model.fields import Count, CountOrMinusOne, Fields, Flag, Positive, Tagged, TrailingToken, Unsigned
 from kvstore.model.fields import IdempotencyToken as IdempotencyToken
@@ -587,23 +585,6 @@ def with_token(op: Op, idempotency_token: IdempotencyToken | None) -> Op:
     return msgspec.structs.replace(op, token=idempotency_token)
 
 
-def user_scoped_key(user: str, key: bytes) -> bytes:
-    """An idempotency key scoped to `user`, so that the keys of different users never collide."""
-    return b"\0%b\0%b" % (user.encode(), key)
-
-
-def unscoped_key(key: bytes) -> bytes:
-    """An idempotency key without its user scope; `key` itself if it has none."""
-    return key.split(b"\0", 2)[2] if key[:1] == b"\0" and key.count(b"\0") > 1 else key
-
-
-def is_idempotency_key(key: Any) -> bool:
-    """Whether this is a valid idempotency key, scoped to a user or not."""
-    if type(key) is not bytes or not 0 < len(key) <= IDEMPOTENCY_KEY_BYTES_MAX + AUTH_NAME_CHARS_MAX + 2:
-        return False
-    return len(key) <= IDEMPOTENCY_KEY_BYTES_MAX or len(unscoped_key(key)) <= IDEMPOTENCY_KEY_BYTES_MAX
-
-
 _OPEN_SESSION: Final = (OpenSession, OpenSessionOf)
 
 
@@ -614,32 +595,6 @@ def is_repeatable(op: Op) -> bool:
     if type(op) is Checked:
         op = op.op
     return op.token is not None or type(op) in _OPEN_SESSION
-
-
-def request_digest(kind: int, key: bytes, value: bytes, condition: int | None) -> int:
-    """A 64-bit hash of a put or delete. It detects a different request that reuses an idempotency key."""
-    request = b"%d %d %d %b%b" % (kind, -2 if condition is None else condition, len(key), key, value)
-    return int.from_bytes(blake2b(request, digest_size=8).digest(), "little")
-
-
-def op_digest(op: PlainOp) -> int:
-    """A 64-bit hash of an operation of any kind, like `request_digest`. It does not cover the idempotency token."""
-    if type(op) is Put:
-        return request_digest(OP_PUT, op.key, op.value, op.condition)
-    if type(op) is Delete:
-        return request_digest(OP_DELETE, op.key, b"", op.condition)
-    if type(op) is GrantTo:
-        op = Grant(op.ttl_ms)  # the feature level may rise between a request and its retry
-    elif type(op) is ChangeAuth and (action := op.parsed) is not None:
-        op = ChangeAuth(op.action, tuple(auth_actions.requested_fields(action)))
-    return int.from_bytes(blake2b(_pack(without_token(op)), digest_size=8).digest(), "little")
-
-
-def hint_digest(hint: HintedWrite) -> int:
-    """The `op_digest` of the same write at another level."""
-    if type(hint) is HintedPut:
-        return request_digest(OP_PUT, hint.key, hint.value, None)
-    return request_digest(OP_DELETE, hint.key, b"", None)
 
 
 # -- the codec

@@ -25,11 +25,11 @@ from kvstore.model.commands import (
     InvalidOperation,
     Op,
     UnknownCommand,
-    is_idempotency_key,
     redact_op,
 )
 from kvstore.model.features import FEATURE_LEVEL
 from kvstore.model.fields import INT64_MAX, Fields, Tagged
+from kvstore.model.idempotency import is_idempotency_key
 from kvstore.model.lineage import RESTORED_MS
 from kvstore.model.permissions import Need, Subject, all_of, on_key, on_range
 from kvstore.model.settings import ALL_SETTING_BOUNDS, DATABASE_SETTINGS, EVICT_ANY, STREAMS_BYTES_MAX

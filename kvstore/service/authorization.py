@@ -14,17 +14,8 @@ from kvstore.auth import Authenticator, Caller
 from kvstore.errors import AuthChanged, Forbidden, KvError, UpgradeIncomplete
 from kvstore.model import features, permissions
 from kvstore.model.auth import Rights
-from kvstore.model.commands import (
-    Checked,
-    Grant,
-    GrantTo,
-    Op,
-    OpenSession,
-    open_session,
-    plain,
-    user_scoped_key,
-    with_token,
-)
+from kvstore.model.commands import Checked, Grant, GrantTo, Op, OpenSession, open_session, plain, with_token
+from kvstore.model.idempotency import user_scoped_key
 from kvstore.model.operations import OPERATIONS
 from kvstore.model.permissions import Need
 from kvstore.model.primitives import Level

@@ -3,7 +3,7 @@
 I1. A key is stored, with the result of its write, for at least `idempotency_window_ms` of log time.
 I2. While it is stored, a retry gets the same result. A different request with that key is a conflict.
 I3. New keys are refused at the limit on their number or on the bytes of their results; none is dropped early. Keys are
-    scoped by user (`kvstore.model.commands.user_scoped_key`). An unscoped key, from before auth was enabled or from an
+    scoped by user (`kvstore.model.idempotency`). An unscoped key, from before auth was enabled or from an
     older version, matches every user's requests; and an unscoped request matches any user's key.
 I4. A write that was acknowledged at level ONE can no longer be refused: it is always applied and its key stored. Such
     keys are counted separately, so that they take no room from others. While their number is at the limit, nodes
@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Any, Final
 
-from kvstore.model.commands import is_idempotency_key, unscoped_key
+from kvstore.model.idempotency import is_idempotency_key, unscoped_key
 from kvstore.model.results import IDEMPOTENCY_CONFLICT, OpResult, bound_reached
 from kvstore.model.settings import (
     IDEMPOTENCY_KEYS_MAX,

@@ -19,11 +19,9 @@ from kvstore.model.commands import (
     Origin,
     PlainOp,
     Put,
-    hint_digest,
-    op_digest,
-    request_digest,
 )
 from kvstore.model.features import FEATURE_LEVEL
+from kvstore.model.idempotency import hint_digest, op_digest, request_digest
 from kvstore.model.lineage import RESTORED_MS
 from kvstore.model.operations import AUTH_EXEMPT_KINDS, is_well_formed
 from kvstore.model.results import (

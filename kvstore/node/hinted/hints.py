@@ -32,7 +32,8 @@ import structlog
 
 from kvstore import limits, write_failures
 from kvstore.errors import IdempotencyConflict, Overloaded, StorageFull
-from kvstore.model.commands import HintedDelete, HintedPut, HintedWrite, unscoped_key
+from kvstore.model.commands import HintedDelete, HintedPut, HintedWrite
+from kvstore.model.idempotency import unscoped_key
 from kvstore.model.operations import hint_bytes
 from kvstore.model.primitives import HybridClock, Stamp
 from kvstore.node.admission.quota import Quota

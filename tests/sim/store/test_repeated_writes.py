@@ -9,6 +9,7 @@ from kvstore.client.transport import Request
 from kvstore.errors import IdempotencyConflict, KvError, Overloaded, PreconditionFailed, StorageFull
 from kvstore.model import commands, steps
 from kvstore.model.auth import USER_PASSWORD
+from kvstore.model.idempotency import op_digest
 from kvstore.model.primitives import ZERO_STAMP
 from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
 from tests.support.store.sim_levels import ALL, ONE, QUORUM, write
@@ -99,7 +100,7 @@ def test_named_change_of_a_password_is_recognized_with_any_salt_and_awaited_afte
     first, retry, other = (
         commands.ChangeAuth(USER_PASSWORD, arguments, b"name") for arguments in (("u", b"a"), ("u", b"b"), ("v", b"a"))
     )
-    assert commands.op_digest(first) == commands.op_digest(retry) != commands.op_digest(other)
+    assert op_digest(first) == op_digest(retry) != op_digest(other)
     assert commands.changes_auth(commands.encode([first], ZERO_STAMP))
 
 

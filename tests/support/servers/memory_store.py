@@ -22,6 +22,7 @@ from kvstore.errors import (
 from kvstore.model import commands
 from kvstore.model.commands import Command, IdempotencyToken, Op, Origin
 from kvstore.model.features import DEADLINES, FEATURE_LEVEL, LEVEL
+from kvstore.model.idempotency import hint_digest, op_digest
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import (
     ClusterView,
@@ -391,7 +392,7 @@ class MemoryStore(AppliedState):
         stamp, position = self._tick(), len(self.pending)
         for number, known in enumerate(self.pending):
             if idempotency_token is not None and known.idempotency_key == idempotency_token:
-                if commands.hint_digest(known) != commands.op_digest(body):
+                if hint_digest(known) != op_digest(body):
                     raise IdempotencyConflict("this idempotency key was already used for a different request")
                 position = number
         if position == len(self.pending):

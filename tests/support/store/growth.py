@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 from kvstore.model import auth, commands, steps, stream_actions
 from kvstore.model.commands import Origin
 from kvstore.model.features import FEATURE_LEVEL, LEVEL
+from kvstore.model.idempotency import user_scoped_key
 from kvstore.model.results import APPLIED
 from kvstore.model.streams import FIRST_ID, event_id
 from kvstore.state.machine import Machine
@@ -225,7 +226,7 @@ GROWTH = {
         table="sessions",
     ),
     "idempotency keys": idempotent(word),
-    "idempotency keys of users": idempotent(lambda n: commands.user_scoped_key("app", word(n, 100))),
+    "idempotency keys of users": idempotent(lambda n: user_scoped_key("app", word(n, 100))),
     "results of level one": Growth(hint_after_put, None, table="hint_results"),
     "users": Growth(
         lambda n: commands.auth(auth.USER_ADD, f"user{n}", word(n, 60)),

@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 from kvstore.model import commands, operations
+from kvstore.model.idempotency import op_digest
 from kvstore.transport import framing
 from tests.golden.releases.frames import envelope_fields, main, message_fields, payload
 
@@ -80,12 +81,12 @@ def test_old_operations_keep_the_digests_that_recognize_their_retries(recorded_r
     for _, _, data in recorded_frames(recorded_release, "envelopes"):
         for op, stored in zip(commands.decode(data).ops, msgpack.unpackb(data)[2], strict=False):
             if isinstance(op, commands.GrantTo):  # it may be the retry of a grant from before feature level 9
-                assert commands.op_digest(op) == commands.op_digest(commands.Grant(op.ttl_ms))
+                assert op_digest(op) == op_digest(commands.Grant(op.ttl_ms))
             elif isinstance(op, commands.ChangeAuth) and op.token is None:
                 continue  # no digest of it was ever stored
             elif not isinstance(op, commands.Put | commands.Delete | commands.Checked):
                 body = msgpack.packb(stored if op.token is None else stored[:-1])
-                assert commands.op_digest(op) == int.from_bytes(blake2b(body, digest_size=8).digest(), "little")
+                assert op_digest(op) == int.from_bytes(blake2b(body, digest_size=8).digest(), "little")
 
 
 def test_samples_of_the_next_release_cover_every_kind(capsys: pytest.CaptureFixture[str]) -> None:

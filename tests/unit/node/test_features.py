@@ -7,15 +7,9 @@ import pytest
 from kvstore.errors import UnknownFeatureLevel
 from kvstore.model import txn_steps
 from kvstore.model.auth import USER_ADD
-from kvstore.model.commands import (
-    auth,
-    checked,
-    open_session,
-    put,
-    set_setting,
-    user_scoped_key,
-)
+from kvstore.model.commands import auth, checked, open_session, put, set_setting
 from kvstore.model.features import FEATURE_LEVEL, LEVEL, USER_SCOPES
+from kvstore.model.idempotency import user_scoped_key
 from kvstore.model.operations import is_well_formed, required_level, within_limits
 from kvstore.model.settings import CLUSTER_SETTING_BOUNDS, default_settings, with_defaults
 from kvstore.model.transactions import EQUAL, LESS, TARGET_CHANGE, TARGET_MOD_REVISION, transaction

@@ -7,7 +7,8 @@ import pytest
 
 from kvstore import limits
 from kvstore.errors import CorruptData, IdempotencyConflict, Overloaded, StorageFull
-from kvstore.model.commands import OP_PUT, user_scoped_key
+from kvstore.model.commands import OP_PUT
+from kvstore.model.idempotency import user_scoped_key
 from kvstore.model.operations import hint_bytes
 from kvstore.model.primitives import Stamp
 from kvstore.node.hinted.hints import count_unapplied_hints, hint_number

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from kvstore.model import commands
 from kvstore.model.commands import Command, UnknownCommand
+from kvstore.model.idempotency import request_digest
 from kvstore.model.operations import frees_room, hint_bytes, op_bytes
 from kvstore.model.primitives import Stamp
 
@@ -71,8 +72,8 @@ def test_request_digest_covers_every_field(condition: int | None) -> None:
         (1, b"k", b"v", condition),
         (0, b"k", b"v", 2),
     ]
-    assert len({commands.request_digest(*request) for request in requests}) == len(requests)
-    assert commands.request_digest(*requests[0]) == commands.request_digest(*requests[0]) < 2**64
+    assert len({request_digest(*request) for request in requests}) == len(requests)
+    assert request_digest(*requests[0]) == request_digest(*requests[0]) < 2**64
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,8 @@
 
 import pytest
 
-from kvstore.model.commands import Origin, delete, put, user_scoped_key
+from kvstore.model.commands import Origin, delete, put
+from kvstore.model.idempotency import user_scoped_key
 from kvstore.model.results import (
     APPLIED,
     FULL,

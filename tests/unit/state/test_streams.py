@@ -8,8 +8,9 @@ from msgspec.structs import replace
 
 from kvstore.errors import StreamFull
 from kvstore.model import stream_actions
-from kvstore.model.commands import OP_TXN, Op, consume, delete, put, stream, user_scoped_key, with_token
+from kvstore.model.commands import OP_TXN, Op, consume, delete, put, stream, with_token
 from kvstore.model.features import CONSUMER_EVICTION, LEVEL, STREAMS
+from kvstore.model.idempotency import user_scoped_key
 from kvstore.model.operations import is_well_formed, required_level, within_limits
 from kvstore.model.results import (
     APPLIED,
