@@ -3,7 +3,7 @@
 import asyncio
 import random
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from typing import Any
@@ -39,12 +39,9 @@ async def test_fault_starting_after_the_end_lasts_until_observable(monkeypatch: 
 
     monkeypatch.setattr(Nemesis, "_cluster_state", _cluster_state)
 
-    async def in_thread(call: Callable[..., Any], *arguments: Any) -> Any:
-        return call(*arguments)
-
     cluster = SimpleNamespace(topology=SimpleNamespace(names=["n1"]), wait_ready=lambda names, seconds: None)
     context: Any = SimpleNamespace(
-        rng=random.Random(1), affected_nodes=set(), cluster=cluster, in_thread=in_thread, progress=lambda line: None
+        rng=random.Random(1), affected_nodes=set(), cluster=cluster, progress=lambda line: None
     )
     stop = asyncio.Event()
     stop.set()
