@@ -188,6 +188,11 @@ class Leadership:
         """Seconds since `peer` last replied to an append or a snapshot chunk."""
         return self._context.now_s - self.progress[peer].last_reply_s
 
+    def is_prompt(self, peer: str) -> bool:
+        """Whether the disk and the link of `peer` keep up. Behind a congested link it answers only old appends."""
+        context, progress = self._context, self.progress[peer]
+        return progress.syncs_promptly and context.now_s - progress.confirmed_s <= context.settings.election_s_min
+
     def silence_s(self, peer: str) -> float:
         """Seconds since the last reply or keepalive from `peer`, not counting time in which either node was busy."""
         return self._context.now_s - self.progress[peer].silent_since_s

@@ -64,8 +64,7 @@ def best_transfer_target(context: Context, lead: Leadership) -> str | None:
     behind = lead.backlogs()
 
     def rank(peer: str) -> tuple[int, int, str]:
-        progress = lead.progress[peer]
-        keeps_up = peer not in behind and progress.syncs_promptly
-        return context.priority_of(peer) if keeps_up else -1, progress.match, peer
+        keeps_up = peer not in behind and lead.is_prompt(peer)
+        return context.priority_of(peer) if keeps_up else -1, lead.progress[peer].match, peer
 
     return max(alive, key=rank, default=None)

@@ -69,7 +69,7 @@ class PriorityHandover:
             and peer.priority > self._priority
             and engine.is_responsive(name)
             and lead.progress[name].room
-            and lead.progress[name].syncs_promptly
+            and lead.is_prompt(name)
             and name not in unfit
         }
 

@@ -1,0 +1,64 @@
+"""Wherever a node is chosen, a sick one is passed over, although it would be the first choice if it were healthy."""
+
+from contextlib import closing
+
+import pytest
+
+from kvjepsen.odds.combinations import plan
+from kvstore.node.membership import priority
+from tests.support.store.sick_nodes import Site
+from tests.support.store.sim_levels import write
+
+
+def stop(site, _monkeypatch):
+    site.run(site.cluster.stop(site.names[0]))
+
+
+def transfer(site, _monkeypatch):
+    site.run(site.client(site.names[0]).transfer_leader())
+
+
+def remove(site, _monkeypatch):
+    site.run(site.client(site.names[0]).remove_member(site.names[0]))
+
+
+def yield_to_priority(site, monkeypatch):
+    monkeypatch.setattr(priority, "PRIORITY_SETTLE_S", 0.0)
+    site.cluster.run_for(2 * priority.CHECK_EVERY_S)
+
+
+DEFAULT_FAULTS = (plan.BEHIND, plan.HUNG, plan.FULL)
+FAULTS = [pytest.param(each, marks=() if each in DEFAULT_FAULTS else pytest.mark.long) for each in plan.NODE_FAULTS]
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("hand_over", [stop, transfer, remove, yield_to_priority])
+def test_leadership_goes_to_the_best_healthy_voter(hand_over, fault, monkeypatch):
+    monkeypatch.setattr(priority, "PRIORITY_SETTLE_S", 1_000.0)
+    with closing(Site(5)) as site:
+        cluster = site.cluster
+        leader, sick, second_choice, *_ = site.names
+        for name, raised_by in ((sick, 2), (second_choice, 1)):
+            cluster.priorities[name] = cluster.settings.priority + raised_by
+            cluster.kill(name)
+            cluster.start(name)
+            cluster.run_for(0.3)
+        site.inject(fault, sick)
+        for _ in range(4):  # the fault of a disk shows only in writes
+            write(cluster, leader, b"k", b"v")
+            cluster.run_for(0.3)
+        term = cluster.node(leader).engine.term
+        hand_over(site, monkeypatch)
+        assert (cluster.leader(), cluster.invariants.last_elected_term) == (second_choice, term + 1)
+        write(cluster, second_choice, b"k", b"v", timeout_s=0.3)
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_writes_do_not_wait_for_the_follower_that_was_the_fastest(fault):
+    with closing(Site(3)) as site:
+        leader, sick, distant = site.names
+        site.cluster.network.extra_s[leader, distant] = 0.004
+        for number in range(12):
+            if number == 6:
+                site.inject(fault, sick)
+            write(site.cluster, leader, b"k", b"v", timeout_s=0.05)
