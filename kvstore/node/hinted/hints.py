@@ -413,13 +413,17 @@ class HintLog:
             if len(self._settled) >= _APPLIED_POSITIONS_KEPT_MAX:
                 self._settled.pop()  # the new item covers its hints, which only stay on disk a little longer
             self._settled.append(_Settled(applied_index, self.drained_position))
+        self.release_applied(durable_index)
+        self.due = self.unsettled
+        if self._dropped_bytes > limits.HINT_SEGMENT_BYTES:
+            self._compact()
+
+    def release_applied(self, durable_index: int) -> None:
+        """Allow the hints that were applied at or before `durable_index` to leave the disk."""
         # If a hint left the disk sooner, a restarted node would have it neither in its state nor in its overlay.
         while self._settled and self._settled[0].applied_index <= durable_index:
             self._durable_position = self._settled.popleft().position
         self._journal.set_commit(self._durable_position)
-        self.due = self.unsettled
-        if self._dropped_bytes > limits.HINT_SEGMENT_BYTES:
-            self._compact()
 
     def _first_overtaken_epoch(self, epoch: int, mark: int) -> int:
         """The oldest epoch of this log that cannot be handed off, because the cluster is at `epoch`; 0 if none."""

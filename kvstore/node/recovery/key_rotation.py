@@ -99,6 +99,10 @@ class KeyRotation:
 
     async def _replace_old_files(self) -> None:
         self._journal.switch_to_active_key()
+        if self._hints.unsettled:
+            # An applied hint stays on disk until the commit index is durable, which usually waits for the next write.
+            self._journal.save_commit_soon()
+            self._hints.release_applied(self._journal.durable_commit)
         self._hints.switch_to_active_key(self._vault.active)
         if self._journal.segments[-1].key_id != self._vault.active:
             return  # the next sync begins the new segment; an earlier snapshot might not cover the old one
