@@ -1,11 +1,13 @@
 """A snapshot is damaged while its node runs. The first use of the file must lead to an alarm and to a new snapshot."""
 
 from contextlib import closing
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from kvstore.errors import CorruptData
 from kvstore.node.recovery import snapshot_repair
+from kvstore.raft.progress import SnapshotTransfer
 from kvstore.storage.snapshots import check_snapshot
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import DATA_DIR, silence_logs
@@ -111,6 +113,15 @@ def test_repair_waits_for_disk_space_and_its_alarm_ends_some_time_later(cluster,
     cluster.run_for(10.0)
     assert cluster.converged()
     assert alarms(cluster, leader) == set()
+
+
+def test_snapshot_that_is_known_to_be_damaged_is_not_sent_again(cluster, monkeypatch):
+    monkeypatch.setattr(snapshot_repair.SnapshotRepair, "_try_to_replace", AsyncMock(return_value=False))
+    monkeypatch.setattr("kvstore.raft.leader.SnapshotTransfer", transfer := Mock(wraps=SnapshotTransfer))
+    damage_snapshot(cluster, "flipped frame")
+    cluster.start_all()
+    cluster.run_for(5.0)
+    assert transfer.call_count == 1
 
 
 def test_verifying_an_intact_snapshot_reports_no_damage(cluster):
