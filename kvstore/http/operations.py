@@ -128,7 +128,12 @@ ANY_ERRORS: Final[tuple[type[KvError], ...]] = (
     errors.InternalError,
 )
 # Of every route that needs credentials.
-CLOSED_ERRORS: Final[tuple[type[KvError], ...]] = (errors.Unauthenticated, errors.Forbidden, errors.NoLeader)
+CLOSED_ERRORS: Final[tuple[type[KvError], ...]] = (
+    errors.Unauthenticated,
+    errors.Forbidden,
+    errors.NoLeader,
+    errors.AuthChanged,
+)
 READ_ERRORS: Final = (
     errors.NoQuorum,
     errors.NoLeader,
@@ -136,6 +141,6 @@ READ_ERRORS: Final = (
     errors.NotAVoter,
     errors.DeadlineExceeded,
 )
-WRITE_ERRORS: Final = (*READ_ERRORS, errors.Discarded, errors.StorageFull, errors.AuthChanged)
+WRITE_ERRORS: Final = (*READ_ERRORS, errors.Discarded, errors.StorageFull, errors.UpgradeIncomplete)
 IDEMPOTENT_WRITE_ERRORS: Final = (*WRITE_ERRORS, errors.IdempotencyConflict, errors.IdempotencyExpired)
 BODY_ERRORS: Final = (errors.TooLarge,)
