@@ -19,7 +19,7 @@ from asyncio import events
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 _T = TypeVar("_T")
 
@@ -30,6 +30,8 @@ DEAD: Final = 2
 # 2024-01-01 in milliseconds: where virtual wall clocks start.
 EPOCH_MS: Final = 1_704_067_200_000
 
+# What awaits an asynchronous generator. Closing one of these does not reach the generator.
+_GENERATOR_STEPS: Final = ("async_generator_asend", "async_generator_athrow", "anext_awaitable")
 _CLOSE_ATTEMPTS_MAX: Final = 20
 
 
@@ -375,6 +377,12 @@ def _close_coroutine(coroutine: object) -> None:
     Each such await makes `close()` raise RuntimeError and leaves the coroutine suspended, so the call is repeated.
     """
     for _ in range(_CLOSE_ATTEMPTS_MAX):
+        if type(coroutine).__name__ in _GENERATOR_STEPS:
+            try:
+                cast(Any, coroutine).throw(asyncio.CancelledError())
+            except (asyncio.CancelledError, Exception):
+                return
+            continue
         if not inspect.iscoroutine(coroutine):
             return
         _close_coroutine(coroutine.cr_await)
