@@ -21,6 +21,7 @@ class Exchange(NamedTuple):
 
     route: str
     target: str
+    sent_headers: Mapping[str, str]
     sent: bytes
     status: int
     headers: Mapping[str, str]
@@ -50,7 +51,8 @@ def contradiction(exchange: Exchange, changes: Sequence[Change]) -> str | None:
             return _compare("a range", shown, [(key, state.get(key)) for key, _ in shown])
         case "GET /v1/watch", 200 if found := re.findall(rb"event: (?:put|delete)\ndata: (.*)\n", exchange.body):
             events = [(event["mod_revision"], *_key_and_value(event)) for event in map(json.loads, found)]
-            start = int(query.get("from", events[0][0]))
+            last = exchange.sent_headers.get("Last-Event-ID")
+            start = int(last) + 1 if last else int(query.get("from", events[0][0]))
             expected = [change for change in changes if change[0] >= start and _selects(query, change[1])]
             return _compare("a watch", events, expected[: len(events)])
         case "PUT /v1/kv/{key}", 200 | 202 if (result := json.loads(exchange.body)).get("state") in (None, "committed"):

@@ -18,6 +18,7 @@ from kvjepsen.mutants.expiry import EXPIRY_MUTANTS
 from kvjepsen.mutants.health import HEALTH_MUTANTS
 from kvjepsen.mutants.levels import LEVEL_MUTANTS
 from kvjepsen.mutants.redis import REDIS_MUTANTS
+from kvjepsen.mutants.requests import REQUEST_MUTANTS
 from kvstore.node.admission.feature_level import Announcements
 from kvstore.node.base import directory
 from kvstore.raft import assertions, rules
@@ -250,6 +251,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
     **EVENT_MUTANTS,
     **EXPIRY_MUTANTS,
     **REDIS_MUTANTS,
+    **REQUEST_MUTANTS,
     **HEALTH_MUTANTS,
 }
 TRIGGERS: Final[dict[str, Mutant]] = {

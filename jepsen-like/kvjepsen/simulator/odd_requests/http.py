@@ -29,8 +29,8 @@ _KIND_OF_FIELD: Final = {
     "range_end": "end",
 }
 # Most requests are refused without these fields, although their schemas call them optional.
-_USUAL_FIELDS: Final = frozenset({"key", "value", "name", "user", "role", "perm", "to", "then", "success", "fields"})
-_PARAMETER_SHARES: Final = {"prefix": 0.6, "revision": 0.4, "from": 0.5, "level": 0.4, "timeout_ms": 0.0}
+_USUAL_FIELDS: Final = ("key", "value", "name", "user", "role", "perm", "to", "then", "success", "fields", "ID")
+_PARAMETER_SHARES: Final = {"group": 0.9, "at_ms": 0.9, "prefix": 0.7, "from": 0.5, "revision": 0.4, "timeout_ms": 0}
 # The elements of an exported stream (`kvstore.model.dumps`), for which the document has no schema.
 _STREAM_ELEMENTS: Final = (
     {"id": "", "fields": [["", ""]]},

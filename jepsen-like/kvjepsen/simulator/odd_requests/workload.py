@@ -30,7 +30,7 @@ from kvstore.state.records import record_of
 from kvstore.storage.entry import LogEntry
 from kvstore.testing.loop import EPOCH_MS
 
-_CLIENTS: Final = 8
+_CLIENTS: Final = 6
 _WAIT_S: Final = 0.6
 _NUMBERS: Final = re.compile(rb'"(revision|id|session)":(\d+)')
 _TEXTS: Final = re.compile(rb'"(receipt|cursor)":("[^"]+")')
@@ -96,7 +96,7 @@ class RequestsWorkload(Workload):
         request = SOURCES[source](draw)
         response: Any
         if isinstance(request, HttpRequest):
-            attempts = await self._send_and_repeat(node, token, request, name=value.decode())
+            attempts = await self._send_and_repeat(node, token, request, name=value.hex())
             response, is_refused = attempts[0], all(map(_is_refusal, attempts))
         else:
             response = await self._send_pipeline(node, token, request)
@@ -162,8 +162,8 @@ class RequestsWorkload(Workload):
             return None
         if not request.documents(reply.status, reply.body):
             raise Violation(f"an internal or undocumented error: {described}")
-        self._exchanges.append(Exchange(request.route, request.target, request.body, *reply))
-        if reply.status < 300:
+        self._exchanges.append(Exchange(request.route, request.target, request.headers, request.body, *reply))
+        if reply.status < 300 and request.route != "GET /v1/snapshot":  # a backup also has names and refusals
             self._shown += reply.body
             for field, found in _NUMBERS.findall(reply.body) + _TEXTS.findall(reply.body):
                 self._seen[field.decode()].append(json.loads(found))
