@@ -57,7 +57,7 @@ class Clients:
         on_complete: Callable[[RecordedOperation | StreamCall], None],
     ) -> None:
         self._cluster = cluster
-        self._history = history
+        self.history = history
         self._schedule = schedule
         self._voters = voters
         self._on_complete = on_complete
@@ -91,7 +91,7 @@ class Clients:
     async def operate(self, operation: Operation, value: bytes, session: _Session | None = None) -> RecordedOperation:
         """Run one operation, and return its record in the history."""
         cluster, key = self._cluster, operation.key.encode()
-        recorded = self._history.invoke(operation.kind, key, value, operation.node, operation.level, cluster.time.now)
+        recorded = self.history.invoke(operation.kind, key, value, operation.node, operation.level, cluster.time.now)
         if operation.node not in self._voters():
             recorded.floor_all, recorded.all_began_s = 0, float("-inf")  # level ALL covers only the voters
         idempotency_token: IdempotencyToken | None = None
@@ -100,16 +100,13 @@ class Clients:
                 idempotency_token = value[:16].rstrip(b"x")
             elif session is not None and operation.level != "one":
                 idempotency_token = session.next()
-        await self._send_with_retries(operation, recorded, self._condition(operation, key), idempotency_token)
+        recorded.condition, recorded.ttl_s = self._condition(operation, key), operation.ttl_s
+        await self._send_with_retries(operation, recorded, idempotency_token)
         self._on_complete(recorded)
         return recorded
 
     async def _send_with_retries(
-        self,
-        operation: Operation,
-        recorded: RecordedOperation,
-        condition: int | None,
-        idempotency_token: IdempotencyToken | None,
+        self, operation: Operation, recorded: RecordedOperation, idempotency_token: IdempotencyToken | None
     ) -> None:
         """Send the operation. In a session, retry it while its outcome is unknown.
 
@@ -119,9 +116,7 @@ class Clients:
         names = self._schedule.nodes
         name = operation.node
         for attempt in range(ATTEMPTS_MAX):
-            outcome, response, incarnation = await self._attempt(
-                operation, name, recorded, condition, idempotency_token
-            )
+            outcome, response, incarnation = await self._attempt(operation, name, recorded, idempotency_token)
             if outcome == "ok":
                 self._record_response(operation, recorded, response, incarnation)
                 break
@@ -133,17 +128,15 @@ class Clients:
             outcome = "unknown"
         if outcome != "ok":
             # An earlier attempt may have been applied even though the last one was rejected.
-            self._history.record_failure(recorded, "unknown" if unknown else outcome, self._cluster.time.now)
+            self.history.record_failure(recorded, "unknown" if unknown else outcome, self._cluster.time.now)
         if isinstance(idempotency_token, bytes) and operation.repeat_at is not None:
-            await self._repeat(operation, recorded, condition, idempotency_token)
+            await self._repeat(operation, recorded, idempotency_token)
 
-    async def _repeat(
-        self, operation: Operation, recorded: RecordedOperation, condition: int | None, idempotency_token: bytes
-    ) -> None:
+    async def _repeat(self, operation: Operation, recorded: RecordedOperation, idempotency_token: bytes) -> None:
         """Repeat the request at another node with the same idempotency key; expect the same result, applied once."""
         assert operation.repeat_at is not None
         outcome, response, incarnation = await self._attempt(
-            operation, operation.repeat_at, recorded, condition, idempotency_token
+            operation, operation.repeat_at, recorded, idempotency_token
         )
         if outcome == "ok":
             if recorded.outcome == "ok":
@@ -157,38 +150,36 @@ class Clients:
                 recorded.node = operation.repeat_at
             self._record_response(operation, recorded, response, incarnation)
         elif recorded.outcome == "not_applied" and outcome in ("unknown", "committed"):
-            self._history.record_failure(recorded, outcome, self._cluster.time.now)
+            self.history.record_failure(recorded, outcome, self._cluster.time.now)
 
     async def _attempt(
-        self,
-        operation: Operation,
-        name: str,
-        recorded: RecordedOperation,
-        condition: int | None,
-        idempotency_token: IdempotencyToken | None,
+        self, operation: Operation, name: str, recorded: RecordedOperation, idempotency_token: IdempotencyToken | None
     ) -> tuple[str, Any, int]:
         cluster = self._cluster
-        recorded.sent.append((name, cluster.time.now))
         incarnation = cluster.starts[name]
-        send = self._request(operation, recorded, condition, idempotency_token)
+        self.history.record_attempt(recorded, name, incarnation)
+        send = self._request(operation, recorded, idempotency_token)
 
         def request(node: SimNode) -> Any:
             # The revisions of a node that holds lost entries say nothing about the present log.
-            applied = 0 if name in self._history.astray else node.machine.revision
+            applied = 0 if name in self.history.astray else node.machine.revision
             recorded.node_revision = min(recorded.node_revision, applied)
-            if recorded.outcome != "ok":  # keep the incarnation that first acknowledged it
-                recorded.incarnation = incarnation
             return send(node)
 
+        outcome, response = "ok", None
+        recorded.unanswered += 1
         try:
             response = await asyncio.wait_for(cluster.request(name, request), operation.timeout_s + CALL_GRACE_S)
         except KvError as error:
-            return error.outcome or "none", None, incarnation
+            outcome, recorded.error = error.outcome or "none", error.code
         except CannotConnect:
-            return "not_applied", None, incarnation
+            outcome = "not_applied"
         except (ConnectionLost, TimeoutError):
-            return "unknown", None, incarnation
-        return "ok", response, incarnation
+            outcome = "unknown"
+        if outcome != "unknown":
+            recorded.unanswered -= 1
+        recorded.last_attempt_ended_s = cluster.time.now
+        return outcome, response, incarnation
 
     def _condition(self, operation: Operation, key: bytes) -> int | None:
         if operation.condition == "as read":
@@ -198,13 +189,9 @@ class Clients:
         return None
 
     def _request(
-        self,
-        operation: Operation,
-        recorded: RecordedOperation,
-        condition: int | None,
-        idempotency_token: IdempotencyToken | None,
+        self, operation: Operation, recorded: RecordedOperation, idempotency_token: IdempotencyToken | None
     ) -> Callable[[SimNode], Any]:
-        level, timeout_s, key = Level(operation.level), operation.timeout_s, recorded.key
+        level, timeout_s, key, condition = Level(operation.level), operation.timeout_s, recorded.key, recorded.condition
         if operation.kind == PUT:
             value, ttl_ms = recorded.value, round((operation.ttl_s or 0) * 1000)
             return lambda node: node.put(
@@ -233,9 +220,9 @@ class Clients:
         now_s, key = self._cluster.time.now, recorded.key
         if operation.kind in (PUT, DELETE):
             if response.receipt is not None:
-                self._history.record_level_one_write(recorded, response.receipt, now_s)
+                self.history.record_level_one_write(recorded, response.receipt, now_s)
                 return
-            self._history.record_write(recorded, response.revision, now_s)
+            self.history.record_write(recorded, response.revision, now_s)
             self._known_revisions[key] = response.revision if operation.kind == PUT else MUST_BE_ABSENT
             if operation.level == "all":
                 self._check_level_all(recorded)
@@ -246,9 +233,7 @@ class Clients:
         else:
             shown = dict.fromkeys(f"k{number}".encode() for number in range(KEY_COUNT))
             shown.update(response.records)
-        self._history.record_read(
-            recorded, shown, response.revision, response.applied_index, incarnation, now_s, operation.staleness_s
-        )
+        self.history.record_read(recorded, shown, response.revision, incarnation, now_s, operation.staleness_s)
 
     def _check_level_all(self, recorded: RecordedOperation) -> None:
         """Check that every running voter has applied a write acknowledged at level ALL."""
@@ -266,13 +251,17 @@ class Clients:
 
     async def query_receipts(self, voters: tuple[str, ...]) -> None:
         """Query the outcome of every write at level ONE, from each voter in turn."""
-        for number, write in enumerate(self._history.level_one):
+        for number, write in enumerate(self.history.acknowledged_at_level_one()):
             query = methodcaller("receipt", write.receipt or "", timeout_s=5.0)
             while True:
                 try:
-                    self._history.record_receipt(
-                        write, await self._cluster.request(voters[number % len(voters)], query)
-                    )
+                    self.history.receipts[write] = await self._cluster.request(voters[number % len(voters)], query)
                     break
                 except MembersUnreachable:  # two followers may have no connection yet, which nothing else needs
                     await asyncio.sleep(0.05)
+
+    async def read_final_values(self, name: str) -> None:
+        """Read every written key at node `name`, so that the loss of its last write shows."""
+        for key in sorted({write.key.decode() for write in self.history.all_writes()}):
+            while (await self.operate(Operation(0.0, GET, key, name, "quorum", None, 0, 5.0), b"")).outcome != "ok":
+                await asyncio.sleep(0.05)

@@ -36,10 +36,8 @@ from kvstore.model.streams import (
 )
 from kvstore.node import queries
 from kvstore.node.datatypes.streams import deliver_next_events
-from kvstore.node.node import Node
-from kvstore.state.machine import Machine
-from kvstore.state.stream_types import Stream
 from kvstore.testing import SimCluster
+from kvstore.testing.cluster import SimNode
 
 STREAM: Final = b"events"
 GROUP: Final = b"group"
@@ -75,7 +73,6 @@ class StreamWorkload:
         self._reads: list[tuple[StreamCall, list[bytes]]] = []
         self._first_deliveries: Counter[bytes] = Counter()
         self._seen: set[bytes] = set()
-        self._drained = False
         self.acknowledged = 0
 
     def on_log_loss(self) -> None:
@@ -127,7 +124,7 @@ class StreamWorkload:
                 raise Violation(f"an id that is not above what was known: {call}")
 
     async def _consume(self, operation: Operation, call: StreamCall, consumer: bytes) -> None:
-        def next_(node: Node) -> Any:
+        def next_(node: SimNode) -> Any:
             return deliver_next_events(
                 node, [STREAM], GROUP, consumer, count=3, wait_s=0.2, timeout_s=operation.timeout_s
             )
@@ -165,7 +162,7 @@ class StreamWorkload:
             if call.event < call.floor:
                 raise Violation(f"a stale read of the stream: {call}")
 
-    async def _send(self, name: str, request: Callable[[Node], Any], timeout_s: float) -> tuple[str, Any]:
+    async def _send(self, name: str, request: Callable[[SimNode], Any], timeout_s: float) -> tuple[str, Any]:
         try:
             return "ok", await asyncio.wait_for(self._cluster.request(name, request), timeout_s + _GRACE_S)
         except StreamNotFound:
@@ -197,8 +194,8 @@ class StreamWorkload:
     # -- the end
 
     async def drain(self, voters: tuple[str, ...]) -> None:
-        """Consume all remaining events as a final consumer, querying each voter in turn."""
-        if not self._appended and not self._seen:
+        """Consume all remaining events at each voter in turn, and check the stream. Raises Violation."""
+        if not self._appended and not self._seen and not self._reads:
             return
         turn = 0
         while True:
@@ -218,15 +215,15 @@ class StreamWorkload:
             if left:
                 await self._acknowledge(name, left, 5.0)
             elif outcome == "ok":
-                self._drained = True
-                return
+                outcome, final = await self._send(name, _read_finally, 5.0)
+                if outcome == "ok":
+                    self._check(*final)
+                    return
             elif turn > 100:
                 raise Violation(f"the stream cannot be read to its end: {outcome}")
 
-    def check(self, machine: Machine) -> None:
-        """Check all operations against the state at the end of the log. Raises Violation."""
-        stream_state = machine.streams.get(STREAM)
-        events = [] if stream_state is None else _all_events(stream_state)
+    def _check(self, events: list[Event], has_pending: bool) -> None:
+        """Check all operations against a last read of the stream."""
         ids_by_value = {value: event.id for value, event in zip(self._values(events), events, strict=True)}
         if len(ids_by_value) != len(events):
             raise Violation("an event is in the stream twice")
@@ -241,19 +238,26 @@ class StreamWorkload:
         for call, shown in self._reads:
             if shown != values[: len(shown)]:
                 raise Violation(f"a read of a state that the stream never had: {call}")
-        if self._drained and (missing := ids_by_value.keys() - self._seen):
+        if missing := ids_by_value.keys() - self._seen:
             raise Violation(f"events that were never delivered: {sorted(missing)[:5]}")
-        if self._drained and stream_state is not None and any(group.pending for group in stream_state.groups.values()):
+        if has_pending:
             raise Violation("events are pending that were acknowledged")
 
 
-def _write_at_quorum(node: Node, op: Op) -> Any:
+def _write_at_quorum(node: SimNode, op: Op) -> Any:
     return _write(node, op, level=Level.QUORUM, timeout_s=5.0)
 
 
-def _all_events(stream_state: Stream | None) -> list[Event]:
+def _read_finally(node: SimNode) -> Any:
+    def read(state: Any) -> tuple[list[Event], bool]:
+        return _all_events(state), state is not None and any(group.pending for group in state.groups.values())
+
+    return node.view(queries.stream(STREAM, read), timeout_s=5.0)
+
+
+def _all_events(stream_state: Any) -> list[Event]:
     return [] if stream_state is None else stream_state.range(limit=_EVENTS_MAX, bytes_max=1 << 30)
 
 
-async def _write(node: Node, op: Op, *, level: Level, timeout_s: float) -> OpResult:
+async def _write(node: SimNode, op: Op, *, level: Level, timeout_s: float) -> OpResult:
     return (await node.write(op, level=level, timeout_s=timeout_s)).result

@@ -1,4 +1,4 @@
-"""Every case in which the simulator accepts what would otherwise be a violation.
+"""Every case in which the simulator accepts what would otherwise be a violation, or avoids provoking one.
 
 Each excuse quotes the sentence of the manual that allows it, and a test finds that sentence on its page. A case that
 the manual does not allow is a fault of the store. A checker first finds the violation, and then tries the excuse:
@@ -8,33 +8,88 @@ the manual does not allow is a fault of the store. A checker first finds the vio
 """
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
 from enum import Enum, unique
 from typing import Final
 
 NOT_PROMISED: Final = "internals/consistency.md#what-is-not-promised"
+_HANDOFF: Final = "internals/consistency.md#level-one-is-hinted-handoff"
+_ORDER: Final = "internals/consistency.md#the-order-of-one-client"
+_REPEATS: Final = "internals/consistency.md#repeating-a-write"
+_CLOCKS: Final = "internals/consistency.md#clocks"
+_STALLS: Final = "internals/consistency.md#slow-links-and-stalls"
+_LEVELS: Final = "operations/upgrades.md#feature-levels"
+_HOLD: Final = "operations/upgrades.md#keep-the-way-back-open"
+_HEALTH: Final = "operations/health.md"
+_EXPIRY: Final = "reference/expiry.md"
+_POPS: Final = "reference/redis.md#pops"
 
-_uses: Final[Counter[str]] = Counter()  # a process executes one run at a time
+_uses: Final[set[tuple[str, Hashable]]] = set()  # a process executes one run at a time
 
 
 @unique
 class Excuse(Enum):
     """What is accepted, the sentence that allows it, and the section of the manual that has the sentence."""
 
-    TWO_LEADERS = ("run ended early: two leaders after a disk copy", "a term can have two leaders")
+    # Level ONE
+    LOST_DISK = "write at one lost with its disk", "It is lost with its node's disk while pending", _HANDOFF
+    NO_TOMBSTONE = (
+        "write at one after a forgotten delete",
+        "can follow a later deletion that has no tombstone",
+        _HANDOFF,
+    )
+    WRONG_CLOCKS = "writes reordered by wrong clocks", "beyond the allowed drift can reverse the order", _HANDOFF
+    STEP_BACK = "lower stamp after a clock step", "stamps that now lie in the future count as written at", _CLOCKS
+    LATE_COPY = "writes reordered by an abandoned copy", "The late copy can still come first in these cases", _REPEATS
+    UNREACHABLE_HOLDER = "unreachable pending write overtaken", "the request proceeds without the pending write", _ORDER
+    FULL_DISKS = "pending write overtaken on full disks", "because the disks of a majority are full", _ORDER
+
+    # Copied data directories
+    ROLLBACK = "writes lost after a disk copy", "acknowledged writes can be lost"
+    DIVERGED_READ = "read at one on a diverged node", "members can diverge"
+    DIVERGED_MEMBER = "member diverged after a disk copy", "members can diverge"
+    TWO_LEADERS = "two leaders after a disk copy", "a term can have two leaders"
+    COPY_LOAD = "checks left out because of a disk copy", "putting back an older copy, breaks Raft's assumptions"
+
+    # Feature levels
+    HELD_LEVEL = "known fault of a held feature level", "Corrections and operations of the higher level stay off", _HOLD
+    HELD_LEVEL_LOAD = "load left out at a low level", "Corrections and operations of the higher level stay off", _HOLD
+    UNKNOWN_HOLD = (
+        "hold of an absent founder ignored",
+        "It does not wait for a member that has never connected",
+        _LEVELS,
+    )
+
+    # Expiry
+    EXTENDED_LEASE = "lease ended late", "A lease gets extra time where its holder could not renew it", _EXPIRY
+    DOWNTIME = "key expired late after a downtime", "keys that expired in the downtime can still be read", _EXPIRY
+    STALLED_MESSAGE = "deadline delayed", "An election delays deadlines by the time that one message takes", _EXPIRY
+    EARLY_EXPIRY = "downtime not subtracted under wrong clocks", "older keys expire early by as much", _EXPIRY
+
+    # Liveness
+    BLOCKED_PROCESS = "blocked node stayed silent", "Such a node answers nothing, like a frozen one", _HEALTH
+    BRIEFLY_FRESH = "node ready between failed reads", "It is ready again as soon as its state is fresh", _HEALTH
+    OVERDUE_SYNC = "serving node not ready", "the node is unavailable if a majority has healthy disks", _HEALTH
+    LOADED_LEADER = "lagging leader left out on slow links", "so load causes no election", _HEALTH
+    REMOVED_NODE = "READONLY from a removed node", "it refuses every request, also at level `one`", _HEALTH
+    SLOW_ELECTION = "failover delayed by slow disks", "A failover that needs such a disk takes a few syncs", _STALLS
+
+    # Redis
+    LISTING = "KEYS or SCAN not checked as atomic", "`KEYS` and `SCAN` are not atomic"
+    RETURNED_POP = "pop checked only in a transaction", "It returns to its place if the connection is reset", _POPS
 
     def __init__(self, label: str, sentence: str, section: str = NOT_PROMISED) -> None:
         self.label, self.sentence, self.section = label, sentence, section
 
-    def use(self) -> None:
-        """Count one use."""
-        _uses[self.name.lower()] += 1
+    def use(self, case: Hashable = None) -> None:
+        """Count one use. Those with the same `case` count once in a run."""
+        _uses.add((self.name.lower(), object() if case is None else case))
 
-    def covers(self, condition: object) -> bool:
+    def covers(self, condition: object, case: Hashable = None) -> bool:
         """Return whether `condition` holds, and count one use if so."""
         if condition:
-            self.use()
+            self.use(case)
         return bool(condition)
 
 
@@ -45,4 +100,5 @@ def counting_excuses(counts: dict[str, int]) -> Iterator[None]:
     try:
         yield
     finally:
-        counts.update(_uses)
+        counts.update(Counter(name for name, _ in _uses))
+        _uses.clear()

@@ -1,350 +1,220 @@
 """Checks the contract of level ONE: an acknowledged write takes effect, unless a later request sets, changes or deletes
 that key's value.
 
-It sees the clients' history, the changes that a watch would report, and the result of each write in the log. It shares
-no code with the rules that it judges. Clients never write one value twice, so a change that keeps the value is no
-write.
+1. No acknowledged write is lost.
+2. It is superseded only by a write of its key that may be later. That excludes what its node had applied, and what was
+   acknowledged before it by more than the allowed drift of the clocks.
+3. It undoes no write that began after it by more than that drift.
+4. A read at level ALL reflects it.
+5. A read at level ONE on its node shows it, or a write that may be later.
+6. A read shows it as pending only on a node to which it was sent, and only until that node has applied its result, the
+   write that supersedes it, or a later write at level ALL.
 
-1. An acknowledged write is in the log exactly once, with its result, unless the accepting node lost its disk. The write
-   may have a new receipt if that node's data directory was restored from a copy.
-2. It is superseded only by a write of its key that may be later. That excludes what the accepting node had applied, and
-   what was acknowledged before it by more than the error of the clocks. If several nodes accept it under one
-   idempotency key, the one that had applied the least counts.
-3. A read at level ONE returns a pending write that the same process accepted, unless that write will be superseded.
-   Once a write at level ALL is acknowledged, older writes are no longer pending on the nodes that were voters. (Older
-   means acknowledged before the write at ALL began.) The read may find the key absent if a later delete was sent to the
-   same node. That delete may have arrived during the read, or may repeat a delete that another node acknowledged. It
-   does not count if the node had already applied a write with the same idempotency key.
-4. A read at level ALL reflects every write at level ONE that was acknowledged before the read began.
-5. At the end, every receipt agrees with the log.
-6. It undoes no write that began after it by more than the error of the clocks. The stamp of a key's value never
-   decreases, except across a deletion or a step of log time.
+The rules are applied to `Evidence`, which has only what clients saw. Where that leaves a doubt, the store passes.
+`kvjepsen.simulator.invariants.log` then applies the same rules to the exact facts.
 """
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from kvstore.model.commands import KIND_CLOCK, Command, Delete, HintedDelete, HintedPut
-from kvstore.model.results import APPLIED, DUPLICATE, GAP, SUPERSEDED, WRONG_EPOCH, OpResult, Receipt, Record
+from kvjepsen.simulator.checks import History, InjectedFaults, RecordedOperation, Violation
+from kvjepsen.simulator.excuses import Excuse
 
-if TYPE_CHECKING:
-    from kvjepsen.simulator.checks import RecordedOperation
-
-# The feature levels from which these changes no longer count as writes (docs/operations/upgrades.md).
-EXPIRY_IS_NO_WRITE: Final = 9
-RENEWAL_IS_NO_WRITE: Final = 11
+CLOCK_DRIFT_S_MAX: Final = 1.0
+# The feature level from which nothing but a write of the value supersedes a write.
+ONLY_WRITES_SUPERSEDE: Final = 11
 
 
-class Change(NamedTuple):
-    """A change of a key, as a watch reports it. A record is None if the key is absent."""
+class Outcome(NamedTuple):
+    """What became of a write at level ONE.
 
-    revision: int
-    key: bytes
-    before: Record | None
-    after: Record | None
-
-
-class _Write(NamedTuple):
-    """A write of a key's value, or a deletion, in the log entry `log_index`."""
-
-    revision: int
-    log_index: int
-    record: Record | None
-
-
-class _LogOutcome(NamedTuple):
-    """The outcome of one write at level ONE, according to the log.
-
-    `decided` is the log index of the first write with the same idempotency key; any later copy has no effect.
+    - `revision`: where it took effect; None if it was superseded.
+    - `decided_by`: the store's revision was no higher when that was decided.
+    - `node_revision`: each node that accepted it had applied at least this revision.
+    - `by_copy`: another node's copy may have decided.
     """
 
-    key: bytes
-    value: bytes | None
-    result: OpResult
-    log_index: int
-    decided: int
+    revision: int | None
+    decided_by: float
+    node_revision: int
+    by_copy: bool
 
 
-class LevelOneWrites:
-    """The acknowledged writes at level ONE, in order of acknowledgement. `attempts` holds all that were sent.
+class Write(NamedTuple):
+    """A write of a key's value, or a delete. Without a `revision`, it may have taken effect at any time."""
 
-    `clock_error_s` is the most by which any two clocks differ.
-    """
+    revision: int | None
+    request: RecordedOperation | None
 
-    def __init__(self, clock_error_s: float = math.inf) -> None:
-        self.clock_error_s = clock_error_s
-        self._acknowledged: list[RecordedOperation] = []
-        self._by_receipt: dict[str, RecordedOperation] = {}
-        self._outcomes: dict[str, _LogOutcome] = {}
-        self._reported: list[tuple[RecordedOperation, Receipt]] = []
-        self._violation: str | None = None
-        self._reads_missing_write: list[tuple[RecordedOperation, RecordedOperation]] = []
-        self._reads_showing_write: list[tuple[RecordedOperation, RecordedOperation]] = []
-        self._writes: defaultdict[bytes, list[_Write]] = defaultdict(list)
-        self._stepped_at = 0  # the log index of the last step of log time
-        self._decided: dict[bytes, int] = {}
-        self.attempts: list[RecordedOperation] = []
 
-    def __len__(self) -> int:
-        return len(self._acknowledged)
+class Evidence:
+    """What is known about the writes of a run. `outcomes` has None for a write that was lost."""
 
-    def __iter__(self) -> "Iterator[RecordedOperation]":
-        return iter(self._acknowledged)
+    def __init__(self, history: History, faults: InjectedFaults) -> None:
+        self.history = history
+        self.faults = faults
+        self.outcomes: dict[RecordedOperation, Outcome | None] = {}
+        self.writes: defaultdict[bytes, list[Write]] = defaultdict(list)
 
-    def record_acknowledgement(self, operation: "RecordedOperation") -> None:
-        """Record a write that was acknowledged with a receipt."""
-        assert operation.receipt is not None
-        self._acknowledged.append(operation)
-        self._by_receipt.setdefault(operation.receipt, operation)
+    def writes_between(self, key: bytes, after: int, until: float) -> list[Write]:
+        """The writes of `key` that may have a revision above `after`, up to `until`."""
+        return [each for each in self.writes[key] if each.revision is None or after < each.revision <= until]
 
-    def record_receipt(self, operation: "RecordedOperation", receipt: Receipt) -> None:
-        """Record the final state of a write's receipt."""
-        self._reported.append((operation, receipt))
+    def may_have_dropped_tombstone(self, key: bytes, since: int, until: int) -> bool:
+        """Whether `key` may have been removed at the revision `since` or later, and had no tombstone by `until`."""
+        return self.faults.tombstones_max < math.inf
 
-    def record_entry(
-        self, index: int, command: Command, results: list[OpResult], changes: Iterable[Change], feature_level: int
-    ) -> None:
-        """Record a log entry with its results and changes. `feature_level` is the level before it."""
-        if command.kind == KIND_CLOCK:
-            self._stepped_at = index
-        deletions = {
-            result.revision
-            for op, result in zip((*command.ops, *command.hints), results, strict=True)
-            if isinstance(op, Delete | HintedDelete) and result.status == APPLIED
-        }
-        for change in changes:
-            if change.revision in deletions or _counts_as_write(change, feature_level):
-                if change.after is not None and self._has_higher_stamp(change.key, change.after):
-                    self._violation = f"{change.key!r} went back to the stamp {change.after.stamp}"
-                self._writes[change.key].append(_Write(change.revision, index, change.after))
-        self._record_outcomes(index, command, results)
+    def may_have_stepped(self, since: int, until: int) -> bool:
+        """Whether log time may have stepped between these revisions."""
+        return self.faults.clock_jumps_s > 0
 
-    def _record_outcomes(self, index: int, command: Command, results: list[OpResult]) -> None:
-        origin = command.origin
-        if origin is None:
-            return
-        for position, (op, result) in enumerate(zip(command.hints, results, strict=True)):
-            if result.status in (DUPLICATE, GAP, WRONG_EPOCH):
-                continue
-            receipt = f"{origin.node}.{origin.epoch:x}.{origin.first_sequence + position}"
-            if receipt in self._outcomes:
-                self._violation = f"the hint {receipt} was applied twice"
-            decided = index if op.idempotency_key is None else self._decided.setdefault(op.idempotency_key, index)
-            value = op.value if isinstance(op, HintedPut) else None
-            self._outcomes[receipt] = _LogOutcome(op.key, value, result, index, decided)
+    def may_have_met_old_rule(self, key: bytes, after: int, until: float) -> bool:
+        """Whether something between these revisions may have counted as a write of `key` at a low feature level."""
+        return self.faults.lowest_feature_level < ONLY_WRITES_SUPERSEDE
 
-    def _has_higher_stamp(self, key: bytes, record: Record) -> bool:
-        """Whether the last value of `key` so far has a higher stamp than `record`, with no step of log time since."""
-        if not self._writes[key]:
-            return False
-        last = self._writes[key][-1]
-        return last.record is not None and last.log_index > self._stepped_at and last.record.stamp > record.stamp
 
-    def _last_write(self, key: bytes, log_index: int) -> int:
-        """The revision of the last write of `key` up to the entry `log_index`; 0 if there is none."""
-        return max((write.revision for write in self._writes[key] if write.log_index <= log_index), default=0)
+def evidence_of_clients(history: History, faults: InjectedFaults) -> Evidence:
+    """Collect the evidence from responses and final receipts. Raises Violation."""
+    evidence = Evidence(history, faults)
+    for write, receipt in history.receipts.items():
+        if receipt.state == "pending":
+            raise Violation(f"a write at level one is still pending after a write at level all: {write}")
+        if receipt.state != "unknown":
+            decided_by = receipt.revision or (math.inf if faults.rollbacks else _next_revision_at_all(history, write))
+            evidence.outcomes[write] = Outcome(receipt.revision, decided_by, write.shown_revision, len(write.sent) > 1)
+        else:
+            evidence.outcomes[write] = None
+    for write in history.all_writes():
+        if (outcome := evidence.outcomes.get(write)) is not None:
+            if outcome.revision is not None:
+                evidence.writes[write.key].append(Write(outcome.revision, write))
+        elif write.outcome != "not_applied":
+            evidence.writes[write.key].append(Write(None if write.before_log_loss else write.revision or None, write))
+    return evidence
 
-    def check_read(
-        self, read: "RecordedOperation", key: bytes, record: Record | None, expected: Record | None
-    ) -> str | None:
-        """Return the violation of a read at level ONE that returned `record` where the log has `expected`, or None.
 
-        Call it once the entries up to the read's revision are recorded.
-        """
-        own_writes = [each for each in self._acknowledged if (each.node, each.key) == (read.node, key)]
-        if record != expected:
-            if record is not None and record.mod_revision:
-                return "and it is no pending write"
-            value = None if record is None else record.value
-            if not any(_value_after(write) == value for write in self._writes_sent_to(read, key)):
-                return "and no client wrote it at this node"
-            if record is not None and self._has_higher_stamp(key, record):
-                return "and it would be superseded"
-        for write in own_writes:
-            shown = (
-                record is not None and write.kind == "put" and record.value == write.value and not record.mod_revision
-            )
-            if shown and write.at_s < read.all_began_s:
-                return f"which is older than a write at level all: {write}"
-            if shown:
-                self._reads_showing_write.append((read, write))
-        earlier = [write for write in own_writes if write.incarnation == read.incarnation and write.at_s < read.began_s]
-        same = bool(earlier) and (None if record is None else record.value) == _value_after(earlier[-1])
-        if earlier and record == expected and not same:
-            self._reads_missing_write.append((read, earlier[-1]))
-        return None
+def _next_revision_at_all(history: History, write: RecordedOperation) -> float:
+    later = (each for each in history.completed() if each.level == "all" and each.began_s > write.at_s)
+    return min((each.revision for each in later), default=math.inf)
 
-    def _writes_sent_to(self, read: "RecordedOperation", key: bytes) -> "list[RecordedOperation]":
-        """Every write at level ONE that was sent to the node of `read`, acknowledged or not."""
-        return [each for each in self.attempts if each.key == key and read.node in dict(each.sent)]
 
-    def _missed_pending_write(self) -> str | None:
-        """Describe a read that missed a pending write of the same process, or return None."""
-        for read, write in self._reads_missing_write:
-            outcome = self._outcomes.get(write.receipt or "")
-            if outcome is None or outcome.decided <= read.applied_index:
-                continue
-            # A write that was losing can still win through a step of log time, or through another node's copy.
-            may_have_been_losing = (
-                outcome.result.status == SUPERSEDED
-                or self._stepped_at > read.applied_index
-                or outcome.decided < outcome.log_index
-            )
-            if may_have_been_losing and self._last_write(write.key, read.applied_index) > write.node_revision:
-                continue
-            if not (read.shown[write.key] is None and self._deleted_since(read, write)):
-                return f"a read at level one without a write of its own node: {read} / {write}"
-        return None
-
-    def _shown_superseded_write(self) -> str | None:
-        """Describe a read that returned a pending write although its node had applied the winner, or return None."""
-        for read, write in self._reads_showing_write:
-            outcome = self._outcomes.get(write.receipt or "")
-            if outcome is None or outcome.result.status != SUPERSEDED or len(write.sent) > 1:
-                continue
-            if self._last_write(write.key, outcome.log_index) <= read.revision:
-                return f"a read at level one returned a superseded write: {read} / {write}"
-        return None
-
-    def _deleted_since(self, read: "RecordedOperation", write: "RecordedOperation") -> bool:
-        """Whether a delete that is newer than `write` may have been pending on the node that served `read`.
-
-        Such a delete explains an empty result, unless the node had already applied a copy of that delete.
-        """
-        for each in self._writes_sent_to(read, write.key):
-            if each is write or each.kind != "delete":
-                continue
-            outcome = self._outcomes.get(each.receipt or "")
-            decided = outcome is not None and outcome.decided <= read.applied_index
-            sent = any(node == read.node and write.began_s <= at_s <= read.at_s for node, at_s in each.sent)
-            if sent and not decided:
-                return True
-        return False
-
-    def first_violation(
-        self,
-        written: dict[int, tuple[bytes, bytes | None]],
-        operations: "list[RecordedOperation]",
-        lost: "Callable[[RecordedOperation], bool]",
-        renaming: bool = False,
-    ) -> str | None:
-        """Check all writes at level ONE against the log, and return the first violation, or None.
-
-        `lost` tells whether a write may have been lost with a disk. `renaming` is true if a disk was restored from a
-        copy, after which nodes may have issued new receipts for their writes.
-        """
-        if self._violation is not None:
-            return self._violation
-        if renaming:
-            self._find_renamed()
-
-        def may_be_lost(write: "RecordedOperation") -> bool:
-            return lost(write) or (renaming and self._may_be_renamed_delete(write))
-
-        by_revision = self._requests_by_revision(operations)
-        for write in self._acknowledged:
-            if write.receipt not in self._outcomes and may_be_lost(write):
-                continue
-            violation = self._check_outcome(write, written) or self._check_order(write, by_revision)
-            if violation is not None:
-                return f"{violation}: {write}"
-        for read in operations:
-            if read.level == "all" and read.kind == "get" and read.outcome == "ok":
-                for write in self._acknowledged[: read.level_one_count]:
-                    outcome = self._outcomes.get(write.receipt or "")
-                    if not may_be_lost(write) and (outcome is None or outcome.log_index > read.applied_index):
-                        return f"a read at level all without an earlier write at level one: {read} / {write}"
-        return self._missed_pending_write() or self._shown_superseded_write() or self._check_receipts()
-
-    def _find_renamed(self) -> None:
-        """Find the log entries of puts that got a new receipt after a disk was restored, by matching their values."""
-        unreported = self._unreported_outcomes()
-        for write in self._acknowledged:
-            outcome = unreported.get((write.node, write.key, write.value)) if write.kind == "put" else None
-            if outcome is not None:
-                self._outcomes.setdefault(write.receipt or "", outcome)
-
-    def _may_be_renamed_delete(self, write: "RecordedOperation") -> bool:
-        """Deletes carry no unique value, so any of that node and key with an unreported receipt may be `write`."""
-        if write.kind != "delete" or write.receipt in self._outcomes:
-            return False
-        return (write.node, write.key, None) in self._unreported_outcomes()
-
-    def _unreported_outcomes(self) -> dict[tuple[str, bytes, bytes | None], _LogOutcome]:
-        """The outcomes whose receipts no client has received, by node, key and value."""
-        return {
-            (receipt.partition(".")[0], outcome.key, outcome.value): outcome
-            for receipt, outcome in self._outcomes.items()
-            if receipt not in self._by_receipt
-        }
-
-    def _requests_by_revision(self, operations: "list[RecordedOperation]") -> "dict[int, RecordedOperation]":
-        """The acknowledged writes of any level that took effect."""
-        requests = {each.revision: each for each in operations if each.kind in ("put", "delete") and each.revision}
-        for write in self._acknowledged:
-            outcome = self._outcomes.get(write.receipt or "")
-            if outcome is not None and outcome.result.status == APPLIED:
-                requests[outcome.result.revision] = write
-        return requests
-
-    def _check_outcome(self, write: "RecordedOperation", written: dict[int, tuple[bytes, bytes | None]]) -> str | None:
-        outcome = self._outcomes.get(write.receipt or "")
+def check_level_one(evidence: Evidence) -> None:
+    """Apply all rules. Raises Violation."""
+    for write, outcome in evidence.outcomes.items():
         if outcome is None:
-            return "an acknowledged write at level one was lost"
-        value = _value_after(write)
-        if (outcome.key, outcome.value) != (write.key, value):
-            return "a receipt names another write"
-        if outcome.result.status == APPLIED and written.get(outcome.result.revision) != (write.key, value):
-            return "a write at level one is not where its result says"
-        return None
-
-    def _check_order(self, write: "RecordedOperation", by_revision: "dict[int, RecordedOperation]") -> str | None:
-        """Rules 2 and 6."""
-        outcome = self._outcomes[write.receipt or ""]
-        if outcome.result.status == APPLIED:
-            for revision, _, _ in self._writes[write.key]:
-                if revision < outcome.result.revision and self._precedes(write, by_revision.get(revision)):
-                    return f"it has undone the later write of revision {revision}"
-            return None
-        # Its own entry has only writes of its own node, which cannot have superseded it.
-        winner = self._last_write(write.key, outcome.decided - 1)
-        if not winner:
-            return "superseded by no write of its key"
-        if winner <= write.node_revision:
-            return f"superseded by revision {winner}, which its node had applied"
-        if self._precedes(by_revision.get(winner), write):
-            return f"superseded by revision {winner}, which was acknowledged before it began"
-        return None
-
-    def _precedes(self, first: "RecordedOperation | None", second: "RecordedOperation | None") -> bool:
-        """Whether `first` was acknowledged before `second` began, by any clock."""
-        if first is None or second is None:
-            return False
-        if first.level == "one" and len(first.sent) > 1:
-            return False  # another node may have accepted its copy at any later time
-        return first.at_s + self.clock_error_s < second.began_s
-
-    def _check_receipts(self) -> str | None:
-        for write, receipt in self._reported:
-            outcome = self._outcomes.get(write.receipt or "")
-            state = {APPLIED: "committed", SUPERSEDED: "superseded"}.get(outcome.result.status if outcome else -1)
-            revision = outcome.result.revision if outcome is not None and state == "committed" else None
-            if state is not None and (receipt.state, receipt.revision) != (state, revision):
-                return f"the receipt says {receipt}, the log {state} at {revision}: {write}"
-        return None
+            if not evidence.faults.excuse_loss(write):
+                raise Violation(f"an acknowledged write at level one was lost: {write}")
+        elif outcome.revision is None:
+            _check_superseded(evidence, write, outcome)
+        else:
+            _check_applied(evidence, write, outcome.revision)
+    for read in evidence.history.completed():
+        for key, record in read.shown.items():
+            if read.level == "all":
+                _check_read_at_all(evidence, read)
+            elif record is not None and not record.mod_revision:
+                _check_pending_value(evidence, read, key, record.value)
+            elif read.level == "one":
+                _check_last_local_write(evidence, read, key)
 
 
-def _counts_as_write(change: Change, feature_level: int) -> bool:
-    """Whether a change other than a client's delete may supersede a write at level ONE."""
-    if change.after is None:
-        return feature_level < EXPIRY_IS_NO_WRITE
-    if change.before is not None and change.before.value == change.after.value:
-        return feature_level < RENEWAL_IS_NO_WRITE
-    return True
+def _must_precede(first: RecordedOperation | None, second: RecordedOperation | None) -> bool:
+    if first is None or second is None or first.outcome != "ok":
+        return False
+    return _gap_s(first, second) > CLOCK_DRIFT_S_MAX
 
 
-def _value_after(write: "RecordedOperation") -> bytes | None:
-    """The key's value after the write; None for a delete."""
-    return write.value if write.kind == "put" else None
+def _gap_s(first: RecordedOperation, second: RecordedOperation) -> float:
+    # At level ONE, each copy that a client sends gets a stamp of its own.
+    return second.began_s - (first.last_attempt_ended_s if first.level == "one" else first.at_s)
+
+
+def _excuse_reversal(evidence: Evidence, first: RecordedOperation, second: RecordedOperation) -> bool:
+    """Whether an excuse lets `first` count as later than `second`."""
+    if Excuse.WRONG_CLOCKS.covers(_gap_s(first, second) <= CLOCK_DRIFT_S_MAX + evidence.faults.clock_jumps_s, first):
+        return True
+    return Excuse.LATE_COPY.covers(first.level == "one" and first.unanswered, first)
+
+
+def _check_superseded(evidence: Evidence, write: RecordedOperation, outcome: Outcome) -> None:
+    """Rule 2."""
+    window = write.key, outcome.node_revision, outcome.decided_by
+    rivals = [each.request for each in evidence.writes_between(*window)]
+    if not all(_must_precede(rival, write) for rival in rivals):
+        return
+    if any(_excuse_reversal(evidence, rival, write) for rival in rivals if rival is not None):
+        return
+    if Excuse.HELD_LEVEL.covers(evidence.may_have_met_old_rule(*window), write):
+        return
+    if rivals:
+        raise Violation(f"superseded by a write that was acknowledged before it began: {write} / {rivals[-1]}")
+    raise Violation(f"superseded by no write since revision {outcome.node_revision}, which its node had: {write}")
+
+
+def _check_applied(evidence: Evidence, write: RecordedOperation, revision: int) -> None:
+    """Rule 3."""
+    for undone_at, undone in evidence.writes_between(write.key, 0, revision - 1):
+        if undone_at is None or undone is None or not _must_precede(write, undone):
+            continue
+        if Excuse.NO_TOMBSTONE.covers(evidence.may_have_dropped_tombstone(write.key, undone_at, revision), write):
+            continue
+        if not _excuse_reversal(evidence, write, undone):
+            raise Violation(f"it has undone the later write of revision {undone_at}: {write}")
+
+
+def _check_read_at_all(evidence: Evidence, read: RecordedOperation) -> None:
+    """Rule 4."""
+    for write, outcome in evidence.outcomes.items():
+        is_missed = outcome is not None and write.at_s < read.began_s and (outcome.revision or 0) > read.revision
+        if is_missed and not evidence.faults.excuse_loss(write):
+            raise Violation(f"a read at level all without an earlier write at level one: {read} / {write}")
+
+
+def _check_last_local_write(evidence: Evidence, read: RecordedOperation, key: bytes) -> None:
+    """Rule 5, for a read that shows no pending value of `key`."""
+    local = evidence.history.sent_at_level_one(read.node, key)
+    earlier = [each for each in local if each.receipt and each.node == read.node and each.at_s < read.began_s]
+    write = max(earlier, key=lambda each: each.at_s, default=None)
+    if write is None or (outcome := evidence.outcomes.get(write)) is None:
+        return
+    if outcome.revision is not None and outcome.revision <= read.revision:
+        return
+    if read.shown[key] is None and any(_may_hide(evidence, each, write, read) for each in local):
+        return
+    window = key, outcome.node_revision, read.revision
+    if evidence.writes_between(*window) or evidence.may_have_met_old_rule(*window):
+        if outcome.revision is None or outcome.by_copy:
+            return
+        # It was losing when it was read, and has won nevertheless.
+        if Excuse.WRONG_CLOCKS.covers(evidence.may_have_stepped(read.revision, outcome.revision), write):
+            return
+        dropped = evidence.may_have_dropped_tombstone(key, outcome.node_revision, outcome.revision)
+        if Excuse.NO_TOMBSTONE.covers(dropped, write):
+            return
+    if not evidence.faults.excuse_loss(write):
+        raise Violation(f"a read at level one without a write of its own node: {read} / {write}")
+
+
+def _may_hide(evidence: Evidence, delete: RecordedOperation, write: RecordedOperation, read: RecordedOperation) -> bool:
+    """Whether `delete` is a delete that may be no older than `write`, and may have been pending during `read`."""
+    outcome = evidence.outcomes.get(delete)
+    if delete.kind != "delete" or (outcome is not None and (outcome.revision or math.inf) <= read.revision):
+        return False
+    return delete.began_s <= read.at_s and (delete.unanswered > 0 or write.began_s <= delete.last_attempt_ended_s)
+
+
+def _check_pending_value(evidence: Evidence, read: RecordedOperation, key: bytes, value: bytes) -> None:
+    """Rule 6."""
+    write = next((each for each in evidence.history.sent_at_level_one(read.node, key) if each.value == value), None)
+    if write is None or write.outcome == "not_applied" or read.level != "one":
+        raise Violation(f"a read showed {value!r} as pending, which its node had not accepted: {read}")
+    outcome = evidence.outcomes.get(write)
+    if outcome is None or write.node != read.node:
+        return
+    if write.at_s < read.all_began_s or (outcome.revision or math.inf) <= read.revision:
+        raise Violation(f"a read showed a write as pending after its handoff: {read} / {write}")
+    window = key, read.revision, outcome.decided_by
+    may_have_lost_later = outcome.by_copy or evidence.writes_between(*window) or evidence.may_have_met_old_rule(*window)
+    if outcome.revision is None and not may_have_lost_later:
+        raise Violation(f"a read at level one returned a superseded write: {read} / {write}")

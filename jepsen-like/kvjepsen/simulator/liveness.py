@@ -21,6 +21,7 @@ from typing import Final
 
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.clients import Clients
+from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.faults import SimNemesis
 from kvjepsen.simulator.plan import GET, PUT, SLOW_SYNC, STAYS_FULL, Operation, Schedule
 from kvjepsen.simulator.requests import TIMEOUT_S, try_write
@@ -71,7 +72,7 @@ class _Observations:
     current_at_s: float
     prompt_since_s: float
     writing: tuple[str, float] | None = None
-    unready: tuple[float, int] | None = None
+    unready: tuple[float, int] = (float("-inf"), 0)
 
 
 class LivenessChecks:
@@ -135,18 +136,21 @@ class LivenessChecks:
         try:
             reason = await asyncio.wait_for(self._cluster.request(name, _why_not_ready), _PROMPT_S)
         except (CannotConnect, ConnectionLost, TimeoutError):
+            Excuse.BLOCKED_PROCESS.use(name)
             seen.unready = self._cluster.time.now, self._applied_index(name)
             return
-        now_s, served_at_s = self._cluster.time.now, seen.current_at_s
+        now_s = self._cluster.time.now
+        # The node may have been able to serve until just before the next read was sent.
+        since_s = now_s - ADMIT_S - _READ_INTERVAL_S
         if reason is not None:
             seen.unready = now_s, self._applied_index(name)
-        elif seen.unready is not None and self._applied_index(name) > seen.unready[1]:
-            served_at_s = max(served_at_s, seen.unready[0])
-        # The node may have been able to serve until just before the next read was sent.
-        if reason is None and now_s - served_at_s > ADMIT_S + _READ_INTERVAL_S:
-            raise Violation(f"ready without serving: {name} has answered no read since {seen.current_at_s:.3f} s")
-        if reason is not None and now_s - seen.prompt_since_s > ADMIT_S and not self._cluster.disk_hangs(name):
-            raise Violation(f"not ready without cause: {name} serves since {seen.prompt_since_s:.3f} s, but {reason}")
+            is_serving = now_s - seen.prompt_since_s > ADMIT_S
+            if is_serving and not Excuse.OVERDUE_SYNC.covers(self._cluster.disk_hangs(name), name):
+                raise Violation(f"not ready without cause: {name} serves since {seen.prompt_since_s:.3f} s: {reason}")
+        elif seen.current_at_s < since_s:
+            unready_s, index = seen.unready
+            if not Excuse.BRIEFLY_FRESH.covers(unready_s >= since_s and self._applied_index(name) > index, name):
+                raise Violation(f"ready without serving: {name} has answered no read since {seen.current_at_s:.3f} s")
 
     def _applied_index(self, name: str) -> int:
         node = self._cluster.node(name)
@@ -170,14 +174,20 @@ class LivenessChecks:
                 await asyncio.sleep(_WRITE_INTERVAL_S)
 
     def _check_majority_serves(self, nodes: dict[str, _Observations]) -> None:
+        problem = self._why_not_serving(nodes, SERVE_S)
+        if problem and not Excuse.SLOW_ELECTION.covers(not self._why_not_serving(nodes, self._serve_s), self):
+            raise Violation(f"a healthy majority does not serve: {problem}")
+
+    def _why_not_serving(self, nodes: dict[str, _Observations], limit_s: float) -> str | None:
         now_s = self._cluster.time.now
         stuck = {
             name: f"{name} has not acknowledged {seen.writing[0]} since {seen.writing[1]:.3f} s"
             for name, seen in nodes.items()
-            if seen.writing is not None and now_s - seen.writing[1] > self._serve_s
+            if seen.writing is not None and now_s - seen.writing[1] > limit_s
         }
         if len(nodes) - len(stuck) < majority(len(nodes)) or stuck.keys() - self._faults.gray_nodes:
-            raise Violation(f"a healthy majority does not serve: {'; '.join(stuck.values())}")
+            return "; ".join(stuck.values())
+        return None
 
     async def _use_up_reserves(self) -> None:
         """Write more than a journal has allocated, because a full disk has no effect until then."""

@@ -12,6 +12,7 @@ from kvjepsen.checking.order import GIVES_UP_S_MIN, compare
 from kvjepsen.checking.verdict import Findings
 from kvjepsen.records import Operation
 from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.plan import SET_CLOCK, STAYS_FULL, Schedule
 from kvjepsen.simulator.requests import try_request
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, NotFound, PreconditionFailed
@@ -50,6 +51,7 @@ class OrderClient:
         self._rng = random.Random(f"{schedule.seed} {self._name}")
         self._numbers = count()
         self._highest = ZERO_STAMP
+        self._excuses: list[tuple[int, Excuse]] = []
         self.checked = 0
         """The number of checked responses that depend on a write at ONE."""
 
@@ -66,7 +68,7 @@ class OrderClient:
             operations = await self._send([(key, *kind) for kind in kinds], names_pending=self._moving)
             findings = Findings()
             self.checked += compare(operations, findings)
-            if findings:
+            if findings and not self._excuse_up_to(max(findings[0].ops)):
                 raise Violation(f"out of order: {findings[0].problem}")
 
     async def _check_order_across_keys(self, marker: str) -> None:
@@ -86,14 +88,13 @@ class OrderClient:
             return
         revisions = {key.decode(): record.mod_revision for key, record in page.records}
         self.checked += 1
-        if len(revisions) < len(requests) or revisions[marker] != max(revisions.values()):
+        is_ordered = len(revisions) == len(requests) and revisions[marker] == max(revisions.values())
+        if not is_ordered and not self._excuse_up_to(operations[-1].i):
             raise Violation(f"out of order: {marker} has overtaken its client's writes of other keys: {revisions}")
 
     async def _send(self, requests: list[tuple[str, str, str]], *, names_pending: bool) -> list[Operation]:
-        """Send each (key, function, level).
-
-        Returns the operations up to the first one that failed, or that an exception to the promise covers.
-        """
+        """Send each (key, function, level). Returns the operations up to the first one that failed."""
+        self._excuses.clear()
         cluster, rng, nodes = self._cluster, self._rng, self._schedule.nodes
         operations: list[Operation] = []
         pending: dict[str, Stamp] = {}
@@ -109,8 +110,8 @@ class OrderClient:
                 break
             cluster.note(f"{f} {key} {value} at {name}, level {level}: {op.error or op.shown}, stamp {stamp}")
             self._highest = max(self._highest, stamp)
-            if self._is_exempt(op, operations, began_s):
-                break
+            if excuse := self._excuse_for(op, operations, began_s):
+                self._excuses.append((number, excuse))
             if stamp.sequence and names_pending:
                 pending[name] = stamp
             operations.append(op)
@@ -143,14 +144,21 @@ class OrderClient:
         op.shown = None if record is None else int(record.value)
         return None
 
-    def _is_exempt(self, op: Operation, earlier: list[Operation], began_s: float) -> bool:
-        used = {each.node for each in earlier}
-        if used & self._cluster.wiped:
-            return True
-        if op.level == "one":  # only its stamp orders it, so the clocks must be within the allowed drift
-            return bool(earlier) and self._had_fault(-math.inf, (SET_CLOCK, "clock-jump"))
-        may_have_given_up = used - {op.node} and self._cluster.time.now - began_s >= GIVES_UP_S_MIN
-        return self._had_fault(began_s, None if may_have_given_up else ("disk-full", STAYS_FULL))
+    def _excuse_for(self, op: Operation, earlier: list[Operation], began_s: float) -> Excuse | None:
+        """The excuse if `op` should turn out to have overtaken one of the `earlier` requests."""
+        holders = {each.node for each in earlier if each.level == "one"}
+        if holders & self._cluster.wiped:
+            return Excuse.LOST_DISK
+        if op.level == "one":  # only its stamp orders it
+            return Excuse.WRONG_CLOCKS if earlier and self._had_fault(-math.inf, (SET_CLOCK, "clock-jump")) else None
+        has_waited = self._cluster.time.now - began_s >= GIVES_UP_S_MIN
+        if holders - {op.node} and has_waited and self._had_fault(began_s, None):
+            return Excuse.UNREACHABLE_HOLDER
+        return Excuse.FULL_DISKS if holders and self._had_fault(began_s, ("disk-full", STAYS_FULL)) else None
+
+    def _excuse_up_to(self, number: int) -> bool:
+        """Whether one of the present requests up to `number` has an excuse."""
+        return any(excuse.covers(excused <= number) for excused, excuse in self._excuses)
 
     def _had_fault(self, since_s: float, kinds: Container[str] | None) -> bool:
         """Whether a fault of one of `kinds` (None: of any kind) has had effects since `since_s`."""

@@ -4,6 +4,7 @@ import random
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
+from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.knobs import draw_knobs
 from kvjepsen.simulator.redis.plan import RANDOM_REQUESTS, draw_workloads
 from kvstore.model.features import CLOCK_STEPS, DEADLINES, LEVEL
@@ -67,12 +68,13 @@ class Schedule(NamedTuple):
 
     - `tight`: lower the replication limits so far that they are reached constantly.
     - `sessions`: the number of clients that use a session, and so retry writes with an unknown outcome.
-    - `expiry`: also check that keys and leases expire on time (`kvjepsen.simulator.expiry`).
+    - `expiry`: also check that keys and leases expire on time (`kvjepsen.simulator.invariants.expiry`).
     - `redis`: the names of the workloads of Redis clients (`kvjepsen.simulator.redis`).
     - `cache`: also fill a cache, and write at level ONE to keys about to be removed (`kvjepsen.simulator.cache`).
     - `order`: also check that clients which mix levels keep their order (`kvjepsen.simulator.order`).
     - `knobs`: sizes and settings that are very small (`kvjepsen.simulator.knobs`).
     - `storage`: the features of `kvjepsen.simulator.storage`.
+    - `exclusions`: the excuses for what was drawn or could be checked, but is left out.
     """
 
     seed: int
@@ -88,6 +90,7 @@ class Schedule(NamedTuple):
     order: bool = False
     knobs: Mapping[str, int] = {}
     storage: tuple[str, ...] = ()
+    exclusions: tuple[Excuse, ...] = ()
 
     @property
     def has_random_requests(self) -> bool:
@@ -275,6 +278,7 @@ def make_schedule(
         clients += _draw_stream_clients(random.Random(f"{seed} events"), nodes, pace_s, operations)
     rng = random.Random(f"{seed} expiry")
     has_copies = any(fault.kind in DISK_COPY_FAULTS for fault in faults)
+    exclusions = [Excuse.COPY_LOAD] if has_copies else []
     expiry = expiry and rng.random() < 0.35 and not has_copies
     if expiry and rng.random() < 0.4:
         at_s = round(rng.uniform(1.0, seconds / 2), 4)
@@ -285,16 +289,20 @@ def make_schedule(
     if gray and not spares and not has_copies:
         others_end_s = max(fault.until_s for fault in faults + holds)
         lasting = _draw_gray_faults(random.Random(f"{seed} gray"), nodes, others_end_s)
-        if any(fault.kind == SLOW_LINK for fault in faults):
+        if any(fault.kind == SLOW_LINK for fault in faults) and any(map(_is_lagging_leader, lasting)):
+            exclusions.append(Excuse.LOADED_LEADER)
             # In such a run all traffic counts as bulk data, and a leader under load does not step down for delays.
             lasting = [each._replace(nodes=(FOLLOWER,)) if _is_lagging_leader(each) else each for each in lasting]
         faults += lasting
+    drawn_holds = holds
     if any(fault.is_gray for fault in faults):
         # A gray fault can keep the level from rising, and every kind of write has to be served.
         holds = [hold._replace(amount=max(hold.amount, DEADLINES)) for hold in holds]
     if any(fault.kind == SET_CLOCK for fault in faults):
         # Below this level log time cannot step, so a jump ages events and idempotency keys, as documented.
         holds = [hold._replace(amount=max(hold.amount, CLOCK_STEPS)) for hold in holds]
+    if holds != drawn_holds:
+        exclusions.append(Excuse.HELD_LEVEL_LOAD)
     faults += holds
     cache = cache and random.Random(f"{seed} cache").random() < 0.25
     order = order and random.Random(f"{seed} order").random() < 0.5 and not has_copies
@@ -303,7 +311,18 @@ def make_schedule(
     if requests and redis and not has_copies and rng.random() < 0.2:
         workloads, clients, expiry, cache, order = (rng.choice(RANDOM_REQUESTS),), (), False, False, False
     plan = Schedule(
-        seed, tight, nodes, spares, tuple(sorted(faults)), clients, sessions, expiry, workloads, cache, order
+        seed,
+        tight,
+        nodes,
+        spares,
+        tuple(sorted(faults)),
+        clients,
+        sessions,
+        expiry,
+        workloads,
+        cache,
+        order,
+        exclusions=tuple(exclusions),
     )
     refusals = not any(fault.is_gray for fault in faults)  # under gray faults, every request must succeed in time
     return plan._replace(

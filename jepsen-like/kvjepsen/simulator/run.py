@@ -5,35 +5,44 @@ import hashlib
 import importlib
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn
 from unittest import mock
 
 from kvjepsen.mutants.rules import MUTANTS, TRIGGERS
-from kvjepsen.simulator.cache import CacheWorkload, EvictionWorkload
-from kvjepsen.simulator.checks import History, RecordedOperation, Violation
+from kvjepsen.simulator.cache import CacheWorkload
+from kvjepsen.simulator.checks import History, InjectedFaults, RecordedOperation, Violation
 from kvjepsen.simulator.clients import Clients
 from kvjepsen.simulator.clocks import JUMP_ACCEPTED_S
 from kvjepsen.simulator.events import StreamCall
-from kvjepsen.simulator.excuses import counting_excuses
-from kvjepsen.simulator.expiry import CREDIT_DELAY_MS, LONG_LEASE_MS, ExpiryWorkload
+from kvjepsen.simulator.excuses import Excuse, counting_excuses
 from kvjepsen.simulator.faults import SimNemesis
+from kvjepsen.simulator.invariants.eviction import EvictionWorkload
+from kvjepsen.simulator.invariants.expiry import CREDIT_DELAY_MS, LONG_LEASE_MS, ExpiryWorkload
+from kvjepsen.simulator.invariants.log import LogInvariants
+from kvjepsen.simulator.invariants.long_turns import check_long_turns
+from kvjepsen.simulator.invariants.redis import check_redis_log
+from kvjepsen.simulator.invariants.replay import CommittedLog
 from kvjepsen.simulator.knobs import TIGHT_LIMITS, knobs_set
+from kvjepsen.simulator.level_one import check_level_one, evidence_of_clients
 from kvjepsen.simulator.liveness import LivenessChecks
 from kvjepsen.simulator.logged_errors import failing_on_logged_exceptions
-from kvjepsen.simulator.long_turns import check_long_turns
 from kvjepsen.simulator.order import OrderClient
-from kvjepsen.simulator.plan import LONG_TURN, PUT, SET_CLOCK, SLOW_LINK, Operation, Schedule, make_schedule
+from kvjepsen.simulator.plan import HOLD, LONG_TURN, PUT, SET_CLOCK, SLOW_LINK, Operation, Schedule, make_schedule
 from kvjepsen.simulator.redis.linearizable import outlives_run
 from kvjepsen.simulator.redis.run import RedisRun
+from kvjepsen.simulator.registers import check_registers
 from kvjepsen.simulator.storage import StorageRun
 from kvstore import limits
 from kvstore.errors import KvError
 from kvstore.model.features import LEVEL
+from kvstore.model.settings import TOMBSTONES_MAX
 from kvstore.node.base.alarms import DIVERGENCE
 from kvstore.raft import rules
+from kvstore.state.machine import Machine
+from kvstore.storage.entry import LogEntry
 from kvstore.testing import InvariantBroken, NodeFailed, NothingLeft, OutOfTime, SimCluster
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.invariants import ONE_VOTE, LostEntries
@@ -45,7 +54,6 @@ from kvstore.testing.network import short_hash
 # every fault and every answer.
 
 HEAL_S_MAX: Final = 30.0
-_CLOCK_DRIFT_S_MAX: Final = 1.0  # what the manual allows
 SLOW_LINK_KEEPALIVE_EVERY_BYTES: Final = 150  # scaled down with the entry sizes and link speeds
 
 
@@ -58,7 +66,9 @@ def _expiry_limits(schedule: Schedule) -> AbstractContextManager[Any]:
 
     Downtime is not subtracted in runs with wrong wall clocks, where that may legitimately expire keys early.
     """
-    delay_ms = limits.DOWNTIME_CREDIT_DELAY_MS if _has_wrong_clocks(schedule) else CREDIT_DELAY_MS
+    delay_ms = (
+        limits.DOWNTIME_CREDIT_DELAY_MS if Excuse.EARLY_EXPIRY.covers(_has_wrong_clocks(schedule)) else CREDIT_DELAY_MS
+    )
     return mock.patch.multiple(limits, LONG_LEASE_MS=LONG_LEASE_MS, DOWNTIME_CREDIT_DELAY_MS=delay_ms)
 
 
@@ -93,7 +103,7 @@ class Run:
         self._trace = trace
         self.cluster = self.CLUSTER(schedule.nodes, seed=schedule.seed, spares=schedule.spares, trace=self._trace_line)
         self.cluster.network.trace = self._on_delivery
-        self.history = History(math.inf if _has_wrong_clocks(schedule) else _CLOCK_DRIFT_S_MAX)
+        self.history = History()
         self.faults = SimNemesis(self.cluster, schedule.nodes)
         self.history.astray = self.cluster.invariants.astray
         self.cluster.invariants.losing = self._on_log_loss
@@ -113,6 +123,7 @@ class Run:
     def _on_delivery(self, source: str, target: str, data: bytes) -> None:
         self._trace_delivery(source, target, data)
         if self.cluster.twins and self._has_stale_quorum(target, source):
+            Excuse.TWO_LEADERS.use(self)
             self._end_early(f"{target} still has a quorum, although a later term has a leader")
 
     def _has_stale_quorum(self, leader: str, follower: str) -> bool:
@@ -135,13 +146,13 @@ class Run:
         try:
             yield
         except InvariantBroken as error:
-            if error.rule != ONE_VOTE or not self.cluster.twins:
+            if error.rule != ONE_VOTE or not Excuse.TWO_LEADERS.covers(self.cluster.twins, self):
                 raise
             self._end_early(str(error))
 
     def _end_early(self, reason: str) -> NoReturn:
         """Check the responses so far, and end the run."""
-        self.history.check_acknowledged(self.cluster.invariants.committed)
+        self._check_responses(self.cluster.invariants.committed)
         raise EndedEarly(reason)
 
     def _trace_delivery(self, source: str, target: str, data: bytes) -> None:
@@ -204,6 +215,8 @@ class Run:
 
     def _execute_plan(self) -> None:
         cluster = self.cluster
+        for excuse in self.schedule.exclusions:
+            excuse.use()
         self.faults.schedule(self.schedule.faults)
         cluster.start_all()
         sets_clocks = any(fault.kind == SET_CLOCK for fault in self.schedule.faults)
@@ -230,14 +243,45 @@ class Run:
         if self.schedule.redis:
             cluster.run(self.redis.wait(), timeout_s=2 * HEAL_S_MAX)
         cluster.run(self._converge(), timeout_s=2 * HEAL_S_MAX)
-        machine = self.history.check(cluster.invariants.committed, cluster.wiped, self.faults.rollbacks)
+        self._check_from_outside()
+        machine = self._check_log()
         self._evicted = machine.deadlines.evicted_total
         eviction.check(machine)
-        self.clients.events.check(machine)
-        self.redis.check(cluster.invariants.committed)
         index, digest = max(cluster.digests().values())
         if (machine.applied_index, machine.digest) != (index, digest):
             raise NotRecovered(f"the nodes hold digest {digest:x} at {index}, the log gives {machine.digest:x}")
+
+    def _check_from_outside(self) -> None:
+        check_registers(self.history)
+        check_level_one(evidence_of_clients(self.history, self._injected_faults()))
+        self.redis.check()
+
+    def _check_log(self) -> Machine:
+        """Check the invariants of the final log, and return the state that it gives."""
+        log = self._log(self.cluster.invariants.committed)
+        invariants = LogInvariants(self.history, self._injected_faults())
+        invariants.check_responses(log)
+        invariants.check_hints()
+        check_redis_log(self.redis.workloads, log)
+        return invariants.machine
+
+    def _check_responses(self, committed: Sequence[LogEntry]) -> None:
+        """Check the history so far, while requests may be in flight."""
+        LogInvariants(self.history, self._injected_faults()).check_responses(self._log(committed))
+        check_registers(self.history)
+
+    def _log(self, committed: Sequence[LogEntry]) -> CommittedLog:
+        return CommittedLog(committed)
+
+    def _injected_faults(self) -> InjectedFaults:
+        faults = self.schedule.faults
+        return InjectedFaults(
+            self.cluster.wiped,
+            self.faults.rollbacks,
+            sum(abs(fault.amount) for fault in faults if fault.kind in (SET_CLOCK, "clock-jump")) / 1_000,
+            min((fault.amount for fault in faults if fault.kind == HOLD), default=LEVEL),
+            self.schedule.knobs.get(TOMBSTONES_MAX, math.inf),
+        )
 
     def _voters(self) -> tuple[str, ...]:
         """Return the voters according to the leader, because a removed node may still list itself."""
@@ -256,7 +300,10 @@ class Run:
     def _on_log_loss(self, lost: LostEntries) -> None:
         self._trace_line(f"{self.cluster.time.now:10.6f} entries from {lost.start} on are lost: {len(lost.entries)}")
         self.clients.events.on_log_loss()
-        self.history.on_log_loss([*self.cluster.invariants.committed, *lost.entries], lost.start)
+        Excuse.ROLLBACK.use()
+        kept = self.cluster.invariants.committed
+        self._check_responses([*kept, *lost.entries])
+        self.history.on_log_loss(self._log(kept).final_state().revision)
 
     def _unexpired(self) -> list[int | bytes]:
         """Return the leases and the keys with a time to live that have not yet expired on the leader."""
@@ -306,7 +353,7 @@ class Run:
             node = cluster.node(name)
             if node is None or (DIVERGENCE, name) not in {alarm[:2] for alarm in node.alarms}:
                 continue
-            if not self.faults.rollbacks:
+            if not Excuse.DIVERGED_MEMBER.covers(self.faults.rollbacks):
                 raise Violation(f"{name} reports a divergence, but no data directory was copied")
             voters = node.engine.configuration.voters
             cluster.wipe(name)
@@ -356,6 +403,7 @@ class Run:
                 )
             await asyncio.sleep(0.05)
         await self.clients.query_receipts(voters)
+        await self.clients.read_final_values(voters[0])
         await self.clients.events.drain(voters)
         if not (self.faults.rollbacks or self.schedule.has_random_requests):  # either may undo the preparatory write
             await self.faults.clocks.check(voters[0], until)

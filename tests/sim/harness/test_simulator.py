@@ -377,10 +377,8 @@ def test_receipt_query_is_retried_until_its_node_is_reachable() -> None:
     with pytest.raises(MembersUnreachable):
         cluster.run(cluster.call(names[1], lambda node: node.receipt(one.receipt, timeout_s=1.0)), timeout_s=10.0)
     cluster.loop.call_later(1.0, cluster.network.heal_all)
-    states: list[str] = []
-    history.record_receipt = lambda _, receipt: states.append(receipt.state)
     cluster.run(checked.clients.query_receipts((names[1],)), timeout_s=10.0)
-    assert states == ["unknown"]
+    assert history.receipts[one].state == "unknown"
     cluster.close()
 
 

@@ -13,11 +13,11 @@ from urllib.parse import quote
 import pytest
 
 from kvjepsen.mutants.rules import MUTANTS
-from kvjepsen.simulator.checks import REGULAR_ENTRY_TAG
 from kvjepsen.simulator.redis.environment import deterministic
 from kvstore.errors import WrongType
 from kvstore.model import commands, steps
 from kvstore.redis.commands import COMMANDS
+from kvstore.storage.entry import REGULAR_ENTRY
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
 from tests.support.servers.simulated_protocols import Protocols
@@ -157,7 +157,7 @@ def violations(protocols, operations, earlier_states, new_values=(NEW, None)):
 
 
 def kinds_in_the_log(cluster):
-    entries = (entry.command for entry in cluster.invariants.committed if entry.command[:1] == REGULAR_ENTRY_TAG)
+    entries = (entry.command for entry in cluster.invariants.committed if entry.command[:1] == REGULAR_ENTRY)
     ops = [commands.plain(op) for entry in entries for op in commands.decode(entry[1:]).ops]
     return {*map(type, ops), *(type(step) for op in ops if type(op) is commands.AtomicBatch for step in op.steps)}
 

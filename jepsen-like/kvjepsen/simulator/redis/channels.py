@@ -1,28 +1,25 @@
 """Subscribers to channels, patterns and keyspace notifications. None misses a message silently.
 
-1. What a subscription receives is a run of the matching messages in the order of the log, without a gap.
+1. What a subscription receives is a run of the matching messages in their order, without a gap.
 2. The run begins no later than with the first message that was sent after the subscription was confirmed.
 3. Each subscriber receives the acknowledged messages or is disconnected in time, also while a fault lasts, unless its
    node's process is stalled.
-4. An acknowledged message is in the log once, and a refused one is not.
+4. An acknowledged message is published once, and a refused one is not.
 """
 
 import asyncio
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import Final, NamedTuple
 
 from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.redis.client import Command, Connection, Failure, outcome_of
-from kvjepsen.simulator.redis.replay import replay
 from kvjepsen.simulator.redis.workload import Workload
-from kvstore import limits
-from kvstore.state.machine import Machine
-from kvstore.storage.entry import LogEntry
 
-_NEWS: Final = b"e:news"
-_NOTES: Final = b"e:notes"
-_KEYS: Final = b"e:key:"
+NEWS: Final = b"e:news"
+NOTES: Final = b"e:notes"
+KEYS: Final = b"e:key:"
 _KEYSPACE: Final = b"__keyspace@0__:"
 # A node admits within 5 s that it cannot serve, and then disconnects its subscribers.
 _SILENCE_S_MAX: Final = 6.5
@@ -31,24 +28,24 @@ _LAST_ATTEMPTS_MAX: Final = 10
 
 
 class _Topic(NamedTuple):
-    """A subscription's command, and the sources of its messages: channels, or _KEYS for the keys with that prefix."""
+    """A subscription's command, and the sources of its messages: channels, or KEYS for the keys with that prefix."""
 
     command: Command
     sources: tuple[bytes, ...]
 
 
 _TOPICS: Final = (
-    _Topic(("SUBSCRIBE", _NEWS), (_NEWS,)),
-    _Topic(("SUBSCRIBE", _NOTES), (_NOTES,)),
-    _Topic(("PSUBSCRIBE", "e:n*s"), (_NEWS, _NOTES)),
-    _Topic(("PSUBSCRIBE", "?:*[^a-v]*s"), (_NEWS,)),
-    _Topic(("PSUBSCRIBE", r"*\:*otes*"), (_NOTES,)),  # it must match no keyspace channel of other workloads
-    _Topic(("PSUBSCRIBE", _KEYSPACE + _KEYS + b"*"), (_KEYS,)),
+    _Topic(("SUBSCRIBE", NEWS), (NEWS,)),
+    _Topic(("SUBSCRIBE", NOTES), (NOTES,)),
+    _Topic(("PSUBSCRIBE", "e:n*s"), (NEWS, NOTES)),
+    _Topic(("PSUBSCRIBE", "?:*[^a-v]*s"), (NEWS,)),
+    _Topic(("PSUBSCRIBE", r"*\:*otes*"), (NOTES,)),  # it must match no keyspace channel of other workloads
+    _Topic(("PSUBSCRIBE", _KEYSPACE + KEYS + b"*"), (KEYS,)),
 )
 
 
 def _message(source: bytes, number: bytes, padding: bytes) -> Command:
-    return ("SET", _KEYS + number, "x") if source == _KEYS else ("PUBLISH", source, number + padding)
+    return ("SET", KEYS + number, "x") if source == KEYS else ("PUBLISH", source, number + padding)
 
 
 class _Sent(NamedTuple):
@@ -84,7 +81,7 @@ class ChannelsWorkload(Workload):
     async def _publish(self) -> None:
         while self.active:
             await self.pause(0.4)
-            await self._send(await self.connect(), self.rng.choices((_NEWS, _NOTES, _KEYS), k=self.rng.randint(1, 2)))
+            await self._send(await self.connect(), self.rng.choices((NEWS, NOTES, KEYS), k=self.rng.randint(1, 2)))
 
     async def _send(self, connection: Connection, sources: Sequence[bytes]) -> bool:
         """Send one message from each source. Returns whether all were acknowledged."""
@@ -115,7 +112,7 @@ class ChannelsWorkload(Workload):
 
     async def finish(self, voters: Sequence[str]) -> None:
         for _ in range(_LAST_ATTEMPTS_MAX):
-            if await self._send(await self.connect(self.rng.choice(voters)), (_NEWS, _NOTES, _KEYS)):
+            if await self._send(await self.connect(self.rng.choice(voters)), (NEWS, NOTES, KEYS)):
                 break
         else:
             raise Violation("no message can be published after the faults")
@@ -140,22 +137,30 @@ class ChannelsWorkload(Workload):
                     f"connected, and lacks {sorted(missing)} after {_SILENCE_S_MAX:g} s"
                 )
             await asyncio.sleep(_POLL_S)
-            silent_s = 0.0 if self.redis.is_stalled(connection.node) else silent_s + _POLL_S
+            is_stalled = Excuse.BLOCKED_PROCESS.covers(self.redis.is_stalled(connection.node), connection.node)
+            silent_s = 0.0 if is_stalled else silent_s + _POLL_S
 
-    def check(self, committed: Sequence[LogEntry]) -> None:
-        logged = _logged_messages(committed)
-        times = Counter(number for _, number in logged)
+    def check(self) -> None:
+        # There is one publisher, so the acknowledged messages have the order of their numbers.
+        acknowledged = [(sent.source, number) for number, sent in enumerate(self._sent) if sent.outcome == "committed"]
+        unknown = {number for number, sent in enumerate(self._sent) if sent.outcome == "unknown"}
+        self.check_order(acknowledged, ignored=unknown)
+        self.counts["messages"] += sum(len(each.received()) for each in self._subscriptions)
+
+    def check_order(self, published: list[tuple[bytes, int]], ignored: Container[int] = ()) -> None:
+        """Check rules 1, 2 and 4, given the source and number of each message in their order."""
+        times = Counter(number for _, number in published)
         for number, sent in enumerate(self._sent):
             if times[number] not in {"committed": (1,), "not_applied": (0,), "unknown": (0, 1)}[sent.outcome]:
-                raise Violation(f"a message is in the log {times[number]} times: number {number}, {sent.outcome}")
+                raise Violation(f"a message was published {times[number]} times: number {number}, {sent.outcome}")
         for subscription in self._subscriptions:
-            self._check_run(subscription, [number for source, number in logged if source in subscription.topic.sources])
+            received = [number for number in subscription.received() if number not in ignored]
+            matching = [number for source, number in published if source in subscription.topic.sources]
+            self._check_run(subscription, received, matching)
 
-    def _check_run(self, subscription: _Subscription, matching: list[int]) -> None:
-        received = subscription.received()
+    def _check_run(self, subscription: _Subscription, received: list[int], matching: list[int]) -> None:
         if not received:
             return
-        self.counts["messages"] += len(received)
         first = matching.index(received[0]) if received[0] in matching else 0
         skipped = any(self._sent[number].at_s > subscription.confirmed_s for number in matching[:first])
         if skipped or received != matching[first : first + len(received)]:
@@ -164,13 +169,3 @@ class ChannelsWorkload(Workload):
                 f"a subscriber missed messages silently: {connection.name} at {connection.node} has {received} of "
                 f"{matching}"
             )
-
-
-def _logged_messages(committed: Sequence[LogEntry]) -> list[tuple[bytes, int]]:
-    """The source and the number of each message, in the order of the log; the changes of keys follow the others."""
-    machine = Machine()
-    for _ in replay(machine, committed):
-        pass
-    published = [(channel, int(text)) for channel, text in machine.collections.published if channel in (_NEWS, _NOTES)]
-    keys = (change[1] for change in machine.changes(0, limits.REVISION_MAX))
-    return published + [(_KEYS, int(key.removeprefix(_KEYS))) for key in keys if key.startswith(_KEYS)]

@@ -14,8 +14,10 @@ from kvstore.etcd.server import EtcdServer
 from kvstore.http.server import HttpServer
 from kvstore.net.listener import Listener
 from kvstore.node import datatypes
+from kvstore.raft.membership import decode_configuration
 from kvstore.redis import RedisServer, lua
 from kvstore.redis.command import Services
+from kvstore.storage.entry import CONFIGURATION
 from kvstore.telemetry.audit import AuditSink
 from kvstore.telemetry.metrics import Metrics
 from kvstore.testing import SimCluster, SimLoop
@@ -115,6 +117,15 @@ class RedisHosts:
     def has_waiter(self, node: str, key: bytes) -> bool:
         """Whether a client of `node` is blocked on the queue or the stream `key`."""
         return any(host.has_waiter(key) for host in self._hosts_of(node))
+
+    def has_handouts(self) -> bool:
+        """Whether any node has a popped element whose delivery is not confirmed."""
+        return any(host.node.machine.collections.handouts for host in self.running.values())
+
+    def was_removed(self, node: str) -> bool:
+        """Whether the cluster has been without the member `node` at some time."""
+        entries = (data for data, _, _ in self.cluster.invariants.committed if data[:1] == CONFIGURATION)
+        return any(decode_configuration(data).member(node) is None for data in entries)
 
     def is_stalled(self, node: str) -> bool:
         """Whether a process of `node` is paused, or blocked by its disk."""

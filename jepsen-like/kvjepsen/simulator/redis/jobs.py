@@ -1,43 +1,36 @@
 """Job queues: a producer pushes to lists and a sorted set. Workers block in pops, and close, reset or vanish.
 
-1. After every entry of the log, each job is in exactly one place: a queue, or a hand-out (the store's record of a
-   popped job whose delivery is not yet confirmed). A job leaves the store only when its hand-out is released, and never
-   reappears.
-2. A job whose push was acknowledged has entered a queue; one whose push was refused has not.
-3. A job that has left the store was received by a worker's machine.
-4. A job that is put back into a queue with a time to live does not remove that time to live.
-5. After the faults, no hand-out is left. A blocked worker is woken for a job, and if it dies without reading the reply,
-   the job returns.
+1. A job whose push was acknowledged reaches a worker's machine, or is in a queue after the faults. A refused one is
+   never seen.
+2. A blocked worker is woken for a job, and if it dies without reading the reply, the job returns.
+3. After the faults, no job stays handed out.
 """
 
 import asyncio
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final
 
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.redis.client import Command, Connection, Failure, Reply, outcome_of
-from kvjepsen.simulator.redis.replay import replay
 from kvjepsen.simulator.redis.workload import Workload
-from kvstore.model import steps
-from kvstore.state.machine import Machine
-from kvstore.storage.entry import LogEntry
 
 _LIST: Final = b"b:jobs"
 _MOVED: Final = b"b:moved"
 _RANKED: Final = b"b:ranked"
+QUEUES: Final = (_LIST, _MOVED, _RANKED)
 _LAST: Final = b"b:last"
-_EXPIRING: Final = b"b:expiring:"
+EXPIRING_PREFIX: Final = b"b:expiring:"
 _JOB: Final = b"job."
 _EXPIRING_MS: Final = 2_000
-_DEADLINES_STAY_FROM_LEVEL: Final = 9
+_RETURN_S_MAX: Final = 15.0
 _WAKE_S_MAX: Final = 1.0
 
 
-def _jobs_in(reply: Reply) -> Iterator[bytes]:
+def jobs_in(reply: Reply) -> Iterator[bytes]:
+    """The jobs anywhere in `reply`."""
     if isinstance(reply, list):
         for element in reply:
-            yield from _jobs_in(element)
+            yield from jobs_in(element)
     elif isinstance(reply, bytes) and reply.startswith(_JOB):
         yield reply
 
@@ -95,7 +88,7 @@ class JobsWorkload(Workload):
             connection.send(("PING",))
         reply = await connection.read(self.rng.choice((0.001, 0.004, 0.4, 1.0, 1.0)))
         if pop[0] != "BLMOVE":
-            self._received.update(_jobs_in(reply))
+            self._received.update(jobs_in(reply))
         return not impatient and not isinstance(reply, Failure) and self.rng.random() < 0.7
 
     async def _abandon_expiring_jobs(self) -> None:
@@ -103,18 +96,23 @@ class JobsWorkload(Workload):
         while self.active:
             await self.pause(1.5)
             connection = await self.connect()
-            name = _EXPIRING + connection.name.encode()
+            name = EXPIRING_PREFIX + connection.name.encode()
             push, pop = self.rng.choice([(("RPUSH", name, "x"), "BLPOP"), (("ZADD", name, 1, "x"), "BZPOPMIN")])
             await connection.request(("MULTI",), push, ("PEXPIRE", name, _EXPIRING_MS), ("EXEC",), (pop, name, 0.1))
             connection.reset()
 
     async def finish(self, voters: Sequence[str]) -> None:
         await self._check_wakeup_and_return(voters)
-        cluster = self.redis.cluster
-        await self.eventually(
-            lambda: not any(node.machine.collections.handouts for name in voters if (node := cluster.node(name))),
-            "jobs stay handed out",
-        )
+        await self.eventually(lambda: not self.redis.has_handouts(), "jobs stay handed out")
+        acknowledged = {job for job, outcome in self._outcomes.items() if outcome == "committed"}
+        reads = ("LRANGE", _LIST, 0, -1), ("LRANGE", _MOVED, 0, -1), ("ZRANGE", _RANKED, 0, -1)
+        until_s = self.now + _RETURN_S_MAX
+        while True:
+            queued = set(jobs_in(await self.insist(voters, *reads)))
+            if acknowledged <= queued | self._received or self.now > until_s:
+                break
+            await self.pause(0.3)  # a job that a vanished worker has popped takes some time to return
+        self.check_replies(entered=acknowledged | queued | self._received, left=acknowledged - queued)
 
     async def _check_wakeup_and_return(self, voters: Sequence[str]) -> None:
         worker, producer = await self.connect(self.rng.choice(voters)), await self.connect(self.rng.choice(voters))
@@ -134,28 +132,8 @@ class JobsWorkload(Workload):
             raise Violation(f"a job was lost: its worker at {worker.node} died without reading it")
         await producer.call("PING")
 
-    def check(self, committed: Sequence[LogEntry]) -> None:
-        machine, present, left = Machine(), set[bytes](), set[bytes]()
-        held: dict[int, set[bytes]] = {}
-        popped_at_level: dict[bytes, int] = {}
-        for index, batch_steps in replay(machine, committed):
-            handouts = machine.collections.handouts
-            leases = (lease for step in batch_steps if isinstance(step, steps.Release) for lease in step.handouts)
-            released = {job for lease in leases for job in held.get(lease, ())}
-            held = {lease: set(_jobs_in(list(handout.elements))) for lease, handout in handouts.items()}
-            before, present = present, _stored_jobs(machine, index)
-            if lost := before - present - released:
-                raise Violation(f"a job was lost at entry {index}: {min(lost)!r}")
-            if again := present & left:
-                raise Violation(f"a job that had left is back at entry {index}: {min(again)!r}")
-            left |= before - present
-            for handout in handouts.values():
-                if handout.name.startswith(_EXPIRING):
-                    popped_at_level.setdefault(handout.name, machine.feature_level)
-            _check_deadlines(machine, index, popped_at_level)
-        self._check_replies(present | left, left)
-
-    def _check_replies(self, entered: set[bytes], left: set[bytes]) -> None:
+    def check_replies(self, entered: set[bytes], left: set[bytes]) -> None:
+        """Check rule 1, given the jobs that have entered the store and those that have left it."""
         for job, outcome in self._outcomes.items():
             if outcome == "committed" and job not in entered:
                 raise Violation(f"an acknowledged job was lost: {job!r}")
@@ -163,22 +141,3 @@ class JobsWorkload(Workload):
                 raise Violation(f"a job that was refused was queued: {job!r}")
         if unseen := left - self._received:
             raise Violation(f"a job left that no worker received: {min(unseen)!r}")
-
-
-def _check_deadlines(machine: Machine, index: int, popped_at_level: dict[bytes, int]) -> None:
-    collections = machine.collections
-    for name, level in popped_at_level.items():
-        if level >= _DEADLINES_STAY_FROM_LEVEL and collections.get(name) is not None and not collections.has_ttl(name):
-            raise Violation(f"a queue lost its time to live when a job was put back at entry {index}: {name!r}")
-
-
-def _stored_jobs(machine: Machine, index: int) -> set[bytes]:
-    """The jobs that are queued or handed out. Raises Violation if a job is stored twice."""
-    collections = machine.collections
-    queues = map(collections.get, (_LIST, _MOVED, _RANKED))
-    parts = [part for queue in queues if queue is not None for part in queue.flat()]
-    parts += [part for handout in collections.handouts.values() for part in handout.elements]
-    places = Counter(_jobs_in(parts))
-    if twice := [job for job, count in places.items() if count > 1]:
-        raise Violation(f"a job is in two places at entry {index}: {twice[0]!r}")
-    return set(places)

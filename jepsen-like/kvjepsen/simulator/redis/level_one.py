@@ -11,7 +11,8 @@ from typing import Final, NamedTuple
 
 from kvjepsen.checking.redis.commands import TTL_S
 from kvjepsen.simulator.checks import Violation
-from kvjepsen.simulator.level_one import RENEWAL_IS_NO_WRITE
+from kvjepsen.simulator.excuses import Excuse
+from kvjepsen.simulator.level_one import ONLY_WRITES_SUPERSEDE
 from kvjepsen.simulator.redis.client import Command, Connection, Failure, outcome_of
 from kvjepsen.simulator.redis.workload import Workload
 
@@ -63,7 +64,9 @@ class LevelOneWorkload(Workload):
     async def _touch(self, connection: Connection, key: str, value: bytes | None) -> None:
         """Send commands that change neither the old value of `key` nor the new `value`."""
         node = self.redis.cluster.node(connection.node)
-        if node is None or node.machine.feature_level < RENEWAL_IS_NO_WRITE:
+        if node is None or Excuse.HELD_LEVEL_LOAD.covers(
+            node.machine.feature_level < ONLY_WRITES_SUPERSEDE, "renewals"
+        ):
             return
         commands: list[Command] = [("EXPIRE", key, TTL_S), ("GETEX", key, "EX", TTL_S), ("PERSIST", key)]
         if value is not None:  # these would create a deleted key
@@ -78,5 +81,5 @@ class LevelOneWorkload(Workload):
         values = await self.insist(voters, *(("GET", key) for key in self._expected))
         for (key, expected), value in zip(self._expected.items(), values, strict=True):
             was_lost_with_disk = expected.node in self.redis.cluster.wiped and value == _OLD
-            if value not in expected.values and not was_lost_with_disk:
+            if value not in expected.values and not Excuse.LOST_DISK.covers(was_lost_with_disk):
                 raise Violation(f"a write at level one has left {key} at {value!r}, instead of {expected}")

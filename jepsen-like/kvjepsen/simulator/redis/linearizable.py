@@ -17,12 +17,12 @@ from kvjepsen.checking.redis.model import READ_ONLY, Command, Error, Reply
 from kvjepsen.checking.redis.scripts import IDIOMS, INVALIDATIONS, SCRIPTS, with_lua
 from kvjepsen.checking.verdict import Verdict
 from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.redis import client
 from kvjepsen.simulator.redis.client import LOST, Connection, Failure
 from kvjepsen.simulator.redis.workload import Workload
 from kvstore import limits
 from kvstore.model.features import COLLECTIONS, PUTS_OF_ANY_TYPE
-from kvstore.storage.entry import LogEntry
 
 Pipeline = list[Command]
 
@@ -64,8 +64,8 @@ class _KeySet:
         self._rng = rng
         self._has_lua = has_lua
         self.database = number % 2  # both databases get the same names
-        # Below this level, a string that replaces another type may differ from Redis (docs/reference/redis.md).
-        self.mixes_types = feature_level >= PUTS_OF_ANY_TYPE
+        # Below this level, a string that replaces another type may differ from Redis.
+        self.mixes_types = not Excuse.HELD_LEVEL_LOAD.covers(feature_level < PUTS_OF_ANY_TYPE, "types")
         known = [*BY_TYPE] if feature_level >= COLLECTIONS else ["counter", "stream"]
         types = rng.sample([*known, "string", "string"], rng.choice((1, 1, 2)) if self.mixes_types else 1)
         self._excluded = () if self.mixes_types or types[0] in ("string", "counter") else ("SET",)
@@ -99,7 +99,7 @@ class _KeySet:
 
     def _single(self) -> list[Pipeline]:
         command = self.source.draw()
-        return [_multi([command]) if command[0] in _POPS else [command]]
+        return [_multi([command]) if Excuse.RETURNED_POP.covers(command[0] in _POPS) else [command]]
 
     def _pipeline(self) -> list[Pipeline]:
         return [[command for _ in range(self._rng.randint(2, 4)) for command in self._single()[0]]]
@@ -241,7 +241,15 @@ class LinearizableWorkload(Workload):
         self._selected[connection] = keys.database
         sent = [next(self._clock) for _ in pipeline]
         received = await connection.request(*select, *map(with_lua, pipeline), timeout_s=timeout_s)
+        self._check_refusals(connection.node, received)
         return self._record(keys, self.redis.connections.index(connection) + 1, pipeline, sent, received[len(select) :])
+
+    def _check_refusals(self, name: str, replies: list[client.Reply]) -> None:
+        """Above level ONE, only a node that has been removed may reply READONLY."""
+        for reply in replies:
+            is_refusal = isinstance(reply, Failure) and reply.code == "READONLY"
+            if is_refusal and not Excuse.REMOVED_NODE.covers(self.redis.was_removed(name)):
+                raise Violation(f"{name} is a member, but has replied {reply.text}")
 
     async def _send_elsewhere(self, node: str, keys: _KeySet, pipeline: Pipeline, timeout_s: float) -> list[Reply]:
         """`_send` on a new connection to another node than `node`."""
@@ -275,11 +283,13 @@ class LinearizableWorkload(Workload):
         _, *received = await self.insist(voters, ("SELECT", keys.database), *pipeline)
         return self._record(keys, 0, pipeline, sent, received)[-1]
 
-    def check(self, committed: Sequence[LogEntry]) -> None:
+    def check(self) -> None:
         for keys in self._key_sets:
             result = history.check(keys.history)
             if result.verdict is not Verdict.VALID:
                 for exchange in sorted(keys.history, key=lambda exchange: exchange.sent):
                     self.redis.cluster.note(history.describe(exchange))
                 raise Violation(result.findings[0].problem)
+            for exchange in keys.history:
+                Excuse.LISTING.covers(exchange.command[0] in ("KEYS", "SCAN"))
             self.counts["redis_checked"] += len(keys.history)

@@ -3,12 +3,11 @@
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from kvjepsen.simulator.checks import REGULAR_ENTRY_TAG
 from kvstore.model import commands
 from kvstore.model.commands import AtomicBatch
 from kvstore.model.steps import Step
 from kvstore.state.machine import Machine
-from kvstore.storage.entry import LogEntry
+from kvstore.storage.entry import REGULAR_ENTRY, LogEntry
 
 
 class AppliedEntry(NamedTuple):
@@ -21,7 +20,7 @@ class AppliedEntry(NamedTuple):
 def replay(machine: Machine, committed: Iterable[LogEntry]) -> Iterator[AppliedEntry]:
     """Apply `committed` to the new `machine`, and yield after each entry that carries a command."""
     for data, index, term in committed:
-        if data[:1] != REGULAR_ENTRY_TAG:
+        if data[:1] != REGULAR_ENTRY:
             machine.skip(index, term)
             continue
         command = commands.decode(data[1:])

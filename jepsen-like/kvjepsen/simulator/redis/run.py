@@ -24,7 +24,6 @@ from kvjepsen.simulator.redis.plan import RANDOM_REQUESTS
 from kvjepsen.simulator.redis.sentinel import SentinelWorkload
 from kvjepsen.simulator.redis.workload import Workload
 from kvstore import limits
-from kvstore.storage.entry import LogEntry
 from kvstore.testing import SimCluster
 from kvstore.util.tasks import Tasks
 
@@ -88,10 +87,10 @@ class RedisRun:
             await workload.finish(voters)
         await self.hosts.disconnect_all()
 
-    def check(self, committed: Sequence[LogEntry]) -> None:
+    def check(self) -> None:
         """Check the replies of all workloads. Raises Violation."""
         for workload in self.workloads:
-            workload.check(committed)
+            workload.check()
 
     def counts(self) -> Counter[str]:
         """The number of replies, and the sums of the workloads' counts."""

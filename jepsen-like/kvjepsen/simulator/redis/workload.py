@@ -9,7 +9,6 @@ from typing import Any, ClassVar, Final
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.redis.client import Command, Connection, Failure, Reply
 from kvjepsen.simulator.redis.hosts import RedisHosts
-from kvstore.storage.entry import LogEntry
 
 ACTIVE_S: Final = 6.0
 """As long as faults begin."""
@@ -51,8 +50,8 @@ class Workload:
     async def finish(self, voters: Sequence[str]) -> None:
         """Send the last commands, after all faults have healed. Workloads finish one after the other."""
 
-    def check(self, committed: Sequence[LogEntry]) -> None:
-        """Check the replies, given the final log."""
+    def check(self) -> None:
+        """Check the replies, once all workloads have finished."""
 
     @property
     def now(self) -> float:

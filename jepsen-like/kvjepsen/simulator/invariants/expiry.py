@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.requests import TIMEOUT_S, try_request
 from kvstore.model import commands, steps
 from kvstore.model.features import DEADLINES
@@ -110,6 +111,7 @@ class ExpiryWorkload:
         for item in self._unexpired:
             if item.deadline_s is not None:
                 item.deadline_s += allowed_s
+                Excuse.STALLED_MESSAGE.covers(allowed_s > _PROBE_INTERVAL_S, item.name)
 
     async def _create_and_check(self, number: int) -> None:
         """Create one key or lease, possibly renew it, and check that it does not expire early."""
@@ -160,11 +162,11 @@ class ExpiryWorkload:
                     item.served_early_s = self._served_s
                 elif self._served_s > item.served_early_s + _LATENESS_ALLOWED_S:
                     raise Violation(f"expired late: {item} still exists at {self._cluster.time.now:.2f} s")
-            elif (
-                item.served_s is not None
-                and self._served_s > self._due_served_s(item, item.served_s) + _LATENESS_ALLOWED_S
-            ):
-                raise Violation(f"expired late: {item}, and writes were served for {self._served_s:.2f} s")
+            elif item.served_s is not None:
+                if self._served_s > self._due_served_s(item, item.served_s) + _LATENESS_ALLOWED_S:
+                    raise Violation(f"expired late: {item}, and writes were served for {self._served_s:.2f} s")
+                excuse = Excuse.EXTENDED_LEASE if item.deadline_s is None else Excuse.DOWNTIME
+                excuse.covers(self._cluster.time.now > item.guaranteed_until_s + _LATENESS_ALLOWED_S, item.name)
 
     def _due_served_s(self, item: _ExpiringItem, began_s: float) -> float:
         """Return the total serving time of the cluster at which `item` is due to expire, without any tolerance."""

@@ -1,0 +1,202 @@
+"""Compares the clients' history with a replay of the committed log.
+
+1. An acknowledged write is in the log at the revision that it returned. A refused one is not, and none is there twice.
+2. A read returns the state at its revision. At level ONE, a pending write with a higher stamp may cover it.
+3. Each hint is applied once, and its receipt reports its result.
+4. The stamps of a key's values never decrease, not even across a deletion.
+5. The rules of `kvjepsen.simulator.level_one` hold for the exact revision at which each hint was decided.
+"""
+
+from collections import Counter, defaultdict
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from kvjepsen.simulator.checks import History, InjectedFaults, RecordedOperation, Violation
+from kvjepsen.simulator.excuses import Excuse
+from kvjepsen.simulator.invariants.replay import AppliedEntry, CommittedLog
+from kvjepsen.simulator.level_one import ONLY_WRITES_SUPERSEDE, Evidence, Outcome, Write, check_level_one
+from kvstore.model.commands import KIND_CLOCK, Delete, HintedDelete, HintedPut, Put, PutTtl
+from kvstore.model.primitives import Stamp
+from kvstore.model.results import APPLIED, DUPLICATE, GAP, WRONG_EPOCH
+from kvstore.state.machine import Machine
+
+_EXPIRY_IS_NO_WRITE: Final = 9  # a feature level
+
+
+class _Hint(NamedTuple):
+    """A write at level ONE in the log. `value` is None for a delete; the other fields are those of `Outcome`."""
+
+    key: bytes
+    value: bytes | None
+    revision: int | None
+    decided_by: int
+    by_copy: bool
+
+
+class LogInvariants(Evidence):
+    """The evidence in the log. Every check raises Violation. `machine` has the state after the replay."""
+
+    def __init__(self, history: History, faults: InjectedFaults) -> None:
+        super().__init__(history, faults)
+        self.machine = Machine()
+        self._written: dict[int, tuple[bytes, bytes | None]] = {}  # puts and deletes, by revision
+        self._hints: dict[str, _Hint] = {}  # by receipt
+        self._first_copies: dict[bytes, tuple[str, int]] = {}  # receipt and `decided_by`, by idempotency key
+        self._stamps: defaultdict[bytes, list[tuple[int, Stamp]]] = defaultdict(list)
+        self._removals: list[tuple[int, bytes]] = []
+        self._old_rule_changes: list[tuple[int, bytes]] = []
+        self._old_rules_until = 0
+        self._clock_steps: list[int] = []
+
+    def check_responses(self, log: CommittedLog) -> None:
+        """Replay `log`, and check what must hold even while writes are in flight."""
+        reads: defaultdict[int, list[RecordedOperation]] = defaultdict(list)
+        for read in self.history.completed():
+            if read.shown:
+                reads[read.revision].append(read)
+        self._check_reads(reads.pop(0, []))
+        for entry in log.replay(self.machine):
+            self._record_writes(entry)
+            self._record_changes(entry)
+            self._record_hints(entry)
+            self._check_reads(reads.pop(self.machine.revision, []))
+        for unexplained in reads.values():
+            raise Violation(f"a read of a state that the store never had: {unexplained[0]}")
+        self._check_writes()
+        self._check_stamps()
+
+    def check_hints(self) -> None:
+        """Check the writes at level ONE. Call it after `check_responses`, once none is pending."""
+        requests = {each.revision: each for each in self.history.completed() if each.is_write and each.revision}
+        for write in self.history.acknowledged_at_level_one():
+            hint = self._hints.get(write.receipt or "") or self._renumbered_hint(write)
+            if hint is None:
+                self.outcomes[write] = None
+            elif write.kind == "put" or write.receipt in self._hints:  # a renumbered delete cannot be identified
+                self._check_hint(write, hint)
+                self.outcomes[write] = Outcome(hint.revision, hint.decided_by, write.node_revision, hint.by_copy)
+                requests[hint.revision or 0] = write
+        for writes in self.writes.values():
+            writes[:] = [Write(revision, requests.get(revision or 0)) for revision, _ in writes]
+        check_level_one(self)
+
+    # -- the evidence
+
+    def _record_writes(self, entry: AppliedEntry) -> None:
+        for op, result in zip((*entry.command.ops, *entry.command.hints), entry.results, strict=True):
+            if result.status != APPLIED or not entry.revision_before < result.revision <= self.machine.revision:
+                continue
+            if isinstance(op, Put | PutTtl | HintedPut):
+                self._written.setdefault(result.revision, (op.key, op.value))
+            elif isinstance(op, Delete | HintedDelete):
+                self._written.setdefault(result.revision, (op.key, None))
+
+    def _record_changes(self, entry: AppliedEntry) -> None:
+        if entry.command.kind == KIND_CLOCK:
+            self._clock_steps.append(entry.revision_before)
+        if entry.feature_level_before < ONLY_WRITES_SUPERSEDE:
+            self._old_rules_until = self.machine.revision
+        for revision, key, record, previous in entry.changes:
+            # Clients never write one value twice, so a change that keeps the value is a renewal.
+            has_new_value = record is not None and (previous is None or previous.value != record.value)
+            if record is None:
+                self._removals.append((revision, key))
+            elif has_new_value:
+                self._stamps[key].append((revision, record.stamp))
+            if has_new_value or self._written.get(revision) == (key, None):
+                self.writes[key].append(Write(revision, None))
+            elif entry.feature_level_before < (_EXPIRY_IS_NO_WRITE if record is None else ONLY_WRITES_SUPERSEDE):
+                self._old_rule_changes.append((revision, key))
+
+    def _record_hints(self, entry: AppliedEntry) -> None:
+        origin = entry.command.origin
+        if origin is None:
+            return
+        for position, (op, result) in enumerate(zip(entry.command.hints, entry.results, strict=True)):
+            if result.status in (DUPLICATE, GAP, WRONG_EPOCH):
+                continue
+            receipt = f"{origin.node}.{origin.epoch:x}.{origin.first_sequence + position}"
+            if receipt in self._hints:
+                raise Violation(f"the hint {receipt} was applied twice")
+            # Its own entry has only writes of its own node, which cannot have superseded it.
+            first, decided_by = receipt, entry.revision_before
+            if op.idempotency_key is not None:
+                first, decided_by = self._first_copies.setdefault(op.idempotency_key, (first, decided_by))
+            value = op.value if isinstance(op, HintedPut) else None
+            revision = result.revision if result.status == APPLIED else None
+            self._hints[receipt] = _Hint(op.key, value, revision, decided_by, first != receipt)
+
+    def _renumbered_hint(self, write: RecordedOperation) -> _Hint | None:
+        """A hint like `write`, under a receipt that no client has. A copied data directory renumbers its hints."""
+        known = {each.receipt for each in self.history.acknowledged_at_level_one()}
+        for receipt, hint in self._hints.items():
+            is_alike = receipt.startswith(f"{write.node}.") and (hint.key, hint.value) == write.effect
+            if self.faults.rollbacks and is_alike and receipt not in known:
+                return hint
+        return None
+
+    def may_have_dropped_tombstone(self, key: bytes, since: int, until: int) -> bool:
+        removals = [each for each in self._removals if since <= each[0] <= until]
+        first = next((revision for revision, removed in removals if removed == key), until + 1)
+        return len({removed for revision, removed in removals if revision >= first}) > self.faults.tombstones_max
+
+    def may_have_stepped(self, since: int, until: int) -> bool:
+        return any(since <= revision <= until for revision in self._clock_steps)
+
+    def may_have_met_old_rule(self, key: bytes, after: int, until: float) -> bool:
+        # The stamp of a dropped tombstone used to count for every absent key.
+        if after < self._old_rules_until and len(self._removals) > self.faults.tombstones_max:
+            return True
+        return any(changed == key and after < revision <= until for revision, changed in self._old_rule_changes)
+
+    # -- the rules
+
+    def _check_reads(self, reads: list[RecordedOperation]) -> None:
+        for read in reads:
+            for key, record in read.shown.items():
+                expected = self.machine.get(key)
+                if record == expected:
+                    continue
+                may_be_pending = read.level == "one" and (record is None or not record.mod_revision)
+                local = [each.effect for each in self.history.sent_at_level_one(read.node, key)]
+                if not may_be_pending or (key, None if record is None else record.value) not in local:
+                    raise Violation(f"a read showed {record}, the log says {expected}: {read}")
+
+    def _check_writes(self) -> None:
+        times = Counter(self._written.values())
+        for write in self.history.operations:
+            if write.kind in ("put", "delete") and write.revision and self._written.get(write.revision) != write.effect:
+                raise Violation(f"an acknowledged write was lost: {write}")
+            if write.kind != "put":
+                continue
+            if write.outcome == "not_applied" and not write.unanswered and times[write.effect]:
+                raise Violation(f"a write that was refused took effect: {write}")
+            if times[write.effect] > 1:
+                raise Violation(f"a write took effect {times[write.effect]} times: {write}")
+
+    def _check_stamps(self) -> None:
+        for key in dict.fromkeys(each.key for each in self.history.all_writes()):
+            for older, newer in pairwise(self._stamps[key]):
+                self._check_stamp(key, *older, *newer)
+        for read in self.history.completed():
+            for key, record in read.shown.items():
+                if record is not None and not record.mod_revision:
+                    applied = [each for each in self._stamps[key] if each[0] <= read.revision]
+                    if applied:
+                        self._check_stamp(key, *applied[-1], read.revision, record.stamp)
+
+    def _check_stamp(self, key: bytes, since: int, previous: Stamp, revision: int, stamp: Stamp) -> None:
+        if stamp >= previous or Excuse.STEP_BACK.covers(self.may_have_stepped(since, revision), stamp):
+            return
+        if not Excuse.NO_TOMBSTONE.covers(self.may_have_dropped_tombstone(key, since, revision), stamp):
+            raise Violation(f"{key!r} went back to the stamp {stamp} at revision {revision}")
+
+    def _check_hint(self, write: RecordedOperation, hint: _Hint) -> None:
+        if (hint.key, hint.value) != write.effect:
+            raise Violation(f"a receipt names another write: {write}")
+        if hint.revision is not None and self._written.get(hint.revision) != write.effect:
+            raise Violation(f"a write at level one is not where its result says: {write}")
+        receipt = self.history.receipts.get(write)
+        expected = "superseded" if hint.revision is None else "committed", hint.revision
+        if receipt is not None and (receipt.state, receipt.revision) != expected:
+            raise Violation(f"the receipt says {receipt}, the log {expected}: {write}")

@@ -1,0 +1,86 @@
+"""Compares the Redis workloads with a replay of the log, which also shows the commands with an unknown outcome.
+
+1. After every entry, each job is in exactly one place: a queue, or a hand-out (the store's record of a popped job whose
+   delivery is not yet confirmed). A job leaves the store only when its hand-out is released, and never reappears.
+2. A job that is put back into a queue with a time to live does not remove that time to live.
+3. Subscribers receive the messages in the order of the log.
+4. The responses to random requests agree with the changes in the log.
+"""
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import Final
+
+from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.excuses import Excuse
+from kvjepsen.simulator.invariants.replay import CommittedLog
+from kvjepsen.simulator.odd_requests.workload import RequestsWorkload
+from kvjepsen.simulator.redis.channels import KEYS, NEWS, NOTES, ChannelsWorkload
+from kvjepsen.simulator.redis.jobs import EXPIRING_PREFIX, QUEUES, JobsWorkload, jobs_in
+from kvjepsen.simulator.redis.workload import Workload
+from kvstore.model import steps
+from kvstore.state.machine import Machine
+
+_DEADLINES_STAY_FROM_LEVEL: Final = 9
+
+
+def check_redis_log(workloads: Iterable[Workload], log: CommittedLog) -> None:
+    """Raises Violation."""
+    for workload in workloads:
+        if isinstance(workload, JobsWorkload):
+            _check_jobs(workload, log)
+        elif isinstance(workload, ChannelsWorkload):
+            workload.check_order(_logged_messages(log))
+        elif isinstance(workload, RequestsWorkload):
+            changes = (change for entry in log.replay(Machine()) for change in entry.changes)
+            workload.check_changes([(at, key, record.value if record else None) for at, key, record, _ in changes])
+
+
+def _logged_messages(log: CommittedLog) -> list[tuple[bytes, int]]:
+    """The source and the number of each message, in the order of the log; the changes of keys follow the others."""
+    machine = Machine()
+    keys = [change.key for entry in log.replay(machine) for change in entry.changes]
+    published = [(channel, int(text)) for channel, text in machine.collections.published if channel in (NEWS, NOTES)]
+    return published + [(KEYS, int(key.removeprefix(KEYS))) for key in keys if key.startswith(KEYS)]
+
+
+def _check_jobs(workload: JobsWorkload, log: CommittedLog) -> None:
+    machine, present, left = Machine(), set[bytes](), set[bytes]()
+    held: dict[int, set[bytes]] = {}
+    popped_at_level: dict[bytes, int] = {}
+    for entry in log.replay(machine):
+        index, handouts = entry.log_index, machine.collections.handouts
+        leases = (lease for step in entry.steps if isinstance(step, steps.Release) for lease in step.handouts)
+        released = {job for lease in leases for job in held.get(lease, ())}
+        held = {lease: set(jobs_in(list(handout.elements))) for lease, handout in handouts.items()}
+        before, present = present, _stored_jobs(machine, index)
+        if lost := before - present - released:
+            raise Violation(f"a job was lost at entry {index}: {min(lost)!r}")
+        if again := present & left:
+            raise Violation(f"a job that had left is back at entry {index}: {min(again)!r}")
+        left |= before - present
+        for handout in handouts.values():
+            if handout.name.startswith(EXPIRING_PREFIX):
+                popped_at_level.setdefault(handout.name, machine.feature_level)
+        _check_deadlines(machine, index, popped_at_level)
+    workload.check_replies(present | left, left)
+
+
+def _check_deadlines(machine: Machine, index: int, popped_at_level: dict[bytes, int]) -> None:
+    collections = machine.collections
+    for name, level in popped_at_level.items():
+        has_lost_ttl = collections.get(name) is not None and not collections.has_ttl(name)
+        if has_lost_ttl and not Excuse.HELD_LEVEL.covers(level < _DEADLINES_STAY_FROM_LEVEL, name):
+            raise Violation(f"a queue lost its time to live when a job was put back at entry {index}: {name!r}")
+
+
+def _stored_jobs(machine: Machine, index: int) -> set[bytes]:
+    """The jobs that are queued or handed out. Raises Violation if a job is stored twice."""
+    collections = machine.collections
+    queues = map(collections.get, QUEUES)
+    parts = [part for queue in queues if queue is not None for part in queue.flat()]
+    parts += [part for handout in collections.handouts.values() for part in handout.elements]
+    places = Counter(jobs_in(parts))
+    if twice := [job for job, count in places.items() if count > 1]:
+        raise Violation(f"a job is in two places at entry {index}: {twice[0]!r}")
+    return set(places)

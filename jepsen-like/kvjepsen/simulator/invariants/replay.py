@@ -1,0 +1,63 @@
+"""Replays the committed log, for invariants that look at the state after each entry."""
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from kvstore import limits
+from kvstore.model import commands
+from kvstore.model.commands import AtomicBatch, Command
+from kvstore.model.results import Change, OpResult
+from kvstore.model.steps import Step
+from kvstore.state.machine import Machine
+from kvstore.state.records import record_of
+from kvstore.storage.entry import REGULAR_ENTRY, LogEntry
+
+
+class AppliedEntry(NamedTuple):
+    """An entry that has just been applied."""
+
+    log_index: int
+    revision_before: int
+    feature_level_before: int
+    command: Command
+    results: list[OpResult]
+    changes: list[Change]
+
+    @property
+    def steps(self) -> list[Step]:
+        """The steps of its atomic batches."""
+        batches = (op for op in map(commands.plain, self.command.ops) if isinstance(op, AtomicBatch))
+        return [step for batch in batches for step in batch.steps]
+
+
+class CommittedLog(NamedTuple):
+    """The committed entries of a cluster, from the first one on."""
+
+    entries: Sequence[LogEntry]
+
+    def replay(self, machine: Machine) -> Iterator[AppliedEntry]:
+        """Apply the entries to the new `machine`, and yield after each one that carries a command."""
+        for data, index, term in self.entries:
+            if data[:1] != REGULAR_ENTRY:
+                machine.skip(index, term)
+                continue
+            command = commands.decode(data[1:])
+            revision, feature_level = machine.revision, machine.feature_level
+            results = machine.apply(index, term, command)
+            yield AppliedEntry(index, revision, feature_level, command, results, _last_changes(machine, revision))
+
+    def final_state(self) -> Machine:
+        """The state after the last entry."""
+        machine = Machine()
+        for _ in self.replay(machine):
+            pass
+        return machine
+
+
+def _last_changes(machine: Machine, revision_before: int) -> list[Change]:
+    """The changes of the last entry, including those that it has also dropped from the history."""
+    kept = machine.changes(max(revision_before, machine.compacted), limits.REVISION_MAX)
+    return [
+        Change(revision, key, record_of(after) if after else None, record_of(before) if before else None)
+        for revision, key, after, before, _ in (*machine.changes_set_aside, *kept)
+    ]

@@ -1,0 +1,66 @@
+"""Checks values, versions and conditions in the clients' history, with the checker that judges real clusters."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from kvjepsen import records
+from kvjepsen.checking import revisions
+from kvjepsen.checking.revision_index import RevisionIndex
+from kvjepsen.records import ABSENT, NEVER, UNMET, Operation
+from kvjepsen.simulator.checks import CLOCK_RATE_ERROR, History, RecordedOperation, Violation
+from kvstore.model.commands import MUST_EXIST
+from kvstore.model.results import Receipt
+
+
+def check_registers(history: History) -> None:
+    """Check that each key is a linearizable register, and each read as new as its revision. Raises Violation."""
+    if history.has_lost_log:
+        return  # no client knows which values the keys were left with
+    sources = {
+        operation: recorded
+        for recorded in history.operations
+        for operation in _operations(recorded, history.receipts.get(recorded))
+        if str(operation.key).encode() not in history.cached_keys
+    }
+    operations = sorted(sources, key=lambda operation: operation.i)
+    for finding in revisions.check(records.History(operations)).findings:
+        witnesses = dict.fromkeys(str(sources[each]) for each in operations if each.i in finding.ops)
+        raise Violation(f"{finding.kind}: {finding.problem}: {' / '.join(witnesses)}")
+    index = RevisionIndex(operations)
+    for read in operations:
+        # At level ONE, a key can be absent because of a pending delete.
+        is_committed = read.f == "read" and (read.shown is not None or read.linearizable)
+        if is_committed and (missed := index.staleness_witness(read, sources[read].revision)):
+            raise Violation(f"a read is older than the revision that it reports: {sources[read]} / {sources[missed]}")
+
+
+def _position(at_s: float) -> int:
+    """A time as a position in the history. Responses get the odd positions, so that a tie counts as concurrent."""
+    return 2 * round(at_s * 1e9)
+
+
+def _operations(recorded: RecordedOperation, receipt: Receipt | None) -> Iterator[Operation]:
+    """A request as operations on single keys."""
+    invoked = Operation(_position(recorded.began_s), None, 0, "read", recorded.key.decode(), level=recorded.level)
+    ended = _position(recorded.at_s) + 1
+    for key, record in recorded.shown.items():
+        read = replace(invoked, key=key.decode(), outcome="ok", ended=ended)
+        if record is not None:
+            read.shown, read.revision, read.version = record.value, record.mod_revision or None, record.version
+        yield read
+    if not recorded.is_write:
+        return
+    write = (
+        replace(invoked, f="write", value=recorded.value) if recorded.kind == "put" else replace(invoked, f="delete")
+    )
+    write.asked_revision = None if recorded.condition == MUST_EXIST else recorded.condition
+    if receipt is not None and receipt.state != "unknown":
+        write.outcome, write.revision, write.ended = "ok" if receipt.revision else "fail", receipt.revision, NEVER - 1
+    elif recorded.revision:
+        write.outcome, write.revision, write.ended = "ok", recorded.revision, ended
+    elif recorded.outcome == "not_applied" and not recorded.unanswered:
+        write.outcome, write.ended = "fail", _position(recorded.last_attempt_ended_s) + 1
+        write.error = ABSENT if (recorded.error, recorded.condition) == (UNMET, MUST_EXIST) else recorded.error
+    yield write
+    if recorded.ttl_s and write.outcome != "fail":  # its expiry is a delete with an unknown outcome
+        yield replace(invoked, f="delete", i=_position(recorded.began_s + recorded.ttl_s * (1 - CLOCK_RATE_ERROR)))
