@@ -72,6 +72,7 @@ class Roles:
             # The next leader usually commits or replaces the pending proposals soon, which decides their outcome.
             self._loop.call_later(2 * self._context.settings.election_s_max, self._fail_stale_proposals)
         if core.role == LEADER and self.leadership is None:
+            self._follower.abort_snapshot()  # no append will end it now
             self.leadership = Leadership(self._context)
         self._busy_reports.set_leader(core.leader)
         self._report(RoleState(core.role, core.term, self.leader))

@@ -34,8 +34,6 @@ _CRC = struct.Struct("<I")
 _NONCE = struct.Struct("<Q?3x")
 _CHUNK_ASSOCIATED_DATA: Final = b"kvstore sealed chunk"
 _HEADER_BYTES: Final = _PREAMBLE.size + _HEADER.size + WRAPPED_BYTES
-_CHUNK_BYTES: Final = limits.ENCRYPTED_CHUNK_BYTES
-_STORED_CHUNK_BYTES: Final = _CRC.size + _CHUNK_BYTES + TAG_BYTES
 _crc32c = google_crc32c.value
 _extend_crc32c = google_crc32c.extend
 
@@ -46,6 +44,10 @@ class _Header(NamedTuple):
     context: bytes
 
 
+def _stored_chunk_bytes() -> int:
+    return _CRC.size + limits.ENCRYPTED_CHUNK_BYTES + TAG_BYTES
+
+
 def is_encrypted(data: bytes) -> bool:
     """Whether `data` is the beginning of an encrypted file."""
     return data[: len(MAGIC)] == MAGIC
@@ -53,9 +55,9 @@ def is_encrypted(data: bytes) -> bool:
 
 def encrypted_size(size: int) -> int:
     """The size on disk of an encrypted file with `size` bytes of plaintext."""
-    full, rest = divmod(size, _CHUNK_BYTES)
+    full, rest = divmod(size, limits.ENCRYPTED_CHUNK_BYTES)
     # A multiple of the chunk size ends with a full chunk; an empty file has one empty chunk.
-    stored = _HEADER_BYTES + full * _STORED_CHUNK_BYTES
+    stored = _HEADER_BYTES + full * _stored_chunk_bytes()
     if rest or not full:  # even an empty file has one chunk
         stored += _CRC.size + rest + TAG_BYTES
     return stored
@@ -141,7 +143,7 @@ def _read_header(file: File, path: str) -> _Header:
 
 
 def _chunk_count(size: int, path: str) -> int:
-    full, rest = divmod(size - _HEADER_BYTES, _STORED_CHUNK_BYTES)
+    full, rest = divmod(size - _HEADER_BYTES, _stored_chunk_bytes())
     if size <= _HEADER_BYTES or 0 < rest < _CRC.size + TAG_BYTES:
         raise CorruptData(path, size, "the file ends within a chunk", _CORRUPTION_ADVICE)
     return full + (rest > 0)
@@ -149,8 +151,8 @@ def _chunk_count(size: int, path: str) -> int:
 
 def _read_chunk(file: File, path: str, number: int, chunks: int) -> bytes:
     """A chunk's ciphertext and tag, after verifying its checksum."""
-    offset = _HEADER_BYTES + number * _STORED_CHUNK_BYTES
-    data = file.pread(_STORED_CHUNK_BYTES, offset)
+    offset = _HEADER_BYTES + number * _stored_chunk_bytes()
+    data = file.pread(_stored_chunk_bytes(), offset)
     sealed = data[_CRC.size :]
     if len(sealed) < TAG_BYTES or _CRC.pack(_checksum(sealed, number, number == chunks - 1)) != data[: _CRC.size]:
         raise CorruptData(
@@ -183,7 +185,7 @@ class _DecryptingReader:
         end = min(offset + size, self._size)
         pieces = []
         while offset < end:
-            number, within = divmod(offset, _CHUNK_BYTES)
+            number, within = divmod(offset, limits.ENCRYPTED_CHUNK_BYTES)
             piece = self._chunk(number)[within : within + end - offset]
             pieces.append(piece)
             offset += len(piece)
@@ -199,7 +201,7 @@ class _DecryptingReader:
                     _NONCE.pack(number, number == self._chunk_count - 1), sealed, _CHUNK_ASSOCIATED_DATA
                 )
             except BrokenSeal:
-                offset = _HEADER_BYTES + number * _STORED_CHUNK_BYTES
+                offset = _HEADER_BYTES + number * _stored_chunk_bytes()
                 problem = "an encrypted chunk was changed, or belongs to another place, although its checksum is right"
                 raise CorruptData(self._path, offset, problem, _CORRUPTION_ADVICE) from None
             self._cached = (number, plain)
@@ -247,7 +249,7 @@ class _EncryptingWriter:
         self._buffer += data
         self._size += len(data)
         # Hold back a full chunk until more follows, because it may be the last one.
-        while len(self._buffer) > _CHUNK_BYTES:
+        while len(self._buffer) > limits.ENCRYPTED_CHUNK_BYTES:
             self._write_chunk(last=False)
 
     def sync(self) -> None:
@@ -261,16 +263,16 @@ class _EncryptingWriter:
     def _write_chunk(self, *, last: bool) -> None:
         number = self._chunk_count
         sealed = self._cipher.seal(
-            _NONCE.pack(number, last), bytes(self._buffer[:_CHUNK_BYTES]), _CHUNK_ASSOCIATED_DATA
+            _NONCE.pack(number, last), bytes(self._buffer[: limits.ENCRYPTED_CHUNK_BYTES]), _CHUNK_ASSOCIATED_DATA
         )
         try:
             self._file.pwrite(
-                _CRC.pack(_checksum(sealed, number, last)) + sealed, _HEADER_BYTES + number * _STORED_CHUNK_BYTES
+                _CRC.pack(_checksum(sealed, number, last)) + sealed, _HEADER_BYTES + number * _stored_chunk_bytes()
             )
         except OSError as error:
             self._failed = error
             raise
-        del self._buffer[:_CHUNK_BYTES]
+        del self._buffer[: limits.ENCRYPTED_CHUNK_BYTES]
         self._chunk_count += 1
 
     def close(self) -> None:

@@ -120,6 +120,7 @@ class SnapshotStore:
         self._opened = False
         self._latest: SnapshotInfo | None = None
         self._damaged: SnapshotInfo | None = None
+        self._temporary_keys: dict[str, int] = {}  # the encryption key of each unfinished file, by path
         self.request_verification: Callable[[], object] = lambda: None
         """Called on the event loop when the newest snapshot may be damaged. It should lead to `find_new_damage`."""
         self.writes_large_snapshot = False
@@ -190,6 +191,13 @@ class SnapshotStore:
         """
         newest = self.latest()
         return newest is None or newest.key_id == self._vault.active
+
+    @property
+    def key_ids(self) -> list[int]:
+        """The encryption key of the newest snapshot, and of each one that is being written or received."""
+        unfinished = list(self._temporary_keys.values())  # first, because another thread may be finishing one
+        newest = self.latest()
+        return unfinished if newest is None else [*unfinished, newest.key_id]
 
     def free_bytes(self) -> int:
         """The free space of the disk that holds the snapshots. Raises OSError."""
@@ -284,7 +292,8 @@ class SnapshotStore:
             file.sync()
 
     def discard(self, temporary: str) -> None:
-        """Remove an abandoned temporary file."""
+        """Remove a temporary file, unless it has been renamed."""
+        self._temporary_keys.pop(temporary, None)
         if self._disk.exists(temporary):
             self._disk.remove(temporary)
 
@@ -309,6 +318,7 @@ class SnapshotStore:
             file, key_id = create_encrypted(self._disk, path, self._vault)
         except OSError as error:
             raise _as_storage_full(error) from error
+        self._temporary_keys[path] = key_id
         return file, path, key_id
 
 
@@ -338,7 +348,10 @@ class _TemporarySnapshot:
         file.sync()
         file.close()
         self._file = None
-        return self._store.put(self._path, info)
+        try:
+            return self._store.put(self._path, info)
+        finally:
+            self._store.discard(self._path)
 
 
 class SnapshotWriter(_TemporarySnapshot):
@@ -357,7 +370,11 @@ class SnapshotWriter(_TemporarySnapshot):
         wire = msgpack.packb(info.configuration.as_wire())
         length = _PREAMBLE.size + _HEADER.size + len(wire)
         rest = _CRC.pack(length) + _HEADER.pack(FORMAT_VERSION, 0, 0, index, term) + wire
-        self._write(MAGIC + _CRC.pack(_crc32c(rest)) + rest)
+        try:
+            self._write(MAGIC + _CRC.pack(_crc32c(rest)) + rest)
+        except (OSError, StorageFull):
+            self.abort()  # the caller gets no writer to abort
+            raise
 
     def add(self, frame: bytes) -> None:
         """Append a frame of 1 to DECOMPRESSED_BYTES_MAX bytes.

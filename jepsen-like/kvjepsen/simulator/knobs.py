@@ -38,23 +38,27 @@ SIZES: Final = {
         LOG_CACHED_BLOCKS_MAX LATEST_SYNCS_MAX JOURNAL_FREED_ENTRIES_MAX READ_BACK_TURN_SLICES_MAX RECORD_CHECK_KEYS_MAX
         _BLOCK_KEYS _CHUNK_KEYS _CHUNK_ENTRIES_MAX _ROW_PARTS_MAX _SNAPSHOT_CHUNK_NAMES _FRAME_SLICES_MAX _SAMPLED_KEYS
         _CACHED_OVERLAYS_MAX _SINGLE_DELETES_MAX _COPIED_ELEMENTS_MAX _READ_AHEAD _UNCOUNTED_MATCHES_MAX
-        UNINDEXED_MEMBERS_MAX _BUCKET_MEMBERS_MAX _DELETED_NAMES_MAX _EVICTION_CANDIDATES_MAX _KEYS_SCANNED_AT_ONCE_MAX
+        UNINDEXED_MEMBERS_MAX _NAMES_SHOWN_MAX _DELETED_NAMES_MAX _EVICTION_CANDIDATES_MAX _KEYS_SCANNED_AT_ONCE_MAX
         KEYS_EXPIRED_AT_ONCE_MAX LEASES_EXPIRED_AT_ONCE_MAX LEASE_KEYS_EXPIRED_AT_ONCE_MAX EXPIRY_ENTRIES_IN_FLIGHT_MAX
         _ELEMENTS_DELETED_AT_ONCE_MAX _CONSUMERS_EVICTED_AT_ONCE_MAX LEASES_CHECKPOINTED_AT_ONCE_MAX
         STALE_HEAP_ENTRIES_MAX _TERMS_KEPT_MAX _APPLIED_POSITIONS_KEPT_MAX _ABANDONED_STAMPS_MAX _SCANNED_KEYS_MAX
         SURVEY_KEYS_MAX BATCH_PART_OPS_MAX UNAPPLIED_CHANGES_MAX _CHEAP_CHANGES_MAX QUEUE_WOKEN_MAX DIGESTS_KEPT
         WATCH_QUEUE_CHANGES_MAX WATCH_SLICE_CHANGES_MAX WATCH_BACKLOG_CHANGES_MAX _SCAN_DELAY_ITERATIONS_MAX
-        SLICE_SMALL_ITEMS_MAX USAGE_PAGE_KEYS_MAX _REPORT_TOKENS_MAX SUBSCRIBERS_REPORT_ITEMS_MAX tombstones_max
+        SLICE_SMALL_ITEMS_MAX USAGE_PAGE_KEYS_MAX _REPORT_TOKENS_MAX SUBSCRIBERS_REPORT_ITEMS_MAX JOB_KEYS_EXAMINED_MAX
+        JOB_QUEUES_LISTED_MAX _UNPINNED_LOCKS_MAX _HINT_EPOCHS_KEPT receipt_runs_max tombstones_max
     """,
-    (4, 16): "HELD_MESSAGES_MAX SLICE_ITEMS_MAX TURN_ITEMS_MAX DIGEST_EVERY_ENTRIES history_revisions_max",
+    (4, 16): """
+        HELD_MESSAGES_MAX SLICE_ITEMS_MAX TURN_ITEMS_MAX DIGEST_EVERY_ENTRIES _BUCKET_MEMBERS_MAX history_revisions_max
+    """,
     (1, 100, 1_000): """
         THRIFTY_ENTRY_BYTES_MAX IN_FLIGHT_BYTES_MAX STEP_BYTES_MAX FRAME_COMPRESS_BYTES_MIN FORWARDED_BYTES_MAX
         BATCH_PART_BYTES_MAX HINTS_BATCH_BYTES_MAX _GATHERED_BYTES_MAX PACKED_VALUE_BYTES_MAX _ROW_DETAIL_BYTES_MAX
         SNAPSHOT_LOAD_SLICE_BYTES SNAPSHOT_BATCH_BYTES_MAX _READ_BACK_BATCH_BYTES_MIN _SLICE_BYTES DUMP_BYTES_MAX
         RECORD_CHECK_BYTES_MAX FINAL_SNAPSHOT_STATE_BYTES_MAX DISK_RECOVERY_HISTORY_BYTES_MIN DELETE_PART_BYTES_MAX
-        _TOMBSTONE_KEYS_BYTES_MIN WATCH_QUEUE_BYTES_MAX _ROW_BYTES_MAX history_bytes_max
+        EVENTS_BYTES_AT_ONCE_MAX WATCH_QUEUE_BYTES_MAX _ROW_BYTES_MAX history_bytes_max
     """,
     (2_000, 4_000): "ENTRY_BYTES_MAX SNAPSHOT_UNSYNCED_BYTES_MAX SNAPSHOT_FRAME_BYTES_MAX",
+    (500, 700): "ENCRYPTED_CHUNK_BYTES clock_drift_ms_max",
     (0,): "ENCRYPTION_SETTLE_S",
     (12 << 10,): "HINT_SEGMENT_BYTES",
 }
@@ -69,17 +73,24 @@ BOUNDS: Final = {
         auth_users_max auth_roles_max auth_user_roles_max auth_role_ranges_max
     """,
     (500, 2_000): """
-        HINTS_PENDING_BYTES_MAX PROPOSALS_PENDING_BYTES_MAX RESERVE_BYTES_MIN RESULTS_BYTES_MAX
+        HINTS_PENDING_BYTES_MAX PROPOSALS_PENDING_BYTES_MAX RESERVE_BYTES_MIN RESULTS_BYTES_MAX LARGE_ANSWER_BYTES_MAX
+        ATOMIC_BATCH_WORK_UNITS_MAX SUBSCRIBERS_TABLE_BYTES_MAX
         answer_bytes_max kept_answer_bytes_max kept_answers_bytes_max streams_bytes_max session_window_ms
     """,
+    (8, 16): "CALLS_SERVED_MAX",
+    (20_000,): "PEER_BUFFER_BYTES_MAX",
 }
 
+# Only for random requests. Other clients read a range as one page, and may repeat a write at any time.
+RANDOM_REQUEST_SIZES: Final = {(100, 1_000): "RANGE_PAGE_BYTES_MAX idempotency_window_ms"}
 
-def draw_knobs(seed: int, *, refusals: bool) -> dict[str, int]:
+
+def draw_knobs(seed: int, *, refusals: bool, random_requests: bool = False) -> dict[str, int]:
     """Small values for some knobs, in half of the plans. Without `refusals`, the BOUNDS stay as they are."""
     rng = random.Random(f"{seed} knobs")
     share = rng.choice((0.0, 0.0, 0.2, 0.6))
     rows = [*SIZES.items(), *(BOUNDS.items() if refusals else ())]
+    rows += RANDOM_REQUEST_SIZES.items() if random_requests else ()
     knobs = {}
     for values, names in rows:
         for name in names.split():
@@ -91,7 +102,8 @@ def draw_knobs(seed: int, *, refusals: bool) -> dict[str, int]:
 
 def namespaces() -> list[dict[str, Any]]:
     """Everything that can hold a knob. A constant is also in each module that has imported it by name."""
-    modules = [vars(module) for path, module in sys.modules.items() if path.startswith(("kvstore.limits", *PACKAGES))]
+    prefixes = ("kvstore.limits", "kvstore.redis", *PACKAGES)
+    modules = [vars(module) for path, module in sys.modules.items() if path.startswith(prefixes)]
     return [settings._DEFAULTS, settings._AUTH_BOUNDS, settings._STREAM_BOUNDS, *modules]
 
 

@@ -26,7 +26,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 import structlog
 
 from kvstore import limits
-from kvstore.encryption.envelope import NO_KEYS, Vault
+from kvstore.encryption.envelope import NO_KEYS, Vault, WrongKey
 from kvstore.errors import CorruptData, KvError
 from kvstore.model.primitives import Level
 from kvstore.node.base.alarms import BACKUP_FAILED, Alarm, Alarms
@@ -142,7 +142,7 @@ class ScheduledBackups:
                 await self._wait_until_ready()
                 await self._take_backup()
             except Exception as error:  # the schedule must survive any failure
-                if not isinstance(error, (OSError, KvError, CorruptData)):
+                if not isinstance(error, (OSError, KvError, CorruptData, WrongKey)):
                     log.exception("backup_failed")
                 self.failed_total += 1
                 self._raise_alarm(str(error))

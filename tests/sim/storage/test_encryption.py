@@ -1,54 +1,54 @@
-"""Simulated clusters whose nodes encrypt their data at rest, each with its own keys, which rotate during the run."""
+"""Key rotations on simulated clusters."""
 
-import random
+from contextlib import closing
+from itertools import count, islice
 
-import pytest
-
-from kvjepsen.simulator.plan import make_schedule
-from kvjepsen.simulator.run import Run
-from kvstore.encryption.envelope import Vault
-from kvstore.testing.cluster import silence_logs
-from tests.support.store.vaults import ring
-
-SEEDS = 2
-MANY_SEEDS = 150
-ROTATE_S = 0.7
+from kvjepsen.simulator.plan import ROTATION
+from kvjepsen.simulator.run import run
+from kvstore import limits
+from kvstore.testing import SimCluster
+from kvstore.testing.cluster import DATA_DIR, silence_logs
+from tests.support.harness.pinned_plans import pinned_plan
+from tests.support.store.sim_levels import NODES, heal, isolate, others, run_until, value, write
+from tests.support.store.vaults import ring, vault
 
 
-def run(seed: int) -> tuple[str | None, set[int], dict[str, int]]:
-    """Return the problem found (or None), the numbers of the keys that files used, and the run's counts."""
+def test_all_checks_pass_while_encryption_keys_rotate():
+    plans = (pinned_plan(seed, storage=True, redis=False, gray=False) for seed in count())
+    results = [run(plan) for plan in islice((plan for plan in plans if ROTATION in plan.storage), 2)]
+    assert [result.problem for result in results] == [None, None]
+    assert sum(result.counts["rotations"] for result in results) > 2
+
+
+def test_rotation_waits_for_a_snapshot_that_is_being_received(monkeypatch):
+    monkeypatch.setattr(limits, "SNAPSHOT_CHUNK_BYTES", 20)
     silence_logs()
-    running = Run(make_schedule(seed, members=True))
-    cluster, rng = running.cluster, random.Random(f"keys {seed}")
-    # One node stays unencrypted.
-    for place, name in enumerate(cluster.names[1:], 1):
-        entropy = random.Random(f"data keys {seed} {name}").randbytes
-        cluster.vaults[name] = Vault(ring(10 * place, 10 * place + 1), entropy)
-    seen: set[int] = set()
+    with closing(SimCluster(NODES, seed=1)) as cluster:
+        cluster.vaults = {name: vault(1) for name in NODES}
+        cluster.start_all()
+        cluster.run_for(2.0)
+        name = others(cluster.leader())[0]
+        cluster.stop(name)
+        cluster.run_for(1.0)
+        for number in range(8):
+            write(cluster, cluster.leader(), b"%d" % number, b"v" * 2_000)
+        cluster.run_for(1.5)
+        cluster.start(name)
+        run_until(
+            cluster, lambda: any("received" in each for each in cluster.disks[name].list(f"{DATA_DIR}/snapshots"))
+        )
+        isolate(cluster, name)
 
-    def rotate() -> None:
-        name = rng.choice(list(cluster.vaults))
-        keys = cluster.vaults[name]
-        keys.replace(ring(*keys.numbers, active=rng.choice([0, *keys.numbers])))
-        process = cluster.processes.get(name)
-        if process is not None and process.node is not None:
-            process.node.renewal.on_key_rotated()
-            seen.update(process.node.renewal.in_use())
-        cluster.loop.call_later(ROTATE_S, rotate)
+        rotation = cluster.node(name).renewal
+        cluster.vaults[name].replace(ring(2, 1))
+        rotation.on_key_rotated()
+        cluster.run_for(8.0)
+        assert rotation.in_use()[1] == 1
 
-    cluster.loop.call_later(ROTATE_S, rotate)
-    result = running.execute()
-    return result.problem, seen, result.counts
-
-
-@pytest.mark.parametrize("seeds", [range(SEEDS), pytest.param(range(SEEDS, MANY_SEEDS), marks=pytest.mark.long)])
-def test_all_checks_pass_while_encryption_keys_rotate(seeds: range) -> None:
-    keys: set[int] = set()
-    done = 0
-    for seed in seeds:
-        problem, seen, counts = run(seed)
-        assert problem is None, (seed, problem)
-        keys |= seen
-        done += counts["entries"]
-    assert len(keys) > 4
-    assert done > len(seeds) * 10
+        heal(cluster, 8.0)
+        assert rotation.done
+        cluster.vaults[name].replace(ring(2))
+        cluster.kill(name)
+        cluster.start(name)
+        cluster.run_for(1.0)
+        assert value(cluster, name, b"7") == b"v" * 2_000

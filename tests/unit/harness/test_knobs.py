@@ -4,17 +4,65 @@ import importlib
 import re
 from pathlib import Path
 
-from kvjepsen.simulator.knobs import BOUNDS, PACKAGES, SIZES, TIGHT_LIMITS, draw_knobs, knobs_set, namespaces
+from kvjepsen.simulator.knobs import (
+    BOUNDS,
+    PACKAGES,
+    RANDOM_REQUEST_SIZES,
+    SIZES,
+    TIGHT_LIMITS,
+    draw_knobs,
+    knobs_set,
+    namespaces,
+)
 from kvstore.model import settings
 from kvstore.node import node
 from kvstore.node.membership import overview
 from kvstore.state.machine import Machine
 
-KNOBS = [*TIGHT_LIMITS, *" ".join([*SIZES.values(), *BOUNDS.values()]).split()]
+KNOBS = [*TIGHT_LIMITS, *" ".join([*SIZES.values(), *BOUNDS.values(), *RANDOM_REQUEST_SIZES.values()]).split()]
 SIZE = re.compile(r"_(MAX|MIN|KEPT|BYTES|KEYS|NAMES|ENTRIES|RECORDS|AHEAD|INTERVALS)$")
 DURATION = re.compile(r"_M?S(_MAX|_MIN)?$")
 
 REASONS = {
+    "It estimates memory, and bounds nothing": """
+        CONSUMER_BYTES DEADLINE_BYTES EVENT_BYTES GROUP_BYTES HINT_OVERHEAD_BYTES INDEX_BYTES KEY_OVERHEAD_BYTES
+        LEASE_BYTES PENDING_EVENT_BYTES STREAM_BYTES VALUE_STAMP_BYTES _ANSWER_BYTES _CHANGE_OVERHEAD_BYTES
+        _COLLECTION_BYTES _DEFAULT_HISTORY_BYTES _DELETED_NAME_BYTES _ELEMENT_BYTES _FRAME_OVERHEAD_BYTES
+        _HANDOUT_PART_BYTES _NAME_OVERHEAD_BYTES _RESULT_BYTES _RESULT_ITEM_OVERHEAD_BYTES _RESULT_OVERHEAD_BYTES
+        _ROW_BYTES _ROW_OVERHEAD_BYTES _RUN_BYTES _SCOPE_BYTES _SESSION_BYTES _TOMBSTONE_BYTES _USER_ROLE_BYTES
+    """,
+    "It is a tag, or the width or range of a field": """
+        COMMIT_RECORD_BYTES ENCRYPTION_OVERHEAD_BYTES ENTRY_OVERHEAD_BYTES FEATURE_LEVEL_MAX GROUP_RECORD_BYTES
+        NONCE_BYTES PROTOCOL_VERSION_MIN REVISION_MAX SALT_BYTES SEGMENT_HEADER_BYTES TAG_BYTES WRAPPED_BYTES _BASE_MAX
+        _BLOCK_BYTES _COMPACT_HEAD_BYTES _COUNTER_MAX _DIGEST_BYTES _ENTRY_FIELDS_BYTES _EPOCH_MAX
+        _EPOCH_OR_SEQUENCE_MAX _FORMAT_WITH_STORED_RECORDS _FULL_HEAD_BYTES _HASHED_PREFIX_BYTES _HEADER_BYTES
+        _HEAD_BYTES _IDEMPOTENCY_KEYS _ID_BYTES _NODES_MAX _RECORDS _SECTOR_BYTES _SEQUENCE_MAX _TRAILER_BYTES
+    """,
+    "It only validates input, and a small value would refuse what members and clients must send": """
+        DECOMPRESSED_BYTES_MAX FENCE_TOKENS_MAX FRAME_BYTES_MAX GROUP_NAME_BYTES_MAX HANDSHAKES_PENDING_MAX
+        HANDSHAKE_BYTES_MAX HANDSHAKE_TEXT_CHARS_MAX HTTP_LINE_BYTES_MAX IDENTITY_BYTES_MAX KEY_BYTES_MAX
+        LEASES_KEPT_ALIVE_MAX MEMBERS_MAX NAME_CHARS_MAX PEERS_MAX REQUEST_ID_CHARS_MAX SEGMENT_BYTES_MAX
+        TRACEPARENT_CHARS_MAX VALUE_BYTES_MAX _COMPRESSED_FRAME_BYTES_MAX _HEADER_BYTES_MAX _KOMBU_ROUTE_BYTES_MAX
+        _LZ4_RATIO_MAX
+    """,
+    "It is small already": """
+        DISK_SNAPSHOT_INTERVALS LATE_CHECKS_MIN _OUTDATED_CHECKS_MIN _SAMPLES_MAX _SAMPLES_MIN _SCANNED_PER_CLAIM_MAX
+        _SIGNING_KEYS_KEPT _UPGRADE_PINS_PERCENT_MAX
+    """,
+    "The simulator lowers it in another way": """
+        BUFFER_SMALL_BYTES DATA_BYTES_MAX JOURNAL_KEPT_BYTES KEEPALIVE_EVERY_BYTES SEGMENT_BYTES
+    """,
+    "Only a real disk uses it": """
+        CLOSE_IN_PLACE_BYTES_MAX
+    """,
+    "It defines what a lock or a light load is, and the checks rely on that": """
+        LOCK_VALUE_BYTES_MAX REDIS_LOCK_VALUE_BYTES_MAX _LOCK_PARTS_EXAMINED_MAX _LOCK_VALUE_BYTES_MAX
+        LIGHT_LOAD_BYTES_MAX
+    """,
+    "Beyond it, the store gives up a promise that the runs check": """
+        ALARMS_MAX TOKENS_MAX _STEPS_BACK_KEPT _KEYS_EVICTED_AT_ONCE_MAX _TOMBSTONE_KEY_BYTES _TOMBSTONE_KEYS_BYTES_MIN
+        origins_max
+    """,
 }
 
 
@@ -40,7 +88,8 @@ def test_each_knob_names_one_constant():
 
 
 def test_every_knob_is_drawn_within_a_few_seeds():
-    assert {name for seed in range(60) for name in draw_knobs(seed, refusals=True)} | set(TIGHT_LIMITS) == set(KNOBS)
+    drawn = {name for seed in range(60) for name in draw_knobs(seed, refusals=True, random_requests=True)}
+    assert drawn | set(TIGHT_LIMITS) == set(KNOBS)
 
 
 def test_knobs_reach_imported_names_and_end_with_their_block():
