@@ -69,10 +69,7 @@ class KeyRotation:
 
     def in_use(self) -> Mapping[int, int]:
         """A map from encryption key id to the number of files that use that key. Id 0 counts unencrypted files."""
-        files = Counter(self._journal.key_ids + self._hints.key_ids)
-        if (newest := self._snapshots.latest()) is not None:
-            files[newest.key_id] += 1
-        return files
+        return Counter(self._journal.key_ids + self._hints.key_ids + self._snapshots.key_ids)
 
     @property
     def done(self) -> bool:

@@ -4,6 +4,7 @@ import importlib
 import re
 from pathlib import Path
 
+import kvstore
 from kvjepsen.simulator.knobs import (
     BOUNDS,
     PACKAGES,
@@ -68,8 +69,11 @@ REASONS = {
 
 def sizes():
     """The integer constants that the simulated packages define or use, and that are named like a size."""
-    folders = [Path(importlib.import_module(package).__file__).parent for package in PACKAGES]
-    source = "\n".join(path.read_text(encoding="utf-8") for folder in folders for path in folder.rglob("*.py"))
+    root = Path(kvstore.__file__).parent
+    paths = [path for package in PACKAGES for path in (root / package.removeprefix("kvstore.")).rglob("[a-z]*.py")]
+    for path in paths:
+        importlib.import_module(".".join(path.relative_to(root.parent).with_suffix("").parts))
+    source = "\n".join(path.read_text(encoding="utf-8") for path in paths)
     integers = {name for namespace in namespaces() for name, value in namespace.items() if type(value) is int}
     used = integers & set(re.findall(r"\b[A-Z_0-9]+\b", source))
     return {name for name in used if SIZE.search(name) and not DURATION.search(name)}
@@ -78,7 +82,7 @@ def sizes():
 def test_every_setting_and_size_has_either_a_knob_or_a_reason():
     replicated = {*settings.default_settings(), *settings._AUTH_BOUNDS, *settings._STREAM_BOUNDS}
     replicated |= settings.CLUSTER_SETTING_BOUNDS.keys()
-    assert sorted((replicated | sizes()) - set(KNOBS)) == sorted(" ".join(REASONS.values()).split())
+    assert (replicated | sizes()) - set(KNOBS) == set(" ".join(REASONS.values()).split())
 
 
 def test_each_knob_names_one_constant():
