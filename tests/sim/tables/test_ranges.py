@@ -12,6 +12,8 @@ import pytest
 
 from kvstore import limits
 from kvstore.client import txn
+from kvstore.etcd import kv as etcd_kv
+from kvstore.model import commands
 from tests.support.store.sick_nodes import Site
 
 # "b\0" is the very next key after "b", and "c" is the first key after the prefix "b".
@@ -90,6 +92,7 @@ def test_reads_with_pending_writes(monkeypatch):
             site.run(kv.delete(key, level="one"))
         for bounds in SELECTIONS:
             site.run(check_strings(kv, bounds, level="one"))
+            assert site.run(keys_of(kv.list_keys(**bounds, level="one"))) == selected(**bounds), bounds
 
 
 async def delete_in_parts(kv, bounds):
@@ -127,10 +130,12 @@ def test_keys_of_all_types_are_merged_in_order(site, kv):
         site.run(check(bounds))
 
 
+ETCD_SPAN = {"key": base64.b64encode(b"a").decode(), "range_end": base64.b64encode(b"d").decode()}
+
+
 def test_etcd_filters_and_sorts_all_pages_before_it_applies_the_limit(site, kv):
     def read(**options):
-        span = {"key": base64.b64encode(b"a").decode(), "range_end": base64.b64encode(b"d").decode()}
-        response = site.run(site.protocols.etcd("n1", "range", span | options))
+        response = site.run(site.protocols.etcd("n1", "range", ETCD_SPAN | options))
         return response.get("kvs", []), response.get("more", False)
 
     for position in (3, 0, 5, 1, 6, 4, 2, 5, 3, 0):  # keys, creations and modifications each have another order
@@ -148,6 +153,19 @@ def test_etcd_filters_and_sorts_all_pages_before_it_applies_the_limit(site, kv):
         kept = sorted(ordered[2:] if side == "min" else ordered[:3], key=sort_keys[target], reverse=order == "DESCEND")
         found = read(**bound, sort_target=target, sort_order=order, limit=3)
         assert found == (kept[:3], len(kept) > 3), (bound, target, order)
+
+
+def test_etcd_reads_all_pages_at_one_revision(site, kv, monkeypatch):
+    async def delete_after_each_page(*arguments, pages=etcd_kv._pages):
+        async for page in pages(*arguments):
+            yield page
+            await site.leader.write(commands.delete(KEYS[-2]), timeout_s=1.0)
+
+    site.run(put_all(kv))
+    monkeypatch.setattr(etcd_kv, "_pages", delete_after_each_page)
+    records = site.run(site.protocols.etcd("n1", "range", ETCD_SPAN))["kvs"]
+    assert [base64.b64decode(record["key"]) for record in records] == KEYS[:-1]
+    assert site.run(kv.get(KEYS[-2])) is None
 
 
 MEMBERS = [2, 4, 6, 8]

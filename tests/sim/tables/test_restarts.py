@@ -178,24 +178,30 @@ def test_follower_serves_reads_with_bounded_staleness_after_each_restart(cluster
         cluster.kill(follower)
         cluster.start(follower)
         cluster.run_for(0.5)
+        cluster.network.block(follower, leader)  # so that it depends on what heartbeats have proved
         assert value(cluster, follower, b"k", ONE, max_staleness_s=0.3) == b"v"
+        cluster.network.heal_all()
     assert cluster.leader() == leader
 
 
-@pytest.mark.parametrize("is_pending", [False, True], ids=["settled hint", "pending hint"])
-def test_node_starts_without_the_old_key_once_it_reports_that_no_file_needs_it(is_pending):
+@pytest.mark.parametrize("case", ["applied hint", "pending hint", "new key at a restart"])
+def test_node_starts_without_the_old_key_once_it_reports_that_no_file_needs_it(case):
     silence_logs()
     with closing(SimCluster(NODES, seed=1)) as cluster:
         cluster.vaults["n1"] = vault(1)
         cluster.start_all()
         cluster.run_for(2.0)
-        if is_pending:
+        if case == "pending hint":
             cluster.partition(["n1"], ["n2", "n3"])
             cluster.loop.call_later(8.0, cluster.network.heal_all)  # long after all other files are replaced
         write_one(cluster, "n1", b"k", b"v")
         cluster.vaults["n1"].replace(ring(2, 1))
+        cluster.node("n1").renewal.on_key_rotated()
+        if case == "new key at a restart":
+            cluster.kill("n1")
+            cluster.start("n1")
+            cluster.run_for(0.1)
         rotation = cluster.node("n1").renewal
-        rotation.on_key_rotated()
         while 1 in rotation.in_use():
             assert cluster.time.now < 30, f"the rotation does not end: {rotation.in_use()}"
             cluster.run_for(0.1)
