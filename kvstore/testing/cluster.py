@@ -180,6 +180,7 @@ class SimCluster:
         """
         self.first_names = tuple(names)
         self.names = (*names, *spares)
+        self.endpoints = self.first_names  # the hosts to which workloads send their requests
         self.seed = seed
         self.time = VirtualTime()
         self.loop = SimLoop(self.time, name="outside")  # type: ignore[abstract]
@@ -195,6 +196,7 @@ class SimCluster:
         # Monitors of permanently lost disks: the entries they acknowledged were durable at the time.
         self.lost_disks: list[NodeMonitor] = []
         self.wiped: set[str] = set()
+        self.wiped_at_s: dict[str, float] = {}  # the last time for each
         self.flags: dict[str, dict[str, Any]] = {name: {} for name in self.names}  # overrides of `config`, by member
         self.on_boot: list[Callable[[SimProcess, DataDirectory], None]] = []  # called once a node has started
         self._disk_bytes = disk_bytes
@@ -335,7 +337,7 @@ class SimCluster:
         host, name = process.name, config.name
         rng, vault = self._rng(f"{host} {process.incarnation}"), self.vaults.get(name, NO_KEYS)
         opened = open_directory(
-            self.disks[host], DATA_DIR, bootstrap, rng, segment_bytes=self._segment_bytes, vault=vault
+            self.disks[host], config.data_dir, bootstrap, rng, segment_bytes=self._segment_bytes, vault=vault
         )
         self._check_recovered(host, opened)
         member = process.member = LocalMember(
@@ -593,6 +595,7 @@ class SimCluster:
         self.note(f"{name} gets an empty disk")
         self.disks[name] = SimDisk(self._disk_bytes)
         self.wiped.add(name)
+        self.wiped_at_s[name] = self.time.now
         if (monitor := self.monitors.pop(name, None)) is not None:
             self.lost_disks.append(monitor)
         self.invariants.record_disk_loss(name)

@@ -22,7 +22,7 @@ not respond afterwards. All other invariants still hold.
 harness can feed it what nodes publish: `record_leader` with every leader seen, `check_digest` with every digest seen.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from kvstore.raft.core import LEADER, Core
@@ -66,6 +66,7 @@ class Invariants:
     def __init__(self) -> None:
         # committed[i] is the entry with index i + 2: every log begins with a no-op at index 1.
         self.committed: list[LogEntry] = []
+        self.restored_index = 0  # the entries up to here are those of an earlier cluster
         self.elections_total = 0
         self._votes: dict[tuple[str, int], tuple[str, str]] = {}
         self._leaders: dict[int, tuple[str, str, int]] = {}
@@ -91,6 +92,11 @@ class Invariants:
     def leader_of(self, term: int) -> str | None:
         """The host that was elected in `term`, if any."""
         return self._leaders[term][0] if term in self._leaders else None
+
+    def record_restore(self, entries: Iterable[LogEntry]) -> None:
+        """Record that the cluster is restored or recovered from the state after `entries`, before any node starts."""
+        self.committed += entries
+        self.restored_index = self.commit_index
 
     def record_vote(self, node: str, identity: str, term: int, candidate: str) -> None:
         """Record the vote in `term` of `node`, whose data directory is `identity`."""

@@ -5,7 +5,7 @@ Some bugs need a trigger that our own code never produces, such as a peer that s
 include the trigger. `TRIGGERS` has each trigger alone, with all rules enabled, and must not cause a violation.
 """
 
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 from unittest import mock
@@ -21,11 +21,15 @@ from kvjepsen.mutants.redis import REDIS_MUTANTS
 from kvjepsen.mutants.requests import REQUEST_MUTANTS
 from kvstore.node.admission.feature_level import Announcements
 from kvstore.node.base import directory
+from kvstore.node.membership import joining
 from kvstore.raft import assertions, rules
+from kvstore.raft.context import Context
 from kvstore.raft.dispatch import Dispatcher
 from kvstore.raft.elections import Elections
 from kvstore.raft.follower import Follower
 from kvstore.raft.leader import Leadership
+from kvstore.raft.node import RaftNode
+from kvstore.runtime import member
 from kvstore.storage import journal, segments
 from kvstore.storage.entry import LogEntry
 from kvstore.storage.journal import Journal
@@ -233,6 +237,28 @@ def hold_ignored() -> Patch:
     return mock.patch.object(Announcements, "lowest", lambda self: self.own.announced_level)
 
 
+@contextmanager
+def member_by_name() -> Iterator[None]:
+    """A node that replays old configurations takes a former member with its name for itself, and may elect itself."""
+    by_name = property(lambda self: self.name in self.journal.configuration.names)
+    with mock.patch.object(Context, "is_listed", by_name), _without_assertions():
+        yield
+
+
+@contextmanager
+def joiner_founds() -> Iterator[None]:
+    """A waiting node that was restarted without `join` adopts the members in its settings, as their founder."""
+
+    async def poll(engine: RaftNode, join: str, fetch: Callable[[], Awaitable[directory.Bootstrap]]) -> None:
+        await joining.poll_members(engine, join, fetch)
+        if engine.configuration.index == 0:
+            engine._context.has_joined = False
+            engine.learn_members(directory.first_configuration(await fetch()))
+
+    with mock.patch.object(member, "poll_members", poll), _without_assertions():
+        yield
+
+
 MUTANTS: Final[dict[str, Mutant]] = {
     "truncate-without-conflict": truncate_without_conflict,
     "commit-beyond-match": commit_beyond_match,
@@ -247,6 +273,8 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "no-pre-vote": no_pre_vote,
     "losses-unnoticed": lost_commits_unnoticed,
     "hold-ignored": hold_ignored,
+    "member-by-name": member_by_name,
+    "joiner-founds": joiner_founds,
     **LEVEL_MUTANTS,
     **EVENT_MUTANTS,
     **EXPIRY_MUTANTS,

@@ -86,4 +86,4 @@ class CacheWorkload:
         return response is not None
 
     def _any_node(self) -> str:
-        return self._rng.choice(self._cluster.first_names)
+        return self._rng.choice(self._cluster.endpoints)

@@ -14,7 +14,7 @@ hold the lost entries (`astray`).
 import math
 from bisect import bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -104,7 +104,7 @@ class InjectedFaults(NamedTuple):
     it is so low that a run can reach it.
     """
 
-    lost_disks: Collection[str] = ()
+    lost_disks: Mapping[str, float] = {}  # when each host last lost one
     rollbacks: Collection[DiskRollback] = ()
     clock_jumps_s: float = 0.0
     lowest_feature_level: int = LEVEL
@@ -113,7 +113,8 @@ class InjectedFaults(NamedTuple):
     def excuse_loss(self, write: RecordedOperation) -> bool:
         """Whether an excuse covers that a node no longer has `write`, which it acknowledged at level ONE."""
         undone = any(each.node == write.node and each.since_s <= write.at_s <= each.until_s for each in self.rollbacks)
-        return Excuse.LOST_DISK.covers(write.node in self.lost_disks, write) or Excuse.ROLLBACK.covers(undone, write)
+        was_on_lost_disk = write.at_s <= self.lost_disks.get(write.node, -math.inf)
+        return Excuse.LOST_DISK.covers(was_on_lost_disk, write) or Excuse.ROLLBACK.covers(undone, write)
 
 
 class History:

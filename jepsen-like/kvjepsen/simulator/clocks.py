@@ -39,7 +39,7 @@ class ClockJumps:
 
         Each write is retried on one node after another until it is acknowledged.
         """
-        names, turn = self._cluster.first_names, 0
+        names, turn = self._cluster.endpoints, 0
         for op in _SETUP_COMMANDS:
             while not await self._write(names[turn % len(names)], op):
                 turn += 1

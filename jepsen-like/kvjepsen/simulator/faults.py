@@ -1,11 +1,10 @@
 """The nemesis: injects the faults of a plan into a simulated cluster and heals each when its time is over.
 
-If faults overlap on one node or link, it is healed only when the last of them ends. Membership changes are requested
-here too.
+If faults overlap on one node or link, it is healed only when the last of them ends.
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -19,6 +18,7 @@ from kvjepsen.simulator.plan import (
     HUNG_DISK,
     LONG_TURN,
     LOSES_OWN_CONNECTIONS,
+    MEMBER_CHANGES,
     OUTAGE,
     ROLES,
     SET_CLOCK,
@@ -27,17 +27,15 @@ from kvjepsen.simulator.plan import (
     STAYS_FULL,
     Fault,
 )
+from kvjepsen.simulator.procedures.members import MemberChanges
 from kvjepsen.simulator.requests import try_write
 from kvstore.errors import CannotConnect, ConnectionLost, KvError
 from kvstore.model import commands
 from kvstore.model.features import FEATURE_LEVEL, LEVEL
-from kvstore.node.base.request_timeouts import Expired
-from kvstore.node.node import Node
 from kvstore.raft.membership import decode_configuration
 from kvstore.storage.entry import CONFIGURATION, REGULAR_ENTRY
 from kvstore.testing import SimCluster
 from kvstore.testing.busy_reporter import LongTurn
-from kvstore.testing.cluster import PORT
 from kvstore.testing.disk import SimDisk
 from kvstore.util.tasks import Tasks
 
@@ -69,6 +67,7 @@ class SimNemesis:
         self._blocks: dict[tuple[str, str], int] = {}
         self._slow = 0
         self.clocks = ClockJumps(cluster)
+        self.members = MemberChanges(cluster, self._start_member)
         self._copies: list[_DiskCopy] = []
         self.rollbacks: list[DiskRollback] = []
         self.gray_nodes: set[str] = set()
@@ -105,7 +104,8 @@ class SimNemesis:
 
     def _heal_fault(self, fault: Fault) -> None:
         self.cluster.note(f"-- end of {fault.kind} {','.join(fault.nodes)}")
-        _HEALERS[fault.kind](self, fault)
+        if fault.kind in _HEALERS:
+            _HEALERS[fault.kind](self, fault)
 
     def _take_down(self, fault: Fault, action: Callable[[str], Any]) -> None:
         for name in fault.nodes:
@@ -213,7 +213,7 @@ class SimNemesis:
         if former is None:
             return
         successor = next(name for name in fault.nodes if name != former)
-        self._start_membership_change(Fault(fault.at_s, fault.at_s + _TRANSFER_S_MAX, "transfer", (former, successor)))
+        self._admin.start(self._transfer_leadership(former, successor, fault.at_s + _TRANSFER_S_MAX))
         while cluster.leader() != successor:
             if cluster.time.now > fault.at_s + _TRANSFER_S_MAX:
                 return
@@ -248,7 +248,9 @@ class SimNemesis:
         """
         (name,) = fault.nodes
         higher = [commands.set_setting(FEATURE_LEVEL, level) for level in range(fault.amount + 1, LEVEL + 1)]
-        for data, _, term in self.cluster.invariants.committed:
+        for data, index, term in self.cluster.invariants.committed:
+            if index <= self.cluster.invariants.restored_index:
+                continue
             if data[:1] == CONFIGURATION and (member := decode_configuration(data).member(name)) and member.identity:
                 break
             if data[:1] == REGULAR_ENTRY and any(op in higher for op in commands.decode(data[1:]).ops):
@@ -315,49 +317,22 @@ class SimNemesis:
 
     # -- members
 
-    def _start_membership_change(self, fault: Fault) -> None:
-        self._admin.start(_MEMBERSHIP_CHANGES[fault.kind](self, *fault.nodes, fault.until_s))
+    def _start_member(self, name: str) -> None:
+        self.started.add(name)
+        self._start_if_healed(name)
 
-    async def change_members(self, via: str, request: Callable[[Node], Any], until_s: float) -> bool:
-        """Send a membership change to node `via`, retrying until `until_s`. Return whether it was acknowledged."""
+    def _start_transfer(self, fault: Fault) -> None:
+        self._admin.start(self._transfer_leadership(fault.nodes[0], fault.nodes[1], fault.until_s))
+
+    async def _transfer_leadership(self, via: str, name: str, until_s: float) -> None:
         cluster = self.cluster
         while cluster.time.now < until_s:
             try:
-                await asyncio.wait_for(cluster.call(via, request), 1.0)
-            except (KvError, CannotConnect, ConnectionLost, TimeoutError, Expired) as error:
+                await asyncio.wait_for(cluster.call(via, lambda node: node.membership.transfer(name, 0.8)), 1.0)
+                return
+            except (KvError, CannotConnect, ConnectionLost, TimeoutError) as error:
                 cluster.note(f"{via}: {error!r}")
                 await asyncio.sleep(0.2)
-            else:
-                return True
-        return False
-
-    async def _add_member(self, via: str, name: str, until_s: float) -> None:
-        self.started.add(name)
-        self._start_if_healed(name)
-        await self.change_members(via, lambda node: node.membership.add(name, f"{name}:{PORT}", 0.8), until_s)
-
-    async def _remove_member(self, via: str, name: str, until_s: float) -> None:
-        if not self.cluster.wiped:
-            await self.change_members(via, lambda node: node.membership.remove(name, 0.8), until_s)
-
-    async def _transfer_leadership(self, via: str, name: str, until_s: float) -> None:
-        await self.change_members(via, lambda node: node.membership.transfer(name, 0.8), until_s)
-
-    async def _replace_member(self, via: str, name: str, until_s: float) -> None:
-        """Wipe the disk of `name`, then remove the member and add it again.
-
-        This is done at most once per run, and only with three or more voters, so that a majority survives. It is also
-        skipped until every initial member has a log, because the first election needs them all.
-        """
-        configurations = {monitor.journal.configuration for monitor in self.cluster.monitors.values()}
-        changing = sum(not task.done() for task in self._admin) > 1 or len(configurations) > 1
-        too_small = any(len(each.voters) < 3 for each in configurations)
-        if not self._is_founded() or self.cluster.wiped or changing or too_small:
-            return
-        self.cluster.wipe(name)
-        self.started.discard(name)
-        if await self.change_members(via, lambda node: node.membership.remove(name, 0.8, force=True), until_s):
-            await self._add_member(via, name, until_s)
 
     # -- the end
 
@@ -442,9 +417,11 @@ _INJECTORS: dict[str, Callable[[SimNemesis, Fault], Any]] = {
     OUTAGE: SimNemesis._start_outage,
     "old-copy": SimNemesis._copy_disk,
     "twin": SimNemesis._start_twin,
-    **dict.fromkeys(("add", "remove", "replace", "transfer"), SimNemesis._start_membership_change),
+    "transfer": SimNemesis._start_transfer,
+    **dict.fromkeys(MEMBER_CHANGES, lambda faults, fault: faults.members.begin(fault)),
 }
 
+# The other faults end by themselves.
 _HEALERS: dict[str, Callable[[SimNemesis, Fault], Any]] = {
     "kill": SimNemesis._bring_up,
     "power": SimNemesis._bring_up,
@@ -457,31 +434,18 @@ _HEALERS: dict[str, Callable[[SimNemesis, Fault], Any]] = {
     "one-way": lambda faults, fault: faults._change_partition(fault, -1),
     "bridge": lambda faults, fault: faults._change_partition(fault, -1),
     "ring": lambda faults, fault: faults._change_partition(fault, -1),
-    "reset": lambda faults, fault: None,
     "slow": lambda faults, fault: faults._change_latency(fault, -1),
     "disk-full": SimNemesis._heal_disk,
     "bad-sync": SimNemesis._heal_disk,
     "bad-write": SimNemesis._heal_disk,
     "clock-jump": lambda faults, fault: faults._jump_clock(fault._replace(amount=-fault.amount)),
     SET_CLOCK: lambda faults, fault: faults.clocks.jump_back(fault),
-    SLOW_SYNC: lambda faults, fault: None,
-    LONG_TURN: lambda faults, fault: None,
     SLOW_LINK: lambda faults, fault: faults.cluster.network.bytes_per_s.clear(),
-    HUNG_DISK: lambda faults, fault: None,
     STAYS_FULL: SimNemesis._heal_disk,
     CANNOT_DIAL: lambda faults, fault: faults._change_dialing(fault, faults.cluster.network.heal_dialing),
     FALLS_BEHIND: lambda faults, fault: faults.cluster.network.catch_up(fault.nodes[0]),
     CUT_LINK: lambda faults, fault: faults._change_partition(fault, -1),
     HOLD: SimNemesis._release_level,
-    OUTAGE: lambda faults, fault: None,
     "old-copy": SimNemesis._restore_copy,
     "twin": SimNemesis._stop_twin,
-    **dict.fromkeys(("add", "remove", "replace", "transfer"), lambda faults, fault: None),
-}
-
-_MEMBERSHIP_CHANGES: dict[str, Callable[..., Coroutine[Any, Any, None]]] = {
-    "add": SimNemesis._add_member,
-    "remove": SimNemesis._remove_member,
-    "replace": SimNemesis._replace_member,
-    "transfer": SimNemesis._transfer_leadership,
 }

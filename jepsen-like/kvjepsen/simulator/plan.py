@@ -24,6 +24,9 @@ CONSUME: Final = "consume"
 FOLLOW: Final = "follow"
 STREAM_OPERATIONS: Final = (APPEND, CONSUME, FOLLOW)
 """The operations on a stream (`kvjepsen.simulator.events`)."""
+FOUNDED: Final = "founded"
+RESTORED: Final = "restored"
+RECOVERED: Final = "recovered"
 
 
 class Fault(NamedTuple):
@@ -63,6 +66,21 @@ class Operation(NamedTuple):
     ttl_s: float | None = None
 
 
+class Shape(NamedTuple):
+    """How the cluster begins, and how its nodes run.
+
+    - `origin`: FOUNDED, or else see `kvjepsen.simulator.procedures.restores`.
+    - `joiners`: how many of the plan's nodes are not founders. Faults add them.
+    - `keeps_log`: logs are not compacted, so a new member replays every earlier configuration.
+    - `monitored`: the nodes run the periodic checks of `kv serve`, such as that for their own removal.
+    """
+
+    origin: str = FOUNDED
+    joiners: int = 0
+    keeps_log: bool = False
+    monitored: bool = False
+
+
 class Schedule(NamedTuple):
     """The complete plan of a simulated run: nodes, faults and client operations.
 
@@ -91,6 +109,12 @@ class Schedule(NamedTuple):
     knobs: Mapping[str, int] = {}
     storage: tuple[str, ...] = ()
     exclusions: tuple[Excuse, ...] = ()
+    shape: Shape = Shape()
+
+    @property
+    def founders(self) -> tuple[str, ...]:
+        """The first members."""
+        return self.nodes[: len(self.nodes) - self.shape.joiners]
 
     @property
     def has_random_requests(self) -> bool:
@@ -107,6 +131,8 @@ class Schedule(NamedTuple):
         operations = sum(len(client) for client in self.clients)
         return [
             f"seed {self.seed}: {len(self.nodes)} nodes, {len(self.clients)} clients with {operations} operations"
+            + f", {self.shape.origin} by {','.join(self.founders)}"
+            + (", whole logs" if self.shape.keeps_log else "")
             + (", tight bounds" if self.tight else "")
             + (", times to live" if self.expiry else "")
             + (f", Redis clients ({', '.join(self.redis)})" if self.redis else "")
@@ -145,6 +171,8 @@ MEMBERSHIP_FAULTS: Final[dict[str, tuple[int, float, float]]] = {
     "remove": (4, 0.3, 2.0),
     "replace": (2, 0.5, 4.0),  # the disk is lost; the member is removed and added again
 }
+MEMBER_CHANGES: Final = (*MEMBERSHIP_FAULTS, "move")
+_NEED_TWO_NODES: Final = ("isolate", "halves", "one-way", "bridge", "ring", "reset", "transfer")
 # In other runs, a data directory is restored from an older copy, or runs twice. At most once per run: if two of three
 # disks lose writes, any entry could be lost.
 DISK_COPY_FAULTS: Final[dict[str, tuple[int, float, float]]] = {
@@ -223,6 +251,7 @@ def make_schedule(
     gray: bool = True,
     cache: bool = True,
     order: bool = True,
+    shapes: bool = False,
     knobs: bool = False,
     storage: bool = False,
     requests: bool = False,
@@ -232,6 +261,8 @@ def make_schedule(
     Each flag enables a feature in a share of the plans, and leaves the rest of the plan unchanged:
 
     - `members`: members are added, removed and replaced (a third of the plans).
+    - `shapes`: there are one to five founders, the cluster may be restored or recovered (a sixth), and members change
+      even without `members` (a fifth). Copies, outages and gray faults need three nodes. This flag changes the plan.
     - `ttls`: some puts have a time to live (a third).
     - `copies`: a data directory is restored from a copy, or runs twice (a quarter of those without membership changes).
     - `events`: more clients share an event stream (a third).
@@ -249,7 +280,7 @@ def make_schedule(
     - `requests`: random requests of all protocols replace the other clients (a fifth of those without copies).
     """
     rng = random.Random(f"{seed} schedule")
-    nodes = tuple(f"n{number + 1}" for number in range(rng.choice((3, 3, 3, 5))))
+    size, shape = rng.choice((3, 3, 3, 5)), Shape()
     kinds, weights = list(FAULTS), [weight for weight, *_ in FAULTS.values()]
     # Few kinds per run, so that faults of one kind often overlap.
     chosen = rng.choices(kinds, weights, k=rng.randint(1, 6))
@@ -259,18 +290,25 @@ def make_schedule(
         chosen += rng.choices(
             list(MEMBERSHIP_FAULTS), [weight for weight, *_ in MEMBERSHIP_FAULTS.values()], k=len(chosen)
         )
+    if shapes:
+        size, shape, spares = _draw_shape(random.Random(f"{seed} shape"), size, spares)
+    nodes = tuple(f"n{number + 1}" for number in range(size))
+    if size == 1:
+        chosen = ["crash" if kind in _NEED_TWO_NODES else kind for kind in chosen]
     faults = [_draw_fault(rng, rng.choice(chosen), nodes, spares, seconds) for _ in range(rng.randint(3, 16))]
+    if shapes and spares:
+        faults += _draw_member_changes(random.Random(f"{seed} changes"), nodes, shape.joiners, seconds)
     pace_s = seconds / operations
     big = rng.random() < 0.3
     clients = tuple(
         tuple(_draw_operation(rng, nodes, pace_s, big) for _ in range(operations))
         for _ in range(rng.randint(2, CLIENT_COUNT))
     )
-    tight = rng.random() < 0.4
+    tight = rng.random() < 0.4 or shape.keeps_log  # or a single message would carry the whole log
     if ttls:
         clients = _with_ttls(random.Random(f"{seed} ttls"), clients)
     sessions = rng.randint(0, len(clients))
-    if copies and not spares:
+    if copies and not spares and size >= 3:
         faults += _draw_disk_copy_faults(random.Random(f"{seed} copies"), nodes, seconds)
     if timing:
         faults += _draw_timing_faults(random.Random(f"{seed} timing"), nodes + spares, seconds)
@@ -283,10 +321,10 @@ def make_schedule(
     if expiry and rng.random() < 0.4:
         at_s = round(rng.uniform(1.0, seconds / 2), 4)
         faults.append(Fault(at_s, round(at_s + rng.uniform(2.5, 4.0), 4), "blackout", nodes))
-    elif expiry and gray:
+    elif expiry and gray and size >= 3:
         faults += _draw_outage(random.Random(f"{seed} outage"), nodes)
     holds = _draw_holds(random.Random(f"{seed} hold"), nodes, seconds) if gray and not spares else []
-    if gray and not spares and not has_copies:
+    if gray and not spares and not has_copies and size >= 3:
         others_end_s = max(fault.until_s for fault in faults + holds)
         lasting = _draw_gray_faults(random.Random(f"{seed} gray"), nodes, others_end_s)
         if any(fault.kind == SLOW_LINK for fault in faults) and any(map(_is_lagging_leader, lasting)):
@@ -323,6 +361,7 @@ def make_schedule(
         cache,
         order,
         exclusions=tuple(exclusions),
+        shape=shape,
     )
     refusals = not any(fault.is_gray for fault in faults)  # under gray faults, every request must succeed in time
     return plan._replace(
@@ -337,6 +376,28 @@ def _draw_storage(seed: int, *, refusals: bool, has_copies: bool) -> tuple[str, 
     features = tuple(name for name, chance in chances.items() if rng.random() < chance)
     # A copy of a data directory would need the keys that a rotation removes.
     return (*features, ROTATION) if ENCRYPTION in features and not has_copies else features
+
+
+def _draw_shape(rng: random.Random, size: int, spares: tuple[str, ...]) -> tuple[int, Shape, tuple[str, ...]]:
+    """The number of nodes, the shape, and the spare hosts. There are spares if the members change."""
+    origin = rng.choices((FOUNDED, RESTORED, RECOVERED), (83, 11, 6))[0]
+    if rng.random() < 0.2:
+        size = rng.choice((1, 2, 4))
+    if not spares and origin != RECOVERED and rng.random() > 0.15:
+        return size, Shape(origin, monitored=True), ()
+    size = max(size, 2)
+    founders = 1 if origin == RECOVERED else rng.choice((1, rng.randint(1, size), size))
+    return size, Shape(origin, size - founders, keeps_log=rng.random() < 0.4, monitored=True), SPARES
+
+
+def _draw_member_changes(rng: random.Random, nodes: tuple[str, ...], joiners: int, seconds: float) -> list[Fault]:
+    changes = [(rng.uniform(0.0, seconds / 3), "add", name) for name in nodes[len(nodes) - joiners :]]
+    while rng.random() < 0.75:
+        kind = rng.choices(MEMBER_CHANGES, (2, 2, 5, 2))[0]
+        # Old configurations list the first founder most often.
+        name = rng.choice(nodes + SPARES) if kind == "add" else rng.choice((nodes[0], rng.choice(nodes)))
+        changes.append((rng.uniform(1.0, seconds), kind, name))
+    return [Fault(round(at_s, 4), round(at_s + 2.0, 4), kind, (name,)) for at_s, kind, name in changes]
 
 
 def _draw_holds(rng: random.Random, nodes: tuple[str, ...], seconds: float) -> list[Fault]:
@@ -473,7 +534,7 @@ def _draw_fault(
         targets = (shuffled[0],)
         amount = rng.randint(-5_000, 5_000)
     else:
-        targets = tuple(rng.sample(nodes + spares, 1 if rng.random() < 0.8 else 2))
+        targets = tuple(rng.sample(nodes + spares, 1 if rng.random() < 0.8 or len(nodes) == 1 else 2))
         if kind == "crash":
             amount = rng.randint(1, 40)
         elif kind == "disk-full":

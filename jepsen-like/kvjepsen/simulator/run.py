@@ -30,7 +30,18 @@ from kvjepsen.simulator.level_one import check_level_one, evidence_of_clients
 from kvjepsen.simulator.liveness import LivenessChecks
 from kvjepsen.simulator.logged_errors import failing_on_logged_exceptions
 from kvjepsen.simulator.order import OrderClient
-from kvjepsen.simulator.plan import HOLD, LONG_TURN, PUT, SET_CLOCK, SLOW_LINK, Operation, Schedule, make_schedule
+from kvjepsen.simulator.plan import (
+    FOUNDED,
+    HOLD,
+    LONG_TURN,
+    PUT,
+    SET_CLOCK,
+    SLOW_LINK,
+    Operation,
+    Schedule,
+    make_schedule,
+)
+from kvjepsen.simulator.procedures.restores import EarlierCluster
 from kvjepsen.simulator.redis.linearizable import outlives_run
 from kvjepsen.simulator.redis.run import RedisRun
 from kvjepsen.simulator.registers import check_registers
@@ -41,10 +52,11 @@ from kvstore.model.features import LEVEL
 from kvstore.model.settings import TOMBSTONES_MAX
 from kvstore.node.base.alarms import DIVERGENCE
 from kvstore.raft import rules
+from kvstore.runtime.monitoring import Monitor
 from kvstore.state.machine import Machine
 from kvstore.storage.entry import LogEntry
 from kvstore.testing import InvariantBroken, NodeFailed, NothingLeft, OutOfTime, SimCluster
-from kvstore.testing.cluster import silence_logs
+from kvstore.testing.cluster import SimProcess, silence_logs
 from kvstore.testing.invariants import ONE_VOTE, LostEntries
 from kvstore.testing.network import short_hash
 
@@ -70,6 +82,13 @@ def _expiry_limits(schedule: Schedule) -> AbstractContextManager[Any]:
         limits.DOWNTIME_CREDIT_DELAY_MS if Excuse.EARLY_EXPIRY.covers(_has_wrong_clocks(schedule)) else CREDIT_DELAY_MS
     )
     return mock.patch.multiple(limits, LONG_LEASE_MS=LONG_LEASE_MS, DOWNTIME_CREDIT_DELAY_MS=delay_ms)
+
+
+def _start_monitor(process: SimProcess, _opened: object) -> None:
+    assert process.node is not None
+    monitor = Monitor(process.node, process.loop)
+    monitor.start()
+    process.closers.append(monitor.close)
 
 
 class NotRecovered(AssertionError):
@@ -101,10 +120,17 @@ class Run:
         self.schedule = schedule
         self._hash = hashlib.blake2b(digest_size=16)
         self._trace = trace
-        self.cluster = self.CLUSTER(schedule.nodes, seed=schedule.seed, spares=schedule.spares, trace=self._trace_line)
+        spares = (*schedule.nodes[len(schedule.founders) :], *schedule.spares)
+        self.cluster = self.CLUSTER(schedule.founders, seed=schedule.seed, spares=spares, trace=self._trace_line)
+        self.cluster.endpoints = schedule.nodes
+        if schedule.shape.keeps_log:
+            self.cluster.settings = self.cluster.settings._replace(snapshot_log_bytes=1 << 30)
+        if schedule.shape.monitored:
+            self.cluster.on_boot.append(_start_monitor)
+        self._earlier = None if schedule.shape.origin == FOUNDED else EarlierCluster(self.cluster, schedule)
         self.cluster.network.trace = self._on_delivery
         self.history = History()
-        self.faults = SimNemesis(self.cluster, schedule.nodes)
+        self.faults = SimNemesis(self.cluster, schedule.founders)
         self.history.astray = self.cluster.invariants.astray
         self.cluster.invariants.losing = self._on_log_loss
         self.clients = Clients(self.cluster, self.history, schedule, self._reliable_voters, self._trace_operation)
@@ -218,6 +244,8 @@ class Run:
         for excuse in self.schedule.exclusions:
             excuse.use()
         self.faults.schedule(self.schedule.faults)
+        if self._earlier is not None:
+            self._earlier.create_successor()
         cluster.start_all()
         sets_clocks = any(fault.kind == SET_CLOCK for fault in self.schedule.faults)
         preparing = cluster.tasks.start(self.faults.clocks.prepare()) if sets_clocks else None
@@ -271,12 +299,12 @@ class Run:
         check_registers(self.history)
 
     def _log(self, committed: Sequence[LogEntry]) -> CommittedLog:
-        return CommittedLog(committed)
+        return CommittedLog(committed, self.cluster.invariants.restored_index)
 
     def _injected_faults(self) -> InjectedFaults:
         faults = self.schedule.faults
         return InjectedFaults(
-            self.cluster.wiped,
+            self.cluster.wiped_at_s,
             self.faults.rollbacks,
             sum(abs(fault.amount) for fault in faults if fault.kind in (SET_CLOCK, "clock-jump")) / 1_000,
             min((fault.amount for fault in faults if fault.kind == HOLD), default=LEVEL),
@@ -320,30 +348,22 @@ class Run:
     # -- the end
 
     async def _wait_stable_membership(self, until_s: float) -> tuple[str, ...]:
-        """Wait until no membership change is pending, and return the voters.
-
-        Members that lost their disk or diverged, and were not replaced, are removed first.
-        """
+        """Wait until no membership change is pending, and return the voters. Diverged members are replaced first."""
         cluster = self.cluster
         while cluster.time.now < until_s:
             await asyncio.sleep(0.2)
             self._wipe_diverged_members()
             leader = cluster.leader()
             node = cluster.node(leader) if leader else None
-            if leader is None or node is None:
+            if not self.faults.members.settle() or node is None:
                 continue
             configuration = node.engine.configuration
-            lost = [
-                name for name in sorted(cluster.wiped - self.faults.started) if configuration.member(name) is not None
-            ]
-            if lost:
-                await self._remove_lost(leader, lost[0])
-            elif len(configuration.voters) == len(configuration.members) and self._all_follow(configuration.voters):
+            if len(configuration.voters) == len(configuration.members) and self._all_follow(configuration.voters):
                 return configuration.voters
         raise NotRecovered(f"the members are still changing after {HEAL_S_MAX:.0f} s")
 
     def _wipe_diverged_members(self) -> None:
-        """Wipe the members that hold entries which the cluster has lost, so that they are removed like dead nodes.
+        """Wipe the members that hold entries which the cluster has lost, so that they are replaced like dead nodes.
 
         Raises Violation if no copy of a data directory explains a divergence. Ends the run if no quorum is left,
         because only an operator can then recover the cluster.
@@ -365,11 +385,6 @@ class Run:
         """Whether every voter is running and knows a leader."""
         nodes = [self.cluster.node(name) for name in voters]
         return all(node is not None and node.engine.leader is not None for node in nodes)
-
-    async def _remove_lost(self, via: str, name: str) -> None:
-        await self.faults.change_members(
-            via, lambda node: node.membership.remove(name, 0.8, force=True), self.cluster.time.now + 2.0
-        )
 
     async def _wait_highest_feature_level(self, name: str, until_s: float) -> None:
         while (node := self.cluster.node(name)) is None or node.machine.feature_level < LEVEL:
@@ -409,6 +424,8 @@ class Run:
             await self.faults.clocks.check(voters[0], until)
         await self.redis.finish(voters)
         await self.storage.finish(voters)
+        if self._earlier is not None:
+            await self._earlier.check(voters[0])
         while not cluster.converged(voters):
             await asyncio.sleep(0.05)
 

@@ -200,10 +200,10 @@ def excuses_of(history, **faults):
 def test_lost_write_is_excused_only_by_its_own_disk() -> None:
     history = History()
     settled(history, "put", 1.0, "n1", state="unknown")
-    assert excuses_of(history, lost_disks={"n1"}) == {"lost_disk": 1}
+    assert excuses_of(history, lost_disks={"n1": 99.0}) == {"lost_disk": 1}
     assert excuses_of(history, rollbacks=[DiskRollback("n1", 0.5, 2.0)]) == {"rollback": 1}
     with pytest.raises(Violation, match="was lost"):
-        excuses_of(history, lost_disks={"n2"}, rollbacks=[DiskRollback("n1", 1.5, 2.0)])
+        excuses_of(history, lost_disks={"n1": 0.0, "n2": 99.0}, rollbacks=[DiskRollback("n1", 1.5, 2.0)])
 
 
 def test_write_that_was_sent_twice_must_not_undo_a_later_one() -> None:
@@ -222,7 +222,7 @@ def test_write_after_a_read_at_all_cannot_have_superseded_an_earlier_one() -> No
     history = History()
     settled(history, "put", 1.0, "n1", state="superseded")
     settled(history, "delete", 3.0, "n2", revision=1)
-    assert excuses_of(history, clock_jumps_s=9.0, lost_disks={"n1"}) == {}
+    assert excuses_of(history, clock_jumps_s=9.0, lost_disks={"n1": 99.0}) == {}
     read(history, None, 2.0, 2.0, 0, level="all")
     with pytest.raises(Violation, match="superseded by no write"):
         excuses_of(history)

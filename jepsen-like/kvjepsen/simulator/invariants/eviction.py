@@ -42,11 +42,11 @@ class EvictionWorkload:
             await asyncio.sleep(rng.uniform(0.0, 0.15))
             if rng.random() < 0.2:
                 settings.append(commands.set_setting(database_bytes_max(_FULL_DATABASE), rng.choice((6_000, 9_000))))
-            if settings and await try_write(cluster, rng.choice(cluster.first_names), settings[0]):
+            if settings and await try_write(cluster, rng.choice(cluster.endpoints), settings[0]):
                 del settings[0]
             writes = self._write_spared_key() if rng.random() < 0.15 else self._write_page() + self._write_page()
             read = steps.Touch((self._any_page(),))  # it also has the batch refused below feature level 9
-            await try_write(cluster, rng.choice(cluster.first_names), commands.atomic_batch((), [*writes, read]))
+            await try_write(cluster, rng.choice(cluster.endpoints), commands.atomic_batch((), [*writes, read]))
 
     def _any_page(self) -> bytes:
         return _FULL + b"page%d" % self._rng.randrange(20)

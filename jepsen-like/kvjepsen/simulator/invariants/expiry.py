@@ -120,7 +120,7 @@ class ExpiryWorkload:
         ttl_ms, key = rng.choice(_TTLS_MS[kind]), b"__db1__:expiring/%d" % number
         await asyncio.sleep(rng.uniform(0.5, 6.0))
         began_s = time.now
-        via = rng.choice(self._cluster.first_names)
+        via = rng.choice(self._cluster.endpoints)
         created = await try_request(self._cluster, via, lambda node: _create(node, kind, key, ttl_ms))
         if created is None:
             return
@@ -135,7 +135,7 @@ class ExpiryWorkload:
             await asyncio.sleep(max(began_s + rng.uniform(0.5, 0.9) * ttl_s - time.now, 0.0))
             self._check_not_early(item)
             began_s, item.served_s = time.now, None
-            via = rng.choice(self._cluster.first_names)
+            via = rng.choice(self._cluster.endpoints)
             renewed = await try_request(self._cluster, via, lambda node: node.keep_alive([name], timeout_s=TIMEOUT_S))
             if renewed == [ttl_ms]:
                 item.guaranteed_until_s, item.served_s = began_s + ttl_s * _CLOCK_RATE_MIN, self._served_s

@@ -54,8 +54,9 @@ class LogInvariants(Evidence):
         for read in self.history.completed():
             if read.shown:
                 reads[read.revision].append(read)
-        self._check_reads(reads.pop(0, []))
-        for entry in log.replay(self.machine):
+        entries = log.replay(self.machine)
+        self._check_reads(reads.pop(self.machine.revision, []))
+        for entry in entries:
             self._record_writes(entry)
             self._record_changes(entry)
             self._record_hints(entry)

@@ -31,13 +31,22 @@ class AppliedEntry(NamedTuple):
 
 
 class CommittedLog(NamedTuple):
-    """The committed entries of a cluster, from the first one on."""
+    """The committed entries from the first one on. Those up to `restored_index` are an earlier cluster's."""
 
     entries: Sequence[LogEntry]
+    restored_index: int = 0
 
     def replay(self, machine: Machine) -> Iterator[AppliedEntry]:
-        """Apply the entries to the new `machine`, and yield after each one that carries a command."""
-        for data, index, term in self.entries:
+        """Bring the new `machine` to the cluster's first state. The result applies and yields each later command."""
+        earlier = max(self.restored_index - 1, 0)
+        if earlier:
+            list(self._apply(machine, self.entries[:earlier]))
+            machine.reset_for_new_cluster()
+        return self._apply(machine, self.entries[earlier:])
+
+    @staticmethod
+    def _apply(machine: Machine, entries: Sequence[LogEntry]) -> Iterator[AppliedEntry]:
+        for data, index, term in entries:
             if data[:1] != REGULAR_ENTRY:
                 machine.skip(index, term)
                 continue

@@ -253,7 +253,7 @@ class LinearizableWorkload(Workload):
 
     async def _send_elsewhere(self, node: str, keys: _KeySet, pipeline: Pipeline, timeout_s: float) -> list[Reply]:
         """`_send` on a new connection to another node than `node`."""
-        other = await self.connect(self.rng.choice([name for name in self.nodes if name != node]))
+        other = await self.connect(self.rng.choice([name for name in self.nodes if name != node] or [node]))
         if keys.mixes_types and self._feature_level([other.node]) < PUTS_OF_ANY_TYPE:
             other.close()
         replies = await self._send(other, keys, pipeline, timeout_s)

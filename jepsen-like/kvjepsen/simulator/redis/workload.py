@@ -34,7 +34,7 @@ class Workload:
     def __init__(self, redis: RedisHosts, rng: random.Random) -> None:
         self.redis = redis
         self.rng = rng
-        self.nodes = redis.cluster.first_names
+        self.nodes = redis.cluster.endpoints
         self.counts: Counter[str] = Counter()
         self.prepare()
 

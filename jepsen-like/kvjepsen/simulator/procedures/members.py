@@ -1,0 +1,189 @@
+"""Adds, removes, replaces and moves members, with the mistakes that a cluster must survive.
+
+Procedures for different members overlap. One that has begun is completed, if need be after its fault has ended.
+"""
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from typing import Final
+
+from kvjepsen.simulator.plan import Fault
+from kvjepsen.simulator.requests import try_request
+from kvstore.config import Address
+from kvstore.model.membership import Configuration, Member, majority
+from kvstore.node.membership.members import Membership
+from kvstore.raft.membership import decode_configuration
+from kvstore.storage.entry import CONFIGURATION
+from kvstore.testing.cluster import PORT, SimCluster, SimNode
+from kvstore.util.tasks import Tasks
+
+_TIMEOUT_S: Final = 0.8
+_RETRY_S: Final = 0.1
+
+
+class MemberChanges:
+    """Carries out the faults that change members. `start` starts a host, unless another fault keeps it down."""
+
+    def __init__(self, cluster: SimCluster, start: Callable[[str], None]) -> None:
+        self._cluster = cluster
+        self._start = start
+        self._rng = random.Random(f"{cluster.seed} member changes")
+        self._tasks = Tasks("member changes", cluster.loop)
+        self._locks = {name: asyncio.Lock() for name in cluster.names}
+        self._leaving: list[str] = []
+        self._reset_founders: set[str] = set()
+
+    def begin(self, fault: Fault) -> None:
+        """Begin the procedure `fault.kind` for the last of the fault's nodes."""
+        name = fault.nodes[-1]
+        match fault.kind:
+            case "add":
+                self._tasks.start(self._add(name))
+            case "remove":
+                self._tasks.start(self._remove(name, fault.until_s))
+            case "replace":
+                self._tasks.start(self._replace(name, fault.until_s))
+            case "move":
+                self._tasks.start(self._move(name))
+
+    def settle(self) -> bool:
+        """Return whether all procedures have ended. Then begin one for each member that has lost its disk."""
+        if not self._tasks:
+            for member in self._committed().members:
+                if self._is_outdated(member):
+                    self._tasks.start(self._add(member.name))
+        return not self._tasks
+
+    # -- procedures
+
+    async def _add(self, name: str) -> None:
+        async with self._locks[name]:
+            await self._join(name)
+
+    async def _remove(self, name: str, until_s: float) -> None:
+        """Try to remove `name`, whatever the state of the others. It keeps running."""
+        self._leaving.append(name)
+        while self._committed().member(name) and self._cluster.time.now < until_s:
+            await self._request(lambda members: members.remove(name, _TIMEOUT_S))
+        self._leaving.remove(name)
+
+    async def _replace(self, name: str, until_s: float) -> None:
+        """Give `name` an empty disk, and perhaps a new address. If the cluster cannot spare it, remove it first."""
+        cluster, founders = self._cluster, self._cluster.first_names
+        async with self._locks[name]:
+            if not self._can_spare(name):
+                await self._remove(name, until_s)
+                if self._committed().member(name):
+                    return
+            cluster.wipe(name)
+            cluster.network.ports[name] = self._rng.choice((PORT, PORT, cluster.peer_address(name).port + 1))
+            for flag in ("join", "peers"):
+                cluster.flags[name].pop(flag, None)
+            # Old flags describe a new cluster if it was restored, or if all founders use them on empty disks (rule M6).
+            may_reset = self._reset_founders | {name} < set(founders) and not cluster.invariants.restored_index
+            if may_reset and self._rng.random() < 0.4:
+                cluster.note(f"{name} keeps the flags of a founder")
+                self._reset_founders.add(name)
+                cluster.network.ports[name] = PORT
+                cluster.flags[name].update(
+                    join="", peers={each: Address(each, PORT) for each in founders if each != name}
+                )
+            await self._join(name)
+
+    async def _join(self, name: str) -> None:
+        """Start `name`, and change the members until its present data directory is a voter."""
+        cluster, address = self._cluster, str(self._cluster.peer_address(name))
+        with Tasks("restarts") as restarts:
+            if name not in cluster.monitors and self._rng.random() < 0.6:
+                restarts.start(self._interrupt_catch_up(name))
+            if self._rng.random() < 0.5:  # it starts before it is added, or even before its predecessor is removed
+                self._start(name)
+                await asyncio.sleep(self._rng.uniform(0.0, 1.0))
+            while True:
+                member = self._committed().member(name)
+                if member is None:
+                    await self._request(lambda members: members.add(name, address, _TIMEOUT_S))
+                elif self._is_outdated(member):
+                    await self._request(lambda members: members.remove(name, _TIMEOUT_S, force=True))
+                elif member.voter:
+                    return
+                else:
+                    self._start(name)
+                    await asyncio.sleep(_RETRY_S)
+
+    async def _interrupt_catch_up(self, name: str) -> None:
+        """Restart a new node after its first boot, and when it has stored more entries. It may lose its `join` flag."""
+        cluster, index = self._cluster, 0
+        for _ in range(self._rng.randint(1, 4)):
+            while (node := cluster.node(name)) is None or cluster.monitors[name].journal.durable_index <= index:
+                await asyncio.sleep(0.002)
+            index = node.engine.status().last_index
+            if self._rng.random() < 0.5:
+                cluster.note(f"{name} loses its join flag")
+                cluster.flags[name]["join"] = ""
+            cluster.kill(name)
+            self._start(name)
+
+    async def _move(self, name: str) -> None:
+        """Restart `name` at a new address. It must find the leader by itself, so no other address changes meanwhile."""
+        cluster = self._cluster
+        async with AsyncExitStack() as stack:
+            for lock in self._locks.values():
+                await stack.enter_async_context(lock)
+            await self._wait_until_addresses_are_stored()
+            if self._committed().member(name):
+                cluster.note(f"{name} moves")
+                cluster.kill(name)
+                cluster.network.ports[name] = cluster.peer_address(name).port + 1
+                self._start(name)
+                await self._wait_until_addresses_are_stored()
+
+    async def _wait_until_addresses_are_stored(self) -> None:
+        cluster = self._cluster
+        while len((committed := self._committed()).members) > 1:
+            moved = [each.name for each in committed.members if each.peer != str(cluster.peer_address(each.name))]
+            if not moved and all(self._has_stored(each, committed.index) for each in committed.members):
+                return
+            if cluster.leader() in moved:  # only another leader records its address
+                await self._request(lambda members: members.transfer(None, _TIMEOUT_S))
+            await asyncio.sleep(_RETRY_S)
+
+    async def _request(self, change: Callable[[Membership], Awaitable[object]]) -> None:
+        """Send a change to any member. The log shows its outcome."""
+
+        async def request(node: SimNode) -> None:
+            await change(node.membership)
+
+        await try_request(self._cluster, self._rng.choice(self._committed().names), request)
+        await asyncio.sleep(_RETRY_S)
+
+    # -- the state of the cluster
+
+    def _committed(self) -> Configuration:
+        cluster = self._cluster
+        for data, index, _ in reversed(cluster.invariants.committed):
+            if data[:1] == CONFIGURATION and index > cluster.invariants.restored_index:
+                return decode_configuration(data)
+        return Configuration(1, tuple(Member(name, f"{name}:{PORT}", "", True, "") for name in cluster.first_names))
+
+    def _has_stored(self, member: Member, index: int) -> bool:
+        """Whether the registered data directory of `member` still exists, and has the log up to `index`."""
+        monitor = self._cluster.monitors.get(member.name)
+        return monitor is not None and monitor.identity == member.identity and monitor.journal.commit_index >= index
+
+    def _is_outdated(self, member: Member) -> bool:
+        """Whether `member` stands for a lost disk, or a delayed request has added it at its former address."""
+        if member.is_unregistered_learner:
+            return member.peer != str(self._cluster.peer_address(member.name))
+        return bool(member.identity) and not self._has_stored(member, 0)
+
+    def _can_spare(self, name: str) -> bool:
+        """Whether a majority remains without the disk of `name`, even if all pending changes take effect."""
+        committed = self._committed()
+        if any(each.journal.configuration.index > committed.index for each in self._cluster.monitors.values()):
+            return False
+        intact = {each.name for each in committed.members if each.voter and self._has_stored(each, committed.index)}
+        is_registered = not any(each.is_unregistered_founder for each in committed.members)
+        return is_registered and len(intact - {name, *self._leaving}) >= majority(len(committed.members))
