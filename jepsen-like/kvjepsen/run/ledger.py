@@ -153,7 +153,6 @@ def _describe(known: Acknowledged) -> str:
 
 LEVELS: Final[tuple[LevelName, ...]] = ("quorum", "one")
 
-_IN_FLIGHT: Final = 16
 _PAGE_S_MAX: Final = 30.0
 
 
@@ -164,32 +163,12 @@ class Audit(NamedTuple):
     findings: list[Finding]
 
 
-async def audit(ledger: Ledger, nodes: Mapping[str, str], levels: Sequence[LevelName] = LEVELS) -> Audit:
-    """Check the cluster against `ledger`, by reading each key through each node at each level.
-
-    `nodes` maps names to endpoints. A read never fails over to another node.
-    """
-    findings: list[Finding] = list(ledger.findings)
-    reads = 0
-    for name, endpoint in nodes.items():
-        async with AsyncClient([endpoint]) as client:
-            for level in levels:
-                keys = iter(list(ledger.keys()))
-                where = f"{name} at {level.upper()}"
-                results = await asyncio.gather(
-                    *(_read_keys(ledger, client, keys, level, where) for _ in range(_IN_FLIGHT))
-                )
-                reads += sum(count for count, _ in results)
-                findings += [finding for _, some in results for finding in some]
-    return Audit(reads, findings)
-
-
 async def audit_by_range(
     ledger: Ledger, nodes: Mapping[str, str], prefixes: Iterable[bytes], levels: Sequence[LevelName] = LEVELS
 ) -> Audit:
-    """Like `audit`, with range reads over `prefixes`, which must cover the ledger's keys.
+    """Check the cluster against `ledger`, by reading `prefixes` through each node at each level.
 
-    This also finds keys that were never written. All nodes are read concurrently.
+    The prefixes must cover the ledger's keys; any other key under them is a finding. `nodes` maps names to endpoints.
     """
     covering = list(prefixes)
     parts = await asyncio.gather(*(_read_ranges(ledger, *node, covering, levels) for node in nodes.items()))
@@ -216,21 +195,6 @@ async def _read_ranges(
                 reads += 1
                 findings += _findings_for(ledger, key, None, where)
     return Audit(reads, findings)
-
-
-async def _read_keys(
-    ledger: Ledger, client: AsyncClient, keys: Iterator[bytes], level: LevelName, where: str
-) -> tuple[int, list[Finding]]:
-    reads, findings = 0, []
-    for key in keys:
-        reads += 1
-        try:
-            record = await client.get(key, level=level)
-        except (KvError, LocalError) as error:
-            findings.append(Finding("unreadable", key, where, str(error)))
-            continue
-        findings += _findings_for(ledger, key, record, where)
-    return reads, findings
 
 
 def _findings_for(ledger: Ledger, key: bytes, record: Record | None, where: str) -> list[Finding]:

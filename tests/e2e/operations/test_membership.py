@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from kvcluster.pytest_plugin import ClusterFactory
-from kvjepsen.run.ledger import Ledger, audit
+from kvjepsen.run.ledger import Ledger, audit_by_range
 from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.errors import CannotConnect, MembershipRefused, NotAVoter
@@ -77,7 +77,7 @@ async def test_cluster_grows_and_shrinks_under_load_despite_a_kill(
             view = await wait_for_view(staying, lambda view: len(view["members"]) == 3 and view["leader"])
     remaining = {member["name"]: member["http"] for member in view["members"]}
     assert {"n4", "n5"} < set(remaining)
-    report = await audit(ledger, remaining)
+    report = await audit_by_range(ledger, remaining, [b"load/"])
     assert report.findings == []
 
 

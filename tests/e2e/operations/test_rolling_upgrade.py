@@ -21,7 +21,7 @@ from redis import Redis, RedisError, ResponseError
 
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import Topology
-from kvjepsen.run.ledger import Ledger, RecordingClient, audit
+from kvjepsen.run.ledger import Ledger, RecordingClient, audit_by_range
 from kvstore.client import AsyncClient, Client, txn
 from kvstore.errors import (
     ConnectionLost,
@@ -138,7 +138,7 @@ async def test_an_old_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path
         stop.set()
         counts = await asyncio.gather(*writers)  # an error of any write would be raised here
         assert min(counts) > 20
-        report = await audit(ledger, {node.name: node.http for node in topology.nodes})
+        report = await audit_by_range(ledger, {node.name: node.http for node in topology.nodes}, [b"writer"])
         assert report.findings == []
     finally:
         stop.set()
@@ -476,7 +476,7 @@ class MixedLoad:
     async def verify(self) -> None:
         """Assert that every node has every acknowledged write, once, and that short times to live have ended."""
         endpoints = {node.name: node.http for node in self._topology.nodes}
-        assert (await audit(self._ledger, endpoints)).findings == []
+        assert (await audit_by_range(self._ledger, endpoints, [b"plain/"])).findings == []
         async with AsyncClient(self._topology.endpoints, timeout_s=60) as client:
 
             async def count(prefix: str) -> int:

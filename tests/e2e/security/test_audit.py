@@ -6,7 +6,7 @@ import pytest
 
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
-from kvjepsen.run.ledger import Audit, Ledger, RecordingClient, audit, audit_by_range
+from kvjepsen.run.ledger import Audit, Ledger, RecordingClient, audit_by_range
 from kvstore.client import AsyncClient
 from kvstore.errors import NotFound, PreconditionFailed
 
@@ -33,9 +33,9 @@ async def write_sample_keys(cluster: Cluster) -> Ledger:
     return ledger
 
 
-async def run_both_audits(cluster: Cluster, ledger: Ledger) -> list[Audit]:
+async def audit_all_nodes(cluster: Cluster, ledger: Ledger) -> Audit:
     nodes = {node.name: node.http for node in cluster.topology.nodes}
-    return [await audit(ledger, nodes), await audit_by_range(ledger, nodes, [b"audit/"])]
+    return await audit_by_range(ledger, nodes, [b"audit/"])
 
 
 def finding_kinds(audit: Audit) -> dict[bytes, str]:
@@ -45,9 +45,9 @@ def finding_kinds(audit: Audit) -> dict[bytes, str]:
 
 
 async def test_acknowledged_writes_are_found_at_every_level(cluster: Cluster) -> None:
-    for report in await run_both_audits(cluster, await write_sample_keys(cluster)):
-        assert report.findings == []
-        assert report.reads == 2 * len(KEYS)
+    report = await audit_all_nodes(cluster, await write_sample_keys(cluster))
+    assert report.findings == []
+    assert report.reads == 2 * len(KEYS)
 
 
 async def test_changes_that_bypass_the_ledger_are_detected(cluster: Cluster) -> None:
@@ -56,9 +56,8 @@ async def test_changes_that_bypass_the_ledger_are_detected(cluster: Cluster) -> 
         await client.delete(KEYS[3])
         await client.put(KEYS[5], b"another value")
         await client.put(b"audit/stranger", b"")
-    one_by_one, by_range = await run_both_audits(cluster, ledger)
-    assert finding_kinds(one_by_one) == {KEYS[3]: "lost", KEYS[5]: "altered"}
-    assert finding_kinds(by_range) == {KEYS[3]: "lost", KEYS[5]: "altered", b"audit/stranger": "invented"}
+    report = await audit_all_nodes(cluster, ledger)
+    assert finding_kinds(report) == {KEYS[3]: "lost", KEYS[5]: "altered", b"audit/stranger": "invented"}
 
 
 async def test_node_that_lost_its_data_is_detected(cluster: Cluster) -> None:
@@ -66,13 +65,12 @@ async def test_node_that_lost_its_data_is_detected(cluster: Cluster) -> None:
     cluster.kill("n1")
     shutil.rmtree(cluster.topology.data_dir("n1"))
     cluster.restart("n1")
-    for report in await run_both_audits(cluster, ledger):
-        assert finding_kinds(report) == dict.fromkeys(KEYS[:-1], "lost")
+    report = await audit_all_nodes(cluster, ledger)
+    assert finding_kinds(report) == dict.fromkeys(KEYS[:-1], "lost")
 
 
 async def test_unresponsive_node_fails_the_audit(cluster: Cluster) -> None:
     ledger = await write_sample_keys(cluster)
     cluster.kill("n1")
-    one_by_one, by_range = await run_both_audits(cluster, ledger)
-    assert {finding.kind for finding in one_by_one.findings} == {"unreadable"}
-    assert {finding.kind for finding in by_range.findings} == {"unreadable"}
+    report = await audit_all_nodes(cluster, ledger)
+    assert {finding.kind for finding in report.findings} == {"unreadable"}

@@ -19,7 +19,7 @@ from kvcluster.supervisor import Cluster
 from kvcluster.topology import NodeSpec
 from kvjepsen.programs.fault_agent import PROGRAM, send_command
 from kvjepsen.run.connection import Connection, HttpResponse
-from kvjepsen.run.ledger import Ledger, audit
+from kvjepsen.run.ledger import Ledger, audit_by_range
 from kvjepsen.run.observer import wait_converged
 from kvstore import limits
 from kvstore.client import AsyncClient
@@ -91,7 +91,8 @@ async def overload(cluster: Cluster, connections: int, value_bytes: int, seconds
                 await client.put(b"after the overload", b"1", level="all")
                 break
     await wait_converged(cluster, PATIENCE_S)
-    assert (await audit(ledger, {node.name: node.http for node in nodes}, ["one"])).findings == []
+    report = await audit_by_range(ledger, {node.name: node.http for node in nodes}, [b"admission/"], ["one"])
+    assert report.findings == []
     return rss_max
 
 

@@ -15,7 +15,7 @@ from kvcluster.lifecycle import bring_up
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import PROXIES_PROCESS
-from kvjepsen.run.ledger import Ledger, audit
+from kvjepsen.run.ledger import Ledger, audit_by_range
 from kvjepsen.run.observer import wait_converged
 from kvstore.client import AsyncClient
 from kvstore.errors import NoLeader, NoQuorum
@@ -63,7 +63,7 @@ async def read_after_healing(endpoint: str, key: bytes) -> bytes | None:
 
 async def assert_converged_and_intact(cluster: Cluster, ledger: Ledger) -> None:
     await wait_converged(cluster)
-    report = await audit(ledger, {node.name: node.http for node in cluster.topology.nodes})
+    report = await audit_by_range(ledger, {node.name: node.http for node in cluster.topology.nodes}, [b"load/"])
     assert report.findings == []
 
 
