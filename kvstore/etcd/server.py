@@ -5,7 +5,7 @@ import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping
 from contextlib import aclosing
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import structlog
 from aiohttp import hdrs
@@ -47,8 +47,6 @@ _log = structlog.get_logger("kvstore.etcd")
 _HEADERS: Final = content_type(JSON)
 _REQUEST_ID: Final = "X-Request-Id"
 _HAS_LEADER: Final = "Grpc-Metadata-Hasleader"
-
-T = TypeVar("T")
 
 
 class _Route(NamedTuple):

@@ -7,8 +7,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-import structlog
-
 import kvstore
 from kvstore.auth import Authenticator
 from kvstore.config import ServerConfig
@@ -36,8 +34,6 @@ from kvstore.transport.peers import PeerTransport
 from kvstore.util.clock import SystemClock
 from kvstore.util.memory_budget import MemoryBudget
 from kvstore.util.tasks import Tasks
-
-log = structlog.get_logger("kvstore.node")
 
 CHECK_EVERY_S: Final = 1.0
 # How often the leader compares the members' digests, which they compute anyway.

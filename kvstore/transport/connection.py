@@ -58,9 +58,6 @@ class TransportStats:
     """Counters since the start, of both directions."""
 
     frames_in: int = 0
-    frames_out: int = 0
-    bytes_in: int = 0
-    bytes_out: int = 0
     bad_frames: int = 0
     truncated_frames: int = 0
     handshakes_refused: int = 0
@@ -255,7 +252,6 @@ class Link(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self.ended:
             return
-        self.registry.stats.bytes_in += len(data)
         self._decoder.feed(data)
         if self.peer is None and (greeting := self._first_frame()) is not None:
             self.on_greeting(greeting)
@@ -301,8 +297,6 @@ class Link(asyncio.Protocol):
     def send_greeting(self, greeting: framing.Greeting) -> None:
         """Send a handshake message."""
         frame = framing.encode_greeting(greeting)
-        self.registry.stats.frames_out += 1
-        self.registry.stats.bytes_out += len(frame)
         self.transport.write(frame)
 
     def _first_frame(self) -> framing.Greeting | None:

@@ -252,9 +252,8 @@ class PeerTransport:
         if transport.is_closing():
             return False
         size = len(frame)
-        stats = self._registry.stats
         if transport.get_write_buffer_size() + size > limits.PEER_BUFFER_BYTES_MAX:
-            stats.buffers_overrun += 1
+            self._registry.stats.buffers_overrun += 1
             self._registry.log.warn("peer_buffer_overrun", peer)
             link.abort()
             return False
@@ -267,14 +266,10 @@ class PeerTransport:
                 link.bulk_bytes = 0
                 if (keepalive := self._keepalive(peer)) is not None:
                     frame = framing.encode_message(keepalive) + frame
-                    size = len(frame)
-                    stats.frames_out += 1
         if notice or type(message) is messages.Return:
             link.defer(frame)  # a commit notice and the responses to forwarded writes often coincide
         else:
             link.write(frame)
-        stats.frames_out += 1
-        stats.bytes_out += size
         return True
 
     def flush(self, peer: str) -> None:

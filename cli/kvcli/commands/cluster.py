@@ -5,7 +5,7 @@
 import shlex
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -21,7 +21,6 @@ from kvstore import limits
 if TYPE_CHECKING:
     from kvcluster.supervisor import Cluster
 
-F = TypeVar("F", bound=Callable[..., Any])
 
 LEADER: Final = "leader"
 

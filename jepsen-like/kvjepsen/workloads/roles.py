@@ -3,7 +3,6 @@ user.
 """
 
 import asyncio
-import itertools
 import secrets
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
@@ -12,7 +11,7 @@ from typing import Final
 
 from kvjepsen.checking import roles
 from kvjepsen.records import History
-from kvjepsen.workloads.workload import READ_S_MAX, WRITE_S_MAX, Check, Worker, Workload, WorkloadContext, make_check
+from kvjepsen.workloads.workload import READ_S_MAX, WRITE_S_MAX, Check, Worker, Workload, make_check
 from kvstore.client import AsyncClient
 from kvstore.errors import Forbidden, KvError, LocalError
 
@@ -29,10 +28,6 @@ class Roles(Workload):
     workers = 4
     needs_auth = True
 
-    def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
-        super().__init__(context, rate_hz)
-        self._numbers = itertools.count()
-
     def keys(self) -> Iterable[str]:
         return ()
 
@@ -41,7 +36,7 @@ class Roles(Workload):
 
         After each change, send requests as that user. Stop if a change fails.
         """
-        number, admin = next(self._numbers), worker.client
+        number, admin = next(self._values), worker.client
         name, key, password = f"user-{number}", f"roles/{number}", secrets.token_hex(16)
         try:
             await admin.add_role(name, timeout_s=WRITE_S_MAX)
