@@ -88,15 +88,15 @@ def agent(
         asyncio.run(run_dev(chosen, services, write))
         return Exit.OK
     set_up()
-    here = settings()
+    options = settings()
 
     def client_of(token: str | None) -> AsyncClient:
         # Without the agent's own certificate, which identifies the agent.
-        tls = None if here.tls is None else dataclasses.replace(here.tls, cert=None, key=None)
-        return AsyncClient(here.endpoints, timeout_s=here.timeout_s, token=token, tls=tls)
+        tls = None if options.tls is None else dataclasses.replace(options.tls, cert=None, key=None)
+        return AsyncClient(options.endpoints, timeout_s=options.timeout_s, token=token, tls=tls)
 
     async def run() -> None:
-        async with here.client(credentials=here.credentials) as client:
+        async with options.client(credentials=options.credentials) as client:
             await serve(client, chosen, services, client_for_token=client_of)
 
     asyncio.run(run())

@@ -395,17 +395,17 @@ def restart_empty(cluster: SimCluster, *names: str) -> None:
 def test_wiped_majority_does_not_bootstrap_an_empty_cluster(cluster):
     for number in range(10):
         cluster.run(put(cluster, NODES[number % 3], b"k%d" % number, Level.ALL))
-    left = cluster.leader()
-    lost = [name for name in NODES if name != left]
+    survivor = cluster.leader()
+    lost = [name for name in NODES if name != survivor]
     restart_empty(cluster, *lost)
     cluster.run_for(30.0)
     assert cluster.leader() is None
     for name in lost:
-        assert left in cluster.node(name).engine.waits_for
+        assert survivor in cluster.node(name).engine.waits_for
         with pytest.raises(KvError, match="waits for") as refused:
             cluster.run(put(cluster, name, b"k"))
         assert refused.value.outcome == "not_applied"
-    assert len(cluster.node(left).machine) == 10
+    assert len(cluster.node(survivor).machine) == 10
 
 
 def test_wiped_majority_waits_while_the_survivor_is_down(cluster):

@@ -328,11 +328,11 @@ def test_a_campaign_that_is_killed_leaves_no_process() -> None:
 
 
 def test_whole_plan_of_a_seed_is_executed():
-    carried_out = Run(pinned_plan(5, queues=False))
-    assert carried_out.execute().problem is None
-    assert carried_out.faults.total == len(carried_out.schedule.faults)
-    requests = len(carried_out.history.operations)
-    assert requests >= sum(map(len, carried_out.schedule.clients))
+    simulation = Run(pinned_plan(5, queues=False))
+    assert simulation.execute().problem is None
+    assert simulation.faults.total == len(simulation.schedule.faults)
+    requests = len(simulation.history.operations)
+    assert requests >= sum(map(len, simulation.schedule.clients))
 
 
 def test_entry_on_a_lost_disk_counts_only_for_that_disks_member_identity():

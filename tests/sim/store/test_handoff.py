@@ -128,11 +128,11 @@ def test_handoff_survives_repeated_leader_changes(cluster, monkeypatch) -> None:
     cluster.network.heal_all()
     for _ in range(4):
         cluster.run_for(0.03)
-        present = cluster.leader()
-        if present is not None and present != away:
-            cluster.kill(present)
+        current_leader = cluster.leader()
+        if current_leader is not None and current_leader != away:
+            cluster.kill(current_leader)
             cluster.run_for(0.7)
-            cluster.start(present)
+            cluster.start(current_leader)
     cluster.run_for(5.0)
     assert_committed_in_order(cluster, away, receipts, leader)
 

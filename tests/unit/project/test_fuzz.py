@@ -113,11 +113,11 @@ def test_forbidden_responses_are_detected() -> None:
     assert requests.check_http_response(b"+OK\r\n")
     assert requests.check_redis_reply(b"+OK\r\n-ERR no\r\n") is None
     assert requests.check_redis_reply(b"HTTP/1.1 400 Bad Request\r\n")
-    begin = frames.settings({})
-    assert http2.check_response(begin + frames.rst_stream(1, frames.REFUSED_STREAM) + frames.goaway(1, 0)[:5]) is None
-    assert http2.check_response(begin + frames.rst_stream(1, frames.INTERNAL_ERROR))
+    preface = frames.settings({})
+    assert http2.check_response(preface + frames.rst_stream(1, frames.REFUSED_STREAM) + frames.goaway(1, 0)[:5]) is None
+    assert http2.check_response(preface + frames.rst_stream(1, frames.INTERNAL_ERROR))
     assert http2.check_response(frames.goaway(1, 0))
-    assert http2.check_response(begin + b"HTTP/1.1 200 OK\r\n")
+    assert http2.check_response(preface + b"HTTP/1.1 200 OK\r\n")
 
 
 def put(key: bytes, value: bytes, revision: int) -> WatchEvent:
