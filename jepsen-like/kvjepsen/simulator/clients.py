@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from kvjepsen.simulator.checks import History, RecordedOperation, Violation
 from kvjepsen.simulator.events import StreamCall, StreamWorkload
+from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.plan import (
     DELETE,
     GET,
@@ -255,10 +256,13 @@ class Clients:
             query = methodcaller("receipt", write.receipt or "", timeout_s=5.0)
             while True:
                 try:
-                    self.history.receipts[write] = await self._cluster.request(voters[number % len(voters)], query)
+                    receipt = await self._cluster.request(voters[number % len(voters)], query)
                     break
                 except MembersUnreachable:  # two followers may have no connection yet, which nothing else needs
                     await asyncio.sleep(0.05)
+            keeps_few = self._schedule.knobs.keys() & {"receipt_runs_max", "_HINT_EPOCHS_KEPT"}
+            if not Excuse.EXPIRED_RECEIPT.covers(keeps_few and receipt.reason == "expired"):
+                self.history.receipts[write] = receipt
 
     async def read_final_values(self, name: str) -> None:
         """Read every written key at node `name`, so that the loss of its last write shows."""

@@ -39,6 +39,7 @@ class Excuse(Enum):
         "can follow a later deletion that has no tombstone",
         _HANDOFF,
     )
+    EXPIRED_RECEIPT = "receipt expired", "its result is no longer kept", "internals/consistency.md#receipts"
     WRONG_CLOCKS = "writes reordered by wrong clocks", "beyond the allowed drift can reverse the order", _HANDOFF
     STEP_BACK = "lower stamp after a clock step", "stamps that now lie in the future count as written at", _CLOCKS
     LATE_COPY = "writes reordered by an abandoned copy", "The late copy can still come first in these cases", _REPEATS
