@@ -19,6 +19,7 @@ from kvjepsen.mutants.health import HEALTH_MUTANTS
 from kvjepsen.mutants.levels import LEVEL_MUTANTS
 from kvjepsen.mutants.redis import REDIS_MUTANTS
 from kvjepsen.mutants.requests import REQUEST_MUTANTS
+from kvjepsen.mutants.storage import STORAGE_MUTANTS
 from kvstore.node.admission.feature_level import Announcements
 from kvstore.node.base import directory
 from kvstore.node.membership import joining
@@ -281,6 +282,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
     **REDIS_MUTANTS,
     **REQUEST_MUTANTS,
     **HEALTH_MUTANTS,
+    **STORAGE_MUTANTS,
 }
 TRIGGERS: Final[dict[str, Mutant]] = {
     "repeated-votes": repeated_votes,

@@ -1,4 +1,4 @@
-"""Mutants that make a node's reports about its files untrue (`kvjepsen.simulator.storage`)."""
+"""Mutants that make a node's reports about its files untrue (`kvjepsen.simulator.invariants.storage`)."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

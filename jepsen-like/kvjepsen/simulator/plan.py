@@ -91,7 +91,7 @@ class Schedule(NamedTuple):
     - `cache`: also fill a cache, and write at level ONE to keys about to be removed (`kvjepsen.simulator.cache`).
     - `order`: also check that clients which mix levels keep their order (`kvjepsen.simulator.order`).
     - `knobs`: sizes and settings that are very small (`kvjepsen.simulator.knobs`).
-    - `storage`: the features of `kvjepsen.simulator.storage`.
+    - `storage`: the features of `kvjepsen.simulator.invariants.storage`.
     - `exclusions`: the excuses for what was drawn or could be checked, but is left out.
     """
 
@@ -276,7 +276,7 @@ def make_schedule(
     - `cache`: a cache is filled, and writes at level ONE go to keys that expire or are evicted (a quarter).
     - `order`: two more clients mix levels on keys of their own (half of those without copies).
     - `knobs`: some sizes and settings are very small (half).
-    - `storage`: encryption, scheduled backups, a bound on data, and damaged snapshots (each in a seventh or more).
+    - `storage`: encryption, scheduled backups, a bound on data, and damaged snapshots (each in a tenth or more).
     - `requests`: random requests of all protocols replace the other clients (a fifth of those without copies).
     """
     rng = random.Random(f"{seed} schedule")
@@ -363,16 +363,26 @@ def make_schedule(
         exclusions=tuple(exclusions),
         shape=shape,
     )
-    refusals = not any(fault.is_gray for fault in faults)  # under gray faults, every request must succeed in time
-    return plan._replace(
-        knobs=draw_knobs(seed, refusals=refusals) if knobs else {},
-        storage=_draw_storage(seed, refusals=refusals, has_copies=has_copies) if storage else (),
-    )
+    if knobs:
+        small = draw_knobs(seed, refusals=_tolerates_refusals(plan), random_requests=plan.has_random_requests)
+        plan = plan._replace(knobs=small)
+    return plan._replace(storage=_draw_storage(plan, has_copies=has_copies)) if storage else plan
 
 
-def _draw_storage(seed: int, *, refusals: bool, has_copies: bool) -> tuple[str, ...]:
-    rng = random.Random(f"{seed} has storage")
-    chances = {ENCRYPTION: 0.25, BACKUPS: 0.15} | ({DATA_BOUND: 0.2, DAMAGE: 0.3} if refusals else {})
+def _tolerates_refusals(plan: Schedule) -> bool:
+    """Whether a run may reach bounds. The checks of gray faults, streams and Redis need their requests to succeed."""
+    has_streams = any(operation.kind in STREAM_OPERATIONS for client in plan.clients for operation in client)
+    has_redis_checks = plan.redis and not plan.has_random_requests
+    return not (has_streams or has_redis_checks or any(fault.is_gray for fault in plan.faults))
+
+
+def _draw_storage(plan: Schedule, *, has_copies: bool) -> tuple[str, ...]:
+    rng = random.Random(f"{plan.seed} has storage")
+    chances = {ENCRYPTION: 0.2, BACKUPS: 0.15}
+    if not any(fault.is_gray for fault in plan.faults):  # their checks take every other node for healthy
+        chances[DAMAGE] = 0.4
+    if _tolerates_refusals(plan):
+        chances[DATA_BOUND] = 0.35
     features = tuple(name for name, chance in chances.items() if rng.random() < chance)
     # A copy of a data directory would need the keys that a rotation removes.
     return (*features, ROTATION) if ENCRYPTION in features and not has_copies else features
