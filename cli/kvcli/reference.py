@@ -127,9 +127,12 @@ def _exits() -> Iterator[str]:
 
 
 def _shapes() -> Iterator[str]:
-    rows = [f"| `kv {path}` | {_code(shape)} |" for path, shape in {**SHAPES, **ELSEWHERE}.items()]
-    without = [f"| `kv {path}` | none: {why} |" for path, why in WITHOUT.items()]
-    yield _JSON + "\n".join(rows + without) + "\n"
+    documents = {path: _code(shape) for path, shape in (SHAPES | ELSEWHERE).items()}
+    documents |= {path: f"none: {why}" for path, why in WITHOUT.items()}
+    commands: dict[str, list[str]] = {}
+    for path, document in documents.items():
+        commands.setdefault(document, []).append(f"`kv {path}`")
+    yield _JSON + "".join(f"| {', '.join(names)} | {document} |\n" for document, names in commands.items())
 
 
 def _command(path: str, command: click.Command, ctx: click.Context) -> Iterator[str]:

@@ -114,7 +114,7 @@ def odds(
     combinations: int | None, zones: list[tuple[int, ...]], zone_p: Decimal | None, mutant: str | None,
 ) -> int:  # fmt: skip
     """Fail nodes of temporary clusters, and compare what each level serves with the availability formulas. See
-    docs/internals/availability.md.
+    docs/internals/harness.md.
 
     Exit code 0 if the exact formulas are confirmed, 1 if any trial refutes them, 5 if a cluster could not be set up or
     the time limit left trials undone.

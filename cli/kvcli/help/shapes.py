@@ -207,7 +207,7 @@ ELSEWHERE: Final[dict[str, str]] = {
         "faults, crashes, delivered, lost, cut_short, redis_replies, excuses: {}, wall_seconds}"
     ),
     "chaos check": "{verdict, model, keys, ops, witness: {key, ops: []}}",
-    "chaos odds": "the contents of odds.json (docs/internals/availability.md)",
+    "chaos odds": "the contents of odds.json (docs/internals/harness.md)",
 }
 
 # Commands without JSON output, and the reason.
