@@ -113,7 +113,7 @@ MEANINGS: Final = {
     "MEMBERSUNREACHABLE": "level `all`, and a voter cannot be reached; nothing was applied",
     "DISCARDED": "another leader's entry took the write's place in the log; nothing was applied, nor will it be",
     "TIMEOUT": "a read was not confirmed in time",
-    "READONLY": "level `one` at a node that is no voter: try another node",
+    "READONLY": "a removed or fenced node, or level `one` at a non-voter: try another node",
     "LEVELONE": "the command's result depends on the present value, which level `one` does not know: `KV.LEVEL quorum`",
     "CONTENDED": "other nodes' clients kept changing the same keys, or a key was busy for too long; nothing "
     "was applied",
