@@ -23,6 +23,7 @@ _LEVELS: Final = "operations/upgrades.md#feature-levels"
 _HOLD: Final = "operations/upgrades.md#keep-the-way-back-open"
 _HEALTH: Final = "operations/health.md"
 _EXPIRY: Final = "reference/expiry.md"
+_SENTINEL: Final = "guides/redis-failover.md#what-a-node-does"
 _POPS: Final = "reference/redis.md#pops"
 
 _uses: Final[set[tuple[str, Hashable]]] = set()  # a process executes one run at a time
@@ -39,7 +40,7 @@ class Excuse(Enum):
         "can follow a later deletion that has no tombstone",
         _HANDOFF,
     )
-    EXPIRED_RECEIPT = "receipt expired", "its result is no longer kept", "internals/consistency.md#receipts"
+    EXPIRED_RECEIPT = "receipt expired", "its result is no longer kept", _HANDOFF
     WRONG_CLOCKS = "writes reordered by wrong clocks", "beyond the allowed drift can reverse the order", _HANDOFF
     STEP_BACK = "lower stamp after a clock step", "stamps that now lie in the future count as written at", _CLOCKS
     LATE_COPY = "writes reordered by an abandoned copy", "The late copy can still come first in these cases", _REPEATS
@@ -77,7 +78,8 @@ class Excuse(Enum):
     SLOW_ELECTION = "failover delayed by slow disks", "A failover that needs such a disk takes a few syncs", _STALLS
 
     # Redis
-    LISTING = "KEYS or SCAN not checked as atomic", "`KEYS` and `SCAN` are not atomic"
+    LISTING = "KEYS or SCAN not checked as atomic", "`SCAN` is not atomic, nor is `KEYS` for collections"
+    OWN_MASTER = "follower named itself as the master", "If it knows no such address, it names itself", _SENTINEL
     RETURNED_POP = "pop checked only in a transaction", "It returns to its place if the connection is reset", _POPS
 
     def __init__(self, label: str, sentence: str, section: str = NOT_PROMISED) -> None:

@@ -7,8 +7,9 @@ connection in their order, also when they are pipelined. Further:
   its request, or never. One with LEVELNOTMET has taken effect.
 - KEYS, and a complete iteration with SCAN, are not atomic, not even in a transaction or script. They list every key
   that exists all the time, and none that is absent all the time. So each counts as one EXISTS for every name.
-- EXEC fails if a watched key has changed, and succeeds if none was written. After a write that changed nothing it may
-  do either.
+  KEYS on its own also lists all strings that exist at one moment.
+- EXEC fails if a watched key has changed or was SET, and succeeds if none was written. After another write that changed
+  nothing it may do either.
 
 A pop outside a transaction or script is checked like any other command. Clients that are exposed to faults must not
 send it, because kvstore may put its element back (docs/reference/redis.md).
@@ -43,6 +44,8 @@ _REFUSALS: Final = tuple(
 )  # fmt: skip
 _ANY: Final = object()
 """In place of a reply that is not compared with the model's."""
+_NO_STRING: Final = object()
+"""In place of a reply of TYPE that may be anything but "string"."""
 _SHOWN_CHARACTERS_MAX: Final = 300
 
 
@@ -127,12 +130,14 @@ def _step(state: _State, call: _Call) -> State:
         return ILLEGAL
     db = Database(state.entries)
     for command, reply in zip(call.commands, call.replies, strict=True):
-        if execute(db, command) != reply and reply is not _ANY:
+        expected = execute(db, command)
+        if expected != reply and reply is not _ANY and (reply is not _NO_STRING or expected == "string"):
             return ILLEGAL
     if not db.written:
         return _State(state.entries, watches)
     entries = frozenset(db.entries.items())
     changed = {key for key, _ in entries ^ state.entries}
+    changed |= {command[1] for command in call.commands if command[0] == "SET" and len(command) == 3}
     marked = (
         each._replace(written=True, changed=each.changed or each.key in changed) if each.key in db.written else each
         for each in watches
@@ -243,6 +248,9 @@ class _Calls:
             # EXISTS never replies 2 or -1, so a name that is listed twice, or does not match, is a violation.
             count = listed.count(name) if name in matching else -1
             self.calls.append(_Call(exchange, exchange.sent, exchange.answered, [("EXISTS", name)], [count]))
+        if exchange.command[0] == "KEYS":
+            unlisted = [("TYPE", name) for name in sorted(matching.difference(listed))]
+            self.calls.append(_Call(exchange, exchange.sent, exchange.answered, unlisted, [_NO_STRING] * len(unlisted)))
 
     def _add_page(self, pages: list[Exchange], exchange: Exchange) -> None:
         """`SCAN cursor MATCH pattern ...`, which may list a name twice. A failed page can be requested again.

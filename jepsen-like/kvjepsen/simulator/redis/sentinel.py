@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.redis.client import Connection, Failure, Reply
 from kvjepsen.simulator.redis.hosts import PORT
 from kvjepsen.simulator.redis.workload import Workload
@@ -55,9 +56,11 @@ class SentinelWorkload(Workload):
         self.counts["sentinel_replies"] += 1
         cluster = self.redis.cluster
         leader = cluster.invariants.leader_of(int(master["config-epoch"]))
-        # A node whose log does not list the leader as a member has no address of it, and names itself.
-        allowed = (leader,) if cluster.names == cluster.first_names else (leader, node)
-        if master["flags"] == "master" and (master["ip"] not in allowed or master["port"] != str(PORT)):
+        if master["flags"] != "master" or (master["ip"], master["port"]) == (leader, str(PORT)):
+            return
+        # A node whose log does not list the leader as a member has no address of it.
+        names_itself = (master["ip"], master["port"]) == (node, str(PORT))
+        if not Excuse.OWN_MASTER.covers(names_itself and cluster.names != cluster.first_names):
             raise Violation(f"a wrong master: {node} names {master}, but {leader} has led that term")
 
     async def _subscribe(self) -> None:
