@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from kvjepsen.simulator.checks import DiskRollback, Violation
 from kvjepsen.simulator.clocks import ClockJumps
+from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.plan import (
     CANNOT_DIAL,
     CUT_LINK,
@@ -254,7 +255,7 @@ class SimNemesis:
             if data[:1] == CONFIGURATION and (member := decode_configuration(data).member(name)) and member.identity:
                 break
             if data[:1] == REGULAR_ENTRY and any(op in higher for op in commands.decode(data[1:]).ops):
-                return term == 1
+                return not Excuse.UNKNOWN_HOLD.covers(term != 1, name)
         return True
 
     # -- data directories that are restored from a copy, or run twice
