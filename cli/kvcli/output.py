@@ -94,6 +94,14 @@ def write_result(document: Any, text: str, mode: Mode) -> None:
         write_line(text)
 
 
+def write_listing(document: Any, columns: Sequence[str], rows: Sequence[Sequence[str]], mode: Mode) -> None:
+    """The document in JSON mode, else rows of text."""
+    if mode is Mode.JSON:
+        write_json(document)
+    else:
+        write_rows(columns, rows, mode)
+
+
 def json_text(document: Any) -> str:
     """A document as JSON. On a terminal without the controls that JSON leaves as they are."""
     text = json.dumps(document, ensure_ascii=False)

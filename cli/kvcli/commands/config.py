@@ -224,11 +224,9 @@ def history(name: str) -> None:
         )
         rows.append((number, when, _difference(before, configuration.values)))
         before = configuration.values
-    if settings().output is Mode.JSON:
-        output.write_json([{"version": number, "when": when, "changed": lines} for number, when, lines in rows])
-    else:
-        cells = [[str(number), when, ", ".join(lines)] for number, when, lines in rows]
-        output.write_rows(("VERSION", "WHEN", "CHANGED"), cells, settings().output)
+    cells = [[str(number), when, ", ".join(lines)] for number, when, lines in rows]
+    document = [{"version": number, "when": when, "changed": lines} for number, when, lines in rows]
+    output.write_listing(document, ("VERSION", "WHEN", "CHANGED"), cells, settings().output)
 
 
 @config.command(short_help="Compare two versions.")

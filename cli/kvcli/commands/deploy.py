@@ -192,12 +192,9 @@ def status() -> None:
     from kvfleet.deploy.overview import overview
 
     fleet = run_with_client(overview)
-    if settings().output is Mode.JSON:
-        output.write_json(fleet.to_json())
-    else:
-        rows = [_status_row(name, each) for name, each in fleet.services.items()]
-        columns = ("SERVICE", "REPLICAS", *_COLUMNS[:-1], "READY", "RESTARTS", "SERVING", _COLUMNS[-1])
-        output.write_rows(columns, rows, settings().output)
+    rows = [_status_row(name, each) for name, each in fleet.services.items()]
+    columns = ("SERVICE", "REPLICAS", *_COLUMNS[:-1], "READY", "RESTARTS", "SERVING", _COLUMNS[-1])
+    output.write_listing(fleet.to_json(), columns, rows, settings().output)
     output.flush()
     for problem in fleet.problems:
         output.message(visible(f"{problem.detail}; {problem.remedy}"))
@@ -226,11 +223,9 @@ def history(name: str) -> None:
     from kvfleet.deploy.deployments import deployment_to_json
 
     entries = with_deployments(lambda deployments: deployments.history(name))
-    if settings().output is Mode.JSON:
-        output.write_json([deployment_to_json(each) for each in entries])
-    else:
-        rows = [[*_row(each)[:-1], each.change, each.reason] for each in entries]
-        output.write_rows((*_COLUMNS[:-1], "CHANGE", _COLUMNS[-1]), rows, settings().output)
+    rows = [[*_row(each)[:-1], each.change, each.reason] for each in entries]
+    document = [deployment_to_json(each) for each in entries]
+    output.write_listing(document, (*_COLUMNS[:-1], "CHANGE", _COLUMNS[-1]), rows, settings().output)
 
 
 def _row(deployment: "Deployment") -> list[str]:

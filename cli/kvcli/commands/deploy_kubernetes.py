@@ -80,11 +80,8 @@ def rollback(name: str, number: int | None, detach: bool, **at: Any) -> int:
 def history(name: str, **at: Any) -> None:
     """Print the last releases of a service, the newest last, with the reason for each failure."""
     summaries = [_summary(release) for release in _releases(name, **at).history()]
-    if output_mode() is Mode.JSON:
-        output.write_json(summaries)
-    else:
-        rows = [[str(value) for value in summary.values()] for summary in summaries]
-        output.write_rows(("RELEASE", "VERSION", "STATUS", "WHY"), rows, output_mode())
+    rows = [[str(value) for value in summary.values()] for summary in summaries]
+    output.write_listing(summaries, ("RELEASE", "VERSION", "STATUS", "WHY"), rows, output_mode())
 
 
 @kubernetes.command(short_help="Remove a service permanently.")

@@ -117,11 +117,8 @@ def _show(event: "Event") -> None:
 def list_(prefix: str) -> None:
     """List all streams, or those that begin with PREFIX, with their events and bytes."""
     streams = run_with_client(lambda client: client.streams(prefix))
-    if settings().output is Mode.JSON:
-        output.write_json(streams)
-        return
     rows = [[visible(each["stream"]), str(each["events"]), str(each["bytes"])] for each in streams]
-    output.write_rows(("STREAM", "EVENTS", "BYTES"), rows, settings().output)
+    output.write_listing(streams, ("STREAM", "EVENTS", "BYTES"), rows, settings().output)
 
 
 @events.command(short_help="Show a stream and its groups.")
@@ -207,11 +204,9 @@ def dead(stream: str, limit: int) -> int:
     from kvfleet.events.webhooks import DEAD_LETTER_SUFFIX
 
     letters = run_with_client(lambda client: client.events(stream + DEAD_LETTER_SUFFIX, limit=limit, reverse=True))
-    if settings().output is Mode.JSON:
-        output.write_json([event.to_json() for event in letters])
-        return Exit.OK
     rows = [[visible(event.text(f"dead{name}")) for name in ("id", "group", "tries", "reason")] for event in letters]
-    output.write_rows(("ID", "GROUP", "TRIES", "REASON"), rows, settings().output)
+    document = [event.to_json() for event in letters]
+    output.write_listing(document, ("ID", "GROUP", "TRIES", "REASON"), rows, settings().output)
     return Exit.OK
 
 
@@ -285,11 +280,8 @@ def list_webhooks() -> None:
         return hooks
 
     rows = run_with_client(run)
-    if settings().output is Mode.JSON:
-        output.write_json(rows)
-        return
     shown = [[visible(str(value)) for value in list(row.values())[:5]] for row in rows]
-    output.write_rows(("NAME", "STREAM", "URL", "WAITING", "PENDING"), shown, settings().output)
+    output.write_listing(rows, ("NAME", "STREAM", "URL", "WAITING", "PENDING"), shown, settings().output)
 
 
 @webhook.command("remove", short_help="Remove a webhook.")

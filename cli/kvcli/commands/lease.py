@@ -70,10 +70,8 @@ async def _keep(client: "AsyncClient", lease_id: int, once: bool, mode: Mode) ->
             output.message(f"lease {lease_id} does not exist. It may have expired or been revoked.")
             return Exit.ABSENT
         ttl_seconds = kept.leases[lease_id]
-        if mode is Mode.JSON:
-            output.write_json({"id": lease_id, "ttl_seconds": ttl_seconds})
-        else:
-            output.write_line(f"lease {lease_id} renewed for {ttl_seconds:g} s")
+        document = {"id": lease_id, "ttl_seconds": ttl_seconds}
+        output.write_result(document, f"lease {lease_id} renewed for {ttl_seconds:g} s", mode)
         output.flush()
         if once:
             return Exit.OK

@@ -21,7 +21,6 @@ from kvstore.errors import KvError, LocalError
 from kvstore.util.plurals import plural
 
 if TYPE_CHECKING:
-    from kvstore.model.results import ClusterView
     from kvstore.node.recovery.new_cluster import SurvivorSummary
 
 _LOST: dict[int | None, str] = {
@@ -52,11 +51,7 @@ def add(name: str, peer: str) -> None:
     It joins as a learner and is promoted to voter once it has caught up. Start it afterwards with an empty data
     directory and --join URL, the HTTP address of any member. For a cluster of 'kv cluster init', use 'kv cluster add'.
     """
-
-    async def change(client: AsyncClient) -> "ClusterView":
-        return await client.add_member(name, peer)
-
-    view = run_with_client(change)
+    view = run_with_client(lambda client: client.add_member(name, peer))
     _print_json({"name": name, "peer": peer})
     output.message(f"added {name}; start it with: kv serve --name {name} {_peer_flags(peer)} --join URL ...")
     _warn_if_even_size(len(view.members))
@@ -117,13 +112,9 @@ def transfer(name: str | None) -> None:
 
     It returns within seconds to a healthy voter with a higher leader_priority.
     """
-
-    async def change(client: AsyncClient) -> str | None:
-        return (await client.transfer_leader(name)).leader
-
-    leads = run_with_client(change)
-    _print_json({"leader": leads})
-    output.message(f"{leads} is now the leader")
+    leader = run_with_client(lambda client: client.transfer_leader(name)).leader
+    _print_json({"leader": leader})
+    output.message(f"{leader} is now the leader")
 
 
 @member.command("recover", short_help="Create a new cluster from a surviving member's data.")

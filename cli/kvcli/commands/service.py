@@ -33,11 +33,8 @@ def service() -> None:
 def list_() -> None:
     """Print the name of every service, with its healthy and total instances."""
     result = run_with_agent(lambda agent: agent.request("GET", "/v1/services"))["services"]
-    if settings().output is Mode.JSON:
-        output.write_json(result)
-        return
     rows = [[name, f"{each['healthy']}/{each['instances']}"] for name, each in result.items()]
-    output.write_rows(("SERVICE", "HEALTHY"), rows, settings().output)
+    output.write_listing(result, ("SERVICE", "HEALTHY"), rows, settings().output)
 
 
 @service.command(short_help="Show the instances of a service.")

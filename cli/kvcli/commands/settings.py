@@ -73,11 +73,8 @@ async def _change(client: "AsyncClient", name: str, value: int) -> dict[str, Any
 
 def _show(result: dict[str, Any]) -> None:
     mode = chosen().output
-    if mode is Mode.JSON:
-        output.write_json(result)
-        return
     rows = [
         [name, str(each["value"]), each["unit"], f"{each['min']} to {each['max']}"]
         for name, each in result["settings"].items()
     ]
-    output.write_rows(["NAME", "VALUE", "UNIT", "BOUNDS"], rows, mode)
+    output.write_listing(result, ["NAME", "VALUE", "UNIT", "BOUNDS"], rows, mode)

@@ -212,10 +212,8 @@ def _inspect(file: str, vault: "Vault") -> "BackupSummary | int":
 
 def _show_sealed(file: str, key_id: int) -> None:
     size = os.path.getsize(file)
-    if output_mode() is Mode.JSON:
-        output.write_json({"file": file, "bytes": size, "key": key_id})
-        return
-    output.write_line(f"{file}: encrypted with key {key_id}, {size:,} bytes")
+    document = {"file": file, "bytes": size, "key": key_id}
+    output.write_result(document, f"{file}: encrypted with key {key_id}, {size:,} bytes", output_mode())
 
 
 def _show(file: str, backup: "BackupSummary | int") -> None:

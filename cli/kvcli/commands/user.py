@@ -186,10 +186,7 @@ def list_() -> None:
     """List all users, with their roles."""
     users = run_with_client(lambda client: client.users())
     mode = settings().output
-    if mode is Mode.JSON:
-        output.write_json({"users": users})
-        return
-    output.write_rows(["USER", "PASSWORD", "ROLES"], [_row(each) for each in users], mode)
+    output.write_listing({"users": users}, ["USER", "PASSWORD", "ROLES"], [_row(each) for each in users], mode)
 
 
 @user.command("passwd", short_help="Change a password.")
