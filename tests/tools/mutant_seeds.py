@@ -16,9 +16,9 @@ from kvjepsen.mutants.events import EVENT_MUTANTS
 from kvjepsen.mutants.expiry import EXPIRY_MUTANTS
 from kvjepsen.mutants.levels import LEVEL_MUTANTS
 from kvjepsen.simulator.campaigns import deferred_gc
-from kvjepsen.simulator.plan import HOLD, LONG_TURN, OUTAGE, Schedule
+from kvjepsen.simulator.plan import DAMAGE, HOLD, LONG_TURN, OUTAGE, ROTATION, Schedule
 from kvjepsen.simulator.run import run
-from tests.support.harness.pinned_plans import pinned_plan
+from tests.support.harness.pinned_plans import DEFAULT_FEATURES, pinned_plan
 
 PINNED = Path(__file__).parents[1] / "golden" / "mutant_seeds.json"
 _NEW_RANGE_LENGTH = 60
@@ -68,6 +68,15 @@ _SEARCHES = {
         Search(_PLAIN | {"order": True}, ("Violation: out of order",), lambda plan: plan.order, 200),
     ),
     "expiry-supersedes": Search({}, ("Violation: superseded by",), lambda plan: plan.cache, 200),
+    "other-deletes-supersede": Search(
+        DEFAULT_FEATURES | {"knobs": True}, _NO_CRASH, lambda plan: "tombstones_max" in plan.knobs, 500
+    ),
+    "rotation-ignores-hints": Search(
+        _PLAIN | {"storage": True}, ("Violation: a restart needs a key",), lambda plan: ROTATION in plan.storage
+    ),
+    "damaged-snapshot-resent": Search(
+        _PLAIN | {"storage": True}, ("Violation: a damaged snapshot is used",), lambda plan: DAMAGE in plan.storage
+    ),
     "ready-on-contact": Search({}, ("Violation: ready without serving",), _has_gray_faults, 200),
     "never-ready-again": Search({}, ("Violation: not ready without cause",), _has_gray_faults, 200),
     "no-step-down": Search({}, ("Violation: a healthy majority does not serve",), _has_gray_faults, 200),

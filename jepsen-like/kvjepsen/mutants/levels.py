@@ -67,6 +67,17 @@ def renewal_supersedes_hints() -> Patch:
     return mock.patch.object(value_stamps, "add", return_value=None)
 
 
+def dropped_tombstone_supersedes_hints() -> Patch:
+    """The stamp of a dropped tombstone counts for every absent key, so deletes of other keys supersede a write."""
+    original = changes.stamp_of
+
+    def stamp_of(contents: Contents, key: bytes, record: Any) -> RawStamp:
+        stamp = original(contents, key, record)
+        return contents.stamp_floor if stamp == changes._LOWEST_STAMP else stamp
+
+    return mock.patch.object(changes, "stamp_of", stamp_of)
+
+
 def hints_applied_twice() -> Patch:
     """A retransmitted batch of hints (pending writes at level ONE) is applied again."""
     admit = AppliedHints.admit
@@ -217,6 +228,7 @@ LEVEL_MUTANTS = {
     "never-superseded": never_superseded,
     "expiry-supersedes": expiry_supersedes_hints,
     "renewal-supersedes": renewal_supersedes_hints,
+    "other-deletes-supersede": dropped_tombstone_supersedes_hints,
     "intents-applied-twice": hints_applied_twice,
     "pruned-when-sent": hints_dropped_when_sent,
     "no-drain": no_drain,

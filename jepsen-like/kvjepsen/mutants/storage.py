@@ -1,22 +1,18 @@
 """Mutants that make a node's reports about its files untrue (`kvjepsen.simulator.invariants.storage`)."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from unittest import mock
 
+from kvjepsen.mutants import Patch
 from kvstore.node.hinted.hints import HintLog
 from kvstore.storage.snapshots import SnapshotStore
 
 
-@contextmanager
-def rotation_ignores_hint_log() -> Iterator[None]:
+def rotation_ignores_hint_log() -> Patch:
     """A key rotation is reported as done while the hint log still needs the old key."""
-    with mock.patch.object(HintLog, "key_ids", []):
-        yield
+    return mock.patch.object(HintLog, "key_ids", [])
 
 
-@contextmanager
-def damaged_snapshot_sent_again() -> Iterator[None]:
+def damaged_snapshot_sent_again() -> Patch:
     """A leader keeps sending a snapshot that it knows to be damaged."""
     original = SnapshotStore.open_latest
 
@@ -24,8 +20,7 @@ def damaged_snapshot_sent_again() -> Iterator[None]:
         with mock.patch.object(self, "_damaged", None):
             return original(self)
 
-    with mock.patch.object(SnapshotStore, "open_latest", open_latest):
-        yield
+    return mock.patch.object(SnapshotStore, "open_latest", open_latest)
 
 
 STORAGE_MUTANTS = {

@@ -42,6 +42,16 @@ def test_snapshot_round_trips_its_frames_and_metadata() -> None:
     assert disk.open_files == 0
 
 
+@pytest.mark.parametrize("operation", ["pwrite", "rename"])
+def test_snapshot_that_fails_at_its_first_or_last_step_leaves_nothing(operation) -> None:
+    disk = node_disk()
+    store = SnapshotStore(disk, DIRECTORY)
+    disk.failing[operation] = errno.ENOSPC
+    with pytest.raises((StorageFull, OSError)):
+        store.writer(10, 2, MEMBERS).commit()
+    assert (snapshot_files(disk), disk.open_files, store.key_ids) == ([], 0, [])
+
+
 def test_snapshot_without_frames_is_valid() -> None:
     store = SnapshotStore(node_disk(), DIRECTORY)
     assert list(store.frames(save(store, 10, []))) == []
