@@ -13,7 +13,7 @@ from kvjepsen.checking.verdict import Findings
 from kvjepsen.records import Operation
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.excuses import Excuse
-from kvjepsen.simulator.plan import SET_CLOCK, STAYS_FULL, Schedule
+from kvjepsen.simulator.plan import SET_CLOCK, STAYS_FULL, Fault, Schedule
 from kvjepsen.simulator.requests import try_request
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, NotFound, PreconditionFailed
 from kvstore.model.commands import MUST_BE_ABSENT
@@ -51,6 +51,7 @@ class OrderClient:
         self._rng = random.Random(f"{schedule.seed} {self._name}")
         self._numbers = count()
         self._highest = ZERO_STAMP
+        self._began_s = 0.0  # of the present requests
         self._excuses: list[tuple[int, Excuse]] = []
         self.checked = 0
         """The number of checked responses that depend on a write at ONE."""
@@ -94,7 +95,7 @@ class OrderClient:
 
     async def _send(self, requests: list[tuple[str, str, str]], *, names_pending: bool) -> list[Operation]:
         """Send each (key, function, level). Returns the operations up to the first one that failed."""
-        self._excuses.clear()
+        self._began_s, self._excuses = self._cluster.time.now, []
         cluster, rng, nodes = self._cluster, self._rng, self._schedule.nodes
         operations: list[Operation] = []
         pending: dict[str, Stamp] = {}
@@ -147,23 +148,28 @@ class OrderClient:
     def _excuse_for(self, op: Operation, earlier: list[Operation], began_s: float) -> Excuse | None:
         """The excuse if `op` should turn out to have overtaken one of the `earlier` requests."""
         holders = {each.node for each in earlier if each.level == "one"}
-        if holders & self._cluster.wiped:
+        if any(self._cluster.wiped_at_s.get(str(name), -math.inf) >= self._began_s for name in holders):
             return Excuse.LOST_DISK
         if op.level == "one":  # only its stamp orders it
-            return Excuse.WRONG_CLOCKS if earlier and self._had_fault(-math.inf, (SET_CLOCK, "clock-jump")) else None
+            return (
+                Excuse.WRONG_CLOCKS if earlier and self._recent_faults(-math.inf, (SET_CLOCK, "clock-jump")) else None
+            )
         has_waited = self._cluster.time.now - began_s >= GIVES_UP_S_MIN
-        if holders - {op.node} and has_waited and self._had_fault(began_s, None):
+        if holders - {op.node} and has_waited and self._recent_faults(began_s, None):
             return Excuse.UNREACHABLE_HOLDER
-        return Excuse.FULL_DISKS if holders and self._had_fault(began_s, ("disk-full", STAYS_FULL)) else None
+        full = {name for fault in self._recent_faults(began_s, ("disk-full", STAYS_FULL)) for name in fault.nodes}
+        voters = min(len(each.journal.configuration.voters) for each in self._cluster.monitors.values())
+        return Excuse.FULL_DISKS if holders and full and 2 * len(full) >= voters else None
 
     def _excuse_up_to(self, number: int) -> bool:
         """Whether one of the present requests up to `number` has an excuse."""
         return any(excuse.covers(excused <= number) for excused, excuse in self._excuses)
 
-    def _had_fault(self, since_s: float, kinds: Container[str] | None) -> bool:
-        """Whether a fault of one of `kinds` (None: of any kind) has had effects since `since_s`."""
-        return any(
-            fault.at_s <= self._cluster.time.now and since_s <= fault.until_s + _RECOVERY_S
+    def _recent_faults(self, since_s: float, kinds: Container[str] | None) -> list[Fault]:
+        """The faults of one of `kinds` (None: of any kind) that have had effects since `since_s`."""
+        return [
+            fault
             for fault in self._schedule.faults
+            if fault.at_s <= self._cluster.time.now and since_s <= fault.until_s + _RECOVERY_S
             if kinds is None or fault.kind in kinds
-        )
+        ]

@@ -22,9 +22,10 @@ _NEW: Final = b"70"
 
 
 class _Expected(NamedTuple):
-    """The node that got a key's write, and the values that the key may end with."""
+    """The node that got a key's write, when, and the values that the key may end with."""
 
     node: str
+    sent_s: float
     values: tuple[bytes | None, ...]
 
 
@@ -51,12 +52,13 @@ class LevelOneWorkload(Workload):
         await self.pause(0.1)  # a fault may begin
         value = self.rng.choice((_NEW, _NEW, None))
         write: Command = ("DEL", key) if value is None else ("SET", key, value)
+        sent_s = self.now
         (reply, shown), _ = await asyncio.gather(writer.request(write, ("GET", key)), self._touch(other, key, value))
         if isinstance(reply, Failure):
             values = (_OLD,) if outcome_of(reply) == "not_applied" else (_OLD, value)
-            self._expected[key] = _Expected(writer.node, values)
+            self._expected[key] = _Expected(writer.node, sent_s, values)
             return
-        self._expected[key] = _Expected(writer.node, (value,))
+        self._expected[key] = _Expected(writer.node, sent_s, (value,))
         self.counts["writes_at_one"] += 1
         if not isinstance(shown, Failure) and shown != value:
             raise Violation(f"a write at level one has no effect: {writer.node} returns {shown!r} after {write}")
@@ -80,6 +82,6 @@ class LevelOneWorkload(Workload):
         # The run has ended with writes at level ALL, so nothing is pending.
         values = await self.insist(voters, *(("GET", key) for key in self._expected))
         for (key, expected), value in zip(self._expected.items(), values, strict=True):
-            was_lost_with_disk = expected.node in self.redis.cluster.wiped and value == _OLD
-            if value not in expected.values and not Excuse.LOST_DISK.covers(was_lost_with_disk):
+            has_lost_disk = self.redis.cluster.wiped_at_s.get(expected.node, 0.0) >= expected.sent_s
+            if value not in expected.values and not Excuse.LOST_DISK.covers(has_lost_disk and value == _OLD):
                 raise Violation(f"a write at level one has left {key} at {value!r}, instead of {expected}")
