@@ -156,16 +156,16 @@ def test_etcd_filters_and_sorts_all_pages_before_it_applies_the_limit(site, kv):
 
 
 def test_etcd_reads_all_pages_at_one_revision(site, kv, monkeypatch):
-    async def delete_after_each_page(*arguments, pages=etcd_kv._pages):
+    async def put_after_each_page(*arguments, pages=etcd_kv._pages):
         async for page in pages(*arguments):
             yield page
-            await site.leader.write(commands.delete(KEYS[-2]), timeout_s=1.0)
+            await site.leader.write(commands.put(b"cc", b"later"), timeout_s=1.0)
 
     site.run(put_all(kv))
-    monkeypatch.setattr(etcd_kv, "_pages", delete_after_each_page)
+    monkeypatch.setattr(etcd_kv, "_pages", put_after_each_page)
     records = site.run(site.protocols.etcd("n1", "range", ETCD_SPAN))["kvs"]
     assert [base64.b64decode(record["key"]) for record in records] == KEYS[:-1]
-    assert site.run(kv.get(KEYS[-2])) is None
+    assert site.run(kv.get_text("cc")) == "later"
 
 
 MEMBERS = [2, 4, 6, 8]
