@@ -3,14 +3,18 @@
 1. A read shows what the store had at its revision, now or in the past.
 2. A watch delivers every change of its keys, in order.
 3. A put is applied at the revision that its response or its receipt gives.
+4. All repetitions of a named write, at any level, report one revision.
 """
 
 import json
 import re
 from base64 import b64decode
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, unquote_to_bytes
+
+UNIQUE_NAME: Final = "unique-"
+"""The prefix of the idempotency keys that no two requests share."""
 
 Change = tuple[int, bytes, bytes | None]
 """A revision, a key, and its new value or None."""
@@ -46,7 +50,8 @@ def contradiction(exchange: Exchange, changes: Sequence[Change]) -> str | None:
             return _compare("a range", shown, [(key, state[key]) for key in keys[: page["cursor"] and len(shown)]])
         case "POST /v3/kv/range", 200 if not (sent := json.loads(exchange.sent)).keys() & {"keys_only", "serializable"}:
             page = json.loads(exchange.body)
-            state = _state_at(changes, max(sent.get("revision", 0), 0) or page["header"].get("revision", 0))
+            revision = max(sent.get("revision", 0), 0) or int(page["header"]["revision"])
+            state = _state_at(changes, revision - 1)  # an empty etcd is at revision 1
             shown = [(b64decode(each["key"]), b64decode(each.get("value", ""))) for each in page.get("kvs", ())]
             return _compare("a range", shown, [(key, state.get(key)) for key, _ in shown])
         case "GET /v1/watch", 200 if found := re.findall(rb"event: (?:put|delete)\ndata: (.*)\n", exchange.body):
@@ -58,6 +63,19 @@ def contradiction(exchange: Exchange, changes: Sequence[Change]) -> str | None:
         case "PUT /v1/kv/{key}", 200 | 202 if (result := json.loads(exchange.body)).get("state") in (None, "committed"):
             applied = [change[1:] for change in changes if change[0] == result["revision"]]
             return _compare("a committed put", [(key, exchange.sent)], applied)
+    return None
+
+
+def name_applied_twice(exchanges: Sequence[Exchange]) -> str | None:
+    """An idempotency key for which two revisions were reported, or None."""
+    first: dict[str, int] = {}
+    for each in exchanges:
+        name = each.sent_headers.get("Idempotency-Key", "")
+        if name.startswith(UNIQUE_NAME) and each.status < 300 and "dry_run=true" not in each.target:
+            result = json.loads(each.body)
+            revision = result.get("revision") or result.get("auth_revision")
+            if revision and first.setdefault(name, revision) != revision:
+                return name
     return None
 
 

@@ -16,6 +16,7 @@ from kvjepsen.simulator.odd_requests.http import post
 from kvjepsen.simulator.odd_requests.values import KINDS
 from kvjepsen.simulator.odd_requests.workload import RequestsWorkload
 from kvjepsen.simulator.redis.client import Failure
+from kvstore.client.transport import Reply
 
 _PASSWORD: Final = KINDS["password"][0][0]
 _USERS: Final = ("root",) * 4 + ("tenant",) * 3 + ("app",)  # random requests create and change "app"
@@ -97,12 +98,19 @@ class AuthWorkload(RequestsWorkload):
         request, response = await self._send_random(node, token, **_TENANT_KEYS)
         if isinstance(request, HttpRequest):
             is_forbidden = _is_forbidden(request, is_revoked) if token else not _is_login(request)
-            is_breach = is_forbidden and response and response.status < 300
+            is_breach = is_forbidden and response and _is_served(request, response)
+            response = response and response.body
         else:
             is_breach = any(_PRIVATE in words or not token for words in _executed(request, response))
         self.counts["restricted_requests"] += 1
         if is_breach or _contains(repr(response).encode(), _SECRET):
             raise Violation(f"a permission was exceeded by {user} at {node}: {request!r:.500} gave {response!r:.900}")
+
+
+def _is_served(request: HttpRequest, reply: Reply) -> bool:
+    if request.route == "POST /v3/watch":  # as in etcd, its refusal is a message of the stream
+        return b'"events"' in reply.body
+    return reply.status < 300
 
 
 def _is_login(request: HttpRequest) -> bool:
@@ -113,7 +121,7 @@ def _is_forbidden(request: HttpRequest, is_revoked: bool) -> bool:
     """Whether the tenant must get an error."""
     if is_revoked and " /v1/kv/" in request.route and "level=one" not in request.target:
         return True
-    if request.route in ("POST /v1/batch", "POST /v3/watch"):  # their refusals are inside a response with status 200
+    if request.route == "POST /v1/batch":  # it is checked operation by operation
         return False
     return request.permission == "admin" or _contains(request.target.encode() + request.body, _PRIVATE)
 

@@ -2,8 +2,7 @@
 
 1. Every error is documented for its route, and none is internal.
 2. The value of a refused write appears nowhere.
-3. All repetitions of a named write, at any level, report one revision.
-4. Reads, watches and puts agree with the log (`kvjepsen.checking.responses`).
+3. Reads, watches, puts and retries agree with the log (`kvjepsen.checking.responses`).
 """
 
 import asyncio
@@ -15,19 +14,15 @@ from collections.abc import Sequence
 from contextlib import closing
 from typing import Any, Final
 
-from kvjepsen.checking.responses import Change, Exchange, contradiction
+from kvjepsen.checking.responses import UNIQUE_NAME, Change, Exchange, contradiction, name_applied_twice
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.odd_requests import SOURCES, USUAL_DATA, Draw, HttpRequest, Pipeline
 from kvjepsen.simulator.protocols import ProtocolHosts
 from kvjepsen.simulator.redis.client import outcome_of
-from kvjepsen.simulator.redis.replay import replay
 from kvjepsen.simulator.redis.workload import Workload
 from kvstore.client.transport import Reply
 from kvstore.etcd.records import LEASES_FROM
 from kvstore.model.settings import ALL_SETTING_BOUNDS
-from kvstore.state.machine import Machine
-from kvstore.state.records import record_of
-from kvstore.storage.entry import LogEntry
 from kvstore.testing.loop import EPOCH_MS
 
 _CLIENTS: Final = 6
@@ -96,7 +91,7 @@ class RequestsWorkload(Workload):
         request = SOURCES[source](draw)
         response: Any
         if isinstance(request, HttpRequest):
-            attempts = await self._send_and_repeat(node, token, request, name=value.hex())
+            attempts = await self._send_and_repeat(node, token, request, name=f"{UNIQUE_NAME}{value.hex()}")
             response, is_refused = attempts[0], all(map(_is_refusal, attempts))
         else:
             response = await self._send_pipeline(node, token, request)
@@ -147,8 +142,6 @@ class RequestsWorkload(Workload):
             request = request.with_parameter("level", self.rng.choice(("one", "quorum", "all")))
         await self.pause(0.05)
         replies.append(await self._send(self._any_node(), token, request))
-        if len({json.loads(each.body).get("revision") for each in replies if each and each.status == 200}) > 1:
-            raise Violation(f"a named write was applied twice: {request!r:.300} gave {replies}")
         return replies
 
     async def _send(self, node: str, token: str | None, request: HttpRequest) -> Reply | None:
@@ -185,13 +178,10 @@ class RequestsWorkload(Workload):
                     body=await self._get(voters, exchange.headers["Location"])
                 )
 
-    def check(self, committed: Sequence[LogEntry]) -> None:
-        machine = Machine()
-        changes: list[Change] = []
-        before = 0
-        for _ in replay(machine, committed):
-            changes += [(r, k, record_of(a).value if a else None) for r, k, a, _, _ in machine.changes(before, 1 << 62)]
-            before = machine.revision
+    def check_changes(self, changes: Sequence[Change]) -> None:
+        """Check all responses against the changes that the log has made. Raises Violation."""
+        if name := name_applied_twice(self._exchanges):
+            raise Violation(f"a named write was applied twice: {name}")
         for exchange in self._exchanges:
             if problem := contradiction(exchange, changes):
                 raise Violation(f"{problem}: {exchange.route} {exchange.target:.300}")
