@@ -115,12 +115,12 @@ FEATURES = [
     levels,
     receipts,
     idempotency_keys,
-    leases,
     locks,
     consumer_groups,
     settings_and_roles,
     watches,
     expiry,
+    leases,  # last, so that its revoked lease is the newest
 ]
 
 
@@ -165,7 +165,7 @@ def test_features_go_on_at_the_restarted_node(restart):
         end(cluster, name)
         cluster.start_all()
         cluster.run_for(2.0)
-        for feature in features:
+        for feature in reversed(features):
             cluster.run(anext(feature, None), timeout_s=30)
         cluster.run(kv.close())
         assert [list(cluster.node(each).alarms) for each in NODES] == [[], [], []]
@@ -232,3 +232,5 @@ def test_mirror_reports_every_change_that_it_missed_while_its_node_was_down(monk
         cluster.run_for(3.0)
         assert dict(mirror) == {"changed": 2, "same": 1, "unknown": 2}
         assert reported == [{"changed", "deleted", "unknown"}]
+        for client in (writer, reader):
+            cluster.run(client.close())
