@@ -10,11 +10,8 @@ import json
 import re
 from base64 import b64decode
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote_to_bytes
-
-UNIQUE_NAME: Final = "unique-"
-"""The prefix of the idempotency keys that no two requests share."""
 
 Change = tuple[int, bytes, bytes | None]
 """A revision, a key, and its new value or None."""
@@ -66,17 +63,11 @@ def contradiction(exchange: Exchange, changes: Sequence[Change]) -> str | None:
     return None
 
 
-def name_applied_twice(exchanges: Sequence[Exchange]) -> str | None:
-    """An idempotency key for which two revisions were reported, or None."""
-    first: dict[str, int] = {}
-    for each in exchanges:
-        name = each.sent_headers.get("Idempotency-Key", "")
-        if name.startswith(UNIQUE_NAME) and each.status < 300 and "dry_run=true" not in each.target:
-            result = json.loads(each.body)
-            revision = result.get("revision") or result.get("auth_revision")
-            if revision and first.setdefault(name, revision) != revision:
-                return name
-    return None
+def is_applied_twice(name: str, exchanges: Sequence[Exchange]) -> bool:
+    """Whether two revisions were reported for the idempotency key `name`."""
+    named = (each for each in exchanges if each.sent_headers.get("Idempotency-Key") == name)
+    results = (json.loads(each.body) for each in named if each.status < 300 and "dry_run=true" not in each.target)
+    return len({each.get("revision") or each.get("auth_revision") for each in results} - {None}) > 1
 
 
 def _compare(what: str, shown: object, expected: object) -> str | None:

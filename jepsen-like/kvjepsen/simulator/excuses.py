@@ -24,6 +24,7 @@ _HOLD: Final = "operations/upgrades.md#keep-the-way-back-open"
 _HEALTH: Final = "operations/health.md"
 _EXPIRY: Final = "reference/expiry.md"
 _SENTINEL: Final = "guides/redis-failover.md#what-a-node-does"
+_AUTH: Final = "operations/auth.md#when-a-change-takes-effect"
 _POPS: Final = "reference/redis.md#pops"
 
 _uses: Final[set[tuple[str, Hashable]]] = set()  # a process executes one run at a time
@@ -76,6 +77,10 @@ class Excuse(Enum):
     LOADED_LEADER = "lagging leader left out on slow links", "so load causes no election", _HEALTH
     REMOVED_NODE = "READONLY from a removed node", "it refuses every request, also at level `one`", _HEALTH
     SLOW_ELECTION = "failover delayed by slow disks", "A failover that needs such a disk takes a few syncs", _STALLS
+
+    # Auth
+    AUTH_UNKNOWN = "permissions unchecked before a node's first login", "no credentials until it catches up", _AUTH
+    OLD_ROLE = "revoked role used at level one", "keeps the permissions that it last knew", _AUTH
 
     # Redis
     LISTING = "KEYS or SCAN not checked as atomic", "`SCAN` is not atomic, nor is `KEYS` for collections"

@@ -11,6 +11,7 @@ from base64 import b64encode
 from typing import Any, Final
 
 from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.odd_requests import HttpRequest, Pipeline
 from kvjepsen.simulator.odd_requests.http import post
 from kvjepsen.simulator.odd_requests.values import KINDS
@@ -92,13 +93,13 @@ class AuthWorkload(RequestsWorkload):
         user = self.rng.choice(_USERS)
         token = await self._token(user, node)
         is_enforced, is_revoked = self._process(node) in self._issuers, self._is_revoked
-        if not is_enforced or (token and user != "tenant"):
+        if not self._issuers or (token and user != "tenant") or Excuse.AUTH_UNKNOWN.covers(not is_enforced):
             await self._send_random(node, token)
             return
         request, response = await self._send_random(node, token, **_TENANT_KEYS)
         if isinstance(request, HttpRequest):
-            is_forbidden = _is_forbidden(request, is_revoked) if token else not _is_login(request)
-            is_breach = is_forbidden and response and _is_served(request, response)
+            is_served = response is not None and _is_served(request, response)
+            is_breach = is_served and (_is_forbidden(request, is_revoked) if token else not _is_login(request))
             response = response and response.body
         else:
             is_breach = any(_PRIVATE in words or not token for words in _executed(request, response))
@@ -119,7 +120,7 @@ def _is_login(request: HttpRequest) -> bool:
 
 def _is_forbidden(request: HttpRequest, is_revoked: bool) -> bool:
     """Whether the tenant must get an error."""
-    if is_revoked and " /v1/kv/" in request.route and "level=one" not in request.target:
+    if is_revoked and " /v1/kv/" in request.route and not Excuse.OLD_ROLE.covers("level=one" in request.target):
         return True
     if request.route == "POST /v1/batch":  # it is checked operation by operation
         return False

@@ -14,14 +14,16 @@ from collections.abc import Sequence
 from contextlib import closing
 from typing import Any, Final
 
-from kvjepsen.checking.responses import UNIQUE_NAME, Change, Exchange, contradiction, name_applied_twice
+from kvjepsen.checking.responses import Change, Exchange, contradiction, is_applied_twice
 from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.odd_requests import SOURCES, USUAL_DATA, Draw, HttpRequest, Pipeline
 from kvjepsen.simulator.protocols import ProtocolHosts
 from kvjepsen.simulator.redis.client import outcome_of
 from kvjepsen.simulator.redis.workload import Workload
 from kvstore.client.transport import Reply
 from kvstore.etcd.records import LEASES_FROM
+from kvstore.model.features import NAMED_ADMINISTRATION
 from kvstore.model.settings import ALL_SETTING_BOUNDS
 from kvstore.testing.loop import EPOCH_MS
 
@@ -58,6 +60,7 @@ class RequestsWorkload(Workload):
         self._seen: defaultdict[str, list[Any]] = defaultdict(list)
         """The values that responses have had, by the name of their field."""
         self._exchanges: list[Exchange] = []
+        self._names: dict[str, bool] = {}
         self._refused_values: list[bytes] = []
         self._shown = bytearray()
 
@@ -91,7 +94,7 @@ class RequestsWorkload(Workload):
         request = SOURCES[source](draw)
         response: Any
         if isinstance(request, HttpRequest):
-            attempts = await self._send_and_repeat(node, token, request, name=f"{UNIQUE_NAME}{value.hex()}")
+            attempts = await self._send_and_repeat(node, token, request, name=value.hex())
             response, is_refused = attempts[0], all(map(_is_refusal, attempts))
         else:
             response = await self._send_pipeline(node, token, request)
@@ -137,6 +140,9 @@ class RequestsWorkload(Workload):
         if not (request.takes("Idempotency-Key") and self.rng.random() < 0.4):
             return [await self._send(node, token, request)]
         request.headers["Idempotency-Key"] = name
+        store = self.redis.cluster.node(node)
+        level = store.machine.feature_level if store else 0
+        self._names[name] = request.permission == "admin" and level < NAMED_ADMINISTRATION
         replies = [await self._send(node, token, request)]
         if request.takes("level"):
             request = request.with_parameter("level", self.rng.choice(("one", "quorum", "all")))
@@ -180,8 +186,9 @@ class RequestsWorkload(Workload):
 
     def check_changes(self, changes: Sequence[Change]) -> None:
         """Check all responses against the changes that the log has made. Raises Violation."""
-        if name := name_applied_twice(self._exchanges):
-            raise Violation(f"a named write was applied twice: {name}")
+        for name, may_be_ignored in self._names.items():
+            if is_applied_twice(name, self._exchanges) and not Excuse.HELD_LEVEL.covers(may_be_ignored):
+                raise Violation(f"a named write was applied twice: {name}")
         for exchange in self._exchanges:
             if problem := contradiction(exchange, changes):
                 raise Violation(f"{problem}: {exchange.route} {exchange.target:.300}")
