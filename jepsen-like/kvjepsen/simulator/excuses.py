@@ -78,7 +78,8 @@ class Excuse(Enum):
     REMOVED_NODE = "READONLY from a removed node", "it refuses every request, also at level `one`", _HEALTH
     SLOW_ELECTION = "failover delayed by slow disks", "A failover that needs such a disk takes a few syncs", _STALLS
 
-    # Auth
+    # Random requests
+    FAILED_BACKUP = "500 for a backup on a failing disk", "a fault of the server", "reference/http-api.md#errors"
     AUTH_UNKNOWN = "permissions unchecked before a node's first login", "no credentials until it catches up", _AUTH
     OLD_ROLE = "revoked role used at level one", "keeps the permissions that it last knew", _AUTH
 

@@ -29,6 +29,7 @@ from kvstore.testing.loop import EPOCH_MS
 
 _CLIENTS: Final = 6
 _WAIT_S: Final = 0.6
+_BACKUP: Final = "GET /v1/snapshot"
 _NUMBERS: Final = re.compile(rb'"(revision|id|session)":(\d+)')
 _TEXTS: Final = re.compile(rb'"(receipt|cursor)":("[^"]+")')
 # Auth with an odd password would lock all clients out.
@@ -159,10 +160,11 @@ class RequestsWorkload(Workload):
         self.redis.cluster.note(described)
         if reply is None:
             return None
-        if not request.documents(reply.status, reply.body):
+        is_disk_error = request.route == _BACKUP and b"[Errno 5]" in reply.body
+        if not request.documents(reply.status, reply.body) and not Excuse.FAILED_BACKUP.covers(is_disk_error):
             raise Violation(f"an internal or undocumented error: {described}")
         self._exchanges.append(Exchange(request.route, request.target, request.headers, request.body, *reply))
-        if reply.status < 300 and request.route != "GET /v1/snapshot":  # a backup also has names and refusals
+        if reply.status < 300 and request.route != _BACKUP:  # a backup also has names and refusals
             self._shown += reply.body
             for field, found in _NUMBERS.findall(reply.body) + _TEXTS.findall(reply.body):
                 self._seen[field.decode()].append(json.loads(found))
