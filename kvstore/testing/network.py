@@ -140,7 +140,8 @@ class SimStream(asyncio.Transport):
         return self.closed
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        return {"socket": _SOCKET, "peername": (self.other.host, 0)}.get(name, default)
+        host = self.other.host
+        return {"socket": _SOCKET, "peername": (host, self.network.ports.get(host, 0))}.get(name, default)
 
     def close(self) -> None:
         """Close after delivering the data already written."""

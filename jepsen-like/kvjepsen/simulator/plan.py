@@ -251,10 +251,10 @@ def make_schedule(
     gray: bool = True,
     cache: bool = True,
     order: bool = True,
-    shapes: bool = False,
+    shapes: bool = True,
     knobs: bool = False,
     storage: bool = False,
-    requests: bool = False,
+    requests: bool = True,
 ) -> Schedule:
     """Generate the plan for `seed`. Faults start within `seconds`, and each client sends `operations` requests.
 
