@@ -83,6 +83,8 @@ _SEARCHES = {
     "busy-reports-ignored": Search({}, ("Violation: a long turn has deposed",), partial(_has_fault, LONG_TURN), 200),
     "frozen-reported-busy": Search({}, ("Violation: a failed leader is not",), partial(_has_fault, LONG_TURN), 200),
     "hold-ignored": Search({}, ("Violation: the held level has risen",), partial(_has_fault, HOLD), 200),
+    "member-by-name": Search(_PLAIN | {"shapes": True}, ("InvariantBroken",), lambda plan: plan.shape.keeps_log, 500),
+    "joiner-founds": Search(_PLAIN | {"shapes": True}, ("InvariantBroken",), lambda plan: bool(plan.spares), 500),
     "outage-forgotten": Search({}, ("Violation: expired late",), partial(_has_fault, OUTAGE), 200),
     **{
         mutant: Search({}, (f"Violation: {problem}",), partial(_has_redis_workload, workload), 200)
