@@ -86,6 +86,7 @@ class Excuse(Enum):
     # Redis
     LISTING = "KEYS or SCAN not checked as atomic", "`SCAN` is not atomic, nor is `KEYS` for collections"
     OWN_MASTER = "follower named itself as the master", "If it knows no such address, it names itself", _SENTINEL
+    FORGOTTEN_DELETE = "few tombstones left out with WATCH", "while its tombstone is kept", "reference/redis.md"
     RETURNED_POP = "pop checked only in a transaction", "It returns to its place if the connection is reset", _POPS
 
     def __init__(self, label: str, sentence: str, section: str = NOT_PROMISED) -> None:

@@ -8,6 +8,7 @@ from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.knobs import draw_knobs
 from kvjepsen.simulator.redis.plan import RANDOM_REQUESTS, draw_workloads
 from kvstore.model.features import CLOCK_STEPS, DEADLINES, LEVEL
+from kvstore.model.settings import TOMBSTONES_MAX
 
 # A plan lists the faults and client operations of one run.
 #
@@ -363,10 +364,26 @@ def make_schedule(
         exclusions=tuple(exclusions),
         shape=shape,
     )
-    if knobs:
-        small = draw_knobs(seed, refusals=_tolerates_refusals(plan), random_requests=plan.has_random_requests)
-        plan = plan._replace(knobs=small)
+    plan = _with_knobs(plan) if knobs else plan
     return plan._replace(storage=_draw_storage(plan, has_copies=has_copies)) if storage else plan
+
+
+def _with_knobs(plan: Schedule) -> Schedule:
+    knobs = draw_knobs(plan.seed, refusals=_tolerates_refusals(plan), random_requests=plan.has_random_requests)
+    forgetful = knobs.keys() & {TOMBSTONES_MAX, "_DELETED_NAMES_MAX"}
+    if forgetful and "linearizable" in plan.redis:
+        knobs = {name: value for name, value in knobs.items() if name not in forgetful}
+        plan = plan._replace(exclusions=(*plan.exclusions, Excuse.FORGOTTEN_DELETE))
+    if TOMBSTONES_MAX in knobs:
+        rng = random.Random(f"{plan.seed} churn")
+        plan = plan._replace(clients=tuple(tuple(_churned(rng, each) for each in client) for client in plan.clients))
+    return plan._replace(knobs=knobs)
+
+
+def _churned(rng: random.Random, operation: Operation) -> Operation:
+    """Turn some puts into deletes, and move others to new keys, so that tombstones come and go."""
+    others = operation._replace(kind=DELETE, ttl_s=None), operation._replace(key=f"churn{rng.randrange(30)}")
+    return rng.choice((operation, *others)) if operation.kind == PUT else operation
 
 
 def _tolerates_refusals(plan: Schedule) -> bool:
