@@ -31,6 +31,7 @@ from kvstore.availability import (
 from kvstore.availability.nodes import YEAR_S, failovers_per_second
 from kvstore.availability.zones import layout_row
 from tests.support.harness.exact_odds import failure_count_distribution, is_served, probability_of, zone_states
+from tests.support.long_cases import long_except
 
 NODES = st.integers(1, 101)
 PROBABILITIES = st.floats(0, 1) | st.sampled_from([0.0, 1e-9, 0.01, 0.5, 1.0])
@@ -182,7 +183,7 @@ class TestIntervals:
             assert wide.low <= narrow.low
             assert narrow.high <= wide.high
 
-    @pytest.mark.parametrize("trials", [1, 2, 5, 12, 25])
+    @pytest.mark.parametrize("trials", long_except([1, 2, 5, 12, 25], [1, 2, 5]))
     @pytest.mark.parametrize("confidence", [0.8, 0.95, familywise_confidence(0.95, 20)])
     def test_clopper_pearson_has_nominal_coverage_for_every_p(self, trials: int, confidence: float) -> None:
         """Sum the probabilities of the outcomes whose interval contains p, for p on a grid and at each bound."""

@@ -14,6 +14,7 @@ from kvjepsen.odds.plan import LEVELS
 from kvstore.node.health.overdue_syncs import OverdueSyncs
 from kvstore.node.hinted.hints import HintLog
 from kvstore.node.hinted.local_writes import _SyncWait
+from tests.support.long_cases import long_except
 
 
 def combination(n, text):
@@ -50,18 +51,17 @@ def test_prediction(n, faults, served, quorum_pause_s):
     assert predict(combination(n, faults), "quorum").pause_s_max == quorum_pause_s
 
 
-SLICE = [
+CHOSEN = [
     combination(3, "0 killed, 1 slow"),
     combination(3, "0 crawling, 01 cut"),
     combination(3, "0 behind, 1 slow"),
     combination(3, "0 full, 01 one-way"),
     combination(5, "1 hung, 03 cut, 04 cut"),
-    *plan_combinations(3, 2, seed=1, sample=5),
-    *plan_combinations(3, 3, seed=1, sample=5),
 ]
+SAMPLES = [*plan_combinations(3, 2, seed=1, sample=5), *plan_combinations(3, 3, seed=1, sample=5)]
 
 
-@pytest.mark.parametrize("faults", SLICE, ids=lambda each: each.id)
+@pytest.mark.parametrize("faults", [*CHOSEN, *long_except(SAMPLES, SAMPLES[::5])], ids=lambda each: each.id)
 def test_combination_passes(faults):
     assert run_combination(faults, seed=1).problems == []
 

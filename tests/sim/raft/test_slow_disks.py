@@ -6,6 +6,7 @@ import pytest
 
 from kvstore import limits
 from kvstore.testing.cluster import SIM_SEGMENT_BYTES, NodeFailed, SimCluster
+from tests.support.long_cases import long_except
 from tests.support.store.sim_levels import ALL, NODES, ONE, QUORUM, others, running, start_write, value, write
 
 
@@ -35,7 +36,9 @@ def test_a_leader_is_elected_on_slow_disks(cluster, sync_s):
     assert running(cluster, cluster.leader()).engine.term <= term + 2
 
 
-@pytest.mark.parametrize(("size", "slow_count"), [(3, 1), (3, 2), (5, 2), (5, 4), (7, 6)])
+@pytest.mark.parametrize(
+    ("size", "slow_count"), long_except([(3, 1), (3, 2), (5, 2), (5, 4), (7, 6)], [(3, 1), (3, 2), (5, 4)])
+)
 @pytest.mark.parametrize("sync_s", [0.7, 5.5])
 def test_slow_followers_only_make_a_failover_slower(size, slow_count, sync_s):
     with closing(SimCluster([f"n{number}" for number in range(size)], seed=1)) as cluster:

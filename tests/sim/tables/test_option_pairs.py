@@ -97,6 +97,11 @@ def test_dry_run_counts_what_the_delete_removes(store, bounds, strings, all_type
     assert store.keys() == [key for key in before if key not in removed]
 
 
+def test_delete_mentions_only_the_other_types_between_both_bounds(store):
+    for bounds, has_stream in [("--start a --end s", False), ("--start s --end t", True), ("--start t --end z", False)]:
+        assert ("not removed: 1 stream" in store.run(f"kv delete {bounds}").messages) == has_stream, bounds
+
+
 def test_watch_of_the_past(store):
     for row in ("kv put k/10 3", "kv put k/2 4", "kv delete k/1", "kv put k/1 6"):
         store.run(row)

@@ -6,6 +6,7 @@ import pytest
 
 from kvjepsen.odds.combinations import plan
 from kvstore.node.membership import priority
+from tests.support.long_cases import long_except
 from tests.support.store.sick_nodes import Site
 from tests.support.store.sim_levels import write
 
@@ -27,8 +28,7 @@ def yield_to_priority(site, monkeypatch):
     site.cluster.run_for(2 * priority.CHECK_EVERY_S)
 
 
-DEFAULT_FAULTS = (plan.BEHIND, plan.HUNG, plan.FULL)
-FAULTS = [pytest.param(each, marks=() if each in DEFAULT_FAULTS else pytest.mark.long) for each in plan.NODE_FAULTS]
+FAULTS = long_except(plan.NODE_FAULTS, [plan.BEHIND, plan.HUNG, plan.FULL])
 
 
 @pytest.mark.parametrize("fault", FAULTS)

@@ -21,8 +21,10 @@ CLIENT_FAULTS = Path("tests/sim/client/test_client_faults.py")
 
 
 def runs_file(stage, path):
-    ignored = [argument.removeprefix("--ignore=") for argument in stage.command if argument.startswith("--ignore=")]
-    return any(map(path.is_relative_to, filter(None, stage.command))) and not any(map(path.is_relative_to, ignored))
+    names = [str(each) for each in (path, *path.parents)]
+    return any(name in stage.command for name in names) and all(
+        f"--ignore={name}" not in stage.command for name in names
+    )
 
 
 def test_every_test_file_is_in_one_default_and_one_long_stage():
