@@ -26,6 +26,7 @@ from kvstore.testing.cluster import silence_logs
 from kvstore.testing.invariants import NodeMonitor
 from tests.support.commands import SOURCES, environment
 from tests.support.harness.pinned_plans import pinned_plan, simulate_pinned
+from tests.support.long_cases import long_except
 from tests.tools.mutant_seeds import first_detecting_seed, pinned_seeds
 
 # Enough for the default tier: each mutant has known seeds below, and the long tier runs more.
@@ -34,6 +35,23 @@ SEEDS = [range(10), pytest.param(range(10, 100), marks=pytest.mark.long)]
 SEEDS_WITH_MEMBERS = [range(20_000, 20_004), pytest.param(range(20_004, 20_030), marks=pytest.mark.long)]
 
 DETECTING_SEEDS = pinned_seeds()
+# The default run takes mutants that many seeds find, spread over the checks.
+DEFAULT_MUTANTS = [
+    "vote-forgotten",
+    "counted-before-fsync",
+    "one-before-fsync",
+    "intents-applied-twice",
+    "keys-without-answers",
+    "all-at-a-majority",
+    "quorum-read-here",
+    "events-appended-twice",
+    "early-deadlines",
+    "stamps-ignored",
+    "ready-on-contact",
+    "busy-reports-ignored",
+    "pop-unacknowledged",
+    "rotation-ignores-hints",
+]
 # Random search hardly ever finds these: a directed schedule in this folder shows them.
 DIRECTED_MUTANT_NAMES = {"termless-replies", "commit-beyond-match", "no-pre-vote", "delay-is-free", "all-at-read-index"}
 
@@ -257,7 +275,7 @@ def test_divergence_without_a_disk_copy_is_a_violation() -> None:
     assert simulation.execute().problem == "Violation: n1 reports a divergence, but no data directory was copied"
 
 
-@pytest.mark.parametrize("mutant", DETECTING_SEEDS)
+@pytest.mark.parametrize("mutant", long_except(DETECTING_SEEDS, DEFAULT_MUTANTS))
 def test_mutant_is_detected_by_its_known_seeds(mutant):
     found = first_detecting_seed(mutant, DETECTING_SEEDS[mutant])
     assert found is not None, f"look for other seeds: python -m tests.tools.mutant_seeds {mutant}"
