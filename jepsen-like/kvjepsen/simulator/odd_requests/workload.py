@@ -56,7 +56,7 @@ class RequestsWorkload(Workload):
     redis: ProtocolHosts
 
     def prepare(self) -> None:
-        topics = ("", "(GET|PUT) /v1/(kv|watch)", *self.rng.sample(_TOPICS, 3))
+        topics = ("", "PUT /v1/kv", "GET /v1/(kv|watch)", *self.rng.sample(_TOPICS, 4))
         self._topics = [[name for name in _NAMES if re.search(topic, name)] for topic in topics]
         self._seen: defaultdict[str, list[Any]] = defaultdict(list)
         """The values that responses have had, by the name of their field."""
@@ -82,7 +82,7 @@ class RequestsWorkload(Workload):
     async def _send_random(self, node: str, token: str | None, **keys: Sequence[str]) -> tuple[Any, Any]:
         """Returns the request and its first response. `keys` replaces the usual keys of each kind."""
         rng = self.rng
-        if rng.random() < 0.02:
+        if rng.random() < 0.03:
             await self._send_pipeline(node, token, USUAL_DATA)
         self.counts["requests"] += 1
         source, value = rng.choice(rng.choice(self._topics)), b"v%04d." % self.counts["requests"]
@@ -146,7 +146,7 @@ class RequestsWorkload(Workload):
         self._names[name] = request.permission == "admin" and level < NAMED_ADMINISTRATION
         replies = [await self._send(node, token, request)]
         if request.takes("level"):
-            request = request.with_parameter("level", self.rng.choice(("one", "quorum", "all")))
+            request = request.with_parameter("level", self.rng.choice(("one", "one", "quorum", "all")))
         await self.pause(0.05)
         replies.append(await self._send(self._any_node(), token, request))
         return replies
