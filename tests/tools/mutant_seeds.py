@@ -67,6 +67,8 @@ _SEARCHES = {
         ("stamps-ignored", "quorum-overtakes", "other-keys-overtake"),
         Search(_PLAIN | {"order": True}, ("Violation: out of order",), lambda plan: plan.order, 200),
     ),
+    "refusal-as-result": Search(DEFAULT_FEATURES, may_find=lambda plan: plan.has_random_requests, seeds_max=500),
+    "unchecked-proposals": Search(DEFAULT_FEATURES, ("NodeFailed",), lambda plan: plan.has_random_requests, 500),
     "expiry-supersedes": Search({}, ("Violation: superseded by",), lambda plan: plan.cache, 200),
     "other-deletes-supersede": Search(
         DEFAULT_FEATURES | {"knobs": True}, _NO_CRASH, lambda plan: "tombstones_max" in plan.knobs, 500
