@@ -253,8 +253,8 @@ def make_schedule(
     cache: bool = True,
     order: bool = True,
     shapes: bool = True,
-    knobs: bool = False,
-    storage: bool = False,
+    knobs: bool = True,
+    storage: bool = True,
     requests: bool = True,
 ) -> Schedule:
     """Generate the plan for `seed`. Faults start within `seconds`, and each client sends `operations` requests.
@@ -381,9 +381,9 @@ def _with_knobs(plan: Schedule) -> Schedule:
 
 
 def _churned(rng: random.Random, operation: Operation) -> Operation:
-    """Turn some puts into deletes, and move others to new keys, so that tombstones come and go."""
-    others = operation._replace(kind=DELETE, ttl_s=None), operation._replace(key=f"churn{rng.randrange(30)}")
-    return rng.choice((operation, *others)) if operation.kind == PUT else operation
+    """Turn most puts into puts and deletes of many keys at level ONE, so that tombstones come and go."""
+    put = operation._replace(key=f"churn{rng.randrange(30)}", level="one", condition=None, ttl_s=None)
+    return rng.choice((operation, put, put._replace(kind=DELETE))) if operation.kind == PUT else operation
 
 
 def _tolerates_refusals(plan: Schedule) -> bool:
