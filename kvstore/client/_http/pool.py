@@ -284,7 +284,9 @@ class HttpTransport:
             return
         contact.searches.append(probed)
         with suppress(AttemptFailed):
+            started = probed.loop.time()
             await probed.exchange(_PROBE, math.inf, within_s, whole=True)
+            contact.response_s = probed.loop.time() - started  # it paces the next search
             if contact.searches[0] is not probed:
                 contact.nodes.add("")  # an earlier probe is still unanswered, so it has reached another node
         contact.searches.remove(probed)
@@ -297,19 +299,23 @@ class HttpTransport:
     def _send_copies(self, probed: Connection) -> bool:
         """Copies the overdue requests that the node behind `probed` does not have. Returns whether there were any."""
         by_request: defaultdict[Hedge, list[Connection]] = defaultdict(list)
+        nodes = probed.contact.nodes
         for connection in self._open:
-            if connection.hedge is not None and connection.endpoint == probed.endpoint:
+            if connection.endpoint != probed.endpoint:
+                continue
+            if connection.hedge is not None:
                 by_request[connection.hedge].append(connection)
-        nodes, sent = probed.contact.nodes, False
+            if connection.node and (connection.reusable or connection.hedge is not None):
+                nodes.add(connection.node)
         nodes.add(probed.node)
+        if len(nodes) == 1:
+            return False  # a new connection has not shown its node yet, which may be this only one
+        sent = False
         for connections in by_request.values():
             if all(each.is_overdue and each.node != probed.node for each in connections):
-                # A new connection has not shown its node yet, which may be the only one.
-                nodes.update(each.node for each in connections if each.node)
-                if len(nodes) > 1:
-                    self.leave_node(connections[0])
-                    connections[0].send_copy_if_overdue()
-                    sent = True
+                self.leave_node(connections[0])
+                connections[0].send_copy_if_overdue()
+                sent = True
         return sent
 
     async def _probe(self, endpoint: str, contact: Contact) -> None:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from kvstore import limits
 from kvstore.client import AsyncClient, traced
 from kvstore.client.retry import Pacing
 from kvstore.errors import DeadlineExceeded, EventNotPending, Forbidden, KvError, NoQuorum, Overloaded, Unauthenticated
@@ -63,12 +64,12 @@ class Network:
 
     def __init__(self, **options):
         self.nodes = {name: Node(name, **options) for name in "abc"}
-        self._turns = itertools.cycle(self.nodes.values())
+        self.turns = itertools.cycle(self.nodes.values())
         asyncio.get_running_loop().network = self
 
     async def dial(self, _loop, new_protocol, host, _port):
         protocol = new_protocol()
-        protocol.connection_made(socket := NodeSocket(protocol, self.nodes.get(host) or next(self._turns)))
+        protocol.connection_made(socket := NodeSocket(protocol, self.nodes.get(host) or next(self.turns)))
         return socket, protocol
 
 
@@ -122,6 +123,33 @@ async def test_call_at_a_frozen_node_is_served_by_another_behind_the_same_endpoi
         with traced(request_id=request_id):
             await kv.get("k")
     assert now() < 1
+
+
+@on_virtual_time
+async def test_earlier_slow_response_does_not_slow_the_search_for_another_node():
+    network = Network()
+    first, second, frozen = network.nodes.values()
+    frozen.frozen_until = 100
+    network.turns = itertools.repeat(first)
+    async with client("balancer") as kv:
+        first.work_s = 0.6
+        await kv.get("k")
+        await asyncio.sleep(limits.CLIENT_KEEP_ALIVE_S_MAX + 1)
+        network.turns = itertools.chain([frozen], [first] * 6, itertools.repeat(second))
+        await kv.get("k")
+    assert len(second.requests) == 1
+
+
+@on_virtual_time
+async def test_other_connections_show_that_an_endpoint_has_several_nodes():
+    network = Network()
+    first, second, frozen = network.nodes.values()
+    frozen.frozen_until = 100
+    network.turns = itertools.chain([first, frozen], itertools.repeat(second))
+    async with client("balancer") as kv:
+        await kv.get("k")
+        await asyncio.gather(kv.get("k"), kv.get("k"))
+    assert len(frozen.requests) == len(second.requests) == 1
 
 
 @pytest.mark.parametrize(("error", "raised"), [(Forbidden, DeadlineExceeded), (EventNotPending, EventNotPending)])
