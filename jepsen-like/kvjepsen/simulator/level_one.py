@@ -81,7 +81,7 @@ def evidence_of_clients(history: History, faults: InjectedFaults) -> Evidence:
         if receipt.state == "pending":
             raise Violation(f"a write at level one is still pending after a write at level all: {write}")
         if receipt.state != "unknown":
-            decided_by = receipt.revision or (math.inf if faults.rollbacks else _next_revision_at_all(history, write))
+            decided_by = receipt.revision or (math.inf if faults.rollbacks else next_revision_at_all(history, write))
             evidence.outcomes[write] = Outcome(receipt.revision, decided_by, write.shown_revision, len(write.sent) > 1)
         else:
             evidence.outcomes[write] = None
@@ -94,7 +94,8 @@ def evidence_of_clients(history: History, faults: InjectedFaults) -> Evidence:
     return evidence
 
 
-def _next_revision_at_all(history: History, write: RecordedOperation) -> float:
+def next_revision_at_all(history: History, write: RecordedOperation) -> float:
+    """The lowest revision among the requests at level ALL that began after `write` was acknowledged."""
     later = (each for each in history.completed() if each.level == "all" and each.began_s > write.at_s)
     return min((each.revision for each in later), default=math.inf)
 

@@ -2,7 +2,7 @@
 
 1. An acknowledged write is in the log at the revision that it returned. A refused one is not, and none is there twice.
 2. A read returns the state at its revision. At level ONE, a pending write with a higher stamp may cover it.
-3. Each hint is applied once, and its receipt reports its result.
+3. Each hint is applied once, before any later request at level ALL, and its receipt reports its result.
 4. The stamps of a key's values never decrease, not even across a deletion.
 5. The rules of `kvjepsen.simulator.level_one` hold for the exact revision at which each hint was decided.
 """
@@ -14,7 +14,14 @@ from typing import Final, NamedTuple
 from kvjepsen.simulator.checks import History, InjectedFaults, RecordedOperation, Violation
 from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.invariants.replay import AppliedEntry, CommittedLog
-from kvjepsen.simulator.level_one import ONLY_WRITES_SUPERSEDE, Evidence, Outcome, Write, check_level_one
+from kvjepsen.simulator.level_one import (
+    ONLY_WRITES_SUPERSEDE,
+    Evidence,
+    Outcome,
+    Write,
+    check_level_one,
+    next_revision_at_all,
+)
 from kvstore.model.commands import KIND_CLOCK, Delete, HintedDelete, HintedPut, Put, PutTtl
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import APPLIED, DUPLICATE, GAP, WRONG_EPOCH
@@ -197,6 +204,8 @@ class LogInvariants(Evidence):
             raise Violation(f"a receipt names another write: {write}")
         if hint.revision is not None and self._written.get(hint.revision) != write.effect:
             raise Violation(f"a write at level one is not where its result says: {write}")
+        if hint.decided_by > next_revision_at_all(self.history, write) and not self.faults.excuse_loss(write):
+            raise Violation(f"a request at level all has not waited for an earlier write at level one: {write}")
         receipt = self.history.receipts.get(write)
         expected = "superseded" if hint.revision is None else "committed", hint.revision
         if receipt is not None and (receipt.state, receipt.revision) != expected:
