@@ -32,8 +32,14 @@ def check_redis_log(workloads: Iterable[Workload], log: CommittedLog) -> None:
         elif isinstance(workload, ChannelsWorkload):
             workload.check_order(_logged_messages(log))
         elif isinstance(workload, RequestsWorkload):
-            changes = (change for entry in log.replay(Machine()) for change in entry.changes)
-            workload.check_changes([(at, key, record.value if record else None) for at, key, record, _ in changes])
+            workload.check_changes(_logged_changes(log))
+
+
+def _logged_changes(log: CommittedLog) -> list[tuple[int, bytes, bytes | None]]:
+    """(revision, key, value) of each change, including those of the cluster from which this one was restored."""
+    earlier = CommittedLog([entry for entry in log.entries if entry.index <= log.restored_index])
+    changes = (change for each in (earlier, log) for entry in each.replay(Machine()) for change in entry.changes)
+    return [(revision, key, record.value if record else None) for revision, key, record, _ in changes]
 
 
 def _logged_messages(log: CommittedLog) -> list[tuple[bytes, int]]:
