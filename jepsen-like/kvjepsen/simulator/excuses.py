@@ -21,6 +21,7 @@ _CLOCKS: Final = "internals/consistency.md#clocks"
 _STALLS: Final = "internals/consistency.md#slow-links-and-stalls"
 _LEVELS: Final = "operations/upgrades.md#feature-levels"
 _HOLD: Final = "operations/upgrades.md#keep-the-way-back-open"
+_MOVES: Final = "operations/repair.md#move-a-node-to-another-address"
 _HEALTH: Final = "operations/health.md"
 _EXPIRY: Final = "reference/expiry.md"
 _SENTINEL: Final = "guides/redis-failover.md#what-a-node-does"
@@ -55,6 +56,10 @@ class Excuse(Enum):
     TWO_LEADERS = "two leaders after a disk copy", "a term can have two leaders"
     COPY_LOAD = "checks left out because of a disk copy", "putting back an older copy, breaks Raft's assumptions"
 
+    # Members
+    SECOND_CLUSTER = "empty restart of a founder left out", "they found a second cluster"
+    SINGLE_MOVE = "move delayed until other changes end", "Move the next node once `kv member list` shows", _MOVES
+
     # Feature levels
     HELD_LEVEL = "known fault of a held feature level", "Corrections and operations of the higher level stay off", _HOLD
     HELD_LEVEL_LOAD = "load left out at a low level", "Corrections and operations of the higher level stay off", _HOLD
@@ -86,7 +91,11 @@ class Excuse(Enum):
     # Redis
     LISTING = "KEYS or SCAN not checked as atomic", "`SCAN` is not atomic, nor is `KEYS` for collections"
     OWN_MASTER = "follower named itself as the master", "If it knows no such address, it names itself", _SENTINEL
-    FORGOTTEN_DELETE = "few tombstones left out with WATCH", "while its tombstone is kept", "reference/redis.md"
+    FORGOTTEN_DELETE = (
+        "few tombstones left out with WATCH",
+        "while its tombstone is kept",
+        "reference/redis.md#transactions",
+    )
     RETURNED_POP = "pop checked only in a transaction", "It returns to its place if the connection is reset", _POPS
 
     def __init__(self, label: str, sentence: str, section: str = NOT_PROMISED) -> None:

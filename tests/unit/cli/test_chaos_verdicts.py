@@ -4,6 +4,7 @@ import json
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+from kvjepsen.simulator.run import Result
 from tests.support.cli.command_tree import kv
 from tests.support.harness.chaos_runs import write_run
 
@@ -12,6 +13,15 @@ def test_interrupted_simulation_has_not_passed(monkeypatch):
     monkeypatch.setattr("kvcli.commands.chaos._watch", Mock(side_effect=KeyboardInterrupt))
     code, shown = kv("chaos", "simulate", "--seeds", "1")
     assert (code, shown.splitlines()[0]) == (130, "Interrupted: no verdict after 0 runs")
+
+
+def test_summary_of_a_simulation_counts_the_excuses(monkeypatch):
+    result = Result(0, None, "", 1.0, excuses={"lost_disk": 3})
+    monkeypatch.setattr("kvjepsen.simulator.campaigns.simulate", Mock(return_value=result))
+    _, shown = kv("chaos", "simulate", "--seeds", "2")
+    assert " ".join(shown.split()).endswith("write at one lost with its disk 6")
+    _, shown = kv("chaos", "simulate", "--seeds", "2", "-o", "json")
+    assert json.loads(shown)["excuses"] == {"lost_disk": 6}
 
 
 def test_run_names_the_faults_that_it_never_injected(monkeypatch, tmp_path, capsys):

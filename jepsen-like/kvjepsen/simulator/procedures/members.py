@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from typing import Final
 
+from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.plan import Fault
 from kvjepsen.simulator.requests import try_request
 from kvstore.config import Address
@@ -83,6 +84,7 @@ class MemberChanges:
                 cluster.flags[name].pop(flag, None)
             # Old flags describe a new cluster if it was restored, or if all founders use them on empty disks (rule M6).
             may_reset = self._reset_founders | {name} < set(founders) and not cluster.invariants.restored_index
+            Excuse.SECOND_CLUSTER.covers(name in founders and not may_reset)
             if may_reset and self._rng.random() < 0.4:
                 cluster.note(f"{name} keeps the flags of a founder")
                 self._reset_founders.add(name)
@@ -129,6 +131,7 @@ class MemberChanges:
     async def _move(self, name: str) -> None:
         """Restart `name` at a new address. It must find the leader by itself, so no other address changes meanwhile."""
         cluster = self._cluster
+        Excuse.SINGLE_MOVE.covers(any(lock.locked() for lock in self._locks.values()))
         async with AsyncExitStack() as stack:
             for lock in self._locks.values():
                 await stack.enter_async_context(lock)
