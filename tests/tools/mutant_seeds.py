@@ -71,7 +71,7 @@ _SEARCHES = {
     "unchecked-proposals": Search(DEFAULT_FEATURES, ("NodeFailed",), lambda plan: plan.has_random_requests, 500),
     "expiry-supersedes": Search({}, ("Violation: superseded by",), lambda plan: plan.cache, 200),
     "other-deletes-supersede": Search(
-        DEFAULT_FEATURES | {"knobs": True}, _NO_CRASH, lambda plan: "tombstones_max" in plan.knobs, 500
+        DEFAULT_FEATURES, ("Violation: superseded by",), lambda plan: "tombstones_max" in plan.knobs, 500
     ),
     "rotation-ignores-hints": Search(
         _PLAIN | {"storage": True}, ("Violation: a restart needs a key",), lambda plan: ROTATION in plan.storage

@@ -42,6 +42,7 @@ class Excuse(Enum):
         "can follow a later deletion that has no tombstone",
         _HANDOFF,
     )
+    EXPIRED_NAME = "named write repeated after its window", "takes effect once within ten minutes", _REPEATS
     EXPIRED_RECEIPT = "receipt expired", "its result is no longer kept", _HANDOFF
     WRONG_CLOCKS = "writes reordered by wrong clocks", "beyond the allowed drift can reverse the order", _HANDOFF
     STEP_BACK = "lower stamp after a clock step", "stamps that now lie in the future count as written at", _CLOCKS
@@ -93,7 +94,7 @@ class Excuse(Enum):
     OWN_MASTER = "follower named itself as the master", "If it knows no such address, it names itself", _SENTINEL
     FORGOTTEN_DELETE = (
         "few tombstones left out with WATCH",
-        "while its tombstone is kept",
+        "a dropped tombstone can count too",
         "reference/redis.md#transactions",
     )
     RETURNED_POP = "pop checked only in a transaction", "It returns to its place if the connection is reset", _POPS

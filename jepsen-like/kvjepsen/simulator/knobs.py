@@ -55,7 +55,7 @@ SIZES: Final = {
         BATCH_PART_BYTES_MAX HINTS_BATCH_BYTES_MAX _GATHERED_BYTES_MAX PACKED_VALUE_BYTES_MAX _ROW_DETAIL_BYTES_MAX
         SNAPSHOT_LOAD_SLICE_BYTES SNAPSHOT_BATCH_BYTES_MAX _READ_BACK_BATCH_BYTES_MIN _SLICE_BYTES DUMP_BYTES_MAX
         RECORD_CHECK_BYTES_MAX FINAL_SNAPSHOT_STATE_BYTES_MAX DISK_RECOVERY_HISTORY_BYTES_MIN DELETE_PART_BYTES_MAX
-        EVENTS_BYTES_AT_ONCE_MAX WATCH_QUEUE_BYTES_MAX _ROW_BYTES_MAX history_bytes_max
+        WATCH_QUEUE_BYTES_MAX _ROW_BYTES_MAX history_bytes_max
     """,
     (2_000, 4_000): "ENTRY_BYTES_MAX SNAPSHOT_UNSYNCED_BYTES_MAX SNAPSHOT_FRAME_BYTES_MAX",
     (500, 700): "ENCRYPTED_CHUNK_BYTES clock_drift_ms_max",
@@ -81,8 +81,8 @@ BOUNDS: Final = {
     (20_000,): "PEER_BUFFER_BYTES_MAX",
 }
 
-# Only for random requests. Other clients read a range as one page, and may repeat a write at any time.
-RANDOM_REQUEST_SIZES: Final = {(100, 1_000): "RANGE_PAGE_BYTES_MAX idempotency_window_ms"}
+# Only for random requests. Other clients read only one page, and may repeat a write at any time.
+RANDOM_REQUEST_SIZES: Final = {(100, 1_000): "RANGE_PAGE_BYTES_MAX EVENTS_BYTES_AT_ONCE_MAX idempotency_window_ms"}
 
 
 def draw_knobs(seed: int, *, refusals: bool, random_requests: bool = False) -> dict[str, int]:

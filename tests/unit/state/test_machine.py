@@ -103,6 +103,17 @@ def test_last_change_revision_is_known_for_deleted_keys() -> None:
     assert machine.changed_at(b"k") >= 3  # its tombstone is dropped
 
 
+@pytest.mark.parametrize("deletes", [0, 3])
+def test_compaction_is_no_change_of_an_absent_key(deletes) -> None:
+    machine = small_machine(tombstones_max=2, history_revisions_max=1)
+    for number in range(deletes):
+        apply(machine, put(b"x%d" % number, b""), delete(b"x%d" % number))
+    watched_at = machine.revision
+    for _ in range(3):
+        apply(machine, put(b"other", b""))
+    assert machine.changed_at(b"absent") <= watched_at
+
+
 def test_transaction_can_compare_last_change_revision() -> None:
     machine = machine_after(put(b"k", b"a"), put(b"gone", b"b"), delete(b"gone"))
 

@@ -24,7 +24,7 @@ from kvjepsen.simulator.redis.workload import Workload
 from kvstore.client.transport import Reply
 from kvstore.etcd.records import LEASES_FROM
 from kvstore.model.features import NAMED_ADMINISTRATION
-from kvstore.model.settings import ALL_SETTING_BOUNDS
+from kvstore.model.settings import ALL_SETTING_BOUNDS, IDEMPOTENCY_WINDOW_MS, default_settings
 from kvstore.testing.loop import EPOCH_MS
 
 _CLIENTS: Final = 6
@@ -189,7 +189,9 @@ class RequestsWorkload(Workload):
     def check_changes(self, changes: Sequence[Change]) -> None:
         """Check all responses against the changes that the log has made. Raises Violation."""
         for name, may_be_ignored in self._names.items():
-            if is_applied_twice(name, self._exchanges) and not Excuse.HELD_LEVEL.covers(may_be_ignored):
+            if not is_applied_twice(name, self._exchanges) or Excuse.HELD_LEVEL.covers(may_be_ignored):
+                continue
+            if not Excuse.EXPIRED_NAME.covers(default_settings()[IDEMPOTENCY_WINDOW_MS] < 1_000 * self.now):
                 raise Violation(f"a named write was applied twice: {name}")
         for exchange in self._exchanges:
             if problem := contradiction(exchange, changes):
