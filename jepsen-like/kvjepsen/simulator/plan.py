@@ -365,7 +365,7 @@ def make_schedule(
         shape=shape,
     )
     plan = _with_knobs(plan) if knobs else plan
-    return plan._replace(storage=_draw_storage(plan, has_copies=has_copies)) if storage else plan
+    return _with_storage(plan, has_copies=has_copies) if storage else plan
 
 
 def _with_knobs(plan: Schedule) -> Schedule:
@@ -393,16 +393,21 @@ def _tolerates_refusals(plan: Schedule) -> bool:
     return not (has_streams or has_redis_checks or any(fault.is_gray for fault in plan.faults))
 
 
-def _draw_storage(plan: Schedule, *, has_copies: bool) -> tuple[str, ...]:
+def _with_storage(plan: Schedule, *, has_copies: bool) -> Schedule:
     rng = random.Random(f"{plan.seed} has storage")
     chances = {ENCRYPTION: 0.2, BACKUPS: 0.15}
     if not any(fault.is_gray for fault in plan.faults):  # their checks take every other node for healthy
-        chances[DAMAGE] = 0.4
+        chances[DAMAGE] = 0.15
     if _tolerates_refusals(plan):
         chances[DATA_BOUND] = 0.35
     features = tuple(name for name, chance in chances.items() if rng.random() < chance)
-    # A copy of a data directory would need the keys that a rotation removes.
-    return (*features, ROTATION) if ENCRYPTION in features and not has_copies else features
+    if ENCRYPTION in features and not has_copies:  # a copy would need the keys that a rotation removes
+        features += (ROTATION,)
+    if DAMAGE in features:  # a node falls behind by so many bytes that it needs a snapshot
+        absence = Fault(1.0, round(rng.uniform(3.0, 5.0), 4), "kill", (rng.choice(plan.nodes),))
+        clients = tuple(tuple(each._replace(size=1_000) for each in client) for client in plan.clients)
+        plan = plan._replace(faults=tuple(sorted((*plan.faults, absence))), clients=clients)
+    return plan._replace(storage=features)
 
 
 def _draw_shape(rng: random.Random, size: int, spares: tuple[str, ...]) -> tuple[int, Shape, tuple[str, ...]]:
