@@ -33,6 +33,7 @@ def startup_variables(environment: Mapping[str, str]) -> dict[str, str]:
     Only PYTHONPATH entries outside this source tree count.
     """
     read = {name: value for name, value in environment.items() if name.startswith(STARTUP_VARIABLE_PREFIXES)}
+    read.pop("PYTHONUNBUFFERED", None)  # containers often set it, and `environment` leaves it out
     paths = set(read.pop("PYTHONPATH", "").split(os.pathsep)) - {"", *SOURCES.split(os.pathsep)}
     return read | {"PYTHONPATH": os.pathsep.join(sorted(paths))}
 
