@@ -4,12 +4,14 @@
 2. A node that reports no file with an old key runs and restarts without that key. Every rotation ends.
 3. A backup that a node has reported survives a power loss.
 4. A node that has reported a damaged snapshot does not send it again.
+5. A copy of a data directory with a damaged file opens whole, or is refused.
 """
 
 import asyncio
 import random
 from collections import Counter
 from collections.abc import Callable
+from contextlib import closing, suppress
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final
@@ -19,7 +21,7 @@ from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.plan import BACKUPS, DAMAGE, DATA_BOUND, ENCRYPTION, ROTATION, Schedule
 from kvstore.encryption.envelope import Vault
 from kvstore.encryption.keys import PLAIN, KeyRing
-from kvstore.errors import LocalError, StorageFull
+from kvstore.errors import CorruptData, LocalError, StorageFull
 from kvstore.node.base.alarms import SNAPSHOT_DAMAGED
 from kvstore.node.base.directory import Bootstrap, DataDirectory, open_directory
 from kvstore.node.node import Node
@@ -27,9 +29,10 @@ from kvstore.node.recovery import backup_schedule
 from kvstore.state.machine import Machine
 from kvstore.state.snapshot import CorruptSnapshot
 from kvstore.storage.disk import Disk
+from kvstore.storage.encrypted_file import check_if_encrypted
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, read_snapshot
 from kvstore.testing.cluster import SIM_SEGMENT_BYTES, SimCluster, SimProcess
-from kvstore.testing.disk import LOST, SimDisk
+from kvstore.testing.disk import KEPT, LOST, SimDisk
 
 _UNTIL_S: Final = 6.0
 _POLL_S: Final = 0.1
@@ -73,6 +76,7 @@ class StorageRun:
             process.tasks.start(self._bound_data(process.node))
         if DAMAGE in self._features:
             self._damage_snapshots(process.name, process.node, opened.snapshots)
+            process.loop.call_later(self._rng.uniform(0.0, _UNTIL_S), self._check_damaged_copies, process.name, opened)
 
     def _fail(self, problem: str) -> None:
         """End the run. An exception would not do, because the node could catch it."""
@@ -81,6 +85,7 @@ class StorageRun:
     def _check_snapshot(self, host: str, disk: Disk, path: str, vault: Vault) -> None:
         loader = Machine.loader()
         try:
+            check_if_encrypted(disk, path)
             for frame in read_snapshot(disk, path, vault):
                 loader.add(frame)
             machine = loader.finish()
@@ -102,13 +107,33 @@ class StorageRun:
                 node.renewal.on_key_rotated()
             await asyncio.sleep(rng.uniform(0.0, 2 * _POLL_S))
 
-    def _check_restart(self, host: str, opened: DataDirectory) -> None:
-        """Open the data directory as it would be after a power loss now."""
+    def _disk_after_power_loss(self, host: str) -> SimDisk:
         disk = self._cluster.disks[host].after_crash(self._rng.choice((LOST, self._rng.randrange)))
         disk.capacity_bytes = SimDisk().capacity_bytes
-        bootstrap = Bootstrap(opened.identity.name, {}, "")
+        return disk
+
+    def _reopen(self, disk: SimDisk, opened: DataDirectory) -> object:
+        """Open and close the copy of a data directory on `disk`, and return a summary of it. Raises LocalError."""
+        bootstrap, vault = Bootstrap(opened.identity.name, {}, ""), opened.vault
+        copy = open_directory(disk, opened.path, bootstrap, self._rng, segment_bytes=SIM_SEGMENT_BYTES, vault=vault)
+        with closing(copy.journal) as journal, closing(copy.hints) as hints:
+            return copy.machine.digest, journal.term, journal.voted_for, journal.last_term_and_index, hints.last_index
+
+    def _check_damaged_copies(self, host: str, opened: DataDirectory) -> None:
+        rng, intact = self._rng, self._disk_after_power_loss(host)
+        whole = self._reopen(intact, opened)
+        for folder in (f"{opened.path}/{each}" for each in ("journal", "intents", "snapshots")):
+            for path in (f"{folder}/{name}" for name in intact.list(folder) if name.endswith((".seg", ".snap"))):
+                disk, size = intact.after_crash(KEPT), len(intact.read(path))
+                offset = rng.choice((rng.randrange(size), rng.randrange(50), size - rng.randint(1, 50)))
+                rng.choice((disk.flip, disk.cut))(path, offset)
+                with suppress(CorruptData):
+                    if self._reopen(disk, opened) != whole:
+                        self._fail(f"damage goes unnoticed: {path} of {host}, at offset {offset}")
+
+    def _check_restart(self, host: str, opened: DataDirectory) -> None:
         try:
-            open_directory(disk, opened.path, bootstrap, self._rng, segment_bytes=SIM_SEGMENT_BYTES, vault=opened.vault)
+            self._reopen(self._disk_after_power_loss(host), opened)
         except LocalError as error:
             self._fail(f"a restart needs a key that {host} has reported as unused: {error}")
         self.counts["rotations"] += 1
