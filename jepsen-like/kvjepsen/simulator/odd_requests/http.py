@@ -52,9 +52,9 @@ class HttpRequest(NamedTuple):
     route: str
 
     @property
-    def permission(self) -> str | None:
+    def permission(self) -> str:
         """The permission that the OpenAPI document states."""
-        return _OPERATIONS.get(self.route, {}).get("x-permission")
+        return str(_OPERATIONS.get(self.route, {}).get("x-permission", ""))
 
     def takes(self, name: str) -> bool:
         """Whether its route has this parameter or header."""

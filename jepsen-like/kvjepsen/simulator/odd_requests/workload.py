@@ -62,8 +62,10 @@ class RequestsWorkload(Workload):
         """The values that responses have had, by the name of their field."""
         self._exchanges: list[Exchange] = []
         self._names: dict[str, bool] = {}
+        """The unique idempotency keys, and whether the feature level was too low for each."""
         self._refused_values: list[bytes] = []
         self._shown = bytearray()
+        """All successful responses."""
 
     async def run(self) -> None:
         await asyncio.gather(*(self._run_client() for _ in range(_CLIENTS)))
@@ -99,9 +101,7 @@ class RequestsWorkload(Workload):
             response, is_refused = attempts[0], all(map(_is_refusal, attempts))
         else:
             response = await self._send_pipeline(node, token, request)
-            deciding = [reply for words, reply in zip(request, response, strict=True) if value in words]
-            deciding = response[-1:] if (b"EXEC",) in request and b"QUEUED" in deciding else deciding
-            is_refused = all(outcome_of(reply) == "not_applied" for reply in deciding)
+            is_refused = _refuses_value(value, request, response)
         if is_refused:
             self._refused_values.append(value)
         return request, response
@@ -143,7 +143,7 @@ class RequestsWorkload(Workload):
         request.headers["Idempotency-Key"] = name
         store = self.redis.cluster.node(node)
         level = store.machine.feature_level if store else 0
-        self._names[name] = request.permission == "admin" and level < NAMED_ADMINISTRATION
+        self._names[name] = "admin" in request.permission and level < NAMED_ADMINISTRATION
         replies = [await self._send(node, token, request)]
         if request.takes("level"):
             request = request.with_parameter("level", self.rng.choice(("one", "one", "quorum", "all")))
@@ -182,9 +182,8 @@ class RequestsWorkload(Workload):
         self._shown += await self._get(voters, "/v1/dump?prefix=")
         for position, exchange in enumerate(self._exchanges):
             if exchange.status == 202:
-                self._exchanges[position] = exchange._replace(
-                    body=await self._get(voters, exchange.headers["Location"])
-                )
+                receipt = await self._get(voters, exchange.headers["Location"])
+                self._exchanges[position] = exchange._replace(body=receipt)
 
     def check_changes(self, changes: Sequence[Change]) -> None:
         """Check all responses against the changes that the log has made. Raises Violation."""
@@ -200,6 +199,12 @@ class RequestsWorkload(Workload):
         for value in self._refused_values:
             if value in shown or b64encode(value) in shown:
                 raise Violation(f"a write that was refused took effect: its value is {value!r}")
+
+
+def _refuses_value(value: bytes, pipeline: Pipeline, replies: list[Any]) -> bool:
+    """Whether every command that has `value` was refused. In a transaction, the reply to EXEC decides."""
+    own = [reply for words, reply in zip(pipeline, replies, strict=True) if value in words]
+    return all(outcome_of(reply) == "not_applied" for reply in (replies[-1:] if b"QUEUED" in own else own))
 
 
 def _is_refusal(reply: Reply | None) -> bool:
