@@ -180,7 +180,7 @@ class MemberChanges:
         """Whether `member` stands for a lost disk, or a delayed request has added it at its former address."""
         if member.is_unregistered_learner:
             return member.peer != str(self._cluster.peer_address(member.name))
-        return bool(member.identity) and not self._has_stored(member, 0)
+        return member.name in self._cluster.wiped and not self._has_stored(member, 0)
 
     def _can_spare(self, name: str) -> bool:
         """Whether a majority remains without the disk of `name`, even if all pending changes take effect."""

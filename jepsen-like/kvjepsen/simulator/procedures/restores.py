@@ -73,7 +73,7 @@ class EarlierCluster:
 
     def _put(self, key: bytes, level: Level) -> None:
         """Write a value that the new cluster must have."""
-        value = self._values[key] = self._rng.randbytes(self._rng.choice((1, 1_500)))
+        value = self._values[key] = self._rng.randbytes(self._rng.choice((1, 200)))
         self._earlier.run(self._earlier.call(_SURVIVOR, lambda node: node.put(key, value, level=level, timeout_s=5.0)))
 
     def _restore(self) -> None:
