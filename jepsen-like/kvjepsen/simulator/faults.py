@@ -6,12 +6,14 @@ If faults overlap on one node or link, it is healed only when the last of them e
 import asyncio
 from collections.abc import Callable, Iterable
 from functools import partial
+from itertools import cycle
 from typing import Any, Final, NamedTuple
 
 from kvjepsen.simulator.checks import DiskRollback, Violation
 from kvjepsen.simulator.clocks import ClockJumps
 from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.plan import (
+    BULK_WRITES,
     CANNOT_DIAL,
     CUT_LINK,
     FALLS_BEHIND,
@@ -157,6 +159,15 @@ class SimNemesis:
     def _keep_disk_full(self, fault: Fault) -> None:
         self._fill_disk(fault)
         self.cluster.disks[fault.nodes[0]].capacity_bytes = 0
+
+    async def _write_in_bulk(self, fault: Fault) -> None:
+        put = commands.put(b"bulk", bytes(fault.amount))
+        for name in cycle(fault.nodes):
+            if self.cluster.time.now > fault.until_s:
+                return
+            for op in (put, put, commands.delete(b"bulk" * 100)):
+                self._admin.start(try_write(self.cluster, name, op))
+            await asyncio.sleep(0.1)
 
     def _heal_disk(self, fault: Fault) -> None:
         for name in fault.nodes:
@@ -414,6 +425,7 @@ _INJECTORS: dict[str, Callable[[SimNemesis, Fault], Any]] = {
     CANNOT_DIAL: lambda faults, fault: faults._change_dialing(fault, faults.cluster.network.block_dialing),
     FALLS_BEHIND: lambda faults, fault: faults.cluster.network.fall_behind(fault.nodes[0]),
     CUT_LINK: lambda faults, fault: faults._change_partition(fault, 1),
+    BULK_WRITES: lambda faults, fault: faults._admin.start(faults._write_in_bulk(fault)),
     HOLD: SimNemesis._hold_level,
     OUTAGE: SimNemesis._start_outage,
     "old-copy": SimNemesis._copy_disk,

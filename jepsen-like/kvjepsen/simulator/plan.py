@@ -194,6 +194,8 @@ _CLOCK_OFFSETS_MS: Final = (10_000, 45_000, 660_000, 6 * 3_600_000, 400 * 86_400
 HOLD: Final = "hold"
 # A new leader loses all its followers before it commits a write. Seconds later, it is elected again.
 OUTAGE: Final = "outage"
+# Large puts and deletes use up the space that the journals have allocated. Until then a full disk has little effect.
+BULK_WRITES: Final = "bulk-writes"
 SPARES: Final = ("n8", "n9")
 
 ENCRYPTION: Final = "encryption"
@@ -253,6 +255,7 @@ def make_schedule(
     cache: bool = True,
     order: bool = True,
     shapes: bool = True,
+    pressure: bool = False,
     knobs: bool = True,
     storage: bool = True,
     requests: bool = True,
@@ -264,6 +267,7 @@ def make_schedule(
     - `members`: members are added, removed and replaced (a third of the plans).
     - `shapes`: there are one to five founders, the cluster may be restored or recovered (a sixth), and members change
       even without `members` (a fifth). Copies, outages and gray faults need three nodes. This flag changes the plan.
+    - `pressure`: disks run out of space under load (a tenth), or leaders change rapidly on a slow network (a tenth).
     - `ttls`: some puts have a time to live (a third).
     - `copies`: a data directory is restored from a copy, or runs twice (a quarter of those without membership changes).
     - `events`: more clients share an event stream (a third).
@@ -299,6 +303,8 @@ def make_schedule(
     faults = [_draw_fault(rng, rng.choice(chosen), nodes, spares, seconds) for _ in range(rng.randint(3, 16))]
     if shapes and spares:
         faults += _draw_member_changes(random.Random(f"{seed} changes"), nodes, shape.joiners, seconds)
+    if pressure:
+        faults += _draw_pressure(random.Random(f"{seed} pressure"), nodes, seconds)
     pace_s = seconds / operations
     big = rng.random() < 0.3
     clients = tuple(
@@ -430,6 +436,20 @@ def _draw_member_changes(rng: random.Random, nodes: tuple[str, ...], joiners: in
         name = rng.choice(nodes + SPARES) if kind == "add" else rng.choice((nodes[0], rng.choice(nodes)))
         changes.append((rng.uniform(1.0, seconds), kind, name))
     return [Fault(round(at_s, 4), round(at_s + 2.0, 4), kind, (name,)) for at_s, kind, name in changes]
+
+
+def _draw_pressure(rng: random.Random, nodes: tuple[str, ...], seconds: float) -> list[Fault]:
+    at_s, until_s, faults = round(rng.uniform(1.0, seconds / 2), 4), seconds, []
+    if rng.random() < 0.1:
+        full = rng.sample(nodes, rng.randint(len(nodes) // 2 + 1, len(nodes)))
+        faults += [Fault(at_s, until_s, rng.choice(("disk-full", STAYS_FULL)), (name,)) for name in full]
+        faults.append(Fault(at_s, until_s, BULK_WRITES, nodes, rng.choice((1_000, 3_000))))
+    if rng.random() < 0.1 and len(nodes) > 1:
+        faults.append(Fault(at_s, until_s, "slow", (), 30))
+        faults += [
+            _draw_fault(rng, rng.choice(("transfer", "transfer", "reset")), nodes, (), seconds) for _ in range(30)
+        ]
+    return faults
 
 
 def _draw_holds(rng: random.Random, nodes: tuple[str, ...], seconds: float) -> list[Fault]:
