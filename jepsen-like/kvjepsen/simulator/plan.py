@@ -255,7 +255,7 @@ def make_schedule(
     cache: bool = True,
     order: bool = True,
     shapes: bool = True,
-    pressure: bool = False,
+    pressure: bool = True,
     knobs: bool = True,
     storage: bool = True,
     requests: bool = True,
