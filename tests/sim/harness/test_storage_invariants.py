@@ -1,0 +1,36 @@
+"""A run fails if a node only logs an exception, or if its snapshots or backups are not what it reports."""
+
+from unittest import mock
+
+from kvjepsen.simulator.plan import BACKUPS, PUT, Operation, Schedule
+from kvjepsen.simulator.run import run
+from kvstore.node.recovery.backup_schedule import ScheduledBackups
+from kvstore.node.recovery.snapshots import Compaction
+from kvstore.storage.snapshots import SnapshotWriter
+
+WRITES = (Operation(0.5, PUT, "k0", "n1", "quorum", None, 3_000, 1.0),) * 10
+PLAN = Schedule(1, False, ("n1",), (), (), (WRITES,))
+
+
+def test_snapshots_and_backups_of_a_correct_node_pass():
+    result = run(PLAN._replace(storage=(BACKUPS,)))
+    assert result.problem is None
+    assert result.counts["snapshots"] > result.counts["backups"] > 0
+
+
+def test_exception_that_a_node_survives_fails_the_run():
+    with mock.patch.object(SnapshotWriter, "add", side_effect=KeyError):
+        assert run(PLAN).problem == "NodeFailed: an exception was logged: snapshot_failed: KeyError()"
+
+
+def test_snapshot_that_cannot_be_loaded_fails_the_run():
+    with mock.patch.object(SnapshotWriter, "add"), mock.patch.object(Compaction, "_read_back", return_value=True):
+        assert run(PLAN).problem.startswith("Violation: a snapshot does not load")
+
+
+def test_backup_that_is_not_durable_fails_the_run():
+    def rename_without_sync(self, _file, path):
+        self._disk.rename(f"{path}.partial", path)
+
+    with mock.patch.object(ScheduledBackups, "_verify_and_rename", rename_without_sync):
+        assert run(PLAN._replace(storage=(BACKUPS,))).problem.startswith("Violation: a snapshot does not load")
