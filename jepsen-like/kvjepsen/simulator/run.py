@@ -22,7 +22,6 @@ from kvjepsen.simulator.faults import SimNemesis
 from kvjepsen.simulator.invariants.eviction import EvictionWorkload
 from kvjepsen.simulator.invariants.expiry import CREDIT_DELAY_MS, LONG_LEASE_MS, ExpiryWorkload
 from kvjepsen.simulator.invariants.log import LogInvariants
-from kvjepsen.simulator.invariants.logged_errors import failing_on_logged_exceptions
 from kvjepsen.simulator.invariants.long_turns import check_long_turns
 from kvjepsen.simulator.invariants.redis import check_redis_log
 from kvjepsen.simulator.invariants.replay import CommittedLog
@@ -30,6 +29,7 @@ from kvjepsen.simulator.invariants.storage import StorageRun
 from kvjepsen.simulator.knobs import TIGHT_LIMITS, knobs_set
 from kvjepsen.simulator.level_one import check_level_one, evidence_of_clients
 from kvjepsen.simulator.liveness import LivenessChecks
+from kvjepsen.simulator.logged_errors import failing_on_logged_exceptions
 from kvjepsen.simulator.order import OrderClient
 from kvjepsen.simulator.plan import (
     FOUNDED,

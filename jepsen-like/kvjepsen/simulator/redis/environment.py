@@ -12,27 +12,15 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache
 from types import ModuleType, SimpleNamespace
-from typing import Any
 from unittest import mock
 
+from kvjepsen.simulator.logged_errors import failing_on_logged_exceptions
 from kvjepsen.simulator.redis import lua
 from kvstore.auth import passwords
 from kvstore.redis import command
 from kvstore.redis.commands import scripts
 from kvstore.redis.lua import child
-from kvstore.testing import NodeFailed, SimCluster
-
-
-class _FailingLogger:
-    """The server survives a bug in a command, and only logs it. In a simulation that fails the run."""
-
-    def error(self, event: str, *, exc_info: BaseException | None = None, **_details: object) -> None:
-        failure = NodeFailed(f"{event}: {exc_info!r}")
-        failure.__cause__ = exc_info
-        asyncio.get_running_loop().call_exception_handler({"exception": failure})
-
-    def __getattr__(self, _level: str) -> Any:
-        return lambda *_event, **_details: None
+from kvstore.testing import SimCluster
 
 
 @cache
@@ -44,7 +32,7 @@ def _imports() -> list[tuple[ModuleType, str]]:
         for path, module in sys.modules.items()
         if path.startswith(("kvstore.redis.", "kvstore.auth.", "kvstore.service."))
         for name, value in vars(module).items()
-        if name == "_log" or any(value is source for source in sources)
+        if any(value is source for source in sources)
     ]
 
 
@@ -61,10 +49,9 @@ def deterministic(cluster: SimCluster) -> Iterator[None]:
             token_bytes=keys.randbytes,
             token_hex=lambda size: keys.randbytes(size).hex(),
         ),
-        "_log": _FailingLogger(),
     }
     no_cpu_timer = SimpleNamespace(ITIMER_PROF=0, setitimer=lambda *_: None, getitimer=lambda _: (0.0, 0.0))
-    with ExitStack() as stack:
+    with failing_on_logged_exceptions(cluster), ExitStack() as stack:
         for module, name in _imports():
             stack.enter_context(mock.patch.object(module, name, replacements[name]))
         stack.enter_context(mock.patch.object(command, "_IDS", itertools.count(1)))
