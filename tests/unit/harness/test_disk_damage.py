@@ -10,6 +10,7 @@ from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.errors import CorruptData
 from kvstore.storage.disk import OsDisk
 from kvstore.storage.journal import Journal
+from tests.support.long_cases import long_except
 from tests.support.store.vaults import vault
 
 ENTRY_COUNT = 8
@@ -34,7 +35,7 @@ def recovered_entries(directory: Path, keys: Vault = NO_KEYS) -> list[tuple[byte
 
 
 @pytest.mark.parametrize("keys", [NO_KEYS, vault(1)], ids=["plain", "encrypted"])
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", long_except(range(6), range(2)))
 def test_torn_record_group_is_truncated_and_earlier_entries_survive(tmp_path: Path, seed: int, keys: Vault) -> None:
     directory = write_unclosed_journal(tmp_path, keys)
     segment = newest_segment(directory, keys)

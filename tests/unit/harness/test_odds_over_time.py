@@ -32,6 +32,7 @@ from kvjepsen.odds.write import CONNECTION_REFUSED, Attempt, WriteOutcome
 from kvstore import availability
 from kvstore.errors import LocalError
 from kvstore.testing.loop import SimLoop, VirtualTime
+from tests.support.long_cases import long_except
 
 FAILURE_MODEL = FailureModel(3, 20.0, 10.0, 100.0, 1)
 # n1 is down from 10 to 30, n2 from 20 to 25: two of three for five seconds.
@@ -66,7 +67,7 @@ class TestSchedule:
             ups = [change.up for change in draw_schedule(FAILURE_MODEL._replace(seconds=1000.0)) if change.node == name]
             assert ups == [place % 2 == 1 for place in range(len(ups))]
 
-    @pytest.mark.parametrize("n", [3, 4])
+    @pytest.mark.parametrize("n", long_except([3, 4], [4]))
     @pytest.mark.parametrize("level", LEVELS)
     def test_long_run_outages_match_the_formulas(self, level: str, n: int) -> None:
         """The schedule is stationary from the start, so many short ones behave like one long one."""

@@ -1,6 +1,5 @@
 """Project rules that no linter checks: wheel contents, dependencies, and the sources of generated pages."""
 
-import ast
 import os
 import re
 import subprocess
@@ -94,10 +93,9 @@ def test_every_module_is_in_the_wheel(wheel_names):
 def test_every_module_has_a_docstring(package):
     sources = _sources(package)
     assert sources
-    undocumented = [
-        p for p in sources if p.read_text(encoding="utf-8").strip() and not ast.get_docstring(ast.parse(p.read_bytes()))
-    ]
-    assert undocumented == []
+    # Parsing all modules would take seconds.
+    empty_or_documented = re.compile(r'(#.*\n|\n)*(\Z|r?"""\s*[^"\s])')
+    assert [path for path in sources if not empty_or_documented.match(path.read_text(encoding="utf-8"))] == []
 
 
 def test_no_file_contains_a_machine_specific_path():
