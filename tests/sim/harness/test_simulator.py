@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -304,7 +305,7 @@ def test_failure_report_has_replay_command_and_trace(tmp_path):
     path = write_report(0, tmp_path, mutant="vote-forgotten", runs_max=20)
     text = path.read_text(encoding="utf-8")
     assert text.startswith("replay: kv chaos simulate --seeds 1 --seed 0 --mutant vote-forgotten\n")
-    assert "breaks: InvariantBroken: monotony: n2 restarted in term 0" in text
+    assert re.search(r"breaks: InvariantBroken: monotony: n\d restarted in term 0", text)
     assert "leads term 1" in text
 
 

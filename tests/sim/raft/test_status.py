@@ -100,7 +100,7 @@ def test_closed_node_leaves_no_task_running(cluster, is_leader):
     write(cluster, name, b"k", b"v", ALL)
 
     async def close(node):
-        await cluster.processes[name].transport.close()
+        await cluster.processes[name].member.close()
         await node.close()
         await asyncio.sleep(0.01)
         return asyncio.all_tasks() - {asyncio.current_task()}

@@ -113,7 +113,7 @@ def test_digests_are_compared_only_by_a_node_that_has_a_leader(cluster, is_cut_o
 
 def test_closed_node_leaves_no_timers(cluster):
     async def timers_after_closing(node):
-        await cluster.processes[node.name].transport.close()
+        await cluster.processes[node.name].member.close()
         await node.close()
         await asyncio.sleep(0.1)
         loop = asyncio.get_running_loop()
