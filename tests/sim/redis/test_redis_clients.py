@@ -45,19 +45,20 @@ def python(code, **variables):
 
 
 def test_default_plans_have_every_workload():
-    drawn = {name for seed in range(100) for name in make_schedule(seed, requests=True).redis}
+    drawn = {name for seed in range(100) for name in make_schedule(seed).redis}
     assert drawn == {*CHANCES, *RANDOM_REQUESTS} == set(WORKLOADS)
 
 
 @pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 13), marks=pytest.mark.long)], ids=str)
 def test_a_seed_gives_one_trace_in_every_process(seeds):
     """The other process has another hash seed, and runs the seeds in the opposite order."""
-    results = [run(make_schedule(seed, copies=False, gray=False)._replace(redis=tuple(CHANCES))) for seed in seeds]
+    flags = dict.fromkeys(("copies", "gray", "requests"), False)
+    results = [run(make_schedule(seed, **flags)._replace(redis=tuple(CHANCES))) for seed in seeds]
     code = (
         "from kvjepsen.simulator.redis.plan import CHANCES\n"
         "from kvjepsen.simulator.run import make_schedule, run\n"
         f"for seed in reversed({seeds}):\n"
-        "    print(run(make_schedule(seed, copies=False, gray=False)._replace(redis=tuple(CHANCES))).trace_hash)"
+        f"    print(run(make_schedule(seed, **{flags})._replace(redis=tuple(CHANCES))).trace_hash)"
     )
     assert python(code, PYTHONHASHSEED="7").stdout.split()[::-1] == [result.trace_hash for result in results]
     assert [result.problem for result in results] == [None] * len(seeds)

@@ -49,6 +49,10 @@ ZINTERSTORE zset 2 zset zset|set [WEIGHTS score score] [AGGREGATE SUM|MIN|MAX]
 ZMPOP 1 zset MIN|MAX [COUNT number]
 BZPOPMIN|BZPOPMAX zset 0.001
 BZMPOP 0.001 1 zset MIN|MAX [COUNT number]
+SCAN 0|0|number [MATCH *|k*] [COUNT number] [TYPE STRING|HASH|STREAM]
+HSCAN|SSCAN|ZSCAN hash|set|zset 0|0|number [MATCH *|text] [COUNT number]
+XRANGE|XREVRANGE stream -|id +|id [COUNT number]
+XREAD [COUNT number] [BLOCK 100] STREAMS stream $|id
 XADD stream [NOMKSTREAM] [MAXLEN number] *|id text text
 XADD stream MINID|MAXLEN ~ id|number [LIMIT number] *|id text text
 XDEL stream id [id]
@@ -67,8 +71,9 @@ _SCRIPT: Final = b"return redis.call(unpack(ARGV))"
 
 
 def sources() -> dict[str, Callable[[Draw], Pipeline]]:
-    """The function that draws a pipeline, for each command that writes or takes keys."""
-    return {command.name: partial(_pipeline, command) for command in COMMANDS if command.writes or command.keys[0]}
+    """The function that draws a pipeline, for each command that writes, takes keys or has a syntax."""
+    drawn = (command for command in COMMANDS if command.writes or command.keys[0] or _syntax_of(command))
+    return {command.name: partial(_pipeline, command) for command in drawn}
 
 
 def _pipeline(command: Command, draw: Draw) -> Pipeline:
@@ -101,12 +106,15 @@ def _words(command: Command, draw: Draw, form: str) -> tuple[bytes, ...]:
     return tuple(map(to_bytes, words))
 
 
+def _syntax_of(command: Command) -> list[str]:
+    return [line for line in _SYNTAX if command.name in line.partition(" ")[0].split("|")]
+
+
 def _arguments(command: Command, draw: Draw) -> list[str]:
     """The syntax of each argument of one call."""
-    if lines := [line for line in _SYNTAX if command.name in line.partition(" ")[0].split("|")]:
-        return re.sub(r"\[(.*?)\]", lambda option: option[1] if draw.chance(0.4) else "", draw.choice(lines)).split()[
-            1:
-        ]
+    if lines := _syntax_of(command):
+        line = re.sub(r"\[(.*?)\]", lambda option: option[1] if draw.chance(0.4) else "", draw.choice(lines))
+        return line.split()[1:]
     count = command.arity if command.arity > 0 else -command.arity + draw.choice((0, 0, 1, 2))
     keys = (1,) if command.keys_in else command.key_positions([b""] * count)
     group = command.group.replace("sorted-set", "zset")

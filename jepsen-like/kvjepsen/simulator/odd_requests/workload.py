@@ -46,6 +46,7 @@ _TOPICS: Final = (
     "streams|txn",
     "^X",
     "^B?[LRZ]",
+    "^[HS]|SCAN",
     "^[A-Z]+$",
 )
 
@@ -166,6 +167,7 @@ class RequestsWorkload(Workload):
         self._exchanges.append(Exchange(request.route, request.target, request.headers, request.body, *reply))
         if reply.status < 300 and request.route != _BACKUP:  # a backup also has names and refusals
             self._shown += reply.body
+            self.counts["acknowledged"] += request.takes("Idempotency-Key")  # only writes do
             for field, found in _NUMBERS.findall(reply.body) + _TEXTS.findall(reply.body):
                 self._seen[field.decode()].append(json.loads(found))
         if reply.status == 202:
