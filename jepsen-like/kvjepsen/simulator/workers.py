@@ -206,7 +206,7 @@ def simulate_workers(seed: int, mutant: str | None = None, trace: Callable[[str]
     with deferred_gc(), MUTANTS[mutant]() if mutant else nullcontext():
         # The watch is compared with the whole history, and a simulated worker must be able to load its snapshot.
         without: dict[str, Any] = dict.fromkeys(("copies", "expiry", "gray", "knobs", "requests", "storage"), False)
-        run = WorkersRun(make_schedule(seed, members=True, requests=False, **without), trace)
+        run = WorkersRun(make_schedule(seed, members=True, **without), trace)
         result = run.execute()
     result.counts["worker_requests"] = run.cluster.worker_requests_total
     result.counts["worker_starts"] = run.cluster.worker_starts_total
