@@ -22,7 +22,7 @@ class SimPeerTls(PeerTls):
         self,
         connector: Connector,
         address: Address,
-        accept: Callable[[], asyncio.BaseProtocol],
+        accept: Callable[[], Any],
         connected: Callable[[], None],
         peer: str,
     ) -> None:
