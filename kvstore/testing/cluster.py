@@ -532,7 +532,8 @@ class SimCluster:
         return self.time.now < self._hung_until_s.get(name, 0.0)
 
     def _on_sync(self, process: SimProcess) -> None:
-        if not process.loop.in_thread and process.node is not None and process.node.engine.leads:
+        lead = None if process.node is None else process.node.engine.leadership
+        if not process.loop.in_thread and lead is not None and lead.is_current:
             self._record_error(NodeFailed(f"{process.name} has synced on its event loop while it leads"))
         process.loop.block(self._sync_duration_s(process.name, process.loop.now))
 
