@@ -11,9 +11,9 @@ import pytest
 from kvjepsen.simulator.plan import make_schedule
 from kvjepsen.simulator.run import run
 from kvstore.errors import DeadlineExceeded, KvError
+from kvstore.http import parse
 from kvstore.node.local.watches import Watch
 from kvstore.service.authorization import Authorizer
-from kvstore.state.idempotency_keys import IdempotencyKeys
 from kvstore.state.past import PastOverrides
 from tests.support.commands import SOURCES
 from tests.support.harness.pinned_plans import pinned_plan
@@ -51,7 +51,7 @@ def allow_everything(authorizer, _need, count_refusal=True, check=Authorizer.che
 FAULTS = {
     "undocumented error": mock.patch.object(KvError, "to_problem", use_unknown_code),
     "refused took effect": mock.patch.object(KvError, "to_problem", call_timeouts_refusals),
-    "applied twice": mock.patch.object(IdempotencyKeys, "_find", return_value=None),
+    "applied twice": mock.patch.object(parse, "idempotency_token", return_value=None),
     "but the store had": mock.patch.object(PastOverrides, "note"),
     "a watch shows": mock.patch.object(Watch, "_take_queue", skip_every_other_event),
     "a permission was exceeded": mock.patch.object(Authorizer, "check", allow_everything),
