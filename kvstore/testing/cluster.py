@@ -13,7 +13,6 @@ clocks, sockets and disk are simulated, and work that the server offloads to a t
 
 import asyncio
 import logging
-import math
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
@@ -201,9 +200,9 @@ class SimCluster:
         self.on_boot: list[Callable[[SimProcess, DataDirectory], None]] = []  # called once a node has started
         self._disk_bytes = disk_bytes
         self.vaults: dict[str, Vault] = {}  # for nodes with encryption at rest
-        self.sync_s: dict[str, float] = {}  # hosts whose disk is slow, and how long each sync takes
-        # When `sync_s` ends, if it does. A timer could not end it during a start-up, which is a single callback.
-        self.slow_until_s: dict[str, float] = {}
+        self.sync_s: dict[str, float] = {}  # how long each sync takes on a host, before any fault
+        self._sync_delays: dict[str, list[tuple[float, float]]] = {}  # host -> (delay, until when)
+        self.apply_s: dict[str, float] = {}  # hosts that take this long to apply every tenth entry
         self._hung_until_s: dict[str, float] = {}
         self.priorities: dict[str, int] = {}  # `leader_priority` by member, where it is not the default
         self.redis: ClientServer | None = None  # set it before the nodes start
@@ -392,8 +391,13 @@ class SimCluster:
             on_failure=lambda error: self._process_error(process, error),
             feature_level_max=self.feature_levels_max.get(config.name),
         )
-        node.report_digest = lambda index, digest, term: self.invariants.check_digest(host, index, digest, term)
+        node.report_digest = partial(self._on_applied, process)
         return node
+
+    def _on_applied(self, process: SimProcess, index: int, digest: int, term: int) -> None:
+        self.invariants.check_digest(process.name, index, digest, term)
+        if process.name in self.apply_s and index % 10 == 0:
+            process.loop.block(self.apply_s[process.name])
 
     def _check_recovered(self, name: str, opened: DataDirectory) -> None:
         before = self.monitors.get(name)
@@ -519,6 +523,10 @@ class SimCluster:
             self.note(f"{name} goes on")
             self.processes[name].loop.resume()
 
+    def slow_disk(self, name: str, seconds: float, *, delay_s: float) -> None:
+        """Add `delay_s` to each sync that begins on the host `name` within the next `seconds`."""
+        self._sync_delays.setdefault(name, []).append((delay_s, self.time.now + seconds))
+
     def hang_disk(self, name: str, seconds: float) -> None:
         """Let no sync on the host `name` return within the next `seconds`, even after a restart.
 
@@ -538,9 +546,9 @@ class SimCluster:
         process.loop.block(self._sync_duration_s(process.name, process.loop.now))
 
     def _sync_duration_s(self, name: str, now_s: float) -> float:
-        slow_s = self.sync_s.get(name, 0.0) if now_s < self.slow_until_s.get(name, math.inf) else 0.0
+        delays_s = sum(delay_s for delay_s, until_s in self._sync_delays.get(name, ()) if now_s < until_s)
         hang_s = max(self._hung_until_s.get(name, 0.0) - now_s, 0.0)
-        return slow_s + hang_s
+        return self.sync_s.get(name, 0.0) + delays_s + hang_s
 
     def jump_clock(self, name: str, ms: int) -> None:
         """Shift the wall clock of the host `name` by `ms`, which may be negative. The shift survives restarts."""

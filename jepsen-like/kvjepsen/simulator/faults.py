@@ -25,6 +25,7 @@ from kvjepsen.simulator.plan import (
     OUTAGE,
     ROLES,
     SET_CLOCK,
+    SLOW_APPLY,
     SLOW_LINK,
     SLOW_SYNC,
     STAYS_FULL,
@@ -198,8 +199,7 @@ class SimNemesis:
 
     def _slow_syncs(self, fault: Fault) -> None:
         for name in fault.nodes:
-            self.cluster.sync_s[name] = fault.amount / 1000
-            self.cluster.slow_until_s[name] = fault.until_s
+            self.cluster.slow_disk(name, fault.until_s - fault.at_s, delay_s=fault.amount / 1000)
 
     def _start_long_turns(self, fault: Fault) -> None:
         seconds = fault.until_s - fault.at_s
@@ -426,6 +426,7 @@ _INJECTORS: dict[str, Callable[[SimNemesis, Fault], Any]] = {
     FALLS_BEHIND: lambda faults, fault: faults.cluster.network.fall_behind(fault.nodes[0]),
     CUT_LINK: lambda faults, fault: faults._change_partition(fault, 1),
     BULK_WRITES: lambda faults, fault: faults._admin.start(faults._write_in_bulk(fault)),
+    SLOW_APPLY: lambda faults, fault: faults.cluster.apply_s.update(dict.fromkeys(fault.nodes, fault.amount / 1000)),
     HOLD: SimNemesis._hold_level,
     OUTAGE: SimNemesis._start_outage,
     "old-copy": SimNemesis._copy_disk,
@@ -458,6 +459,7 @@ _HEALERS: dict[str, Callable[[SimNemesis, Fault], Any]] = {
     CANNOT_DIAL: lambda faults, fault: faults._change_dialing(fault, faults.cluster.network.heal_dialing),
     FALLS_BEHIND: lambda faults, fault: faults.cluster.network.catch_up(fault.nodes[0]),
     CUT_LINK: lambda faults, fault: faults._change_partition(fault, -1),
+    SLOW_APPLY: lambda faults, fault: faults.cluster.apply_s.clear(),
     HOLD: SimNemesis._release_level,
     "old-copy": SimNemesis._restore_copy,
     "twin": SimNemesis._stop_twin,

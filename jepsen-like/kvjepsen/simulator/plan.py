@@ -196,6 +196,7 @@ HOLD: Final = "hold"
 OUTAGE: Final = "outage"
 # Large puts and deletes use up the space that the journals have allocated. Until then a full disk has little effect.
 BULK_WRITES: Final = "bulk-writes"
+SLOW_APPLY: Final = "slow-apply"  # every tenth entry takes `amount` ms
 SPARES: Final = ("n8", "n9")
 
 ENCRYPTION: Final = "encryption"
@@ -267,7 +268,8 @@ def make_schedule(
     - `members`: members are added, removed and replaced (a third of the plans).
     - `shapes`: there are one to five founders, the cluster may be restored or recovered (a sixth), and members change
       even without `members` (a fifth). Copies, outages and gray faults need three nodes. This flag changes the plan.
-    - `pressure`: disks run out of space under load (a tenth), or leaders change rapidly on a slow network (a tenth).
+    - `pressure`: disks run out of space under load; leaders change rapidly while snapshots are sent (a tenth each);
+      entries are slow to apply; two founders cannot reach each other at first (a twentieth each).
     - `ttls`: some puts have a time to live (a third).
     - `copies`: a data directory is restored from a copy, or runs twice (a quarter of those without membership changes).
     - `events`: more clients share an event stream (a third).
@@ -443,12 +445,15 @@ def _draw_pressure(rng: random.Random, nodes: tuple[str, ...], seconds: float) -
     if rng.random() < 0.1:
         full = rng.sample(nodes, rng.randint(len(nodes) // 2 + 1, len(nodes)))
         faults += [Fault(at_s, until_s, rng.choice(("disk-full", STAYS_FULL)), (name,)) for name in full]
-        faults.append(Fault(at_s, until_s, BULK_WRITES, nodes, rng.choice((1_000, 3_000))))
+        faults.append(Fault(at_s, until_s, BULK_WRITES, nodes, rng.choice((300, 1_000, 3_000))))
     if rng.random() < 0.1 and len(nodes) > 1:
-        faults.append(Fault(at_s, until_s, "slow", (), 30))
-        faults += [
-            _draw_fault(rng, rng.choice(("transfer", "transfer", "reset")), nodes, (), seconds) for _ in range(30)
-        ]
+        faults += [Fault(at_s, until_s, "slow", (), 30), Fault(0.5, until_s, BULK_WRITES, nodes, 2_000)]
+        kinds = rng.choices(("transfer", "reset", "one-way", "pause"), (12, 6, 1, 1), k=30)
+        faults += [_draw_fault(rng, kind, nodes, (), seconds) for kind in kinds]
+    if rng.random() < 0.05:
+        faults.append(Fault(at_s, until_s, SLOW_APPLY, tuple(rng.sample(nodes, rng.randint(1, len(nodes)))), 110))
+    if rng.random() < 0.05 and len(nodes) > 1:
+        faults.append(Fault(0.0, 1.0, CUT_LINK, tuple(rng.sample(nodes, 2))))
     return faults
 
 
