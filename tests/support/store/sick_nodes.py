@@ -49,7 +49,7 @@ class Site:
         return MovingClient(self.protocols).at(name)
 
     def inject(self, kind, name):
-        faults.inject(self.cluster, kind, [name], hang_s=1_000.0)
+        faults.inject(self.cluster, kind, [name], disk_fault_s=1_000.0)
         if kind == plan.FULL:
             self.run(faults.use_up_segments(self.cluster, self.names[0]))
         elif kind == plan.BEHIND:

@@ -18,7 +18,7 @@ _TIMEOUT_S: Final = 5.0
 _RETRY_PAUSE_S: Final = 0.1
 
 
-def inject(cluster: SimCluster, kind: str, names: Sequence[str], *, hang_s: float) -> None:
+def inject(cluster: SimCluster, kind: str, names: Sequence[str], *, disk_fault_s: float) -> None:
     """Begin a fault of one node, or of the link between two. After FULL, run `use_up_segments`."""
     name, *others = names
     match kind:
@@ -29,9 +29,9 @@ def inject(cluster: SimCluster, kind: str, names: Sequence[str], *, hang_s: floa
         case plan.BEHIND:
             cluster.network.fall_behind(name)
         case plan.SLOW | plan.CRAWLING:
-            cluster.sync_s[name] = plan.SYNC_S[kind]
+            cluster.slow_disk(name, disk_fault_s, delay_s=plan.SYNC_S[kind])
         case plan.HUNG:
-            cluster.hang_disk(name, hang_s)
+            cluster.hang_disk(name, disk_fault_s)
         case plan.FULL:
             cluster.disks[name].capacity_bytes = 0
         case plan.CUT:

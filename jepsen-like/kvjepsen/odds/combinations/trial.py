@@ -149,7 +149,7 @@ class _Trial:
 
     def _inject(self, fault: Fault, hung_until_s: float) -> None:
         names = [self._names[node] for node in fault.nodes]
-        inject(self._cluster, fault.kind, names, hang_s=hung_until_s - self._time.now)
+        inject(self._cluster, fault.kind, names, disk_fault_s=hung_until_s - self._time.now)
         if fault.kind in (plan.KILLED, plan.FROZEN):
             self._running.remove(fault.nodes[0])
         elif fault.kind == plan.FULL:
@@ -157,7 +157,6 @@ class _Trial:
 
     def _heal(self) -> None:
         cluster = self._cluster
-        cluster.sync_s.clear()
         cluster.network.heal_all()
         for name in self._names:
             cluster.network.catch_up(name)
