@@ -90,6 +90,7 @@ class LocalMember:
             connector=connector,
             keepalive=node.engine.keepalive,
         )
+        node.membership.own_address = self._transport.confirmed_address
         node.start(self._transport, hello.http)
         return self._transport
 

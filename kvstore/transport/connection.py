@@ -131,6 +131,7 @@ class Registry:
     ready: dict[str, "Outgoing"] = field(default_factory=dict)
     incoming: dict[str, "Incoming"] = field(default_factory=dict)
     links: dict["Link", None] = field(default_factory=dict)  # all that have a socket, oldest first
+    confirmed_address: str = ""
     closing: bool = False
 
     def greeting(self) -> framing.Hello:
@@ -351,6 +352,8 @@ class Incoming(Link):
         outdated = None if reason is not None else self.registry.outdated(peer)
         reason = reason or outdated or self.registry.replace_incoming(self, peer)
         if reason is None:
+            if greeting.dialed == self.registry.hello.address:
+                self.registry.confirmed_address = greeting.dialed
             self.send_greeting(msgspec.structs.replace(self.registry.greeting(), unlisted_at=unlisted_at))
             self.complete_handshake(peer)
             return
@@ -485,7 +488,8 @@ class Outgoing(Link):
             self.registry.log.warn("peer_handshake_refused", self.name, reason=reason)
             self.abort()
         else:
-            self.send_greeting(self.registry.greeting())
+            dialed = str(Address(*self._dialer.address))[: limits.HANDSHAKE_TEXT_CHARS_MAX]
+            self.send_greeting(msgspec.structs.replace(self.registry.greeting(), dialed=dialed))
 
     def on_greeting(self, greeting: framing.Greeting) -> None:
         if isinstance(greeting, framing.ReporterHello):

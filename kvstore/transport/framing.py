@@ -65,8 +65,8 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag="hello"):
     announces, `calls` the version of its calls (CALLS), `start` a random number of this start, 0 from older versions.
     `identity_position`: see Peer. A node with a hold announces that, so that older versions respect it too, and sends
     the level that it knows as `features_known`; other nodes send 0 there. `unlisted_at`, in the acceptor's reply: a
-    committed log index at which the dialer's data directory is not a member, or 0. Later versions may add fields at the
-    end.
+    committed log index at which the dialer's data directory is not a member, or 0. `dialed`, from the dialer: the
+    address that it has dialed. Later versions may add fields at the end.
     """
 
     protocol: Annotated[int, msgspec.Meta(ge=1, le=0xFFFF)]
@@ -88,6 +88,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag="hello"):
     sentinel: _Text = ""
     lineage: Lineage | None = None
     unlisted_at: Index = 0
+    dialed: _Text = ""
 
 
 class Refusal(msgspec.Struct, array_like=True, frozen=True, tag="refused"):

@@ -154,6 +154,10 @@ class PeerTransport:
         """Whether peers can dial this node."""
         return self._server is not None
 
+    def confirmed_address(self) -> str:
+        """The address that this node advertises, once a peer has reached it there; until then ""."""
+        return self._registry.confirmed_address
+
     async def listen(self, host: str, port: int) -> None:
         """Accept peers at this address, unless already listening. Raises OSError if it cannot be bound."""
         if self._server is not None or self._registry.closing:

@@ -60,6 +60,7 @@ class Membership:
         self._retirement = retirement
         self._feature_level = feature_level
         self.identity = identity
+        self.own_address: Callable[[], str] = lambda: ""  # where a peer has reached this node, if that is known
         self._preflight = preflight
         self._tasks = Tasks("promotion of learners", context.loop)
         self._timer: asyncio.TimerHandle | None = None
@@ -306,7 +307,7 @@ class Membership:
             return
         present = self._engine.configuration
         known = {self._engine.name: self.identity}
-        addresses = {}
+        addresses = {self._engine.name: own} if (own := self.own_address()) else {}
         for member in present.members:
             if (peer := self._engine.peer(member.name)) is not None and self._engine.is_responsive(member.name):
                 known[member.name] = peer.identity

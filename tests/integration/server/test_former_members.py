@@ -129,7 +129,8 @@ async def test_nothing_else_fences(site, tmp_path, monkeypatch, case):
         await other._node.engine._context.transport.probe("a1", old.listen_peer)
         if case != "another CA":
             await eventually(lambda: healthy._node.engine._context.transport.stats.handshakes_refused)
-        healthy._lineage.on_contact("b1", Lineage("ab", 1, REPLACES_OLD), authenticated=False)
+        guard = healthy._node.engine._context.transport._registry.other_clusters
+        guard.on_contact("b1", Lineage("ab", 1, REPLACES_OLD), authenticated=False)
         assert healthy._node.fence.reason is None
 
 

@@ -4,6 +4,7 @@ from contextlib import closing
 
 import pytest
 
+from kvstore.config import Address
 from kvstore.errors import KvError, NotAVoter
 from kvstore.model.primitives import Level
 from tests.support.store.changing_cluster import ChangingCluster
@@ -145,3 +146,25 @@ def test_lagging_member_leaves_the_removed_node_for_its_successor():
         cluster.network.heal_all()
         cluster.assert_serves()
         assert cluster.leader() == "n3b"
+
+
+def test_leader_records_its_new_address_so_that_a_follower_can_move_too():
+    with closing(ChangingCluster(1)) as cluster:
+        cluster.found()
+        cluster.kill("n1")
+        cluster.network.ports["n1"] = 9000
+        cluster.start("n1")
+        cluster.join("n2")
+        cluster.settle()
+        cluster.run_for(1.0)
+        cluster.move("n2")
+        cluster.assert_serves()
+
+
+def test_leader_does_not_record_an_address_at_which_no_peer_has_reached_it(cluster):
+    cluster.kill("n1")
+    cluster.flags["n1"]["advertise_peer"] = Address("behind-nat", 9000)
+    cluster.start("n1")
+    cluster.make_leader("n1")
+    cluster.run_for(2.0)
+    assert cluster.node("n1").engine.configuration.member("n1").peer == cluster.address("n1")

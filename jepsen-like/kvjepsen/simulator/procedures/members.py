@@ -149,8 +149,6 @@ class MemberChanges:
             moved = [each.name for each in committed.members if each.peer != str(cluster.peer_address(each.name))]
             if not moved and all(self._has_stored(each, committed.index) for each in committed.members):
                 return
-            if cluster.leader() in moved:  # only another leader records its address
-                await self._request(lambda members: members.transfer(None, _TIMEOUT_S))
             await asyncio.sleep(_RETRY_S)
 
     async def _request(self, change: Callable[[Membership], Awaitable[object]]) -> None:
