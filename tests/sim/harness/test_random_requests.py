@@ -10,6 +10,7 @@ import pytest
 
 from kvjepsen.simulator.plan import make_schedule
 from kvjepsen.simulator.run import run
+from kvstore.auth import Authenticator
 from kvstore.errors import DeadlineExceeded, KvError
 from kvstore.http import parse
 from kvstore.node.local.watches import Watch
@@ -48,7 +49,15 @@ def allow_everything(authorizer, _need, count_refusal=True, check=Authorizer.che
     return check(authorizer, lambda _rights: None, count_refusal)
 
 
+def keep_first_rights(authenticator, caller, rights=Authenticator.rights):
+    current = rights(authenticator, caller)
+    if authenticator.store.auth.users[caller.user].roles:
+        vars(authenticator).setdefault(caller.user, current)
+    return vars(authenticator).get(caller.user, current)
+
+
 FAULTS = {
+    "a revoked role": mock.patch.object(Authenticator, "rights", keep_first_rights),
     "undocumented error": mock.patch.object(KvError, "to_problem", use_unknown_code),
     "refused took effect": mock.patch.object(KvError, "to_problem", call_timeouts_refusals),
     "applied twice": mock.patch.object(parse, "idempotency_token", return_value=None),

@@ -19,6 +19,8 @@ from kvjepsen.simulator.redis.channels import KEYS, NEWS, NOTES, ChannelsWorkloa
 from kvjepsen.simulator.redis.jobs import EXPIRING_PREFIX, QUEUES, JobsWorkload, jobs_in
 from kvjepsen.simulator.redis.workload import Workload
 from kvstore.model import steps
+from kvstore.model.commands import KIND_CLOCK, plain
+from kvstore.model.idempotency import unscoped_key
 from kvstore.state.machine import Machine
 
 _DEADLINES_STAY_FROM_LEVEL: Final = 9
@@ -32,7 +34,7 @@ def check_redis_log(workloads: Iterable[Workload], log: CommittedLog) -> None:
         elif isinstance(workload, ChannelsWorkload):
             workload.check_order(_logged_messages(log))
         elif isinstance(workload, RequestsWorkload):
-            workload.check_changes(_logged_changes(log))
+            workload.check_changes(_logged_changes(log), _repeated_after_ms(log))
 
 
 def _logged_changes(log: CommittedLog) -> list[tuple[int, bytes, bytes | None]]:
@@ -40,6 +42,19 @@ def _logged_changes(log: CommittedLog) -> list[tuple[int, bytes, bytes | None]]:
     earlier = CommittedLog([entry for entry in log.entries if entry.index <= log.restored_index])
     changes = (change for each in (earlier, log) for entry in each.replay(Machine()) for change in entry.changes)
     return [(revision, key, record.value if record else None) for revision, key, record, _ in changes]
+
+
+def _repeated_after_ms(log: CommittedLog) -> dict[bytes, int]:
+    machine, elapsed_ms, last_ms = Machine(), 0, 0
+    logged_ms: dict[bytes, list[int]] = {}
+    for entry in log.replay(machine):
+        if entry.command.kind != KIND_CLOCK:  # a step of log time ages no name
+            elapsed_ms += machine.last_stamp.ms - last_ms
+        last_ms = machine.last_stamp.ms
+        for name in [plain(op).token for op in entry.command.ops] + [op.idempotency_key for op in entry.command.hints]:
+            if isinstance(name, bytes):
+                logged_ms.setdefault(unscoped_key(name), []).append(elapsed_ms)
+    return {name: times[-1] - times[0] for name, times in logged_ms.items()}
 
 
 def _logged_messages(log: CommittedLog) -> list[tuple[bytes, int]]:

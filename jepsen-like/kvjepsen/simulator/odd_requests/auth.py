@@ -2,11 +2,12 @@
 
 1. A request without credentials is refused, unless its route is public.
 2. The tenant may use all keys but a private one. It can neither use nor see that one, nor administer the cluster.
-3. Once its role is revoked, the tenant reads and writes no key at QUORUM or ALL.
+3. Once its role is revoked, the tenant uses no key. A node that has yet to apply that may still serve local requests.
 """
 
 import asyncio
 import json
+import re
 from base64 import b64encode
 from typing import Any, Final
 
@@ -24,6 +25,9 @@ _USERS: Final = ("root",) * 4 + ("tenant",) * 3 + ("app",)  # random requests cr
 _PRIVATE: Final = b"private"
 _SECRET: Final = b"top secret"
 _TENANT_KEYS: Final = {kind: (*KINDS[kind][0], "private") for kind in ("key", "list", "hash", "set", "zset", "stream")}
+_KEYS: Final = {key.encode() for keys in _TENANT_KEYS.values() for key in keys}
+_KEY_ROUTES: Final = re.compile(r"/v1/(kv|keys|dump|streams|watch)|/v3/(kv/(put|range|deleterange)|watch)")
+_LOCAL: Final = re.compile(r'level=one|/watch|"serializable": true|KV\.LEVEL')
 _VERBS: Final = ["read", "write", "delete", "watch", "lease"]
 _SETUP: Final = (
     post("/v1/auth/roles", name="tenant"),
@@ -96,13 +100,20 @@ class AuthWorkload(RequestsWorkload):
         if not self._issuers or (token and user != "tenant") or Excuse.AUTH_UNKNOWN.covers(not is_enforced):
             await self._send_random(node, token)
             return
+        store = self.redis.cluster.node(node)
+        is_behind = store is None or "tenant" not in store.auth.users or bool(store.auth.users["tenant"].roles)
         request, response = await self._send_random(node, token, **_TENANT_KEYS)
         if isinstance(request, HttpRequest):
             is_served = response is not None and _is_served(request, response)
-            is_breach = is_served and (_is_forbidden(request, is_revoked) if token else not _is_login(request))
+            is_breach = is_served and (_is_forbidden(request) if token else not _is_login(request))
+            used_keys = is_served and _uses_keys(request)
             response = response and response.body
         else:
-            is_breach = any(_PRIVATE in words or not token for words in _executed(request, response))
+            words = {word for command in _executed(request, response) for word in command}
+            is_breach = (_PRIVATE in words and (b"SELECT", b"1") not in request) if token else bool(words)
+            used_keys = bool(words & _KEYS)
+        if is_revoked and used_keys and not Excuse.OLD_ROLE.covers(is_behind and _LOCAL.search(repr(request))):
+            raise Violation(f"a revoked role was honoured at {node}: {request!r:.500} gave {response!r:.900}")
         self.counts["restricted_requests"] += 1
         if is_breach or _contains(repr(response).encode(), _SECRET):
             raise Violation(f"a permission was exceeded by {user} at {node}: {request!r:.500} gave {response!r:.900}")
@@ -118,19 +129,20 @@ def _is_login(request: HttpRequest) -> bool:
     return request.route.endswith(("/token", "/authenticate"))
 
 
-def _is_forbidden(request: HttpRequest, is_revoked: bool) -> bool:
+def _uses_keys(request: HttpRequest) -> bool:
+    is_transaction_on_keys = request.route.endswith("/txn") and b'"key"' in request.body
+    return is_transaction_on_keys or bool(_KEY_ROUTES.search(request.route))
+
+
+def _is_forbidden(request: HttpRequest) -> bool:
     """Whether the tenant must get an error."""
-    if is_revoked and " /v1/kv/" in request.route and not Excuse.OLD_ROLE.covers("level=one" in request.target):
-        return True
     if request.route == "POST /v1/batch":  # it is checked operation by operation
         return False
     return request.permission == "admin" or _contains(request.target.encode() + request.body, _PRIVATE)
 
 
 def _executed(pipeline: Pipeline, replies: list[Any]) -> Pipeline:
-    """The commands that succeeded in database 0."""
-    if (b"SELECT", b"1") in pipeline:
-        return []
+    """The commands that succeeded."""
     if (b"MULTI",) in pipeline:
         pipeline = pipeline[pipeline.index((b"MULTI",)) + 1 :]
         replies = replies[-1] if isinstance(replies[-1], list) else []

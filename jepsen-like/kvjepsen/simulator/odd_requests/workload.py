@@ -10,7 +10,7 @@ import json
 import re
 from base64 import b64encode
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from typing import Any, Final
 
@@ -187,12 +187,16 @@ class RequestsWorkload(Workload):
                 receipt = await self._get(voters, exchange.headers["Location"])
                 self._exchanges[position] = exchange._replace(body=receipt)
 
-    def check_changes(self, changes: Sequence[Change]) -> None:
-        """Check all responses against the changes that the log has made. Raises Violation."""
+    def check_changes(self, changes: Sequence[Change], repeated_after_ms: Mapping[bytes, int]) -> None:
+        """Check all responses against the changes that the log has made. Raises Violation.
+
+        `repeated_after_ms` has the log time between the first and the last entry of each name.
+        """
+        window_ms = default_settings()[IDEMPOTENCY_WINDOW_MS]
         for name, may_be_ignored in self._names.items():
             if not is_applied_twice(name, self._exchanges) or Excuse.HELD_LEVEL.covers(may_be_ignored):
                 continue
-            if not Excuse.EXPIRED_NAME.covers(default_settings()[IDEMPOTENCY_WINDOW_MS] < 1_000 * self.now):
+            if not Excuse.EXPIRED_NAME.covers(repeated_after_ms.get(name.encode(), 0) >= window_ms):
                 raise Violation(f"a named write was applied twice: {name}")
         for exchange in self._exchanges:
             if problem := contradiction(exchange, changes):
