@@ -1,12 +1,19 @@
 """A run fails if a node only logs an exception, or if its snapshots or backups are not what it reports."""
 
+from contextlib import closing, nullcontext
 from unittest import mock
 
+import pytest
+import structlog
+
+from kvjepsen.simulator.logged_errors import failing_on_logged_exceptions
 from kvjepsen.simulator.plan import BACKUPS, PUT, Operation, Schedule
 from kvjepsen.simulator.run import run
 from kvstore.node.recovery.backup_schedule import ScheduledBackups
 from kvstore.node.recovery.snapshots import Compaction
 from kvstore.storage.snapshots import SnapshotWriter
+from kvstore.testing import NodeFailed
+from tests.support.store.sim_levels import three_nodes
 
 WRITES = (Operation(0.5, PUT, "k0", "n1", "quorum", None, 3_000, 1.0),) * 10
 PLAN = Schedule(1, False, ("n1",), (), (), (WRITES,))
@@ -21,6 +28,17 @@ def test_snapshots_and_backups_of_a_correct_node_pass():
 def test_exception_that_a_node_survives_fails_the_run():
     with mock.patch.object(SnapshotWriter, "add", side_effect=KeyError):
         assert run(PLAN).problem == "NodeFailed: an exception was logged: snapshot_failed: KeyError()"
+
+
+@pytest.mark.parametrize("host", ["n1", "n2"])
+def test_only_the_node_with_a_failing_disk_may_log_a_disk_error(host):
+    async def log_error(_node):
+        structlog.get_logger().error("stopped", exc_info=OSError())
+
+    with closing(three_nodes()) as cluster, failing_on_logged_exceptions(cluster):
+        cluster.expected_failures.add("n1")
+        with nullcontext() if host == "n1" else pytest.raises(NodeFailed):
+            cluster.run(cluster.call(host, log_error))
 
 
 def test_snapshot_that_cannot_be_loaded_fails_the_run():
