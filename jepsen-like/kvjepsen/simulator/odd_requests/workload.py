@@ -88,7 +88,9 @@ class RequestsWorkload(Workload):
         if rng.random() < 0.03:
             await self._send_pipeline(node, token, USUAL_DATA)
         self.counts["requests"] += 1
-        source, value = rng.choice(rng.choice(self._topics)), b"v%04d." % self.counts["requests"]
+        source = rng.choice(rng.choice(self._topics))
+        # It has no digits, because SETRANGE writes those, and could turn it into the value of another request.
+        value = (b"v%04d." % self.counts["requests"]).translate(bytes.maketrans(b"0123456789", b"ABCDEFGHIJ"))
         draw = Draw(
             rng.getrandbits(32),
             odd_share=rng.choice((0.0, 0.0, 0.1, 0.5)),
