@@ -109,6 +109,7 @@ class InjectedFaults(NamedTuple):
     clock_jumps_s: float = 0.0
     lowest_feature_level: int = LEVEL
     tombstones_max: float = math.inf
+    impaired_until_s: Mapping[str, float] = {}  # when the last fault that may hit each host ends
 
     def excuse_loss(self, write: RecordedOperation) -> bool:
         """Whether an excuse covers that a node no longer has `write`, which it acknowledged at level ONE."""

@@ -135,7 +135,9 @@ def _excuse_reversal(evidence: Evidence, first: RecordedOperation, second: Recor
     """Whether an excuse lets `first` count as later than `second`."""
     if Excuse.WRONG_CLOCKS.covers(_gap_s(first, second) <= CLOCK_DRIFT_S_MAX + evidence.faults.clock_jumps_s, first):
         return True
-    return Excuse.LATE_COPY.covers(first.level == "one" and first.unanswered, first)
+    # An abandoned copy may come first only if a fault holds up the node with the acknowledged copy.
+    was_held_up = evidence.faults.impaired_until_s.get(first.node, -math.inf) > first.at_s
+    return Excuse.LATE_COPY.covers(first.level == "one" and first.unanswered and was_held_up, first)
 
 
 def _check_superseded(evidence: Evidence, write: RecordedOperation, outcome: Outcome) -> None:
@@ -184,7 +186,7 @@ def _check_last_local_write(evidence: Evidence, read: RecordedOperation, key: by
     if read.shown[key] is None and any(_may_hide(evidence, each, write, read) for each in local):
         return
     window = key, outcome.node_revision, read.revision
-    if evidence.writes_between(*window) or evidence.may_have_met_old_rule(*window):
+    if evidence.writes_between(*window) or Excuse.HELD_LEVEL.covers(evidence.may_have_met_old_rule(*window), write):
         if outcome.revision is None or outcome.by_copy:
             return
         # It was losing when it was read, and has won nevertheless.
@@ -216,6 +218,7 @@ def _check_pending_value(evidence: Evidence, read: RecordedOperation, key: bytes
     if write.at_s < read.all_began_s or (outcome.revision or math.inf) <= read.revision:
         raise Violation(f"a read showed a write as pending after its handoff: {read} / {write}")
     window = key, read.revision, outcome.decided_by
-    may_have_lost_later = outcome.by_copy or evidence.writes_between(*window) or evidence.may_have_met_old_rule(*window)
-    if outcome.revision is None and not may_have_lost_later:
+    if outcome.revision is not None or outcome.by_copy or evidence.writes_between(*window):
+        return  # it has won, or may have lost only after the read
+    if not Excuse.HELD_LEVEL.covers(evidence.may_have_met_old_rule(*window), write):
         raise Violation(f"a read at level one returned a superseded write: {read} / {write}")

@@ -23,7 +23,7 @@ from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.clients import Clients
 from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.faults import SimNemesis
-from kvjepsen.simulator.plan import GET, PUT, SLOW_SYNC, STAYS_FULL, Operation, Schedule
+from kvjepsen.simulator.plan import GET, LONG_TURN, PUT, SLOW_SYNC, STAYS_FULL, Operation, Schedule
 from kvjepsen.simulator.requests import TIMEOUT_S, try_write
 from kvstore.errors import CannotConnect, ConnectionLost
 from kvstore.model import commands, steps, stream_actions, txn_steps
@@ -135,8 +135,10 @@ class LivenessChecks:
     async def _check_readiness(self, name: str, seen: _Observations) -> None:
         try:
             reason = await asyncio.wait_for(self._cluster.request(name, _why_not_ready), _PROMPT_S)
-        except (CannotConnect, ConnectionLost, TimeoutError):
-            Excuse.BLOCKED_PROCESS.use(name)
+        except (CannotConnect, ConnectionLost, TimeoutError) as error:
+            # A node that is not running is a matter of rule 3.
+            if isinstance(error, TimeoutError) and not Excuse.BLOCKED_PROCESS.covers(self._may_be_blocked(name), name):
+                raise Violation(f"{name} does not say whether it is ready, although no fault blocks it") from None
             seen.unready = self._cluster.time.now, self._applied_index(name)
             return
         now_s = self._cluster.time.now
@@ -151,6 +153,11 @@ class LivenessChecks:
             unready_s, index = seen.unready
             if not Excuse.BRIEFLY_FRESH.covers(unready_s >= since_s and self._applied_index(name) > index, name):
                 raise Violation(f"ready without serving: {name} has answered no read since {seen.current_at_s:.3f} s")
+
+    def _may_be_blocked(self, name: str) -> bool:
+        since_s = self._cluster.time.now - ADMIT_S  # a sync or a turn can outlast its fault
+        recent = (fault for fault in self._schedule.faults if name in fault.nodes and fault.until_s > since_s)
+        return self._cluster.disk_hangs(name) or any(fault.kind in (SLOW_SYNC, LONG_TURN) for fault in recent)
 
     def _applied_index(self, name: str) -> int:
         node = self._cluster.node(name)

@@ -13,6 +13,7 @@ from kvjepsen.checking.verdict import Findings
 from kvjepsen.records import Operation
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.excuses import Excuse
+from kvjepsen.simulator.level_one import CLOCK_DRIFT_S_MAX
 from kvjepsen.simulator.plan import SET_CLOCK, STAYS_FULL, Fault, Schedule
 from kvjepsen.simulator.requests import try_request
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, NotFound, PreconditionFailed
@@ -25,6 +26,7 @@ from kvstore.testing.cluster import SimNode
 _UNTIL_S: Final = 7.0
 _TIMEOUT_S: Final = 2.0
 _RECOVERY_S: Final = 3.0  # for how long after its end a fault may keep a node from handing off its writes
+_CLOCK_SPREAD_MS: Final = 400  # simulated wall clocks differ by up to this without a fault
 _REQUESTS_PER_KEY: Final = 6
 _PARTS: Final = 3
 _SHARE_OF_MARKERS: Final = 0.3
@@ -151,9 +153,8 @@ class OrderClient:
         if any(self._cluster.wiped_at_s.get(str(name), -math.inf) >= self._began_s for name in holders):
             return Excuse.LOST_DISK
         if op.level == "one":  # only its stamp orders it
-            return (
-                Excuse.WRONG_CLOCKS if earlier and self._recent_faults(-math.inf, (SET_CLOCK, "clock-jump")) else None
-            )
+            jumps_ms = sum(abs(fault.amount) for fault in self._recent_faults(-math.inf, (SET_CLOCK, "clock-jump")))
+            return Excuse.WRONG_CLOCKS if earlier and jumps_ms + _CLOCK_SPREAD_MS > 1_000 * CLOCK_DRIFT_S_MAX else None
         has_waited = self._cluster.time.now - began_s >= GIVES_UP_S_MIN
         if holders - {op.node} and has_waited and self._recent_faults(began_s, None):
             return Excuse.UNREACHABLE_HOLDER

@@ -309,6 +309,11 @@ class Run:
             sum(abs(fault.amount) for fault in faults if fault.kind in (SET_CLOCK, "clock-jump")) / 1_000,
             min((fault.amount for fault in faults if fault.kind == HOLD), default=LEVEL),
             self.schedule.knobs.get(TOMBSTONES_MAX, math.inf),
+            {
+                name: fault.until_s
+                for fault in sorted(faults, key=lambda fault: fault.until_s)
+                for name in (self.faults.gray_nodes if fault.is_gray else fault.nodes or self.cluster.names)
+            },
         )
 
     def _voters(self) -> tuple[str, ...]:

@@ -215,7 +215,9 @@ def test_write_that_was_sent_twice_must_not_undo_a_later_one() -> None:
     assert excuses_of(history, clock_jumps_s=4.0) == {"wrong_clocks": 1}
     assert excuses_of(history, tombstones_max=1) == {"no_tombstone": 1}
     repeated.unanswered = 1
-    assert excuses_of(history) == {"late_copy": 1}
+    assert excuses_of(history, impaired_until_s={"n1": 6.0}) == {"late_copy": 1}
+    with pytest.raises(Violation, match="undone the later write"):
+        excuses_of(history, impaired_until_s={"n1": 0.5, "n3": 6.0})
 
 
 def test_write_after_a_read_at_all_cannot_have_superseded_an_earlier_one() -> None:

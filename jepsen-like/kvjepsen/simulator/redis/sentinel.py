@@ -60,7 +60,9 @@ class SentinelWorkload(Workload):
             return
         # A node whose log does not list the leader as a member has no address of it.
         names_itself = (master["ip"], master["port"]) == (node, str(PORT))
-        if not Excuse.OWN_MASTER.covers(names_itself and cluster.names != cluster.first_names):
+        has_joined = node not in cluster.first_names or node in cluster.wiped  # it began with an empty log
+        may_lack_leader = has_joined or leader not in cluster.first_names or self.redis.was_removed(str(leader))
+        if not Excuse.OWN_MASTER.covers(names_itself and may_lack_leader):
             raise Violation(f"a wrong master: {node} names {master}, but {leader} has led that term")
 
     async def _subscribe(self) -> None:
