@@ -4,6 +4,7 @@ If faults overlap on one node or link, it is healed only when the last of them e
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import cycle
@@ -70,6 +71,7 @@ class SimNemesis:
         self._admin = Tasks("administration", cluster.loop)
         self._blocks: dict[tuple[str, str], int] = {}
         self._slow = 0
+        self._pauses: Counter[str] = Counter()
         self.clocks = ClockJumps(cluster)
         self.members = MemberChanges(cluster, self._start_member)
         self._copies: list[_DiskCopy] = []
@@ -132,6 +134,18 @@ class SimNemesis:
         # leaders in one term (docs/internals/consistency.md).
         if name in self.started and name not in self.cluster.twins:
             self.cluster.start(name)
+
+    def _pause(self, fault: Fault) -> None:
+        self._pauses.update(fault.nodes)
+        self._take_down(fault, self.cluster.pause)
+
+    def _resume(self, fault: Fault) -> None:
+        """End a pause, even while a fault of the node's disk lasts."""
+        self._pauses.subtract(fault.nodes)
+        for name in fault.nodes:
+            if not self._pauses[name]:
+                self.cluster.resume(name)
+        self._bring_up(fault)
 
     def _stop(self, fault: Fault) -> None:
         """Stop the nodes as by SIGTERM. If a shutdown outlasts the fault, the node restarts once it has exited."""
@@ -404,7 +418,7 @@ _INJECTORS: dict[str, Callable[[SimNemesis, Fault], Any]] = {
     "crash": SimNemesis._crash,
     "blackout": lambda faults, fault: faults._take_down(fault, faults.cluster.power_off),
     "stop": SimNemesis._stop,
-    "pause": lambda faults, fault: faults._take_down(fault, faults.cluster.pause),
+    "pause": SimNemesis._pause,
     "isolate": lambda faults, fault: _isolate(faults, fault, 1),
     "halves": lambda faults, fault: faults._change_partition(fault, 1),
     "one-way": lambda faults, fault: faults._change_partition(fault, 1),
@@ -442,7 +456,7 @@ _HEALERS: dict[str, Callable[[SimNemesis, Fault], Any]] = {
     "crash": SimNemesis._bring_up,
     "blackout": SimNemesis._bring_up,
     "stop": SimNemesis._bring_up,
-    "pause": SimNemesis._bring_up,
+    "pause": SimNemesis._resume,
     "isolate": lambda faults, fault: _isolate(faults, fault, -1),
     "halves": lambda faults, fault: faults._change_partition(fault, -1),
     "one-way": lambda faults, fault: faults._change_partition(fault, -1),

@@ -168,6 +168,17 @@ def test_slow_syncs_of_a_starting_node_end_with_their_fault() -> None:
     cluster.close()
 
 
+def test_pause_ends_although_a_disk_fault_lasts() -> None:
+    silence_logs()
+    cluster = SimCluster(("n1",), seed=1)
+    faults = [Fault(0.5, 1.0, "pause", ("n1",)), Fault(0.6, 9.0, "disk-full", ("n1",))]
+    SimNemesis(cluster, cluster.first_names).schedule(faults)
+    cluster.start_all()
+    cluster.run_for(1.1)
+    assert cluster.run(cluster.call("n1", lambda node: node.cluster()), timeout_s=1.0).leader == "n1"
+    cluster.close()
+
+
 def test_node_restarts_even_if_stopping_outlasts_the_fault() -> None:
     silence_logs()
     cluster = SimCluster(("n1", "n2", "n3"), seed=1)
