@@ -13,12 +13,13 @@ from kvjepsen.checking.verdict import Findings
 from kvjepsen.records import Operation
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.excuses import Excuse
-from kvjepsen.simulator.level_one import CLOCK_DRIFT_S_MAX
-from kvjepsen.simulator.plan import SET_CLOCK, STAYS_FULL, Fault, Schedule
+from kvjepsen.simulator.level_one import CLOCK_DRIFT_S_MAX, ONLY_WRITES_SUPERSEDE
+from kvjepsen.simulator.plan import HOLD, SET_CLOCK, STAYS_FULL, Fault, Schedule
 from kvjepsen.simulator.requests import try_request
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, NotFound, PreconditionFailed
 from kvstore.model.commands import MUST_BE_ABSENT
 from kvstore.model.primitives import ZERO_STAMP, Level, Stamp, successor
+from kvstore.model.settings import TOMBSTONES_MAX
 from kvstore.node.hinted.receipts import acknowledgement_stamp
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import SimNode
@@ -98,6 +99,7 @@ class OrderClient:
     async def _send(self, requests: list[tuple[str, str, str]], *, names_pending: bool) -> list[Operation]:
         """Send each (key, function, level). Returns the operations up to the first one that failed."""
         self._began_s, self._excuses = self._cluster.time.now, []
+        has_old_rule = self._dropped_tombstones_supersede()
         cluster, rng, nodes = self._cluster, self._rng, self._schedule.nodes
         operations: list[Operation] = []
         pending: dict[str, Stamp] = {}
@@ -115,6 +117,8 @@ class OrderClient:
             self._highest = max(self._highest, stamp)
             if excuse := self._excuse_for(op, operations, began_s):
                 self._excuses.append((number, excuse))
+            if has_old_rule and stamp.sequence:
+                self._excuses.append((number, Excuse.HELD_LEVEL))
             if stamp.sequence and names_pending:
                 pending[name] = stamp
             operations.append(op)
@@ -161,6 +165,13 @@ class OrderClient:
         full = {name for fault in self._recent_faults(began_s, ("disk-full", STAYS_FULL)) for name in fault.nodes}
         voters = min(len(each.journal.configuration.voters) for each in self._cluster.monitors.values())
         return Excuse.FULL_DISKS if holders and full and 2 * len(full) >= voters else None
+
+    def _dropped_tombstones_supersede(self) -> bool:
+        """Whether this run drops tombstones, and is still at a level where they count for every absent key."""
+        if TOMBSTONES_MAX not in self._schedule.knobs or not self._recent_faults(-math.inf, (HOLD,)):
+            return False
+        nodes = filter(None, map(self._cluster.node, self._schedule.nodes))
+        return all(node.machine.feature_level < ONLY_WRITES_SUPERSEDE for node in nodes)
 
     def _excuse_up_to(self, number: int) -> bool:
         """Whether one of the present requests up to `number` has an excuse."""
