@@ -15,7 +15,7 @@ import pytest
 from kvjepsen.mutants.rules import MUTANTS, TRIGGERS
 from kvjepsen.simulator.campaigns import campaign, write_report
 from kvjepsen.simulator.faults import SimNemesis
-from kvjepsen.simulator.plan import CUT_LINK, PUT, SLOW_SYNC, Fault, Operation, Schedule
+from kvjepsen.simulator.plan import CUT_LINK, PUT, SLOW_SYNC, Fault, Operation, Schedule, make_schedule
 from kvjepsen.simulator.run import Result, Run, run, simulate
 from kvjepsen.simulator.shrink import shrink
 from kvstore.errors import MembersUnreachable
@@ -109,7 +109,8 @@ def test_all_checks_pass_under_all_faults(seeds: range) -> None:
     results = list(campaign(seeds))
     assert problems(results) == {}
     # A run that did nothing proves nothing.
-    assert sum(result.counts["acknowledged"] for result in results) > 50 * len(seeds)
+    with_clients = [seed for seed in seeds if make_schedule(seed).clients]  # random requests are not counted
+    assert sum(result.counts["acknowledged"] for result in results) > 50 * len(with_clients)
     assert sum(result.counts["crashes"] for result in results) > len(seeds)
     assert sum(result.counts["elections"] for result in results) > 2 * len(seeds)
     assert sum(result.counts["probes"] for result in results) > len(seeds)
