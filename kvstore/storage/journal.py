@@ -536,6 +536,11 @@ class Journal:
             if not self._failed and not self._group.any:
                 if self._offset + self._next_write_bytes <= self._capacity:
                     self.sync(force_commit=True)
+                if self._unmarked and (end := self._offset + form.GROUP_RECORD_BYTES) > self._capacity:
+                    # The last write has filled the segment. Without a marker, damage to it would look torn.
+                    with suppress(OSError):
+                        self._file.allocate(end)
+                        self._capacity = end
                 self._write_durability_mark()
                 with self._fail_journal_on_os_error():
                     self._file.sync()

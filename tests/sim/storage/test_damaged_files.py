@@ -18,6 +18,7 @@ from kvstore.node.base.directory import Bootstrap, open_directory
 from kvstore.node.hinted.hints import count_unapplied_hints
 from kvstore.storage import journal_format as form
 from kvstore.storage.entry import REGULAR_ENTRY
+from kvstore.storage.journal import Journal
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import DATA_DIR, SIM_SEGMENT_BYTES, silence_logs
 from kvstore.testing.disk import KEPT, SimDisk
@@ -147,3 +148,23 @@ def test_directory_that_has_lost_a_folder_is_refused(folder, kept):
         disk.remove(f"{DATA_DIR}/{folder}/{name}")
     with pytest.raises(CorruptData, match=folder):
         contents(disk, NO_KEYS)
+
+
+def test_damage_in_the_last_write_is_noticed_after_a_stop_even_if_it_filled_its_segment():
+    def open_journal(disk):
+        return Journal.open(disk, "journal", segment_bytes=SIM_SEGMENT_BYTES)
+
+    with closing(open_journal(SimDisk())) as empty:
+        largest = max(size for size in range(SIM_SEGMENT_BYTES) if empty.fits_current_segment(size))
+    for size in range(largest - 100, largest + 1):
+        disk = SimDisk()
+        with closing(open_journal(disk)) as journal:
+            journal.append(b"x" * size, 2, 0)
+            journal.set_commit(2)
+            journal.sync()
+            path = journal.segments[-1].path
+        with closing(open_journal(disk.after_crash(KEPT))) as intact:
+            assert intact.last_index == 2
+        disk.flip(path, disk.read(path).index(b"x" * size))
+        with pytest.raises(CorruptData):
+            open_journal(disk)
