@@ -29,7 +29,7 @@ from kvstore.util.tasks import Tasks
 # For this long after an interruption, abandoned requests may still arrive from socket buffers and retransmissions.
 LATE_ARRIVAL_S_MAX: Final = 2.0
 _RESPONSE_S_MAX: Final = 0.5
-# Below `barrier.UNCONFIRMED_S_MAX`, after which clients of other nodes no longer wait for this node's hints.
+# For this long after an interruption, a node awaits late responses. Requests that wait for its hints must not time out.
 _LAG_S_MAX: Final = 3.0
 _WAIT_S_MAX: Final = 5.0
 
@@ -117,7 +117,7 @@ class DuplicateCheck:
         """
         context = self._context
         leader = context.engine.leader
-        deadline = context.deadline_in(_LAG_S_MAX)
+        deadline = max(self._interrupted_at + _LAG_S_MAX, context.deadline_in(_RESPONSE_S_MAX))
         responses = {}
 
         async def query(name: str) -> None:

@@ -90,3 +90,16 @@ def test_lagging_node_waits_for_the_responses_of_the_other_voters(cluster, lag_s
     cluster.run_for(5.0)
     cluster.network.extra_s.clear()
     assert value(cluster, leader, b"k", ALL, timeout_s=10) == b"second"
+
+
+def test_lag_delays_the_handoff_for_three_seconds_after_the_interruption_at_most(cluster):
+    leader, _, lagging = leader_and_followers(cluster)
+    cluster.pause(lagging)
+    cluster.run_for(OUTAGE_S)
+    cluster.resume(lagging)
+    cluster.run_for(0.1)
+    cluster.network.fall_behind(lagging)
+    cluster.run_for(1.8)
+    write_one(cluster, lagging, b"k", b"v", b"name")
+    cluster.run_for(1.4)
+    assert value(cluster, leader, b"k") == b"v"
