@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvjepsen import simulator
-from kvjepsen.simulator.excuses import NOT_PROMISED, Excuse
+from kvjepsen.checking.excuses import NOT_PROMISED, Excuse
 from tests.support import pages
 
 

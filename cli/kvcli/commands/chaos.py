@@ -203,7 +203,7 @@ def _watch(results: "Iterable[Result]", totals: "Totals", seeds: int) -> None:
 
 
 def _print_totals(totals: "Totals", seconds: float, *, interrupted: bool = False) -> None:
-    from kvjepsen.simulator.excuses import Excuse
+    from kvjepsen.checking.excuses import Excuse
 
     mode = output_mode()
     document = {**totals.to_json(), "wall_seconds": round(seconds, 1)}

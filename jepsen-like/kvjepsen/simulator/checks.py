@@ -18,7 +18,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from kvjepsen.simulator.excuses import Excuse
+from kvjepsen.checking.excuses import Excuse
 from kvstore import limits
 from kvstore.model.features import LEVEL
 from kvstore.model.results import Receipt, Record

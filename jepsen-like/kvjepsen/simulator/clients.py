@@ -9,9 +9,9 @@ from collections.abc import Callable
 from operator import methodcaller
 from typing import Any, Final
 
+from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.checks import History, RecordedOperation, Violation
 from kvjepsen.simulator.events import StreamCall, StreamWorkload
-from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.plan import (
     DELETE,
     GET,

@@ -10,9 +10,9 @@ from functools import partial
 from itertools import cycle
 from typing import Any, Final, NamedTuple
 
+from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.checks import DiskRollback, Violation
 from kvjepsen.simulator.clocks import ClockJumps
-from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.plan import (
     BULK_WRITES,
     CANNOT_DIAL,

@@ -18,8 +18,8 @@ import math
 from collections import defaultdict
 from typing import Final, NamedTuple
 
+from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.checks import History, InjectedFaults, RecordedOperation, Violation
-from kvjepsen.simulator.excuses import Excuse
 
 CLOCK_DRIFT_S_MAX: Final = 1.0
 # The feature level from which nothing but a write of the value supersedes a write.

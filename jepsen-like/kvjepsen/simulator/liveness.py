@@ -19,9 +19,9 @@ from functools import partial
 from itertools import count, cycle
 from typing import Final
 
+from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.clients import Clients
-from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.faults import SimNemesis
 from kvjepsen.simulator.plan import GET, LONG_TURN, PUT, SLOW_SYNC, STAYS_FULL, Operation, Schedule
 from kvjepsen.simulator.requests import TIMEOUT_S, try_write

@@ -8,11 +8,11 @@ from functools import partial
 from itertools import count
 from typing import Final
 
+from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.order import GIVES_UP_S_MIN, compare
 from kvjepsen.checking.verdict import Findings
 from kvjepsen.records import Operation
 from kvjepsen.simulator.checks import Violation
-from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.level_one import CLOCK_DRIFT_S_MAX, ONLY_WRITES_SUPERSEDE
 from kvjepsen.simulator.plan import HOLD, SET_CLOCK, STAYS_FULL, Fault, Schedule
 from kvjepsen.simulator.requests import try_request

@@ -4,7 +4,7 @@ import random
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from kvjepsen.simulator.excuses import Excuse
+from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.knobs import draw_knobs
 from kvjepsen.simulator.redis.plan import RANDOM_REQUESTS, draw_workloads
 from kvstore.model.features import CLOCK_STEPS, DEADLINES, LEVEL

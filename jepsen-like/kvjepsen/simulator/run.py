@@ -11,13 +11,13 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn
 from unittest import mock
 
+from kvjepsen.checking.excuses import Excuse, counting_excuses
 from kvjepsen.mutants.rules import MUTANTS, TRIGGERS
 from kvjepsen.simulator.cache import CacheWorkload
 from kvjepsen.simulator.checks import History, InjectedFaults, RecordedOperation, Violation
 from kvjepsen.simulator.clients import Clients
 from kvjepsen.simulator.clocks import JUMP_ACCEPTED_S
 from kvjepsen.simulator.events import StreamCall
-from kvjepsen.simulator.excuses import Excuse, counting_excuses
 from kvjepsen.simulator.faults import SimNemesis
 from kvjepsen.simulator.invariants.eviction import EvictionWorkload
 from kvjepsen.simulator.invariants.expiry import CREDIT_DELAY_MS, LONG_LEASE_MS, ExpiryWorkload

@@ -4,8 +4,8 @@ from unittest import mock
 
 import pytest
 
+from kvjepsen.checking.excuses import counting_excuses
 from kvjepsen.simulator.checks import DiskRollback, History, InjectedFaults, Violation
-from kvjepsen.simulator.excuses import counting_excuses
 from kvjepsen.simulator.invariants.log import LogInvariants
 from kvjepsen.simulator.invariants.replay import CommittedLog
 from kvjepsen.simulator.level_one import check_level_one, evidence_of_clients

@@ -18,8 +18,8 @@ import random
 from dataclasses import dataclass
 from typing import Final
 
+from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.checks import Violation
-from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.requests import TIMEOUT_S, try_request
 from kvstore.model import commands, steps
 from kvstore.model.features import DEADLINES

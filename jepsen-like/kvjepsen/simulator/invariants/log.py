@@ -11,8 +11,8 @@ from collections import Counter, defaultdict
 from itertools import pairwise
 from typing import Final, NamedTuple
 
+from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.checks import History, InjectedFaults, RecordedOperation, Violation
-from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.invariants.replay import AppliedEntry, CommittedLog
 from kvjepsen.simulator.level_one import (
     ONLY_WRITES_SUPERSEDE,

@@ -11,8 +11,8 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
+from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.checks import Violation
-from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.invariants.replay import CommittedLog
 from kvjepsen.simulator.odd_requests.workload import RequestsWorkload
 from kvjepsen.simulator.redis.channels import KEYS, NEWS, NOTES, ChannelsWorkload

@@ -14,9 +14,9 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing
 from typing import Any, Final
 
+from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.responses import Change, Exchange, contradiction, is_applied_twice
 from kvjepsen.simulator.checks import Violation
-from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.odd_requests import SOURCES, USUAL_DATA, Draw, HttpRequest, Pipeline
 from kvjepsen.simulator.protocols import ProtocolHosts
 from kvjepsen.simulator.redis.client import outcome_of

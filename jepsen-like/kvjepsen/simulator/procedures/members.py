@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from typing import Final
 
-from kvjepsen.simulator.excuses import Excuse
+from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.plan import Fault
 from kvjepsen.simulator.requests import try_request
 from kvstore.config import Address

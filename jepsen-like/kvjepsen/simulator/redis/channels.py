@@ -12,8 +12,8 @@ from collections import Counter
 from collections.abc import Container, Sequence
 from typing import Final, NamedTuple
 
+from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.checks import Violation
-from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.redis.client import Command, Connection, Failure, outcome_of
 from kvjepsen.simulator.redis.workload import Workload
 

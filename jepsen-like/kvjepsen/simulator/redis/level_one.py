@@ -9,9 +9,9 @@ from contextlib import closing
 from itertools import count
 from typing import Final, NamedTuple
 
+from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.redis.commands import TTL_S
 from kvjepsen.simulator.checks import Violation
-from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.level_one import ONLY_WRITES_SUPERSEDE
 from kvjepsen.simulator.redis.client import Command, Connection, Failure, outcome_of
 from kvjepsen.simulator.redis.workload import Workload

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from itertools import chain, count
 from typing import Final
 
+from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.redis import history
 from kvjepsen.checking.redis.commands import BY_TYPE, TTL_S, CommandSource, parse_forms
 from kvjepsen.checking.redis.history import UNKNOWN_OUTCOME, Exchange
@@ -17,7 +18,6 @@ from kvjepsen.checking.redis.model import READ_ONLY, Command, Error, Reply
 from kvjepsen.checking.redis.scripts import IDIOMS, INVALIDATIONS, SCRIPTS, with_lua
 from kvjepsen.checking.verdict import Verdict
 from kvjepsen.simulator.checks import Violation
-from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.redis import client
 from kvjepsen.simulator.redis.client import LOST, Connection, Failure
 from kvjepsen.simulator.redis.workload import Workload

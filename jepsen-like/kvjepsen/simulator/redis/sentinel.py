@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Sequence
 from typing import Final
 
+from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.checks import Violation
-from kvjepsen.simulator.excuses import Excuse
 from kvjepsen.simulator.redis.client import Connection, Failure, Reply
 from kvjepsen.simulator.redis.hosts import PORT
 from kvjepsen.simulator.redis.workload import Workload
