@@ -1,6 +1,6 @@
 """The result of every checker: a verdict, and findings that describe each violation and name its operations."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import NamedTuple
@@ -56,6 +56,14 @@ class Findings(list[Finding]):
     def verdict(self, checked: int) -> Verdict:
         """Return INVALID if there is a finding, UNKNOWN if nothing was checked, and VALID otherwise."""
         return Verdict.INVALID if self else Verdict.VALID if checked else Verdict.UNKNOWN
+
+
+def worst_verdict(verdicts: Iterable[Verdict]) -> Verdict:
+    """Return the worst verdict: INVALID, then UNKNOWN, then VALID. UNKNOWN if there are none."""
+    distinct = set(verdicts)
+    if Verdict.INVALID in distinct:
+        return Verdict.INVALID
+    return Verdict.VALID if distinct == {Verdict.VALID} else Verdict.UNKNOWN
 
 
 def first_findings(findings: Sequence[Finding]) -> tuple[Finding, ...]:

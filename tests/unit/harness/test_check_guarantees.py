@@ -16,7 +16,7 @@ from kvjepsen.checking import (
     staleness,
     written,
 )
-from kvjepsen.checking.verdict import FINDINGS_MAX, Findings, Result, Verdict, first_findings
+from kvjepsen.checking.verdict import FINDINGS_MAX, Findings, Result, Verdict, first_findings, worst_verdict
 from kvjepsen.records import Observation, Operation
 from tests.support.harness.histories import history, op
 
@@ -495,6 +495,12 @@ class TestAgreement:
 
 
 class TestVerdicts:
+    def test_worst_verdict_wins(self) -> None:
+        assert worst_verdict([VALID, UNKNOWN, INVALID]) is INVALID
+        assert worst_verdict([VALID, UNKNOWN]) is UNKNOWN
+        assert worst_verdict([VALID]) is VALID
+        assert worst_verdict([]) is UNKNOWN
+
     def test_all_findings_are_counted_but_only_a_few_are_kept(self) -> None:
         found = Findings()
         for number in range(100):
