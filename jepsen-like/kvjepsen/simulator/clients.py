@@ -24,7 +24,7 @@ from kvjepsen.simulator.plan import (
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, MembersUnreachable
 from kvstore.model.commands import MUST_BE_ABSENT, MUST_EXIST, IdempotencyToken
 from kvstore.model.primitives import Level
-from kvstore.testing import InvariantBroken, SimCluster
+from kvstore.testing import SimCluster
 from kvstore.testing.cluster import SimNode
 
 CALL_GRACE_S: Final = 0.5
@@ -47,7 +47,10 @@ class _Session:
 
 
 class Clients:
-    """The clients of a run. `voters` returns the known voters; `on_complete` is called for each completed operation."""
+    """The clients of a run. `voters` returns the known voters.
+
+    `on_complete` is called for each completed operation, and `on_write_at_all` as soon as such a write is acknowledged.
+    """
 
     def __init__(
         self,
@@ -56,12 +59,14 @@ class Clients:
         schedule: Schedule,
         voters: Callable[[], tuple[str, ...]],
         on_complete: Callable[[RecordedOperation | StreamCall], None],
+        on_write_at_all: Callable[[RecordedOperation], None],
     ) -> None:
         self._cluster = cluster
         self.history = history
         self._schedule = schedule
         self._voters = voters
         self._on_complete = on_complete
+        self._on_write_at_all = on_write_at_all
         self.events = StreamWorkload(cluster, schedule.nodes)
         self._known_revisions: dict[bytes, int] = {}
 
@@ -226,7 +231,7 @@ class Clients:
             self.history.record_write(recorded, response.revision, now_s)
             self._known_revisions[key] = response.revision if operation.kind == PUT else MUST_BE_ABSENT
             if operation.level == "all":
-                self._check_level_all(recorded)
+                self._on_write_at_all(recorded)
             return
         if operation.kind == GET:
             shown = {key: response.record}
@@ -235,20 +240,6 @@ class Clients:
             shown = dict.fromkeys(f"k{number}".encode() for number in range(KEY_COUNT))
             shown.update(response.records)
         self.history.record_read(recorded, shown, response.revision, incarnation, now_s, operation.staleness_s)
-
-    def _check_level_all(self, recorded: RecordedOperation) -> None:
-        """Check that every running voter has applied a write acknowledged at level ALL."""
-        voters = self._voters()
-        for name, process in self._cluster.processes.items():
-            if process.node is None or name not in voters:
-                continue
-            own = process.node.engine.configuration.member(name)
-            if own is None or not own.voter or own.identity not in ("", process.node.membership.identity):
-                continue  # just promoted or removed; a replacement's log may still list its predecessor as the voter
-            if process.node.machine.revision < recorded.revision:
-                if process.node.engine.applied_index < process.node.engine.status().commit_index:
-                    continue  # it restarted since, and is still applying what is durable
-                raise InvariantBroken("level all", f"{name} has not applied {recorded}")
 
     async def query_receipts(self, voters: tuple[str, ...]) -> None:
         """Query the outcome of every write at level ONE, from each voter in turn."""

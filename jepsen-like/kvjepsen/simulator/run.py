@@ -23,7 +23,8 @@ from kvjepsen.simulator.invariants.eviction import EvictionWorkload
 from kvjepsen.simulator.invariants.expiry import CREDIT_DELAY_MS, LONG_LEASE_MS, ExpiryWorkload
 from kvjepsen.simulator.invariants.log import LogInvariants
 from kvjepsen.simulator.invariants.long_turns import check_long_turns
-from kvjepsen.simulator.invariants.redis import check_redis_log
+from kvjepsen.simulator.invariants.nodes import check_clock_jumps, check_level_all
+from kvjepsen.simulator.invariants.redis import check_redis_log, watch_masters
 from kvjepsen.simulator.invariants.replay import CommittedLog
 from kvjepsen.simulator.invariants.storage import StorageRun
 from kvjepsen.simulator.knobs import TIGHT_LIMITS, knobs_set
@@ -133,7 +134,9 @@ class Run:
         self.faults = SimNemesis(self.cluster, schedule.founders)
         self.history.astray = self.cluster.invariants.astray
         self.cluster.invariants.losing = self._on_log_loss
-        self.clients = Clients(self.cluster, self.history, schedule, self._reliable_voters, self._trace_operation)
+        self.clients = Clients(
+            self.cluster, self.history, schedule, self._reliable_voters, self._trace_operation, self._check_level_all
+        )
         self.expiry = ExpiryWorkload(self.cluster, schedule.seed)
         self.redis = RedisRun(self.cluster, schedule.redis)
         self.storage = StorageRun(self.cluster, schedule)
@@ -250,6 +253,7 @@ class Run:
         sets_clocks = any(fault.kind == SET_CLOCK for fault in self.schedule.faults)
         preparing = cluster.tasks.start(self.faults.clocks.prepare()) if sets_clocks else None
         expiring = cluster.tasks.start(self.expiry.run()) if self.schedule.expiry else None
+        watch_masters(self.redis.workloads)
         self.redis.start()
         workloads = [self.clients.run()]
         if not self.schedule.has_random_requests:
@@ -278,6 +282,9 @@ class Run:
         index, digest = max(cluster.digests().values())
         if (machine.applied_index, machine.digest) != (index, digest):
             raise NotRecovered(f"the nodes hold digest {digest:x} at {index}, the log gives {machine.digest:x}")
+
+    def _check_level_all(self, write: RecordedOperation) -> None:
+        check_level_all(self.cluster, self._reliable_voters(), write)
 
     def _check_from_outside(self) -> None:
         check_registers(self.history)
@@ -426,7 +433,7 @@ class Run:
         await self.clients.read_final_values(voters[0])
         await self.clients.events.drain(voters)
         if not (self.faults.rollbacks or self.schedule.has_random_requests):  # either may undo the preparatory write
-            await self.faults.clocks.check(voters[0], until)
+            await check_clock_jumps(cluster, self.faults.clocks, voters[0], until)
         await self.redis.finish(voters)
         await self.storage.finish(voters)
         if self._earlier is not None:

@@ -9,6 +9,7 @@
 
 from collections import Counter
 from collections.abc import Iterable
+from functools import partial
 from typing import Final
 
 from kvjepsen.checking.excuses import Excuse
@@ -16,7 +17,9 @@ from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.invariants.replay import CommittedLog
 from kvjepsen.simulator.odd_requests.workload import RequestsWorkload
 from kvjepsen.simulator.redis.channels import KEYS, NEWS, NOTES, ChannelsWorkload
+from kvjepsen.simulator.redis.hosts import PORT, RedisHosts
 from kvjepsen.simulator.redis.jobs import EXPIRING_PREFIX, QUEUES, JobsWorkload, jobs_in
+from kvjepsen.simulator.redis.sentinel import SentinelWorkload
 from kvjepsen.simulator.redis.workload import Workload
 from kvstore.model import steps
 from kvstore.model.commands import KIND_CLOCK, plain
@@ -24,6 +27,26 @@ from kvstore.model.idempotency import unscoped_key
 from kvstore.state.machine import Machine
 
 _DEADLINES_STAY_FROM_LEVEL: Final = 9
+
+
+def watch_masters(workloads: Iterable[Workload]) -> None:
+    """From now on, compare each master that a node names with the leader that was elected in that term."""
+    for workload in workloads:
+        if isinstance(workload, SentinelWorkload):
+            workload.on_master = partial(_check_master, workload.redis)
+
+
+def _check_master(redis: RedisHosts, node: str, master: dict[str, str]) -> None:
+    cluster = redis.cluster
+    leader = cluster.invariants.leader_of(int(master["config-epoch"]))
+    if master["flags"] != "master" or (master["ip"], master["port"]) == (leader, str(PORT)):
+        return
+    # A node whose log does not list the leader as a member has no address of it.
+    names_itself = (master["ip"], master["port"]) == (node, str(PORT))
+    has_joined = node not in cluster.first_names or node in cluster.wiped  # it began with an empty log
+    may_lack_leader = has_joined or leader not in cluster.first_names or redis.was_removed(str(leader))
+    if not Excuse.OWN_MASTER.covers(names_itself and may_lack_leader):
+        raise Violation(f"a wrong master: {node} names {master}, but {leader} has led that term")
 
 
 def check_redis_log(workloads: Iterable[Workload], log: CommittedLog) -> None:

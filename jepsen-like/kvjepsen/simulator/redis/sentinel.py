@@ -7,10 +7,9 @@
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
-from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.redis.client import Connection, Failure, Reply
 from kvjepsen.simulator.redis.hosts import PORT
@@ -31,6 +30,9 @@ class SentinelWorkload(Workload):
 
     EXPECTED_ERRORS = ()
 
+    on_master: Callable[[str, dict[str, str]], None]
+    """Receives a node and its reply to SENTINEL MASTER. `invariants.redis` sets it, and checks rule 1."""
+
     _subscriber: Connection
     _master: str | None = None
     """What the subscriber believes."""
@@ -50,20 +52,8 @@ class SentinelWorkload(Workload):
             )
             self.leave(connection)
             if not isinstance(master, Failure):
-                self._check_master(connection.node, _fields(master))
-
-    def _check_master(self, node: str, master: dict[str, str]) -> None:
-        self.counts["sentinel_replies"] += 1
-        cluster = self.redis.cluster
-        leader = cluster.invariants.leader_of(int(master["config-epoch"]))
-        if master["flags"] != "master" or (master["ip"], master["port"]) == (leader, str(PORT)):
-            return
-        # A node whose log does not list the leader as a member has no address of it.
-        names_itself = (master["ip"], master["port"]) == (node, str(PORT))
-        has_joined = node not in cluster.first_names or node in cluster.wiped  # it began with an empty log
-        may_lack_leader = has_joined or leader not in cluster.first_names or self.redis.was_removed(str(leader))
-        if not Excuse.OWN_MASTER.covers(names_itself and may_lack_leader):
-            raise Violation(f"a wrong master: {node} names {master}, but {leader} has led that term")
+                self.counts["sentinel_replies"] += 1
+                self.on_master(connection.node, _fields(master))
 
     async def _subscribe(self) -> None:
         while True:
