@@ -55,6 +55,7 @@ class Excuse(Enum):
     DIVERGED_READ = "read at one on a diverged node", "members can diverge"
     DIVERGED_MEMBER = "member diverged after a disk copy", "members can diverge"
     TWO_LEADERS = "two leaders after a disk copy", "a term can have two leaders"
+    RENUMBERED = "receipt changed after a disk copy", "has to renumber its writes", _ORDER
     COPY_LOAD = "checks left out because of a disk copy", "putting back an older copy, breaks Raft's assumptions"
 
     # Members

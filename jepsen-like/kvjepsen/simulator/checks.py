@@ -171,7 +171,7 @@ class History:
         contradicts real-time order.
         """
         operation.outcome, operation.revision, operation.at_s = "ok", revision, now_s
-        if operation.before_log_loss:
+        if Excuse.COPY_LOAD.covers(operation.before_log_loss, operation):
             return
         if revision <= operation.floor:
             raise Violation(f"a write took a revision that was known before it began: {operation}")
@@ -206,7 +206,7 @@ class History:
         """Record and check a read; `incarnation` is that of the node that served it. Raises Violation."""
         operation.outcome, operation.revision, operation.at_s, operation.shown = "ok", revision, now_s, shown
         operation.astray = Excuse.DIVERGED_READ.covers(operation.level == "one" and operation.node in self.astray)
-        if operation.before_log_loss or operation.astray:
+        if operation.astray or Excuse.COPY_LOAD.covers(operation.before_log_loss, operation):
             return
         if staleness_s is not None and revision < self.observed_revision_at(
             operation.began_s - staleness_s * (1 + CLOCK_RATE_ERROR)

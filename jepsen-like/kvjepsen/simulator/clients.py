@@ -147,7 +147,8 @@ class Clients:
         if outcome == "ok":
             if recorded.outcome == "ok":
                 # If entries were lost meanwhile, the idempotency key may be lost with the first attempt.
-                if response.revision not in (None, recorded.revision) and not recorded.before_log_loss:
+                differs = response.revision not in (None, recorded.revision)
+                if differs and not Excuse.ROLLBACK.covers(recorded.before_log_loss, recorded):
                     raise Violation(f"revision {response.revision} for a repetition of {recorded}")
                 return
             if operation.level == "one":

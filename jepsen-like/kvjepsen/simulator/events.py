@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
+from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.plan import APPEND, CONSUME, Operation
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, StreamNotFound
@@ -111,7 +112,8 @@ class StreamWorkload:
             )
             if outcome == "ok":
                 # If entries were lost meanwhile, the idempotency key may be lost with the first attempt.
-                if call.outcome == "ok" and call.event != result.detail and call.losses == self._losses:
+                differs = call.outcome == "ok" and call.event != result.detail
+                if differs and not Excuse.ROLLBACK.covers(call.losses != self._losses):
                     raise Violation(f"the id {show_id(result.detail)} for a repetition of {call}")
                 call.outcome, call.event = "ok", result.detail
                 self._observe_id(call, result.detail)

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from kvjepsen import records
 from kvjepsen.checking import revisions
+from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.revision_index import RevisionIndex
 from kvjepsen.records import ABSENT, NEVER, UNMET, Operation
 from kvjepsen.simulator.checks import CLOCK_RATE_ERROR, History, RecordedOperation, Violation
@@ -14,7 +15,7 @@ from kvstore.model.results import Receipt
 
 def check_registers(history: History) -> None:
     """Check that each key is a linearizable register, and each read as new as its revision. Raises Violation."""
-    if history.has_lost_log:
+    if Excuse.COPY_LOAD.covers(history.has_lost_log, "registers"):
         return  # no client knows which values the keys were left with
     sources = {
         operation: recorded

@@ -335,7 +335,7 @@ class Run:
         Voters whose data directory was restored from a copy, or duplicated, are exempt.
         """
         unreliable = {rollback.node for rollback in self.faults.rollbacks} | self.cluster.twins.keys()
-        return tuple(name for name in self._voters() if name not in unreliable)
+        return tuple(name for name in self._voters() if not Excuse.COPY_LOAD.covers(name in unreliable, name))
 
     def _on_log_loss(self, lost: LostEntries) -> None:
         self._trace_line(f"{self.cluster.time.now:10.6f} entries from {lost.start} on are lost: {len(lost.entries)}")
@@ -432,7 +432,9 @@ class Run:
         await self.clients.query_receipts(voters)
         await self.clients.read_final_values(voters[0])
         await self.clients.events.drain(voters)
-        if not (self.faults.rollbacks or self.schedule.has_random_requests):  # either may undo the preparatory write
+        # Random requests and a rollback may both undo the preparatory write.
+        checks_clocks = self.faults.clocks.jumps and not self.schedule.has_random_requests
+        if checks_clocks and not Excuse.COPY_LOAD.covers(self.faults.rollbacks):
             await check_clock_jumps(cluster, self.faults.clocks, voters[0], until)
         await self.redis.finish(voters)
         await self.storage.finish(voters)

@@ -135,11 +135,16 @@ class LogInvariants(Evidence):
             self._hints[receipt] = _Hint(op.key, value, revision, decided_by, first != receipt)
 
     def _renumbered_hint(self, write: RecordedOperation) -> _Hint | None:
-        """A hint like `write`, under a receipt that no client has. A copied data directory renumbers its hints."""
+        """Find `write` in the log under another receipt than its client got.
+
+        A node that starts from an older copy of its data directory gives its pending writes new numbers.
+        """
+        if not self.faults.rollbacks:
+            return None
         known = {each.receipt for each in self.history.acknowledged_at_level_one()}
         for receipt, hint in self._hints.items():
             is_alike = receipt.startswith(f"{write.node}.") and (hint.key, hint.value) == write.effect
-            if self.faults.rollbacks and is_alike and receipt not in known:
+            if Excuse.RENUMBERED.covers(is_alike and receipt not in known, write):
                 return hint
         return None
 

@@ -31,7 +31,7 @@ async def check_clock_jumps(cluster: SimCluster, clocks: ClockJumps, name: str, 
     Log time must also return to the wall clocks by `until_s`. Call it after all faults. Raises Violation.
     """
     node = cluster.node(name)
-    if not clocks.jumps or node is None:
+    if node is None:
         return
     while True:
         repeated = await clocks.repeat_append(name)
