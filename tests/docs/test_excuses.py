@@ -1,4 +1,4 @@
-"""The simulator accepts a violation only where the manual allows it, and "What is not promised" leads to each place."""
+"""The harness accepts a violation only where the manual allows it, and "What is not promised" leads to each place."""
 
 import os
 import re
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvjepsen import simulator
+import kvjepsen
 from kvjepsen.checking.excuses import NOT_PROMISED, Excuse
 from tests.support import pages
 
@@ -33,6 +33,6 @@ def test_what_is_not_promised_links_to_the_section_of_every_excuse():
 
 
 def test_every_excuse_is_used():
-    files = (path for path in Path(simulator.__file__).parent.rglob("*.py") if path.name != "excuses.py")
+    files = (path for path in Path(kvjepsen.__file__).parent.rglob("*.py") if path.name != "excuses.py")
     used = {name for path in files for name in re.findall(r"\bExcuse\.([A-Z_]+)", path.read_text(encoding="utf-8"))}
     assert used == set(Excuse.__members__)

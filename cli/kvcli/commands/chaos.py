@@ -12,7 +12,7 @@ import click
 
 from kvcli import output
 from kvcli.commands.chaos_odds import odds
-from kvcli.commands.chaos_run import check_mutant, listed_mutants, report, run_chaos, run_suite
+from kvcli.commands.chaos_run import check_mutant, listed_mutants, print_excuses, report, run_chaos, run_suite
 from kvcli.display.progress import Progress
 from kvcli.exit_codes import Exit
 from kvcli.help.pages import Choice, group
@@ -203,8 +203,6 @@ def _watch(results: "Iterable[Result]", totals: "Totals", seeds: int) -> None:
 
 
 def _print_totals(totals: "Totals", seconds: float, *, interrupted: bool = False) -> None:
-    from kvjepsen.checking.excuses import Excuse
-
     mode = output_mode()
     document = {**totals.to_json(), "wall_seconds": round(seconds, 1)}
     if mode in (Mode.JSON, Mode.RAW):
@@ -219,9 +217,7 @@ def _print_totals(totals: "Totals", seconds: float, *, interrupted: bool = False
         output.write_line(f"Passed: every guarantee held in {runs}")
     rows = [[label, f"{document[name]:,}"] for name, label in _COUNTERS.items() if document.get(name)]
     output.write_rows(["what was simulated", "amount"], rows, mode)
-    if totals.excuses:
-        rows = [[Excuse[name.upper()].label, f"{uses:,}"] for name, uses in totals.excuses.most_common()]
-        output.write_rows(["accepted, because the manual allows it", "times"], rows, mode)
+    print_excuses(totals.excuses)
 
 
 def _explain(totals: "Totals", directory: Path, members: bool, mutant: str | None) -> None:

@@ -3,6 +3,7 @@
 import os
 import shutil
 import sys
+from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -203,6 +204,7 @@ def _print_result(result: "RunResult") -> None:
         for check in document["checks"]
     ]
     output.write_rows(["workload", "check", "verdict", "counts"], rows, output_mode())
+    print_excuses(document.get("excuses", {}))
     operations = document["operations"]
     output.write_line(
         f"{document['verdict']}: {operations['ok']:,} operations succeeded, {operations['fail']:,} were refused, "
@@ -214,6 +216,14 @@ def _print_result(result: "RunResult") -> None:
     for reason in _caveats(document):
         output.message(reason)
     output.message(f"report: {result.directory / 'report.html'} (history and results are in the same directory)")
+
+
+def print_excuses(counts: Mapping[str, int]) -> None:
+    """Print how often the checkers have used each excuse."""
+    from kvjepsen.checking.excuses import Excuse
+
+    if rows := [[Excuse[name.upper()].label, f"{uses:,}"] for name, uses in Counter(counts).most_common()]:
+        output.write_rows(["accepted, because the manual allows it", "times"], rows, output_mode())
 
 
 def _caveats(document: dict[str, Any]) -> list[str]:

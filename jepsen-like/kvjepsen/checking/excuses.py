@@ -1,4 +1,4 @@
-"""Every case in which the simulator accepts what would otherwise be a violation, or avoids provoking one.
+"""Every case in which the harness accepts what would otherwise be a violation, or avoids provoking one.
 
 Each excuse quotes the sentence of the manual that allows it, and a test finds that sentence on its page. A case that
 the manual does not allow is a fault of the store. A checker first finds the violation, and then tries the excuse:
@@ -26,6 +26,7 @@ _HEALTH: Final = "operations/health.md"
 _EXPIRY: Final = "reference/expiry.md"
 _SENTINEL: Final = "guides/redis-failover.md#what-a-node-does"
 _AUTH: Final = "operations/auth.md#when-a-change-takes-effect"
+_WATCH: Final = "reference/redis.md#transactions"
 _POPS: Final = "reference/redis.md#pops"
 
 _uses: Final[set[tuple[str, Hashable]]] = set()  # a process executes one run at a time
@@ -73,11 +74,13 @@ class Excuse(Enum):
 
     # Expiry
     EXTENDED_LEASE = "lease ended late", "A lease gets extra time where its holder could not renew it", _EXPIRY
+    NO_COMMITS = "key expired late in an outage", "While the cluster commits writes, a due key is deleted", _EXPIRY
     DOWNTIME = "key expired late after a downtime", "keys that expired in the downtime can still be read", _EXPIRY
     STALLED_MESSAGE = "deadline delayed", "An election delays deadlines by the time that one message takes", _EXPIRY
     EARLY_EXPIRY = "downtime not subtracted under wrong clocks", "older keys expire early by as much", _EXPIRY
 
     # Liveness
+    FAULT_UNDER_LOAD = "instability during a fault", "can cause an election, end a lease, and delay or fail requests"
     BLOCKED_PROCESS = "blocked node stayed silent", "Such a node answers nothing, like a frozen one", _HEALTH
     BRIEFLY_FRESH = "node ready between failed reads", "It is ready again as soon as its state is fresh", _HEALTH
     OVERDUE_SYNC = "serving node not ready", "the node is unavailable if a majority has healthy disks", _HEALTH
@@ -93,11 +96,9 @@ class Excuse(Enum):
     # Redis
     LISTING = "KEYS or SCAN not checked as atomic", "`SCAN` is not atomic, nor is `KEYS` for collections"
     OWN_MASTER = "follower named itself as the master", "If it knows no such address, it names itself", _SENTINEL
-    FORGOTTEN_DELETE = (
-        "few tombstones left out with WATCH",
-        "a dropped tombstone can count too",
-        "reference/redis.md#transactions",
-    )
+    FORGOTTEN_DELETE = "few tombstones left out with WATCH", "a dropped tombstone can count too", _WATCH
+    UNCHANGED_KEY = "EXEC aborted without a change", "Other writes that change nothing may count", _WATCH
+    POPPED_TWICE = "job taken again after a fault", "after a failure **an element can be popped twice**", _POPS
     RETURNED_POP = "pop checked only in a transaction", "It returns to its place if the connection is reset", _POPS
 
     def __init__(self, label: str, sentence: str, section: str = NOT_PROMISED) -> None:

@@ -11,6 +11,7 @@ named `final` pops jobs until the queue stays empty. The kinds of finding:
 from dataclasses import dataclass
 from typing import Final
 
+from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import FINAL, History, Operation
 
@@ -41,7 +42,7 @@ def check(history: History) -> Jobs:
             findings.add("unexpected", f"job {job} was taken, but was refused or never enqueued", take)
         if job in taken:
             again += 1
-            if not _fault_explains_repeat(history, taken[job], take):
+            if not Excuse.POPPED_TWICE.covers(_fault_explains_repeat(history, taken[job], take)):
                 findings.add("repeated", f"job {job} was taken twice without a fault", taken[job], take)
         taken[job] = take
     acknowledged = [op for op in pushes.values() if op.outcome == "ok"]

@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import Final
 
+from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import FINAL, GONE, History, Operation
 
@@ -74,10 +75,9 @@ def check(history: History) -> Leases:
         if any(op.outcome == "info" or op.ended_ns is None or op.ended_ns > since_ns for op in renewals):
             return False
         leader_changes = len({term for seen_ns, term in terms if since_ns <= seen_ns <= read_ns}) - 1
-        if leader_changes > 1:
-            return False
-        faultless = not any(since_ns <= fault_ns <= read_ns for fault_ns in faults)
-        return faultless and served.between(since_ns, read_ns) >= _LEASE_GRACE_NS - _GAP_NS_MAX
+        had_fault = any(since_ns <= fault_ns <= read_ns for fault_ns in faults)
+        had_outage = served.between(since_ns, read_ns) < _LEASE_GRACE_NS - _GAP_NS_MAX
+        return not Excuse.EXTENDED_LEASE.covers(leader_changes > 1 or had_fault or had_outage)
 
     return _check_expiry_times(history, is_late)
 
@@ -91,7 +91,9 @@ def check_deadlines(history: History) -> Leases:
     def is_late(renewals: Sequence[Operation], read_ns: int) -> bool:
         (put,) = renewals
         ttl_ns: int = put.value - put.t_ns
-        return put.ended_ns is not None and served.between(put.ended_ns, read_ns) > ttl_ns + _GRACE_NS
+        if put.ended_ns is None or read_ns - put.ended_ns <= ttl_ns + _GRACE_NS:
+            return False
+        return not Excuse.NO_COMMITS.covers(served.between(put.ended_ns, read_ns) <= ttl_ns + _GRACE_NS)
 
     return _check_expiry_times(history, is_late)
 

@@ -4,10 +4,12 @@ Each key belongs to one client, which sends one request at a time. So the key mu
 long as the promise applies. Reads at ONE promise nothing, and are ignored.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import Final
 
+from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import ABSENT, NEVER, UNMET, History, Operation
 
@@ -63,18 +65,26 @@ def check(history: History) -> Order:
     )
 
 
-def _promised(operations: list[Operation], history: History) -> Iterator[Operation]:
+def _promised(operations: list[Operation], history: History) -> list[Operation]:
     """The operations on a key up to the first one that failed, or that an exception to the promise covers."""
-    for op in operations:
-        if op.error == "superseded":
-            if any(fault.f.startswith(("clock", "reboot")) and fault.i < op.answered for fault in history.faults):
-                return
-        elif op.outcome != "ok" and op.error not in (ABSENT, UNMET):
-            return
-        took_s = ((op.answered_ns or NEVER) - (op.t_ns or 0)) / 1e9
-        if (op.node == ANY_NODE and took_s >= GIVES_UP_S_MIN) or _had_full_disks(op, history):
-            return
-        yield op
+    answered = list(takewhile(lambda op: op.outcome == "ok" or op.error in (ABSENT, UNMET, "superseded"), operations))
+    for position, op in enumerate(answered):
+        if excuse := _excuse_for(op, history):
+            mismatches = Findings()
+            compare(answered, mismatches)
+            excuse.covers(mismatches and max(mismatches[0].ops) >= op.i)
+            return answered[:position]
+    return answered
+
+
+def _excuse_for(op: Operation, history: History) -> Excuse | None:
+    clock_faults = (fault for fault in history.faults if fault.f.startswith(("clock", "reboot")))
+    if op.error == "superseded" and any(fault.i < op.answered for fault in clock_faults):
+        return Excuse.WRONG_CLOCKS
+    took_s = ((op.answered_ns or NEVER) - (op.t_ns or 0)) / 1e9
+    if op.node == ANY_NODE and took_s >= GIVES_UP_S_MIN:
+        return Excuse.UNREACHABLE_HOLDER
+    return Excuse.FULL_DISKS if _had_full_disks(op, history) else None
 
 
 def _had_full_disks(op: Operation, history: History) -> bool:

@@ -1,11 +1,14 @@
 """Checker for stability under load: no election, lost lease, node exit, failed request or starved bystander.
 
 The nemesis `overload` is load, not a fault. Instability is tolerated during a real fault and for `SETTLE_NS` after it.
+Excess memory never is.
 """
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import Fault, History, Observation
 
@@ -50,8 +53,11 @@ def check(history: History) -> Stability:
     term: int | None = None
     for event in sorted(events, key=lambda event: event.i):
         if isinstance(event, Observation):
-            if load and not faults_open and (event.t_ns or 0) >= settled_ns:
-                _check_observation(event, term, load, findings)
+            if load:
+                in_fault = bool(faults_open) or (event.t_ns or 0) < settled_ns
+                for kind, problem in _violations(event, term, load):
+                    if not Excuse.FAULT_UNDER_LOAD.covers(in_fault and kind != "memory"):
+                        findings.add(kind, problem, event.i)
             if "term" in event.view:
                 term = max(term or 0, event.view["term"])
         elif event.f == OVERLOAD:
@@ -71,17 +77,17 @@ def check(history: History) -> Stability:
     )
 
 
-def _check_observation(observation: Observation, term: int | None, load: str, findings: Findings) -> None:
+def _violations(observation: Observation, term: int | None, load: str) -> Iterator[tuple[str, str]]:
     node, view = observation.node, observation.view
     if term is not None and view.get("term", term) > term:
-        findings.add("election", f"term {term} to {view['term']} under {load}", observation.i)
+        yield "election", f"term {term} to {view['term']} under {load}"
     if LOST_LEASE in view:
-        findings.add("lost lease", f"a lease that was renewed at {node} expired under {load}", observation.i)
+        yield "lost lease", f"a lease that was renewed at {node} expired under {load}"
     if EXITED in view:
-        findings.add("exit", f"{node} exited under {load}", observation.i)
+        yield "exit", f"{node} exited under {load}"
     if EXCESS_MEMORY in view:
-        findings.add("memory", f"{node} has used {view[EXCESS_MEMORY]:,} MiB under {load}", observation.i)
+        yield "memory", f"{node} has used {view[EXCESS_MEMORY]:,} MiB under {load}"
     if STARVED in view:
-        findings.add("bystander", f"{load}: {view[STARVED]}", observation.i)
+        yield "bystander", f"{load}: {view[STARVED]}"
     if FAILED_OPERATION in view:
-        findings.add("failed operation", f"{load}: {view[FAILED_OPERATION]}", observation.i)
+        yield "failed operation", f"{load}: {view[FAILED_OPERATION]}"

@@ -18,6 +18,7 @@ import msgspec
 from kvcluster import lifecycle
 from kvcluster.supervisor import Cluster
 from kvjepsen import held_disk, report
+from kvjepsen.checking.excuses import counting_excuses
 from kvjepsen.checking.stability import OVERLOAD
 from kvjepsen.formats import read_history
 from kvjepsen.mutants.servers import MUTANTS
@@ -262,7 +263,9 @@ async def _execute_and_check(
         await _PhaseRunner(plan, cluster, connectivity, sink, outcome, on_status, log, faults_min).run(faults)
     log("checking")
     history = read_history(out / HISTORY)
-    checks = evaluation.run_checks(history, [WORKLOADS[name] for name in plan.workloads])
+    excuses: dict[str, int] = {}
+    with counting_excuses(excuses):
+        checks = evaluation.run_checks(history, [WORKLOADS[name] for name in plan.workloads])
     vacuity_reasons = evaluation.vacuity_reasons(
         history, outcome.phases, outcome.faults, faults_wanted=bool(plan.faults), last_write=outcome.last_write
     )
@@ -299,6 +302,7 @@ async def _execute_and_check(
         "skipped": [{"fault": name, "why": why} for name, why in skipped],
         "not_reached": [name for name in faults if name not in reached],
         "checks": [evaluation.check_json(workload, check) for workload, check in checks],
+        "excuses": dict(sorted(excuses.items())),
         "vacuous": vacuity_reasons,
         "problem": outcome.problem,
     }

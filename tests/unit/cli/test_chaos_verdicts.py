@@ -33,3 +33,12 @@ def test_run_names_the_faults_that_it_never_injected(monkeypatch, tmp_path, caps
     messages = capsys.readouterr().err
     assert "never injected: pause, kill, because the run ended first" in messages
     assert "never injected: disk-full, because it needs root" in messages
+
+
+def test_summary_of_a_real_run_counts_the_excuses(monkeypatch, tmp_path):
+    document = json.loads((write_run(tmp_path, "stale") / "results.json").read_text())
+    document["excuses"] = {"popped_twice": 2}
+    result = SimpleNamespace(document=document, verdict=document["verdict"], directory=tmp_path)
+    monkeypatch.setattr("kvjepsen.run.runner.run", Mock(return_value=result))
+    _, shown = kv("chaos", "run", "--out", str(tmp_path / "new"))
+    assert "job taken again after a fault 2" in " ".join(shown.split())

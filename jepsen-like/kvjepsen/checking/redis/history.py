@@ -18,10 +18,12 @@ send it, because kvstore may put its element back (docs/reference/redis.md).
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
+from functools import partial
 from itertools import chain
 from typing import Final, NamedTuple
 
 from kvjepsen import limits
+from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.models import ILLEGAL, State
 from kvjepsen.checking.redis.model import READ_ONLY, Command, Database, Entry, Error, Reply, normalize
 from kvjepsen.checking.redis.scripts import INVALIDATIONS, execute
@@ -65,7 +67,10 @@ def check(history: Sequence[Exchange]) -> Result:
     The verdict is UNKNOWN, with a finding that says why, if the search gives up.
     """
     calls = _Calls(history).calls
-    found = linearize(_Space(calls), _State(), states_max=limits.CHECK_REDIS_STATES_MAX)
+    found = linearize(_Space(calls, strict=True), _State(), states_max=limits.CHECK_REDIS_STATES_MAX)
+    if found.verdict is not Verdict.VALID:
+        found = linearize(_Space(calls, strict=False), _State(), states_max=limits.CHECK_REDIS_STATES_MAX)
+        Excuse.UNCHANGED_KEY.covers(found.verdict is Verdict.VALID)
     if found.verdict is Verdict.VALID:
         return Result(verdict=Verdict.VALID)
     if found.verdict is Verdict.UNKNOWN:
@@ -114,8 +119,8 @@ class _State(NamedTuple):
     watches: frozenset[_Watch] = frozenset()
 
 
-def _step(state: _State, call: _Call) -> State:
-    """The state after `call`, or ILLEGAL."""
+def _step(state: _State, call: _Call, *, strict: bool) -> State:
+    """The state after `call`, or ILLEGAL. If `strict`, only a change of a watched key may abort EXEC."""
     watches = state.watches
     if call.watch is not None:
         if call.source.command[0] == "WATCH":
@@ -123,7 +128,8 @@ def _step(state: _State, call: _Call) -> State:
         own = {each for each in watches if each.watch == call.watch}
         watches -= own
         if call.replies is None:
-            return _State(state.entries, watches) if any(each.written for each in own) else ILLEGAL
+            may_abort = any(each.changed if strict else each.written for each in own)
+            return _State(state.entries, watches) if may_abort else ILLEGAL
         if any(each.changed for each in own):
             return ILLEGAL
     if call.replies is None or len(call.replies) != len(call.commands):
@@ -151,7 +157,7 @@ class _Space(SearchSpace[_Call]):
     It need not follow an optional one: a write with an unknown outcome may take effect after later commands.
     """
 
-    def __init__(self, calls: Iterable[_Call]) -> None:
+    def __init__(self, calls: Iterable[_Call], *, strict: bool) -> None:
         required: list[_Call] = []
         optional: list[_Call] = []
         before: list[int] = []
@@ -170,7 +176,7 @@ class _Space(SearchSpace[_Call]):
             listing |= 1 << len(required)
             earlier[call.source.connection] = mask | 1 << len(required)
             required.append(call)
-        super().__init__(required, optional, _step, before)
+        super().__init__(required, optional, partial(_step, strict=strict), before)
 
     def may_take(self, k: int, done: int, used: int) -> bool:
         return not self._before_optional[k] & ~done
