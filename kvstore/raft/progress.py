@@ -1,6 +1,7 @@
 """A leader's record of one follower: its log, the messages in flight, and its last contact (etcd: tracker.Progress)."""
 
 from collections import deque
+from typing import Final
 
 import msgspec
 
@@ -10,6 +11,9 @@ from kvstore.storage.disk import File
 from kvstore.storage.journal_format import CORRUPTION_ADVICE
 from kvstore.storage.snapshots import SnapshotInfo
 from kvstore.transport.messages import NO_MESSAGE, AppendReply
+
+# A sync is slow if it lasts this much longer than those of the majority.
+_SLOW_SYNC_S: Final = 0.3
 
 
 class SnapshotTransfer:
@@ -101,6 +105,10 @@ class Progress:
         """The highest `match` of earlier connections. A rejection below it reveals lost data, and resets it to 0."""
         self.applied = 0
         """The highest applied index that it has reported on this connection."""
+        self._sync_lag = (-1, 0.0)
+        """The latest `match` that was below `applied`, and when a reply first showed that."""
+        self._slow_index = -1
+        """The highest index that it had applied during a slow sync."""
         self.commit_durable = 0
         """The highest durable commit index that it has reported on this connection; level ALL waits for it."""
         self.commit_sent = 0
@@ -126,7 +134,12 @@ class Progress:
     @property
     def syncs_promptly(self) -> bool:
         """Whether its disk keeps up with the majority. A slower follower applies entries before it has synced them."""
-        return self.match >= self.applied
+        return self.match >= self.applied and not self.last_sync_was_slow
+
+    @property
+    def last_sync_was_slow(self) -> bool:
+        """Whether it has caught up after a slow sync. Only a further entry can show that its disk has recovered."""
+        return self.match == self._slow_index
 
     def may_send(self) -> bool:
         """Whether the flow-control window has room for another append with entries."""
@@ -166,6 +179,15 @@ class Progress:
         self.room, self.reserve = message.room, message.reserve
         if message.success:
             self.advance_match(message.index)
+            if self.match < self.applied:
+                self._record_sync_lag(now_s)
+
+    def _record_sync_lag(self, now_s: float) -> None:
+        match, since_s = self._sync_lag
+        if match != self.match:
+            self._sync_lag = self.match, now_s
+        elif now_s - since_s > _SLOW_SYNC_S:
+            self._slow_index = self.applied
 
     def advance_match(self, index: int) -> None:
         """Record that the follower has the log up to `index`. This never lowers `match` or `next`."""

@@ -39,6 +39,7 @@ class PriorityHandover:
         self._healthy_since_s: dict[str, float] = {}
         self._attempted_s = float("-inf")
         self._pause_s = 0.0  # after the last attempt
+        self._probed_s = float("-inf")
 
     def start(self) -> None:
         """Schedule the next check."""
@@ -57,20 +58,31 @@ class PriorityHandover:
         settled = [name for name, since_s in self._healthy_since_s.items() if now_s - since_s >= PRIORITY_SETTLE_S]
         if settled and now_s >= self._attempted_s + self._pause_s:
             self._hand_over(max(settled, key=candidates.__getitem__), now_s)
+        elif lead is not None and now_s >= self._probed_s + PRIORITY_SETTLE_S:
+            self._probe_slow_disks(lead, now_s)
 
-    def _candidates(self, lead: Leadership) -> dict[str, int]:
-        """A map from name to leader priority, for the healthy voters whose priority is higher than this node's."""
-        engine = self._engine
-        unfit = {alarm.node for alarm in self._alarms} | engine.backlogs().keys() | self._peers.unhealthy
+    def _probe_slow_disks(self, lead: Leadership, now_s: float) -> None:
+        """Append an empty entry if a preferred voter's disk was slow. An idle cluster would not see it recover."""
+        if any(lead.progress[name].last_sync_was_slow for name in self._preferred_voters(lead)):
+            self._probed_s = now_s
+            self._engine.probe()
+
+    def _preferred_voters(self, lead: Leadership) -> dict[str, int]:
+        """A map from name to leader priority, for the connected voters whose priority is higher than this node's."""
         return {
             name: peer.priority
             for name in lead.peers
-            if (peer := engine.peer(name)) is not None
-            and peer.priority > self._priority
-            and engine.is_responsive(name)
-            and lead.progress[name].room
-            and lead.is_prompt(name)
-            and name not in unfit
+            if (peer := self._engine.peer(name)) is not None and peer.priority > self._priority
+        }
+
+    def _candidates(self, lead: Leadership) -> dict[str, int]:
+        """The preferred voters that are healthy."""
+        engine = self._engine
+        unfit = {alarm.node for alarm in self._alarms} | engine.backlogs().keys() | self._peers.unhealthy
+        return {
+            name: priority
+            for name, priority in self._preferred_voters(lead).items()
+            if engine.is_responsive(name) and lead.progress[name].room and lead.is_prompt(name) and name not in unfit
         }
 
     def _hand_over(self, target: str, now_s: float) -> None:

@@ -28,29 +28,48 @@ def yield_to_priority(site, monkeypatch):
     site.cluster.run_for(2 * priority.CHECK_EVERY_S)
 
 
-FAULTS = long_except(plan.NODE_FAULTS, [plan.BEHIND, plan.HUNG, plan.FULL])
+def raise_priority(cluster, name, amount):
+    cluster.priorities[name] = cluster.settings.priority + amount
+    cluster.kill(name)
+    cluster.start(name)
+    cluster.run_for(0.3)
+
+
+FAULTS = long_except(plan.NODE_FAULTS, [plan.BEHIND, plan.SLOW, plan.HUNG, plan.FULL])
 
 
 @pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("idle_s", long_except([0.0, 3.0], [3.0]))
 @pytest.mark.parametrize("hand_over", [stop, transfer, remove, yield_to_priority])
-def test_leadership_goes_to_the_best_healthy_voter(hand_over, fault, monkeypatch):
+def test_leadership_goes_to_the_best_healthy_voter(hand_over, idle_s, fault, monkeypatch):
     monkeypatch.setattr(priority, "PRIORITY_SETTLE_S", 1_000.0)
     with closing(Site(5)) as site:
         cluster = site.cluster
         leader, sick, second_choice, *_ = site.names
-        for name, raised_by in ((sick, 2), (second_choice, 1)):
-            cluster.priorities[name] = cluster.settings.priority + raised_by
-            cluster.kill(name)
-            cluster.start(name)
-            cluster.run_for(0.3)
+        raise_priority(cluster, sick, 2)
+        raise_priority(cluster, second_choice, 1)
         site.inject(fault, sick)
         for _ in range(4):  # the fault of a disk shows only in writes
             write(cluster, leader, b"k", b"v")
             cluster.run_for(0.3)
+        cluster.run_for(idle_s)
         term = cluster.node(leader).engine.term
         hand_over(site, monkeypatch)
         assert (cluster.leader(), cluster.invariants.last_elected_term) == (second_choice, term + 1)
         write(cluster, second_choice, b"k", b"v", timeout_s=0.3)
+
+
+def test_an_idle_leader_yields_to_a_priority_only_when_its_slow_disk_has_recovered():
+    with closing(Site(3)) as site:
+        cluster = site.cluster
+        leader, preferred, _ = site.names
+        raise_priority(cluster, preferred, 1)
+        cluster.slow_disk(preferred, 12.0, delay_s=plan.SYNC_S[plan.SLOW])
+        write(cluster, leader, b"k", b"v")
+        cluster.run_for(12.0)
+        assert cluster.leader() == leader
+        cluster.run_for(2 * priority.PRIORITY_SETTLE_S + 1.0)
+        assert cluster.leader() == preferred
 
 
 @pytest.mark.parametrize("fault", FAULTS)
