@@ -1,6 +1,6 @@
 """Checks responses of the HTTP API and of etcd's gateway against the changes of all keys.
 
-1. A read shows what the store had at its revision, now or in the past.
+1. A read shows what the store had at its revision, now or in the past. At level ONE, pending writes may cover that.
 2. A watch delivers every change of its keys, in order.
 3. A put is applied at the revision that its response or its receipt gives.
 4. All repetitions of a named write, at any level, report one revision.
@@ -9,12 +9,19 @@
 import json
 import re
 from base64 import b64decode
-from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
+from operator import itemgetter
+from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, unquote_to_bytes
 
 Change = tuple[int, bytes, bytes | None]
 """A revision, a key, and its new value or None."""
+
+_Query = Mapping[str, bytes]
+_Json = Mapping[str, Any]
+
+_ETCD_REVISION_OFFSET: Final = 1  # an empty etcd is at revision 1
+_DESCEND: Final = 2
 
 
 class Exchange(NamedTuple):
@@ -29,38 +36,120 @@ class Exchange(NamedTuple):
     body: bytes
 
 
-def contradiction(exchange: Exchange, changes: Sequence[Change]) -> str | None:
-    """How `exchange` contradicts `changes`, which are in order; None if it does not."""
-    path, _, parameters = exchange.target.partition("?")
-    query = {name: value.encode("latin-1") for name, value in parse_qsl(parameters, encoding="latin-1")}
-    key = unquote_to_bytes(path.removeprefix("/v1/kv/"))
-    shows_pending = query.get("level") == b"one" and "revision" not in query
-    match exchange.route, exchange.status:
-        case "GET /v1/kv/{key}", 200 | 404 if not shows_pending:
-            state = _state_at(changes, query.get("revision") or exchange.headers["KV-Revision"])
-            return _compare("a read", exchange.body if exchange.status == 200 else None, state.get(key))
-        case "GET /v1/kv", 200 if not shows_pending and not query.keys() & {"keys_only", "count_only", "cursor"}:
-            page = json.loads(exchange.body)
-            state = _state_at(changes, query.get("revision") or page["revision"])
-            keys = sorted((key for key in state if _selects(query, key)), reverse=query.get("reverse") == b"true")
-            shown = [_key_and_value(record) for record in page["records"]]
-            return _compare("a range", shown, [(key, state[key]) for key in keys[: page["cursor"] and len(shown)]])
-        case "POST /v3/kv/range", 200 if not (sent := json.loads(exchange.sent)).keys() & {"keys_only", "serializable"}:
-            page = json.loads(exchange.body)
-            revision = max(sent.get("revision", 0), 0) or int(page["header"]["revision"])
-            state = _state_at(changes, revision - 1)  # an empty etcd is at revision 1
-            shown = [(b64decode(each["key"]), b64decode(each.get("value", ""))) for each in page.get("kvs", ())]
-            return _compare("a range", shown, [(key, state.get(key)) for key, _ in shown])
-        case "GET /v1/watch", 200 if found := re.findall(rb"event: (?:put|delete)\ndata: (.*)\n", exchange.body):
-            events = [(event["mod_revision"], *_key_and_value(event)) for event in map(json.loads, found)]
-            last = exchange.sent_headers.get("Last-Event-ID")
-            start = int(last) + 1 if last else int(query.get("from", events[0][0]))
-            expected = [change for change in changes if change[0] >= start and _selects(query, change[1])]
-            return _compare("a watch", events, expected[: len(events)])
-        case "PUT /v1/kv/{key}", 200 | 202 if (result := json.loads(exchange.body)).get("state") in (None, "committed"):
-            applied = [change[1:] for change in changes if change[0] == result["revision"]]
-            return _compare("a committed put", [(key, exchange.sent)], applied)
-    return None
+class _Record(NamedTuple):
+    """The fields are in the order of etcd's sort targets."""
+
+    key: bytes
+    version: int
+    create_revision: int
+    mod_revision: int
+    value: bytes
+
+
+class ResponseChecker:
+    """Checks exchanges in the order of their responses.
+
+    `changes` are in order. `sent_at_one` has the target and the value (None for a delete) of each write at level ONE.
+    """
+
+    def __init__(self, changes: Sequence[Change], sent_at_one: Iterable[tuple[str, bytes | None]] = ()) -> None:
+        self._changes = changes
+        self._maybe_pending = [(_key_of(target), value) for target, value in sent_at_one]
+        self._page_ends: dict[bytes, tuple[bytes, int | None]] = {}  # last key and pinned revision, by cursor
+
+    def contradiction(self, exchange: Exchange) -> str | None:
+        """How `exchange` contradicts the changes; None if it does not."""
+        parameters = parse_qsl(exchange.target.partition("?")[2], encoding="latin-1")
+        query = {name: value.encode("latin-1") for name, value in parameters}
+        match exchange.route, exchange.status:
+            case "GET /v1/kv/{key}", 200 | 404:
+                return self._check_read(exchange, query)
+            case "GET /v1/kv", 200:
+                return self._check_range(json.loads(exchange.body), query)
+            case "POST /v3/kv/range", 200:
+                return self._check_etcd_range(json.loads(exchange.body), json.loads(exchange.sent))
+            case "GET /v1/watch", 200:
+                return self._check_watch(exchange, query)
+            case "PUT /v1/kv/{key}", 200 | 202:
+                return self._check_put(exchange)
+        return None
+
+    def _check_read(self, exchange: Exchange, query: _Query) -> str | None:
+        key = _key_of(exchange.target)
+        shown = exchange.body if exchange.status == 200 else None
+        if _shows_pending(query) and "ETag" not in exchange.headers and (key, shown) in self._maybe_pending:
+            return None
+        record = self._state_at(query.get("revision") or exchange.headers["KV-Revision"]).get(key)
+        return _compare("a read", shown, record and record.value)
+
+    def _check_range(self, page: _Json, query: _Query) -> str | None:
+        last_key, revision = self._page_ends[query["cursor"]] if "cursor" in query else (None, None)
+        shows_pending = revision is None and _shows_pending(query)
+        revision = revision or int(query.get("revision") or page["revision"])
+        shown = [_key_and_value(record) for record in page["records"]]
+        if page["cursor"]:
+            self._page_ends[page["cursor"].encode()] = shown[-1][0], None if shows_pending else revision
+
+        values = {key: record.value for key, record in self._state_at(revision).items() if _selects(query, key)}
+        pending = [(key, value) for key, value in self._maybe_pending if shows_pending and _selects(query, key)]
+        if last_key is None and abs(page["count"] - len(values)) > len(dict(pending)):
+            return _compare("a count", page["count"], len(values))
+        if query.get("count_only") == b"true":
+            return None
+
+        _apply_pending(values, pending, page["records"])
+        reverse, keys_only = query.get("reverse") == b"true", query.get("keys_only") == b"true"
+        keys = sorted(values, reverse=reverse)
+        if last_key is not None:
+            keys = [key for key in keys if (key < last_key if reverse else key > last_key)]
+        if page["cursor"]:
+            keys = keys[: len(shown)]
+        return _compare("a range", shown, [(key, None if keys_only else values[key]) for key in keys])
+
+    def _check_etcd_range(self, page: _Json, request: _Json) -> str | None:
+        revision = max(request.get("revision", 0), 0) or int(page["header"]["revision"])
+        state = self._state_at(revision - _ETCD_REVISION_OFFSET)
+        start, end = b64decode(request["key"]), b64decode(request.get("range_end", ""))
+        end = end or start + b"\0"
+        in_range = [state[key] for key in sorted(state) if start <= key and (key < end or end == b"\0")]
+
+        selected = [] if request.get("count_only") else [each for each in in_range if _passes_filters(request, each)]
+        selected.sort(key=itemgetter(request.get("sort_target", 0)), reverse=request.get("sort_order") == _DESCEND)
+        limit = max(request.get("limit", 0), 0) or len(selected)
+        expected = [(each.key, b"" if request.get("keys_only") else each.value) for each in selected[:limit]]
+        shown = [(b64decode(each["key"]), b64decode(each.get("value", ""))) for each in page.get("kvs", ())]
+        return (
+            _compare("a range", shown, expected)
+            or _compare("a count", int(page.get("count", 0)), len(in_range))
+            or _compare("the flag 'more'", page.get("more", False), limit < len(selected))
+        )
+
+    def _check_watch(self, exchange: Exchange, query: _Query) -> str | None:
+        found = re.findall(rb"event: (?:put|delete)\ndata: (.*)\n", exchange.body)
+        events = [(event["mod_revision"], *_key_and_value(event)) for event in map(json.loads, found)]
+        if not events:
+            return None
+        last = exchange.sent_headers.get("Last-Event-ID")
+        start = int(last) + 1 if last else int(query.get("from", events[0][0]))
+        expected = [change for change in self._changes if change[0] >= start and _selects(query, change[1])]
+        return _compare("a watch", events, expected[: len(events)])
+
+    def _check_put(self, exchange: Exchange) -> str | None:
+        result = json.loads(exchange.body)
+        if result.get("state", "committed") != "committed":
+            return None
+        applied = [(key, value) for revision, key, value in self._changes if revision == result["revision"]]
+        return _compare("a committed put", [(_key_of(exchange.target), exchange.sent)], applied)
+
+    def _state_at(self, revision: int | str | bytes) -> dict[bytes, _Record]:
+        state: dict[bytes, _Record] = {}
+        for changed, key, value in self._changes:
+            if changed > int(revision):
+                break
+            previous = state.pop(key, _Record(key, 0, changed, changed, b""))
+            if value is not None:
+                state[key] = _Record(key, previous.version + 1, previous.create_revision, changed, value)
+        return state
 
 
 def is_applied_twice(name: str, exchanges: Sequence[Exchange]) -> bool:
@@ -74,16 +163,42 @@ def _compare(what: str, shown: object, expected: object) -> str | None:
     return None if shown == expected else f"{what} shows {shown!r:.300}, but the store had {expected!r:.300}"
 
 
-def _state_at(changes: Sequence[Change], revision: int | str | bytes) -> dict[bytes, bytes]:
-    last = {key: value for changed, key, value in changes if changed <= int(revision)}
-    return {key: value for key, value in last.items() if value is not None}
+def _key_of(target: str) -> bytes:
+    return unquote_to_bytes(target.partition("?")[0].removeprefix("/v1/kv/"))
 
 
-def _selects(query: Mapping[str, bytes], key: bytes) -> bool:
+def _shows_pending(query: _Query) -> bool:
+    return query.get("level") == b"one" and "revision" not in query
+
+
+def _apply_pending(
+    values: dict[bytes, bytes], writes: Iterable[tuple[bytes, bytes | None]], records: Sequence[_Json]
+) -> None:
+    """Apply to `values` those of the `writes` at level ONE that the `records` of a range show as pending."""
+    shown = dict(map(_key_and_value, records))
+    pending = {_key_and_value(record) for record in records if record["mod_revision"] == 0}
+    for key, value in writes:
+        if value is None:
+            if key not in shown:
+                values.pop(key, None)
+        elif (key, value) in pending or (key, None) in pending:  # a range of keys only has no values
+            values[key] = value
+
+
+def _passes_filters(request: _Json, record: _Record) -> bool:
+    """Whether `record` is within the revisions that a range request of etcd selects."""
+    for field in ("mod_revision", "create_revision"):
+        revision = getattr(record, field) + _ETCD_REVISION_OFFSET
+        if not request.get(f"min_{field}", 0) <= revision <= (request.get(f"max_{field}") or revision):
+            return False
+    return True
+
+
+def _selects(query: _Query, key: bytes) -> bool:
     is_in_range = query.get("start", b"") <= key and ("end" not in query or key < query["end"])
     return is_in_range and key.startswith(query.get("prefix", b"")) and key == query.get("key", key)
 
 
-def _key_and_value(record: Mapping[str, Any]) -> tuple[bytes, bytes | None]:
+def _key_and_value(record: _Json) -> tuple[bytes, bytes | None]:
     key = record["key"].encode() if "key" in record else b64decode(record["key_base64"])
     return key, b64decode(record["value_base64"]) if "value_base64" in record else None

@@ -15,7 +15,7 @@ from contextlib import closing
 from typing import Any, Final
 
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.checking.responses import Change, Exchange, contradiction, is_applied_twice
+from kvjepsen.checking.responses import Change, Exchange, ResponseChecker, is_applied_twice
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.odd_requests import SOURCES, USUAL_DATA, Draw, HttpRequest, Pipeline
 from kvjepsen.simulator.protocols import ProtocolHosts
@@ -62,6 +62,7 @@ class RequestsWorkload(Workload):
         self._seen: defaultdict[str, list[Any]] = defaultdict(list)
         """The values that responses have had, by the name of their field."""
         self._exchanges: list[Exchange] = []
+        self._sent_at_one: list[tuple[str, bytes | None]] = []
         self._names: dict[str, bool] = {}
         """The unique idempotency keys, and whether the feature level was too low for each."""
         self._refused_values: list[bytes] = []
@@ -102,12 +103,23 @@ class RequestsWorkload(Workload):
         if isinstance(request, HttpRequest):
             attempts = await self._send_and_repeat(node, token, request, name=value.hex())
             response, is_refused = attempts[0], all(map(_is_refusal, attempts))
+            if request.route == "GET /v1/kv" and rng.random() < 0.3:
+                await self._read_pages(token, request.with_parameter("limit", 1))
         else:
             response = await self._send_pipeline(node, token, request)
             is_refused = _refuses_value(value, request, response)
         if is_refused:
             self._refused_values.append(value)
         return request, response
+
+    async def _read_pages(self, token: str | None, request: HttpRequest) -> None:
+        """Follow the cursor of a range from node to node."""
+        while self.active and (reply := await self._send(self._any_node(), token, request)):
+            cursor = json.loads(reply.body).get("cursor")
+            if cursor is None:
+                return
+            request = request.with_parameter("cursor", cursor)
+            await self.pause(0.05)
 
     def _related_values(self, value: str) -> dict[str, Sequence[Any]]:
         """Usual values that refer to what exists. `value` is unique to the request."""
@@ -157,6 +169,8 @@ class RequestsWorkload(Workload):
     async def _send(self, node: str, token: str | None, request: HttpRequest) -> Reply | None:
         if request.takes("timeout_ms"):
             request = request.with_parameter("timeout_ms", self.rng.choice((20, 500, 500, 500, 1_000)))
+        if request.route in ("PUT /v1/kv/{key}", "DELETE /v1/kv/{key}") and "level=one" in request.target:
+            self._sent_at_one.append((request.target, request.body if request.method == "PUT" else None))
         headers = request.headers | ({"Authorization": f"Bearer {token}"} if token else {})
         reply = await self.redis.http(node, request.method, request.target, headers, request.body, _WAIT_S)
         described = f"{request!r:.500} at {node} gave {reply and (reply.status, reply.body[:500])}"
@@ -200,9 +214,10 @@ class RequestsWorkload(Workload):
                 continue
             if not Excuse.EXPIRED_NAME.covers(repeated_after_ms.get(name.encode(), 0) >= window_ms):
                 raise Violation(f"a named write was applied twice: {name}")
+        checker = ResponseChecker(changes, self._sent_at_one)
         for exchange in self._exchanges:
-            if problem := contradiction(exchange, changes):
-                raise Violation(f"{problem}: {exchange.route} {exchange.target:.300}")
+            if problem := checker.contradiction(exchange):
+                raise Violation(f"{problem}: {exchange.route} {exchange.target:.300} {exchange.sent!r:.300}")
         shown = self._shown + b" ".join(value for _, _, value in changes if value)
         for value in self._refused_values:
             if value in shown or b64encode(value) in shown:
