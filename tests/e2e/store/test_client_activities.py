@@ -10,6 +10,7 @@ from functools import partial
 
 import pytest
 
+from kvstore import limits
 from kvstore.client import AsyncClient, Client, Mirror, Tls
 from kvstore.client._blocking.runner import Wrapper
 from tests.support.client.activities import ACTIVITIES
@@ -19,6 +20,7 @@ from tests.support.steady import PATIENCE_S, put_everywhere
 pytestmark = pytest.mark.long
 
 TOKEN_S = 45  # every client renews its token during the fault
+CONNECT_S_MAX = 5.0  # all clients share one interpreter, and begin their TLS handshakes at the same moment
 SETUP_S = 5.0
 BEGIN_S = -8.0
 
@@ -56,7 +58,8 @@ class InThreads:
 
 
 @pytest.mark.parametrize(("role", "fault", "repair"), [("follower", "pause", "resume"), ("leader", "kill", "start")])
-def test_every_activity_works_while_the_first_endpoint_fails(steady_cluster, role, fault, repair):
+def test_every_activity_works_while_the_first_endpoint_fails(steady_cluster, role, fault, repair, monkeypatch):
+    monkeypatch.setattr(limits, "CONNECT_S_MAX", CONNECT_S_MAX)
     cluster = steady_cluster(3, tls=True, env={"KV_TOKEN_SECONDS": str(TOKEN_S)})
     leader = cluster.wait_leader(PATIENCE_S)
     nodes = sorted(cluster.topology.nodes, key=lambda node: node.name == leader, reverse=role == "leader")
