@@ -26,7 +26,7 @@ from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.invariants import NodeMonitor
 from tests.support.commands import SOURCES, environment
-from tests.support.harness.pinned_plans import pinned_plan, simulate_pinned
+from tests.support.harness.pinned_plans import DEFAULT_FEATURES, pinned_plan, simulate_pinned
 from tests.support.long_cases import long_except
 from tests.tools.mutant_seeds import first_detecting_seed, pinned_seeds
 
@@ -433,3 +433,9 @@ def test_keyboard_interrupt_is_not_a_node_failure():
 @pytest.mark.long
 def test_evicted_client_that_reads_its_replies_gets_a_transient_error() -> None:
     assert problems([simulate_pinned(1045712219047, members=True)]) == {}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", [5391657218, 2982138054])
+def test_a_name_ages_from_the_stamp_of_its_entry(seed):
+    assert problems([simulate_pinned(seed, members=True, **DEFAULT_FEATURES)]) == {}

@@ -68,15 +68,18 @@ def _logged_changes(log: CommittedLog) -> list[tuple[int, bytes, bytes | None]]:
 
 
 def _repeated_after_ms(log: CommittedLog) -> dict[bytes, int]:
-    machine, elapsed_ms, last_ms = Machine(), 0, 0
+    """The log time between the first and the last entry of each name. A step of log time ages no name."""
+    machine = Machine()
+    last_ms = stepped_ms = 0
     logged_ms: dict[bytes, list[int]] = {}
     for entry in log.replay(machine):
-        if entry.command.kind != KIND_CLOCK:  # a step of log time ages no name
-            elapsed_ms += machine.last_stamp.ms - last_ms
-        last_ms = machine.last_stamp.ms
+        if entry.command.kind == KIND_CLOCK:
+            stepped_ms += machine.last_stamp.ms - last_ms
+        entry_ms = max(last_ms, entry.command.stamp.ms)
+        last_ms = machine.last_stamp.ms  # above `entry_ms` after a hint from a node whose clock is ahead
         for name in [plain(op).token for op in entry.command.ops] + [op.idempotency_key for op in entry.command.hints]:
             if isinstance(name, bytes):
-                logged_ms.setdefault(unscoped_key(name), []).append(elapsed_ms)
+                logged_ms.setdefault(unscoped_key(name), []).append(entry_ms - stepped_ms)
     return {name: times[-1] - times[0] for name, times in logged_ms.items()}
 
 
