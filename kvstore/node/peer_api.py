@@ -444,6 +444,16 @@ class MembershipResponse(Body, frozen=True):
 CHECK_MEMBERSHIP: Final = Method("membership", Empty, MembershipResponse)
 
 
+class LeaderAddress(Body, frozen=True):
+    """A member's leader, and its peer address in that member's configuration."""
+
+    name: Annotated[str, Meta(min_length=1, max_length=limits.NAME_CHARS_MAX)]
+    address: str
+
+
+FIND_LEADER: Final = Method("leader", Empty, LeaderAddress, read=True)
+
+
 class StatusRequest(Body, frozen=True):
     """The optional fields of `StatusResponse` that the caller wants. The body is the list of their names.
 

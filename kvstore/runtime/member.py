@@ -91,6 +91,7 @@ class LocalMember:
             keepalive=node.engine.keepalive,
         )
         node.membership.own_address = self._transport.confirmed_address
+        node.removal.dial_leader = connections.dial_leader
         node.start(self._transport, hello.http)
         return self._transport
 

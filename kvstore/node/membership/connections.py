@@ -84,6 +84,7 @@ class Connections:
         self._transport: PeerTransport | None = None
         self._dialed: set[str] = set()
         self._advertised: dict[str, AdvertisedAddress] = {}
+        self._reported_leader: dict[str, Address] = {}  # until the configuration changes
         self._tasks = Tasks("peer port", loop, essential=True)
         self._opening: asyncio.Task[None] | None = None
         self._started = False
@@ -109,6 +110,7 @@ class Connections:
         transport = self._transport
         if transport is None:
             return
+        self._reported_leader = {}
         may_reuse_name = any(member.is_unregistered_learner for member in configuration.members)
         if may_reuse_name or self._dialed - set(configuration.names):
             # Delayed: a client that sent a node its own removal is still waiting there for the response.
@@ -126,6 +128,9 @@ class Connections:
             last_position=self._last_position(),
         )
         for name, addresses in wanted.items():
+            reported = self._reported_leader.get(name)
+            if reported is not None and reported not in addresses and not self._fixed:
+                addresses.append(reported)
             first, *others = [(address.host, address.port) for address in addresses]
             transport.add_peer(name, first, *others)
         self._dialed |= wanted.keys()
@@ -206,6 +211,19 @@ class Connections:
             return False
         self._dial_non_member(self._transport, peer.name, address)
         return True
+
+    def dial_leader(self, name: str, reported: str) -> None:
+        """Also dial the leader at the address that a peer has `reported`, unless this node reaches it already."""
+        transport, configuration = self._transport, self._configuration()
+        if transport is None or name == self._name or transport.peer(name) is not None:
+            return
+        with suppress(ValueError):
+            address = parse_address(reported)
+            self._reported_leader = {name: address}
+            if name in configuration.names:
+                self._dial_members(transport, configuration)
+            elif len(self._dialed) < limits.PEERS_MAX:
+                self._dial_non_member(transport, name, address)
 
     def _dial_non_member(self, transport: PeerTransport, name: str, advertised: Address) -> None:
         address = self._own.get(name, advertised) if self._fixed else advertised

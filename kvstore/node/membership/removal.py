@@ -7,18 +7,22 @@ in the handshake.
 
 The node then fences itself, and every refusal names the cause. It still takes part in Raft, and the fence is lifted
 when a leader reaches it, because it has been added again.
+
+A node may instead learn that it is still a member, of a configuration that it lacks. If it has moved, neither it nor
+the leader may know the other's address. So it asks its peers for the leader's, and dials that.
 """
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from kvstore.errors import StorageFull
+from kvstore.errors import NoLeader, StorageFull
 from kvstore.node import peer_api
 from kvstore.node.base.calls import CALL_ERRORS
 from kvstore.node.base.context import NodeContext
 from kvstore.node.hinted.hints import HintLog
-from kvstore.node.peer_api import EMPTY, Empty, MembershipResponse, MembershipVerdict
+from kvstore.node.peer_api import EMPTY, Empty, LeaderAddress, MembershipResponse, MembershipVerdict
 from kvstore.transport.interfaces import Peer
 
 _RESPONSE_S_MAX: Final = 1.0
@@ -32,20 +36,33 @@ class RemovalCheck:
         self._engine = context.engine
         self._hints = hints
         self._unlisted_at = 0  # the highest log index at which this node is known not to be a member
+        self.dial_leader: Callable[[str, str], None] = lambda _name, _address: None
         context.calls.serve(peer_api.CHECK_MEMBERSHIP, self._serve_membership_call)
+        context.calls.serve(peer_api.FIND_LEADER, self._serve_leader_call)
 
     # -- this node
 
     async def check(self) -> None:
-        """If this node has no leader, ask the peers whether it was removed."""
+        """If this node has no leader, ask the peers whether it was removed, or where the leader is."""
         engine = self._engine
         if engine.configuration.index == 0 or engine.leader is not None:
             return  # it is still joining, or has a leader
         peers = [name for name in engine.configuration.names if name != engine.name]
         verdicts = filter(None, await asyncio.gather(*map(self._ask_peer, peers)))
         newest = max(verdicts, key=lambda verdict: verdict.configuration_index, default=None)
-        if newest is not None and not newest.is_member:
+        if newest is None:
+            return
+        if not newest.is_member:
             self._record_removal(newest.configuration_index)
+        elif max(newest.configuration_index, engine.configuration.index) > engine.applied_index:
+            # This node lacks a change of members, or holds one that may never have been committed.
+            await self._find_leader(peers)
+
+    async def _find_leader(self, peers: list[str]) -> None:
+        deadline = self._context.deadline_in(_RESPONSE_S_MAX)
+        responses = await self._context.calls.call_each(peers, peer_api.FIND_LEADER, EMPTY, deadline)
+        for leader in responses.values():
+            self.dial_leader(leader.name, leader.address)
 
     def on_unlisted(self, index: int) -> None:
         """Handle a peer's report that this data directory is not a member as of the committed entry `index`."""
@@ -96,3 +113,9 @@ class RemovalCheck:
         if engine.leader is None or not engine.is_listed or configuration.index > engine.applied_index:
             return MembershipResponse(None)
         return MembershipResponse(MembershipVerdict(peer in configuration.names, configuration.index))
+
+    async def _serve_leader_call(self, _peer: str, _request: Empty) -> LeaderAddress:
+        leader = self._engine.configuration.member(self._engine.leader or "")
+        if leader is None:
+            raise NoLeader("no leader is known")
+        return LeaderAddress(leader.name, leader.peer)

@@ -439,3 +439,8 @@ def test_evicted_client_that_reads_its_replies_gets_a_transient_error() -> None:
 @pytest.mark.parametrize("seed", [5391657218, 2982138054])
 def test_a_name_ages_from_the_stamp_of_its_entry(seed):
     assert problems([simulate_pinned(seed, members=True, **DEFAULT_FEATURES)]) == {}
+
+
+@pytest.mark.long
+def test_moved_node_finds_a_leader_that_it_has_tried_to_remove():
+    assert problems([simulate_pinned(1275193041, members=True, **DEFAULT_FEATURES)]) == {}

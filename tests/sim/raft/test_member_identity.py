@@ -1,6 +1,7 @@
 """A member is its name and its data directory: who may vote (M6, M7), and which of two nodes has a name (M5)."""
 
 from contextlib import closing
+from functools import partial
 
 import pytest
 
@@ -158,6 +159,25 @@ def test_leader_records_its_new_address_so_that_a_follower_can_move_too():
         cluster.settle()
         cluster.run_for(1.0)
         cluster.move("n2")
+        cluster.assert_serves()
+
+
+@pytest.mark.parametrize(
+    ("founders", "change"),
+    [(4, ChangingCluster.join), (5, ChangingCluster.move), (5, partial(ChangingCluster.replace, elsewhere=True))],
+    ids=["joined", "moved", "replaced"],
+)
+def test_moved_node_finds_a_leader_whose_address_it_lacks(founders, change):
+    with closing(ChangingCluster(founders)) as cluster:
+        cluster.found()
+        cluster.kill("n3")
+        change(cluster, "n5")
+        cluster.settle()
+        cluster.make_leader("n5")
+        cluster.network.ports["n3"] = 9000
+        cluster.start("n3")
+        cluster.run_for(1.0)
+        cluster.run(cluster.call("n3", lambda node: node.removal.check()))
         cluster.assert_serves()
 
 

@@ -80,6 +80,7 @@ CASES = {
         api.KeepAliveResponse([(9000, 7996), (0, 0), (0, 0)]),
     ),
     "last_hint": (EMPTY, api.LastHint(0)),
+    "leader": (EMPTY, api.LeaderAddress("n1", "n1:1")),
     "low_memory": (api.MemoryReport(is_low=True), EMPTY),
     "members": (api.ChangeRequest(verb="remove", name="n2", detail="force"), api.ChangeResponse(0)),
     "membership/follower": (EMPTY, api.MembershipResponse(None)),
