@@ -6,8 +6,8 @@ A step is one pass over all pending events. It does the following, in this order
 2. Start an election if one is due (R8, R14). A leader advances its commit index (R13), steps down if it has lost its
    majority (R10), and applies committed entries.
 3. Append the gathered proposals as one entry (a few if large).
-4. Send append_entries. This is safe before the leader's own fsync: its term became durable with its vote for itself,
-   and it counts its own copy of an entry only once that is durable.
+4. Send append_entries. This is safe before the leader's own fsync: it sends none until its term is durable, and it
+   counts its own copy of an entry only once that is durable.
 5. Sync the journal: term, vote, truncations and entries in one write. If that fails, the messages that wait for the
    sync are discarded and the node stops. If the disk is full, they are discarded and the node stalls until there is
    space. The sync runs in a thread (dissertation 10.2.1), and may outlast the step; see `journal_sync`.

@@ -346,6 +346,8 @@ class SimCluster:
         hello = member.hello(f"http://{host}")
         if self.redis is not None:
             hello = hello._replace(redis=self.redis.start(process, process.node))
+        if host in self.monitors:
+            self.monitors[host].on_restart()
         process.monitor = self.monitors[host] = NodeMonitor(
             host,
             name,

@@ -124,6 +124,10 @@ class Invariants:
             )
         return False
 
+    def forget_leader(self, term: int) -> None:
+        """Record that the election of `term` was lost in a crash before anything depended on it."""
+        self._leaders.pop(term, None)
+
     def check_leader_completeness(
         self, node: str, term: int, last_index: int, term_at: Callable[[int], int | None]
     ) -> None:
@@ -376,6 +380,18 @@ class NodeMonitor:
             invariants.check_leader_completeness(self.name, term, last.index, entries.term_at)
             self._on_elected(term)
         invariants.check_monotonic(RaftPosition(self.name, self.incarnation, term, commit, applied))
+
+    def on_restart(self) -> None:
+        """Call this when the next process starts on the host.
+
+        The only voter becomes leader before its vote is durable, and may win the same term again after a crash. That
+        is safe only if it has appended nothing but its no-op.
+        """
+        journal, term = self.journal, self._core.term
+        is_only_voter = journal.configuration.voters == (self.member_name,)
+        has_proposed = journal.log.term_at(journal.last_index - 1) == term
+        if self._core.role == LEADER and is_only_voter and journal.durable_term < term and not has_proposed:
+            self._invariants.forget_leader(term)
 
     def durable(self) -> tuple[int, str | None, int, int]:
         """The state that the journal reported as durable: (term, vote, last index, term of that entry)."""

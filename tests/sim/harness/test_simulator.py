@@ -435,12 +435,15 @@ def test_evicted_client_that_reads_its_replies_gets_a_transient_error() -> None:
     assert problems([simulate_pinned(1045712219047, members=True)]) == {}
 
 
+RARE_RUNS = {
+    "a hint's stamp ends the window of its own name": 5391657218,
+    "the same, and the write is repeated at quorum": 2982138054,
+    "a moved node holds an uncommitted removal of the leader": 1275193041,
+    "the only voter fails to store its vote": 9369669167,
+}
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [5391657218, 2982138054])
-def test_a_name_ages_from_the_stamp_of_its_entry(seed):
+@pytest.mark.parametrize("seed", RARE_RUNS.values(), ids=RARE_RUNS)
+def test_rare_run_passes(seed):
     assert problems([simulate_pinned(seed, members=True, **DEFAULT_FEATURES)]) == {}
-
-
-@pytest.mark.long
-def test_moved_node_finds_a_leader_that_it_has_tried_to_remove():
-    assert problems([simulate_pinned(1275193041, members=True, **DEFAULT_FEATURES)]) == {}
