@@ -126,7 +126,7 @@ class LocalWrites:
             raise UpgradeIncomplete("per-user idempotency keys need every member to be upgraded first", level=level)
         if (refused := self._status.refusal(level, read=False)) is not None:
             raise refused
-        if not self._status.serves_level_one:
+        if not self._status.serves_level_one or self._status.is_promotion_uncommitted:
             # Level ALL drains only voters, and a removed member cannot hand off what it has acknowledged.
             raise NotAVoter(f"{self._name} is not a voter, or is about to be removed: ask another node", level=level)
         value = op.value if isinstance(op, commands.Put) else None

@@ -58,6 +58,15 @@ class VoterStatus:
         """Whether this node may serve level ONE without a leader: it is a voter and has not retired."""
         return self._is_voter and not self._retirement.retired
 
+    @property
+    def is_promotion_uncommitted(self) -> bool:
+        """Whether the next leader may still make this voter a learner again, whose writes level ALL would not await."""
+        if self.serves_from <= self._context.state.machine.applied_index:
+            return False
+        engine = self._context.engine
+        index = engine.configuration.index  # all earlier changes are committed (M3)
+        return index > engine.status().commit_index and self._name not in engine.configuration_at(index - 1).voters
+
     def refusal(self, level: Level, *, read: bool) -> KvError | None:
         """The error with which to refuse a request at `level`, or None if it may proceed.
 

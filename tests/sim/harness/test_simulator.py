@@ -440,6 +440,7 @@ RARE_RUNS = {
     "the same, and the write is repeated at quorum": 2982138054,
     "a moved node holds an uncommitted removal of the leader": 1275193041,
     "the only voter fails to store its vote": 9369669167,
+    "a blackout undoes a promotion that the learner has stored": 6874605175,
 }
 
 

@@ -188,3 +188,22 @@ def test_leader_does_not_record_an_address_at_which_no_peer_has_reached_it(clust
     cluster.make_leader("n1")
     cluster.run_for(2.0)
     assert cluster.node("n1").engine.configuration.member("n1").peer == cluster.address("n1")
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_learner_refuses_writes_at_one_until_its_promotion_is_committed(restarts):
+    with closing(ChangingCluster(1)) as cluster:
+        cluster.found()
+        cluster.join("n2")
+        cluster.time.run(lambda: cluster.node("n2") and "n2" in cluster.node("n2").engine.configuration.voters, 30.0)
+        cluster.kill("n1")
+        cluster.run_for(0.5)
+        if restarts:
+            cluster.kill("n2")
+            cluster.start("n2")
+        with pytest.raises(NotAVoter):
+            write_at_one(cluster, "n2")
+        cluster.start("n1")
+        cluster.assert_serves()
+        cluster.kill("n1")
+        assert write_at_one(cluster, "n2").receipt
