@@ -7,7 +7,6 @@ import msgspec
 import pytest
 
 from kvjepsen.checking import stability
-from kvjepsen.checking.verdict import Findings
 from kvjepsen.overload import Target, WrongReply
 from kvjepsen.overload import __main__ as program
 from kvjepsen.overload.operation import Job
@@ -15,9 +14,8 @@ from kvstore.errors import InternalError, StorageFull
 
 
 def test_node_above_its_memory_limit_is_a_finding():
-    findings, observation = Findings(), SimpleNamespace(node="n1", view={stability.EXCESS_MEMORY: 1_100}, i=1)
-    stability._check_observation(observation, None, "redis-hash", findings)
-    assert findings.count_of("memory") == 1
+    observation = SimpleNamespace(node="n1", view={stability.EXCESS_MEMORY: 1_100}, i=1)
+    assert [kind for kind, _ in stability._violations(observation, None, "redis-hash")] == ["memory"]
 
 
 @pytest.mark.parametrize(
