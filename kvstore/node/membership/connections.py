@@ -124,13 +124,11 @@ class Connections:
             configuration,
             self._name,
             self._advertised,
+            reported=self._reported_leader,
             fixed=self._fixed,
             last_position=self._last_position(),
         )
         for name, addresses in wanted.items():
-            reported = self._reported_leader.get(name)
-            if reported is not None and reported not in addresses and not self._fixed:
-                addresses.append(reported)
             first, *others = [(address.host, address.port) for address in addresses]
             transport.add_peer(name, first, *others)
         self._dialed |= wanted.keys()
@@ -267,14 +265,16 @@ def addresses_to_dial(
     me: str,
     advertised: Mapping[str, AdvertisedAddress] = NO_ADVERTISED_ADDRESSES,
     *,
+    reported: Mapping[str, Address] | None = None,
     fixed: bool = False,
     last_position: tuple[int, int] = NO_POSITION,
 ) -> dict[str, list[Address]]:
     """For each other member, the addresses at which to dial it, in the order to try them.
 
     First comes the address in this node's settings (`own`), then the one in `configuration`, then the one that the
-    member has `advertised`, which comes first if the member has moved. `last_position` is the end of this node's log.
-    With `fixed`, an address in the settings is the only one tried. Wildcard addresses are left out.
+    member has `advertised`, which comes first if the member has moved. One that a third node has `reported` comes last.
+    With `fixed`, an address in the settings is the only one tried. Wildcard addresses are left out. `last_position` is
+    the end of this node's log.
 
     As a side effect, non-members are deleted from `own`, because a member that is later added under the same name is a
     different node. With `fixed` they stay: a joining node replays configurations that lack present members.
@@ -295,6 +295,8 @@ def addresses_to_dial(
             places = [configured, replicated]
         if not fixed and claimed is not None and _is_from_member(claimed, member, last_position):
             places.insert(0 if claimed.moved else len(places), claimed.address)
+        if not fixed and reported and member.name in reported:
+            places.append(reported[member.name])
         candidates[member.name] = [place for place in dict.fromkeys(places) if not place.is_wildcard] or [replicated]
     return candidates
 

@@ -2,6 +2,8 @@
 
 import random
 
+import pytest
+
 from kvstore.config import Address, parse_address
 from kvstore.model.membership import Configuration, Member
 from kvstore.node.base.directory import Bootstrap, cluster_id_of
@@ -64,3 +66,17 @@ def test_fixed_address_outlasts_an_old_configuration_without_its_member() -> Non
 def test_added_member_is_not_dialed_at_its_predecessors_address() -> None:
     added = Configuration(9, (Member("n2", "new:2", "", False, ""),))
     assert dialed_addresses({"n2": parse_address("old:2")}, added) == {"n2": ["new:2"]}
+
+
+@pytest.mark.parametrize(
+    ("reported", "fixed", "expected"),
+    [
+        ("new:2", False, ["h:2", "new:2"]),
+        ("new:2", True, ["h:2"]),
+        ("h:2", False, ["h:2"]),
+        ("0.0.0.0:2", False, ["h:2"]),
+    ],
+)
+def test_reported_address_is_tried_last_if_it_is_usable(reported, fixed, expected):
+    dialed = addresses_to_dial({}, configuration(n2="h:2"), "n1", reported={"n2": parse_address(reported)}, fixed=fixed)
+    assert list(map(str, dialed["n2"])) == expected
