@@ -12,14 +12,12 @@ A node may instead learn that it is still a member, of a configuration that it l
 the leader may know the other's address. So it asks its peers for the leader's, and dials that.
 """
 
-import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
 from kvstore.errors import NoLeader, StorageFull
 from kvstore.node import peer_api
-from kvstore.node.base.calls import CALL_ERRORS
 from kvstore.node.base.context import NodeContext
 from kvstore.node.hinted.hints import HintLog
 from kvstore.node.peer_api import EMPTY, Empty, LeaderAddress, MembershipResponse, MembershipVerdict
@@ -48,7 +46,9 @@ class RemovalCheck:
         if engine.configuration.index == 0 or engine.leader is not None:
             return  # it is still joining, or has a leader
         peers = [name for name in engine.configuration.names if name != engine.name]
-        verdicts = filter(None, await asyncio.gather(*map(self._ask_peer, peers)))
+        deadline = self._context.deadline_in(_RESPONSE_S_MAX)
+        responses = await self._context.calls.call_each(peers, peer_api.CHECK_MEMBERSHIP, EMPTY, deadline)
+        verdicts = [response.verdict for response in responses.values() if response.verdict is not None]
         newest = max(verdicts, key=lambda verdict: verdict.configuration_index, default=None)
         if newest is None:
             return
@@ -84,14 +84,6 @@ class RemovalCheck:
         if is_removed:
             with suppress(StorageFull):
                 self._hints.retire(True)  # so that it serves no level ONE after a restart, even if it reaches no peer
-
-    async def _ask_peer(self, peer: str) -> MembershipVerdict | None:
-        deadline = self._context.deadline_in(_RESPONSE_S_MAX)
-        try:
-            response = await self._context.calls.call(peer, peer_api.CHECK_MEMBERSHIP, EMPTY, deadline)
-        except CALL_ERRORS:  # releases before 0.7.0 do not know the call
-            return None
-        return response.verdict
 
     # -- other nodes
 
