@@ -105,10 +105,12 @@ class Progress:
         """The highest `match` of earlier connections. A rejection below it reveals lost data, and resets it to 0."""
         self.applied = 0
         """The highest applied index that it has reported on this connection."""
-        self._sync_lag = (-1, 0.0)
-        """The latest `match` that was below `applied`, and when a reply first showed that."""
+        self._lagging_match = -1
+        """Its `match` when it last had applied entries that it had not synced yet."""
+        self._lagging_since_s = 0.0
+        """When a reply first showed `_lagging_match`."""
         self._slow_index = -1
-        """The highest index that it had applied during a slow sync."""
+        """The highest index that it had applied during a slow sync. A reconnect keeps it: the disk is the same."""
         self.commit_durable = 0
         """The highest durable commit index that it has reported on this connection; level ALL waits for it."""
         self.commit_sent = 0
@@ -183,10 +185,10 @@ class Progress:
                 self._record_sync_lag(now_s)
 
     def _record_sync_lag(self, now_s: float) -> None:
-        match, since_s = self._sync_lag
-        if match != self.match:
-            self._sync_lag = self.match, now_s
-        elif now_s - since_s > _SLOW_SYNC_S:
+        if self.match != self._lagging_match:
+            self._lagging_match = self.match
+            self._lagging_since_s = now_s
+        elif now_s - self._lagging_since_s > _SLOW_SYNC_S:
             self._slow_index = self.applied
 
     def advance_match(self, index: int) -> None:
