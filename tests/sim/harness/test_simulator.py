@@ -20,11 +20,12 @@ from kvjepsen.simulator.run import Result, Run, run, simulate
 from kvjepsen.simulator.shrink import shrink
 from kvstore.errors import MembersUnreachable
 from kvstore.model.membership import Configuration, Member
+from kvstore.raft.core import LEADER
 from kvstore.raft.step import Stepper
 from kvstore.storage.entry import LogEntry
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
-from kvstore.testing.invariants import NodeMonitor
+from kvstore.testing.invariants import Invariants, NodeMonitor
 from tests.support.commands import SOURCES, environment
 from tests.support.harness.pinned_plans import DEFAULT_FEATURES, pinned_plan, simulate_pinned
 from tests.support.long_cases import long_except
@@ -391,6 +392,32 @@ def test_entry_on_a_lost_disk_counts_only_for_that_disks_member_identity():
         disks += [watch("n1", "one", 5, configuration), watch("n2", "old", 5, configuration)]
         disks += [watch("n2", "new", second, configuration), watch("n3", "three", 4, configuration)]
         assert (disks[0]._why_not_durable(LogEntry(b"", 5, 1)) is not None) == problem
+
+
+@pytest.mark.parametrize(
+    ("voters", "durable_term", "log_terms", "leader"),
+    [
+        pytest.param(("n1",), 1, [1, 2], None, id="only its no-op"),
+        pytest.param(("n1",), 1, [1, 2, 2], "n1", id="a proposal"),
+        pytest.param(("n1",), 2, [1, 2], "n1", id="a durable vote"),
+        pytest.param(("n1", "n2"), 1, [1, 2], "n1", id="another voter"),
+    ],
+)
+def test_election_is_forgotten_only_if_nothing_depended_on_it(voters, durable_term, log_terms, leader):
+    invariants = Invariants()
+    invariants.record_leader("n1", incarnation=1, term=2)
+    monitor = NodeMonitor.__new__(NodeMonitor)
+    monitor.member_name = "n1"
+    monitor._invariants = invariants
+    monitor._core = SimpleNamespace(role=LEADER, term=2)
+    monitor.journal = SimpleNamespace(
+        configuration=SimpleNamespace(voters=voters),
+        durable_term=durable_term,
+        last_index=len(log_terms),
+        log=SimpleNamespace(term_at=lambda index: log_terms[index - 1]),
+    )
+    monitor.on_restart()
+    assert invariants.leader_of(2) == leader
 
 
 def test_receipt_query_is_retried_until_its_node_is_reachable() -> None:
