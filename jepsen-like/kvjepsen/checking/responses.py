@@ -17,6 +17,9 @@ from urllib.parse import parse_qsl, unquote_to_bytes
 Change = tuple[int, bytes, bytes | None]
 """A revision, a key, and its new value or None."""
 
+Write = tuple[bytes, bytes | None]
+"""A key, and its new value or None."""
+
 _Query = Mapping[str, bytes]
 _Json = Mapping[str, Any]
 
@@ -25,7 +28,10 @@ _DESCEND: Final = 2
 
 
 class Exchange(NamedTuple):
-    """A request to `route` ("PUT /v1/kv/{key}") and its response. For a write at level ONE, `body` is its receipt."""
+    """A request to `route` ("PUT /v1/kv/{key}") and its response. For a write at level ONE, `body` is its receipt.
+
+    `sent_at_one` has the writes at level ONE that the same node had been sent before it responded.
+    """
 
     route: str
     target: str
@@ -34,6 +40,7 @@ class Exchange(NamedTuple):
     status: int
     headers: Mapping[str, str]
     body: bytes
+    sent_at_one: Sequence[Write] = ()
 
 
 class _Record(NamedTuple):
@@ -47,14 +54,10 @@ class _Record(NamedTuple):
 
 
 class ResponseChecker:
-    """Checks exchanges in the order of their responses.
+    """Checks exchanges in the order of their responses. `changes` are in the order of their revisions."""
 
-    `changes` are in order. `sent_at_one` has the target and the value (None for a delete) of each write at level ONE.
-    """
-
-    def __init__(self, changes: Sequence[Change], sent_at_one: Iterable[tuple[str, bytes | None]] = ()) -> None:
+    def __init__(self, changes: Sequence[Change]) -> None:
         self._changes = changes
-        self._maybe_pending = [(_key_of(target), value) for target, value in sent_at_one]
         self._page_ends: dict[bytes, tuple[bytes, int | None]] = {}  # last key and pinned revision, by cursor
 
     def contradiction(self, exchange: Exchange) -> str | None:
@@ -65,7 +68,7 @@ class ResponseChecker:
             case "GET /v1/kv/{key}", 200 | 404:
                 return self._check_read(exchange, query)
             case "GET /v1/kv", 200:
-                return self._check_range(json.loads(exchange.body), query)
+                return self._check_range(exchange, query)
             case "POST /v3/kv/range", 200:
                 return self._check_etcd_range(json.loads(exchange.body), json.loads(exchange.sent))
             case "GET /v1/watch", 200:
@@ -75,14 +78,15 @@ class ResponseChecker:
         return None
 
     def _check_read(self, exchange: Exchange, query: _Query) -> str | None:
-        key = _key_of(exchange.target)
+        key = key_of(exchange.target)
         shown = exchange.body if exchange.status == 200 else None
-        if _shows_pending(query) and "ETag" not in exchange.headers and (key, shown) in self._maybe_pending:
+        if _shows_pending(query) and "ETag" not in exchange.headers and (key, shown) in exchange.sent_at_one:
             return None
         record = self._state_at(query.get("revision") or exchange.headers["KV-Revision"]).get(key)
         return _compare("a read", shown, record and record.value)
 
-    def _check_range(self, page: _Json, query: _Query) -> str | None:
+    def _check_range(self, exchange: Exchange, query: _Query) -> str | None:
+        page = json.loads(exchange.body)
         last_key, revision = self._page_ends[query["cursor"]] if "cursor" in query else (None, None)
         shows_pending = revision is None and _shows_pending(query)
         revision = revision or int(query.get("revision") or page["revision"])
@@ -91,20 +95,15 @@ class ResponseChecker:
             self._page_ends[page["cursor"].encode()] = shown[-1][0], None if shows_pending else revision
 
         values = {key: record.value for key, record in self._state_at(revision).items() if _selects(query, key)}
-        pending = [(key, value) for key, value in self._maybe_pending if shows_pending and _selects(query, key)]
+        pending = [(key, value) for key, value in exchange.sent_at_one if shows_pending and _selects(query, key)]
         if last_key is None and abs(page["count"] - len(values)) > len(dict(pending)):
             return _compare("a count", page["count"], len(values))
         if query.get("count_only") == b"true":
             return None
 
         _apply_pending(values, pending, page["records"])
-        reverse, keys_only = query.get("reverse") == b"true", query.get("keys_only") == b"true"
-        keys = sorted(values, reverse=reverse)
-        if last_key is not None:
-            keys = [key for key in keys if (key < last_key if reverse else key > last_key)]
-        if page["cursor"]:
-            keys = keys[: len(shown)]
-        return _compare("a range", shown, [(key, None if keys_only else values[key]) for key in keys])
+        rows = _rows_after(last_key, values, query)
+        return _compare("a range", shown, rows[: len(shown)] if page["cursor"] else rows)
 
     def _check_etcd_range(self, page: _Json, request: _Json) -> str | None:
         revision = max(request.get("revision", 0), 0) or int(page["header"]["revision"])
@@ -139,7 +138,7 @@ class ResponseChecker:
         if result.get("state", "committed") != "committed":
             return None
         applied = [(key, value) for revision, key, value in self._changes if revision == result["revision"]]
-        return _compare("a committed put", [(_key_of(exchange.target), exchange.sent)], applied)
+        return _compare("a committed put", [(key_of(exchange.target), exchange.sent)], applied)
 
     def _state_at(self, revision: int | str | bytes) -> dict[bytes, _Record]:
         state: dict[bytes, _Record] = {}
@@ -163,7 +162,8 @@ def _compare(what: str, shown: object, expected: object) -> str | None:
     return None if shown == expected else f"{what} shows {shown!r:.300}, but the store had {expected!r:.300}"
 
 
-def _key_of(target: str) -> bytes:
+def key_of(target: str) -> bytes:
+    """The key in the target of a request to /v1/kv/{key}."""
     return unquote_to_bytes(target.partition("?")[0].removeprefix("/v1/kv/"))
 
 
@@ -171,9 +171,7 @@ def _shows_pending(query: _Query) -> bool:
     return query.get("level") == b"one" and "revision" not in query
 
 
-def _apply_pending(
-    values: dict[bytes, bytes], writes: Iterable[tuple[bytes, bytes | None]], records: Sequence[_Json]
-) -> None:
+def _apply_pending(values: dict[bytes, bytes], writes: Iterable[Write], records: Sequence[_Json]) -> None:
     """Apply to `values` those of the `writes` at level ONE that the `records` of a range show as pending."""
     shown = dict(map(_key_and_value, records))
     pending = {_key_and_value(record) for record in records if record["mod_revision"] == 0}
@@ -183,6 +181,17 @@ def _apply_pending(
                 values.pop(key, None)
         elif (key, value) in pending or (key, None) in pending:  # a range of keys only has no values
             values[key] = value
+
+
+def _rows_after(
+    last_key: bytes | None, values: Mapping[bytes, bytes], query: _Query
+) -> list[tuple[bytes, bytes | None]]:
+    """The keys and values that a range has yet to show, if its previous page ended at `last_key`."""
+    reverse = query.get("reverse") == b"true"
+    keys = sorted(values, reverse=reverse)
+    if last_key is not None:
+        keys = [key for key in keys if (key < last_key if reverse else key > last_key)]
+    return [(key, None if query.get("keys_only") == b"true" else values[key]) for key in keys]
 
 
 def _passes_filters(request: _Json, record: _Record) -> bool:

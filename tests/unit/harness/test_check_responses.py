@@ -8,16 +8,16 @@ import pytest
 from kvjepsen.checking.responses import Exchange, ResponseChecker
 
 CHANGES = [(1, b"a", b"1"), (2, b"b", b"2"), (3, b"c", b"3"), (4, b"b", b"4")]
-SENT_AT_ONE = [("/v1/kv/a?level=one", b"5"), ("/v1/kv/c?level=one", None)]
+SENT_AT_ONE = [(b"a", b"5"), (b"c", None)]
 
 
 def encoded(text):
     return b64encode(text.encode()).decode()
 
 
-def read(target, value):
+def read(target, value, sent_at_one=SENT_AT_ONE):
     status, body = (404, b"") if value is None else (200, value)
-    return Exchange("GET /v1/kv/{key}", f"/v1/kv/{target}", {}, b"", status, {"KV-Revision": "4"}, body)
+    return Exchange("GET /v1/kv/{key}", f"/v1/kv/{target}", {}, b"", status, {"KV-Revision": "4"}, body, sent_at_one)
 
 
 def page(query, rows, *, count=3, revision=4, cursor=None):
@@ -27,7 +27,7 @@ def page(query, rows, *, count=3, revision=4, cursor=None):
         for key, value in rows.split()
     ]
     body = {"revision": revision, "count": count, "cursor": cursor, "records": records}
-    return Exchange("GET /v1/kv", f"/v1/kv?{query}", {}, b"", 200, {}, json.dumps(body).encode())
+    return Exchange("GET /v1/kv", f"/v1/kv?{query}", {}, b"", 200, {}, json.dumps(body).encode(), SENT_AT_ONE)
 
 
 def etcd_range(rows, *, count=3, more=False, **options):
@@ -39,6 +39,7 @@ def etcd_range(rows, *, count=3, more=False, **options):
 
 RIGHT_AND_WRONG = {
     "pending put": (read("a?level=one", b"5"), read("a", b"5")),
+    "put that the node was not sent": (read("a?level=one", b"1", []), read("a?level=one", b"5", [])),
     "pending delete": (read("c?level=one", None), read("b?level=one", None)),
     "old value at one": (read("b?level=one", b"4"), read("b?level=one", b"2")),
     "invented value in a range": (page("level=one", "a5 b4"), page("level=one", "a6 b4")),
@@ -55,7 +56,7 @@ RIGHT_AND_WRONG = {
 
 @pytest.mark.parametrize(("right", "wrong"), RIGHT_AND_WRONG.values(), ids=RIGHT_AND_WRONG)
 def test_only_the_right_response_passes(right, wrong):
-    checker = ResponseChecker(CHANGES, SENT_AT_ONE)
+    checker = ResponseChecker(CHANGES)
     assert checker.contradiction(page("limit=1", "a1", revision=3, cursor="next")) is None
     assert checker.contradiction(right) is None
     assert "but the store had" in checker.contradiction(wrong)

@@ -15,7 +15,7 @@ from contextlib import closing
 from typing import Any, Final
 
 from kvjepsen.checking.excuses import Excuse
-from kvjepsen.checking.responses import Change, Exchange, ResponseChecker, is_applied_twice
+from kvjepsen.checking.responses import Change, Exchange, ResponseChecker, Write, is_applied_twice, key_of
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.odd_requests import SOURCES, USUAL_DATA, Draw, HttpRequest, Pipeline
 from kvjepsen.simulator.protocols import ProtocolHosts
@@ -62,7 +62,8 @@ class RequestsWorkload(Workload):
         self._seen: defaultdict[str, list[Any]] = defaultdict(list)
         """The values that responses have had, by the name of their field."""
         self._exchanges: list[Exchange] = []
-        self._sent_at_one: list[tuple[str, bytes | None]] = []
+        self._sent_at_one: defaultdict[str, list[Write]] = defaultdict(list)
+        """The writes at level ONE, by the node that they were sent to."""
         self._names: dict[str, bool] = {}
         """The unique idempotency keys, and whether the feature level was too low for each."""
         self._refused_values: list[bytes] = []
@@ -170,7 +171,7 @@ class RequestsWorkload(Workload):
         if request.takes("timeout_ms"):
             request = request.with_parameter("timeout_ms", self.rng.choice((20, 500, 500, 500, 1_000)))
         if request.route in ("PUT /v1/kv/{key}", "DELETE /v1/kv/{key}") and "level=one" in request.target:
-            self._sent_at_one.append((request.target, request.body if request.method == "PUT" else None))
+            self._sent_at_one[node].append((key_of(request.target), request.body if request.method == "PUT" else None))
         headers = request.headers | ({"Authorization": f"Bearer {token}"} if token else {})
         reply = await self.redis.http(node, request.method, request.target, headers, request.body, _WAIT_S)
         described = f"{request!r:.500} at {node} gave {reply and (reply.status, reply.body[:500])}"
@@ -180,7 +181,10 @@ class RequestsWorkload(Workload):
         is_disk_error = request.route == _BACKUP and b"[Errno 5]" in reply.body
         if not request.documents(reply.status, reply.body) and not Excuse.FAILED_BACKUP.covers(is_disk_error):
             raise Violation(f"an internal or undocumented error: {described}")
-        self._exchanges.append(Exchange(request.route, request.target, request.headers, request.body, *reply))
+        sent_at_one = tuple(self._sent_at_one[node])
+        self._exchanges.append(
+            Exchange(request.route, request.target, request.headers, request.body, *reply, sent_at_one)
+        )
         if reply.status < 300 and request.route != _BACKUP:  # a backup also has names and refusals
             self._shown += reply.body
             self.counts["acknowledged"] += request.takes("Idempotency-Key")  # only writes do
@@ -214,7 +218,7 @@ class RequestsWorkload(Workload):
                 continue
             if not Excuse.EXPIRED_NAME.covers(repeated_after_ms.get(name.encode(), 0) >= window_ms):
                 raise Violation(f"a named write was applied twice: {name}")
-        checker = ResponseChecker(changes, self._sent_at_one)
+        checker = ResponseChecker(changes)
         for exchange in self._exchanges:
             if problem := checker.contradiction(exchange):
                 raise Violation(f"{problem}: {exchange.route} {exchange.target:.300} {exchange.sent!r:.300}")
