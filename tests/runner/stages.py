@@ -100,7 +100,6 @@ def _seeds(number: int, commit: str) -> Stage:
     return Stage(f"seeds-{number}", _program("kv", "chaos", "simulate", *options), long=True, detail=detail)
 
 
-_UNIT: Final = ("tests/unit", "tests/property", "tests/docs")
 _SERVER_MUTANTS: Final = "tests/e2e/harness/test_server_mutants.py"
 _ADMINISTRATION: Final = "tests/sim/raft/test_administration.py"
 _CLIENT_FAULTS: Final = "tests/sim/client/test_client_faults.py"
@@ -122,14 +121,16 @@ def all_stages(commit: str) -> list[Stage]:
         Stage("lint", _program("ruff", "check", ".")),
         Stage("format", _program("ruff", "format", "--check", ".")),
         Stage("layers", _program("lint-imports")),
-        _tests("unit", *_UNIT, processes=2),
+        _tests("unit", "tests/unit", "tests/property", "tests/docs", processes=2),
         Stage("newest-python", ("tests/newest_python.sh",), starts_with="lint", skip_status=3, downloads=True),
         _tests("integration", "tests/integration", "tests/e2e", "jepsen-like/regressions", processes=3),
         _tests("browser", "tests/browser", processes=0),  # they share one browser and one cluster
         # These two only compute. Their turn comes last, so that they use the time in which other tests wait.
         Stage("types", _program("mypy"), starts_with="unit"),
         replace(_tests("sim", "tests/sim", processes=2), starts_with="integration"),
-        _long_tests("unit", *_UNIT, processes=2, marks=""),  # some property tests carry no mark
+        # Some property tests carry no mark, also among the unit tests.
+        _long_tests("unit", "tests/unit", "tests/docs", processes=2, marks=""),
+        _long_tests("property", "tests/property", processes=2, marks=""),
         _long_tests("sim", "tests/sim", f"--ignore={_CLIENT_FAULTS}", f"--ignore={_ADMINISTRATION}", processes=2),
         _long_tests("administration", _ADMINISTRATION, processes=2),
         _long_tests("integration", "tests/integration", "jepsen-like/regressions", "tests/e2e", *other_e2e),
