@@ -18,6 +18,7 @@ from kvcluster.production.installer.manifest import Bundle
 from kvcluster.production.installer.node import DEFAULT_BACKUP_DIR
 from kvcluster.production.plan import PlanError, parse_settings
 from kvstore.config.summary import summarize
+from kvstore.errors import MembershipRefused
 from kvstore.model.features import LEVEL
 from kvstore.tls import authority
 from tests.support.cluster.model_hosts import EMPTY, ModelSite
@@ -471,3 +472,20 @@ def test_the_doctor_names_the_certificates_of_applications(site: ModelSite) -> N
     assert "the user shop expires in" in doctor(site)
     site.wait(days=20)
     assert "the user shop expired on 2030-01-31\nkv cert client shop" in doctor(site)
+
+
+def test_outdated_copy_cannot_remove_the_only_member_that_it_knows(site, tmp_path):
+    site.create(1)
+    site.copy("second")
+    site.change_members(members.add, "kv2")
+    site.apply()
+
+    site.path = tmp_path / "second"
+    with pytest.raises(MembershipRefused, match="kv cluster adopt kv1=kv1"):
+        site.change_members(members.remove, "kv1", force=True)
+    assert site.cluster_of(site.hosts["kv1"]).voters == {"kv1", "kv2"}
+
+    site.adopt("kv1=kv1")
+    site.change_members(members.remove, "kv1", force=False)
+    site.apply()
+    assert site.printed[-1].endswith("ready: kv2")
