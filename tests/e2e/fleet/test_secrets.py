@@ -57,7 +57,8 @@ def test_secured_harness_run_leaks_no_secret(
     planted = SimpleNamespace(token_hex=lambda _size: MARKER, token_bytes=lambda _size: KEY)
     monkeypatch.setattr(access, "secrets", planted)
     monkeypatch.setattr(SealedSetup, "grant_access", grant_and_record)
-    monkeypatch.setattr(lifecycle, "purge", lambda cluster: None)
+    destroy = lifecycle.destroy
+    monkeypatch.setattr(lifecycle, "destroy", lambda directory, **_: destroy(directory, keep=True))
     sampler = CommandLineSampler()
     sampler.start()
     plan = Plan(
