@@ -20,7 +20,7 @@ from kvjepsen.simulator.plan import make_schedule
 from kvjepsen.simulator.run import HEAL_S_MAX, Result, Run
 from kvstore import limits
 from kvstore.auth import Caller
-from kvstore.errors import CannotConnect, ConnectionLost, Forbidden, KvError
+from kvstore.errors import CannotConnect, ConnectionLost, Forbidden, KvError, NotAVoter
 from kvstore.model import auth, commands
 from kvstore.model.primitives import Level
 from kvstore.node import queries
@@ -138,6 +138,7 @@ class WorkersRun(Run):
     async def _check_permissions(self) -> None:
         cluster = self.cluster
         name = self._rng.choice(self._voters())
+        await cluster.call(name, _wait_until_level_one_is_served)
         for change in (
             (auth.USER_ADD, _USER, b""),
             (auth.ROLE_ADD, "all"),
@@ -165,6 +166,17 @@ async def _collect_changes(start: int, received: list[_Change], node: NodeStore)
     with closing(await node.watch(b"", prefix=True, start=start, timeout_s=0.5)) as watch:
         while isinstance(changes := await watch.changes(until), list) and changes:
             received += [(change.revision, change.key) for change in changes]
+
+
+async def _wait_until_level_one_is_served(node: NodeStore) -> None:
+    """A member whose removal has failed stays retired for a while."""
+    while True:
+        try:
+            await write_key(node, commands.put(_KEY, b"v"), Level.ONE, _TIMEOUT_S)
+        except NotAVoter:
+            await asyncio.sleep(1.0)
+        else:
+            return
 
 
 async def _change_auth(change: tuple[Any, ...], node: NodeStore) -> None:
