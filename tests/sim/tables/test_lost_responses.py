@@ -12,7 +12,7 @@ from kvcli.catalog import CHANGES
 from kvcli.exit_codes import Exit
 from kvstore.client import Delete
 from kvstore.client.transport import Reply
-from kvstore.errors import ConnectionLost, DeadlineExceeded, InternalError, KvError
+from kvstore.errors import ConnectionLost, DeadlineExceeded, InternalError, KvError, NoQuorum
 from tests.support.client.calls import KEY_WRITES, READS, WRITES
 from tests.support.table_store import (
     FOLLOWER,
@@ -131,10 +131,14 @@ def check_each_lost_response(row, fault, **options):
     for number in itertools.count():
         with TableStore(nodes).with_samples() as store:
             broken = lose_response(store, number, fault)
-            started = store.cluster.time.now
+            started, keys = store.cluster.time.now, store.keys()
             result = store.run(with_timeout(row), timeout_s=CLIENT_TIMEOUT_S, **options)
             assert broken or number, f"no write was sent: {result}"
-            assert_success_or_unknown_outcome(result)
+            if name_of(row) in ("lock", "elect") and isinstance(result, NoQuorum):
+                # The retry got its result, and the next request was refused: the put of the key, or the read after it.
+                assert result.outcome == ("not_applied" if store.keys() == keys else None)
+            else:
+                assert_success_or_unknown_outcome(result)
             assert store.cluster.time.now - started < CLIENT_TIMEOUT_S / 2
         if not broken or name_of(row) not in SEVERAL_WRITES:
             return
