@@ -52,7 +52,8 @@ def test_default_plans_have_every_workload():
 @pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 13), marks=pytest.mark.long)], ids=str)
 def test_a_seed_gives_one_trace_in_every_process(seeds):
     """The other process has another hash seed, and runs the seeds in the opposite order."""
-    flags = dict.fromkeys(("copies", "gray", "requests"), False)
+    # Knobs are drawn to suit a plan's own workloads, which are replaced here.
+    flags = dict.fromkeys(("copies", "gray", "knobs", "requests"), False)
     results = [run(make_schedule(seed, **flags)._replace(redis=tuple(CHANCES))) for seed in seeds]
     code = (
         "from kvjepsen.simulator.redis.plan import CHANCES\n"
