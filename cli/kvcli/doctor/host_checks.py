@@ -4,7 +4,6 @@ It uses what the nodes report, so it needs no ssh, and also finds a node that wa
 directory itself: its generation, and the certificates of clients.
 """
 
-import shlex
 from pathlib import Path
 from typing import Final
 
@@ -48,8 +47,8 @@ def _outdated(evidence: Evidence, directory: Directory) -> Finding | None:
             if not directory.history.has_generation(int(number), labels["digest"]):
                 detail = f"{directory.path} is an old copy: it lacks generation {number:.0f}, which {name} has"
                 member = directory.plan.members.get(name)
-                command = ["kv", "cluster", "adopt", member.host if member else "HOST", "--dir", str(directory.path)]
-                return Finding("directory_outdated", detail, f"update it: {shlex.join(command)}")
+                command = directory.adopt_command(member.host if member else "HOST")
+                return Finding("directory_outdated", detail, f"update it: {command}")
     return None
 
 

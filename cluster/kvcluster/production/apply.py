@@ -11,7 +11,6 @@
 Each run starts from what the hosts have, so it can follow an interrupted one.
 """
 
-import shlex
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -217,7 +216,7 @@ class _Run:
     def _outdated(self, difference: str, nodes: Sequence[str] = ()) -> InstallError:
         path = self._directory.path
         nodes = nodes or [f"{name}={host.address}" for name, host in self._hosts.items() if self._had_data(name)]
-        command = shlex.join(["kv", "cluster", "adopt", *(nodes or ["HOST"]), "--dir", str(path)])
+        command = self._directory.adopt_command(*nodes)
         return InstallError(f"{path} is out of date: {difference}\nNothing was changed. Update it with: {command}")
 
     def _check_expiry(self) -> None:

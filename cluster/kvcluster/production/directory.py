@@ -184,6 +184,10 @@ class Directory:
         finally:
             os.close(descriptor)
 
+    def adopt_command(self, *hosts: str) -> str:
+        """The command that updates this copy from `hosts`. Without any, it has a placeholder."""
+        return shlex.join(["kv", "cluster", "adopt", *(hosts or ["HOST"]), "--dir", str(self.path)])
+
     # -- what the hosts should run
 
     @cached_property

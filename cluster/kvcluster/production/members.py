@@ -32,7 +32,7 @@ async def remove(directory: Directory, client: AsyncClient, name: str, *, force:
     if len(directory.plan.members) == 1:  # the cluster would allow it if another copy of the directory has added one
         raise MembershipRefused(
             f"{name} is the only member in {directory.path}. If the cluster has others, update the directory first: "
-            f"kv cluster adopt {name}={former.host}"
+            + directory.adopt_command(f"{name}={former.host}")
         )
     lost = await _remove_from_cluster(directory, client, name, force=force)
     del directory.plan.members[name]

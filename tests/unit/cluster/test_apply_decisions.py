@@ -481,7 +481,7 @@ def test_outdated_copy_cannot_remove_the_only_member_that_it_knows(site, tmp_pat
     site.apply()
 
     site.path = tmp_path / "second"
-    with pytest.raises(MembershipRefused, match="kv cluster adopt kv1=kv1"):
+    with pytest.raises(MembershipRefused, match=r"kv cluster adopt kv1=kv1 --dir .*second"):
         site.change_members(members.remove, "kv1", force=True)
     assert site.cluster_of(site.hosts["kv1"]).voters == {"kv1", "kv2"}
 
