@@ -22,6 +22,7 @@ _STALLS: Final = "internals/consistency.md#slow-links-and-stalls"
 _LEVELS: Final = "operations/upgrades.md#feature-levels"
 _HOLD: Final = "operations/upgrades.md#keep-the-way-back-open"
 _MOVES: Final = "operations/repair.md#move-a-node-to-another-address"
+_REMOVAL: Final = "operations/members.md#remove-a-member"
 _HEALTH: Final = "operations/health.md"
 _EXPIRY: Final = "reference/expiry.md"
 _SENTINEL: Final = "guides/redis-failover.md#what-a-node-does"
@@ -62,6 +63,7 @@ class Excuse(Enum):
     # Members
     SECOND_CLUSTER = "empty restart of a founder left out", "they found a second cluster"
     SINGLE_MOVE = "move delayed until other changes end", "Move the next node once `kv member list` shows", _MOVES
+    FAILED_REMOVAL = "level one left out after a failed removal", "the member resumes after 30 s", _REMOVAL
 
     # Feature levels
     HELD_LEVEL = "known fault of a held feature level", "Corrections and operations of the higher level stay off", _HOLD

@@ -7,12 +7,14 @@ A seed has the same plan and checks as in `kvjepsen.simulator.run`. Two more pro
 """
 
 import asyncio
+import math
 import random
 from collections.abc import Awaitable, Callable
 from contextlib import closing, nullcontext, suppress
 from functools import partial
 from typing import Any, Final
 
+from kvjepsen.checking.excuses import Excuse
 from kvjepsen.mutants.workers import WORKER_MUTANTS
 from kvjepsen.simulator.campaigns import deferred_gc
 from kvjepsen.simulator.checks import Violation
@@ -20,7 +22,7 @@ from kvjepsen.simulator.plan import make_schedule
 from kvjepsen.simulator.run import HEAL_S_MAX, Result, Run
 from kvstore import limits
 from kvstore.auth import Caller
-from kvstore.errors import CannotConnect, ConnectionLost, Forbidden, KvError, NotAVoter
+from kvstore.errors import CannotConnect, ConnectionLost, Forbidden, KvError
 from kvstore.model import auth, commands
 from kvstore.model.primitives import Level
 from kvstore.node import queries
@@ -33,6 +35,7 @@ MUTANTS: Final = WORKER_MUTANTS
 
 _FAULT_PHASE_S: Final = 6.0
 _WORKER_RESTART_S: Final = 0.5
+_RETIREMENT_S: Final = 30.0  # the manual's figure, not the store's constant
 _USER: Final = "alice"
 _KEY: Final = b"secret"
 _TIMEOUT_S: Final = 3.0
@@ -138,7 +141,9 @@ class WorkersRun(Run):
     async def _check_permissions(self) -> None:
         cluster = self.cluster
         name = self._rng.choice(self._voters())
-        await cluster.call(name, _wait_until_level_one_is_served)
+        resumes_at_s = self.faults.members.removal_failed_at_s.get(name, -math.inf) + _RETIREMENT_S
+        if Excuse.FAILED_REMOVAL.covers(cluster.time.now < resumes_at_s):
+            await asyncio.sleep(resumes_at_s - cluster.time.now)
         for change in (
             (auth.USER_ADD, _USER, b""),
             (auth.ROLE_ADD, "all"),
@@ -166,17 +171,6 @@ async def _collect_changes(start: int, received: list[_Change], node: NodeStore)
     with closing(await node.watch(b"", prefix=True, start=start, timeout_s=0.5)) as watch:
         while isinstance(changes := await watch.changes(until), list) and changes:
             received += [(change.revision, change.key) for change in changes]
-
-
-async def _wait_until_level_one_is_served(node: NodeStore) -> None:
-    """A member whose removal has failed stays retired for a while."""
-    while True:
-        try:
-            await write_key(node, commands.put(_KEY, b"v"), Level.ONE, _TIMEOUT_S)
-        except NotAVoter:
-            await asyncio.sleep(1.0)
-        else:
-            return
 
 
 async def _change_auth(change: tuple[Any, ...], node: NodeStore) -> None:

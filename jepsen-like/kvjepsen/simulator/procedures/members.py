@@ -35,6 +35,8 @@ class MemberChanges:
         self._locks = {name: asyncio.Lock() for name in cluster.names}
         self._leaving: list[str] = []
         self._reset_founders: set[str] = set()
+        self.removal_failed_at_s: dict[str, float] = {}
+        """When the removal of each member was last given up."""
 
     def begin(self, fault: Fault) -> None:
         """Begin the procedure `fault.kind` for the last of the fault's nodes."""
@@ -69,6 +71,8 @@ class MemberChanges:
         while self._committed().member(name) and self._cluster.time.now < until_s:
             await self._request(lambda members: members.remove(name, _TIMEOUT_S))
         self._leaving.remove(name)
+        if self._committed().member(name):
+            self.removal_failed_at_s[name] = self._cluster.time.now
 
     async def _replace(self, name: str, until_s: float) -> None:
         """Give `name` an empty disk, and perhaps a new address. If the cluster cannot spare it, remove it first."""
