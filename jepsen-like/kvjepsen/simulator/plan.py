@@ -260,6 +260,7 @@ def make_schedule(
     knobs: bool = True,
     storage: bool = True,
     requests: bool = True,
+    workloads: tuple[str, ...] | None = None,
 ) -> Schedule:
     """Generate the plan for `seed`. Faults start within `seconds`, and each client sends `operations` requests.
 
@@ -285,6 +286,8 @@ def make_schedule(
     - `knobs`: some sizes and settings are very small (half).
     - `storage`: encryption, scheduled backups, a bound on data, and damaged snapshots (each in a tenth or more).
     - `requests`: random requests of all protocols replace the other clients (a fifth of those without copies).
+
+    `workloads` names the Redis workloads, which are otherwise drawn.
     """
     rng = random.Random(f"{seed} schedule")
     size, shape = rng.choice((3, 3, 3, 5)), Shape()
@@ -353,7 +356,8 @@ def make_schedule(
     faults += holds
     cache = cache and random.Random(f"{seed} cache").random() < 0.25
     order = order and random.Random(f"{seed} order").random() < 0.5 and not has_copies
-    workloads = draw_workloads(seed, jobs=queues) if redis and not has_copies else ()
+    if workloads is None:
+        workloads = draw_workloads(seed, jobs=queues) if redis and not has_copies else ()
     rng = random.Random(f"{seed} requests")
     if requests and redis and not has_copies and rng.random() < 0.2:
         workloads, clients, expiry, cache, order = (rng.choice(RANDOM_REQUESTS),), (), False, False, False

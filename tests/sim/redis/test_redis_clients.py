@@ -52,14 +52,12 @@ def test_default_plans_have_every_workload():
 @pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 13), marks=pytest.mark.long)], ids=str)
 def test_a_seed_gives_one_trace_in_every_process(seeds):
     """The other process has another hash seed, and runs the seeds in the opposite order."""
-    # Knobs are drawn to suit a plan's own workloads, which are replaced here.
-    flags = dict.fromkeys(("copies", "gray", "knobs", "requests"), False)
-    results = [run(make_schedule(seed, **flags)._replace(redis=tuple(CHANCES))) for seed in seeds]
+    options = {"copies": False, "gray": False, "requests": False, "workloads": tuple(CHANCES)}
+    results = [run(make_schedule(seed, **options)) for seed in seeds]
     code = (
-        "from kvjepsen.simulator.redis.plan import CHANCES\n"
         "from kvjepsen.simulator.run import make_schedule, run\n"
         f"for seed in reversed({seeds}):\n"
-        f"    print(run(make_schedule(seed, **{flags})._replace(redis=tuple(CHANCES))).trace_hash)"
+        f"    print(run(make_schedule(seed, **{options})).trace_hash)"
     )
     assert python(code, PYTHONHASHSEED="7").stdout.split()[::-1] == [result.trace_hash for result in results]
     assert [result.problem for result in results] == [None] * len(seeds)
