@@ -106,7 +106,7 @@ class Progress:
         self.applied = 0
         """The highest applied index that it has reported on this connection."""
         self._lagging_match = -1
-        """Its `match` when it last had applied entries that it had not synced yet."""
+        """The last `match` that was behind `applied`. While `match` stays there, a sync is in progress."""
         self._lagging_since_s = 0.0
         """When a reply first showed `_lagging_match`."""
         self._slow_index = -1

@@ -15,10 +15,10 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, unquote_to_bytes
 
 Change = tuple[int, bytes, bytes | None]
-"""A revision, a key, and its new value or None."""
+"""A revision, a key and its new value, which is None for a delete."""
 
 Write = tuple[bytes, bytes | None]
-"""A key, and its new value or None."""
+"""A key and its new value, which is None for a delete."""
 
 _Query = Mapping[str, bytes]
 _Json = Mapping[str, Any]
