@@ -10,7 +10,7 @@ from typing import Final
 
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.checking.order import GIVES_UP_S_MIN, compare
-from kvjepsen.checking.verdict import Findings
+from kvjepsen.checking.verdict import Finding, Findings
 from kvjepsen.records import Operation
 from kvjepsen.simulator.checks import Violation
 from kvjepsen.simulator.level_one import CLOCK_DRIFT_S_MAX, ONLY_WRITES_SUPERSEDE
@@ -43,6 +43,12 @@ _WEIGHTS: Final = {
 }
 
 
+def _needs_tombstone(op: Operation, earlier: list[Operation]) -> bool:
+    """Whether `op` is a delete that an `earlier` write may follow in the log, because another node holds it."""
+    holders = {each.node for each in earlier if each.f == "write" and each.level == "one"}
+    return op.f == "delete" and op.level == "one" and bool(holders - {op.node})
+
+
 class OrderClient:
     """Uses one new key after another: at one node or, if it is `moving`, at a random node for each request."""
 
@@ -72,7 +78,7 @@ class OrderClient:
             operations = await self._send([(key, *kind) for kind in kinds], names_pending=self._moving)
             findings = Findings()
             self.checked += compare(operations, findings)
-            if findings and not self._excuse_up_to(max(findings[0].ops)):
+            if findings and not self._excuse_mismatch(findings[0], operations):
                 raise Violation(f"out of order: {findings[0].problem}")
 
     async def _check_order_across_keys(self, marker: str) -> None:
@@ -172,6 +178,14 @@ class OrderClient:
             return False
         nodes = filter(None, map(self._cluster.node, self._schedule.nodes))
         return all(node.machine.feature_level < ONLY_WRITES_SUPERSEDE for node in nodes)
+
+    def _excuse_mismatch(self, mismatch: Finding, operations: list[Operation]) -> bool:
+        """Whether a response may disagree with the last write before it. `mismatch` names both."""
+        if self._excuse_up_to(max(mismatch.ops)):
+            return True
+        *earlier, last_write = (op for op in operations if op.i <= min(mismatch.ops))
+        drops_tombstones = TOMBSTONES_MAX in self._schedule.knobs
+        return Excuse.NO_TOMBSTONE.covers(drops_tombstones and _needs_tombstone(last_write, earlier))
 
     def _excuse_up_to(self, number: int) -> bool:
         """Whether one of the present requests up to `number` has an excuse."""

@@ -468,6 +468,7 @@ RARE_RUNS = {
     "a moved node holds an uncommitted removal of the leader": 1275193041,
     "the only voter fails to store its vote": 9369669167,
     "a blackout undoes a promotion that the learner has stored": 6874605175,
+    "a delete loses its tombstone before its client's earlier write arrives": 687752242873,
 }
 
 
