@@ -109,6 +109,17 @@ def read_snapshot(disk: Disk, path: str, vault: Vault = NO_KEYS) -> Generator[by
     return _read_frames_and_close(open_decrypted(disk, path, vault)[0], path)
 
 
+@contextmanager
+def _reporting_full_disk() -> Iterator[None]:
+    """Raise StorageFull in place of the OSError of a full disk. Any step can meet one, even a sync or a rename."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno in DISK_FULL_ERRNOS:
+            raise StorageFull(f"there is no room for a snapshot: {error}") from error
+        raise
+
+
 class SnapshotStore:
     """The snapshots in `directory`. Only the newest is kept; new ones are encrypted with the vault's active key."""
 
@@ -310,14 +321,12 @@ class SnapshotStore:
                 with suppress(FileNotFoundError):  # removed by a concurrent `put`
                     self._disk.remove(os.path.join(self._directory, name))
 
+    @_reporting_full_disk()
     def _create_temporary(self, index: int, term: int, origin: str) -> tuple[File, str, int]:
         self.latest()
         path = f"{self.final_path(index, term)}.{origin}{_TEMPORARY_SUFFIX}"
         self.discard(path)
-        try:
-            file, key_id = create_encrypted(self._disk, path, self._vault)
-        except OSError as error:
-            raise _as_storage_full(error) from error
+        file, key_id = create_encrypted(self._disk, path, self._vault)
         self._temporary_keys[path] = key_id
         return file, path, key_id
 
@@ -388,6 +397,7 @@ class SnapshotWriter(_TemporarySnapshot):
         self._write(_CRC.pack(_extend_crc32c(_crc32c(sizes), stored)) + sizes + stored)
         self._frames += 1
 
+    @_reporting_full_disk()
     def read_back(self) -> Generator[bytes, None, None]:
         """End the file, and read its frames again, so that they can be checked before `commit`.
 
@@ -397,6 +407,7 @@ class SnapshotWriter(_TemporarySnapshot):
         self._require_open_file().sync()  # writes the last chunk of an encrypted file
         return self._store.read(self._path)
 
+    @_reporting_full_disk()
     def commit(self) -> SnapshotInfo:
         """Sync the snapshot, give it its final name and remove older ones. Raises StorageFull and OSError."""
         self._write_trailer()
@@ -416,20 +427,21 @@ class SnapshotWriter(_TemporarySnapshot):
             self._write(_CRC.pack(_crc32c(rest)) + rest)
             self._has_trailer = True
 
+    @_reporting_full_disk()
     def _write(self, data: bytes) -> None:
-        try:
-            self._require_open_file().pwrite(data, self._offset)
-            if self._offset - self._synced_bytes >= SNAPSHOT_UNSYNCED_BYTES_MAX:
-                self._store.sync_partial(self._path)
-                self._synced_bytes = self._offset
-        except OSError as error:
-            raise _as_storage_full(error) from error
+        self._require_open_file().pwrite(data, self._offset)
+        if self._offset - self._synced_bytes >= SNAPSHOT_UNSYNCED_BYTES_MAX:
+            self._store.sync_partial(self._path)
+            self._synced_bytes = self._offset
         self._offset += len(data)
         self._crc = _extend_crc32c(self._crc, data)
 
 
 class IncomingSnapshot(_TemporarySnapshot):
-    """A snapshot that is being received from another node, and written sequentially to a temporary file."""
+    """A snapshot that is being received from another node, and written sequentially to a temporary file.
+
+    Every step can raise StorageFull, after which the caller must `abort`.
+    """
 
     def __init__(self, store: SnapshotStore, file: File, path: str, index: int, term: int, size: int) -> None:
         """Use `SnapshotStore.incoming` instead of calling this."""
@@ -443,14 +455,16 @@ class IncomingSnapshot(_TemporarySnapshot):
         """The number of bytes received, which is the offset of the next write."""
         return self._offset
 
+    @_reporting_full_disk()
     def allocate(self) -> None:
         """Allocate disk space for the whole file. If there is none, aborts the snapshot and raises StorageFull."""
         try:
             self._require_open_file().allocate(self._size)
-        except OSError as error:
+        except OSError:
             self.abort()
-            raise _as_storage_full(error) from error
+            raise
 
+    @_reporting_full_disk()
     def write(self, offset: int, data: bytes) -> None:
         """Add `data`. Raises ValueError unless `offset` is the current end and `data` fits the announced size."""
         if offset != self._offset or offset + len(data) > self._size:
@@ -458,11 +472,13 @@ class IncomingSnapshot(_TemporarySnapshot):
         self._require_open_file().pwrite(data, offset)
         self._offset += len(data)
 
+    @_reporting_full_disk()
     def frames(self) -> Generator[bytes, None, None]:
         """Yield the snapshot's decompressed frames. Call this only after the whole snapshot has been received."""
         self._require_open_file().sync()  # writes the last chunk of an encrypted file
         return self._store.read(self._path)
 
+    @_reporting_full_disk()
     def commit(self) -> SnapshotInfo:
         """Verify the snapshot, sync it and install it. If it is damaged, removes the file and raises CorruptData."""
         file = self._require_open_file()
@@ -480,10 +496,6 @@ class IncomingSnapshot(_TemporarySnapshot):
             self.abort()
             raise
         return self._finish(info._replace(path=self._store.final_path(self._index, self._term)))
-
-
-def _as_storage_full(error: OSError) -> Exception:
-    return StorageFull(f"there is no room for a snapshot: {error}") if error.errno in DISK_FULL_ERRNOS else error
 
 
 def _read_info(file: File, path: str, key_id: int) -> SnapshotInfo:

@@ -26,7 +26,6 @@ from kvstore.state.snapshot import CorruptSnapshot
 from kvstore.state.snapshot_verifier import SnapshotVerifier
 from kvstore.storage.disk import File
 from kvstore.storage.journal import Journal
-from kvstore.storage.segments import DISK_FULL_ERRNOS
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, SnapshotWriter
 from kvstore.util.shrinkage import ShrinkDetector
 from kvstore.util.tasks import Tasks
@@ -174,7 +173,7 @@ class Compaction:
         self.failed_total += 1
         if isinstance(error, (OSError, StorageFull)):
             log.warning("snapshot_failed", error=str(error))
-            if isinstance(error, OSError) and error.errno not in DISK_FULL_ERRNOS:  # a full disk has its own reports
+            if isinstance(error, OSError):  # a full disk has its own reports
                 self._alarms.set(Alarm(SNAPSHOT_FAILED, self._node, f"the snapshot cannot be stored: {error}"))
             return error
         log.exception("snapshot_failed")

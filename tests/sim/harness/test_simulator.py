@@ -469,6 +469,7 @@ RARE_RUNS = {
     "the only voter fails to store its vote": 9369669167,
     "a blackout undoes a promotion that the learner has stored": 6874605175,
     "a delete loses its tombstone before its client's earlier write arrives": 687752242873,
+    "the disk fills up at the end of a backup": 242822626428,
 }
 
 

@@ -16,6 +16,7 @@ from kvstore.storage.snapshots import SnapshotStore
 from kvstore.testing.disk import KEPT, LOST, Fate, PowerLoss, SimDisk
 from tests.support.store.journal_model import node_disk
 from tests.support.store.snapshot_files import FRAMES, MEMBERS, read_chunks, save
+from tests.support.store.vaults import vault
 
 DIRECTORY = "data/snapshots"
 
@@ -47,7 +48,7 @@ def test_snapshot_that_fails_at_its_first_or_last_step_leaves_nothing(operation)
     disk = node_disk()
     store = SnapshotStore(disk, DIRECTORY)
     disk.failing[operation] = errno.ENOSPC
-    with pytest.raises((StorageFull, OSError)):
+    with pytest.raises(StorageFull):
         store.writer(10, 2, MEMBERS).commit()
     assert (snapshot_files(disk), disk.open_files, store.key_ids) == ([], 0, [])
 
@@ -211,6 +212,36 @@ def test_full_disk_is_reported_and_the_old_snapshot_stays() -> None:
     assert snapshot_files(disk) == [info.path.rpartition("/")[2]]
     assert store.latest() == info
     assert disk.open_files == 0
+
+
+@pytest.mark.parametrize("step", ["read_back", "commit"])
+def test_full_disk_is_reported_at_the_last_encrypted_chunk(step):
+    disk = node_disk()
+    writer = SnapshotStore(disk, DIRECTORY, vault(1)).writer(10, 2, MEMBERS)
+    disk.capacity_bytes -= disk.free_bytes("")
+    with pytest.raises(StorageFull):
+        getattr(writer, step)()
+    writer.abort()
+    assert (snapshot_files(disk), disk.open_files) == ([], 0)
+
+
+@pytest.mark.parametrize("operation", ["pwrite", "sync", "rename"])
+def test_full_disk_is_reported_although_a_received_snapshot_was_allocated(operation):
+    """Copy-on-write file systems reserve nothing."""
+    source, disk = node_disk(), node_disk()
+    data = source.read(save(SnapshotStore(source, DIRECTORY), 10, FRAMES).path)
+    incoming = SnapshotStore(disk, DIRECTORY).incoming(10, 2, len(data))
+
+    def receive():
+        incoming.write(0, data)
+        list(incoming.frames())
+        incoming.commit()
+
+    disk.failing[operation] = errno.ENOSPC
+    with pytest.raises(StorageFull):
+        receive()
+    incoming.abort()
+    assert (snapshot_files(disk), disk.open_files) == ([], 0)
 
 
 def test_failed_fsync_installs_no_snapshot() -> None:
