@@ -11,7 +11,7 @@ import asyncio
 import secrets
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 from kvstore import limits
 from kvstore.auth import jwt_tokens, tokens
@@ -132,8 +132,8 @@ class Authenticator:
         """Whether auth is enabled in the applied state, or this node admits no client yet."""
         self.metrics_private = metrics_private
         self.passwords = Passwords()
-        self.guards: WeakSet[Any] = WeakSet()
-        """The guards of long-lived requests (`kvstore.service.guards`)."""
+        self.guards: WeakKeyDictionary[Any, None] = WeakKeyDictionary()
+        """The guards of long-lived requests (`kvstore.service.guards`). Their order is fixed, for the simulator."""
         self.denied_total = 0
         self.audit = audit
         self._keys = keys

@@ -5,7 +5,9 @@ import contextlib
 import json
 import os
 import time
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -23,6 +25,7 @@ from kvstore.errors import Forbidden, TooManyTries, Unauthenticated
 from kvstore.model import commands
 from kvstore.model.auth import AUTH_ENABLE, USER_ADD, USER_DELETE, USER_PASSWORD
 from kvstore.model.commands import checked
+from kvstore.service.guards import GuardedWatch
 from tests.support.security.tokens import SECRET, FakeClock, b64, key_set, make_token, oct_key
 from tests.support.servers.accounts import Accounts
 from tests.support.servers.memory_store import MemoryStore
@@ -424,3 +427,12 @@ async def test_known_password_is_not_hashed_against_the_other_one_of_its_user(au
     monkeypatch.delattr(passwords, "verify_password")
     assert await gate._match(records, "old password") == 1
     gate.close()
+
+
+def test_watches_are_rechecked_in_the_order_in_which_they_began(auth_fixture):
+    """An order that depends on memory addresses would give one seed of the simulator several traces."""
+    woken = []
+    watches = [SimpleNamespace(wake=partial(woken.append, number)) for number in range(100)]
+    guards = [GuardedWatch(watch, auth_fixture.gate, check=lambda: None) for watch in watches]
+    auth_fixture.change(USER_ADD, "other", b"record")
+    assert woken == list(range(len(guards)))
