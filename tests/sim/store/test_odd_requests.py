@@ -5,15 +5,18 @@ No invalid one reaches the gate before the log: its handler must refuse it first
 
 import json
 import logging
+import operator
 import random
 import re
 from contextlib import closing, contextmanager
+from itertools import combinations
 
 import pytest
 import structlog
 
 from kvjepsen.simulator.odd_requests import SOURCES, USUAL_DATA, WRITES, Draw, HttpRequest
 from kvjepsen.simulator.odd_requests.http import post
+from kvjepsen.simulator.odd_requests.workload import unique_value
 from kvjepsen.simulator.redis.client import Failure
 from kvjepsen.simulator.redis.environment import deterministic
 from kvstore.auth import passwords
@@ -217,3 +220,10 @@ def test_each_odd_value_in_each_field(level, part):
         never_accepted = driver.sweep(WRITES[part::8], tries=60)
     if level == LEVEL:
         assert never_accepted <= NEED_OTHER_STATE, "the generator needs their syntax, or their usual values"
+
+
+@pytest.mark.parametrize("combine", [operator.and_, operator.or_, operator.xor])
+def test_bitop_of_two_values_is_not_the_value_of_a_request(combine):
+    values = set(map(unique_value, range(100)))
+    assert len(values) == 100
+    assert values.isdisjoint(bytes(map(combine, *pair)) for pair in combinations(values, 2))

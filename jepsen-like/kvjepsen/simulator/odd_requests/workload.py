@@ -51,6 +51,15 @@ _TOPICS: Final = (
 )
 
 
+def unique_value(number: int) -> bytes:
+    """The value of the request `number`, which a command that edits other values does not produce by chance.
+
+    It has no digits, because SETRANGE writes those. Its letters all have three bits set, so the AND or OR of two
+    different letters is not one of them.
+    """
+    return (b"v%04d." % number).translate(bytes.maketrans(b"0123456789", b"CEFIJLQRTX"))
+
+
 class RequestsWorkload(Workload):
     """Random requests without auth."""
 
@@ -91,8 +100,7 @@ class RequestsWorkload(Workload):
             await self._send_pipeline(node, token, USUAL_DATA)
         self.counts["requests"] += 1
         source = rng.choice(rng.choice(self._topics))
-        # It has no digits, because SETRANGE writes those, and could turn it into the value of another request.
-        value = (b"v%04d." % self.counts["requests"]).translate(bytes.maketrans(b"0123456789", b"ABCDEFGHIJ"))
+        value = unique_value(self.counts["requests"])
         draw = Draw(
             rng.getrandbits(32),
             odd_share=rng.choice((0.0, 0.0, 0.1, 0.5)),
