@@ -470,6 +470,7 @@ RARE_RUNS = {
     "a blackout undoes a promotion that the learner has stored": 6874605175,
     "a delete loses its tombstone before its client's earlier write arrives": 687752242873,
     "the disk fills up at the end of a backup": 242822626428,
+    "a voter confirms a write at all, and loses its disk before the response": 570493257742,
 }
 
 

@@ -1,6 +1,7 @@
 """Checks the state of running nodes: after a write at level ALL, and after their wall clocks have jumped."""
 
 import asyncio
+import math
 from typing import Final
 
 from kvjepsen.simulator.checks import RecordedOperation, Violation
@@ -16,6 +17,8 @@ def check_level_all(cluster: SimCluster, voters: tuple[str, ...], recorded: Reco
     for name, process in cluster.processes.items():
         if process.node is None or name not in voters:
             continue
+        if cluster.wiped_at_s.get(name, -math.inf) > recorded.began_s:
+            continue  # the disk that has confirmed the write may be gone
         own = process.node.engine.configuration.member(name)
         if own is None or not own.voter or own.identity not in ("", process.node.membership.identity):
             continue  # just promoted or removed; a replacement's log may still list its predecessor as the voter
