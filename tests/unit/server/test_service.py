@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore import limits
-from kvstore.auth import Caller
+from kvstore.auth import Authenticator, Caller
 from kvstore.errors import AuthChanged, Forbidden, KvError, NoQuorum, Unauthenticated
 from kvstore.model import commands
 from kvstore.model.auth import AUTH_ENABLE, ROLE_ADD, ROLE_GRANT, USER_ADD, USER_GRANT, USER_REVOKE, WRITE
@@ -151,7 +151,8 @@ async def test_cached_permissions_expire_with_the_token(service: Service, monkey
 
 async def test_watch_that_loses_its_permission_names_the_first_undelivered_revision():
     node, check = MemoryStore(), Mock()
-    watch = GuardedWatch(await node.watch(b"k", prefix=False, start=None, timeout_s=PATIENCE_S), Mock(), check)
+    unguarded = await node.watch(b"k", prefix=False, start=None, timeout_s=PATIENCE_S)
+    watch = GuardedWatch(unguarded, Authenticator(node), check)
     node.apply(commands.put(b"k", b"delivered"))
     assert len(await watch.changes(deadline_in(PATIENCE_S))) == 1
     withheld = node.apply(commands.put(b"k", b"withheld"))
