@@ -1,5 +1,6 @@
 """Handlers of users, roles, tokens and passwords."""
 
+import math
 from typing import Annotated, Final, Literal, NamedTuple
 
 import msgspec
@@ -65,7 +66,10 @@ from kvstore.model.auth import (
     single_key_range,
     verb_names,
 )
+from kvstore.model.auth_actions import PasswordChange, password_change
+from kvstore.model.features import STORED_PASSWORD_CHANGES
 from kvstore.model.primitives import prefix_end
+from kvstore.model.results import OpResult
 from kvstore.net.listener import client_address
 from kvstore.node import queries
 from kvstore.state.auth import User
@@ -165,7 +169,7 @@ async def enable_auth(services: Services, request: Request, raw_key: str, query:
     timeout_s = parse.timeout_option(query)
     body, took_s = await read_body_as(services, request, EnableBody, timeout_s=timeout_s)
     record = await new_record(services, request, ROOT, body.password)
-    new = _NewPassword(ROOT, body.password, record) if record else None
+    new = _NewPassword(ROOT, body.password)
     return await changed(services, request, AUTH_ENABLE, (signing_key(), record), timeout_s - took_s, new)
 
 
@@ -209,18 +213,34 @@ async def get_token(services: Services, request: Request, raw_key: str, query: s
 class _NewPassword(NamedTuple):
     user: str
     password: str | None
-    record: bytes
 
 
-async def _check_same_password(services: Services, new: _NewPassword, auth_revision: int) -> None:
-    """Raises IdempotencyConflict if an earlier request of the same name set another password, at `auth_revision`.
+def _applied_change(services: Services, user: str, result: OpResult) -> PasswordChange | None:
+    """The password change that produced `result`; None if that is no longer known."""
+    if result.detail:
+        return msgspec.msgpack.decode(result.detail, type=PasswordChange)
+    # Below feature level 12, the password is known only until it is replaced.
+    known = services.gate.store.auth.users.get(user)
+    return PasswordChange(known.password) if known is not None and known.since == result.revision else None
+
+
+async def _check_same_password(
+    services: Services, op: commands.ChangeAuth, new: _NewPassword, result: OpResult
+) -> None:
+    """Raises IdempotencyConflict if `result` belongs to an earlier request with another password or grace period.
 
     The state machine cannot compare passwords, because each attempt has its own salt.
     """
-    user = services.gate.store.auth.users.get(new.user)
-    if user is None or user.since != auth_revision or user.password == new.record:
-        return  # that password has been replaced since, or this request has set it
-    if new.password is None or not await services.gate.current_record(new.user, new.password):
+    requested = password_change(op.parsed)
+    applied = _applied_change(services, new.user, result)
+    if requested is None or applied is None:
+        return
+
+    if applied.grace_ms and requested.grace_ms and applied.grace_ms != requested.grace_ms:
+        raise IdempotencyConflict("this idempotency key was already used with a different keep_old_seconds")
+    if applied.record == requested.record:
+        return
+    if new.password is None or not await services.gate.passwords.verify_password(applied.record, new.password):
         raise IdempotencyConflict("this idempotency key was already used with a different password")
 
 
@@ -236,7 +256,7 @@ async def changed(
     op = commands.ChangeAuth(action, arguments, await supported_token_of(services, request, timeout_s))
     written = await services.store.write_and_catch_up(op, timeout_s=timeout_s)
     if new_password is not None and isinstance(op.token, bytes):
-        await _check_same_password(services, new_password, written.result.revision)
+        await _check_same_password(services, op, new_password, written.result)
     return structured_answer(services, request, 200, AuthChangedBody(written.result.revision))
 
 
@@ -406,7 +426,7 @@ async def add_user(services: Services, request: Request, raw_key: str, query: st
     timeout_s = parse.timeout_option(query)
     body, took_s = await read_body_as(services, request, NewUserBody, timeout_s=timeout_s)
     record = await new_record(services, request, check_name(body.name, "user"), body.password)
-    new = _NewPassword(body.name, body.password, record)
+    new = _NewPassword(body.name, body.password)
     return await changed(services, request, USER_ADD, (body.name, record), timeout_s - took_s, new)
 
 
@@ -428,7 +448,7 @@ async def set_password(services: Services, request: Request, raw_key: str, query
     name = name_of(raw_key, "user")
     body, took_s = await read_body_as(services, request, PasswordBody, timeout_s=timeout_s)
     record = await new_record(services, request, name, body.password)
-    new = _NewPassword(name, body.password, record)
+    new = _NewPassword(name, body.password)
     if not body.keep_old_seconds:
         return await changed(services, request, USER_PASSWORD, (name, record), timeout_s - took_s, new)
     if body.password is not None:  # a repeated request must not make the new password the old one
@@ -437,7 +457,11 @@ async def set_password(services: Services, request: Request, raw_key: str, query
     until_ms = int((now_s + body.keep_old_seconds) * 1000)
     if user and user.password == record and user.old and not user.old_password_at(now_s):
         until_ms = user.old.until_ms  # a repeated request must not revive an expired password
-    return await changed(services, request, USER_ROTATE, (name, record, until_ms), timeout_s - took_s, new)
+
+    arguments: tuple[object, ...] = (name, record, until_ms)
+    if await services.store.has_feature_level(STORED_PASSWORD_CHANGES, timeout_s=timeout_s - took_s):
+        arguments += (math.ceil(body.keep_old_seconds * 1000),)
+    return await changed(services, request, USER_ROTATE, arguments, timeout_s - took_s, new)
 
 
 GRANT_ROLE_TO_USER: Final = _change(RoleNameBody, _USER)

@@ -11,7 +11,7 @@ from msgspec import Meta, ValidationError, msgpack
 from kvstore.errors import BadRequest
 from kvstore.limits import KEY_BYTES_MAX, PASSWORD_RECORD_BYTES_MAX, SIGNING_KEY_BYTES
 from kvstore.model import auth
-from kvstore.model.fields import Flag, Positive, Tagged
+from kvstore.model.fields import Count, Fields, Flag, Positive, Tagged
 
 _Name = Annotated[str, Meta(pattern=rf"\A{auth.NAME.pattern}\Z")]
 _PasswordRecord = Annotated[bytes, Meta(max_length=PASSWORD_RECORD_BYTES_MAX)]
@@ -56,10 +56,14 @@ class SetPassword(_OnUser, frozen=True, tag=auth.USER_PASSWORD):
 
 @final
 class RotatePassword(_OnUser, frozen=True, tag=auth.USER_ROTATE):
-    """Like `SetPassword`, but the old password stays valid until `until_ms`, in Unix time."""
+    """Like `SetPassword`, but the old password stays valid until `until_ms`, in Unix time.
+
+    `grace_ms` is the duration that the client requested. It is left out below feature level 12.
+    """
 
     record: _PasswordRecord
     until_ms: Positive
+    grace_ms: Count = 0
 
 
 @final
@@ -137,10 +141,34 @@ NUMBERS: Final = frozenset(kind.__struct_config__.tag for kind in get_args(Actio
 _DECODER: Final[msgpack.Decoder[Action]] = msgpack.Decoder(Action)
 
 
+class PasswordChange(Fields, frozen=True):
+    """The part of a request that its digest cannot cover. It is stored with the result under an idempotency key, and
+    the node that serves a retry compares it. `grace_ms` is 0 if the log entry has none.
+    """
+
+    record: bytes
+    grace_ms: int = 0
+
+
+def password_change(action: Action | None) -> PasswordChange | None:
+    """What `action` does to a password; None if it is of a kind that sets none."""
+    match action:
+        case Enable():
+            return PasswordChange(action.root_record)
+        case AddUser() | SetPassword():
+            return PasswordChange(action.record)
+        case RotatePassword():
+            return PasswordChange(action.record, action.grace_ms)
+        case _:
+            return None
+
+
 def requested_fields(action: Action) -> list[object]:
-    """The fields that are equal in every attempt of a request. Salts, signing keys and times are chosen by its node."""
-    chosen_by_node = ("record", "root_record", "signing_key", "until_ms")
-    return [getattr(action, name) for name in action.__struct_fields__ if name not in chosen_by_node]
+    """The fields that are equal in every attempt of a request. Salts, signing keys and times are chosen by its node,
+    and `grace_ms` appears if the feature level rises between two attempts.
+    """
+    varying = ("record", "root_record", "signing_key", "until_ms", "grace_ms")
+    return [getattr(action, name) for name in action.__struct_fields__ if name not in varying]
 
 
 def parse(number: int, fields: tuple[object, ...]) -> Action | None:

@@ -129,7 +129,9 @@ def _auth_level(op: commands.ChangeAuth) -> int:
     action = op.parsed
     if isinstance(action, GrantPermission | RevokePermission) and action.verbs & NARROW_VERBS:
         return features.NARROW_VERBS
-    return features.PASSWORD_ROTATION if isinstance(action, RotatePassword) else features.AUTH
+    if isinstance(action, RotatePassword):
+        return features.STORED_PASSWORD_CHANGES if action.grace_ms else features.PASSWORD_ROTATION
+    return features.AUTH
 
 
 def _auth_permission(op: commands.ChangeAuth, subject: Subject) -> Need:

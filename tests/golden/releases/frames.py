@@ -165,6 +165,8 @@ if features.LEVEL >= 11:
         log.ChangeAuth(auth.ROLE_ADD, ("writer",), (41, 13, 6)),
         log.with_token(log.consume(b"s", stream_actions.ReadNew(b"g", b"c", 10, 1 << 20, 0)), (41, 14, 6)),
     )
+if features.LEVEL >= 12:
+    OPERATIONS += (log.auth(auth.USER_ROTATE, "alice", b"scrypt record", STAMP.ms + 60_000, 60_000),)
 
 HINTS = [
     log.HintedPut(b"k", b"v", STAMP.ms, 0, None),

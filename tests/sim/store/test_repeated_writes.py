@@ -1,6 +1,7 @@
 """A repetition is never reported as not applied by a node that knows better, and kept answers block no other client."""
 
 import asyncio
+import json
 from unittest.mock import call
 
 import pytest
@@ -8,12 +9,12 @@ import pytest
 from kvstore.client.transport import Request
 from kvstore.errors import IdempotencyConflict, KvError, Overloaded, PreconditionFailed, StorageFull
 from kvstore.model import commands, steps
-from kvstore.model.auth import USER_PASSWORD
+from kvstore.model.auth import USER_PASSWORD, USER_ROTATE
 from kvstore.model.idempotency import op_digest
 from kvstore.model.primitives import ZERO_STAMP
 from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
 from tests.support.store.sim_levels import ALL, ONE, QUORUM, write
-from tests.support.table_store import TableStore
+from tests.support.table_store import PASSWORD, TableStore
 
 PUSH = steps.Push((b"jobs",), 0, (bytes(1_000),) * 30, 0)
 POP = steps.Pop((b"jobs",), steps.LIST, 0, 1, 0)
@@ -104,14 +105,48 @@ def test_named_change_of_a_password_is_recognized_with_any_salt_and_awaited_afte
     assert commands.changes_auth(commands.encode([first], ZERO_STAMP))
 
 
-@pytest.mark.parametrize("other", [b'"another-password"', b"null"])
-def test_idempotency_key_with_another_password_is_a_conflict(other):
-    def set_password(password):
-        body, headers = b'{"password": %b}' % password, {"Idempotency-Key": "name"}
-        request = Request("PUT", "/v1/auth/users/u/password", "", headers, body, write=True)
-        return store.run_with_client(lambda kv: kv._send(request, None)).body
+def send_named(store, route, body):
+    request = Request(*route.split(), "", {"Idempotency-Key": "name"}, json.dumps(body).encode(), write=True)
+    return store.run_with_client(lambda kv: kv._send(request, None)).body
 
-    with TableStore().with_samples() as store:
-        assert set_password(b'"a-long-password"') == set_password(b'"a-long-password"')
+
+SET_PASSWORD = "PUT /v1/auth/users/u/password"
+ROTATION = {"password": PASSWORD, "keep_old_seconds": 60}
+
+
+@pytest.mark.parametrize(
+    ("route", "first", "difference"),
+    [
+        (SET_PASSWORD, {"password": PASSWORD}, {"password": "another-password"}),
+        (SET_PASSWORD, {"password": PASSWORD}, {"password": None}),
+        (SET_PASSWORD, {"password": None}, {"password": PASSWORD}),
+        (SET_PASSWORD, ROTATION, {"password": "the-replacement"}),
+        (SET_PASSWORD, ROTATION, {"keep_old_seconds": 61}),
+        ("POST /v1/auth/users", {"name": "u", "password": PASSWORD}, {"password": "the-replacement"}),
+    ],
+)
+def test_reused_idempotency_key_is_a_conflict_even_after_the_password_was_replaced(route, first, difference):
+    with TableStore() as store:
+        if route == SET_PASSWORD:
+            store.run(call.add_user("u", None))
+        response = send_named(store, route, first)
+        store.run(call.set_password("u", "the-replacement"))
+
+        assert send_named(store, route, first) == response
         with pytest.raises(IdempotencyConflict):
-            set_password(other)
+            send_named(store, route, first | difference)
+
+
+def test_below_level_12_results_hold_no_password_and_the_current_one_is_compared():
+    with TableStore(feature_level=11) as store:
+        store.run(call.add_user("u", None))
+        assert send_named(store, SET_PASSWORD, ROTATION) == send_named(store, SET_PASSWORD, ROTATION)
+        assert store.cluster.node(store.leader).machine._contents.idempotency_keys._bytes == 0
+        with pytest.raises(IdempotencyConflict):
+            send_named(store, SET_PASSWORD, ROTATION | {"password": "another-password"})
+
+
+def test_retry_of_a_rotation_is_recognized_after_the_feature_level_has_risen():
+    before = commands.ChangeAuth(USER_ROTATE, ("u", b"a", 5), b"name")
+    after = commands.ChangeAuth(USER_ROTATE, ("u", b"b", 6, 60_000), b"name")
+    assert op_digest(before) == op_digest(after)
