@@ -38,7 +38,7 @@ from kvstore.raft.context import RaftSettings
 from kvstore.runtime.member import HAND_OVER_S_MAX, LocalMember, OnMembers
 from kvstore.testing.disk import KEPT, Fate, PowerLoss, SimDisk
 from kvstore.testing.invariants import InvariantBroken, Invariants, NodeMonitor
-from kvstore.testing.loop import DEAD, PAUSED, SimClock, SimDiskExecutor, SimLoop, VirtualTime
+from kvstore.testing.loop import DEAD, DISK_THREAD_DELAY_S_MAX, PAUSED, SimClock, SimDiskExecutor, SimLoop, VirtualTime
 from kvstore.testing.network import SimNetwork
 from kvstore.testing.peer_tls import SimPeerTls
 from kvstore.transport.peers import PeerTransport
@@ -201,6 +201,8 @@ class SimCluster:
         self._disk_bytes = disk_bytes
         self.vaults: dict[str, Vault] = {}  # for nodes with encryption at rest
         self.sync_s: dict[str, float] = {}  # how long each sync takes on a host, before any fault
+        self.sync_jitter = 0.0  # the fraction by which a single sync may differ from that
+        self.disk_thread_delay_s_max = DISK_THREAD_DELAY_S_MAX  # added at random to a sync in the background
         self._sync_delays: dict[str, list[tuple[float, float]]] = {}  # host -> (delay, until when)
         self.apply_s: dict[str, float] = {}  # hosts that take this long to apply every tenth entry
         self._hung_until_s: dict[str, float] = {}
@@ -216,6 +218,7 @@ class SimCluster:
         self._fates = {name: self._rng(f"disk {name}") for name in self.names}
         self._clock_rng = self._rng("clocks")
         self._offload_rng = self._rng("offload")
+        self._sync_rng = self._rng("syncs")
         self._steps_rng = self._rng("steps")
         self._copies: dict[str, str] = {}  # host -> the member whose directory it runs
         self.twins: dict[str, str] = {}  # member -> the host that runs a duplicate of it
@@ -375,7 +378,11 @@ class SimCluster:
     ) -> SimNode:
         host = process.name
         executor = partial(
-            SimDiskExecutor, process.loop, self._offload_rng, lambda: self._sync_duration_s(host, self.time.now)
+            SimDiskExecutor,
+            process.loop,
+            self._offload_rng,
+            lambda: self._sync_duration_s(host, self.time.now),
+            self.disk_thread_delay_s_max,
         )
         # Some nodes run without Raft's fast path (lean steps); this must not change their behaviour.
         lean_steps = self.settings.lean_steps and self._steps_rng.random() < 0.7
@@ -550,7 +557,8 @@ class SimCluster:
     def _sync_duration_s(self, name: str, now_s: float) -> float:
         delays_s = sum(delay_s for delay_s, until_s in self._sync_delays.get(name, ()) if now_s < until_s)
         hang_s = max(self._hung_until_s.get(name, 0.0) - now_s, 0.0)
-        return self.sync_s.get(name, 0.0) + delays_s + hang_s
+        healthy_s = self.sync_s.get(name, 0.0) * (1.0 + self._sync_rng.uniform(-self.sync_jitter, self.sync_jitter))
+        return healthy_s + delays_s + hang_s
 
     def jump_clock(self, name: str, ms: int) -> None:
         """Shift the wall clock of the host `name` by `ms`, which may be negative. The shift survives restarts."""

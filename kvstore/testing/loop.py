@@ -411,8 +411,7 @@ class SimClock:
 
 
 # The longest random delay of background disk work.
-
-_DISK_WORK_S_MAX: Final = 0.005
+DISK_THREAD_DELAY_S_MAX: Final = 0.005
 
 
 def _error_of(loop: SimLoop, work: Callable[[], None]) -> OSError | None:
@@ -429,10 +428,17 @@ def _error_of(loop: SimLoop, work: Callable[[], None]) -> OSError | None:
 class SimDiskExecutor:
     """Simulated background disk executor (`kvstore.storage.disk.DiskExecutor`). Pending work dies with `loop`.
 
-    `sync_s` returns the current duration of a sync.
+    `sync_s` returns the current duration of a sync. The thread adds a random delay of up to `delay_s_max`.
     """
 
-    def __init__(self, loop: SimLoop, rng: random.Random, sync_s: Callable[[], float] = float) -> None:
+    def __init__(
+        self,
+        loop: SimLoop,
+        rng: random.Random,
+        sync_s: Callable[[], float] = float,
+        delay_s_max: float = DISK_THREAD_DELAY_S_MAX,
+    ) -> None:
+        self._delay_s_max = delay_s_max
         self._sync_s = sync_s
         self._loop = loop
         self._rng = rng
@@ -443,7 +449,7 @@ class SimDiskExecutor:
     def start(self, work: Callable[[], None], done: Callable[[OSError | None], None]) -> None:
         assert self._done is None
         self._work, self._done = work, done
-        self._timer = self._loop.call_later(self._rng.uniform(0.0, _DISK_WORK_S_MAX) + self._sync_s(), self.finish)
+        self._timer = self._loop.call_later(self._rng.uniform(0.0, self._delay_s_max) + self._sync_s(), self.finish)
 
     def start_and_wait(self, work: Callable[[], None], done: Callable[[OSError | None], None], wait_s: float) -> None:
         if self._sync_s() > wait_s:

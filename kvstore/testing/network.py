@@ -3,8 +3,9 @@
 It carries streams of bytes as TCP does: bytes arrive in order or not at all, and each direction has its own delay. What
 it models:
 
-- **delay**: every piece takes `delay_s` (lowest, highest), now and then `spike_s`; from a to b `extra_s[a, b]` more,
-  if that is set. Pieces never overtake each other.
+- **delay**: every piece from a to b takes `link_delay_s[a, b]` or else `delay_s` (lowest, highest), and now and then
+  `spike_s`. `extra_s[a, b]` is added, if that is set. Pieces never overtake each other.
+- **reads**: a process that was blocked or paused gets all that has arrived meanwhile in one read.
 - **bandwidth**: a host in `bytes_per_s` sends no faster than that, shared evenly by its connections that have data.
   What it writes arrives in packets.
 - **block(a, b)**: nothing gets from a to b. Data in flight is not lost but stalls, and is released late when the
@@ -94,6 +95,7 @@ class SimStream(asyncio.Transport):
         self.protocol: asyncio.Protocol | None = None  # None until the connection is accepted
         self.in_flight: deque[tuple[float, bytes | None]] = deque()  # None: the end of the stream
         self.in_flight_bytes = 0
+        self._unread: list[bytes] = []
         self.sending_until = 0.0  # when the last packet will have left a host with a bandwidth
         self.delivery_scheduled = False
         self.closed = False  # this end no longer sends or receives
@@ -119,7 +121,8 @@ class SimStream(asyncio.Transport):
 
     def _schedule_delivery(self, data: bytes | None, queued_s: float = 0.0) -> None:
         network = self.network
-        due = self.loop.now + queued_s + network.delay() + network.extra_s.get((self.host, self.other.host), 0.0)
+        link = (self.host, self.other.host)
+        due = self.loop.now + queued_s + network.delay(link) + network.extra_s.get(link, 0.0)
         if (behind_since_s := network.behind_since_s.get(self.other.host)) is not None:
             due += LAG_GROWTH * (self.loop.now - max(behind_since_s, self.opened_s))
         if self.in_flight and self.in_flight[-1][0] > due:
@@ -162,6 +165,17 @@ class SimStream(asyncio.Transport):
             if self.protocol is not None:
                 self.loop.call_soon(self.protocol.connection_lost, error)
 
+    def on_arrival(self, data: bytes) -> None:
+        """Buffer `data`, as the kernel does, until the process reads."""
+        if not self._unread:
+            self.loop.call_soon(self._read)
+        self._unread.append(data)
+
+    def _read(self) -> None:
+        data = b"".join(self._unread)
+        self._unread.clear()
+        self.deliver(data)
+
     def deliver(self, data: bytes) -> None:
         """Deliver received bytes to the protocol."""
         if not self.closed and self.protocol is not None:
@@ -186,6 +200,7 @@ class SimNetwork:
         self.ports: dict[str, int] = {}  # hosts that accept connections only at this port; others ignore the port
         self.powered_off: set[str] = set()
         self.delay_s = (0.0002, 0.002)
+        self.link_delay_s: dict[tuple[str, str], tuple[float, float]] = {}
         self.spike_s = (0.01, 0.15)
         self.spike_chance = 0.0
         self.extra_s: dict[tuple[str, str], float] = {}
@@ -299,7 +314,7 @@ class SimNetwork:
         self, loop: SimLoop, factory: Callable[[], asyncio.Protocol], host: str, _port: int
     ) -> tuple[asyncio.Transport, asyncio.Protocol]:
         """Connect to `host`. Raises ConnectionRefusedError if nothing listens, and hangs if the host is unreachable."""
-        await asyncio.sleep(self.delay() + self.delay())
+        await asyncio.sleep(self._round_trip_s(loop.name, host))
         if (loop.name, host) in self._cannot_dial:
             raise OSError(errno.EHOSTUNREACH, os.strerror(errno.EHOSTUNREACH))
         if self.blocked(loop.name, host) or self.blocked(host, loop.name) or host in self.powered_off:
@@ -323,12 +338,16 @@ class SimNetwork:
 
     # -- data in flight
 
-    def delay(self) -> float:
-        """Draw the transit time of the next piece of data, in seconds."""
+    def delay(self, link: tuple[str, str] = ("", "")) -> float:
+        """Draw the transit time of the next piece of data on `link` (source, target), in seconds."""
         random_ = self._rng.random
         if self.spike_chance and random_() < self.spike_chance:
             return self.spike_s[0] + (self.spike_s[1] - self.spike_s[0]) * random_()
-        return self.delay_s[0] + (self.delay_s[1] - self.delay_s[0]) * random_()
+        lowest_s, highest_s = self.link_delay_s.get(link, self.delay_s)
+        return lowest_s + (highest_s - lowest_s) * random_()
+
+    def _round_trip_s(self, source: str, target: str) -> float:
+        return self.delay((source, target)) + self.delay((target, source))
 
     def arm(self, stream: SimStream) -> None:
         """Schedule the delivery of the first piece in flight on `stream`."""
@@ -361,7 +380,7 @@ class SimNetwork:
             self.delivered_total += len(pieces)
             if self.trace is not None:
                 self.trace(stream.host, other.host, data)
-            other.loop.call_soon(other.deliver, data)
+            other.on_arrival(data)
         if ends:
             if not other.closed:
                 other.loop.call_soon(other.on_peer_closed)
@@ -382,9 +401,8 @@ class SimNetwork:
         """Reset `stream` after a round trip, because it wrote to a host that no longer knows the connection."""
         if stream.other.host in self.powered_off:
             return
-        self._loop.call_later(
-            self.delay() + self.delay(), self._break_connection, stream, ConnectionResetError(errno.ECONNRESET, "reset")
-        )
+        error = ConnectionResetError(errno.ECONNRESET, "reset")
+        self._loop.call_later(self._round_trip_s(stream.host, stream.other.host), self._break_connection, stream, error)
 
     def _break_connection(self, stream: SimStream, error: Exception) -> None:
         for end in (stream, stream.other):

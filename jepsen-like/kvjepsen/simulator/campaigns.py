@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 
 from kvjepsen.folders import is_own_output
 from kvjepsen.simulator.plan import Schedule, make_schedule
-from kvjepsen.simulator.run import Result, run, simulate
+from kvjepsen.simulator.run import Result, describe_failure, run, simulate
 from kvjepsen.simulator.shrink import shrink
 from kvstore.util.plurals import plural
 
@@ -79,7 +79,15 @@ def campaign(
     `run_seed` is the function that simulates one seed. The default is `simulate`.
     """
     run_seed = run_seed or partial(_simulate_with_deferred_gc, members=members, mutant=mutant)
-    yield from map_in_processes(run_seed, seeds, jobs)
+    yield from map_in_processes(partial(_result_of, run_seed), seeds, jobs)
+
+
+def _result_of(run_seed: Callable[[int], Result], seed: int) -> Result:
+    """Run one seed. An exception in any part of a simulator fails that seed, and not the campaign."""
+    try:
+        return run_seed(seed)
+    except Exception as error:
+        return Result(seed, describe_failure(error), trace_hash="", simulated_s=0.0)
 
 
 def map_in_processes(function: Callable[[T], R], items: Iterable[T], jobs: int) -> Generator[R, None, None]:
@@ -145,13 +153,13 @@ def write_report(
     The report has the seed's plan, a smaller plan that fails in the same way, and the trace of the smaller plan.
     """
 
-    def verdict(schedule: Schedule) -> str | None:
-        return run(schedule, mutant).problem
+    def verdict(schedule: Schedule, trace: Callable[[str], None] | None = None) -> str | None:
+        return _result_of(lambda _seed: run(schedule, mutant, trace), seed).problem
 
     schedule = make_schedule(seed, members=members)
     shorter = shrink(schedule, verdict, runs_max)
     lines: list[str] = []
-    result = run(shorter, mutant, lines.append)
+    problem = verdict(shorter, lines.append)
     path = directory / f"seed-{seed}.txt"
     while path.exists() and not is_own_output(path, "replay: kv "):
         path = path.with_stem(f"{path.stem}-trace")
@@ -164,7 +172,7 @@ def write_report(
         *shorter.lines(),
         *(f"client {number}: {operation}" for number, plan in enumerate(shorter.clients) for operation in plan),
         "",
-        f"breaks: {result.problem}",
+        f"breaks: {problem}",
         "",
         *lines,
     ]

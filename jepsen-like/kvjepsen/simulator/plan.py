@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from kvjepsen.checking.excuses import Excuse
+from kvjepsen.simulator.hardware import Hardware, draw_hardware
 from kvjepsen.simulator.knobs import draw_knobs
 from kvjepsen.simulator.redis.plan import RANDOM_REQUESTS, draw_workloads
 from kvstore.model.features import CLOCK_STEPS, DEADLINES, LEVEL
@@ -111,6 +112,7 @@ class Schedule(NamedTuple):
     storage: tuple[str, ...] = ()
     exclusions: tuple[Excuse, ...] = ()
     shape: Shape = Shape()
+    hardware: Hardware | None = None
 
     @property
     def founders(self) -> tuple[str, ...]:
@@ -140,6 +142,7 @@ class Schedule(NamedTuple):
             + (", a cache" if self.cache else "")
             + (", clients that mix levels" if self.order else "")
             + "".join(f", {feature}" for feature in self.storage),
+            *(self.hardware.lines() if self.hardware else ()),
             *(f"knob {name} = {value}" for name, value in self.knobs.items()),
             *faults,
         ]
@@ -260,6 +263,7 @@ def make_schedule(
     knobs: bool = True,
     storage: bool = True,
     requests: bool = True,
+    hardware: bool = True,
     workloads: tuple[str, ...] | None = None,
 ) -> Schedule:
     """Generate the plan for `seed`. Faults start within `seconds`, and each client sends `operations` requests.
@@ -286,6 +290,7 @@ def make_schedule(
     - `knobs`: some sizes and settings are very small (half).
     - `storage`: encryption, scheduled backups, a bound on data, and damaged snapshots (each in a tenth or more).
     - `requests`: random requests of all protocols replace the other clients (a fifth of those without copies).
+    - `hardware`: healthy disks and links take as long as real ones, and differ from each other (most plans).
 
     `workloads` names the Redis workloads, which are otherwise drawn.
     """
@@ -375,6 +380,7 @@ def make_schedule(
         order,
         exclusions=tuple(exclusions),
         shape=shape,
+        hardware=draw_hardware(seed, nodes + spares) if hardware else None,
     )
     plan = _with_knobs(plan) if knobs else plan
     return _with_storage(plan, has_copies=has_copies) if storage else plan

@@ -4,10 +4,12 @@ import asyncio
 import hashlib
 import importlib
 import math
+import traceback
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn
 from unittest import mock
 
@@ -56,7 +58,7 @@ from kvstore.raft import rules
 from kvstore.runtime.monitoring import Monitor
 from kvstore.state.machine import Machine
 from kvstore.storage.entry import LogEntry
-from kvstore.testing import InvariantBroken, NodeFailed, NothingLeft, OutOfTime, SimCluster
+from kvstore.testing import InvariantBroken, NothingLeft, OutOfTime, SimCluster
 from kvstore.testing.cluster import SimProcess, silence_logs
 from kvstore.testing.invariants import ONE_VOTE, LostEntries
 from kvstore.testing.network import short_hash
@@ -112,6 +114,16 @@ class Result:
     excuses: dict[str, int] = field(default_factory=dict)
 
 
+def describe_failure(error: Exception) -> str:
+    """The `Result.problem` of a run that raised `error`. An exception that is no check's verdict gets its location."""
+    problem = f"{type(error).__name__}: {error}"
+    if isinstance(error, AssertionError | OutOfTime | NothingLeft | KvError) and str(error):
+        return problem
+
+    frame = traceback.extract_tb(error.__traceback__)[-1]
+    return f"{problem} (raised in {frame.name}, {Path(frame.filename).name}:{frame.lineno})"
+
+
 class Run:
     """One simulated run of a plan. If `trace` is given, it receives a readable line for every event."""
 
@@ -124,6 +136,8 @@ class Run:
         spares = (*schedule.nodes[len(schedule.founders) :], *schedule.spares)
         self.cluster = self.CLUSTER(schedule.founders, seed=schedule.seed, spares=spares, trace=self._trace_line)
         self.cluster.endpoints = schedule.nodes
+        if schedule.hardware is not None:
+            schedule.hardware.install(self.cluster)
         if schedule.shape.keeps_log:
             self.cluster.settings = self.cluster.settings._replace(snapshot_log_bytes=1 << 30)
         if schedule.shape.monitored:
@@ -220,8 +234,10 @@ class Run:
         except EndedEarly as error:
             self._trace_line(f"the run ends: {error}")
             counts["cut_short"] = 1
-        except (AssertionError, NodeFailed, OutOfTime, NothingLeft, KvError) as error:
-            problem = f"{type(error).__name__}: {error}"
+        except Exception as error:
+            problem = describe_failure(error)
+            if self._trace is not None:
+                self._trace("".join(traceback.format_exception(error)).rstrip())
         counts.update(self.history.counts())
         counts.update(self.redis.counts())
         counts.update(self.storage.counts)
