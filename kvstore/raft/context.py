@@ -142,37 +142,63 @@ class Context:
             # After a crash this node could vote again in the same term, or follow a deposed leader.
             del self.held[HELD_MESSAGES_MAX:]  # on a hung disk, every heartbeat adds a reply
             return
-        waiting, self.held = self.held, []
-        for held in waiting:
+
+        waiting = self.held
+        self.held = []
+        for place, held in enumerate(waiting):
             if held.term != self.core.term:
                 continue  # a later leader may have replaced the entries that it acknowledges
             message = held.message
-            # The leader commits what a majority acknowledges. An entry that is only in memory must not count for that,
-            # or a power loss could take a committed write with it.
             if type(message) is AppendReply:
-                index = message.index
-                if message.success and index > journal.durable_index:
-                    index = journal.durable_index
+                is_synced = message.index <= journal.durable_index and message.commit_durable <= journal.durable_commit
+                if message.success and not is_synced:
+                    if self._sync_ends_soon():
+                        self.held += waiting[place:]  # the leader relies on the order of replies
+                        return
+                    # The leader must not take a slow disk for a lost follower. It gets another reply after the sync.
                     self._partial_reply = held
-                message = AppendReply(
-                    term=message.term,
-                    seq=message.seq,
-                    success=message.success,
-                    index=index,
-                    hint_term=message.hint_term,
-                    applied=self.core.applied_index,
-                    commit_durable=journal.durable_commit,
-                    room=not self.full,
-                    reserve=not self.reserve_used,
-                    clock=self.tokens.token(self.now_s),
-                )
+                message = self._with_durable_state(message)
             elif type(message) is SnapshotReply and message.done and message.index > journal.durable_index:
                 self.held.append(held)  # it acknowledges the log up to that index
                 continue
             self.transport.send(held.peer, message)
 
+    def _sync_ends_soon(self) -> bool:
+        """Whether a sync is running, and is expected to take less than a heartbeat interval."""
+        if not self.journal.background_sync or self.sync_may_be_slow:
+            return False
+        return self.syncs.running_s(self.now_s) < self.settings.heartbeat_s
+
+    def _with_durable_state(self, reply: AppendReply) -> AppendReply:
+        """The held `reply` as it can be sent now."""
+        durable_index = self.journal.durable_index
+
+        # The leader commits what a majority acknowledges. An entry that is only in memory must not count for that, or a
+        # power loss could take a committed write with it.
+        index = reply.index
+        if reply.success and index > durable_index:
+            index = durable_index
+
+        # To the leader, entries that are applied but not synced mean a slow disk (`Progress.syncs_promptly`).
+        applied = self.core.applied_index
+        if applied > durable_index and self._sync_ends_soon():
+            applied = durable_index
+
+        return AppendReply(
+            term=reply.term,
+            seq=reply.seq,
+            success=reply.success,
+            index=index,
+            hint_term=reply.hint_term,
+            applied=applied,
+            commit_durable=self.journal.durable_commit,
+            room=not self.full,
+            reserve=not self.reserve_used,
+            clock=self.tokens.token(self.now_s),
+        )
+
     def acknowledge_synced_entries(self) -> None:
-        """Queue the last append reply again if it left out entries that a background sync has now made durable."""
+        """Queue the last append reply again if it was sent before the sync that has now ended."""
         if self._partial_reply is not None:
             self.held.append(self._partial_reply)
             self._partial_reply = None

@@ -91,7 +91,7 @@ class Follower:
         self._received = 0
         self._verified_term = self._replaced_term = -1
         self._keepalive_from_s = float("-inf")  # when the next may be answered
-        self.sync_commit = False
+        self._commit_to_sync = 0
         self.staleness = StalenessTracker()
 
     @property
@@ -102,6 +102,11 @@ class Follower:
         transfer may abort, appends are still compared with the local log.
         """
         return self._context.core.term in (self._verified_term, self._replaced_term)
+
+    @property
+    def must_sync_commit_index(self) -> bool:
+        """Whether a level ALL write is waiting for this follower to sync its commit index to disk."""
+        return self._commit_to_sync > self._context.journal.durable_commit
 
     def _check_divergence(self, peer: str, index: int, term: int, entries: Sequence[tuple[int, bytes]] = ()) -> None:
         """Raise Diverged if the given part of the leader's log contradicts the entries committed on this node (R12)."""
@@ -122,7 +127,7 @@ class Follower:
         core = self._context.core
         if core.role != FOLLOWER or core.now_s >= core.election_deadline:
             return False
-        if self._incoming is not None:
+        if self._incoming is not None or self.must_sync_commit_index:
             return False
         last_entry = self._context.journal.entries[-1]
         term, leader = core.term, core.leader
@@ -205,7 +210,8 @@ class Follower:
         )
         if is_backlogged or not self._has_room_for(fit.entries, message.reserve):
             self._record_contact(peer, message.term)
-            self._reply(peer, message, success=True, index=fit.prev_index)
+            # If the append has nothing new, `prev_index` is the end of this log, which may be a former leader's.
+            self._reply(peer, message, success=True, index=min(fit.prev_index, fit.matched))
             return
 
         if was_verified and fit.prev_index == journal.last_index and core.follows(peer, message.term):
@@ -220,7 +226,7 @@ class Follower:
 
         self._on_leader_message()
         if message.sync_commit:
-            self.sync_commit = True
+            self._commit_to_sync = journal.commit_index
         self._record_freshness(message)
         if self._incoming is not None and self._incoming_id.index <= core.commit_index:
             self.abort_snapshot()  # the log has overtaken it
@@ -249,14 +255,17 @@ class Follower:
             success=success,
             index=index,
             hint_term=hint_term,
-            # These two are known only after the sync, when `Context.send_held_messages` fills them in.
+            # The reply is held until `index` and `commit_durable` are on disk. Then these two get their actual values.
             applied=0,
-            commit_durable=0,
+            commit_durable=self._commit_to_sync,
         )
         self._context.send_after_sync(peer, reply)
 
     def _replace_tail(self, peer: str, term: int, fit: rules.AcceptedAppend) -> None:
         """Append the entries on the slow path, which handles a new leader or term, and conflicting entries."""
+        if fit.prev_index < self._context.journal.last_index:
+            self._context.trace("log_truncated", after=fit.prev_index)
+
         previous = EntryId(fit.prev_index, fit.prev_term)
         core = self._context.core
         if not core.replace_tail(peer, term, after=previous, entries=fit.entries, commit_index=fit.commit):
@@ -363,6 +372,7 @@ class Follower:
                 self._received = message.size - 1
                 return False
             replace_state = self._load.finish()
+            self._context.trace("snapshot_received", index=message.index)
             info = incoming.commit()
         except CorruptData:  # it was damaged on its way, and is requested again
             self.abort_snapshot()

@@ -1,17 +1,20 @@
 """Syncs the journal in a background thread, so that a slow or hung disk never stops the event loop.
 
-A leader goes on meanwhile, and syncs in parallel with its followers. A follower waits for the thread, because one reply
-after the sync costs less than one before and one after. So does the only voter of a cluster, which can commit nothing
-sooner. They wait for at most a heartbeat interval, and not at all while the disk is known to be slow.
+A leader goes on meanwhile, and syncs in parallel with its followers. On a very fast disk, a follower waits for the
+thread, because that costs less CPU than another step. So does the only voter of a cluster. No request is served during
+that wait, so both stop waiting as soon as a sync outlasts `SYNC_WAIT_S_MAX`.
 """
 
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 from kvstore.raft.context import Context
 from kvstore.raft.leader import Leadership
 from kvstore.storage.disk import DiskExecutor
 from kvstore.util.clock import Clock
+
+SYNC_WAIT_S_MAX: Final = 0.001
 
 
 class JournalSync:
@@ -50,15 +53,17 @@ class JournalSync:
         is_commit_due = commit_too and journal.commit_index > journal.durable_commit
         if not (journal.dirty or is_commit_due):
             return
+
+        is_disk_fast = self._context.syncs.last_s < SYNC_WAIT_S_MAX
         leads_other_voters = lead is not None and lead.peers
-        self._start_background_sync(waits=not (leads_other_voters or self._context.sync_may_be_slow))
+        self._start_background_sync(waits=is_disk_fast and not leads_other_voters)
         if lead is not None and not journal.background_sync:
             self._synced()  # the only voter commits by its own sync, at the next step
 
     def _start_background_sync(self, *, waits: bool) -> None:
         context, began = self._context, self._clock.monotonic()
         done = partial(self._on_background_sync_done, began)
-        wait_s = context.settings.heartbeat_s if waits else 0.0
+        wait_s = SYNC_WAIT_S_MAX if waits else 0.0
         self._in_step = True
         try:
             # The reserve is for records accepted on a full disk: votes, terms, and entries that free space.

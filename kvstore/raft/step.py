@@ -157,7 +157,7 @@ class Stepper:
             self._advance_leader(roles.leadership)
         assertions.check_log(self._context, commit_before)
         # A follower's reply need not wait until it has applied the entries, unless level ALL depends on that.
-        replies_first = roles.leadership is None and not self._follower.sync_commit
+        replies_first = roles.leadership is None and not self._follower.must_sync_commit_index
         if not replies_first:
             self._applier.apply_slice()
         roles.update()
@@ -212,11 +212,8 @@ class Stepper:
     def _sync(self) -> None:
         # Level ALL promises that every voter has the write even after a restart, so it needs the commit index on disk.
         lead = self._roles.leadership
-        commit_too = self._follower.sync_commit
-        if lead is not None and lead.must_sync_commit_index:
-            commit_too = True
-        self._follower.sync_commit = False
-        self._journal_sync.sync(lead, commit_too=commit_too)
+        role = lead or self._follower
+        self._journal_sync.sync(lead, commit_too=role.must_sync_commit_index)
 
     # -- the fast path
 
