@@ -140,6 +140,14 @@ class Engine(Protocol):
         """The configuration in effect."""
 
     @property
+    def identity(self) -> str:
+        """The identity of this node's data directory."""
+
+    @property
+    def term(self) -> int:
+        """The current term."""
+
+    @property
     def leads(self) -> bool:
         """Whether this node believes that it is the leader. It may have been deposed without knowing it yet."""
 
@@ -184,6 +192,9 @@ class Engine(Protocol):
 
         `count` is the number of client reads that this call stands for.
         """
+
+    def read_index_confirmed_by(self, peer: str, identity: str, term: int) -> int | None:
+        """The read index for a request of `peer`, if this node leads `term` and the two are a majority; else None."""
 
     def send_commit(self, peer: str | None = None) -> None:
         """If this node leads, send the commit index to `peer` (None: all followers) without waiting for new entries."""

@@ -230,8 +230,7 @@ class Leadership:
         Returns minus infinity if no majority has confirmed it yet, or if no entry of this term is committed yet. Until
         such an entry is committed, the commit index may not cover all writes that earlier leaders acknowledged.
         """
-        core, log = self._context.core, self._context.journal.entries
-        if not rules.has_committed_in_term(rules.term_at(log, core.commit_index), self.term):
+        if not self._has_committed_in_term():
             return float("-inf")
         return self._majority_contact_time_s(map(_get_confirmed_s, self._voters))
 
@@ -417,7 +416,7 @@ class Leadership:
 
     def _postpone_heartbeat(self) -> None:
         """Let the entries that every follower was just sent count as a heartbeat."""
-        if self.reads.in_round or self.level_all_waiters:
+        if self.reads.in_flight or self.level_all_waiters:
             return  # only a heartbeat repeats their requests, so steady writes would keep a lost one waiting
         self.heartbeat_at = self._context.now_s + self._context.settings.heartbeat_s
 
@@ -677,27 +676,51 @@ class Leadership:
         Once per heartbeat interval, a round goes to all voters. Other rounds go only to the majority that confirmed the
         previous round, and to the remaining voters if that majority is slow to reply.
         """
-        core, now_s, responders = self._context.core, self._context.now_s, self.reads.confirmed_by
-        if not rules.has_committed_in_term(rules.term_at(self._context.journal.entries, core.commit_index), self.term):
-            return  # until then, the commit index may miss writes that an earlier leader has acknowledged
-        number = self.reads.start(core.commit_index)
+        context = self._context
+        if not self._has_committed_in_term():
+            return
+        number = self.reads.start(context.core.commit_index)
         if number is None:
             return
-        if to_all := now_s >= self._round_to_all_at:
-            self._round_to_all_at = now_s + self._context.settings.heartbeat_s
-        else:
-            self._repeat_round_at = now_s + READ_ROUND_REPEAT_S
+
+        to_all = context.now_s >= self._round_to_all_at or not self.reads.last_majority
+        if to_all:
+            self._round_to_all_at = context.now_s + context.settings.heartbeat_s
+        elif self._repeat_round_at == _NEVER:  # steady reads must not keep postponing it
+            self._repeat_round_at = context.now_s + READ_ROUND_REPEAT_S
         for peer in self.peers:
-            if to_all or peer in responders:
-                self._context.send(peer, ReadRound(self.term, number))
+            if to_all or peer in self.reads.last_majority:
+                context.send(peer, ReadRound(self.term, number))
 
     def repeat_read_round(self) -> None:
-        """Resend the current ReadIndex request to all voters, in case it was lost or went only to some of them."""
+        """Resend the last round to all voters, in case a round in flight was lost or went only to some of them."""
         self._repeat_round_at = _NEVER
-        number = self.reads.round_in_flight()
-        if number is not None:
+        if self.reads.in_flight:
             for peer in self.peers:
-                self._context.send(peer, ReadRound(self.term, number))
+                self._context.send(peer, ReadRound(self.term, self.reads.round))
+
+    def read_index_confirmed_by(self, peer: str, identity: str, term: int) -> int | None:
+        """The read index for a request of `peer`, or None if its reads need a round (R11).
+
+        The request says what a reply to a round would: that the data directory `identity` was in `term` after the
+        reads had arrived. With up to three voters, that confirmation and the leader's own are a majority.
+        """
+        context = self._context
+        if term != self.term or not self.is_current or not self._has_committed_in_term():
+            return None
+        member = context.journal.configuration.member(peer)
+        if member is None or member.identity != identity:
+            return None  # another directory may have voted under that name (M5)
+        if not rules.is_majority((context.name, peer), context.voters):
+            return None
+
+        self.reads.reads_total += 1
+        return context.core.commit_index
+
+    def _has_committed_in_term(self) -> bool:
+        """Until it has, the commit index may miss writes that an earlier leader has acknowledged."""
+        context = self._context
+        return rules.has_committed_in_term(rules.term_at(context.journal.entries, context.core.commit_index), self.term)
 
     def on_read_reply(self, peer: str, message: ReadRoundReply) -> None:
         """Handle a follower's reply to a ReadIndex request or keepalive. A keepalive only proves that it is alive."""
@@ -732,13 +755,14 @@ class Leadership:
 
     def complete_waiters(self) -> None:
         """Complete the reads that a majority has confirmed, and the level ALL writes that every voter has applied."""
-        if self.reads.in_round:
+        if self.reads.in_flight:
             confirmed, index = self.reads.pop_confirmed_reads()
-            if confirmed:
+            if not self.reads.in_flight:
                 self._repeat_round_at = _NEVER
-                self.send_read_round()  # for the reads that arrived meanwhile
             elif self._context.now_s > self._repeat_round_at:
                 self.repeat_read_round()
+            if confirmed and self.reads.waiting:
+                self.send_read_round()  # too many were in flight when these reads arrived
             for read_done in confirmed:
                 read_done(index, None)
         if self.level_all_waiters:

@@ -159,6 +159,11 @@ class RaftNode:
         return self._context.is_listed and not self._first_election.must_wait
 
     @property
+    def identity(self) -> str:
+        """The identity of this node's data directory."""
+        return self._context.identity
+
+    @property
     def is_founder(self) -> bool:
         """Whether this node and all other initial members started with empty data directories, as a new cluster."""
         return self._first_election.is_founder
@@ -319,6 +324,11 @@ class RaftNode:
             return
         self._roles.leadership.read(done, count)
         self._stepper.schedule()
+
+    def read_index_confirmed_by(self, peer: str, identity: str, term: int) -> int | None:
+        """The read index for a request of `peer`, if this node leads `term` and the two are a majority; else None."""
+        lead = self._roles.leadership
+        return None if lead is None else lead.read_index_confirmed_by(peer, identity, term)
 
     def probe(self) -> int:
         """Append a no-op, and return the last index of the log, to be passed to `has_stored`."""

@@ -2,14 +2,19 @@
 
 A read waits in `waiting` until a round starts. In a round, the leader asks the voters to confirm its term. If a
 majority confirms a round that started after the read arrived, no newer leader had been elected when the read arrived.
-Reads share rounds; a read never joins a round that has already been sent. One round is in flight at a time.
+Reads share rounds; a read never joins a round that has already been sent. Rounds overlap, so that it need not
+wait for that one to end.
 """
 
+from collections import deque
 from collections.abc import Collection
 from typing import Protocol
 
+import msgspec
+
 from kvstore.raft.interfaces import ReadCallback
 from kvstore.raft.rules import is_majority
+from kvstore.util.rounds import ROUNDS_IN_FLIGHT_MAX
 
 
 class VoterView(Protocol):
@@ -22,66 +27,73 @@ class VoterView(Protocol):
         """Names of the voters."""
 
 
-class ReadRounds:
-    """Batches a leader's reads into ReadIndex rounds. A read is first `waiting` for a round, then `in_round`.
+class _Round(msgspec.Struct):
+    """A round that no majority has confirmed yet."""
 
-    It does no I/O: its owner sends the rounds and reports the replies.
-    """
+    number: int
+    read_index: int
+    reads: list[ReadCallback]
+    confirmed_by: set[str]
+
+
+class ReadRounds:
+    """Batches a leader's reads into ReadIndex rounds. It does no I/O: its owner sends them and reports the replies."""
 
     def __init__(self, group: VoterView) -> None:
         self._group = group
         self.waiting: list[ReadCallback] = []
-        self.in_round: list[ReadCallback] = []
-        self.confirmed_by: set[str] = set()
-        """The members that have confirmed the latest round."""
+        self.in_flight: deque[_Round] = deque()
+        """The rounds that were sent, oldest first."""
+        self.last_majority: set[str] = set()
+        """The members that confirmed the last completed round."""
         self._waiting_count = 0
-        self._index = 0
         self.round = 0
         self.reads_total = 0
 
     def add(self, done: ReadCallback, count: int = 1) -> None:
         """Queue `count` reads; `done(read index, None)` or `done(0, error)` is called exactly once."""
-        # They cannot join the round in flight, whose read index may miss a write that was acknowledged since.
+        # They cannot join a round in flight, whose read index may miss a write that was acknowledged since.
         self.waiting.append(done)
         self._waiting_count += count
 
     def __len__(self) -> int:
-        return len(self.waiting) + len(self.in_round)
+        return len(self.waiting) + sum(len(each.reads) for each in self.in_flight)
 
     def start(self, commit_index: int) -> int | None:
-        """Start a round for all waiting reads, and return its number; None if one is in flight or no read waits."""
-        if self.in_round or not self.waiting:
+        """Start a round for all waiting reads, and return its number; None if none waits or too many are in flight."""
+        if not self.waiting or len(self.in_flight) >= ROUNDS_IN_FLIGHT_MAX:
             return None
-        self.in_round, self.waiting = self.waiting, []
-        self.confirmed_by = {self._group.name}
-        self._index = commit_index
+
         self.round += 1
+        self.in_flight.append(_Round(self.round, commit_index, self.waiting, {self._group.name}))
         self.reads_total += self._waiting_count
+        self.waiting = []
         self._waiting_count = 0
         return self.round
 
-    def round_in_flight(self) -> int | None:
-        """The number of the round in flight, to resend in case a reply was lost; None if there is none."""
-        return self.round if self.in_round else None
-
     def on_reply(self, peer: str, number: int) -> None:
-        """Record that `peer` has confirmed this node's leadership in round `number`."""
-        # A reply to an earlier round may predate the election of another leader.
-        if self.in_round and number == self.round:
-            self.confirmed_by.add(peer)
+        """Record that `peer` has confirmed this node's leadership in round `number`, and so in all earlier ones."""
+        if number > self.round:
+            return  # no such round was sent
+        for each in self.in_flight:
+            if each.number > number:
+                break  # another leader may have been elected between the reply and the reads of this round
+            each.confirmed_by.add(peer)
 
     def pop_confirmed_reads(self) -> tuple[list[ReadCallback], int]:
-        """Remove and return the current round's reads and their read index, if a majority has confirmed the round.
-
-        Otherwise returns ([], 0).
-        """
-        if not self.in_round or not is_majority(self.confirmed_by, self._group.voters):
-            return [], 0
-        done, self.in_round = self.in_round, []
-        return done, self._index
+        """Remove and return the reads of the rounds that a majority has confirmed, and a read index for them all."""
+        reads: list[ReadCallback] = []
+        read_index = 0
+        while self.in_flight and is_majority(self.in_flight[0].confirmed_by, self._group.voters):
+            confirmed = self.in_flight.popleft()
+            reads += confirmed.reads
+            read_index = confirmed.read_index
+            self.last_majority = confirmed.confirmed_by
+        return reads, read_index
 
     def abort(self) -> list[ReadCallback]:
-        """Remove and return all waiting reads, for the caller to fail when the leadership ends."""
-        rest = self.in_round + self.waiting
-        self.in_round, self.waiting = [], []
-        return rest
+        """Remove and return all reads, for the caller to fail when the leadership ends."""
+        reads = [done for each in self.in_flight for done in each.reads] + self.waiting
+        self.in_flight.clear()
+        self.waiting = []
+        return reads

@@ -272,7 +272,7 @@ class Stepper:
             self._journal_sync.sync(lead, commit_too=False)
         if self._pending.completions:
             self._pending.resolve()
-        if lead.reads.in_round or lead.level_all_waiters:
+        if lead.reads.in_flight or lead.level_all_waiters:
             lead.complete_waiters()
         if core.applied_index < core.commit_index:
             self.schedule()

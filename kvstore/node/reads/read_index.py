@@ -1,6 +1,7 @@
 """Reads at level QUORUM are linearizable on any node, by ReadIndex (rule R11). Nothing is written to the log.
 
-On a follower, all waiting reads share one request to the leader. A read never joins a request that has been sent.
+On a follower, the reads that arrive together share one request to the leader. A read never joins a request that has
+been sent. The request also confirms the leader's term, so with three voters the leader can answer it at once.
 """
 
 import asyncio
@@ -19,9 +20,10 @@ from kvstore.node.admission.revision_base import RevisionBase
 from kvstore.node.base.calls import NotSent, PeerGone
 from kvstore.node.base.context import NodeContext
 from kvstore.node.base.request_timeouts import AppliedWaits, Expired
-from kvstore.node.peer_api import EMPTY, READ_INDEX, Empty, LogIndex
+from kvstore.node.peer_api import EMPTY, READ_IN_TERM, READ_INDEX, Empty, LogIndex, ReadInTermRequest
 from kvstore.raft.interfaces import ReadCallback
-from kvstore.util.tasks import Tasks
+from kvstore.transport.messages import READ_IN_TERM_CALLS
+from kvstore.util.rounds import Rounds
 
 log = structlog.get_logger()
 
@@ -39,11 +41,11 @@ class QuorumReads:
         self._revision_base = revision_base
         self._context = context
         self._engine = context.engine
-        self._waiting: list[ReadCallback] = []
-        self._tasks = Tasks("read index", context.loop)
+        self._requests_to_leader = Rounds("read index", context.loop, self._request_from_leader)
         self.requests_total = 0
         self.forwarded_total = 0
         context.calls.serve(READ_INDEX, self._serve_read_index_call)
+        context.calls.serve(READ_IN_TERM, self._serve_read_index_call)
 
     def request(self, done: ReadCallback, count: int = 1) -> bool:
         """Request a read index that covers every write acknowledged before this call.
@@ -54,9 +56,8 @@ class QuorumReads:
         if self._engine.leads:
             self._read_as_leader(done, count)
         elif self._engine.leader not in (None, self._engine.name):
-            self._waiting.append(done)
+            self._requests_to_leader.add(done)
             self.forwarded_total += count
-            self._tasks.start_unless_running(self._request_from_leader)
         else:
             return False
         return True
@@ -102,34 +103,47 @@ class QuorumReads:
             else:
                 return index
 
-    async def _request_from_leader(self) -> None:
-        """Request one read index from the leader for all waiting reads, and repeat while more reads are waiting."""
-        while self._waiting:
-            waiting, self._waiting = self._waiting, []
-            self.requests_total += 1
-            leader = self._engine.leader
-            index = 0
-            failure: KvError | None = None
-            try:
-                if leader is None or leader == self._engine.name:
-                    raise NoLeader("the leader changed", read=True)
-                deadline = self._context.deadline_in(RETRY_S)
-                response = await self._context.calls.call(leader, READ_INDEX, EMPTY, deadline, while_leading=True)
-                index = response.index
-            except Expired:
-                failure = NoLeader(f"the leader {leader} did not answer", read=True)
-            except (KvError, NotSent, PeerGone) as error:
-                failure = error if isinstance(error, NoLeader) else NoLeader(str(error), read=True)
-            except Exception:
-                log.exception("read_index_failed")
-                failure = InternalError(NODE_FAULT_DETAIL, read=True)
-            for done in waiting:
-                done(index, failure)
+    async def _request_from_leader(self, reads: list[ReadCallback]) -> None:
+        """Request one read index from the leader for all of `reads`."""
+        self.requests_total += 1
+        leader = self._engine.leader
+        index = 0
+        failure: KvError | None = None
+        try:
+            if leader is None or leader == self._engine.name:
+                raise NoLeader("the leader changed", read=True)
+            response = await self._call_leader(leader)
+            index = response.index
+        except Expired:
+            failure = NoLeader(f"the leader {leader} did not answer", read=True)
+        except (KvError, NotSent, PeerGone) as error:
+            failure = error if isinstance(error, NoLeader) else NoLeader(str(error), read=True)
+        except Exception:
+            log.exception("read_index_failed")
+            failure = InternalError(NODE_FAULT_DETAIL, read=True)
 
-    async def _serve_read_index_call(self, _peer: str, _request: Empty) -> LogIndex:
+        for done in reads:
+            done(index, failure)
+
+    async def _call_leader(self, leader: str) -> LogIndex:
+        calls = self._context.calls
+        deadline = self._context.deadline_in(RETRY_S)
+        if self._context.is_older_peer(leader, READ_IN_TERM_CALLS):
+            return await calls.call(leader, READ_INDEX, EMPTY, deadline, while_leading=True)
+
+        request = ReadInTermRequest(self._engine.identity, self._engine.term)
+        return await calls.call(leader, READ_IN_TERM, request, deadline, while_leading=True)
+
+    async def _serve_read_index_call(self, peer: str, request: ReadInTermRequest | Empty) -> LogIndex:
         if self._revision_base.proposal is not None:  # the follower retries
             raise NoLeader("the restored cluster has not committed its first entry yet", read=True)
-        index = await confirm_leadership(self._context, self._context.deadline_in(RETRY_S))
+
+        index = None
+        if isinstance(request, ReadInTermRequest):
+            index = self._engine.read_index_confirmed_by(peer, request.identity, request.term)
+        if index is None:
+            index = await confirm_leadership(self._context, self._context.deadline_in(RETRY_S))
+
         self._engine.send_commit()
         return LogIndex(index)
 

@@ -59,11 +59,15 @@ def cost(cluster, name, requests):
     return round(cluster.run(cluster.call(name, run)), 1)
 
 
+def is_forwarded(method, level):
+    return method == "put" and level != "one"
+
+
 REQUESTS = {"put": put, "get": get}
 # The requests; their round trips at the leader and at a follower; their consecutive syncs at either.
 COSTS = {
     **{
-        f"{method} at {level}": ([REQUESTS[method](Level(level))], trips, trips + (level != "one"), syncs)
+        f"{method} at {level}": ([REQUESTS[method](Level(level))], trips, trips + is_forwarded(method, level), syncs)
         for (method, level), (trips, syncs) in DOCUMENTED_COSTS.items()
     },
     "put at one, put at quorum": ([put(ONE), put(QUORUM)], 2, 4, 3),
