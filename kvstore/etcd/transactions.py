@@ -132,7 +132,7 @@ class _Branch:
         own = span(request.key, request.range_end)
         ranges.check_order(request)
         if request.revision > 0:
-            raise unimplemented("reading an earlier revision within a transaction")
+            raise unimplemented("earlier revisions in a transaction that does more than read single keys at them")
         touched = any(_overlap(own, each) for each in (*self._before, *self.changed))
         limit = 0
         if not touched and not ranges.scans_all(request):
@@ -320,6 +320,13 @@ async def _txn_response(
 
 
 # The whole.
+
+
+def reads_only_past_keys(request: TxnRequest) -> bool:
+    """Whether all that `request` does is to read single keys at given revisions, as the STM of Go's client does."""
+    if request.compare or request.failure or not 0 < len(request.success) <= limits.TXN_OPS_MAX:
+        return False
+    return all(each.request_range.revision > 0 and not each.request_range.range_end for each in request.success)
 
 
 class Plan:

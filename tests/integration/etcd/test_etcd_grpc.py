@@ -48,6 +48,26 @@ async def test_errors_have_the_code_and_text_that_clients_expect(stub: Stub) -> 
     assert raised.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
+def reads_at(revision: int, *keys: bytes) -> rpc_pb2.TxnRequest:
+    reads = [rpc_pb2.RangeRequest(key=key, revision=revision, serializable=True) for key in keys]
+    return rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp(request_range=read) for read in reads])
+
+
+async def test_transaction_reads_keys_at_an_earlier_revision(stub: Stub) -> None:
+    revision = (await stub.put(b"a", b"old")).header.revision
+    await stub.put(b"a", b"new")
+    await stub.put(b"b", bytes(1 << 20))
+
+    done = await stub.Txn(reads_at(revision, b"a", b"b"))
+    assert [[kv.value for kv in each.response_range.kvs] for each in done.responses] == [[b"old"], []]
+    assert (done.succeeded, done.header.revision) == (True, revision + 2)
+
+    with pytest.raises(grpc.aio.AioRpcError, match="future revision"):
+        await stub.Txn(reads_at(revision + 3, b"a"))
+    with pytest.raises(grpc.aio.AioRpcError, match="too large"):
+        await stub.Txn(reads_at(revision + 2, *[b"b"] * 9))
+
+
 async def test_single_key_calls_match_the_gateway(etcd: EtcdFixture, stub: Stub) -> None:
     """The results are the same whether the request takes the fast path or the general one."""
     lease = (await stub.LeaseGrant(rpc_pb2.LeaseGrantRequest(TTL=30))).ID

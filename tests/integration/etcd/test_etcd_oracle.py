@@ -104,7 +104,12 @@ def transactions(**kinds: st.SearchStrategy[Any]) -> st.SearchStrategy[dict[str,
     return optional_fields(compare=st.lists(compares, max_size=2), success=steps, failure=steps)
 
 
+past_revisions = st.builds(Revision, st.integers(0, 12))  # an offset of -1 can give 0, which means the present
+past_keys = with_fields({"key": keys, "revision": past_revisions}, serializable=always_true, keys_only=always_true)
+past_reads = st.lists(with_fields({"request_range": past_keys}), min_size=1, max_size=3)
+
 requests = st.one_of(
+    st.tuples(st.just("Txn"), with_fields({"success": past_reads})),
     st.tuples(
         st.just("Put"),
         with_fields({"key": keys, "value": values}, lease=leases, prev_kv=always_true, ignore_lease=always_true),

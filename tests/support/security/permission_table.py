@@ -100,6 +100,7 @@ OPERATIONS = [
         txn(then=[{"op": "get", "key": "a/1"}, {"op": "range", "prefix": "b/"}]),
         Redis("MGET a/1 b/1"),
         Etcd("Txn", success=[{"request_range": ONE}, {"request_range": {"key": b"b/1"}}]),
+        Etcd("Txn", success=[{"request_range": {"key": key, "revision": 2}} for key in (b"a/1", b"b/1")]),
     ]),
     Operation("put", "write", "a/", [
         Http("PUT /v1/kv/a/2", b"x"), Http("PUT /v1/kv/a/2?level=one", b"x"),

@@ -182,7 +182,10 @@ def test_every_value_comparison_on_absent_key_is_false() -> None:
             [put(b"a", b"", ignore_value=True)],
             "ignore_value and ignore_lease within a transaction; see docs/guides/etcd.md",
         ),
-        ([read(b"a", revision=1)], "reading an earlier revision within a transaction; see docs/guides/etcd.md"),
+        (
+            [read(b"a", revision=1), put(b"b")],
+            "earlier revisions in a transaction that does more than read single keys at them; see docs/guides/etcd.md",
+        ),
     ],
 )
 def test_invalid_transaction_gets_etcds_error_text(requests: list[RequestOp], text: str) -> None:
