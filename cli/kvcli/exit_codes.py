@@ -4,6 +4,8 @@ A message says what happened, whether it took effect, and what to do. The codes 
 conventional 2 (usage), 130 (interrupt) and 141 (broken pipe).
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from enum import IntEnum
 from typing import Final
 
@@ -57,6 +59,17 @@ MEANINGS: Final[dict[Exit, str]] = {
 _UNKNOWN = "The write may have taken effect, or may still"
 _NOT_APPLIED = "Nothing was applied."
 _WRITE: Final = "kv_write"
+# What shows whether a command took effect, by its path or else by its group.
+_CHECKS: Final = {
+    "auth": "kv auth status",
+    "auth enable": "kv auth status, which needs credentials once auth is enabled",
+    "lease": "kv lease list",
+    "member": "kv member list",
+    "role": "kv role list",
+    "settings": "kv settings list",
+    "user": "kv user list",
+    "user passwd": "kv token, with the new password",
+}
 
 
 def exit_code(error: KvError | LocalError) -> int:
@@ -67,6 +80,23 @@ def exit_code(error: KvError | LocalError) -> int:
 def explain(error: KvError | LocalError) -> str:
     """A message for people, without the program's name before it."""
     return " ".join([_explain(error), *notes(error)])
+
+
+def has_unknown_outcome(error: KvError | LocalError) -> bool:
+    """Whether the write that failed with `error` may have taken effect."""
+    return isinstance(error, ConnectionLost) or (isinstance(error, KvError) and error.outcome == "unknown")
+
+
+@contextmanager
+def advising_on_unknown_outcome(path: str) -> Iterator[None]:
+    """If the command `path` ends with an unknown outcome and has no advice of its own, add how to find out."""
+    try:
+        yield
+    except (KvError, LocalError) as error:
+        check = _CHECKS.get(path) or _CHECKS.get(path.partition(" ")[0])
+        if check and has_unknown_outcome(error) and not notes(error):
+            error.add_note(f"To find out: {check}.")
+        raise
 
 
 def of_write(error: CannotConnect) -> None:
@@ -112,7 +142,7 @@ def _outcome(error: KvError) -> str:
 
 
 def _unknown(error: KvError | LocalError) -> str:
-    return _UNKNOWN + ("." if notes(error) else ": read the key back before you write it again.")
+    return _UNKNOWN + ("." if notes(error) else ": check before you repeat it.")
 
 
 def _sentence(text: str) -> str:

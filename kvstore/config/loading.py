@@ -5,7 +5,6 @@ import os
 import tomllib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from pathlib import Path
 from types import MappingProxyType
 from typing import Any, ClassVar, Final, Literal
 
@@ -13,7 +12,7 @@ from kvstore import limits
 from kvstore.config.settings import SETTINGS, GrowingDefault, Setting
 from kvstore.config.values import Address, token
 from kvstore.errors import LocalError
-from kvstore.util.text_files import NotText, first_line, text_of
+from kvstore.util.text_files import NotText, first_line, read_text
 
 # The settings of one node, checked as a whole, from flag > environment > file > default.
 
@@ -347,7 +346,7 @@ def read_tables(path: str) -> dict[str, Any]:
     ConfigError, also for a misspelled table name, whose settings would be ignored silently.
     """
     try:
-        document = tomllib.loads(text_of(Path(os.path.expanduser(path)).read_bytes()))
+        document = tomllib.loads(read_text(os.path.expanduser(path)))
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror or error}") from None
     except NotText as error:

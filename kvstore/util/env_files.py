@@ -5,6 +5,9 @@ r"""Files of environment variables (`.env`), as shells, containers, honcho and p
     GREETING="two\nlines, with \"quotes\""
     PASSWORD='as it stands: $1 \n #'
 
+Carriage returns between quotes are kept, as in a shell, if the assignment ends with a bare line feed. Otherwise the
+file was saved with other line ends, and they become line feeds.
+
 Nothing is expanded. No message quotes a line, since it may hold a secret.
 """
 
@@ -14,7 +17,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvstore.errors import BadRequest
-from kvstore.util.text_files import TYPOGRAPHIC_QUOTES, NotText, text_of
+from kvstore.util.text_files import LINE_END, TYPOGRAPHIC_QUOTES, NotText, read_text
 
 SHELL_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
@@ -61,10 +64,10 @@ class Parser:
         self._parts: list[str] = []
         self._chars = 0
 
-    def feed(self, number: int, line: str) -> Variable | None:
-        """Take a line without its end; return the variable that it completes, if any. Raises EnvSyntaxError."""
+    def feed(self, number: int, line: str, end: str = "\n") -> Variable | None:
+        """Take a line and its end; return the variable that it completes, if any. Raises EnvSyntaxError."""
         if self._quote:
-            return self._quoted(line)
+            return self._quoted(line, end)
         if _BLANK.fullmatch(line):
             return None
         assignment = _ASSIGNMENT.match(line)
@@ -78,18 +81,18 @@ class Parser:
             return Variable(number, assignment[1], value, _expansion_warning(value))
         self._line, self._name, self._quote = number, assignment[1], assignment[2]
         self._parts, self._chars = [], 0
-        return self._quoted(line[assignment.end() :])
+        return self._quoted(line[assignment.end() :], end)
 
     def close(self) -> None:
         """Signal the end of the file. Raises EnvSyntaxError within a quoted value."""
         if self._quote:
             raise EnvSyntaxError(self._line, "the quote is not closed")
 
-    def _quoted(self, text: str) -> Variable | None:
+    def _quoted(self, text: str, end: str) -> Variable | None:
         inside = _QUOTED[self._quote].match(text)
         assert inside is not None
         if not text.startswith(self._quote, inside.end()):
-            self._parts.append(text)
+            self._parts.append(text + end)
             self._chars += len(text) + 1
             if self._value_chars_max is not None and self._chars > self._value_chars_max:
                 self.close()
@@ -97,7 +100,9 @@ class Parser:
         quote, self._quote = self._quote, ""
         if not _AFTER_QUOTE.fullmatch(text, inside.end() + 1):
             raise EnvSyntaxError(self._line, "unexpected text after the closing quote")
-        raw = "\n".join([*self._parts, inside[0]])
+        raw = "".join([*self._parts, inside[0]])
+        if end != "\n":
+            raw = LINE_END.sub("\n", raw)
         if quote == "'":
             return Variable(self._line, self._name, raw)
         value = _ESCAPE.sub(lambda escape: self._escapes.get(escape[1], escape[0]), raw)
@@ -111,9 +116,11 @@ def _expansion_warning(text: str) -> str:
 def parse(text: str, origin: str, warn: Callable[[str], object] | None = None) -> dict[str, str]:
     """The variables of a whole file; `origin` names it in messages. Raises BadRequest."""
     parser, variables = Parser(), {}
+    parts = LINE_END.split(text)
+    lines_and_ends = zip(parts[::2], [*parts[1::2], ""], strict=True)
     try:
-        for number, line in enumerate(text.replace("\r\n", "\n").split("\n"), 1):
-            if variable := parser.feed(number, line):
+        for number, (line, end) in enumerate(lines_and_ends, 1):
+            if variable := parser.feed(number, line, end):
                 variables[variable.name] = variable.value
                 if variable.warning and warn:
                     warn(f"{origin}, line {variable.line}: {variable.warning}")
@@ -126,7 +133,7 @@ def parse(text: str, origin: str, warn: Callable[[str], object] | None = None) -
 def read(path: Path, warn: Callable[[str], object] | None = None) -> dict[str, str]:
     """The variables of the file at `path`. Raises BadRequest, OSError."""
     try:
-        return parse(text_of(path.read_bytes()), str(path), warn)
+        return parse(read_text(path, keep_line_ends=True), str(path), warn)
     except NotText as error:
         raise BadRequest(f"{path}: {error}") from None
 
@@ -148,7 +155,7 @@ def shell_assignment(name: str, value: str) -> str:
         raise ValueError("a variable cannot have a zero byte")
     if _PLAIN.fullmatch(value):
         return f"{name}={value}\n"
-    if "'" not in value and "\r" not in value:
+    if "'" not in value:
         return f"{name}='{value}'\n"
-    escaped = re.sub(r'([\\"$`])', r"\\\1", value).replace("\r", "\\r")
+    escaped = re.sub(r'([\\"$`])', r"\\\1", value)
     return f'{name}="{escaped}"\n'

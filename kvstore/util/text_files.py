@@ -25,7 +25,8 @@ _MARKS: Final = (
 # As word processors write them: low and high, double and single, and angled ones.
 TYPOGRAPHIC_QUOTES: Final = tuple("\u201c\u201d\u201e\u2018\u2019\u201a\u00ab\u00bb")
 _HEAD_BYTES: Final = 4
-_LINE_END: Final = re.compile(r"[\r\n]")
+_WHOLE_FILE_BYTES_MAX: Final = 16 << 20
+LINE_END: Final = re.compile(r"(\r\n?|\n)")
 
 
 class NotText(ValueError):
@@ -67,9 +68,13 @@ def encoding_of(head: bytes) -> tuple[str, int]:
 
 
 class Decoder:
-    """Decodes a file incrementally, and converts all line ends to line feeds."""
+    """Decodes a file incrementally, and converts all line ends to line feeds unless `keep_line_ends` is set.
 
-    def __init__(self) -> None:
+    A CR LF is never split between two results.
+    """
+
+    def __init__(self, *, keep_line_ends: bool = False) -> None:
+        self._translate = not keep_line_ends
         self._head = b""
         self._decoder: io.IncrementalNewlineDecoder | None = None
         self._lines = 1
@@ -83,13 +88,13 @@ class Decoder:
                 return ""
             self.encoding, mark = encoding_of(self._head)
             data = self._head[mark:]
-            self._decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(self.encoding)(), translate=True)
+            self._decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(self.encoding)(), self._translate)
         try:
             text = self._decoder.decode(data, final)
         except UnicodeDecodeError as error:
             before = error.object[: error.start].decode(self.encoding, "replace")
             raise NotText(_advice(self.encoding), self._lines + before.count("\n")) from None
-        self._lines += text.count("\n")
+        self._lines += count_line_ends(text)
         return text
 
 
@@ -98,12 +103,28 @@ def text_of(data: bytes) -> str:
     return Decoder().decode(data, final=True)
 
 
+def read_text(path: str | os.PathLike[str], *, keep_line_ends: bool = False) -> str:
+    """The whole text of a file with settings. Raises OSError; and NotText, also if it is too large to be one."""
+    with open(path, "rb") as file:
+        data = file.read(_WHOLE_FILE_BYTES_MAX + 1)
+    if len(data) > _WHOLE_FILE_BYTES_MAX:
+        raise NotText(f"is larger than {_WHOLE_FILE_BYTES_MAX >> 20} MiB, too large for a file of settings")
+    return Decoder(keep_line_ends=keep_line_ends).decode(data, final=True)
+
+
+def count_line_ends(text: str) -> int:
+    """The number of line ends of any kind: LF, CR LF or CR."""
+    if "\r" not in text:
+        return text.count("\n")
+    return text.count("\n") + text.count("\r") - text.count("\r\n")
+
+
 def first_line(data: bytes) -> str:
     """The first line of text that starts with `data`, without its line end. Raises NotText."""
     decoder = Decoder()
     if len(data) < _HEAD_BYTES:
-        return _LINE_END.split(decoder.decode(data, final=True), maxsplit=1)[0]
-    return _LINE_END.split(decoder.decode(data), maxsplit=1)[0]
+        return LINE_END.split(decoder.decode(data, final=True), maxsplit=1)[0]
+    return LINE_END.split(decoder.decode(data), maxsplit=1)[0]
 
 
 def without_mark(data: bytes) -> bytes:

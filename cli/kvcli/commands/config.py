@@ -52,14 +52,14 @@ def set_(
     already.
     """
     from kvfleet.deploy.configuration import Value
-    from kvstore.util.text_files import NotText, text_of
+    from kvstore.util.text_files import NotText, read_text
 
     values: dict[str, Value | None] = {} if env_file is None else {**_read_env_file(name, env_file)}
     for setting, value in map(_split_assignment, given):
         values[setting] = Value(value)
     for setting, path in map(_split_assignment, files):
         try:
-            values[setting] = Value(text_of(Path(path).read_bytes()), encrypted=True, file=True)
+            values[setting] = Value(read_text(path), encrypted=True, file=True)
         except NotText as error:
             raise click.UsageError(f"{path}: {error}") from None
     for setting in secrets:

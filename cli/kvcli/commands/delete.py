@@ -15,7 +15,7 @@ from kvcli.help.pages import command
 from kvcli.options import global_options, key_bytes, run_with_client, settings
 from kvcli.output import Mode, printable
 from kvcli.parsing.prefixes import PrefixOption, key_and_prefix
-from kvstore.errors import KvError, LocalError, NotFound, TooLarge
+from kvstore.errors import Forbidden, KvError, LocalError, NotFound, PreconditionFailed, RouteNotFound, TooLarge
 from kvstore.util.plurals import plural
 
 if TYPE_CHECKING:
@@ -31,6 +31,7 @@ class _Range(NamedTuple):
 @command(short_help="Delete a key, or a range of keys.")
 @click.argument("key", required=False, shell_complete=completing.keys)
 @write_options
+@click.option("--missing-ok", is_flag=True, help="Exit with 0 if KEY does not exist.")
 @click.option(
     "--prefix",
     cls=PrefixOption,
@@ -49,6 +50,7 @@ def delete(
     level: "LevelName",
     if_revision: int | None,
     idempotency_key: str | None,
+    missing_ok: bool,
     prefix: str | None,
     start: str | None,
     end: str | None,
@@ -83,8 +85,8 @@ def delete(
     if key is not None:
         target = key_bytes(key)
         if all_types:
-            return run_with_client(lambda client: _delete_key_of_any_type(client, target, level))
-        return _delete_string(target, level, if_revision, idempotency_key)
+            return run_with_client(lambda client: _delete_key_of_any_type(client, target, level, missing_ok))
+        return _delete_string(target, level, if_revision, idempotency_key, missing_ok)
     if not (prefix or start or end or dry_run or yes) and sys.stdin.isatty() and not _confirmed(all_types):
         output.message("nothing was deleted.")
         return Exit.REFUSED
@@ -96,25 +98,40 @@ def delete(
     return Exit.OK
 
 
-def _delete_string(key: bytes, level: "LevelName", if_revision: int | None, idempotency_key: str | None) -> int:
-    async def remove(client: "AsyncClient", name: str | None) -> "WriteResult":
+def _delete_string(
+    key: bytes, level: "LevelName", if_revision: int | None, idempotency_key: str | None, missing_ok: bool
+) -> int:
+    # Deleting needs no permission to read. Any other failure to read the key's type must not end in success.
+    tolerated = (Forbidden, RouteNotFound) if missing_ok else (KvError, LocalError)
+
+    async def remove(client: "AsyncClient", name: str | None) -> "WriteResult | None":
         try:
             return await client.delete(key, level=level, if_revision=if_revision, idempotency_key=name)
-        except NotFound as error:
-            with suppress(KvError, LocalError):  # deleting needs no permission to read
-                async for info in client.list_keys(key=key):
-                    error.detail = f"'{printable(key, 200)}' is a {info.type}; --all-types deletes it"
+        except (NotFound, PreconditionFailed) as error:
+            if isinstance(error, PreconditionFailed) and error.revision != 0:
+                raise  # the key exists
+
+            other_types = []
+            with suppress(*tolerated):
+                other_types = [info.type async for info in client.list_keys(key=key) if info.type != "string"]
+            if other_types:
+                error.detail = f"'{printable(key, 200)}' is a {other_types[0]}; --all-types deletes it"
+            elif missing_ok:
+                return None
             raise
 
     with idempotent(key, level, idempotency_key) as name:
         removed = run_with_client(lambda client: remove(client, name))
-    output.write_acknowledgement(removed, settings().output)
+    if removed is None:
+        _show(0, None, dry_run=False)
+    else:
+        output.write_acknowledgement(removed, settings().output)
     return Exit.OK
 
 
-async def _delete_key_of_any_type(client: "AsyncClient", key: bytes, level: "LevelName") -> int:
+async def _delete_key_of_any_type(client: "AsyncClient", key: bytes, level: "LevelName", missing_ok: bool) -> int:
     deleted, _ = await client.delete_keys(key=key, level=level)
-    if deleted:
+    if deleted or missing_ok:
         _show(deleted, None, dry_run=False)
         return Exit.OK
     output.message(f"key '{printable(key, 200)}' does not exist.")

@@ -38,6 +38,7 @@ _COLUMNS = ["key", "create_revision", "mod_revision", "version", "bytes", "value
     "--revision", type=click.IntRange(min=1), metavar="N", help="Read at this revision, unless it is compacted."
 )
 @click.option("--at", metavar="TIME", help="Read at a past time: 'yesterday 17:00', '2 hours ago'.")
+@click.option("--default", metavar="VALUE", help="If KEY does not exist, print VALUE and exit with 0.")
 @click.option("--prefix", is_flag=True, help="List every key that begins with KEY.")
 @click.option("--limit", type=click.IntRange(min=1), metavar="N", help="With --prefix: at most N keys.")
 @click.option("--keys-only", is_flag=True, help="With --prefix: print keys without values.")
@@ -51,6 +52,7 @@ def get(
     min_revision: int | None,
     revision: int | None,
     at: str | None,
+    default: str | None,
     prefix: bool,
     limit: int | None,
     keys_only: bool,
@@ -70,6 +72,8 @@ def get(
     """
     if not prefix and (limit is not None or keys_only or count_only):
         raise click.UsageError("--limit, --keys-only and --count-only require --prefix.")
+    if prefix and default is not None:
+        raise click.UsageError("--default cannot be combined with --prefix.")
     if all_types and (not prefix or revision is not None or at is not None):
         raise click.UsageError("--all-types requires --prefix, and cannot be combined with --revision or --at.")
     if count_only and (limit is not None or keys_only):
@@ -108,23 +112,22 @@ def get(
             name, level=level, max_staleness_ms=max_staleness_ms, min_revision=min_revision, revision=revision
         )
         if record is None:
-            return await _show_other_type(client, name, level, mode, past=past)
+            return await _show_other_type(client, name, level, mode, default, past=past)
         show_record(name, record, mode)
         return Exit.OK
 
     return run_with_client(show_range if prefix else show_key)
 
 
-async def _show_other_type(client: "AsyncClient", key: bytes, level: "LevelName", mode: Mode, *, past: bool) -> int:
+async def _show_other_type(
+    client: "AsyncClient", key: bytes, level: "LevelName", mode: Mode, default: str | None, *, past: bool
+) -> int:
     from kvcli.transfer.typed_output import TypedOutput
 
     typed = TypedOutput(client, "quorum" if level == "all" else level, mode)
     info = await typed.other_type(key)
     if info is None:
-        output.message(f"key '{printable(key, 200)}' does not exist.")
-        if key.endswith(b"*"):
-            output.continued("Wildcards are not supported. To list keys, use --prefix without the *.")
-        return Exit.ABSENT
+        return _show_absent(key, mode, default)
     if past:
         output.message(f"'{printable(key, 200)}' is a {info.type}, which has no history. Use 'kv snapshot get'.")
         return Exit.ABSENT
@@ -133,6 +136,21 @@ async def _show_other_type(client: "AsyncClient", key: bytes, level: "LevelName"
         return Exit.INVALID
     await typed.contents(info)
     return Exit.OK
+
+
+def _show_absent(key: bytes, mode: Mode, default: str | None) -> int:
+    from kvstore.model.primitives import ZERO_STAMP
+    from kvstore.model.results import Record
+
+    if default is not None:
+        record = Record(key_bytes(default), create_revision=0, mod_revision=0, version=0, lease=0, stamp=ZERO_STAMP)
+        show_record(key, record, mode)
+        return Exit.OK
+
+    output.message(f"key '{printable(key, 200)}' does not exist.")
+    if key.endswith(b"*"):
+        output.continued("Wildcards are not supported. To list keys, use --prefix without the *.")
+    return Exit.ABSENT
 
 
 def _revision_at(at: str, revision: int | None) -> int:

@@ -56,7 +56,7 @@ def put(
 
     The write is retried after failures and applied once. If its outcome stays unknown (exit code 5), the message gives
     its idempotency key; a retry with that key within ten minutes is still applied once. A value that begins with a dash
-    needs -- before KEY.
+    needs -- before KEY, unless it is a number.
     """
     conditions = if_absent + if_exists + (if_revision is not None)
     if conditions > 1:

@@ -7,10 +7,10 @@ from typing import Any, TypeVar
 
 import click
 
-from kvcli.exit_codes import of_write
+from kvcli.exit_codes import has_unknown_outcome, of_write
 from kvcli.help.pages import Choice
 from kvcli.options import key_text
-from kvstore.errors import CannotConnect, ConnectionLost, KvError, LocalError
+from kvstore.errors import CannotConnect, KvError, LocalError
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -47,7 +47,7 @@ def idempotent(key: bytes, level: str, given: str | None) -> Iterator[str]:
         of_write(refused)
         raise
     except (KvError, LocalError) as error:
-        if isinstance(error, ConnectionLost) or (isinstance(error, KvError) and error.outcome == "unknown"):
+        if has_unknown_outcome(error):
             error.add_note(_unknown_outcome_hint(key, level, name))
         elif isinstance(error, KvError) and error.outcome == "committed":
             error.add_note(_wait_hint(name))

@@ -11,10 +11,11 @@ import click
 
 from kvcli import output
 from kvcli.catalog import CHANGES
+from kvcli.exit_codes import advising_on_unknown_outcome
 from kvcli.help.examples import EXAMPLES, Example
-from kvcli.help.usage_errors import did_you_mean, extra_arguments_message, unknown_command_message
+from kvcli.help.usage_errors import did_you_mean, extra_arguments_message, takes_value, unknown_command_message
 from kvcli.options import Common, output_mode
-from kvcli.parsing import prefixes
+from kvcli.parsing import negative_numbers, prefixes
 
 COLUMNS: Final = 80
 LINES_MAX: Final = 50
@@ -53,6 +54,9 @@ class Command(click.Command):
     """The metavar of the arguments after --, if the command takes any."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if takes_value(ctx) and not ctx.resilient_parsing:
+            args = negative_numbers.as_arguments(args, self.get_params(ctx))
+
         # click would echo extra arguments, which may be parts of a secret value.
         takes_more, ctx.allow_extra_args = ctx.allow_extra_args, True
         try:
@@ -66,10 +70,11 @@ class Command(click.Command):
         return rest
 
     def invoke(self, ctx: click.Context) -> Any:
-        if " ".join(ctx.command_path.split()[1:]) not in CHANGES:
+        path = " ".join(ctx.command_path.split()[1:])
+        if path not in CHANGES:
             return super().invoke(ctx)
         output_mode()  # A usage error means that nothing was done, so it must not come up when the result is printed.
-        with output.deferring_output_errors():
+        with output.deferring_output_errors(), advising_on_unknown_outcome(path):
             return super().invoke(ctx)
 
     def get_help_option_names(self, ctx: click.Context) -> list[str]:

@@ -223,7 +223,7 @@ def extra_arguments_message(ctx: click.Context, words: Sequence[str]) -> str:
     message = f"{many} too many: {ctx.command_path} takes {taken.rstrip('.') or 'options only'}."
     if "--new-password-file" in _options(ctx):
         return f"{message} Type the password at the prompt, or use --new-password-file FILE"
-    return message + " Quote a value that contains spaces." * _takes_value(ctx)
+    return message + " Quote a value that contains spaces." * takes_value(ctx)
 
 
 def _unknown_option_message(name: str, ctx: click.Context, *, near: bool = True) -> str:
@@ -231,7 +231,7 @@ def _unknown_option_message(name: str, ctx: click.Context, *, near: bool = True)
     suggestion = suggest_option(name, _options(ctx)) if near else ""
     known_elsewhere = bool(suggestion) and name in OPTIONS_ELSEWHERE
     # The word may be a secret value: private keys begin with dashes, and so may passwords.
-    hidden = not near or _takes_value(ctx) or "--new-password-file" in _options(ctx)
+    hidden = not near or takes_value(ctx) or "--new-password-file" in _options(ctx)
     named = known_elsewhere or (not hidden and (suggestion or _OPTION.fullmatch(name)))
     message = f"No such option {name!r}.{suggestion}" if named else f"Unknown option.{suggestion}"
     path, arguments = ctx.command_path, " ".join(_arguments(ctx))
@@ -241,7 +241,7 @@ def _unknown_option_message(name: str, ctx: click.Context, *, near: bool = True)
             if suggestion
             else f"{message} Put the command to run after --: {path} {_arguments(ctx)[0]} -- {trailing}"
         )
-    if _takes_value(ctx) and not known_elsewhere:
+    if takes_value(ctx) and not known_elsewhere:
         piped = f"; or read it from standard input: {path} KEY - < FILE" if _accepts_stdin(ctx) else ""
         return f"{message} A value that begins with a dash needs -- before it: {path} -- {arguments}{piped}"
     if arguments and not suggestion:
@@ -259,7 +259,8 @@ def _arguments(ctx: click.Context) -> list[str]:
     return [each.make_metavar(ctx) for each in arguments]
 
 
-def _takes_value(ctx: click.Context) -> bool:
+def takes_value(ctx: click.Context) -> bool:
+    """Whether the command has an argument VALUE."""
     return any(isinstance(each, click.Argument) and each.name == "value" for each in ctx.command.get_params(ctx))
 
 

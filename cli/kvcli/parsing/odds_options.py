@@ -1,11 +1,14 @@
 """The options that `kv odds` and `kv chaos odds` share: probabilities, layouts of zones, and their combinations."""
 
 from decimal import Decimal, DecimalException
+from typing import Final
 
 import click
 from click.core import ParameterSource
 
 from kvcli import output
+
+_SPELLED_ZONES_MAX: Final = 9
 
 
 def parse_share(text: str) -> Decimal:
@@ -34,6 +37,9 @@ def layouts_option(
     if len(layouts) > 1 and "+" not in text:
         joined = "+".join(str(nodes) for (nodes,) in layouts)
         output.warn(f"--zones {text} compares clusters of one zone each. For one cluster, write {joined}")
+    elif "+" not in text and (nodes := layouts[0][0]) > 1:
+        spread = "+".join("1" * nodes) if nodes <= _SPELLED_ZONES_MAX else "1+1+...+1"
+        output.warn(f"--zones {text} means one zone of {nodes} nodes. For {nodes} zones, write {spread}")
     return list(dict.fromkeys(layouts))
 
 

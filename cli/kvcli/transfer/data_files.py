@@ -220,7 +220,7 @@ def _is_pipe(source: BinaryIO) -> bool:
 
 
 async def _text(source: BinaryIO, name: str) -> AsyncIterator[str]:
-    decoder, first = Decoder(), True
+    decoder, first = Decoder(keep_line_ends=True), True
     async for data in pieces(source):
         if first and (reason := next((why for magic, why in _FOREIGN if data.startswith(magic)), None)):
             raise InputSyntaxError(1, reason)
@@ -242,7 +242,7 @@ async def _is_env(scanner: Scanner, form: str | None) -> bool:
 async def _variables(scanner: Scanner, name: str, warn: Callable[[str], None]) -> _Records:
     parser = env_files.Parser(join_lines=True, value_chars_max=limits.IMPORT_LINE_BYTES_MAX)
     while not scanner.ended:
-        if variable := parser.feed(scanner.line, await scanner.text_line()):
+        if variable := parser.feed(scanner.line, *await scanner.text_line()):
             if variable.warning:
                 warn(f"{name}:{variable.line}: {variable.warning}")
             yield variable.line, Record(KeyPart(variable.name.encode(), "string", [variable.value.encode()]))

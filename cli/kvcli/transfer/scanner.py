@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from typing import Any, Final
 
 from kvcli import limits
-from kvstore.util.text_files import TYPOGRAPHIC_QUOTES
+from kvstore.util.text_files import LINE_END, TYPOGRAPHIC_QUOTES, count_line_ends
 
 # Concatenated files may have a byte order mark between them.
 _SPACE: Final = re.compile(r"[ \t\n\r\ufeff]*")
@@ -76,12 +76,13 @@ class Scanner:
             self._skip_to(found.end())
         return found
 
-    async def text_line(self) -> str:
-        """The rest of this line, without its end. Raises InputSyntaxError if it is too long."""
+    async def text_line(self) -> tuple[str, str]:
+        """The rest of this line, and its end. Raises InputSyntaxError if it is too long."""
         end = await self._line_end()
         found = self._text[self._at : end]
-        self._skip_to(min(end + 1, len(self._text)))
-        return found
+        self._skip_to(end)
+        line_end = self.take(LINE_END)
+        return found, line_end[0] if line_end else ""
 
     @property
     def ended(self) -> bool:
@@ -99,7 +100,7 @@ class Scanner:
                 value, end = _decode(self._text, self._at)
             except json.JSONDecodeError as error:
                 # If the value merely continues in the next piece, no newline follows the error position.
-                if self._text.find("\n", error.pos) < 0 and await self._grow_buffer():
+                if not self._has_line_end(error.pos) and await self._grow_buffer():
                     continue
                 raise InputSyntaxError(
                     self._line_of(error.pos), f"not JSON: {error.msg}{_hint(self._text, error.pos)}"
@@ -115,13 +116,19 @@ class Scanner:
         self._at = 0
 
     async def _line_end(self) -> int:
-        while (end := self._text.find("\n", self._at)) < 0:
+        searched = 0
+        while (end := LINE_END.search(self._text, self._at + searched)) is None:
+            searched = len(self._text) - self._at
             if not await self._read_piece():
                 return len(self._text)
-        return end
+        return end.start()
+
+    def _has_line_end(self, start: int) -> bool:
+        # Many times faster than LINE_END on a long line.
+        return self._text.find("\n", start) >= 0 or self._text.find("\r", start) >= 0
 
     def _line_of(self, place: int) -> int:
-        return self.line + self._text.count("\n", self._at, place)
+        return self.line + count_line_ends(self._text[self._at : place])
 
     def _skip_to(self, place: int) -> None:
         self.line = self._line_of(place)
@@ -132,7 +139,7 @@ class Scanner:
         kept = len(self._text) - self._at
         if not await self._read_piece():
             return False
-        while len(self._text) < 2 * kept and self._text.find("\n", kept) < 0 and await self._read_piece():
+        while len(self._text) < 2 * kept and not self._has_line_end(kept) and await self._read_piece():
             pass
         return True
 

@@ -10,7 +10,7 @@ import msgspec
 
 from kvfleet.deploy.releases import ServiceSpec
 from kvstore.errors import BadRequest
-from kvstore.util.text_files import NotText, text_of
+from kvstore.util.text_files import NotText, read_text
 
 SOURCE_FIELD: Final = "from"
 BUILD_OPTIONS: Final = ("groups", "include")
@@ -33,7 +33,7 @@ def read(path: Path) -> ServiceFile:
     Raises BadRequest, OSError.
     """
     try:
-        document = tomllib.loads(text_of(path.read_bytes()))
+        document = tomllib.loads(read_text(path))
         defaults = msgspec.convert(document.get("app", {}), dict[str, Any])
         services = msgspec.convert(document.get("service", {}), dict[str, dict[str, Any]])
     except (NotText, tomllib.TOMLDecodeError) as error:

@@ -17,7 +17,7 @@ import msgspec
 
 from kvfleet import limits
 from kvstore.errors import BadRequest
-from kvstore.util.text_files import NotText, text_of
+from kvstore.util.text_files import NotText, read_text
 
 # The agent's environment variables that a program inherits; the others may include the agent's password.
 _INHERITED_VARIABLES: Final = ("PATH", "LANG", "LC_ALL", "LC_CTYPE", "TZ", "TMPDIR")
@@ -170,7 +170,7 @@ def _user_ids(account: pwd.struct_passwd) -> User | None:
 def read_procfile(path: str) -> dict[str, str]:
     """The command of each process type in a Procfile. Raises BadRequest, OSError."""
     try:
-        lines = text_of(Path(path).read_bytes()).splitlines()
+        lines = read_text(path).splitlines()
     except NotText as error:
         raise BadRequest(f"{path}: {error}") from None
     commands: dict[str, str] = {}

@@ -2,6 +2,7 @@
 
 import html
 from collections.abc import Iterable, Sequence
+from decimal import Decimal
 from typing import Any, Final, TypeAlias
 
 from kvjepsen import limits
@@ -133,7 +134,9 @@ def statistic(number: Any) -> str:
         return {True: "yes", False: "no", None: "-"}[number]
     if isinstance(number, int):
         return f"{number:,}"
-    return f"{number:,.3g}" if isinstance(number, float) else printable(str(number), _CELL_CHARS_MAX)
+    if isinstance(number, float):
+        return f"{number:,.0f}" if abs(number) >= 100 else f"{Decimal(f'{number:.3g}'):f}"
+    return printable(str(number), _CELL_CHARS_MAX)
 
 
 def name_list(items: Iterable[str]) -> str:

@@ -21,6 +21,8 @@ REFUSED = [
     ("get k --max-staleness-ms 1", ["", "--level all"], "requires --level one"),
     ("get k --revision 1", ["--level all", "--level one --max-staleness-ms 1", "--min-revision 1"], "and --at cannot"),
     ("get k --at now", ["--level all", "--revision 1"], "cannot be combined"),
+    ("get k --prefix", ["--default 1"], "--default cannot"),
+    ("put k -5", ["--ttl"], "requires an argument"),
     ("get k", ["--at soon"], "'--at'"),
     ("delete", ["", "k --start a", "k --end b"], "either a KEY or a range"),
     ("delete k", ["--dry-run"], "requires a range"),
@@ -46,6 +48,35 @@ def test_options_that_contradict_each_other_are_refused_before_anything_is_sent(
                 finished = store.run(f"kv {command} {options}")
                 assert (finished.exit_code, store.wiretap.requests) == (Exit.USAGE, []), (command, options)
                 assert message in finished.messages, (command, options)
+
+
+def test_default_and_missing_ok_excuse_only_an_absent_key():
+    with TableStore(3).with_samples() as store:
+        assert store.run("kv get absent --default -1") == (Exit.OK, "-1", "")
+        assert store.run("kv get absent --default ''") == (Exit.OK, "", "")
+        assert '"value": "x"' in store.run("kv get absent --default x -o json").output
+        assert store.run("kv get a --default x").output == "1"
+        assert store.run("kv get s --default x") == store.run("kv get s")
+
+        for options in ("", "--all-types", "--if-revision 9"):
+            assert store.run(f"kv delete absent --missing-ok {options}") == (Exit.OK, "0 keys removed\n", "")
+        assert store.run("kv delete s --missing-ok").exit_code == Exit.ABSENT
+        assert store.run("kv delete a --missing-ok --if-revision 9").exit_code == Exit.ABSENT
+        assert store.run("kv delete a --missing-ok").exit_code == Exit.OK
+        assert store.run("kv get a").exit_code == Exit.ABSENT
+
+        for name in store.followers:
+            store.cluster.kill(name)
+        store.cluster.run_for(5.0)
+        for line in ("get absent --default x", "delete absent --missing-ok"):
+            assert store.run(f"kv {line}")[:2] == (Exit.REFUSED, "")
+
+
+def test_a_negative_number_is_a_value():
+    with TableStore() as store:
+        for line in ("a -5", "b -.5 --level all", "--idempotency-key -7 c -1e3 --if-absent", "-- d -2", "e - <<< -3"):
+            assert store.run(f"kv put {line}").exit_code == Exit.OK
+        assert store.values() == {"a": b"-5", "b": b"-.5", "c": b"-1e3", "d": b"-2", "e": b"-3"}
 
 
 SESSION = [

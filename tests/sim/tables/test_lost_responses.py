@@ -144,6 +144,16 @@ def check_each_lost_response(row, fault, **options):
             return
 
 
+@pytest.mark.parametrize(
+    ("command", "check"),
+    [(f"kv auth enable --new-password-file - <<< {PASSWORD}", "kv auth status"), ("kv role add new", "kv role list")],
+)
+def test_advice_after_a_lost_response_fits_the_command(command, check):
+    with TableStore() as store:
+        lose_response(store, 0, node_freezes)
+        assert f"To find out: {check}" in store.run(with_timeout(command)).messages
+
+
 long = partial(pytest.param, marks=pytest.mark.long)
 
 

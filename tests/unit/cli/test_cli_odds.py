@@ -187,7 +187,7 @@ def test_times_are_repeated_as_they_were_read(given, read):
     assert f"fails after {read}, and is repaired in 4 seconds\n" in kv("--mttf", given, "--mttr", "4")[2]
 
 
-@pytest.mark.parametrize(("zones", "has_hint"), [("2,2,1", True), ("3", False), ("3,2+1", False)])
+@pytest.mark.parametrize(("zones", "has_hint"), [("2,2,1", True), ("3,2+1", False)])
 def test_commas_in_place_of_plus_signs_get_a_hint(zones, has_hint):
     code, _, err = kv("--zones", zones, "--zone-p", "1%")
     assert (code, re.findall(r"write (\S+)", err)) == (0, ["2+2+1"] if has_hint else [])
@@ -336,3 +336,9 @@ class TestPlot:
 def test_rounding_error_does_not_change_how_a_probability_is_printed() -> None:
     losses = math.nextafter(1e-4, 0), 1e-4, math.nextafter(1e-4, 1)
     assert {percent(1 - loss, loss) for loss in losses} == {"99.99%"}
+
+
+@pytest.mark.parametrize(("zones", "has_hint"), [("3", True), ("1", False), ("2+1", False), ("3,2+1", False)])
+def test_a_lone_number_of_zones_gets_a_hint(zones, has_hint, capfd):
+    assert main.run(["odds", "--zones", zones, "--zone-p", "1%"]) == 0
+    assert ("zones, write 1+1+1" in capfd.readouterr().err) == has_hint

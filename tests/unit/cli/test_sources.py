@@ -8,6 +8,7 @@ import json
 import os
 import random
 import re
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -285,10 +286,34 @@ async def test_env_file_values_are_parsed_as_container_tools_parse_them(line: st
 
 
 @pytest.mark.parametrize(
-    "value", ["", "plain", "two words", "it's", "a\nb", 'it\'s "so"\n$HOME `x` \\n', "ä#b # c", "\r\n"]
+    "value",
+    [
+        "",
+        "plain",
+        "two words",
+        "it's",
+        "a\nb",
+        'it\'s "so"\n$HOME `x` \\n',
+        "ä#b # c",
+        "\r\n",
+        "a\rb\r",
+        "it's\\\r\n\n\r",
+    ],
 )
-async def test_variables_round_trip(value: str) -> None:
-    assert await read(env_files.shell_assignment("A", value) + "B=1\n") == ({b"A": value.encode(), b"B": b"1"}, [])
+async def test_exported_variable_is_read_back_by_import_config_and_a_shell(value: str, tmp_path: Path) -> None:
+    text = env_files.shell_assignment("A", value) + "B=1\n"
+    file = tmp_path / "exported.env"
+    file.write_bytes(text.encode())
+
+    assert await read(text) == ({b"A": value.encode(), b"B": b"1"}, [])
+    assert env_files.read(file) == {"A": value, "B": "1"}
+    script = ["sh", "-c", '. "$0"; printf %s "$A"', file]
+    assert await asyncio.to_thread(subprocess.check_output, script) == value.encode()
+
+
+@pytest.mark.parametrize("end", ["\r\n", "\r"])
+async def test_line_ends_of_other_systems_are_not_part_of_a_value(end: str) -> None:
+    assert await read('#\nA="a\nb\\r"\nB=1\n'.replace("\n", end)) == ({b"A": b"a\nb\r", b"B": b"1"}, [])
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ import pytest
 from kvjepsen import limits, report
 from kvjepsen.formats import read_history
 from kvjepsen.records import FINAL, Observation, Recorder
-from kvjepsen.report.markup import Html, printable, tag
+from kvjepsen.report.markup import Html, printable, statistic, tag
 from kvjepsen.report.plots import Point, _downsample
 from kvjepsen.report.results import BadResults, FindingRecord, read_run
 from kvjepsen.report.timeline import CompressedTimeAxis, _state_segments, select_window
@@ -369,3 +369,8 @@ def test_faults_that_never_ran_are_named_above_the_timeline(tmp_path: Path) -> N
     text = report.write(tmp_path).read_text()
     assert text.index("Never injected: </strong>pause") < text.index('id="timeline"') < text.index('id="promised"')
     assert "the run ended before its turn" in text
+
+
+def test_statistics_have_no_exponent():
+    numbers = (1_700.4, 999.6, 99.99, 12.34, 0.000012, 0.0)
+    assert list(map(statistic, numbers)) == ["1,700", "1,000", "100", "12.3", "0.000012", "0"]

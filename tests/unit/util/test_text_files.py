@@ -16,7 +16,7 @@ from kvcli.shell import script
 from kvjepsen.formats import BadHistory, read_history
 from kvjepsen.run.plan import read_scenario
 from kvstore.auth.jwt_key_file import parse as parse_token_keys
-from kvstore.client import InvalidConfig
+from kvstore.client import InvalidConfig, config
 from kvstore.config.loading import ConfigError, load
 from kvstore.encryption.keys import BadKeys, KeySource
 from kvstore.tls.authority import make_ca, make_node
@@ -142,3 +142,12 @@ def test_line_formats_accept_a_bom_and_reject_utf16(tmp_path: Path) -> None:
     assert list(script._lines(io.BytesIO(codecs.BOM_UTF8 + b"put a b\r\n"))) == [(1, "put a b")]
     with pytest.raises(NotText, match="saved as UTF-16"):
         list(script._lines(io.BytesIO("put a b\n".encode("utf-16"))))
+
+
+def test_a_huge_or_endless_profile_is_refused_without_reading_it_all(tmp_path: Path) -> None:
+    huge = tmp_path / "profile.toml"
+    huge.touch()
+    os.truncate(huge, 2 << 30)
+    for path in (huge, "/dev/zero"):
+        with pytest.raises(InvalidConfig, match="larger than 16 MiB"):
+            config.profile(path)

@@ -1,0 +1,32 @@
+"""Negative numbers as arguments, which click would take for options."""
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+import click
+
+_NEGATIVE: Final = re.compile(r"-\.?[0-9]")
+
+
+def as_arguments(words: list[str], parameters: Sequence[click.Parameter]) -> list[str]:
+    """`words`, with all arguments moved behind `--` if one begins like a negative number. No option does."""
+    with_value = {
+        name for each in parameters if isinstance(each, click.Option) and not each.is_flag for name in each.opts
+    }
+    options: list[str] = []
+    arguments: list[str] = []
+    remaining = iter(words)
+    for word in remaining:
+        if word == "--":
+            arguments += remaining
+        elif word in with_value:
+            value = next(remaining, None)
+            if value is None:
+                return [word]  # so that click reports the missing value
+            options += [word, value]
+        elif word.startswith("-") and word != "-" and not _NEGATIVE.match(word):
+            options.append(word)
+        else:
+            arguments.append(word)
+    return [*options, "--", *arguments] if any(map(_NEGATIVE.match, arguments)) else words
