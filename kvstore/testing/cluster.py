@@ -195,6 +195,7 @@ class SimCluster:
         # Monitors of permanently lost disks: the entries they acknowledged were durable at the time.
         self.lost_disks: list[NodeMonitor] = []
         self.wiped: set[str] = set()
+        self.wiped_disks: dict[str, SimDisk] = {}  # the last disk that each has lost
         self.wiped_at_s: dict[str, float] = {}  # the last time for each
         self.flags: dict[str, dict[str, Any]] = {name: {} for name in self.names}  # overrides of `config`, by member
         self.on_boot: list[Callable[[SimProcess, DataDirectory], None]] = []  # called once a node has started
@@ -612,11 +613,13 @@ class SimCluster:
         """
         self.power_off(name)
         self.note(f"{name} gets an empty disk")
+        lost = self.disks[name]
         self.disks[name] = SimDisk(self._disk_bytes)
         self.wiped.add(name)
         self.wiped_at_s[name] = self.time.now
         if (monitor := self.monitors.pop(name, None)) is not None:
             self.lost_disks.append(monitor)
+            self.wiped_disks[name] = lost
         self.invariants.record_disk_loss(name)
 
     def copy_disk(self, name: str) -> SimDisk:

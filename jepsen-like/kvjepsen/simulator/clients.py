@@ -218,7 +218,7 @@ class Clients:
             staleness_s = operation.staleness_s
             return lambda node: node.get(key, level=level, max_staleness_s=staleness_s, timeout_s=timeout_s)
         return lambda node: node.range(
-            b"k", None, level=level, limit=KEY_COUNT, after=None, reverse=False, timeout_s=timeout_s
+            b"k", b"l", level=level, limit=KEY_COUNT, after=None, reverse=False, timeout_s=timeout_s
         )
 
     def _record_response(

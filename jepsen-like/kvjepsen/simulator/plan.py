@@ -94,6 +94,7 @@ class Schedule(NamedTuple):
     - `order`: also check that clients which mix levels keep their order (`kvjepsen.simulator.order`).
     - `knobs`: sizes and settings that are very small (`kvjepsen.simulator.knobs`).
     - `storage`: the features of `kvjepsen.simulator.invariants.storage`.
+    - `witnesses`: run `kvjepsen.simulator.witnesses`.
     - `exclusions`: the excuses for what was drawn or could be checked, but is left out.
     """
 
@@ -113,6 +114,7 @@ class Schedule(NamedTuple):
     exclusions: tuple[Excuse, ...] = ()
     shape: Shape = Shape()
     hardware: Hardware | None = None
+    witnesses: bool = False
 
     @property
     def founders(self) -> tuple[str, ...]:
@@ -260,6 +262,7 @@ def make_schedule(
     order: bool = True,
     shapes: bool = True,
     pressure: bool = True,
+    witnesses: bool = True,
     knobs: bool = True,
     storage: bool = True,
     requests: bool = True,
@@ -275,6 +278,7 @@ def make_schedule(
       even without `members` (a fifth). Copies, outages and gray faults need three nodes. This flag changes the plan.
     - `pressure`: disks run out of space under load; leaders change rapidly while snapshots are sent (a tenth each);
       entries are slow to apply; two founders cannot reach each other at first (a twentieth each).
+    - `witnesses`: light clients test reads, watches, leases and other promises at every node (all plans).
     - `ttls`: some puts have a time to live (a third).
     - `copies`: a data directory is restored from a copy, or runs twice (a quarter of those without membership changes).
     - `events`: more clients share an event stream (a third).
@@ -378,6 +382,7 @@ def make_schedule(
         workloads,
         cache,
         order,
+        witnesses=witnesses,
         exclusions=tuple(exclusions),
         shape=shape,
         hardware=draw_hardware(seed, nodes + spares) if hardware else None,

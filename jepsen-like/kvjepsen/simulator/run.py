@@ -49,6 +49,7 @@ from kvjepsen.simulator.procedures.restores import EarlierCluster
 from kvjepsen.simulator.redis.linearizable import outlives_run
 from kvjepsen.simulator.redis.run import RedisRun
 from kvjepsen.simulator.registers import check_registers
+from kvjepsen.simulator.witnesses import Witnesses
 from kvstore import limits
 from kvstore.errors import KvError
 from kvstore.model.features import LEVEL
@@ -154,6 +155,7 @@ class Run:
         self.expiry = ExpiryWorkload(self.cluster, schedule.seed)
         self.redis = RedisRun(self.cluster, schedule.redis)
         self.storage = StorageRun(self.cluster, schedule)
+        self.witnesses = Witnesses(self.cluster, schedule)
         self.liveness = LivenessChecks(self.cluster, schedule, self.faults, self.clients)
         self._order_clients = [OrderClient(self.cluster, schedule, moving=moving) for moving in (False, True)]
         self._evicted = 0
@@ -241,6 +243,7 @@ class Run:
         counts.update(self.history.counts())
         counts.update(self.redis.counts())
         counts.update(self.storage.counts)
+        counts.update(self.witnesses.counts())
         counts["events"] = self.clients.events.acknowledged
         counts["expired"] = self.expiry.expired
         counts["evicted"] = self._evicted
@@ -265,6 +268,7 @@ class Run:
         self.faults.schedule(self.schedule.faults)
         if self._earlier is not None:
             self._earlier.create_successor()
+        self.witnesses.start()
         cluster.start_all()
         sets_clocks = any(fault.kind == SET_CLOCK for fault in self.schedule.faults)
         preparing = cluster.tasks.start(self.faults.clocks.prepare()) if sets_clocks else None
@@ -314,6 +318,7 @@ class Run:
         invariants.check_responses(log)
         invariants.check_hints()
         check_redis_log(self.redis.workloads, log)
+        self.witnesses.check(log)
         return invariants.machine
 
     def _check_responses(self, committed: Sequence[LogEntry]) -> None:
@@ -425,6 +430,7 @@ class Run:
         cluster = self.cluster
         until = cluster.time.now + HEAL_S_MAX
         voters = await self._wait_stable_membership(until)
+        await self.witnesses.finish()
         self.faults.started &= set(voters)
         for name in [name for name in cluster.processes if name not in voters]:
             cluster.kill(name)

@@ -1,0 +1,130 @@
+"""A lease lasts for its time to live after each acknowledged keepalive, and then ends with its key.
+
+1. Until that time has passed since the keepalive was sent, no node lacks the lease or its key, and no keepalive reports
+   it as gone.
+2. A keepalive fails if any node had ended the lease before it was sent.
+3. No node has the key without the lease.
+
+`kvjepsen.simulator.invariants.expiry` checks that leases do not end late.
+"""
+
+import asyncio
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.requests import TIMEOUT_S, try_request, try_write
+from kvjepsen.simulator.witnesses.base import Witness, unless_failed
+from kvstore.model import commands
+from kvstore.testing.cluster import SimNode
+
+_TTLS_MS: Final = (1_000, 1_000, 1_600)  # the last one is a long lease in runs that check expiry
+_CLOCK_RATE_MIN: Final = 0.9995  # simulated monotonic clocks are off by up to 0.02%
+
+
+@dataclass(slots=True)
+class _Lease:
+    """`index` and `key_index` are log indexes by which the lease was granted and its key was put."""
+
+    id: int
+    ttl_s: float
+    index: int
+    key_index: int | None = None
+    guaranteed_until_s: float = 0.0
+    is_revoked: bool = False
+    has_ended: bool = False
+
+    @property
+    def key(self) -> bytes:
+        return b"witness/lease/%d" % self.id
+
+
+class LeaseWitness(Witness):
+    """Holds one lease at a time, and renews it through any node, sometimes at the last moment."""
+
+    NAME = "leases"
+    TOLERATES_RANDOM_REQUESTS = False
+
+    async def run(self) -> None:
+        while True:
+            await self.pause(0.2)
+            if lease := await self._grant():
+                self.tasks.start(self._attach_key(lease))
+                await self._hold(lease)
+
+    async def _grant(self) -> _Lease | None:
+        ttl_ms = self.rng.choice(_TTLS_MS)
+        sent_s = self.cluster.time.now
+        grant = partial(SimNode.write, op=commands.grant(ttl_ms), timeout_s=TIMEOUT_S)
+        granted = await try_request(self.cluster, self.leading_host(), grant)
+        if granted is None:
+            return None
+
+        lease = _Lease(granted.result.revision, ttl_ms / 1000, self.cluster.invariants.commit_index)
+        self._extend(lease, sent_s)
+        return lease
+
+    async def _attach_key(self, lease: _Lease) -> None:
+        if await try_write(self.cluster, self.any_host(), commands.put(lease.key, b"held", lease=lease.id)):
+            lease.key_index = self.cluster.invariants.commit_index
+
+    async def _hold(self, lease: _Lease) -> None:
+        while not lease.has_ended:
+            left_s = lease.guaranteed_until_s - self.cluster.time.now
+            if left_s > 0 and self.rng.random() < 0.15:
+                await asyncio.sleep(left_s + self.rng.uniform(-0.02, 0.05))  # the keepalive races with the expiry
+            else:
+                await asyncio.sleep(self.rng.uniform(0.1, 0.5) * lease.ttl_s)
+
+            if self.rng.random() < 0.05:
+                lease.is_revoked = True
+                await try_write(self.cluster, self.any_host(), commands.revoke(lease.id))
+            self._inspect_nodes(lease)
+
+            # A deposed leader is the most likely node to promise time that it cannot give.
+            deposed = [
+                host for host, node in self.nodes().items() if node.engine.leads and host != self.cluster.leader()
+            ]
+            for host in self.nodes() if lease.has_ended else deposed or [self.any_host()]:
+                self.tasks.start(self._keep_alive(lease, host))
+
+    async def _keep_alive(self, lease: _Lease, host: str) -> None:
+        sent_s = self.cluster.time.now
+        had_ended = lease.has_ended
+        request = self.cluster.request(host, lambda node: node.keep_alive([lease.id], timeout_s=TIMEOUT_S))
+        ttls_ms = await unless_failed(request)
+        if ttls_ms is None:
+            return
+
+        self.checked += 1
+        if ttls_ms == [0]:
+            self._record_end(lease, host)
+        elif had_ended:
+            raise Violation(f"an ended lease was renewed at {host}: {lease}")
+        else:
+            self._extend(lease, sent_s)
+
+    def _extend(self, lease: _Lease, sent_s: float) -> None:
+        lease.guaranteed_until_s = max(lease.guaranteed_until_s, sent_s + lease.ttl_s * _CLOCK_RATE_MIN)
+        self.tasks.start(self._inspect_before_expiry(lease))
+
+    async def _inspect_before_expiry(self, lease: _Lease) -> None:
+        await asyncio.sleep(lease.guaranteed_until_s - self.cluster.time.now - 1e-4)
+        self._inspect_nodes(lease)
+
+    def _inspect_nodes(self, lease: _Lease) -> None:
+        for host, node in self.nodes().items():
+            machine = node.machine
+            has_lease = lease.id in machine.leases
+            if machine.applied_index >= lease.index and not has_lease:
+                self._record_end(lease, host)
+
+            has_key = machine.get(lease.key) is not None
+            if lease.key_index is not None and machine.applied_index >= lease.key_index and has_key != has_lease:
+                raise Violation(f"a lease and its key have not ended together at {host}: {lease}")
+
+    def _record_end(self, lease: _Lease, host: str) -> None:
+        if self.cluster.time.now < lease.guaranteed_until_s and not lease.is_revoked:
+            raise Violation(f"a renewed lease has ended early: {lease} is gone at {host} at {self.cluster.time.now} s")
+        lease.has_ended = True

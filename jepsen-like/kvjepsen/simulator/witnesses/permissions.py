@@ -1,0 +1,192 @@
+"""A user loses access as the manual says, in whichever way it is taken away.
+
+1. After a revocation is acknowledged, no node serves the user a read or write at QUORUM.
+2. A node that has applied it, or has restarted with it on its disk, serves nothing at all.
+3. A watch that was open delivers no later change.
+
+The other clients of a run have no credentials, so auth stays disabled in the cluster, and the witness has an
+authenticator of its own in each process. `kvjepsen.simulator.odd_requests.auth` tests enabling it, and the protocols.
+"""
+
+import asyncio
+import math
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from functools import partial
+from itertools import count, cycle
+from typing import Final
+
+from kvjepsen.checking.excuses import Excuse
+from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.plan import Schedule
+from kvjepsen.simulator.requests import try_request
+from kvjepsen.simulator.witnesses.base import TIMEOUT_S, Witness, unless_failed
+from kvstore import limits
+from kvstore.auth import Authenticator, tokens
+from kvstore.model import auth, commands
+from kvstore.model.commands import Op
+from kvstore.model.primitives import Level, successor
+from kvstore.model.results import APPLIED, OpResult
+from kvstore.node import queries
+from kvstore.node.base.directory import DataDirectory
+from kvstore.node.writes.awaited_writes import submit_future
+from kvstore.service import Service, Store
+from kvstore.testing.cluster import SimCluster, SimNode, SimProcess, write_key
+
+_KEY: Final = b"witness/secret"
+_PERMISSION: Final = (auth.ALL_VERBS & ~auth.ADMIN, _KEY, successor(_KEY))
+_TOKEN_EXPIRES_S: Final = 4e9
+_SIGNING_KEY: Final = bytes(limits.SIGNING_KEY_BYTES)
+
+
+def _grants(name: str) -> list[Op]:
+    """The changes that create a user and its role, which are both called `name`."""
+    return [
+        commands.auth(auth.KEY_ADD, _SIGNING_KEY, 0),
+        commands.auth(auth.USER_ADD, name, b"password"),
+        commands.auth(auth.ROLE_ADD, name),
+        commands.auth(auth.ROLE_GRANT, name, *_PERMISSION),
+        commands.auth(auth.USER_GRANT, name, name),
+    ]
+
+
+def revocations(name: str) -> dict[str, list[Op]]:
+    """Each way to take away the access of the user `name`."""
+    _, add_user, add_role, grant_permission, grant_role = _grants(name)
+    delete_user = commands.auth(auth.USER_DELETE, name)
+    delete_role = commands.auth(auth.ROLE_DELETE, name)
+    return {
+        "role revoked": [commands.auth(auth.USER_REVOKE, name, name)],
+        "permission revoked": [commands.auth(auth.ROLE_REVOKE, name, *_PERMISSION)],
+        "role deleted": [delete_role],
+        "role replaced": [delete_role, add_role, grant_permission],
+        "user deleted": [delete_user],
+        "user replaced": [delete_user, add_user, grant_role],
+        "password changed": [commands.auth(auth.USER_PASSWORD, name, b"new")],
+        "old password expired": [commands.auth(auth.USER_ROTATE, name, b"new", 1)],
+        "signing keys forgotten": [commands.auth(auth.KEY_ADD, _SIGNING_KEY, 1)],
+    }
+
+
+class _AlwaysEnabled(Authenticator):
+    def _needs_credentials(self) -> bool:
+        return True
+
+
+@dataclass(slots=True)
+class _User:
+    """Its access is taken away by `revocation`, which is in effect from the log index `revoked_index` on."""
+
+    name: str
+    token: str
+    revocation: str
+    revoked_index: float = math.inf
+
+
+class PermissionWitness(Witness):
+    """Creates one user after another, uses it at every node, revokes its access, and tries again."""
+
+    NAME = "revocations"
+    TOLERATES_RANDOM_REQUESTS = False
+
+    def __init__(self, cluster: SimCluster, schedule: Schedule) -> None:
+        super().__init__(cluster, schedule)
+        self._services: dict[SimNode, Service] = {}
+        self._connections: dict[tuple[SimNode, str], Store] = {}
+        self._last_revoked: _User | None = None
+
+    async def run(self) -> None:
+        ways = [*revocations("")]
+        self.rng.shuffle(ways)
+        for number, way in zip(count(), cycle(ways)):
+            await self.pause(0.6)
+            # A name is never used again, so that a delayed grant cannot undo a revocation.
+            if user := await self._create_user(f"witness-{number}", way):
+                await self._use_and_revoke(user)
+
+    def on_boot(self, process: SimProcess, opened: DataDirectory) -> None:
+        node = process.node
+        assert node is not None
+        self._services[node] = Service("http", node, _AlwaysEnabled(node, clock=process.clock))
+
+        if user := self._last_revoked:
+            entry = self.cluster.invariants.committed[int(user.revoked_index) - 2]
+            is_stored = opened.journal.log.term_at(entry.index) == entry.term
+            self.tasks.start(self._expect_refusal(user, process.name, Level.ONE, is_stored=is_stored))
+
+    async def _create_user(self, name: str, revocation: str) -> _User | None:
+        revisions = await self._change(_grants(name))
+        if revisions is None:
+            return None
+        key_number, password_version, *_ = revisions
+        token = tokens.sign(tokens.ShortToken(name, password_version, _TOKEN_EXPIRES_S), [(key_number, _SIGNING_KEY)])
+        return _User(name, token, revocation)
+
+    async def _use_and_revoke(self, user: _User) -> None:
+        await asyncio.sleep(0.15)  # followers learn of the user
+        for host in self.nodes():
+            self.tasks.start(unless_failed(self.cluster.call(host, partial(self._watch, user))))
+        await self.pause(0.3)
+
+        if await self._change([*revocations(user.name)[user.revocation], commands.put(_KEY, user.name.encode())]):
+            user.revoked_index = self.cluster.invariants.commit_index
+            self._last_revoked = user
+            for _ in range(2):
+                for host in self.nodes():
+                    self.tasks.start(self._expect_refusal(user, host, Level.QUORUM))
+                    self.tasks.start(self._expect_refusal(user, host, Level.ONE))
+                await self.pause(0.3)
+
+    async def _change(self, ops: Sequence[Op]) -> list[int] | None:
+        """Send `ops` together. Returns the revision of each if all are acknowledged."""
+
+        async def submit(node: SimNode) -> list[int] | None:
+            results, _ = await submit_future(node, ops, Level.QUORUM, asyncio.get_running_loop().time() + TIMEOUT_S)
+            revisions = [each.revision for each in results if isinstance(each, OpResult) and each.status == APPLIED]
+            return revisions if len(revisions) == len(ops) else None
+
+        return await try_request(self.cluster, self.leading_host(), submit)
+
+    def _store(self, user: _User, node: SimNode) -> Store:
+        """The store of `user`. It authenticates with each request as in HTTP, or only once as in Redis."""
+        connection = (node, user.name)
+        if connection not in self._connections or self.rng.random() < 0.5:
+            service = self._services[node]
+            self._connections[connection] = service.store(service.authenticate(f"Bearer {user.token}", None))
+        return self._connections[connection]
+
+    async def _watch(self, user: _User, node: SimNode) -> None:
+        """Watch until the revocation. This also fills the node's caches with the user's rights."""
+        store = self._store(user, node)
+        deadline = asyncio.get_running_loop().time() + TIMEOUT_S
+        with closing(
+            await store.watch(_KEY, prefix=False, start=node.machine.revision + 1, timeout_s=TIMEOUT_S)
+        ) as watch:
+            values: list[bytes] = []
+            while asyncio.get_running_loop().time() < deadline:
+                events = await watch.changes(deadline)
+                if not isinstance(events, list):
+                    break
+                values += [event.record.value for event in events if event.record]
+
+        # The user's name is written just after its revocation.
+        if user.name.encode() in values and user.revoked_index < math.inf:
+            raise Violation(f"revoked access was used: a watch at {node.name} went on ({user.revocation})")
+        self.checked += 1
+
+    async def _expect_refusal(self, user: _User, host: str, level: Level, *, is_stored: bool = False) -> None:
+        async def request(node: SimNode) -> None:
+            is_behind = not is_stored and node.machine.applied_index < user.revoked_index
+            may_serve = level is Level.ONE and is_behind
+            store = self._store(user, node)
+            kind = "read" if may_serve else self.rng.choice(("read", "write"))
+            if kind == "read":
+                await store.view(queries.get(_KEY), level=level, timeout_s=TIMEOUT_S)
+            else:
+                await write_key(store, commands.put(_KEY, b"forbidden"), level, TIMEOUT_S)
+
+            if not Excuse.OLD_ROLE.covers(may_serve):
+                raise Violation(f"revoked access was used: a {kind} at {level.value} at {host} ({user.revocation})")
+
+        await unless_failed(self.cluster.call(host, request))

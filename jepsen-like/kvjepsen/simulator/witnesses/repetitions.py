@@ -1,0 +1,100 @@
+"""A named write takes effect once, and every repetition gets the first response.
+
+1. A repetition that succeeds has the result of the first attempt, at any node and after any restart or snapshot.
+2. A node that has applied the write never calls a repetition `not_applied`, even if it has no leader or no room. Only a
+   fenced node may, because it refuses every request.
+"""
+
+from functools import partial
+from itertools import count
+from typing import NamedTuple
+
+from kvjepsen.simulator.checks import Violation
+from kvjepsen.simulator.plan import Schedule
+from kvjepsen.simulator.requests import TIMEOUT_S, try_request
+from kvjepsen.simulator.witnesses.base import Witness, unless_failed
+from kvstore.errors import KvError
+from kvstore.model import commands, transactions, txn_steps
+from kvstore.model.commands import MUST_BE_ABSENT, IdempotencyToken, Op
+from kvstore.model.primitives import Level
+from kvstore.model.results import OpResult
+from kvstore.node.base.directory import DataDirectory
+from kvstore.testing.cluster import SimCluster, SimNode, SimProcess
+
+
+class _Write(NamedTuple):
+    """An acknowledged write, which was committed by `log_index`."""
+
+    op: Op
+    result: OpResult
+    log_index: int
+
+
+class RepetitionWitness(Witness):
+    """Makes a few named writes, and keeps repeating them, above all at nodes that cannot commit."""
+
+    NAME = "repetitions"
+    TOLERATES_RANDOM_REQUESTS = False
+
+    def __init__(self, cluster: SimCluster, schedule: Schedule) -> None:
+        super().__init__(cluster, schedule)
+        self._writes: list[_Write] = []
+        # With these knobs, a session rightly ends within the run.
+        self._uses_sessions = not schedule.knobs.keys() & {"sessions_max", "session_window_ms"}
+
+    async def run(self) -> None:
+        for number in count():
+            await self.pause(0.6)
+            if not self._writes or self.rng.random() < 0.2:
+                await self._write(b"witness/named/%d" % number)
+            leaderless = [host for host, node in self.nodes().items() if node.engine.leader is None]
+            for host in leaderless or [self.any_host()]:
+                self._start_repetition(host)
+
+    def on_boot(self, process: SimProcess, _opened: DataDirectory) -> None:
+        if self.rng.random() < 0.3:
+            self._start_repetition(process.name)
+
+    async def _write(self, key: bytes) -> None:
+        token: IdempotencyToken = key
+        if self._uses_sessions and self.rng.random() < 0.4 and (opened := await self._send(commands.open_session())):
+            token = (opened.revision, 1, 1)
+
+        ops = (
+            commands.put(key, b"once", idempotency_token=token),
+            commands.put(key, b"once", MUST_BE_ABSENT, token),
+            commands.delete_range(b"witness/named/", key, token),
+            commands.grant(1_000, token),
+            transactions.transaction(
+                (), [txn_steps.Put(key, b"once", 0), txn_steps.Put(key + b"+", b"", 0)], (), token
+            ),
+        )
+        op = self.rng.choice(ops)
+        if result := await self._send(op):
+            self._writes.append(_Write(op, result, self.cluster.invariants.commit_index))
+
+    async def _send(self, op: Op) -> OpResult | None:
+        written = await try_request(
+            self.cluster, self.leading_host(), partial(SimNode.write, op=op, timeout_s=TIMEOUT_S)
+        )
+        return None if written is None else written.result
+
+    def _start_repetition(self, host: str) -> None:
+        if self._writes:
+            self.tasks.start(
+                unless_failed(self.cluster.call(host, partial(self._repeat, self.rng.choice(self._writes))))
+            )
+
+    async def _repeat(self, write: _Write, node: SimNode) -> None:
+        knows_result = node.machine.applied_index >= write.log_index and node.fence.reason is None
+        level = self.rng.choice((Level.QUORUM, Level.QUORUM, Level.QUORUM, Level.ALL))
+        try:
+            repeated = await node.write(write.op, level=level, timeout_s=self.rng.choice((0.1, TIMEOUT_S)))
+        except KvError as error:
+            if error.outcome == "not_applied" and knows_result and node.fence.reason is None:
+                raise Violation(f"an applied write is called not applied at {node.name}: {error!r}, {write}") from None
+            return
+
+        if repeated.result != write.result:
+            raise Violation(f"a repetition has another result at {node.name}: {repeated.result} for {write}")
+        self.checked += 1
