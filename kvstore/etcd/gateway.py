@@ -8,6 +8,7 @@ bytes in base64, and what is zero, false or empty is left out. Everything that i
 import json
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import ExitStack
+from functools import cache
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -233,9 +234,43 @@ def _documents(body: bytes) -> Iterator[Any]:
 
 def _parse_request(method: Method, document: Any) -> Message:
     try:
-        return json_format.ParseDict(document, method.request(), ignore_unknown_fields=True)
-    except (json_format.ParseError, ValueError, TypeError, AttributeError, RecursionError) as error:
+        request = method.request()
+        _check_enums(request.DESCRIPTOR, document)
+        return json_format.ParseDict(document, request, ignore_unknown_fields=True)
+    except (json_format.ParseError, ValueError, OverflowError, TypeError, AttributeError, RecursionError) as error:
         raise EtcdError(Code.INVALID_ARGUMENT, f"the body is not a valid request for {method.short}: {error}") from None
+
+
+def _check_enums(descriptor: Any, document: object) -> None:
+    """Raises ValueError for an enum that etcd refuses too.
+
+    `ParseDict` would turn it into another value: it cuts a number to 32 bits, and takes an unknown name for 0.
+    """
+    if not isinstance(document, dict):
+        return
+
+    fields = _enum_and_message_fields(descriptor)
+    for name, member in document.items():
+        if (field := fields.get(name)) is None:
+            continue
+        for value in member if isinstance(member, list) else (member,):
+            if field.message_type is not None:
+                _check_enums(field.message_type, value)
+            elif value is not None and value not in field.enum_type.values_by_name and not _is_int32(value):
+                raise ValueError(f"{value!r:.40} is not a value of {field.name}")
+
+
+@cache
+def _enum_and_message_fields(descriptor: Any) -> dict[str, Any]:
+    fields = [field for field in descriptor.fields if field.enum_type or field.message_type]
+    return {name: field for field in fields for name in (field.name, field.json_name)}
+
+
+def _is_int32(value: Any) -> bool:
+    try:
+        return not isinstance(value, bool) and int(value) == float(value) and -(1 << 31) <= int(value) < 1 << 31
+    except (ValueError, OverflowError):
+        return False
 
 
 def _to_json(message: Message) -> dict[str, Any]:

@@ -65,6 +65,7 @@ async def test_responses_match_etcd(etcd: EtcdFixture) -> None:
     [
         {"range_end": "AA==", "sort_order": "DESCEND", "sort_target": "KEY", "keys_only": True},
         {"rangeEnd": "AA==", "sortOrder": "DESCEND", "sortTarget": "KEY", "keysOnly": True},
+        {"range_end": "AA==", "sort_order": "2", "sort_target": None, "keys_only": True},
         {"range_end": "AA==", "sort_order": 2, "sort_target": 0, "keys_only": True, "limit": "0", "novelty": [1]},
     ],
 )
@@ -101,6 +102,28 @@ async def test_every_error_is_a_json_object(
     reply = await etcd.request(method, path, body=body)
     assert (reply.status, reply.json["code"]) == (status, code)
     assert reply.json["error"] == reply.json["message"] != ""
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("kv/range", '{"key":"YQ==","sort_target":%s}'),
+        ("kv/range", '{"key":"YQ==","sortOrder":%s}'),
+        ("kv/txn", '{"compare":[{"key":"YQ==","result":%s}]}'),
+        ("kv/txn", '{"failure":[{"requestTxn":{"compare":[{"key":"YQ=="},{"key":"YQ==","target":%s}]}}]}'),
+        ("kv/txn", '{"success":[{"request_range":{"key":"YQ==","sort_order":%s}}]}'),
+        ("watch", '{"create_request":{"key":"YQ==","filters":["NOPUT",%s]}}'),
+        ("maintenance/alarm", '{"action":%s}'),
+        ("maintenance/alarm", '{"alarm":%s}'),
+        ("maintenance/downgrade", '{"action":%s}'),
+        ("auth/role/grant", '{"name":"r","perm":{"key":"YQ==","permType":%s}}'),
+    ],
+)
+async def test_invalid_enum_is_not_taken_for_another_value(etcd: EtcdFixture, path: str, body: str) -> None:
+    for value in (2**31, 2**32, 2**32 + 1, -(2**63), 10**400, '"4294967296"', "1e999", 1.5, "true", '"NOTEQUAL"'):
+        reply = await etcd.request("POST", f"/v3/{path}", body=(body % value).encode())
+        assert (reply.status, reply.json["code"]) == (400, 3), value
+        assert "is not a value of" in reply.json["error"]
 
 
 async def test_internal_error_is_also_a_json_object(etcd: EtcdFixture) -> None:
