@@ -18,7 +18,12 @@ from tests.support.examples import configure_hypothesis
 from tests.support.fork_server import ForkServer
 from tests.support.plugins.stall_proof_loop import StallProofLoop, StallProofUvloop
 
-pytest_plugins = ["kvcluster.pytest_plugin", "tests.support.plugins.early_failures", "tests.support.plugins.stalls"]
+pytest_plugins = [
+    "kvcluster.pytest_plugin",
+    "tests.support.plugins.early_failures",
+    "tests.support.plugins.stalls",
+    "tests.support.plugins.time_limit",
+]
 
 # grpcio's fork handlers start threads in the child, which sometimes abort it before exec. No child here uses grpcio.
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"

@@ -129,6 +129,7 @@ async def test_snapshot_without_the_history_ends_only_the_watches_that_needed_it
     store.machine = new_machine()
     apply(store.machine, put(b"k", b""), put(b"k", b""))
     store.apply(compact(2))
+    behind.wake()  # a watch that has skipped the changes then reports progress, and does not wait
     assert await behind.changes(DISTANT_DEADLINE_S) == WatchEnd("compacted", 3)
     store.apply(put(b"k", b""), put(b"k", b""))
     assert [event.revision for event in await reading] == [4]
