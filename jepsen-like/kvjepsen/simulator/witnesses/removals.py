@@ -6,7 +6,7 @@ name. The other witnesses send requests to removed nodes throughout the run.
 
 import asyncio
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from kvjepsen.checking.excuses import Excuse
 from kvjepsen.simulator.checks import Violation
@@ -20,7 +20,7 @@ from kvstore.testing.cluster import SimNode
 
 _NOTICE_S_MAX: Final = 8.0
 _KEY: Final = b"witness/removed"
-_REQUESTS: Final = {
+_REQUESTS: Final[dict[str, partial[Any]]] = {
     "a read at one": partial(SimNode.get, key=_KEY, level=Level.ONE),
     "a read at quorum": partial(SimNode.get, key=_KEY, level=Level.QUORUM),
     "a write at one": partial(SimNode.put, key=_KEY, value=b"", level=Level.ONE),
