@@ -19,9 +19,10 @@ class _Constant(random.Random):
         return self._delay_s
 
 
-def constant_delay_cluster(*, message_s: float, thread_s: float, segment_bytes: int) -> SimCluster:
-    """Three nodes with the default settings, not started yet. Work in a thread takes `thread_s`."""
-    cluster = SimCluster(["n1", "n2", "n3"], settings=RaftSettings(), segment_bytes=segment_bytes)
+def constant_delay_cluster(*, message_s: float, thread_s: float, segment_bytes: int, voters: int = 3) -> SimCluster:
+    """Nodes with the default settings, not started yet. Work in a thread takes `thread_s`."""
+    names = [f"n{number + 1}" for number in range(voters)]
+    cluster = SimCluster(names, settings=RaftSettings(), segment_bytes=segment_bytes)
     cluster._steps_rng = _Constant(0.0, thread_s)  # every node uses Raft's fast path, as real nodes do
     cluster._offload_rng = _Constant(0.9, thread_s)  # no sync is slow
     cluster.network.delay_s = (message_s, message_s)
