@@ -1,6 +1,7 @@
 """The service Lease."""
 
 from collections.abc import AsyncIterator
+from contextlib import aclosing
 from functools import partial
 from typing import Final
 
@@ -26,6 +27,10 @@ from kvstore.model import commands
 from kvstore.node import queries
 from kvstore.service import Store
 from kvstore.util import slices
+from kvstore.util.read_ahead import in_batches
+
+# So few need no slices, in which they would queue behind other work.
+_RENEWALS_AT_ONCE_MAX: Final = 128
 
 _TTL_S_MIN: Final = 2
 """etcd raises a shorter TTL to this, with its default timing."""
@@ -54,18 +59,25 @@ class Leases(Service):
     async def lease_keep_alive(
         self, requests: AsyncIterator[LeaseKeepAliveRequest], call: Call
     ) -> AsyncIterator[LeaseKeepAliveResponse]:
-        """Renews each requested lease. An expired one gets a TTL of 0, which is not an error."""
-        store = self.store(self.lasting(call))
-        async for request in requests:
-            self.check_authenticated(store)
-            call.deadline = None
-            # The header's revision must not be later than the renewal: the lease may end in between.
-            header = self.header()
-            (ttl_ms,) = await self.retry_until_leader(call, partial(self._renew, store, lease_of(request.ID), call))
-            yield LeaseKeepAliveResponse(header=header, ID=request.ID, TTL=ttl_ms // 1000)
+        """Renews each requested lease. An expired one gets a TTL of 0, which is not an error.
 
-    async def _renew(self, store: Store, lease: int, call: Call) -> list[int]:
-        return await store.keep_alive([lease], timeout_s=call.left_s)
+        A client renews all its leases on one stream. Those that wait share a round trip, or they could expire in line.
+        """
+        store = self.store(self.lasting(call))
+        requested = (request.ID async for request in requests)
+        async with aclosing(in_batches(requested, _RENEWALS_AT_ONCE_MAX)) as batches:
+            async for ids in batches:
+                self.check_authenticated(store)
+                call.deadline = None
+
+                # The header's revision must not be later than the renewal: the lease may end in between.
+                header = self.header()
+                ttls_ms = await self.retry_until_leader(call, partial(self._renew, store, ids, call))
+                for lease_id, ttl_ms in zip(ids, ttls_ms, strict=True):
+                    yield LeaseKeepAliveResponse(header=header, ID=lease_id, TTL=ttl_ms // 1000)
+
+    async def _renew(self, store: Store, ids: list[int], call: Call) -> list[int]:
+        return await store.keep_alive([*map(lease_of, ids)], timeout_s=call.left_s)
 
     @retry_without_leader
     async def lease_time_to_live(self, request: LeaseTimeToLiveRequest, call: Call) -> LeaseTimeToLiveResponse:

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncGenerator
+from contextlib import suppress
 from functools import partial
 from typing import Annotated, ClassVar, Final
 
@@ -195,6 +196,9 @@ async def revoke(services: Services, request: Request, raw_key: str, query: str)
 # leases all day sends no further heads. An error fails only its line. The stream ends at a malformed line, and at once
 # when the caller loses the permission.
 
+# Short lines of a keepalive stream that have arrived together share a round trip, up to this size.
+_SHARED_LINES_BYTES_MAX: Final = 2 << 10
+
 _Id = Annotated[int, Meta(ge=1, le=limits.REVISION_MAX)]
 
 
@@ -236,13 +240,21 @@ async def keep_many_alive(services: Services, request: Request, raw_key: str, qu
     body, took_s = await read_body_as(
         services, request, KeepAliveBody, timeout_s=timeout_s, bytes_max=limits.LEASES_BODY_BYTES_MAX
     )
-    return structured_answer(services, request, 200, await _kept_alive(services, body, timeout_s - took_s))
+    (answer,) = await _kept_alive(services, [body], timeout_s - took_s)
+    return structured_answer(services, request, 200, answer)
 
 
-async def _kept_alive(services: Services, body: KeepAliveBody, timeout_s: float) -> KeptAliveBody:
-    ttls_ms = await services.store.keep_alive(body.ids, timeout_s=timeout_s)
-    kept = [LeaseBody(lease, ttl_ms / 1000) for lease, ttl_ms in zip(body.ids, ttls_ms, strict=True) if ttl_ms]
-    return KeptAliveBody(kept, [lease for lease, ttl_ms in zip(body.ids, ttls_ms, strict=True) if not ttl_ms])
+async def _kept_alive(services: Services, bodies: list[KeepAliveBody], timeout_s: float) -> list[KeptAliveBody]:
+    """Renew the leases of all `bodies` together, and return the answer to each."""
+    ids = [lease for body in bodies for lease in body.ids]
+    ttls_ms = dict(zip(ids, await services.store.keep_alive(ids, timeout_s=timeout_s), strict=True))
+
+    answers = []
+    for body in bodies:
+        kept = [LeaseBody(lease, ttls_ms[lease] / 1000) for lease in body.ids if ttls_ms[lease]]
+        gone = [lease for lease in body.ids if not ttls_ms[lease]]
+        answers.append(KeptAliveBody(kept, gone))
+    return answers
 
 
 async def _answers(
@@ -262,13 +274,16 @@ async def _answers(
                 error = exc if isinstance(exc, KvError) else BadRequest(f"a line is malformed: {exc}")
                 yield _refused(error)
                 return
+
+            bodies = [body, *lines.take_waiting(_SHARED_LINES_BYTES_MAX - len(line))]
             try:
-                yield encode(await _kept_alive(services, body, timeout_s), JSON) + b"\n"
+                answers = await _kept_alive(services, bodies, timeout_s)
+                yield b"".join(encode(answer, JSON) + b"\n" for answer in answers)
             except (Unauthenticated, Forbidden) as ended:
                 yield _refused(ended)
                 return
             except KvError as exc:
-                yield _refused(exc)
+                yield _refused(exc) * len(bodies)
 
 
 def _refused(error: KvError) -> bytes:
@@ -283,6 +298,19 @@ class _Lines:
         self._request = request
         self._content = request.content
         self._rest = b""
+
+    def take_waiting(self, bytes_max: int) -> list[KeepAliveBody]:
+        """The complete lines among the next `bytes_max` that were read already. A malformed one is left to `next`."""
+        *complete, _ = self._rest[: max(bytes_max, 0)].split(b"\n")
+        bodies = []
+        taken_bytes = 0
+        with suppress(msgspec.DecodeError, UnicodeDecodeError):
+            for line in complete:
+                bodies.append(msgspec.json.decode(line, type=KeepAliveBody))
+                taken_bytes += len(line) + 1
+
+        self._rest = self._rest[taken_bytes:]
+        return bodies
 
     async def next(self, held: Account) -> bytes | None:
         """The next line that is not empty; None at the end, where an incomplete line is dropped. Its memory is counted
