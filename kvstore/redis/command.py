@@ -231,6 +231,8 @@ class Session:
         self.protocol = RESP2
         self.read_level = Level.QUORUM
         self.write_level = Level.QUORUM
+        self.is_fresh = False
+        """Whether the keys of the current command are already as fresh as `read_level` requires."""
         self.receipt: str | None = None
         """Of the last write at level ONE."""
         self.queue: list[tuple[Command, list[bytes]]] | None = None

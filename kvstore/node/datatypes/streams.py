@@ -7,9 +7,9 @@ new event would cost as many log entries as there are consumers.
 import asyncio
 import math
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
 from kvstore import limits
 from kvstore.errors import BadRequest, KvError, NotAVoter, Overloaded, StreamFull, StreamNotFound
@@ -30,6 +30,8 @@ from kvstore.node.health.health import fail_wait
 from kvstore.node.store import DataStore
 from kvstore.state.machine import Machine, MachineOwner
 from kvstore.state.stream_types import Stream
+
+T = TypeVar("T")
 
 _WAKE_NEXT_CONSUMER_S: Final = 1.0
 
@@ -181,6 +183,14 @@ def _wake(woken: "asyncio.Future[None]") -> None:
         woken.set_result(None)
 
 
+async def view_applied(store: DataStore, query: queries.Query[T], timeout_s: float) -> T:
+    """Run a query of streams on the applied state, if possible without a round trip. Raises KvError."""
+    try:
+        return await store.view(query, level=Level.ONE, timeout_s=timeout_s)
+    except NotAVoter:  # a new node refuses that level, which the client has not requested
+        return await store.view(query, timeout_s=timeout_s)
+
+
 # Deliveries to a consumer. Each is a log entry, so it is proposed only if there is something to deliver.
 
 
@@ -212,12 +222,11 @@ async def deliver_next_events(
         """The streams that have events for the group, with the bytes to deliver from each."""
         sizes: dict[bytes, int] = {}
         for name in names:
-            query, size = queries.stream(name, waiting, as_consumer=True), None
-            if level is Level.ONE:
-                with suppress(NotAVoter):  # a new node refuses that level, which the client has not asked for
-                    size = await store.view(query, level=level, timeout_s=timeout_s)
+            query = queries.stream(name, waiting, as_consumer=True)
+            size = await view_applied(store, query, timeout_s) if level is Level.ONE else None
             if size is None:  # the group may have been created just now
                 size = await store.view(query, timeout_s=timeout_s)
+                level = Level.ONE  # the state is now fresh enough for the other streams too
             if size is None:
                 raise _group_not_found(name, group)
             if size:

@@ -9,6 +9,7 @@ from kvstore import limits
 from kvstore.model import permissions, steps
 from kvstore.model.permissions import Need
 from kvstore.model.primitives import Level
+from kvstore.node.local.watches import WatchTarget
 from kvstore.redis import sentinel_events
 from kvstore.redis.command import Client, Command, Session, check_key, name_memory, upper
 from kvstore.redis.commands.notifications import RESERVED, Listener, Topic, by_channel, by_pattern
@@ -120,8 +121,12 @@ async def _subscribe(
     requests = await slices.each(partial(parse, client), names, size=lambda name: _PATTERN_SIZE * match_size(name))
     for request in requests:
         client.permit(permissions.all_of(request.need or permissions.any_user, _need_of(request.topic)))
-    if any(request.need is not None for request in requests):
-        await services.executor.wait_until_fresh(Level.QUORUM, ())  # so that no earlier message is delivered
+
+    topics = [each.topic for each in requests if each.topic is not None and each.topic.messages is not None]
+    if topics or any(request.need is not None for request in requests):
+        watched = [WatchTarget(topic.key, topic.prefix, None).key_range for topic in topics]
+        await services.executor.wait_until_fresh(Level.QUORUM, watched)  # so that nothing earlier is delivered
+
     for name, request in zip(names, requests, strict=True):
         await slices.take(_SUBSCRIPTION_ITEMS)
         if (kind, name) not in session.subscriptions:
@@ -137,8 +142,9 @@ async def _begin(client: Client, name: bytes, request: _Request, *, pattern: boo
     services, subscription = client.services, _Subscription(need or permissions.any_user)
     client.permit(subscription.need)  # it may have been revoked while the command waited
     if topic is not None and topic.messages is not None:
+        start = services.store.machine.revision + 1
         timeout_s = limits.REDIS_COMMAND_S_MAX
-        watch = await services.store.watch(topic.key, prefix=topic.prefix, start=None, timeout_s=timeout_s)
+        watch = await services.store.watch(topic.key, prefix=topic.prefix, start=start, timeout_s=timeout_s)
         # The listener starts in a later turn of the loop: after the confirmation.
         guarded = GuardedWatch(watch, services.authenticator, partial(client.permit, _need_of(topic)))
         subscription.on_end.append(Listener(client, guarded, topic.messages).end)

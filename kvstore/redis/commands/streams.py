@@ -31,7 +31,7 @@ from kvstore.model.streams import (
     show_id,
 )
 from kvstore.node import queries
-from kvstore.node.datatypes.streams import check_group_names
+from kvstore.node.datatypes.streams import check_group_names, view_applied
 from kvstore.node.writes.refusals import refusal
 from kvstore.redis.command import Client, Command, Queued, integer, upper
 from kvstore.redis.transactions.view import Deferred, Function, View
@@ -123,8 +123,18 @@ async def read_stream(client: Client, name: bytes, read: Callable[[Stream | None
             raise wrong_type()
         return read(stream)
 
-    level = client.session.read_level
-    return await store_of(client).view(queries.stream(name, checked), level=level, timeout_s=limits.REDIS_COMMAND_S_MAX)
+    return await _view(client, queries.stream(name, checked))
+
+
+async def _view(client: Client, query: queries.Query[T]) -> T:
+    """Run a query of one stream at the client's level. Only the first of a command waits for the cluster."""
+    session = client.session
+    if session.is_fresh and session.read_level is Level.QUORUM:
+        return await view_applied(store_of(client), query, limits.REDIS_COMMAND_S_MAX)
+
+    result = await store_of(client).view(query, level=session.read_level, timeout_s=limits.REDIS_COMMAND_S_MAX)
+    session.is_fresh = True
+    return result
 
 
 async def check_are_streams(client: Client, names: Sequence[bytes], level: Level) -> None:
@@ -135,7 +145,8 @@ async def check_are_streams(client: Client, names: Sequence[bytes], level: Level
     store = client.services.store
     if all(store.machine.streams.get(name) is not None for name in names):
         return
-    await client.services.executor.wait_until_fresh(level, names)
+    if not client.session.is_fresh:
+        await client.services.executor.wait_until_fresh(level, names)
     for name in names:
         if store.machine.streams.get(name) is None and store.machine.kind_of(name) is not None:
             raise wrong_type()
@@ -541,16 +552,16 @@ async def xread(client: Client, arguments: list[bytes]) -> Reply:
     while True:
         result = []
         for name, event in after.items():
-            query = queries.stream(name, partial(_events_after, options, event))
-            events = await store.view(query, level=level, timeout_s=limits.REDIS_COMMAND_S_MAX)
+            events = await _view(client, queries.stream(name, partial(_events_after, options, event)))
             if events:
                 result.append((name, events))
         left_s = deadline - loop.time()
         if result or options.wait_s is None or left_s <= 0:
             return by_stream(client, client.session.prefix, result)
-        level = client.session.read_level
-        if await client.block(store.wait_for_events(after, level=level, timeout_s=left_s), level):
-            level = Level.ONE  # this node has just applied the events, so reading them needs no quorum
+
+        # Events that this node has just applied need no quorum. After a timeout, it may merely have missed them.
+        has_events = await client.block(store.wait_for_events(after, level=level, timeout_s=left_s), level)
+        client.session.is_fresh = has_events
 
 
 def _queued_xread(client: Client, view: View, arguments: list[bytes]) -> Reply:

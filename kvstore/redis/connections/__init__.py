@@ -4,6 +4,7 @@ connection.py           the dispatch of commands, and the batches of GET and SET
 checks.py               what refuses a command before it runs
 execution.py            runs one command that waits for the store
 pipeline.py             consecutive writes that share an atomic batch
+pipelined_reads.py      consecutive reads that share a wait for the cluster
 input.py, output.py     the bounded queues between the socket and the commands
 retries.py              which errors invite the client to retry
 refused_pipeline.py     the errors for a pipeline that does not fit into memory

@@ -77,10 +77,11 @@ class Watched(NamedTuple):
 
 
 class Levels(Protocol):
-    """The consistency levels of a connection."""
+    """The consistency levels of a connection; see `Session`."""
 
     read_level: Level
     write_level: Level
+    is_fresh: bool
 
 
 class CommandTraits(Protocol):
@@ -132,7 +133,9 @@ class Executor:
     async def execute(self, command: CommandTraits, keys: Sequence[bytes], call: Call, levels: Levels) -> Reply:
         """The reply of one command on `keys`. Raises KvError, CommandError."""
         if not command.writes:
-            return await self.read(call, levels.read_level, keys)
+            if not levels.is_fresh:
+                await self.wait_until_fresh(levels.read_level, keys)
+            return await self._read(call, levels.read_level)
         queued = keys if self.may_conflict(command, call.arguments) else ()
         if len(queued) == 1:
             return await self.commit_in_group(keys[0], call, levels.write_level)
@@ -167,9 +170,8 @@ class Executor:
 
         await asyncio.gather(*(some() for _ in range(min(len(keys), limits.BATCH_ALL_READS_MAX))))
 
-    async def read(self, call: Call, level: Level, keys: Sequence[bytes]) -> Reply:
-        """The reply of a call that only reads `keys`. Raises KvError, CommandError."""
-        await self.wait_until_fresh(level, keys)
+    async def _read(self, call: Call, level: Level) -> Reply:
+        """The reply of a call that only reads the applied state. Raises KvError, CommandError."""
 
         async def compute(known_ttls: dict[int, int]) -> Reply:
             await slices.take(_CALL_ITEMS)

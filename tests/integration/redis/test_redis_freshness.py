@@ -123,3 +123,18 @@ async def test_pipelined_sets_keep_their_order_if_one_replaces_an_acknowledged_l
 async def test_set_with_keepttl_keeps_the_time_to_live_of_another_type(redis, command):
     await redis.transaction(command, "EXPIRE k 1000")
     assert [await redis("SET k v KEEPTTL"), await redis("GET k"), await redis("TTL k")] == ["OK", "v", 1000]
+
+
+async def test_pipelined_reads_share_a_read_index_and_a_later_read_gets_its_own(server, redis):
+    lag_behind(server.store, b"b")
+    assert await redis.pipeline("EXISTS a; GET b; STRLEN b") == [0, "v", 1]
+    assert quorum_reads(server.store) == 1
+
+    lag_behind(server.store, b"c")
+    assert await redis("EXISTS c") == 1
+
+
+@pytest.mark.parametrize("between", ["HSET h f v", "SET s v", "SELECT 1", "STRLEN", "NO-SUCH-COMMAND"])
+async def test_reads_share_no_read_index_across_another_command(server, redis, between):
+    await redis.pipeline(f"EXISTS a; EXISTS b; {between}; EXISTS a; EXISTS b")
+    assert quorum_reads(server.store) == 2
