@@ -140,6 +140,7 @@ class EtcdServer:
         call = _call(
             request, client_address(transport), None if transport is None else transport.get_extra_info("peercert")
         )
+        call.disconnected = lambda: request.transport is None
         reply = await self._reply(request, path, query, call, partial(self._post, request, path, call))
         preflight = self._cross_origin.preflight(request, self.gateway.methods(path))
         if preflight is not None:
@@ -213,6 +214,7 @@ class EtcdServer:
             stream.on_cancel = _current_task().cancel
         body = await _body(stream)  # first: some clients fail on a response before their request has ended
         call = _call(request, stream.address, stream.certificate)
+        call.disconnected = lambda: stream.finished
         reply = await self._reply(request, path, query, call, partial(self._post_http2, path, body, call))
         preflight = self._cross_origin.preflight(request, self.gateway.methods(path))
         answer = preflight or Answer(reply.status, content_type(reply.content_type), reply.body)

@@ -10,6 +10,8 @@ SL2. An item is a few microseconds of work, such as encoding a small record; `SL
 SL3. Work that finds the budget spent waits in a FIFO queue. The head of the queue runs in every turn, whatever it
      costs.
 SL4. Small work passes the queue while half of the budget is left, so a small reply does not wait behind large ones.
+SL5. A read whose client has gone stops when it leaves the queue (`stop_when`). Otherwise an overloaded node would spend
+     all its time on requests that have timed out.
 
 A piece of work is never interrupted: the last piece of a turn can overdraw the budget.
 """
@@ -18,6 +20,7 @@ import asyncio
 import math
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from itertools import islice
 from typing import Final, TypeVar
@@ -41,6 +44,21 @@ async def take(items: int = 1, size: int = 0) -> None:
     if not budget.admits(cost):
         await budget.wait(cost)
     budget.spend(cost)
+
+
+@contextmanager
+def stop_when(is_abandoned: Callable[[], bool]) -> Iterator[None]:
+    """In the block, sliced work that has had to wait raises DeadlineExceeded if `is_abandoned()`. Blocks do not nest.
+
+    This applies to the current task only: a task that it starts may serve other clients too.
+    """
+    conditions = _budget().stop_conditions
+    task = asyncio.current_task()
+    conditions[task] = is_abandoned
+    try:
+        yield
+    finally:
+        del conditions[task]
 
 
 def spend(items: int, size: int = 0) -> None:
@@ -157,6 +175,8 @@ class Budget:
     def __init__(self) -> None:
         self.spent = 0
         """Items charged in this turn."""
+        self.stop_conditions: dict[object, Callable[[], bool]] = {}
+        """By task; see `stop_when`."""
         self._queue: OrderedDict[_Waiter, None] = OrderedDict()
         self._renewal_scheduled = False
 
@@ -172,13 +192,16 @@ class Budget:
         self._schedule_renewal()
 
     async def wait(self, items: int) -> None:
-        """Wait in the queue until work of `items` may run."""
+        """Wait in the queue until work of `items` may run. Raises DeadlineExceeded (SL5)."""
+        is_abandoned = self.stop_conditions.get(asyncio.current_task())
         waiter = self._enqueue(items)
         try:
             while True:
                 woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
                 waiter.wake = partial(_resolve, woken)
                 await woken
+                if is_abandoned is not None and is_abandoned():
+                    raise DeadlineExceeded("the read was abandoned while it waited for its turn", read=True)
                 if self._may_run(waiter):
                     return
         finally:

@@ -24,7 +24,7 @@ from kvstore.client.transport import (
 )
 from kvstore.tls.reasons import is_rejection
 
-# The ids that a node gives to requests begin with a stem that identifies its process.
+# A node older than 0.16 sends no KV-Node. The ids that it gives to requests begin with a stem that identifies it.
 _REQUEST_ID: Final = re.compile(r"([0-9a-f]{12})-[0-9a-f]+")
 
 
@@ -134,7 +134,9 @@ class Connection(asyncio.Protocol):
 
     @property
     def node(self) -> str:
-        """Identifies the process that sent the last response; empty if that is unknown."""
+        """Identifies the node that sent the last response; empty if that is unknown."""
+        if name := self.headers.get("KV-Node"):
+            return name
         match = _REQUEST_ID.fullmatch(self.headers.get("X-Request-Id") or "")
         return match[1] if match else ""
 

@@ -270,7 +270,7 @@ class HttpTransport:
                 contact.nodes.clear()
             if now - contact.searched_at >= interval_s:
                 contact.searched_at = now
-                # The caller's request id would replace the one that identifies the node.
+                # The caller's request id would replace the one that identifies an older node.
                 contextvars.Context().run(self._probes.start, self._search(connection))
 
     async def _search(self, overdue: Connection) -> None:

@@ -60,7 +60,9 @@ async def _read(client: Client, prefix: bytes, query: queries.Query[T]) -> T:
     if level is Level.ALL:
         raise CommandError("keys are listed at level one or quorum, not all")
     client.permit(need)
-    result = await client.services.store.view(query, level=level, timeout_s=limits.REDIS_COMMAND_S_MAX)
+    deadline = client.new_deadline()
+    with slices.stop_when(lambda: deadline.has_passed):
+        result = await client.services.store.view(query, level=level, timeout_s=limits.REDIS_COMMAND_S_MAX)
     client.permit(need)  # it may have been revoked during the read
     return result
 

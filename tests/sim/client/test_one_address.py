@@ -26,12 +26,18 @@ class Node:
     work_s: float = 0.001
     frozen_until: float = 0.0
     error: KvError | None = None
+    sends_name: bool = True  # as since 0.16
+    proxy_id: str = ""  # the X-Request-Id that a proxy sets
     requests: list[bytes] = field(default_factory=list)
 
     def respond(self, head):
         """The time of the response, and its bytes."""
-        given_id = re.search(r"X-Request-Id: \S+", head.decode())
-        headers = given_id[0] if given_id else f"X-Request-Id: {self.name * 12}-1", "Content-Type: application/json"
+        given_id = re.search(r"X-Request-Id: (\S+)", head.decode())
+        request_id = self.proxy_id or (given_id[1] if given_id else f"{self.name * 12}-1")
+        headers = [f"X-Request-Id: {request_id}", "Content-Type: application/json"]
+        if self.sends_name:
+            headers.append(f"KV-Node: {self.name}")
+
         begins = max(now(), self.frozen_until)
         if b"/livez" in head:
             return begins, response(b"", *headers)
@@ -115,10 +121,11 @@ async def test_overdue_long_poll_moves_to_another_node_behind_the_same_endpoint(
     assert 61 < now() < 62
 
 
+@pytest.mark.parametrize("nodes", [{}, {"sends_name": False}, {"proxy_id": "of-the-proxy"}], ids=str)
 @pytest.mark.parametrize("request_id", ["", "order-7"])
 @on_virtual_time
-async def test_call_at_a_frozen_node_is_served_by_another_behind_the_same_endpoint(request_id):
-    Network().nodes["a"].frozen_until = 100
+async def test_call_at_a_frozen_node_is_served_by_another_behind_the_same_endpoint(request_id, nodes):
+    Network(**nodes).nodes["a"].frozen_until = 100
     async with client("balancer") as kv:
         with traced(request_id=request_id):
             await kv.get("k")

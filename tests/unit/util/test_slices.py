@@ -131,3 +131,15 @@ async def test_chunks_concatenate_the_pieces(size):
     chunks = [chunk async for chunk in slices.chunks(pieces, size)]
     assert b"".join(chunks) == b"abcdefghi"
     assert all(len(chunk) == size for chunk in chunks[:-1])
+
+
+async def test_abandoned_work_stops_but_a_task_that_it_has_started_goes_on():
+    done = []
+    with slices.stop_when(lambda: bool(done)):
+        shared = asyncio.create_task(slices.each(str, range(10 * TURN_ITEMS)))
+        with pytest.raises(DeadlineExceeded):
+            await slices.each(done.append, range(10 * TURN_ITEMS))
+        assert len(await shared) == 10 * TURN_ITEMS
+    assert len(done) == TURN_ITEMS
+
+    assert len(await slices.each(str, range(3 * TURN_ITEMS))) == 3 * TURN_ITEMS
