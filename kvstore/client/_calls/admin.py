@@ -1,6 +1,7 @@
 """Users, members, settings and backups, as methods of AsyncClient."""
 
 import json
+import math
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from typing import Any, Final, Protocol
@@ -289,7 +290,8 @@ class SnapshotCalls(Calls):
                 return await _save(stream, file)
 
         with span(request.method, request.path):
-            size: int = await self._failover.call(StreamCall(download, timeout_per_endpoint=True), begin_s)
+            call = StreamCall(download, timeout_per_endpoint=True, waits_s=math.inf)
+            size: int = await self._failover.call(call, begin_s)
             return size
 
 

@@ -15,6 +15,7 @@ from kvstore.client._http.reasons import os_reason, tls_reason
 from kvstore.client.transport import (
     AttemptFailed,
     Broken,
+    Frozen,
     Hedge,
     NotSent,
     Reply,
@@ -127,10 +128,10 @@ class Connection(asyncio.Protocol):
 
     @property
     def is_overdue(self) -> bool:
-        """Whether its request is hedged, and has waited for long enough to get a copy."""
+        """Whether its request is hedged, has waited for long enough to get a copy, and may get one."""
         if self.hedge is None or self._waiter is None or self._waiter.done():
             return False
-        return self.loop.time() >= self.silent_since + self.hedge.delay_s
+        return self.loop.time() >= self.silent_since + self.hedge.delay_s and self.hedge.may_copy()
 
     @property
     def node(self) -> str:
@@ -205,7 +206,7 @@ class Connection(asyncio.Protocol):
     def give_up_if_movable(self) -> None:
         """The node is frozen."""
         if self.movable:
-            self._wake(TimedOut("no response, not even to a probe"))
+            self._wake(Frozen("no response, not even to a probe"))
 
     async def _wait(self, ends: float, idle_s: float) -> None:
         if self._failure is not None:
@@ -225,6 +226,8 @@ class Connection(asyncio.Protocol):
             check_at = overdue_at
             if not self.movable:
                 probe_at = math.inf  # nothing is due before then, and thousands of long polls may be waiting
+        elif self.hedge is not None and not self.hedge.may_copy():
+            check_at = now + limits.CLIENT_PROBE_S_MIN  # the budget may allow a copy long before the next probe
         self._check_at = min(self._ends, check_at, probe_at)
         # The timer of an earlier request is kept unless it is too late, so most requests need none of their own.
         if self._check_at < self._timer_at:

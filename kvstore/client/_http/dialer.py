@@ -4,13 +4,12 @@ import asyncio
 import re
 import socket
 import ssl
-import threading
-from concurrent.futures import Future
 from typing import Any, Final
 
 from kvstore import limits
 from kvstore.client._http.connection import Connection, PlainConnection
 from kvstore.client._http.reasons import distrust_reason, os_reason, tls_reason
+from kvstore.client._http.resolver import Resolver
 from kvstore.client.transport import (
     NotSent,
 )
@@ -34,7 +33,7 @@ class Dialer:
         self._host = match[3] or match[4]
         self._port = int(match[5] or (443 if self.tls else 80))
         self._failed: list[str] = []  # addresses, with the latest failure last
-        self._lookup: Future[list[Any]] | None = None
+        self.resolver = Resolver(self._host, self._port)
 
     def dial_last(self, address: str) -> None:
         """Prefers the other addresses of the host from now on."""
@@ -47,7 +46,7 @@ class Dialer:
         try:
             # Resolving a name may take longer than connecting.
             async with asyncio.timeout_at(ends):
-                addresses = [] if _is_address(self._host) else await self._resolve(loop)
+                addresses = [] if _is_address(self._host) else await self.resolver.resolve()
             async with asyncio.timeout_at(min(ends, loop.time() + limits.CONNECT_S_MAX)):
                 return await self._connect(addresses, context, buffer)
         except TimeoutError as error:
@@ -100,27 +99,6 @@ class Dialer:
         if peer != hosts[0]:
             self.dial_last(hosts[0])
         return sock, peer
-
-    async def _resolve(self, loop: asyncio.AbstractEventLoop) -> list[Any]:
-        """asyncio would use its default executor, which the application may fill, and which ends with the main thread.
-        Other loops, such as uvloop, have their own resolver. Concurrent dials share a lookup.
-        """
-        if getattr(loop.getaddrinfo, "__func__", None) is not asyncio.BaseEventLoop.getaddrinfo:
-            return await loop.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM)
-        if self._lookup is None or self._lookup.done():
-            self._lookup = Future()
-            self._lookup.set_running_or_notify_cancel()  # so that no dial can cancel it
-            try:
-                threading.Thread(target=self._look_up, args=[self._lookup], name="kvstore-lookup", daemon=True).start()
-            except RuntimeError:  # Python 3.12 starts no thread while it exits
-                self._look_up(self._lookup)
-        return await asyncio.wrap_future(self._lookup)
-
-    def _look_up(self, lookup: Future[list[Any]]) -> None:
-        try:
-            lookup.set_result(socket.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM))
-        except Exception as error:
-            lookup.set_exception(error)
 
 
 def _is_address(host: str) -> bool:

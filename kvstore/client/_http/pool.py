@@ -154,7 +154,9 @@ class HttpTransport:
         probes, self._probes = self._probes, Tasks("client probes")
         self._contacts.clear()
         queues, self._dial_queues = self._dial_queues, defaultdict(DialQueue)
-        if not dead:
+        if dead:
+            self._dialers.clear()  # their lookups belong to that loop
+        else:
             for queue in queues.values():
                 queue.fail_all("closed on this side")
             probes.cancel()
@@ -163,6 +165,8 @@ class HttpTransport:
             # The loop closes the sockets in its next iteration; if it stopped before that, they would stay open.
             await asyncio.sleep(0)
             await probes.wait()
+            for dialer in list(self._dialers.values()):
+                await dialer.resolver.close()
 
     def _bind(self) -> LoopBinding:
         """The process and loop of the first use. Raises WrongLoop in any other."""
@@ -183,6 +187,8 @@ class HttpTransport:
             received_at = connection.idle_since if request.only_endpoint else connection.contact.received_at
             if connection.loop.time() - received_at >= limits.CLIENT_PROBE_S_MIN:
                 return True
+            if request.avoid and connection.node in ("", *request.avoid):
+                return True
         return connection.began_ms < self._last_restore.ms
 
     async def _check_before_use(
@@ -195,6 +201,7 @@ class HttpTransport:
             if not self._needs_check(connection, request):
                 return connection
         await self._probe_on(connection, ends, request.probe_s or idle_s, movable=request.movable)
+        self._check_not_avoided(connection, request)
         # A proxy may not serve /livez. Then only the responses are checked.
         began_ms = header_ms(connection.headers, "KV-Began") if connection.status == 200 else self._last_restore.ms
         if began_ms < self._last_restore.ms:
@@ -209,7 +216,7 @@ class HttpTransport:
 
     async def _responsive(self, connection: Connection, request: Request, ends: float, idle_s: float) -> Connection:
         """Rule 6 for an only endpoint: tries connections until one responds to a probe. The endpoint may just be slow,
-        so after half of the time any connection will do. Raises NotSent.
+        so after half of the time any connection will do, unless the request avoids a node. Raises NotSent.
         """
         now = connection.loop.time
         until = (now() + ends - request.waits_s) / 2
@@ -217,6 +224,7 @@ class HttpTransport:
         while not responded and now() < until:
             try:
                 await self._probe_on(connection, until, connection.contact.patience_s)
+                self._check_not_avoided(connection, request)
                 responded = True
             except NotSent as error:
                 if not isinstance(error.__cause__, TimedOut):
@@ -224,7 +232,16 @@ class HttpTransport:
             if not connection.reusable:
                 self._discard(connection)
                 connection = await self._connection(connection.endpoint, request, ends, idle_s)
+        if request.avoid and not responded:
+            self._discard(connection)
+            raise NotSent("no response to a probe")
         return connection
+
+    def _check_not_avoided(self, probed: Connection, request: Request) -> None:
+        if probed.node in request.avoid:
+            self.leave_node(probed)
+            self._discard(probed)
+            raise NotSent(f"{probed.node} was reported unreachable")
 
     async def _probe_on(self, connection: Connection, ends: float, idle_s: float, *, movable: bool = False) -> None:
         """Without a response, it closes `connection` and raises NotSent."""

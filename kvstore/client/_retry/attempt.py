@@ -7,6 +7,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final, Protocol
 
 from kvstore import limits
+from kvstore.client._retry.budget import RetryBudget
 from kvstore.client._retry.hedging import HedgedRequest, LongPollHedge, Superseded
 from kvstore.client.results import decode_json
 from kvstore.client.transport import AttemptFailed, DeliveryRequest, Hedge, Reply, Request, Stream, Transport
@@ -50,13 +51,17 @@ class TokenRejected(Exception):
 
 class Attempt:
     """A call's turn at `endpoint`. `deadline` is that of the call, on the clock `now`. `rounds`: how often all
-    endpoints have failed so far. `endpoints`: all of the client's, if the attempt may be followed by another.
+    endpoints have failed so far. `endpoints`: all of the client's, if the attempt may be followed by another. Without
+    a `budget` nothing is hedged.
 
     `overtaken`: whether a copy of a request has won. `in_doubt`: whether a write may take effect whatever its response
     says, because it was sent twice.
     """
 
     overtaken = in_doubt = False
+    last_reply: Reply | None = None
+    avoid: frozenset[str] | None = None
+    """Unless None, only a node that responds to a probe gets a request, and none with one of these names."""
 
     def __init__(
         self,
@@ -67,6 +72,7 @@ class Attempt:
         deadline: float,
         rounds: int = 0,
         endpoints: tuple[str, ...] = (),
+        budget: RetryBudget | None = None,
     ) -> None:
         self.transport = transport
         self.endpoint = endpoint
@@ -75,6 +81,7 @@ class Attempt:
         self._now = now
         self._rounds = rounds
         self._endpoints = endpoints
+        self._budget = budget
         self._can_move = len(endpoints) > 1
 
     @property
@@ -99,8 +106,8 @@ class Attempt:
         except Unauthenticated as error:
             raise self._rejection(request, error, token) from None
         finally:
-            if hedge is not None and hedge.running:
-                hedge.running.cancel()
+            if hedge is not None:
+                hedge.close()
 
     async def _best(self, hedge: HedgedRequest, original: Reply | Exception) -> Reply:
         best = await hedge.best(original)
@@ -112,14 +119,14 @@ class Attempt:
         return best
 
     def _hedge(self, request: Request) -> HedgedRequest | None:
-        if request.waits_s or (request.write and not request.repeatable):
+        if self._budget is None or request.waits_s or (request.write and not request.repeatable):
             return None
         if isinstance(request, DeliveryRequest):
             return None  # at a node that is only slow, both copies would take events
         if len(self._endpoints) == 1:
-            return HedgedRequest(request, limits.CLIENT_PROBE_S_MIN + _upload_s(request), self._copy)
+            return HedgedRequest(request, limits.CLIENT_PROBE_S_MIN + _upload_s(request), self._copy, self._budget)
         if self._can_move and self._rounds == 0:
-            return HedgedRequest(request, self._limit_s(request), self._copy)
+            return HedgedRequest(request, self._limit_s(request), self._copy, self._budget)
         return None
 
     def _copy(self, hedge: HedgedRequest) -> Coroutine[Any, Any, Reply] | None:
@@ -132,6 +139,8 @@ class Attempt:
         rounds, offset = divmod(hedge.copies + 1, len(endpoints))
         endpoint = endpoints[(endpoints.index(self.endpoint) + offset) % len(endpoints)]
         retry = Attempt(self.transport, None, endpoint, self._now, self.deadline, rounds, endpoints)
+        if request.write:
+            retry.avoid = self.avoid or frozenset()  # a copy at a frozen node would put a refusal in doubt
         return retry._exchange_copy(request, None)
 
     async def _exchange_copy(self, request: Request, hedge: Hedge | None) -> Reply:
@@ -161,9 +170,13 @@ class Attempt:
             movable = self._rounds == 0
             node_s = response_s = min(response_s, self._limit_s(request))
             if hedge is not None:
-                node_s = min(total_s, response_s + _upload_s(request))  # a node's timeout includes the upload
+                node_s = total_s  # the budget may allow neither a copy nor a retry
         elif isinstance(request, DeliveryRequest):
             probe_s = self._probe_s()  # it has no hedge that could leave a frozen node
+        if self.avoid is not None:
+            probe_s = self._probe_s()
+            request = request._replace(avoid=self.avoid)
+
         request = request.for_attempt(
             _with_timeout(request.query, node_s) if request.timed else request.query,
             movable=movable,
@@ -172,6 +185,7 @@ class Attempt:
             hedge=hedge,
         )
         reply = await self.transport.send(self.endpoint, request, total_s=total_s, idle_s=response_s + request.waits_s)
+        self.last_reply = reply
         if reply.status >= 400:
             raise _problem(reply, read=not request.write)
         return reply

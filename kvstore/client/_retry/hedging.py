@@ -3,15 +3,17 @@
 Silence does not show whether a node is slow or will never respond. Giving the request up would fail every slow call,
 and waiting would fail every call at a frozen node behind a load balancer. Only reads and named writes are hedged.
 
-1. The transport decides when a copy is due.
+1. The transport decides when a copy is due, and the retry budget whether it is sent (budget.py).
 2. The first response that a retry could not improve wins. The other requests are cancelled.
 3. Without such a response, the attempt fails once all of its requests have failed.
 """
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, Final
 
+from kvstore.client._retry.budget import RetryBudget
 from kvstore.client.transport import AttemptFailed, NotSent, Reply, Request, TimedOut
 from kvstore.errors import InternalError, KvError
 from kvstore.util.tasks import Tasks
@@ -32,10 +34,17 @@ class HedgedRequest:
     copies = 0  # how many have been started
     running: Tasks | None = None
 
-    def __init__(self, request: Request, delay_s: float, sender: CopySender) -> None:
+    def __init__(self, request: Request, delay_s: float, sender: CopySender, budget: RetryBudget) -> None:
         self.request = request
         self.delay_s = delay_s
         self._sender = sender
+        self._budget = budget
+        self._last_sent_at = budget.now()
+        self._winner_sent_at = self._last_sent_at
+
+    def may_copy(self) -> bool:
+        """See Hedge."""
+        return self.request.urgent or self._budget.allows_copy(self._last_sent_at)
 
     def send_copy(self, response: asyncio.Future[None]) -> None:
         """See Hedge."""
@@ -45,7 +54,16 @@ class HedgedRequest:
             self._results: list[Reply | BaseException] = []
         if len(self.running) < _COPIES_MAX and (copy := self._sender(self)) is not None:
             self.copies += 1
-            self.running.start(copy, awaited=True).add_done_callback(self._on_copy_done)
+            if not self.request.urgent:
+                self._budget.charge_copy(self._last_sent_at)
+            self._last_sent_at = self._budget.now()
+            self.running.start(copy, awaited=True).add_done_callback(partial(self._on_copy_done, self._last_sent_at))
+
+    def close(self) -> None:
+        """Cancels the remaining copies, once the caller has stopped waiting."""
+        self._budget.on_request_ended(self._winner_sent_at)
+        if self.running:
+            self.running.cancel()
 
     async def best(self, original: Reply | Exception) -> Reply | BaseException:
         """Rules 2 and 3, given the result of the original request."""
@@ -63,11 +81,13 @@ class HedgedRequest:
         """Whether that is certain of all requests but the one whose result is `best`."""
         return sum(_had_no_effect(each) for each in self._results if each is not best) == self.copies
 
-    def _on_copy_done(self, copy: asyncio.Task[Reply]) -> None:
+    def _on_copy_done(self, sent_at: float, copy: asyncio.Task[Reply]) -> None:
         if not copy.cancelled():
             self._results.append(copy.exception() or copy.result())
             if _wins(self._results[-1]) and not self._original.done():
                 self._original.set_exception(Superseded())
+                self._winner_sent_at = sent_at
+                self._budget.on_copy_won()
 
 
 class LongPollHedge:
@@ -77,6 +97,10 @@ class LongPollHedge:
 
     def __init__(self, delay_s: float) -> None:
         self.delay_s = delay_s
+
+    def may_copy(self) -> bool:
+        """See Hedge. It is the retry that draws on the budget."""
+        return True
 
     def send_copy(self, response: asyncio.Future[None]) -> None:
         """See Hedge."""

@@ -2,85 +2,23 @@
 
 import asyncio
 import itertools
-import json
-import re
 from contextlib import suppress
-from dataclasses import dataclass, field
 
 import pytest
 
 from kvstore import limits
-from kvstore.client import AsyncClient, traced
-from kvstore.client.retry import Pacing
-from kvstore.errors import DeadlineExceeded, EventNotPending, Forbidden, KvError, NoQuorum, Overloaded, Unauthenticated
-from tests.support.client.scripted_network import ScriptedSocket, response
-from tests.support.fakes.scripted_transport import RECORD, WRITTEN
+from kvstore.client import traced
+from kvstore.errors import (
+    DeadlineExceeded,
+    EventNotPending,
+    Forbidden,
+    KvError,
+    MembersUnreachable,
+    NoQuorum,
+    Unauthenticated,
+)
+from tests.support.client.scripted_nodes import Network, client
 from tests.support.virtual_time import now, on_virtual_time
-
-
-@dataclass
-class Node:
-    """Takes `work_s` for a request, and no time for a probe. Before `frozen_until` it responds to neither."""
-
-    name: str  # a hexadecimal digit
-    work_s: float = 0.001
-    frozen_until: float = 0.0
-    error: KvError | None = None
-    sends_name: bool = True  # as since 0.16
-    proxy_id: str = ""  # the X-Request-Id that a proxy sets
-    requests: list[bytes] = field(default_factory=list)
-
-    def respond(self, head):
-        """The time of the response, and its bytes."""
-        given_id = re.search(r"X-Request-Id: (\S+)", head.decode())
-        request_id = self.proxy_id or (given_id[1] if given_id else f"{self.name * 12}-1")
-        headers = [f"X-Request-Id: {request_id}", "Content-Type: application/json"]
-        if self.sends_name:
-            headers.append(f"KV-Node: {self.name}")
-
-        begins = max(now(), self.frozen_until)
-        if b"/livez" in head:
-            return begins, response(b"", *headers)
-        if b"/v1/auth/token" in head:
-            return begins + self.work_s, response(b'{"token": "t", "user": "u", "expires_seconds": 900}', *headers)
-        if b"/v1/sessions" in head:
-            return begins, response(b'{"session": 5}', "KV-Feature-Level: 11", *headers)
-        self.requests.append(head)
-        error, work_s, timeout_s = self.error, self.work_s, int(re.search(rb"timeout_ms=(\d+)", head)[1]) / 1000
-        if head.startswith(b"PUT") and work_s > timeout_s:
-            error, work_s = Overloaded("the upload was too slow"), timeout_s
-        if error:
-            return begins + work_s, response(json.dumps(error.to_problem()).encode(), *headers, status=error.status)
-        if b"/v1/auth/" in head:
-            return begins + work_s, response(b'{"auth_revision": 3}', *headers)
-        if b"/v1/streams/" in head:
-            return begins + work_s, response(b'{"events": []}', *headers)
-        return begins + work_s, response((WRITTEN if head.startswith(b"PUT") else RECORD).body, *headers)
-
-
-class NodeSocket(ScriptedSocket):
-    def write(self, data):
-        if data.startswith((b"GET", b"PUT", b"POST")):
-            moment, reply = self.address.respond(data)
-            asyncio.get_running_loop().call_at(moment, lambda: self.closed or self._protocol.data_received(reply))
-
-
-class Network:
-    """Each node is a host. The host "balancer" passes connections to them in turn."""
-
-    def __init__(self, **options):
-        self.nodes = {name: Node(name, **options) for name in "abc"}
-        self.turns = itertools.cycle(self.nodes.values())
-        asyncio.get_running_loop().network = self
-
-    async def dial(self, _loop, new_protocol, host, _port):
-        protocol = new_protocol()
-        protocol.connection_made(socket := NodeSocket(protocol, self.nodes.get(host) or next(self.turns)))
-        return socket, protocol
-
-
-def client(endpoints, **options):
-    return AsyncClient(endpoints, pacing=Pacing(now, uniform=max), discover=False, **options)
 
 
 @pytest.mark.parametrize("endpoints", ["a", "balancer", "a,b,c"])
@@ -234,3 +172,44 @@ async def test_cancelled_calls_leave_a_frozen_node(endpoints):
                 await asyncio.wait_for(kv.get("k"), 0.2)
                 served.append(number)
     assert served == [1, 2]
+
+
+@on_virtual_time
+async def test_cancelling_a_wait_does_not_move_the_client():
+    network = Network(work_s=100)
+    async with client("a,b,c") as kv:
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(anext(kv.follow("s", after="0")), 3)
+        network.set_all(work_s=0.001)
+        await kv.get("k", level="one")
+    assert len(network.nodes["a"].requests) == network.request_count() == 2
+
+
+@pytest.mark.parametrize("frozen_until", [0, 100], ids=["cut off", "paused"])
+@pytest.mark.parametrize(("endpoints", "calls"), [("balancer", 1), ("a,b,c", 5), ("a,c,b", 5)])
+@on_virtual_time
+async def test_no_retry_goes_to_a_member_that_was_reported_unreachable(endpoints, calls, frozen_until):
+    nodes = Network(error=MembersUnreachable("b is unreachable", level="all", missing=("b",))).nodes
+    nodes["b"].frozen_until = frozen_until
+    async with client(endpoints) as kv:
+        for _ in range(calls):
+            with pytest.raises(MembersUnreachable) as caught:
+                await kv.put("k", "v", level="all")
+            assert caught.value.outcome == "not_applied"
+    assert not nodes["b"].requests
+    assert nodes["c"].requests, "another node may reach that member"
+
+
+@on_virtual_time
+async def test_write_without_a_quorum_is_retried_only_at_members_that_respond():
+    nodes = Network(frozen_until=100).nodes
+    nodes["a"].frozen_until = 0
+    nodes["a"].error = NoQuorum("alone", missing=("b", "c"))
+    async with client("a,b,c") as kv:
+        with pytest.raises(NoQuorum):
+            await kv.put("k", "v")
+
+    nodes["c"].frozen_until = 0
+    async with client("a,b,c") as kv:
+        await kv.put("k", "v")
+    assert not nodes["b"].requests

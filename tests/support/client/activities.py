@@ -172,6 +172,17 @@ async def many(trial, writes):
 
 
 @activity()
+async def steady_gets(trial):
+    """The calls come at a fixed rate, however long they take."""
+
+    async def get_at(moment_s):
+        await trial.at(moment_s)
+        await trial.call(trial.kv.get(trial.key))
+
+    await asyncio.gather(*(get_at(number / 10) for number in range(1, 61)))
+
+
+@activity()
 async def paging(trial):
     """The fault comes between two pages."""
     prefix = trial.key + "/"

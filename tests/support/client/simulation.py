@@ -14,6 +14,7 @@ from kvstore.testing import SimCluster
 from kvstore.testing.cluster import SimNode
 from tests.support.client.activities import ACTIVITIES
 from tests.support.client.fronts import NAME, SERVICE, Service, fronts
+from tests.support.client.traffic import Traffic
 from tests.support.client.trial import APPLICATION, END_S, ROOT, Scenario, Trial, enable_auth
 from tests.support.servers.simulated_http import HttpHosts
 
@@ -22,6 +23,7 @@ _SEGMENT_BYTES: Final = 128 << 10
 _DISK_BYTES: Final = 1 << 40
 _SETUP_S: Final = 1.0  # for what activities prepare before their first call
 _SLOW_DROP_S: Final = 12.0
+_QUEUE_S: Final = 1.1  # longer than a read waits for its copy behind any front
 _SESSION_WINDOW_S: Final = 60
 
 
@@ -77,6 +79,9 @@ FAULTS: Final[dict[str, Callable[[SimCluster, str], None]]] = {
     "hung-disk": partial(SimCluster.hang_disk, seconds=END_S + 1),
     "catching-up": _fall_behind_and_catch_up,
     "rolling-restart": _restart_all,
+    # Traffic causes the delays of these two.
+    "all-slow": lambda _cluster, _node: None,
+    "slow-names": _crash_and_restart,  # so that the clients need new connections
 }
 TARGETS: Final = ("own-follower", "own-leader", "other-leader")
 """The node that fails. "Own" means that it is the first endpoint of the clients."""
@@ -117,6 +122,7 @@ COMBINATIONS: Final = [
         Combination, itertools.product(("anonymous", "password"), FAULTS, TARGETS, MOMENTS, FRONTS)
     )
     if (each.credentials, each.moment) != ("anonymous", "token-renewal")
+    and (each.fault, each.target) != ("all-slow", "other-leader")  # the same as own-follower
 ]
 
 
@@ -150,6 +156,8 @@ def simulate(combination: Combination, names: Iterable[str] = ACTIVITIES) -> dic
 
         service = Service(endpoints, random.Random(seed))
         stack.enter_context(fronts(cluster.loop, hosts, service))
+        traffic = Traffic()
+        stack.enter_context(traffic.intercepted(cluster.loop))
         if host := FRONTS[combination.front]:
             endpoints = [host]
 
@@ -159,7 +167,7 @@ def simulate(combination: Combination, names: Iterable[str] = ACTIVITIES) -> dic
             other,
             moment.begin_s,
             timeout_s=5.0,
-            slack_s=0.25,
+            slack_s=0.25 + (_QUEUE_S if combination.fault == "all-slow" else 0.0),
             ttl_s_min=0.0,
             rng=random.Random(seed),
         )
@@ -170,22 +178,30 @@ def simulate(combination: Combination, names: Iterable[str] = ACTIVITIES) -> dic
             trials[name] = Trial(
                 scenario, name, hosts.client([healthy] if activity.one_endpoint else endpoints, **options)
             )
+            traffic.add(name, trials[name].kv)
             tasks.append(cluster.loop.create_task(trials[name].run(activity)))
 
         cluster.run_for(-scenario.now())
         assert cluster.leader() == leader
         FAULTS[combination.fault](cluster, failing)
         service.spread = True
-        if combination.fault == "rolling-restart":  # no node is away for as long as a slow Service needs
+        traffic.slow_lookups = combination.fault == "slow-names"
+        if combination.fault == "all-slow":
+            traffic.queue_s = _QUEUE_S
+        elif combination.fault == "rolling-restart":  # no node is away for as long as a slow Service needs
             service.dropped = lambda node: combination.front == "service" and not hosts.is_listening(node)
         else:
             drop_s = _SLOW_DROP_S if combination.front == "slow-service" else 0.0
             service.dropped = lambda node: node == failing and scenario.now() >= drop_s
         cluster.run_for(END_S + 1)
         _heal(cluster, failing)
+        traffic.queue_s = 0.0
         cluster.loop.call_later(5, scenario.healed.set)
         cluster.run(asyncio.wait(tasks, timeout=60))
         cluster.run(other.close())
+
+    for name, trial in trials.items():
+        trial.counts = traffic.calls[name], traffic.requests[name]
     return trials
 
 

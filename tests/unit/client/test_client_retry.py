@@ -267,12 +267,12 @@ class TestReads:
     async def test_server_timeout_is_shorter_than_the_clients(self) -> None:
         net = ScriptedTransport(by_endpoint(a=RECORD))
         await client(net).get(b"k", level="one", min_revision=4)
-        assert net.attempts[0][1].query == "level=one&min_revision=4&timeout_ms=900"
+        assert net.attempts[0][1].query == "level=one&min_revision=4&timeout_ms=4500"
 
     async def test_max_staleness_is_sent_in_the_query(self) -> None:
         net = ScriptedTransport(by_endpoint(a=RECORD))
         await client(net).get(b"k", level="one", max_staleness_ms=250)
-        assert net.attempts[0][1].query == "level=one&max_staleness_ms=250&timeout_ms=900"
+        assert net.attempts[0][1].query == "level=one&max_staleness_ms=250&timeout_ms=4500"
 
     async def test_divergence_is_not_retried(self) -> None:
         net = ScriptedTransport(by_endpoint(a=problem(Divergence("n1 and n2 differ", read=True))))

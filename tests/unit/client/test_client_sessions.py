@@ -191,7 +191,7 @@ class TestEveryFailure:
         net = ScriptedTransport(by_endpoint(a=TimedOut("silence"), b=WRITTEN))
         await client(net).put(b"k", b"v")
         assert net.clock_s == limits.WRITE_ATTEMPT_S_MAX
-        assert net.attempts[0][1].query == "level=quorum&timeout_ms=1800"
+        assert net.attempts[0][1].query == "level=quorum&timeout_ms=4500"
 
     async def test_single_endpoint_gets_the_whole_timeout(self) -> None:
         net = ScriptedTransport(by_endpoint(a=TimedOut("silence")))

@@ -1,0 +1,106 @@
+"""Resolves the name of one endpoint, so that a slow lookup delays as little as possible.
+
+1. Concurrent dials share a lookup. Once that is overdue, as after a lost packet, the next dial starts another.
+2. While lookups are slow, or the name server fails, dials use the last known addresses.
+3. A lookup outlives its dial, so that its result serves later ones.
+"""
+
+import asyncio
+import math
+import socket
+import threading
+from concurrent.futures import Future
+from typing import Any, Final
+
+from kvstore.util.tasks import Tasks
+
+_SLOW_S: Final = 0.05  # well below CLIENT_PROBE_S_MIN, because the time of a probe includes its dial
+_OVERDUE_S: Final = 0.25
+_LOOKUPS_MAX: Final = 3  # each occupies a thread, and cannot be interrupted
+
+
+class Resolver:
+    """The addresses of `host`, in the format of `socket.getaddrinfo`."""
+
+    def __init__(self, host: str, port: int) -> None:
+        self._host = host
+        self._port = port
+        self._addresses: list[Any] = []
+        self._lookups = Tasks("client lookups")
+        self._waiters = 0
+        self._started_at = -math.inf  # of the latest lookup
+        self._result_started_at = -math.inf  # of the lookup that `_addresses` are from
+        self._lookup_ended: asyncio.Future[Exception | None] | None = None  # its result is the error, if any
+
+    async def resolve(self) -> list[Any]:
+        """Raises what `getaddrinfo` raises."""
+        loop = asyncio.get_running_loop()
+        now = loop.time()
+        if self._lookup_ended is None or self._lookup_ended.done():
+            self._lookup_ended = loop.create_future()
+            self._start_lookup(now)
+        elif now - self._started_at >= _OVERDUE_S and len(self._lookups) < _LOOKUPS_MAX:
+            self._start_lookup(now)
+
+        lookup_ended = self._lookup_ended
+        timeout_s = max(self._started_at + _SLOW_S - now, 0.0) if self._addresses else None
+        self._waiters += 1
+        try:
+            await asyncio.wait([lookup_ended], timeout=timeout_s)
+        finally:
+            self._waiters -= 1
+
+        if self._addresses:
+            return self._addresses
+        raise lookup_ended.result() or socket.gaierror(socket.EAI_NONAME, "the name has no address")
+
+    async def close(self) -> None:
+        """Stops waiting for lookups, unless a dial still needs one."""
+        if not self._waiters:
+            self._lookup_ended = None
+            await self._lookups.stop()
+
+    def _start_lookup(self, now: float) -> None:
+        self._started_at = now
+        self._lookups.start(self._look_up(now))
+
+    async def _look_up(self, started_at: float) -> None:
+        error = None
+        try:
+            addresses = await _getaddrinfo(self._host, self._port)
+        except Exception as raised:
+            error = raised
+            # The addresses of a name that is gone may belong to another host by now.
+            is_temporary = isinstance(error, socket.gaierror) and error.errno == socket.EAI_AGAIN
+            addresses = self._addresses if is_temporary else []
+
+        if started_at < self._result_started_at:
+            return  # a later lookup has overtaken this one
+        self._result_started_at = started_at
+        self._addresses = addresses
+        if self._lookup_ended is not None and not self._lookup_ended.done():
+            self._lookup_ended.set_result(error)
+
+
+async def _getaddrinfo(host: str, port: int) -> list[Any]:
+    """asyncio would use its default executor, which the application may fill, and which ends with the main thread.
+    Other loops, such as uvloop, have their own resolver.
+    """
+    loop = asyncio.get_running_loop()
+    if getattr(loop.getaddrinfo, "__func__", None) is not asyncio.BaseEventLoop.getaddrinfo:
+        return await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+
+    lookup: Future[list[Any]] = Future()
+    lookup.set_running_or_notify_cancel()  # so that the thread can always set its result
+
+    def look_up() -> None:
+        try:
+            lookup.set_result(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
+        except Exception as error:
+            lookup.set_exception(error)
+
+    try:
+        threading.Thread(target=look_up, name="kvstore-lookup", daemon=True).start()
+    except RuntimeError:  # Python 3.12 starts no thread while it exits
+        look_up()
+    return await asyncio.wrap_future(lookup)
