@@ -201,8 +201,19 @@ def simulate(combination: Combination, names: Iterable[str] = ACTIVITIES) -> dic
         cluster.run(other.close())
 
     for name, trial in trials.items():
-        trial.counts = traffic.calls[name], traffic.requests[name]
+        calls = traffic.calls[name]
+        if traffic.requests[name] > _requests_max(combination, name, calls):
+            trial.problem = trial.problem or f"{calls} calls became {traffic.requests[name]} requests"
     return trials
+
+
+def _requests_max(combination: Combination, activity: str, calls: int) -> float:
+    allowance = 20  # a full retry budget, logins and sessions
+    if combination.fault == "all-slow":
+        return 1.1 * calls + allowance
+    if activity in ("put-all", "get-all", "receipt"):
+        return 25 * calls + allowance  # they need the failed member, and are refused in round after round
+    return 3 * calls + allowance
 
 
 def _heal(cluster: SimCluster, node: str) -> None:
