@@ -7,6 +7,8 @@ have repeated the call at another node, with the same lease and so the same key.
 1. A call that finds its key writes it again. A failed call deletes the key only if the last write is its own.
 2. Unless it has created the key, it deletes it only while an older key exists. Calls can arrive out of order, so one
    that wrote earlier may still be waiting, or may hold the lock.
+3. A call that is known to be abandoned begins no write, except to leave the queue. A node that wakes from a stall finds
+   calls whose clients have long since gone on at another node.
 """
 
 import asyncio
@@ -18,7 +20,7 @@ from typing import Final
 
 from kvstore import limits
 from kvstore.errors import AuthChanged, Compacted, KvError, NotFound
-from kvstore.etcd.errors import LEASE_NOT_FOUND, STOPPED, Code, EtcdError, of_stream_error
+from kvstore.etcd.errors import CANCELLED, LEASE_NOT_FOUND, STOPPED, Code, EtcdError, of_stream_error
 from kvstore.etcd.kv import KeyValues
 from kvstore.etcd.lease import Leases
 from kvstore.etcd.proto.election_pb2 import (
@@ -77,6 +79,7 @@ class Locks(KeyValues, Leases):
     async def unlock(self, request: UnlockRequest, call: Call) -> UnlockResponse:
         """Release a lock."""
         span(request.key, b"")  # validates it
+        _check_not_abandoned(call)
         try:
             deleted = await self.store(call).write(commands.delete(request.key), timeout_s=call.left_s)
         except NotFound:
@@ -105,6 +108,7 @@ class Locks(KeyValues, Leases):
     async def _txn_if_leader(self, leader: LeaderKey, then: RequestOp, call: Call) -> TxnResponse:
         if not leader.key:
             raise EtcdError(*_NO_KEY)
+        _check_not_abandoned(call)
         return await self.txn(_if_created_at(leader.key, leader.rev, then), call)
 
     async def leader(self, request: LeaderRequest, call: Call) -> LeaderResponse:
@@ -163,13 +167,16 @@ class Locks(KeyValues, Leases):
             lease = own_lease = (await self.lease_grant(LeaseGrantRequest(TTL=_TTL_S), _with_default_deadline(call))).ID
         prefix = name + b"/"
         key = prefix + b"%x" % lease
-        step = _with_default_deadline(call)
+
+        has_failed = False
+        step = replace(call, deadline=None, disconnected=lambda: has_failed or call.cancelled)
         enqueue = partial(self._enqueue, PutRequest(key=key, value=value, lease=lease), step, keep_value=value is None)
         enqueuing = self.tasks.start(self.retry_until_leader(step, enqueue), awaited=True)
         try:
             own_key = await asyncio.shield(enqueuing)
             await self._wait_for_turn(prefix, own_key, call)
         except BaseException:
+            has_failed = True
             # Also when the client has disconnected: its key would block all later waiters.
             await asyncio.shield(self._dequeue(prefix, enqueuing, own_lease, call))
             raise
@@ -182,7 +189,10 @@ class Locks(KeyValues, Leases):
         store.check(permissions.on_key(READ, put.key))
         existing = None
         value, condition = put.value, MUST_BE_ABSENT
-        while (revision := await self._write(put, value, condition, call)) is None:
+        while True:
+            _check_not_abandoned(call)
+            if (revision := await self._write(put, value, condition, call)) is not None:
+                break
             existing = (await store.view(queries.get(put.key), timeout_s=call.left_s)).record
             value = existing.value if existing is not None and keep_value else put.value
             condition = MUST_BE_ABSENT if existing is None else existing.mod_revision
@@ -315,6 +325,12 @@ class Locks(KeyValues, Leases):
                 return
             except AuthChanged:
                 await self.layer.wait_for_auth_change(auth_revision, timeout_s=call.left_s)
+
+
+def _check_not_abandoned(call: Call) -> None:
+    """Rule 3."""
+    if call.cancelled:
+        raise EtcdError(*CANCELLED)
 
 
 def _leader_key(name: bytes, waiter: KeyValue) -> LeaderKey:

@@ -34,6 +34,7 @@ from kvstore.net.http2.headers import encoded
 from kvstore.net.http2.server import Http2Server
 from kvstore.net.http2.stream import Stream
 from kvstore.net.listener import Listener, client_address
+from kvstore.net.tcp import tcp_state
 from kvstore.node.store import NodeStore
 from kvstore.service import Service
 from kvstore.telemetry.meters import EtcdMeter
@@ -140,7 +141,7 @@ class EtcdServer:
         call = _call(
             request, client_address(transport), None if transport is None else transport.get_extra_info("peercert")
         )
-        call.disconnected = lambda: request.transport is None
+        call.disconnected = partial(_has_disconnected, request)
         reply = await self._reply(request, path, query, call, partial(self._post, request, path, call))
         preflight = self._cross_origin.preflight(request, self.gateway.methods(path))
         if preflight is not None:
@@ -295,6 +296,12 @@ async def _body(stream: Stream) -> bytes | None:
             return await stream.read(limits.ETCD_BODY_BYTES_MAX + 1)
     except TimeoutError:
         return None
+
+
+def _has_disconnected(request: Http1Request) -> bool:
+    """After a stall, the kernel knows that before the transport does."""
+    transport = request.transport
+    return transport is None or transport.is_closing() or tcp_state(transport).peer_has_closed()
 
 
 def _call(request: Request, address: str, certificate: Mapping[str, Any] | None) -> Call:

@@ -11,7 +11,16 @@ from typing import Any, Final, TypeVar
 from kvstore import limits, service
 from kvstore.auth.authenticator import Caller, user_of
 from kvstore.errors import Discarded, KvError, NoLeader, NoQuorum, Overloaded, Unauthenticated
-from kvstore.etcd.errors import INVALID_TOKEN, NO_LEADER, OUTDATED, PERMISSION_DENIED, TIMED_OUT, USER_EMPTY, EtcdError
+from kvstore.etcd.errors import (
+    CANCELLED,
+    INVALID_TOKEN,
+    NO_LEADER,
+    OUTDATED,
+    PERMISSION_DENIED,
+    TIMED_OUT,
+    USER_EMPTY,
+    EtcdError,
+)
 from kvstore.etcd.members import Members
 from kvstore.etcd.proto.rpc_pb2 import PutResponse, ResponseHeader
 from kvstore.model.primitives import Level
@@ -267,9 +276,11 @@ class Service:
                 return await attempt()
             except KvError as error:
                 late = asyncio.get_running_loop().time() + backoff_s >= until
-                if late or not is_leaderless_error(error) or call.has_leader or self.stopping or call.cancelled:
+                if late or not is_leaderless_error(error) or call.has_leader or self.stopping:
                     raise
             await asyncio.sleep(backoff_s)
+            if call.cancelled:  # its client may have gone on at another node
+                raise EtcdError(*CANCELLED)
             backoff_s = min(2 * backoff_s, _BACKOFF_S_MAX)
 
     def revision(self) -> int:

@@ -1,11 +1,13 @@
 """Each lock name has one queue: the store's own clients, etcdctl and the Lock service exclude each other."""
 
 import asyncio
+import socket
 from collections.abc import AsyncIterator
 from unittest import mock
 
 import grpc
 import pytest
+from google.protobuf.json_format import MessageToJson
 
 from kvstore.client import AsyncClient, LockTimeout
 from kvstore.etcd.proto import lock_pb2
@@ -149,6 +151,39 @@ async def test_abandoned_call_that_arrives_after_its_repetition_leaves_the_lock(
     waiter.release_holder()
     await repeated
     assert await waiter.is_queued_after_abandoning(abandoned)
+
+
+async def test_call_that_is_abandoned_while_it_joins_leaves_the_key_of_its_repetition(waiter):
+    repeated = await waiter.waiting_call()
+    before = waiter.store.machine.get(waiter.key)
+    abandoned = waiter.call()
+    await asyncio.sleep(0)
+    assert await waiter.is_queued_after_abandoning(abandoned)
+    assert waiter.store.machine.get(waiter.key) == before
+
+    waiter.release_holder()
+    await repeated
+
+
+@pytest.mark.parametrize("path", ["election/campaign", "election/proclaim", "lock/lock", "lock/unlock"])
+async def test_call_that_was_abandoned_during_a_stall_changes_nothing(etcd, path):
+    services = etcd.server.services
+    leader = (await services.campaign(CampaignRequest(name=b"e", value=b"new"), Call("127.0.0.1"))).leader
+    before = etcd.store.machine.get(leader.key)
+    requests = {
+        "election/campaign": CampaignRequest(name=b"e", value=b"old", lease=leader.lease),
+        "election/proclaim": ProclaimRequest(leader=leader, value=b"old"),
+        "lock/lock": lock_pb2.LockRequest(name=b"e", lease=leader.lease),
+        "lock/unlock": lock_pb2.UnlockRequest(key=leader.key),
+    }
+    body = MessageToJson(requests[path])
+    head = f"POST /v3/{path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n"
+
+    with mock.patch.object(services, "meter") as meter:
+        with socket.create_connection(etcd.server.address) as connection:  # this blocks the server's loop
+            connection.sendall((head + body).encode())
+        await eventually(lambda: meter.done.called)
+    assert etcd.store.machine.get(leader.key) == before
 
 
 async def test_waiter_keeps_its_place_until_it_abandons_its_last_call(waiter):
