@@ -26,6 +26,10 @@ SENTINEL_ELECTION_POLL_S: Final = 0.025
 SENTINEL_ELECTION_POLLS_MAX: Final = 40
 # A gap between two checks from which on the process counts as paused, and its clients may have failed over.
 SENTINEL_PAUSE_S_MIN: Final = 1.0
+# A load balancer still passes connections to a node that has just been cut off, and some clients never leave by
+# themselves. Such a connection lasts long enough to get an error that names the cause, or to choose level ONE.
+_CUT_OFF_CONNECTION_S_MAX: Final = 4.0
+_SWEEP_INTERVAL_S: Final = 1.0
 
 ODOWN: Final = b"+odown"
 NEW_EPOCH: Final = b"+new-epoch"
@@ -111,6 +115,7 @@ class Sentinel:
         self._connected: dict[str, bool] = {}
         self._master_is_down = False
         self._was_ready = False
+        self._next_sweep_s = -math.inf
         self._check_due_s = math.inf
         self._paused_until_s = -math.inf
         self._timer: asyncio.TimerHandle | None = None
@@ -161,8 +166,10 @@ class Sentinel:
         paused = now_s > self._check_due_s or now_s < self._paused_until_s
         return paused and len(self.consensus.configuration.members) > 1
 
-    def monitor(self, on_event: Callable[[Event], None], on_cut_off: Callable[[], None]) -> None:
-        """Until `close`, report each event, and each time that this node stops serving."""
+    def monitor(self, on_event: Callable[[Event], None], on_cut_off: Callable[[float], None]) -> None:
+        """Until `close`, report each event. While this node cannot serve, call `on_cut_off` at intervals: the clients
+        that connected until the given loop time should leave.
+        """
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(limits.SENTINEL_CHECK_S, self.monitor, on_event, on_cut_off)
         due_s, self._check_due_s = self._check_due_s, loop.time() + SENTINEL_PAUSE_S_MIN
@@ -170,7 +177,10 @@ class Sentinel:
             self._paused_until_s = self._check_due_s  # input from the pause is read over several turns
         was_ready, self._was_ready = self._was_ready, self._ready() is None
         if was_ready and not self._was_ready:
-            on_cut_off()
+            on_cut_off(math.inf)
+        elif not self._was_ready and loop.time() >= self._next_sweep_s:
+            self._next_sweep_s = loop.time() + _SWEEP_INTERVAL_S
+            on_cut_off(loop.time() - _CUT_OFF_CONNECTION_S_MAX)
         for event in (*self._master_events(), *self._sentinel_events()):
             on_event(event)
 

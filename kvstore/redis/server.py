@@ -100,10 +100,11 @@ class RedisServer:
             self.sentinel.sentinel_address = self._advertised_sentinel(services.sentinel_port)
         self.sentinel.monitor(partial(publish_event, services), self._on_cut_off)
 
-    def _on_cut_off(self) -> None:
+    def _on_cut_off(self, connected_until_s: float) -> None:
         """Make clients discover the master again, except those that this node can still serve, at level ONE."""
         for connection in list(self._connections):
-            if connection.session.read_level is not Level.ONE and connection.session.write_level is not Level.ONE:
+            session = connection.session
+            if session.since_s <= connected_until_s and Level.ONE not in (session.read_level, session.write_level):
                 connection.retire()
 
     def too_many_connections(self, detail: str) -> bytes:

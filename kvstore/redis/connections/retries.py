@@ -6,7 +6,8 @@ Client libraries retry only after LOADING or a closed connection, and many then 
 2. A refused subscription closes the connection instead: libraries subscribe again only when they reconnect.
 3. So does an unknown outcome on a collection or channel. Job libraries would stop at that error, and they deliver at
    least once anyway.
-4. None of this applies once a write of the pipeline may have been applied. The error is then sent as it is.
+4. None of this applies once a write of the pipeline may have been applied. The error is then sent as it is. A write
+   that is known to have changed nothing, such as a pop from an empty queue, does not count.
 
 The protocol does not mark the end of a pipeline: `Input.is_within_pipeline` estimates it.
 """
@@ -14,12 +15,24 @@ The protocol does not mark the end of a pipeline: `Input.is_within_pipeline` est
 from collections.abc import Callable
 from typing import Final
 
+from kvstore.model.primitives import Level
 from kvstore.redis.command import Command, Session
 from kvstore.redis.wire.error_replies import LEVEL_NOT_MET, LOADING, UNKNOWN_OUTCOME, code_of, is_transient
-from kvstore.redis.wire.replies import Error, Reply
+from kvstore.redis.wire.replies import NIL_ARRAY, Error, Reply
 
 _SUBSCRIBE_COMMANDS: Final = ("SUBSCRIBE", "PSUBSCRIBE")
 _REFUSAL_S_MAX: Final = 1.0
+
+# Their reply is nil, empty or 0 only if they have changed nothing. That is not so for SET, HSET or ZADD, for example.
+_REPORT_CHANGES: Final = frozenset(
+    {
+        *("LPOP", "RPOP", "LMPOP", "LMOVE", "RPOPLPUSH", "BLPOP", "BRPOP", "BLMPOP", "BLMOVE", "BRPOPLPUSH"),
+        *("SPOP", "ZPOPMIN", "ZPOPMAX", "ZMPOP", "BZPOPMIN", "BZPOPMAX", "BZMPOP", "GETDEL", "GETEX", "XREADGROUP"),
+        *("LREM", "HDEL", "SREM", "ZREM", "ZREMRANGEBYRANK", "ZREMRANGEBYSCORE", "ZREMRANGEBYLEX", "XDEL", "XACK"),
+        *("SETNX", "MSETNX", "HSETNX", "SADD", "SMOVE", "LPUSHX", "RPUSHX", "RENAMENX", "XTRIM"),
+        *("DEL", "UNLINK", "EXPIRE", "PEXPIRE", "EXPIREAT", "PEXPIREAT", "PERSIST"),
+    }
+)
 
 
 def _may_follow_write(error: Error, command: Command) -> bool:
@@ -50,7 +63,14 @@ class RetryPolicy:
     def record(self, command: Command, reply: Reply) -> None:
         """Take note of a command that was executed and answered."""
         if not self.has_written and not command.only_reads:
-            self.has_written = type(reply) is not Error or _may_follow_write(reply, command)
+            self.has_written = self._may_have_written(command, reply)
+
+    def _may_have_written(self, command: Command, reply: Reply) -> bool:
+        if type(reply) is Error:
+            return _may_follow_write(reply, command)
+        if command.name in _REPORT_CHANGES and self._session.write_level is not Level.ONE:  # there, a reply is a guess
+            return reply not in (None, NIL_ARRAY, 0, [])
+        return True
 
     def is_refusal_overdue(self) -> bool:
         """Whether to close the connection: a client that never pauses would have its writes refused for ever."""

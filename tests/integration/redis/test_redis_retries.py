@@ -64,6 +64,27 @@ async def test_writes_after_loading_are_refused_until_the_next_pipeline(redis, f
     assert (await redis.pipeline(f"{write}; EXISTS k"))[-1] == 1
 
 
+@pytest.mark.parametrize(
+    ("poll", "fill"),
+    [
+        ("RPOP q", "RPUSH q 0"),
+        ("LPOP q 2", "RPUSH q a"),
+        ("BRPOP q 0.001", "RPUSH q a"),
+        ("LMOVE q active LEFT LEFT", "RPUSH q a"),
+        ("SPOP q 2", "SADD q a"),
+        ("ZPOPMIN q", "ZADD q 0 a"),
+        ("ZPOPMIN q 2", "ZADD q 0 a"),
+        ("ZREMRANGEBYSCORE q 0 1", "ZADD q 0 a"),
+        ("DEL q", "SET q a"),
+    ],
+)
+async def test_refusal_is_retried_after_a_write_that_has_changed_nothing(redis, failures, poll, fill):
+    assert (await redis.pipeline(f"{poll}; MGET k"))[-1] == "-LOADING OVERLOADED busy"
+    await redis(fill)
+    failures["MGET"] = Overloaded("busy")
+    assert (await redis.pipeline(f"{poll}; MGET k"))[-1] == "-OVERLOADED busy"
+
+
 @pytest.mark.parametrize("position", [1, 2, 3])
 async def test_redis_py_applies_each_write_of_a_pipeline_once(server, failures, position):
     commands = [("LLEN", "q"), ("INCR", "a"), ("INCR", "b")]

@@ -188,6 +188,19 @@ async def test_sentinel_port_serves_no_data(server, client, sentinel_port):
     assert await sentinel_port("PING") == ["pong", ""]
 
 
+async def test_partitioned_node_also_closes_later_connections(server, client, monkeypatch):
+    server.store.not_ready = "no quorum"
+    await client.read_until_closed()
+    later = await server.connect()
+    local = await server.connect()
+    assert "loading:1" in await later("INFO persistence")
+    await local("READONLY")
+
+    monkeypatch.setattr("kvstore.redis.sentinel._CUT_OFF_CONNECTION_S_MAX", 0)
+    assert await later.read_until_closed() == []
+    assert await local("GET k") is None
+
+
 async def test_partitioned_node_closes_connections_except_at_level_one(server, client):
     blocked, local = await server.blocked("BLPOP queue 0"), await server.connect()
     await local("READONLY")
